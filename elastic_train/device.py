@@ -54,7 +54,7 @@ def detect() -> Device:
 
 
 @contextmanager
-def unasked(present: bool) -> Iterator[None]:
+def assume_cuda_available(present: bool) -> Iterator[None]:
     """Make ``torch.cuda.is_available`` return ``present`` inside the context.
 
     The real check initializes the driver, which no fork of this process could then use.
@@ -67,7 +67,7 @@ def unasked(present: bool) -> Iterator[None]:
         torch.cuda.is_available = original
 
 
-def fork_finds(expected: Device) -> bool:
+def fork_has_device(expected: Device) -> bool:
     """Return whether this forked process has the device that its parent assumed."""
     if torch.cuda._is_in_bad_fork() or detect() != expected:
         return False

@@ -28,7 +28,7 @@ from typing import Any, BinaryIO
 
 from elastic_train.clock import Clock
 from elastic_train.event_types import EVENTS, REPLICA_LIMIT
-from elastic_train.line_file import LineFile, Lines, plain
+from elastic_train.line_file import LineFile, Lines, to_json_value
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ def _make_record(event: str, t: float, context: Mapping[str, Any], fields: Mappi
     if taken := _RESERVED & (context.keys() | fields.keys()):
         raise ValueError(f"event {event!r}: the field {min(taken)!r} is set by the log itself")
     record: Record = {"t": round(t, 6), "event": event}
-    record.update({key: plain(value) for key, value in {**context, **fields}.items() if value is not None})
+    record.update({key: to_json_value(value) for key, value in {**context, **fields}.items() if value is not None})
     return record
 
 

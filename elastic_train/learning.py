@@ -1,6 +1,6 @@
 """Whether the model learns, according to the log: its held-out loss from the start on, its data, and what harmed it.
 
-A resumed run's log begins with a digest of the runs before it (`Earlier`), so that it needs none of their folders.
+A resumed run's log begins with a digest of the runs before it (`LearningHistory`), so that it needs none of their folders.
 """
 
 from __future__ import annotations
@@ -159,7 +159,7 @@ def _height(point: LossPoint) -> float:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Earlier:
+class LearningHistory:
     """The runs that led to a checkpoint, under the names of run_resumed. The curves end there; the counts do not."""
 
     evaluations: Sequence[LossPoint] = ()
@@ -187,9 +187,9 @@ class Earlier:
     def counts(self) -> dict[str, int]:
         return {"failures": self.failures, "fences": self.fences, "spikes": self.spikes}
 
-    def then(self, later: Earlier) -> Earlier:
+    def then(self, later: LearningHistory) -> LearningHistory:
         """Join it with the runs that went on from it."""
-        return Earlier(
+        return LearningHistory(
             evaluations=thin(_joined(self.evaluations, later.evaluations)),
             intervals=thin(_joined(self.intervals, later.intervals)),
             failures=self.failures + later.failures,
@@ -269,7 +269,7 @@ class Learning:
 
     def __init__(self, outer_steps: OuterSteps) -> None:
         self.subject = Subject()
-        self.earlier: Earlier | None = None
+        self.earlier: LearningHistory | None = None
         """None unless the run was resumed and its log tells of the runs before."""
         self.held_out: HeldOutLoss | None = None
         """Over all resumes; None if there is no evaluation. Its points may lack their tokens."""
@@ -303,12 +303,12 @@ class Learning:
             for name, read in (self._read | {name: {} for name in latest if name not in self._read}).items()
         ]
 
-    def go_on_from(self, earlier: Earlier) -> None:
+    def go_on_from(self, earlier: LearningHistory) -> None:
         """Put the runs before a resume in front of this one."""
         self.earlier = earlier
         self._sum_up()
 
-    def of_this_log(self, tokens_before: int | None, until: float = math.inf) -> Earlier:
+    def of_this_log(self, tokens_before: int | None, until: float = math.inf) -> LearningHistory:
         """Return the curves of this log up to an outer step, with its fences and spikes."""
         tokens_at, steps = dict[int, int](), self._outer_steps.by_number
         if tokens_before is not None:
@@ -325,11 +325,13 @@ class Learning:
         if len(self._read) == 1:
             # A resume may add a source. The loss of this one then goes on from here.
             evaluations = [point if point.sources else _of_one_source(point, *self._read) for point in evaluations]
-        return Earlier(evaluations=evaluations, intervals=intervals, fences=len(self.fences), spikes=len(self.spikes))
+        return LearningHistory(
+            evaluations=evaluations, intervals=intervals, fences=len(self.fences), spikes=len(self.spikes)
+        )
 
-    def from_the_start(self, tokens_before: int | None) -> Earlier:
+    def full_history(self, tokens_before: int | None) -> LearningHistory:
         """Return the thinned curves over all resumes."""
-        return (self.earlier or Earlier()).then(self.of_this_log(tokens_before))
+        return (self.earlier or LearningHistory()).then(self.of_this_log(tokens_before))
 
     def evaluated(self, t: float, event: Record) -> None:
         """Apply a validated event."""
@@ -405,7 +407,7 @@ class Learning:
         self.validations = {k: each for k, each in self.validations.items() if k in kept}
 
     def _sum_up(self) -> None:
-        points = _joined((self.earlier or Earlier()).evaluations, self._evaluations({}))
+        points = _joined((self.earlier or LearningHistory()).evaluations, self._evaluations({}))
         alike = [point for point in points if point.is_comparable(points[-1])]
         self.held_out = HeldOutLoss(points[0], min(alike, key=_height), points[-1]) if points else None
         self._first_by_source = {name: points[place].by_source()[name] for name, place in _beginnings(points).items()}

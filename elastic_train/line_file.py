@@ -21,24 +21,24 @@ BACKLOG_BYTES = 16 << 20
 _RETRY_S = 1.0
 
 
-def plain(value: Any) -> Any:
+def to_json_value(value: Any) -> Any:
     """Convert `value` for strict JSON: NaN and infinity become null, and a type that JSON lacks becomes text."""
     if isinstance(value, float):
         return float(value) if math.isfinite(value) else None
     if value is None or isinstance(value, (bool, int, str)):
         return value
     if isinstance(value, Mapping):
-        return {str(key): plain(item) for key, item in value.items()}
+        return {str(key): to_json_value(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [plain(item) for item in value]
+        return [to_json_value(item) for item in value]
     if isinstance(value, (set, frozenset)):
-        return sorted((plain(item) for item in value), key=str)
+        return sorted((to_json_value(item) for item in value), key=str)
     return str(value)
 
 
-def encoded(record: Mapping[str, Any]) -> bytes:
+def encode_line(record: Mapping[str, Any]) -> bytes:
     """Return the line of a record."""
-    return json.dumps(plain(record), separators=(",", ":"), allow_nan=False).encode() + b"\n"
+    return json.dumps(to_json_value(record), separators=(",", ":"), allow_nan=False).encode() + b"\n"
 
 
 class Lines(Protocol):
@@ -77,7 +77,7 @@ class LineFile:
 
     def append(self, record: Mapping[str, Any]) -> None:
         """Append one line in a single write, after those that still wait."""
-        self.append_line(encoded(record))
+        self.append_line(encode_line(record))
 
     def append_line(self, line: bytes) -> None:
         """As ``append``, for a record that is encoded."""

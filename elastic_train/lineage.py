@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from elastic_train.config import ConfigError, RunConfig, load_config
-from elastic_train.learning import Earlier, Subject
-from elastic_train.run_log import after_events
+from elastic_train.learning import LearningHistory, Subject
+from elastic_train.run_log import read_events_state
 from elastic_train.run_state import RunState
 from elastic_train.store_path import (
     Location,
     StorePath,
-    is_same_place,
+    is_same_location,
     is_url,
     location,
 )
@@ -88,7 +88,7 @@ def owning_run(folder: Location) -> Path | None:
     try:
         # The run may have been deleted, and a newer one have its path.
         config = tomllib.loads((run_dir / "config.toml").read_text(encoding="utf-8"))
-        return run_dir if is_same_place(folder, location(config["checkpoint"]["folder"], run_dir)) else None
+        return run_dir if is_same_location(folder, location(config["checkpoint"]["folder"], run_dir)) else None
     except (OSError, ValueError, LookupError, TypeError):
         return None
 
@@ -100,7 +100,7 @@ def run_beside(checkpoint: Location) -> Path | None:
     return next((folder for folder in folders if os.path.isfile(folder / "events.jsonl")), None)
 
 
-def state_beside(checkpoint: Location, say: Callable[[str], None] = logger.warning) -> RunState | None:
+def read_state_beside(checkpoint: Location, say: Callable[[str], None] = logger.warning) -> RunState | None:
     """Return the state after the events of the run that wrote a checkpoint; None if they cannot be read.
 
     Args:
@@ -110,11 +110,11 @@ def state_beside(checkpoint: Location, say: Callable[[str], None] = logger.warni
     if folder is None:
         return None
     try:
-        run_state = after_events(folder, RunState, say)
+        run_state = read_events_state(folder, RunState, say)
     except OSError as error:
         logger.warning("the run before %s is left out of the figures: %s", checkpoint, error)
         return None
-    run_state.found_in = str(folder)
+    run_state.read_from = str(folder)
     return run_state
 
 
@@ -126,11 +126,11 @@ def config_in(run_dir: Location) -> RunConfig | None:
         return None
 
 
-def led_to(run_state: RunState | None, outer_step: int) -> tuple[Earlier, str]:
+def history_until(run_state: RunState | None, outer_step: int) -> tuple[LearningHistory, str]:
     """Return all that led to an outer step of a run, and the starting weights; these are empty if unknown."""
-    earlier, seen = Earlier(), set[str]()
-    while run_state is not None and run_state.found_in not in seen:
-        seen.add(run_state.found_in)
+    earlier, seen = LearningHistory(), set[str]()
+    while run_state is not None and run_state.read_from not in seen:
+        seen.add(run_state.read_from)
         learning, checkpoint = run_state.learning, run_state.resumed_from
         own = learning.of_this_log(run_state.tokens_before, outer_step)
         earlier = replace(own, failures=len(run_state.recoveries)).then(earlier)
@@ -147,17 +147,17 @@ def complete(run_state: RunState) -> None:
     learning, checkpoint = run_state.learning, run_state.resumed_from
     learning.subject = _subject(run_state)
     if checkpoint is not None and learning.earlier is None:
-        earlier, weights = led_to(_state_before(checkpoint.path), checkpoint.outer_step)
+        earlier, weights = history_until(_state_before(checkpoint.path), checkpoint.outer_step)
         learning.go_on_from(earlier)
         learning.subject = replace(learning.subject, weights=weights)
 
 
 def _state_before(checkpoint: str) -> RunState | None:
     # A log that names a store has its own digest, and a reader of logs must not wait for a store.
-    return None if is_url(checkpoint) else state_beside(Path(checkpoint))
+    return None if is_url(checkpoint) else read_state_beside(Path(checkpoint))
 
 
 def _subject(run_state: RunState) -> Subject:
     logged = run_state.learning.subject
-    config = None if logged.model else config_in(Path(run_state.found_in))
+    config = None if logged.model else config_in(Path(run_state.read_from))
     return logged if config is None else Subject.of_config(config)

@@ -29,8 +29,8 @@ FOLDER = "cache"
 LOG_FILES = ("events.jsonl", "metrics.jsonl")
 
 _MODULES = (
-    *("events", "learning", "lifecycle", "log_cache", "object_json", "outer_steps", "recovery_times", "run_log"),
-    *("run_records", "run_state", "timeline"),
+    *("events", "lifecycle", "run_state.learning", "run_state.log_cache", "run_state.outer_steps"),
+    *("run_state.records", "run_state.run_log", "run_state.state", "run_state.timeline"),
     *("observe.commits", "observe.history", "observe.logged_steps", "observe.messages"),
 )
 """The code that computes a saved state. Only its classes are stored, and any change to it is a new version."""
@@ -83,12 +83,12 @@ def _path(run_dir: Path, kind: type) -> Path:
 
 @functools.cache
 def _version() -> str:
-    sources = (Path(__file__).parent / f"{name.replace('.', '/')}.py" for name in _MODULES)
+    sources = (Path(__file__).parents[1] / f"{name.replace('.', '/')}.py" for name in _MODULES)
     return hashlib.sha256(b"".join([sys.byteorder.encode(), *map(Path.read_bytes, sources)])).hexdigest()[:12]
 
 
 def _classes() -> list[type]:
-    modules = filter(None, (sys.modules.get(f"{__package__}.{name}") for name in _MODULES))
+    modules = filter(None, (sys.modules.get(f"elastic_train.{name}") for name in _MODULES))
     return [
         kind
         for module in modules

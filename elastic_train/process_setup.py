@@ -104,7 +104,7 @@ def bypass_proxy(hosts: Iterable[str], environ: MutableMapping[str, str] = os.en
     environ.update(dict.fromkeys(names, every))
 
 
-def settle_temporary_folder(environ: MutableMapping[str, str] = os.environ) -> str:
+def choose_temporary_folder(environ: MutableMapping[str, str] = os.environ) -> str:
     """Point TMPDIR to a folder that can hold Unix sockets, for this process and its children.
 
     Returns:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
-from elastic_train.line_file import encoded
+from elastic_train.line_file import encode_line
 
 logger = logging.getLogger(__name__)
 
@@ -98,7 +98,7 @@ class RelayedLines:
 
     def append(self, record: Mapping[str, Any]) -> None:
         """Append one line, without waiting for the disk."""
-        line = encoded(record)
+        line = encode_line(record)
         with self._lock:
             if self._relay.descriptor < 0:
                 return

@@ -109,7 +109,7 @@ def before_tail(run_dir: Path, kind: type[State]) -> tuple[State, Bookmark]:
     return state, bookmark
 
 
-def after_events(run_dir: Path, kind: type[State], say: Callable[[str], None] = logger.warning) -> State:
+def read_events_state(run_dir: Path, kind: type[State], say: Callable[[str], None] = logger.warning) -> State:
     """Return a state of all events, for a reader that needs no metrics. Go on from the saved one, and write nothing."""
     state, bookmark = log_cache.load(run_dir, kind) or (kind(), Bookmark())
     log = RunLog(run_dir, on_event=state.apply, on_metrics=None, after=bookmark)

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Self
 
 from elastic_train.events import Record
-from elastic_train.learning import Earlier, Learning, Subject
+from elastic_train.learning import Learning, LearningHistory, Subject
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.outer_steps import OuterSteps
 from elastic_train.recovery_times import Recovery, RecoveryTracker, distinct
@@ -48,7 +48,7 @@ class RunState:
         self.name = ""
         self.run_dir = ""
         """The run folder as the log names it."""
-        self.found_in = ""
+        self.read_from = ""
         """The folder that the log was read from, if the reader has set it."""
         self.steps: int | None = None
         """The planned inner steps of the run."""
@@ -262,7 +262,7 @@ class RunState:
             self._slot(replica)
 
     def _on_run_resumed(self, t: float, event: Record) -> None:
-        self.learning.go_on_from(Earlier.of(event))
+        self.learning.go_on_from(LearningHistory.of(event))
         self._on_run_restored(t, event)
 
     def _on_run_restored(self, t: float, event: Record) -> None:

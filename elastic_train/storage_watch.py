@@ -13,12 +13,12 @@ from elastic_train.clock import Clock
 _EVERY_S = 1.0
 
 
-def ask_server(folder: Path) -> None:
+def probe_read(folder: Path) -> None:
     """Make a request that NFS, Lustre and FUSE do not answer from a cache."""
     os.statvfs(folder)
 
 
-def change(folder: Path) -> None:
+def probe_write(folder: Path) -> None:
     """Make a change that needs no room. A file system may answer readers and not writers."""
     os.utime(folder)
 
@@ -26,7 +26,7 @@ def change(folder: Path) -> None:
 class StorageWatch:
     """Probes a folder every second, in a thread of its own: a stalled probe would use up a pool's."""
 
-    def __init__(self, folder: Path, clock: Clock, probe: Callable[[Path], object] = ask_server) -> None:
+    def __init__(self, folder: Path, clock: Clock, probe: Callable[[Path], object] = probe_read) -> None:
         self.folder = folder
         self._clock = clock
         self._probe = probe

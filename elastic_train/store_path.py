@@ -350,7 +350,7 @@ def location(text: str, below: Path | None = None) -> Location:
     return Path(text) if below is None else below / text
 
 
-def is_same_place(one: Location, other: Location) -> bool:
+def is_same_location(one: Location, other: Location) -> bool:
     """Return whether two paths lead to one place. On disks, raise OSError if either is missing."""
     return one.samefile(other) if isinstance(one, Path) and isinstance(other, Path) else one == other
 

@@ -26,11 +26,11 @@ import pyarrow.compute, pyarrow.parquet
 from elastic_train.config import RunConfig, TrainingConfig
 from elastic_train.data.corpus import ensure_corpus
 from elastic_train.data.preparation import prepare
-from elastic_train.data.run_data import settle
+from elastic_train.data.run_data import pin_data
 config = RunConfig(training=TrainingConfig(dataset=sys.argv[1]))
 ensure_corpus()
 began = time.monotonic()
-data = settle(config)
+data = pin_data(config)
 settled = time.monotonic()
 prepare(data, lambda text: None)
 done = time.monotonic()
@@ -43,9 +43,9 @@ import json, sys, time
 from elastic_train.data.shard_samples import open_source
 from elastic_train.config import RunConfig, TrainingConfig
 from elastic_train.data.preparation import ensure_tokenizer
-from elastic_train.data.run_data import settle
+from elastic_train.data.run_data import pin_data
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
-data = settle(RunConfig(training=TrainingConfig(dataset=sys.argv[1]))).brief()
+data = pin_data(RunConfig(training=TrainingConfig(dataset=sys.argv[1]))).without_files()
 tokenizer = HuggingFaceTokenizer(tokenizer_path=str(ensure_tokenizer(data.tokenizer)))
 began = time.monotonic()
 opened = open_source(data.training[0], tokenizer, seq_len=data.seq_len, infinite=True)

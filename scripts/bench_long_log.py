@@ -129,9 +129,9 @@ def _resume(run_dir: Path, log: LongLog) -> Figures:
     from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo
 
     outer_step = log.intervals - _UPDATES
-    facts = CheckpointInfo(step=outer_step * SYNC_EVERY, outer_step=outer_step, state_hash="", whole=True, origin={})
+    info = CheckpointInfo(step=outer_step * SYNC_EVERY, outer_step=outer_step, state_hash="", full=True, origin={})
     began, before_mb = time.monotonic(), _peak_mb("self")
-    assert beginning(RunConfig(), Checkpoint(path=run_dir / "checkpoint" / "step", facts=facts)).tokens_before
+    assert beginning(RunConfig(), Checkpoint(path=run_dir / "checkpoint" / "step", info=info)).tokens_before
     return {"s": round(time.monotonic() - began, 2), "mb": round(_peak_mb("self") - before_mb, 1)}
 
 
@@ -185,12 +185,12 @@ def _updates(run_dir: Path, log: LongLog) -> Figures:
 
     page_state, spent_s = PageState(run_dir, SystemClock()), 0.0
     page_state.read()
-    page_state.news()
+    page_state.take_changes()
     for number in range(log.intervals - _UPDATES + 1, log.intervals + 1):
         log.extend(run_dir, range(number, number + 1))
         began = time.process_time()
         page_state.read()
-        page_state.news()
+        page_state.take_changes()
         spent_s += time.process_time() - began
     return {"dashboard_commit_ms": round(1000 * spent_s / _UPDATES, 1)}
 

@@ -15,7 +15,7 @@ import click
 from rich.table import Table
 
 from elastic_train.machine_limits import usable_cores
-from scripts.benchmarks.overhead_replica import ELASTIC, PLAIN, STOCK, Places, replicas
+from scripts.benchmarks.overhead_replica import ELASTIC, PLAIN, STOCK, Services, replicas
 from scripts.faults.faulted_run import make_target
 from scripts.testbed.command_line import CONTEXT, FAILED, FLAGS, JSON, PASSED, main, show_table
 
@@ -90,7 +90,7 @@ def bench_overhead(config: str, sync_every: int, batch: int, rounds: int, as_jso
     )
     # Otherwise torchft logs every heartbeat.
     os.environ.setdefault("RUST_LOG", "error")
-    places = Places()
+    places = Services()
     measured: list[Round] = []
     try:
         with (

@@ -25,7 +25,7 @@ from elastic_train.machine_limits import usable_memory
 from elastic_train.replica.memory_files import MemoryFiles
 from scripts.benchmarks.scale_replica import LOG, Scale, run_replica
 from scripts.faults.sync.lighthouse import Lighthouse
-from scripts.faults.sync.spec import HOST, Place, WorldSpec
+from scripts.faults.sync.spec import HOST, RankSpec, WorldSpec
 from scripts.testbed import children
 from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
 
@@ -148,9 +148,9 @@ class _Pair:
         """Kill the incarnation before, and start this one. Replica 1 joins."""
         if incarnation:
             children.end([self._processes[slot]], ())
-            RegistryClient(self._registry.url, self._token).ended(slot, incarnation - 1)
+            RegistryClient(self._registry.url, self._token).report_ended(slot, incarnation - 1)
             self._memory[slot].forget()
-        place = Place(
+        place = RankSpec(
             slot=slot,
             rank=0,
             incarnation=incarnation,

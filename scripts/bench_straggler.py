@@ -12,9 +12,9 @@ from pathlib import Path
 
 import click
 
-from scripts.faults.sync.checks import faults_of
+from scripts.faults.sync.checks import violations_of
 from scripts.faults.sync.families import GRACE, slowed
-from scripts.faults.sync.spec import Outage, WorldSpec, brisk
+from scripts.faults.sync.spec import Outage, WorldSpec, fast_config
 from scripts.faults.sync.world import World
 from scripts.testbed.command_line import CONTEXT, FAILED, JSON, PASSED, main
 
@@ -39,7 +39,7 @@ def bench(syncs: int, step_s: float, grace_s: float, hang_s: float, only_grace: 
         GRACE,
         steps=syncs * _SYNC_EVERY,
         step_s=(step_s,) * GRACE.replicas,
-        diloco=brisk(sync_every=_SYNC_EVERY, timeout_s=30.0, quorum_timeout_s=3600.0),
+        diloco=fast_config(sync_every=_SYNC_EVERY, timeout_s=30.0, quorum_timeout_s=3600.0),
         stall_s=60.0,
         bound_s=3600.0,
     )
@@ -64,7 +64,7 @@ def _measure(spec: WorldSpec) -> tuple[float, int]:
     """Return the others' inner steps per second, and the number of syncs that had tokens of the straggler."""
     with tempfile.TemporaryDirectory() as folder:
         account = World(spec, Path(folder)).run()
-    if wrong := faults_of(spec, account):
+    if wrong := violations_of(spec, account):
         raise click.ClickException(wrong[0])
     commits = {slot: [e for e in events if e["event"] == "sync_committed"] for slot, events in account.events.items()}
     counted = sum(bool(commit["tokens"]) for commit in commits.pop(_STRAGGLER))

@@ -17,7 +17,7 @@ from elastic_train.tools.planning.traffic import Rates, sync_seconds
 from scripts.testbed.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
 
 if TYPE_CHECKING:
-    from scripts.benchmarks.sync_replica import Replicas, TimedSync, Way
+    from scripts.benchmarks.sync_replica import Replicas, SyncSetup, TimedSync
 
 MIB = 1 << 20
 
@@ -171,7 +171,7 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
         ReplicaFailed: a replica failed.
         MemoryError: not enough free memory.
     """
-    from scripts.benchmarks.sync_replica import METHODS, Way
+    from scripts.benchmarks.sync_replica import METHODS, SyncSetup
 
     with _replicas(count, numel, bucket_bytes) as replicas:
         errors = {method: replicas.check(method) for method in METHODS}
@@ -183,7 +183,7 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
             stages += replicas.stages()
             for method in in_turn(METHODS, turn):
                 syncs[method].append(replicas.sync(method))
-    with _replicas(count, numel, bucket_bytes, Way(by_torchft=True)) as replicas:
+    with _replicas(count, numel, bucket_bytes, SyncSetup(by_torchft=True)) as replicas:
         torchft_s = [replicas.torchft_s() for _ in range(rounds + 1)][1:]
     measured = [sync for method in METHODS for sync in syncs[method]]
     return {
@@ -197,11 +197,11 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
 
 def connections_ratio(numel: int, rounds: int, bucket_bytes: int, mbit: int) -> float:
     """Return the time of two replicas' sync over four connections against one, if each carries at most ``mbit``."""
-    from scripts.benchmarks.sync_replica import Way
+    from scripts.benchmarks.sync_replica import SyncSetup
 
     seconds = []
     for connections in (1, 4):
-        with _replicas(2, numel, bucket_bytes, Way(connections=connections, connection_mbit=mbit)) as replicas:
+        with _replicas(2, numel, bucket_bytes, SyncSetup(connections=connections, connection_mbit=mbit)) as replicas:
             syncs = [replicas.sync("none") for _ in range(rounds + 1)][1:]
         seconds.append(statistics.median(max(sync.seconds for sync in one) for one in syncs))
     return round(seconds[1] / seconds[0], 2)
@@ -313,7 +313,7 @@ def grown(name: str, growth_mib: float, bucket_bytes: int) -> list[str]:
     return [f"{name}: a process grew by {growth_mib:.0f} MiB"]
 
 
-def _replicas(count: int, numel: int, bucket_bytes: int, way: Way | None = None) -> Replicas:
+def _replicas(count: int, numel: int, bucket_bytes: int, way: SyncSetup | None = None) -> Replicas:
     from scripts.benchmarks.sync_replica import Replicas, needed_bytes
 
     needed, free = needed_bytes(numel, count, bucket_bytes), usable_memory().available

@@ -130,11 +130,11 @@ def measure_wires(size: int, rounds: int, streams: int) -> dict[str, list[TimedT
         PeerFailed: one failed.
         MemoryError: not enough free memory.
     """
-    from scripts.benchmarks.transfer_peers import Peers, Place, Way
+    from scripts.benchmarks.transfer_peers import DonorHost, Peers, TransferMethod
 
-    ways = {name: Way(wire=name.removeprefix("warm_"), warm=name in WARM) for name in (*COLD, *WARM)}
+    ways = {name: TransferMethod(transport=name.removeprefix("warm_"), warm=name in WARM) for name in (*COLD, *WARM)}
     _need(size, 1)
-    with Peers(size, [Place()], streams=streams) as peers:
+    with Peers(size, [DonorHost()], streams=streams) as peers:
         # Warm up, to exclude imports and connection setup.
         for way in ways.values():
             peers.transfer(way)
@@ -153,19 +153,19 @@ def measure_donors(size: int, rounds: int, streams: int, mbit: int) -> dict[str,
         PeerFailed: a transfer failed.
         MemoryError: not enough free memory.
     """
-    from scripts.benchmarks.transfer_peers import OURS, Peers, Place, Way
+    from scripts.benchmarks.transfer_peers import OURS, DonorHost, Peers, TransferMethod
     from scripts.testbed.namespaces import star
 
     counts = {ONE_DONOR: 1, TWO_DONORS: 2}
     _need(size, 2)
     with star(2, mbit) as links:
-        places = [Place(host=end.host, namespace=end.name) for end in links.ends]
+        places = [DonorHost(host=end.host, namespace=end.name) for end in links.ends]
         with Peers(size, places, streams=streams, joiner=links.middle) as peers:
-            peers.transfer(Way(wire=OURS), 2)
+            peers.transfer(TransferMethod(transport=OURS), 2)
             transfers: dict[str, list[TimedTransfer]] = {name: [] for name in counts}
             for turn in range(rounds):
                 for name in in_turn(list(counts), turn):
-                    transfers[name].append(peers.transfer(Way(wire=OURS), counts[name]))
+                    transfers[name].append(peers.transfer(TransferMethod(transport=OURS), counts[name]))
     return transfers
 
 

@@ -184,7 +184,7 @@ def read_run(run_dir: Path) -> SampledRun:
     restored = next((Path(event["path"]) for event in reversed(events) if event["event"] == "run_restored"), None)
     return SampledRun(
         seq_len=config.training.seq_len,
-        outer_step=snapshot.facts.outer_step,
+        outer_step=snapshot.info.outer_step,
         first=samples_in(restored, shards) if restored else [0] * shards,
         committed=samples_in(snapshot.path, shards),
         draws=[draw for file in files for draw in read_draws(file, shards)],

@@ -19,7 +19,7 @@ from elastic_train.observe.invariants import violations
 from elastic_train.observe.report.figures import participation
 from elastic_train.observe.report.pictures import draw_losses, draw_participants, step_losses
 from elastic_train.observe.report.reported_run import Run, with_distinct_labels
-from elastic_train.observe.report.style import panels, picture
+from elastic_train.observe.report.style import add_panels, render_picture
 from scripts.faults.faulted_run import Target, make_target
 from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main
 from scripts.testbed.launched_run import LaunchedRun
@@ -164,12 +164,12 @@ def _draw(calm: Run, struck: Run, path: Path) -> None:
     runs = with_distinct_labels([struck, calm])
 
     def paint(figure: Figure) -> None:
-        above, below = panels(figure, 2, 1, top=0.42)
+        above, below = add_panels(figure, 2, 1, top=0.42)
         draw_participants(above, struck)
         draw_losses(below, None, runs)
 
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_bytes(picture(6.0, paint).png)
+    path.write_bytes(render_picture(6.0, paint).png)
 
 
 if __name__ == "__main__":

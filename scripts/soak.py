@@ -222,9 +222,9 @@ def _struck(
         run = lives.present.run
         try:
             # A resume may be under way.
-            run.wait_until(lambda: not lives.look() or lives.present.trains, _START_S + stall_s)
+            run.wait_until(lambda: not lives.poll() or lives.present.trains, _START_S + stall_s)
             listening |= _listening(run)
-            if not lives.look():
+            if not lives.poll():
                 failed.append(f"the run ended by itself after {time.monotonic() - began:.0f} s: {run.tail(1)}")
             elif (exit_code := _terminate(run, _END_S + stall_s)) not in (0, 130):
                 failed.append(f"exit code {exit_code} after SIGTERM: {run.tail(1)}")
@@ -339,7 +339,7 @@ def _terminate(run: LaunchedRun, within_s: float) -> int:
 
 def _sleep_until(deadline: float, lives: Lives) -> bool:
     """Return False as soon as the run has ended."""
-    while lives.look():
+    while lives.poll():
         if (left := deadline - time.monotonic()) <= 0:
             return True
         time.sleep(min(left, _LOOK_S))

@@ -23,7 +23,7 @@ from scripts.faults.faulted_run import Target, make_target, run_under, stall_ste
 from scripts.faults.outages import OUTAGES, left_out
 from scripts.faults.results import OtherSettings, Result, Results, summarize
 from scripts.faults.sync.families import FAMILIES
-from scripts.faults.transfer.scenario import TROUBLES
+from scripts.faults.transfer.scenario import TRANSFER_FAULTS
 from scripts.faults.trials import Trial, repeat, sum_up
 from scripts.testbed.command_line import (
     CONFIG,
@@ -135,10 +135,10 @@ class NameList(click.ParamType[tuple[str, ...]]):
 @click.option("--nccl_like", is_flag=True, help="With --worlds: over a group that fails as NCCL does, instead of gloo.")
 @click.option(
     "--transfers",
-    type=NameList("troubles", (ALL, *TROUBLES)),
+    type=NameList("troubles", (ALL, *TRANSFER_FAULTS)),
     default=(),
     metavar="TROUBLE,...",
-    help=f"Test only state transfers instead of runs: {', '.join(TROUBLES)}; or {ALL}.",
+    help=f"Test only state transfers instead of runs: {', '.join(TRANSFER_FAULTS)}; or {ALL}.",
 )
 @click.option(
     "--durable",
@@ -228,7 +228,7 @@ def stress(
             worlds, range(first_seed, first_seed + repeats), folder, keep=keep, nccl_like=nccl_like, as_json=as_json
         )
     if transfers:
-        troubles = tuple(TROUBLES) if ALL in transfers else transfers
+        troubles = tuple(TRANSFER_FAULTS) if ALL in transfers else transfers
         return _stress_transfers(troubles, range(first_seed, first_seed + repeats), folder, as_json=as_json)
     if durable:
         troubles = tuple(DURABLE_TROUBLES) if ALL in durable else durable

@@ -27,7 +27,7 @@ from elastic_train.config.model_schema import shape_of
 from elastic_train.config.path_keys import names_data
 from elastic_train.data.holdout import TooFewDocuments
 from elastic_train.data.input_checks import check_inputs, preview_holdout, source_warnings
-from elastic_train.data.run_data import extent
+from elastic_train.data.run_data import describe_source
 from elastic_train.data.sources import STDLIB, Source, source_of
 from elastic_train.data.tokenizer import Tokenizer
 from elastic_train.machine_limits import usable_memory
@@ -207,7 +207,9 @@ def _reads(answers: InitAnswers, config: RunConfig, found: Mapping[str, Source])
     for section, name in zip(sections, source_names(config), strict=True):
         source = found.get(section)
         if source is not None and (source.is_local or source.kind == "hub"):
-            yield f"reads {name}: {extent(source)}" if source.is_local else f"streams {extent(source)}"
+            yield (
+                f"reads {name}: {describe_source(source)}" if source.is_local else f"streams {describe_source(source)}"
+            )
 
 
 def _data(sources: list[SourceConfig]) -> Iterator[_Entry]:

@@ -96,8 +96,8 @@ def write_weights(run_dir: Location, out: Path, step: int | None = None, dtype: 
     from elastic_train.replica.weights.export import export
 
     exported = export(run_dir, out, step=step, dtype=dtype)
-    what = f"the model of step {exported.checkpoint.facts.step}, {size(exported.size)} in {exported.dtype}"
-    return [*(f"note: {note}" for note in (*exported.passed, *exported.inexact)), f"{out}: {what}"]
+    what = f"the model of step {exported.checkpoint.info.step}, {size(exported.size)} in {exported.dtype}"
+    return [*(f"note: {note}" for note in (*exported.skip_reasons, *exported.inexact)), f"{out}: {what}"]
 
 
 def _run_and_step(named: Location, step: int | None) -> tuple[Location, int | None]:

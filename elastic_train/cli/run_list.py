@@ -13,7 +13,7 @@ import click
 from elastic_train import lineage
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem
-from elastic_train.line_file import plain
+from elastic_train.line_file import to_json_value
 from elastic_train.observe.headline import held_out_fields
 from elastic_train.observe.messages import seconds
 from elastic_train.observe.status import lasts_until, read_controller, read_run_state
@@ -26,7 +26,7 @@ def show_runs(folder: Path, as_json: bool) -> None:
     """Print the runs in `folder`, the newest last."""
     runs = sorted(map(_described, _run_folders(folder)), key=lambda run: (run["started"] is None, run["started"]))
     if as_json:
-        click.echo(json.dumps(plain({"runs": runs})))
+        click.echo(json.dumps(to_json_value({"runs": runs})))
     elif not runs:
         click.echo(f"no runs in {folder}")
     else:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import click
 
 from elastic_train.config.errors import nearest
-from elastic_train.config.torchtitan_names import answer
+from elastic_train.config.torchtitan_names import old_name_error
 
 PROGRAM = "elastic-train"
 CONFIG_FLAGS = ("config", "config_file", "job.config_file", "c")
@@ -72,7 +72,7 @@ def foreign_flag(flag: str, arguments: Sequence[str], command: str) -> str | Non
         )
     if name in CONFIG_FLAGS:
         return f"CONFIG comes without a flag: {command_line(command, _value(name, arguments) or 'CONFIG')}"
-    known = answer(name)
+    known = old_name_error(name)
     return f"{flag}: {known}" if known else None
 
 

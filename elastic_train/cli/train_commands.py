@@ -140,7 +140,7 @@ def controller_job(config: Path, run_dir: Path, resume: Location | None) -> int:
     from elastic_train.clock import SystemClock
     from elastic_train.orchestrator.orphan_wait import await_orphans
     from elastic_train.orchestrator.resume import without_load_step
-    from elastic_train.orchestrator.submit import TimeLimit, next_job_run, queue_again
+    from elastic_train.orchestrator.submit import TimeLimit, next_job_run, requeue
 
     limit = TimeLimit()
     limit.listen()
@@ -159,7 +159,7 @@ def controller_job(config: Path, run_dir: Path, resume: Location | None) -> int:
         loaded = replace(loaded, config=without_load_step(loaded.config))
     code = _train(loaded, config.stem, job_run.run_dir, job_run.resume, job_run.job)
     if code == INTERRUPTED and limit.is_over():
-        click.echo(queue_again(loaded.config, job_run))
+        click.echo(requeue(loaded.config, job_run))
     return code
 
 
@@ -167,18 +167,18 @@ def _has_finished(run_dir: Location, config: RunConfig) -> bool:
     """Return whether a run has trained to the end."""
     from elastic_train.orchestrator.checkpoint_history import checkpoint_folder
     from elastic_train.replica.checkpoint.storage import checkpoints_in, valid_checkpoints
-    from elastic_train.run_log import after_events
+    from elastic_train.run_log import read_events_state
     from elastic_train.run_state import RunState
 
-    if isinstance(run_dir, Path) and after_events(run_dir, RunState).status == "succeeded":
+    if isinstance(run_dir, Path) and read_events_state(run_dir, RunState).status == "succeeded":
         return True
     # The controller was stopped at the very end, or its log has gone with its machine. No run can resume from a
     # checkpoint of the last step.
     folder = checkpoint_folder(run_dir, config.checkpoint.folder)
     if all(step < config.training.steps for step, _ in checkpoints_in(folder)):
         return False
-    newest = next(valid_checkpoints(folder, [], whole=False), None)
-    return newest is not None and newest.facts.step >= config.training.steps
+    newest = next(valid_checkpoints(folder, [], full=False), None)
+    return newest is not None and newest.info.step >= config.training.steps
 
 
 def _train(
@@ -243,8 +243,8 @@ def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None) ->
 
 def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | None) -> tuple[RunConfig, list[str]]:
     """Refuse the data or the resume that the run would refuse, and return the config and notes that it would have."""
-    from elastic_train.data.resumed_data import continued, tokens_read
-    from elastic_train.data.run_data import settle
+    from elastic_train.data.resumed_data import resume_data, tokens_read
+    from elastic_train.data.run_data import pin_data
     from elastic_train.orchestrator.resume import refuse_step_without_run, resumption
     from elastic_train.orchestrator.run_folder import refuse_taken
     from elastic_train.orchestrator.store_runs import require_store
@@ -262,12 +262,12 @@ def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | 
     require_store(config, writes=False)
     config, checkpoint, notes = resumption(config, resume)
     refuse_taken(run_dir)
-    data, remarks = continued(config, settle(config), checkpoint.path, checkpoint.facts.origin)
+    data, remarks = resume_data(config, pin_data(config), checkpoint.path, checkpoint.info.origin)
 
     from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 
     tokens = tokens_read(config, data, checkpoint.path, tensor_reader(checkpoint.path))
-    resumed = Resumed(data, checkpoint.facts.step, tokens)
+    resumed = Resumed(data, checkpoint.info.step, tokens)
     return config, [*input_notes(config, resumed), *notes, *remarks]
 
 

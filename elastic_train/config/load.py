@@ -43,7 +43,7 @@ from elastic_train.config.torchtitan_names import (
     RENAMED,
     SECTIONS,
     Renamed,
-    answer,
+    old_name_error,
 )
 from elastic_train.config.validation_checks import names_dataset
 from elastic_train.store_path import Location, StorePath
@@ -252,7 +252,7 @@ def unknown(key: str, *, is_section: bool = False) -> str:
     if is_section:
         found = nearest(key, sections())
         return f"[{key}] is not a known section" + (f", did you mean [{found}]?" if found else "")
-    if known := answer(key):
+    if known := old_name_error(key):
         return known
     # Never suggest an unsupported key, however similar its name.
     found = nearest(key, [name for name in keys() if name not in UNSUPPORTED])

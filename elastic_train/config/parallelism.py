@@ -230,7 +230,7 @@ def _experts(config: RunConfig) -> Iterator[Problem]:
         )
 
 
-def lacking(config: RunConfig, *, accelerated: bool) -> str:
+def machine_problem(config: RunConfig, *, accelerated: bool) -> str:
     """Return why this machine cannot run the config's model in its layout; empty if it can.
 
     Args:

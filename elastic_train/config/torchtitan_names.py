@@ -128,7 +128,7 @@ FAULT_TOLERANCE_MODULE = "torchtitan.components.ft.config"
 """``job.custom_config_module`` of torchtitan 0.2's own fault-tolerance files: it made [fault_tolerance] known there."""
 
 
-def answer(name: str) -> str:
+def old_name_error(name: str) -> str:
     """Return the error message for a renamed or removed name used as a flag; empty for any other name."""
     if name in RENAMED:
         return f"{name} is {RENAMED[name].key} now"

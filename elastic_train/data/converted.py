@@ -365,7 +365,7 @@ def reading(source: Source, progress: Progress) -> Iterator[Source]:
         yield _with_its_files(source)
         return
     try:
-        with read_monitor.current().remote(source.name), reporting_waits(progress):
+        with read_monitor.current().wait_for_remote(source.name), reporting_waits(progress):
             whole = _with_its_files(source)
             try:
                 yield whole

@@ -51,7 +51,7 @@ def patiently(source: str, read: Callable[[], T], *, patient: bool = True, first
             error if not ``patient``.
     """
     pause = first_pause_s
-    with read_monitor.current().remote(source):
+    with read_monitor.current().wait_for_remote(source):
         while True:
             try:
                 return read()
@@ -59,7 +59,7 @@ def patiently(source: str, read: Callable[[], T], *, patient: bool = True, first
                 trouble = _transient(error)
                 if not patient or trouble is None:
                     raise
-                read_monitor.current().retried(source, reason_of(trouble))
+                read_monitor.current().report_retry(source, reason_of(trouble))
             # Add jitter, so that readers that failed together do not retry together.
             time.sleep(pause * random.uniform(0.5, 1.0))
             pause = min(2 * pause, _LONGEST_PAUSE_S)

@@ -26,13 +26,13 @@ from elastic_train.data.sequences import holdout_note, split_sequences
 from elastic_train.data.sources import (
     Source,
     check_source,
+    find_training_sources,
     first_texts,
     mistyped_path_warning,
     name_bad_encodings,
     source_of,
     spread_files,
     texts_in,
-    training_sources_found,
 )
 from elastic_train.data.token_files import check_token_files, describe
 from elastic_train.data.tokenizer import Tokenizer
@@ -61,7 +61,7 @@ def check_inputs(config: RunConfig, *, resumes: bool = False) -> list[str]:
     Raises:
         EnvironmentProblem: one of them cannot be used.
     """
-    training, notes = training_sources_found(config), list[str]()
+    training, notes = find_training_sources(config), list[str]()
     for source in training:
         check_source(source)
     sources = list(training)

@@ -396,7 +396,7 @@ def training_loader(config: RunConfig, data: RunData | None, *, slot: int) -> El
     """Return the config for the replica in ``slot``. Without ``data`` it is found by its names, and not shuffled."""
     training = config.training
     return ElasticDataLoader.Config(
-        sources=(data.brief() if data else found_data(config)).training,
+        sources=(data.without_files() if data else found_data(config)).training,
         virtual_shards=training.dataloader.virtual_shards,
         ahead=_STEPS_AHEAD * tokens_of_step(config) // (training.seq_len * config.data_parallel_degree),
         pin_memory=training.dataloader.pin_memory,
@@ -408,7 +408,7 @@ def training_loader(config: RunConfig, data: RunData | None, *, slot: int) -> El
 
 def held_out_loader(config: RunConfig, data: RunData | None) -> ElasticDataLoader.Config:
     """Return the config for evaluations, in which one replica reads all of the data, one source at a time."""
-    validation, data = config.validation, data.brief() if data else found_data(config)
+    validation, data = config.validation, data.without_files() if data else found_data(config)
     held_out = data.validation is None
     return ElasticDataLoader.Config(
         sources=data.training if data.validation is None else (data.validation,),

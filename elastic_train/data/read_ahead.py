@@ -92,10 +92,10 @@ class ReadAhead(Generic[T]):
     def _wait_for_hub(self) -> None:
         """Count as waiting for a data hub as long as the thread does."""
         monitor, hub, told = read_monitor.current(), self._monitor.awaited, ""
-        with monitor.remote(hub):
+        with monitor.wait_for_remote(hub):
             while self._monitor.awaited and not self._ready:
                 if self._monitor.error != told:
-                    monitor.retried(hub, told := self._monitor.error)
+                    monitor.report_retry(hub, told := self._monitor.error)
                 self._changed.wait()
 
 
@@ -112,26 +112,26 @@ class _ThreadMonitor(read_monitor.ReadMonitor):
         self.error = ""
         """Why that hub has failed last."""
 
-    def reading(self, record: str) -> None:
+    def report_reading(self, record: str) -> None:
         if record in self._process.suspects:
             # The step may have caused the first death. It does not compute now, so a second one is the record's fault.
-            self._process.reading("")
+            self._process.report_reading("")
             self._wait_until_wanted()
-        self._process.reading(record)
+        self._process.report_reading(record)
 
-    def passed_over(self, record: str) -> None:
-        self._process.passed_over(record)
+    def report_skipped(self, record: str) -> None:
+        self._process.report_skipped(record)
 
     @contextmanager
-    def remote(self, source: str) -> Iterator[None]:
-        self._process.reading("")
+    def wait_for_remote(self, source: str) -> Iterator[None]:
+        self._process.report_reading("")
         self._tell(source, "")
         try:
             yield
         finally:
             self._tell("", "")
 
-    def retried(self, source: str, error: str) -> None:
+    def report_retry(self, source: str, error: str) -> None:
         self._tell(source, error)
 
     def _tell(self, awaited: str, error: str) -> None:

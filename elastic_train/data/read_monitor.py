@@ -18,22 +18,22 @@ class ReadMonitor:
     suspects: frozenset[str] = frozenset()
     """Records at which a process has died. They are not read ahead."""
 
-    def reading(self, record: str) -> None:
+    def report_reading(self, record: str) -> None:
         """Report the record being parsed or tokenized, ``<file>, record <number>`` counted from 1; empty: none.
 
         Call it again with an empty name after the record, but not on an exception: the failure of the rank takes the
         record from here. It costs about a microsecond.
         """
 
-    def passed_over(self, record: str) -> None:
+    def report_skipped(self, record: str) -> None:
         """Report that the reader skipped a record of ``skipped``."""
 
     @contextmanager
-    def remote(self, source: str) -> Iterator[None]:
+    def wait_for_remote(self, source: str) -> Iterator[None]:
         """Wrap a read from a data hub. Inside, the rank counts as waiting and not as hanging."""
         yield
 
-    def retried(self, source: str, error: str) -> None:
+    def report_retry(self, source: str, error: str) -> None:
         """Report that a read inside ``remote`` failed and will be retried."""
 
 
@@ -61,7 +61,7 @@ def begin_record(record: str) -> bool:
     """Report that a reader has come to a record, and return whether to read it."""
     monitor = current()
     if record in monitor.skipped:
-        monitor.passed_over(record)
+        monitor.report_skipped(record)
         return False
-    monitor.reading(record)
+    monitor.report_reading(record)
     return True

@@ -26,7 +26,7 @@ _SAME_DATA = "give it the same data, or name both in [[training.sources]]"
 _NOTED_MISS = 0.02
 
 
-def continued(
+def resume_data(
     config: RunConfig, data: RunData, checkpoint: Location, origin: Mapping[str, Any]
 ) -> tuple[RunData, list[str]]:
     """Return the data of a resumed run, and remarks. A source has only the files that the checkpoint's positions count.

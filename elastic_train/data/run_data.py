@@ -18,7 +18,7 @@ from elastic_train.data.corpus import corpus_name, tokenizer_folder
 from elastic_train.data.file_ranges import place_of
 from elastic_train.data.folder_listing import DataFile, sampled, size_text
 from elastic_train.data.selection import TEXT_COLUMN, Selection
-from elastic_train.data.sources import Source, source_of, training_sources_found
+from elastic_train.data.sources import Source, find_training_sources, source_of
 from elastic_train.data.tokenizer import Tokenizer, stored_template
 from elastic_train.store_path import Location
 
@@ -28,7 +28,7 @@ DATA_FILE = "data.json"
 
 @dataclass(frozen=True, kw_only=True)
 class RunData:
-    """A run's datasets and tokenizer. Every host gets them; ranks get them without the file lists (``brief``)."""
+    """A run's datasets and tokenizer. Every host gets them; ranks get them without the file lists (``without_files``)."""
 
     training: tuple[Source, ...]
     """In the order of their shards in the table of positions. A resume adds sources at the end."""
@@ -49,10 +49,10 @@ class RunData:
         """Return the template of its conversations; empty if it has none."""
         return next((source.chat_template for source in self.sources if source.is_chat), "")
 
-    def brief(self) -> RunData:
+    def without_files(self) -> RunData:
         """Return the data without the lists of files, which a prepared host has in its cache."""
-        validation = None if self.validation is None else self.validation.brief()
-        return replace(self, training=tuple(source.brief() for source in self.training), validation=validation)
+        validation = None if self.validation is None else self.validation.without_files()
+        return replace(self, training=tuple(source.without_files() for source in self.training), validation=validation)
 
 
 def found_data(config: RunConfig) -> RunData:
@@ -62,13 +62,13 @@ def found_data(config: RunConfig) -> RunData:
         EnvironmentProblem: there is none that can be read.
     """
     return RunData(
-        training=tuple(replace(source, holdout=config.validation.holdout) for source in training_sources_found(config)),
+        training=tuple(replace(source, holdout=config.validation.holdout) for source in find_training_sources(config)),
         validation=source_of(config.validation) if names_held_out_data(config) else None,
         seq_len=config.training.seq_len,
     )
 
 
-def settle(config: RunConfig) -> RunData:
+def pin_data(config: RunConfig) -> RunData:
     """Find the data that a config names, read a little of each file so that a change will show, and fix its order.
 
     Raises:
@@ -130,13 +130,13 @@ def with_files(source: Source, files: Sequence[DataFile]) -> Source:
     return replace(source, files=tuple(files), key=f"{content.hexdigest()}-{times.hexdigest()}")
 
 
-def remarks(data: RunData) -> list[str]:
+def data_notes(data: RunData) -> list[str]:
     """Return a line for each dataset of local files or on the hub: how much is read, or which revision."""
     told = [source for source in data.sources if source.is_local or source.kind == "hub"]
-    return [f"{source.selection.key} reads {extent(source)}" for source in told]
+    return [f"{source.selection.key} reads {describe_source(source)}" for source in told]
 
 
-def extent(source: Source) -> str:
+def describe_source(source: Source) -> str:
     """Describe a dataset: size and ignored files if it is local, the revision if it is on the hub."""
     if source.kind == "hub":
         revision = f"revision {source.key}" if source.key else "whatever revision the hub then has"
@@ -151,7 +151,7 @@ def to_json(data: RunData) -> str:
     """Return the content of ``DATA_FILE``: one line for each file."""
     datasets = []
     for source in data.sources:
-        about = {key: value for key, value in asdict(source.brief()).items() if key != "files"}
+        about = {key: value for key, value in asdict(source.without_files()).items() if key != "files"}
         files = ",\n".join(map(json.dumps, source.files))
         datasets.append(f'{json.dumps(about)[:-1]}, "files": [\n{files}]}}')
     tokenizer = None if data.tokenizer is None else asdict(data.tokenizer)

@@ -129,12 +129,12 @@ class Source:
         """Return where its files are."""
         return [place_of(file.place(self.path)) for file in self.files]
 
-    def brief(self) -> Source:
+    def without_files(self) -> Source:
         """Return the dataset without the list of its files."""
         return replace(self, files=())
 
 
-def training_sources_found(config: RunConfig) -> list[Source]:
+def find_training_sources(config: RunConfig) -> list[Source]:
     """Find each source of the training data, with its weights. Raises as ``find_source`` does."""
     return [
         replace(source_of(settings, section), weights=settings.weights)

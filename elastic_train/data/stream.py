@@ -187,7 +187,7 @@ class ShardStream:
             positions += range(first, first + stop - self._at)
             self._at = stop
             last = run
-        read_monitor.current().reading("")
+        read_monitor.current().report_reading("")
         if not inputs:
             return None
         self._position = replace(last.position(stop), samples=self._position.samples + 1)
@@ -234,7 +234,7 @@ class ShardStream:
             behind, found = 0, True
         if not found and (piece or offset):
             # Skipping the record would hide that the data has changed.
-            read_monitor.current().reading("")
+            read_monitor.current().report_reading("")
             raise _changed(replace(document.at, piece=piece, offset=offset), f"in {document.name}, which is shorter")
 
     def _runs_of_text(self, document: Document, text: str, piece: int) -> Iterator[_Run]:
@@ -245,7 +245,7 @@ class ShardStream:
                 yield _Run([*held[1], tokens[0]], document.at, held[0], number, opens)
                 opens = False
                 # A sample may have ended in between.
-                read_monitor.current().reading(document.name)
+                read_monitor.current().report_reading(document.name)
             held = number, tokens
         if held is not None:
             yield _Run(held[1], document.at, held[0], None, opens)

@@ -46,7 +46,7 @@ class _Retries(read_monitor.ReadMonitor):
     def __init__(self, progress: Callable[[str], None]) -> None:
         self._progress = progress
 
-    def retried(self, source: str, error: str) -> None:
+    def report_retry(self, source: str, error: str) -> None:
         self._progress(f"data: {source} does not answer, and is tried again: {error}")
 
 

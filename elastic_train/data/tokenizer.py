@@ -94,7 +94,7 @@ class Tokenizer:
         digest = xxhash.xxh3_128()
         for name in (vocabulary_file.name, "merges.txt"):
             if (folder / name).is_file():
-                digest.update(cleaned(folder / name).encode())
+                digest.update(cleaned_text(folder / name).encode())
         digest.update(json.dumps([settings, sorted(map(str, added.items()))]).encode())
         return cls(folder=str(folder), digest=digest.hexdigest(), size=size, bos=settings["bos_token"], eos=eos)
 
@@ -108,13 +108,13 @@ def copy_tokenizer(source: Path, target: Path, *, chat_template: bool = True) ->
     target.mkdir(exist_ok=True)
     for name in _FILES:
         if (source / name).is_file() and (chat_template or name != _TEMPLATE):
-            (target / name).write_bytes(cleaned(source / name).encode())
+            (target / name).write_bytes(cleaned_text(source / name).encode())
     config = {key: value for key, value in completed_config(source).items() if chat_template or key != "chat_template"}
     # In ASCII, since torchtitan reads it in the locale's encoding.
     (target / _CONFIG).write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
 
 
-def cleaned(file: Path) -> str:
+def cleaned_text(file: Path) -> str:
     """Return the content of a tokenizer's file as a run uses it."""
     text = _text(file)
     if file.name != _FAST or not _UNWANTED.search(text):

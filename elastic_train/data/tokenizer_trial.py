@@ -10,7 +10,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.tokenizer import cleaned, completed_config, conversion_advice, copy_tokenizer, special_tokens
+from elastic_train.data.tokenizer import (
+    cleaned_text,
+    completed_config,
+    conversion_advice,
+    copy_tokenizer,
+    special_tokens,
+)
 
 if TYPE_CHECKING:
     import tokenizers
@@ -105,14 +111,14 @@ def load_tokenizer(folder: Path) -> tokenizers.Tokenizer:
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
     if (folder / "tokenizer.json").is_file():
-        tokenizer = Tokenizer.from_str(cleaned(folder / "tokenizer.json"))
+        tokenizer = Tokenizer.from_str(cleaned_text(folder / "tokenizer.json"))
     else:
         if (folder / "vocab.json").is_file():
-            vocabulary = json.loads(cleaned(folder / "vocab.json"))
+            vocabulary = json.loads(cleaned_text(folder / "vocab.json"))
         else:
-            lines = cleaned(folder / "vocab.txt").split("\n")
+            lines = cleaned_text(folder / "vocab.txt").split("\n")
             vocabulary = {line.strip(): number for number, line in enumerate(lines) if line.strip()}
-        lines = cleaned(folder / "merges.txt").split("\n") if (folder / "merges.txt").is_file() else []
+        lines = cleaned_text(folder / "merges.txt").split("\n") if (folder / "merges.txt").is_file() else []
         pairs = [line.split() for line in lines if not line.startswith("#version")]
         tokenizer = Tokenizer(models.BPE(vocabulary, [(pair[0], pair[1]) for pair in pairs if len(pair) > 1]))
         tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)

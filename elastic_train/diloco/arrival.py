@@ -14,10 +14,14 @@ class Arrival:
     """One rank's estimate of when its peers reach their sync. A wrong one costs a wait, on either side."""
 
     def __init__(
-        self, interval: Interval, control: ReplicaGroup, peers: Peers, monotonic: Callable[[], float] = time.monotonic
+        self,
+        interval: Interval,
+        replica_group: ReplicaGroup,
+        peers: Peers,
+        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._interval = interval
-        self._control = control
+        self._replica_group = replica_group
         self._peers = peers
         self._monotonic = monotonic
         self._asks_at = (-1, 0.0)
@@ -25,7 +29,7 @@ class Arrival:
 
     def is_near(self) -> bool:
         """Return whether the peers would arrive during another inner step. Every rank must call this."""
-        return bool(self._control.broadcast([int(self._control.rank == 0 and self._is_near())]).wait()[0])
+        return bool(self._replica_group.broadcast([int(self._replica_group.rank == 0 and self._is_near())]).wait()[0])
 
     def _is_near(self) -> bool:
         outer_step, now = self._interval.outer_step, self._monotonic()

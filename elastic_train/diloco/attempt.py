@@ -20,7 +20,7 @@ from elastic_train.diloco.engine import FaultHook, IncompatibleReplica
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
-from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
+from elastic_train.diloco.reduce import ErrorFeedback, PeerGroup, Reducer
 from elastic_train.diloco.votes_and_weights import (
     Excess,
     MemberReport,
@@ -122,7 +122,7 @@ class AttemptRunner:
         fragments: Sequence[FlatFragment],
         weighting: str,
         bucket_bytes: int,
-        at_point: FaultHook,
+        on_fault_point: FaultHook,
         guard: Callable[[list[MemberReport]], None],
         on_quorum: Callable[[int, Sequence[MemberReport]], None],
     ) -> None:
@@ -139,11 +139,11 @@ class AttemptRunner:
         self._fragments = fragments
         self._weighting = weighting
         self._averager = Averager(reducer, bucket_bytes)
-        self._at_point = at_point
+        self._at_point = on_fault_point
         self._guard = guard
         self._on_quorum = on_quorum
 
-    def run(self, mine: Contribution, feedback: Feedback | None) -> AttemptResult:
+    def run(self, mine: Contribution, feedback: ErrorFeedback | None) -> AttemptResult:
         """Take the requested quorum, exchange reports and data, and compute the candidate."""
         attempted = AttemptResult()
         try:
@@ -165,7 +165,7 @@ class AttemptRunner:
         assert attempted.formed is not None
         self._count.see(attempted.formed)
         row = replace(mine.row, id_base=self._count.base)
-        attempted.rows = [MemberReport.from_ints(ints) for ints in self._wire.gather_rows(row.to_ints())]
+        attempted.rows = [MemberReport.from_ints(ints) for ints in self._wire.gather_ints(row.to_ints())]
         # Include the incarnation, because torchft's replica id survives a restart.
         self._wire.names = tuple(f"{row.slot}.{row.incarnation}" for row in attempted.rows)
         number = self._count.agree([row.id_base for row in attempted.rows])
@@ -184,7 +184,7 @@ class AttemptRunner:
         self._guard(attempted.rows)
         self._on_quorum(number, attempted.rows)
 
-    def _reduce(self, mine: Contribution, feedback: Feedback | None, attempted: AttemptResult) -> None:
+    def _reduce(self, mine: Contribution, feedback: ErrorFeedback | None, attempted: AttemptResult) -> None:
         # A member that is behind is due for another fragment. It sends zeros for the participants' fragment.
         fragment = self._fragments[attempted.newest % len(self._fragments)]
         counted = [status is MemberStatus.OK for status in attempted.statuses]
@@ -228,11 +228,11 @@ class StoredGradient:
         stored, start = self._buffer[: fragment.numel], fragment.buffers_start
         if start < fragment.numel:
             # The buffers cannot wait for the thread: torchtitan moves the experts' bias before ``finish`` is called.
-            fragment.pseudo_gradient(stored[start:], start)
+            fragment.write_pseudo_gradient(stored[start:], start)
 
         def compute() -> None:
             with side_stream(fragment.parameter_device if stored.is_cpu else stored.device):
-                fragment.pseudo_gradient(stored[:start])
+                fragment.write_pseudo_gradient(stored[:start])
 
         self._computing = self._thread.submit(compute)
         return stored

@@ -19,7 +19,7 @@ from elastic_train.diloco.arithmetic import CandidatePiece, outer_step
 from elastic_train.diloco.compress import Scratch
 from elastic_train.diloco.outer_optimizer import PLAIN_MEAN, OuterOptimizer
 from elastic_train.diloco.outer_state import Difference, FlatFragment, OuterState, state_hash
-from elastic_train.diloco.reduce import Bucket, Feedback, Reducer
+from elastic_train.diloco.reduce import Bucket, ErrorFeedback, Reducer
 
 T = TypeVar("T")
 
@@ -42,7 +42,7 @@ class Averager:
         weights: Sequence[float],
         *,
         stored: torch.Tensor | None = None,
-        feedback: Feedback | None = None,
+        feedback: ErrorFeedback | None = None,
         after_first: Callable[[], None] = lambda: None,
     ) -> CandidateWriter:
         """Average a fragment's pseudo-gradient with all members, and write its candidate.
@@ -176,7 +176,7 @@ class CandidateWriter:
         if device.type == "cpu":
             bucket.fill(self._fragment.differences(values, span.start))
         else:
-            self._fragment.pseudo_gradient(values, span.start, anchor=before.anchor)
+            self._fragment.write_pseudo_gradient(values, span.start, anchor=before.anchor)
             bucket.fill([Difference(values)])
 
     def step(self, outer: OuterOptimizer, bucket: Bucket) -> None:

@@ -85,11 +85,11 @@ class CommitProtocol:
         self,
         *,
         slot: int,
-        control: ReplicaGroup,
+        replica_group: ReplicaGroup,
         wire: PeerGroup,
         attempt_log: AttemptLog,
         peers: Peers,
-        at_point: FaultHook,
+        on_fault_point: FaultHook,
         alive: Callable[[], None],
         doubt_timeout_s: float,
         combine: Callable[[list[int]], int],
@@ -99,11 +99,11 @@ class CommitProtocol:
             combine: the hash of the replica's whole candidate, from its ranks' parts in rank order.
         """
         self._slot = slot
-        self._control = control
+        self._replica_group = replica_group
         self._wire = wire
         self._attempt_log = attempt_log
         self._peers = peers
-        self._at_point = at_point
+        self._at_point = on_fault_point
         self._alive = alive
         self._pause = threading.Event()
         self._doubt_timeout_s = doubt_timeout_s
@@ -123,9 +123,9 @@ class CommitProtocol:
         attempt = (
             f"{attempted.formed.key:x}.{attempted.newest + 1}" if has_reports and attempted.formed is not None else None
         )
-        if attempt is not None and status is MemberStatus.OK and self._control.rank == 0:
+        if attempt is not None and status is MemberStatus.OK and self._replica_group.rank == 0:
             self._attempt_log.open(attempt)
-        rows = self._control.gather([int(attempted.complete), part, _fingerprint(attempted)])
+        rows = self._replica_group.gather([int(attempted.complete), part, _fingerprint(attempted)])
         whole = all(row[0] for row in rows) and len({row[2] for row in rows}) == 1
         yes = whole and status is MemberStatus.OK
         candidate = self._combine([row[1] for row in rows])
@@ -133,7 +133,7 @@ class CommitProtocol:
             self._record(attempt if status is MemberStatus.OK else None, AttemptLog.novote)
         choice = VoteChoice.YES if yes else VoteChoice.ABSTAIN if whole else VoteChoice.NO
         votes, result = self._vote(attempted, Vote(choice=choice, candidate=candidate if yes else 0))
-        seen = self._control.gather(
+        seen = self._replica_group.gather(
             [int(result is wanted) for wanted in (VoteResult.PASSED, VoteResult.REFUSED, VoteResult.MISMATCH)]
         )
         passed, refused, mismatch = (any(row[i] for row in seen) for i in range(3))
@@ -154,7 +154,7 @@ class CommitProtocol:
         if mismatch:
             self._record(attempt, AttemptLog.aborted)
             mine = bool(votes) and self._slot in minority(votes, [row.slot for row in attempted.rows])
-            in_minority = any(row[0] for row in self._control.gather([int(mine)]))
+            in_minority = any(row[0] for row in self._replica_group.gather([int(mine)]))
             why = "replicas computed different candidates from the same data"
             return CommitResult(commit_outcome=CommitOutcome.MISMATCH, why=why, in_minority=in_minority)
         if refused:
@@ -171,7 +171,7 @@ class CommitProtocol:
             return [], None
         self._at_point("vote")
         try:
-            votes = [Vote.from_ints(row) for row in self._wire.gather_rows(mine.to_ints())]
+            votes = [Vote.from_ints(row) for row in self._wire.gather_ints(mine.to_ints())]
         except ExchangeError:
             self._wire.abort()
             return [], None
@@ -184,7 +184,7 @@ class CommitProtocol:
         outcome = Resolution.UNSETTLED
         # Stagger the timeouts, so that the last replica to give up keeps the state.
         timeout_s = self._doubt_timeout_s * (1 + place / 4)
-        if self._control.rank == 0:
+        if self._replica_group.rank == 0:
             incarnations = {
                 row.slot: row.incarnation
                 for row, status in zip(rows, statuses, strict=True)
@@ -201,7 +201,7 @@ class CommitProtocol:
                 monotonic=time.monotonic,
                 wait=self._wait,
             )
-        while (code := self._control.broadcast([_OUTCOMES.index(outcome)]).wait()[0]) == _NOT_YET:
+        while (code := self._replica_group.broadcast([_OUTCOMES.index(outcome)]).wait()[0]) == _NOT_YET:
             self._alive()
         outcome = _OUTCOMES[code]
         if outcome is Resolution.UNSETTLED:
@@ -223,18 +223,18 @@ class CommitProtocol:
 
     def _wait(self, seconds: float) -> None:
         """Pause between two polls on rank 0. The broadcast keeps the other ranks waiting."""
-        self._control.broadcast([_NOT_YET]).wait()
+        self._replica_group.broadcast([_NOT_YET]).wait()
         self._alive()
         self._pause.wait(seconds)
 
     def _record(self, attempt: str | None, what: Callable[[AttemptLog, str], None]) -> None:
-        if attempt is not None and self._control.rank == 0:
+        if attempt is not None and self._replica_group.rank == 0:
             what(self._attempt_log, attempt)
 
 
-def failure_reason(control: ReplicaGroup, attempted: AttemptResult, decided: CommitResult) -> tuple[bool, str]:
+def failure_reason(replica_group: ReplicaGroup, attempted: AttemptResult, decided: CommitResult) -> tuple[bool, str]:
     """Return whether the guard stopped the attempt (the same on all ranks), and the failure's message."""
-    guarded = control.broadcast([int(isinstance(attempted.error, LiveMemberMissing))]).wait()[0]
+    guarded = replica_group.broadcast([int(isinstance(attempted.error, LiveMemberMissing))]).wait()[0]
     return bool(guarded), decided.why if attempted.error is None else str(attempted.error)
 
 
@@ -247,7 +247,9 @@ def _fingerprint(attempted: AttemptResult) -> int:
 class CommittedState:
     """One rank's outer state, its hashes (signed 64-bit integers), and the members that committed it."""
 
-    def __init__(self, fragments: Sequence[FlatFragment], control: ReplicaGroup, *, quorums_before: int = 0) -> None:
+    def __init__(
+        self, fragments: Sequence[FlatFragment], replica_group: ReplicaGroup, *, quorums_before: int = 0
+    ) -> None:
         """All ranks of a replica must construct it together.
 
         Args:
@@ -265,7 +267,7 @@ class CommittedState:
         self.recent = RecentSyncs(len(fragments))
         self._hashes = [0 if fragment.began_blank else fragment.committed.hash() for fragment in fragments]
         self._staged: list[int] = []
-        self.state_hash = combine([row[0] for row in control.gather([self.rank_hash])])
+        self.state_hash = combine([row[0] for row in replica_group.gather([self.rank_hash])])
         """Hash of the whole replica's current state, the same on all replicas."""
 
     @property

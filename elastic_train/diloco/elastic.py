@@ -29,7 +29,7 @@ from elastic_train.diloco.grace import EmptyInterval, Pacer
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.interval import Interval, Trained
-from elastic_train.diloco.next_groups import NextGroups
+from elastic_train.diloco.next_groups import GroupPlanner
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
 from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, PeerState
@@ -59,7 +59,7 @@ class ElasticEngine(OuterSync):
         config: DilocoConfig,
         schedule: OuterSchedule,
         fragments: Sequence[FlatFragment],
-        control: ReplicaGroup,
+        replica_group: ReplicaGroup,
         group: Group,
         make_quorum_request: Callable[[], QuorumRequest],
         hooks: TrainerHooks,
@@ -67,7 +67,7 @@ class ElasticEngine(OuterSync):
         memory: SharedMemory | None = None,
         recent: RecentSyncs | None = None,
         registry: RegistryClient | None = None,
-        next_groups: NextGroups | None = None,
+        group_planner: GroupPlanner | None = None,
     ) -> None:
         """
         Args:
@@ -77,38 +77,38 @@ class ElasticEngine(OuterSync):
             memory: holds ``fragments`` and the snapshots for the next incarnation. None: use ordinary memory.
             recent: the syncs before the checkpoint that it starts from.
             registry: this rank's client of ``identity.registry``; None: make one.
-            next_groups: prepares ``group``'s next set-ups, for a joiner since before its state; None: make one.
+            group_planner: prepares ``group``'s next set-ups, for a joiner since before its state; None: make one.
         """
         self._identity = identity
         self._config = config
-        self._control = control
+        self._replica_group = replica_group
         self._make_quorum_request = make_quorum_request
         self._hooks = hooks
         self._sync_events = sync_events
         self._interval = Interval(schedule)
-        self._committed_state = CommittedState(fragments, control, quorums_before=identity.quorums_before)
+        self._committed_state = CommittedState(fragments, replica_group, quorums_before=identity.quorums_before)
         if recent is not None:
             self._committed_state.recent = recent
         registry = registry or RegistryClient(identity.registry, identity.token, tls=identity.tls)
-        self._next_groups = next_groups or NextGroups(
+        self._group_planner = group_planner or GroupPlanner(
             group.prepared,
             registry,
             member=(identity.slot, identity.incarnation),
-            rank=control.rank,
+            rank=replica_group.rank,
             host=identity.host,
             is_enabled=config.prepare_groups,
         )
         attempt_log = AttemptLog()
         self._peers = Peers(
             identity.slot,
-            control.rank,
+            replica_group.rank,
             registry,
             PeerClient(identity.token, channel_device=identity.channel_device, tls=identity.tls),
             transfers=identity.transfers,
             incarnation=identity.incarnation,
             host=identity.host,
         )
-        self._peer_endpoint = PeerEndpoint(identity, control, registry, attempt_log, sync_events, memory)
+        self._peer_endpoint = PeerEndpoint(identity, replica_group, registry, attempt_log, sync_events, memory)
         self._publisher = SnapshotPublisher(
             self._peer_endpoint.server,
             fragments,
@@ -117,9 +117,9 @@ class ElasticEngine(OuterSync):
             memory=memory,
             on_shown=self._peer_endpoint.holds,
         )
-        self._waiter = QuorumWaiter(control, lambda: self._peers.newest(self.outer_step + 1), self._waiting)
+        self._waiter = QuorumWaiter(replica_group, lambda: self._peers.newest(self.outer_step + 1), self._waiting)
         self._healer = Healer(
-            control=control,
+            replica_group=replica_group,
             peers=self._peers,
             committed_state=self._committed_state,
             interval=self._interval,
@@ -127,20 +127,22 @@ class ElasticEngine(OuterSync):
             hooks=hooks,
             sync_events=sync_events,
             timeout_s=identity.transfers.timeout_s,
-            remains=memory.remains if memory is not None else None,
+            remains=memory.previous_snapshot if memory is not None else None,
         )
         self._pacer: Pacer | None = None
         if config.grace_s is not None:
-            self._pacer = Pacer(config.grace_s, self._interval, control, self._peers, self._peer_endpoint)
-        self._guard = (MajorityGuard if self._pacer else MemberGuard)(self._committed_state, self._peers, control.rank)
+            self._pacer = Pacer(config.grace_s, self._interval, replica_group, self._peers, self._peer_endpoint)
+        self._guard = (MajorityGuard if self._pacer else MemberGuard)(
+            self._committed_state, self._peers, replica_group.rank
+        )
         self._phases = SyncPhases(
             identity,
             config=config,
             interval=self._interval,
             committed_state=self._committed_state,
-            control=control,
+            replica_group=replica_group,
             group=group,
-            next_groups=self._next_groups,
+            group_planner=self._group_planner,
             peers=self._peers,
             peer_endpoint=self._peer_endpoint,
             attempt_log=attempt_log,
@@ -155,10 +157,10 @@ class ElasticEngine(OuterSync):
         """A quorum request is pending in mid-interval. The interval ends with the last step before the quorum."""
         self._trains_first = False
         """This joiner becomes a member only after its first inner step, which would end after its peers' arrival."""
-        self._arrival = Arrival(self._interval, control, self._peers)
+        self._arrival = Arrival(self._interval, replica_group, self._peers)
         self._ahead: PeerState | None = None
         self._fences = Fences(
-            control=control,
+            replica_group=replica_group,
             committed_state=self._committed_state,
             interval=self._interval,
             phases=self._phases,
@@ -197,19 +199,19 @@ class ElasticEngine(OuterSync):
         self._phases.open(self._make_quorum_request())
 
     def enter(self) -> None:
-        self._peer_endpoint.register_within(self._config.quorum_timeout_s, self._hooks.alive)
+        self._peer_endpoint.register_within(self._config.quorum_timeout_s, self._hooks.on_alive)
         self.settled()
 
     def join(self) -> Sync:
         # A replica that was late at the cold start is a member already. Its peers must not wait for its transfer.
         self._phases.close(JoinStage.BUILDING)
-        self._peer_endpoint.register_within(self._config.quorum_timeout_s, self._hooks.alive)
+        self._peer_endpoint.register_within(self._config.quorum_timeout_s, self._hooks.on_alive)
         healed = self._heal(0, None)
         if healed is None:
             raise NoPeerState(f"no donor delivered a state within {self._identity.transfers.timeout_s:g} s")
         if self.outer_step < self._interval.schedule.outer_steps:
             # A quorum that included this replica now would set up its group inside the sync.
-            self._next_groups.await_group(self._control, self._config.timeout_s, self._hooks.alive)
+            self._group_planner.await_group(self._replica_group, self._config.timeout_s, self._hooks.on_alive)
             self._trains_first = self._pacer is None and not self._interval.full and self._arrival.is_near()
             if self._trains_first:
                 return healed
@@ -218,7 +220,7 @@ class ElasticEngine(OuterSync):
 
     def before_optimizer(self) -> None:
         self._phases.stored_gradient.finish()
-        self._publisher.finish()
+        self._publisher.wait_until_copied()
 
     def step_ended(self, trained: Trained) -> None:
         interval, phases = self._interval, self._phases
@@ -229,7 +231,7 @@ class ElasticEngine(OuterSync):
             self._announce()
         self._show_arrival()
         if self._pacer is not None and not phases.in_background:
-            self._ahead = self._pacer.step_ended(has_quorum=phases.request.fired)
+            self._ahead = self._pacer.step_ended(has_quorum=phases.request.is_answered)
             if self._ahead is not None:
                 return
         if self._early and not phases.in_background:
@@ -247,7 +249,7 @@ class ElasticEngine(OuterSync):
         try:
             return self._sync()
         finally:
-            self._sync_events.wait_ended()
+            self._sync_events.on_wait_ended()
 
     def settled(self) -> None:
         if self.outer_step == self._interval.schedule.outer_steps:
@@ -284,8 +286,8 @@ class ElasticEngine(OuterSync):
         snapshot = self._publisher.newest
         self._phases.discard()
         self.write_anchor()
-        self._hooks.take(snapshot)
-        self._interval.settle_all()
+        self._hooks.load_state(snapshot)
+        self._interval.clear_pending()
         self._interval.begin(self.outer_step)
 
     def leave(self) -> None:
@@ -297,7 +299,7 @@ class ElasticEngine(OuterSync):
         self._waiter.stop()
         self._peer_endpoint.close()
         self._phases.close()
-        self._next_groups.close()
+        self._group_planner.close()
 
     # -- the retry loop --------------------------------------------------------------------------------------------
 
@@ -334,9 +336,9 @@ class ElasticEngine(OuterSync):
             if sync is not None:
                 return self._rejoin(sync)
             self._phases.recheck()
-            guarded, cause = failure_reason(self._control, attempted, decided)
+            guarded, cause = failure_reason(self._replica_group, attempted, decided)
             if guarded:
-                if guarded_s and self._control.any(self._guard.is_surplus(attempted.rows, self._identity.slot)):
+                if guarded_s and self._replica_group.any(self._guard.is_surplus(attempted.rows, self._identity.slot)):
                     self._peer_endpoint.set_at_sync(False)
                     self._waiter.hold_back(min(time.monotonic() - arrived, self._config.connect_timeout_s))
                     self._peer_endpoint.set_at_sync(True)
@@ -344,16 +346,16 @@ class ElasticEngine(OuterSync):
                     return self._rejoin(sync)
                 guarded_s += time.monotonic() - arrived
                 continue
-            if self._control.any(isinstance(attempted.error, EmptyInterval)):
+            if self._replica_group.any(isinstance(attempted.error, EmptyInterval)):
                 return self._postpone()
             attempt += 1
-            self._sync_events.retried(self.outer_step + 1, attempt, cause, time.monotonic() - arrived)
+            self._sync_events.on_retry(self.outer_step + 1, attempt, cause, time.monotonic() - arrived)
             # Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state.
             place = attempted.formed.rank if attempted.formed is not None else 0
-            if self._control.any(attempt > self._config.max_retries + place):
+            if self._replica_group.any(attempt > self._config.max_retries + place):
                 raise SyncFailed(f"{attempt} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
             # The next quorum may come without a wait. An orphan would spoil each attempt, until its peers give up.
-            self._hooks.waiting()
+            self._hooks.on_quorum_wait()
 
     def _postpone(self) -> Sync:
         """Give up the sync, and begin the interval again in its whole length."""
@@ -368,7 +370,7 @@ class ElasticEngine(OuterSync):
         self._phases.start()
         if (caught_up := self._wait_for_quorum(began, is_retry=is_retry)) is not None:
             return self._rejoin(caught_up)
-        self._hooks.alive()
+        self._hooks.on_alive()
         ready_at = time.monotonic()
         attempted = self._phases.finish_attempt()
         attempted.wait_s, attempted.ready_at = 0.0 if early else ready_at - arrived, ready_at
@@ -381,7 +383,7 @@ class ElasticEngine(OuterSync):
         end = began + self._config.quorum_timeout_s
         try:
             while True:
-                self._hooks.at_point("quorum")
+                self._hooks.on_fault_point("quorum")
                 ahead = self._waiter.wait(self._phases.request, self.outer_step, end)
                 if ahead is None:
                     return None
@@ -402,8 +404,8 @@ class ElasticEngine(OuterSync):
         self._peer_endpoint.expect_sync(steps, 0.0 if follows else interval.pace_s)
 
     def _waiting(self) -> None:
-        self._sync_events.waits("the quorum", self._guard.wait_reason)
-        self._hooks.waiting()
+        self._sync_events.on_wait("the quorum", self._guard.wait_reason)
+        self._hooks.on_quorum_wait()
 
     # -- a state from a peer ---------------------------------------------------------------------------------------
 
@@ -434,9 +436,9 @@ class ElasticEngine(OuterSync):
         """
         while (offer := self._healer.find_donors(self.outer_step + 1, None)) is None:
             self._waiting()
-            if self._control.any(time.monotonic() > began + self._config.quorum_timeout_s):
+            if self._replica_group.any(time.monotonic() > began + self._config.quorum_timeout_s):
                 raise SyncFailed("a member of the last sync did not reach this one within diloco.quorum_timeout_s")
-            if not self._control.any(self._control.rank == 0 and bool(self._guard.still_training(rows))):
+            if not self._replica_group.any(self._replica_group.rank == 0 and bool(self._guard.still_training(rows))):
                 return None
         return self._catch_up(offer)
 
@@ -468,7 +470,7 @@ class ElasticEngine(OuterSync):
         """
         # The donors may have formed groups without this replica.
         self._phases.request.rebuild_group(broken=True)
-        self._next_groups.enter(JoinStage.ANNOUNCED)
+        self._group_planner.enter(JoinStage.ANNOUNCED)
         if self._pacer is not None:
             self._phases.set_voters(0)
             self._pacer.rejoined(has_requested=self._phases.request.pending)

@@ -225,13 +225,13 @@ class StateSource(StrEnum):
 class TrainerHooks(Protocol):
     """The elastic engine's calls into the trainer of one rank."""
 
-    def at_point(self, point: str) -> None:
+    def on_fault_point(self, point: str) -> None:
         """Mark a point of the sync (quorum, reduce, vote, commit, snapshot). An injected fault may end the process."""
 
-    def alive(self) -> None:
+    def on_alive(self) -> None:
         """Record that the sync makes progress. Any thread may call this."""
 
-    def waiting(self) -> None:
+    def on_quorum_wait(self) -> None:
         """Record that the trainer's thread waits for a quorum. It raises if the replica must leave instead."""
 
     def progress(self) -> torch.Tensor:
@@ -246,14 +246,14 @@ class TrainerHooks(Protocol):
     def counters(self) -> dict[str, Any]:
         """Return the rest of a joiner's state as JSON values: step, LR, tokens, RNG, data positions."""
 
-    def take(self, snapshot: Snapshot) -> None:
+    def load_state(self, snapshot: Snapshot) -> None:
         """Load a peer's moments, counters and data positions. Reassign the data of the header's retired slots.
 
         Raises:
             StateMismatch: they do not fit this rank.
         """
 
-    def follow(self, snapshot: Snapshot, *, included: bool) -> None:
+    def load_positions(self, snapshot: Snapshot, *, included: bool) -> None:
         """Load the committed data positions and the retired slots of a peer that was ahead.
 
         Args:
@@ -277,40 +277,40 @@ class SyncListener(Protocol):
     Only rank 0 calls ``loss_spiked`` and the ``note`` on large updates, from another thread.
     """
 
-    def quorum(self, number: int, participants: Sequence[int]) -> None:
+    def on_quorum(self, number: int, participants: Sequence[int]) -> None:
         """Report a quorum and the slots of its members."""
 
-    def waits(self, what: str, explain: Callable[[], str]) -> None:
+    def on_wait(self, what: str, explain: Callable[[], str]) -> None:
         """Report that the replica waits, or still waits, for ``what``. Any thread may call ``explain`` for why."""
 
-    def wait_ended(self) -> None:
+    def on_wait_ended(self) -> None:
         """Report the end of a wait, if there was one. Any thread may call this."""
 
-    def retried(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
+    def on_retry(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
         """Report that an attempt at ``outer_step`` failed and is retried."""
 
-    def doubt(self, outer_step: int, outcome: str, duration_s: float) -> None:
+    def on_doubt_resolved(self, outer_step: int, outcome: str, duration_s: float) -> None:
         """Report how the peers resolved an attempt that was in doubt."""
 
-    def fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
+    def on_fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
         """Report that this replica is excluded from the average (cause: non_finite, outlier, diverged) and heals."""
 
-    def loss_spiked(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
+    def on_loss_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
         """Report that the loss of all participants has spiked. Only one of them does."""
 
     def note(self, text: str) -> None:
         """Report something that the user should know."""
 
-    def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
+    def on_heal_started(self, donors: Sequence[int], outer_step: int) -> None:
         """Report the start of a heal from the slots ``donors``."""
 
-    def transfer_started(self) -> None:
+    def on_transfer_started(self) -> None:
         """Report the start of a transfer, for a heal or a catch-up."""
 
-    def transferred(self, received: int, total: int, donors: Mapping[int, int]) -> None:
+    def on_transfer_progress(self, received: int, total: int, donors: Mapping[int, int]) -> None:
         """Report the bytes received, in total and by slot. Each rank calls this independently."""
 
-    def heal_finished(
+    def on_heal_finished(
         self,
         primary: int,
         donors: Mapping[int, int],
@@ -325,14 +325,14 @@ class SyncListener(Protocol):
         ``primary`` sent the sections that differ between donors. ``rank_hash`` is the hash of the loaded state.
         """
 
-    def heal_failed(self, cause: str, error: str) -> None:
+    def on_heal_failed(self, cause: str, error: str) -> None:
         """Report that this replica was excluded for ``cause`` and could not heal. ``error`` is one line."""
 
-    def served(self, outer_step: int, state_hash: int) -> None:
+    def on_state_served(self, outer_step: int, state_hash: int) -> None:
         """Report that a joiner loaded this rank's state. Each rank calls this independently, from any thread."""
 
-    def joined(self, outer_step: int, step: int) -> None:
+    def on_joined(self, outer_step: int, step: int) -> None:
         """Report the replica's first quorum after a heal."""
 
-    def caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
+    def on_caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
         """Report a catch-up. The donor's state already included ``tokens`` of this replica."""

@@ -25,7 +25,7 @@ class Fences:
     def __init__(
         self,
         *,
-        control: ReplicaGroup,
+        replica_group: ReplicaGroup,
         committed_state: CommittedState,
         interval: Interval,
         phases: SyncPhases,
@@ -36,7 +36,7 @@ class Fences:
         Args:
             heal: loads a peer's full state, from an outer step on and optionally from some slots; None if that fails.
         """
-        self._control = control
+        self._replica_group = replica_group
         self._committed_state = committed_state
         self._interval = interval
         self._phases = phases
@@ -74,7 +74,7 @@ class Fences:
         if (healed := self._heal_if_corrupt()) is not None:
             return healed
         outer_step = self._interval.outer_step
-        self._sync_events.fenced("outlier", outer_step, excess)
+        self._sync_events.on_fenced("outlier", outer_step, excess)
         if self._phases.repeated == outer_step:
             self._give_up(
                 "outlier",
@@ -87,7 +87,7 @@ class Fences:
 
     def after_abort(self, attempted: AttemptResult) -> Sync | None:
         """Heal if the mean was not finite and this replica's anchor is corrupt, which may be the cause."""
-        return self._heal_if_corrupt() if self._control.any(isinstance(attempted.error, NonFiniteMean)) else None
+        return self._heal_if_corrupt() if self._replica_group.any(isinstance(attempted.error, NonFiniteMean)) else None
 
     def after_mismatch(self, decided: CommitResult) -> Sync | None:
         """Handle different candidates from the same data: one replica's outer state is corrupt."""
@@ -101,7 +101,7 @@ class Fences:
 
     def _is_sound(self) -> bool:
         """Return whether anchor and momentum still have the committed hashes, on all ranks."""
-        return self._control.all(self._committed_state.is_sound())
+        return self._replica_group.all(self._committed_state.is_sound())
 
     def _heal_if_corrupt(self) -> Sync | None:
         return None if self._is_sound() else self._heal_in_place("diverged", Diverged, self._interval.outer_step, None)
@@ -115,7 +115,7 @@ class Fences:
         excess: Excess | None = None,
     ) -> Sync:
         """Replace this replica's invalid state with a peer's, without a restart."""
-        self._sync_events.fenced(cause, self._interval.outer_step, excess)
+        self._sync_events.on_fenced(cause, self._interval.outer_step, excess)
         self._fences.append(self._interval.outer_step)
         if len(self._fences) > _MAX_HEALS:
             times = f"{len(self._fences)} times since outer step {self._fences[0]}"
@@ -126,5 +126,5 @@ class Fences:
         return healed
 
     def _give_up(self, cause: str, error: type[Exception], text: str) -> NoReturn:
-        self._sync_events.heal_failed(cause, text)
+        self._sync_events.on_heal_failed(cause, text)
         raise error(text)

@@ -29,7 +29,7 @@ class Fetcher:
 
     def __init__(
         self,
-        control: ReplicaGroup,
+        replica_group: ReplicaGroup,
         peers: Peers,
         sync_events: SyncListener,
         *,
@@ -42,7 +42,7 @@ class Fetcher:
             alive: called several times a second, and during a transfer for up to ``timeout_s``.
             hurry: once it is set, a search in vain does not pause.
         """
-        self._control = control
+        self._replica_group = replica_group
         self._peers = peers
         self._sync_events = sync_events
         self._alive = alive
@@ -62,14 +62,14 @@ class Fetcher:
         """
         self._alive()
         row = NO_OFFER
-        if self._control.rank == 0:
+        if self._replica_group.rank == 0:
             found = self._peers.offer(at_least, among, self._failed)
             if found is not None:
                 row = found.to_ints()
             else:
                 self._failed.clear()
                 self._hurry.wait(_POLL_S)
-        return DonorOffer.from_ints(self._control.broadcast(row).wait())
+        return DonorOffer.from_ints(self._replica_group.broadcast(row).wait())
 
     def fetch(
         self,
@@ -94,16 +94,16 @@ class Fetcher:
             if not is_wanted():
                 raise Unwanted("its donors have committed again", offer.outer_step + 1)
 
-        self._sync_events.transfer_started()
+        self._sync_events.on_transfer_started()
         transfer = _Transfer(
             lambda: self._peers.fetch(
-                offer, sections, [OUTER], alive=go_on, on_progress=self._sync_events.transferred, into=into
+                offer, sections, [OUTER], alive=go_on, on_progress=self._sync_events.on_transfer_progress, into=into
             )
         )
         # A rank that has finished waits for the others, and reports progress until their timeout.
         end = time.monotonic() + self._timeout_s
         self._alive()
-        while not self._control.all(transfer.ended(_POLL_S)):
+        while not self._replica_group.all(transfer.ended(_POLL_S)):
             if time.monotonic() < end:
                 self._alive()
         fetched, own_hash, primary, moved_on = None, 0, (-1, -1), False
@@ -114,7 +114,7 @@ class Fetcher:
         except (TransferFailed, KeyError, RuntimeError, ValueError, OSError) as error:
             moved_on = isinstance(error, Unwanted)
             logger.info("the state of outer step %d could not be fetched: %s", offer.outer_step, error)
-        rows = self._control.gather([int(fetched is not None), int(moved_on), own_hash, *primary])
+        rows = self._replica_group.gather([int(fetched is not None), int(moved_on), own_hash, *primary])
         if all(row[0] for row in rows) and combine([row[2] for row in rows]) == offer.state_hash:
             if len({tuple(row[3:]) for row in rows}) == 1:
                 return fetched

@@ -65,11 +65,11 @@ class Pacer:
     """Fits one rank's intervals to its peers' syncs. All ranks of a replica call each method together."""
 
     def __init__(
-        self, grace_s: float, interval: Interval, control: ReplicaGroup, peers: Peers, peer_endpoint: PeerEndpoint
+        self, grace_s: float, interval: Interval, replica_group: ReplicaGroup, peers: Peers, peer_endpoint: PeerEndpoint
     ) -> None:
         self._grace_s = grace_s
         self._interval = interval
-        self._control = control
+        self._replica_group = replica_group
         self._peers = peers
         self._peer_endpoint = peer_endpoint
         self._is_joiner = True
@@ -86,7 +86,7 @@ class Pacer:
         steps = steps_in_time(step_s, quotas, mine, overlap=overlap, grace_s=self._grace_s)
         if steps is not None:
             # A step that outlasts an interval misses syncs, which could be those of the same fragment every time.
-            owes = any(map(interval.unsettled_of, range(interval.schedule.fragments)))
+            owes = any(map(interval.pending_tokens_of, range(interval.schedule.fragments)))
             interval.hurry(steps or int(not owes))
 
     def check_trained(self, rows: Sequence[MemberReport], slot: int) -> None:
@@ -101,11 +101,11 @@ class Pacer:
         The interval after a peer's state ends here if no further step fits, or if its request has got a quorum.
         """
         at_least, found = self._interval.outer_step + 1, None
-        if self._control.rank == 0 and self._peers.is_reported(at_least):
+        if self._replica_group.rank == 0 and self._peers.is_reported(at_least):
             found = self._peers.newest(at_least)
         is_timed = self._interval.is_hurried and self._peers_sync is not None
         is_over = is_timed and (has_quorum or not self._steps_that_fit())
-        ends, *row = self._control.broadcast([int(is_over), *(found or NO_PEER).to_ints()]).wait()
+        ends, *row = self._replica_group.broadcast([int(is_over), *(found or NO_PEER).to_ints()]).wait()
         if ends:
             self._interval.end_after(0)
         ahead = PeerState.from_ints(row)
@@ -118,10 +118,10 @@ class Pacer:
         request is pending. Only a joiner trains on with one: it is not known to be slow, and would idle an interval.
         """
         self._peers_sync = None
-        if self._control.rank == 0 and (self._is_joiner if has_requested else not self.has_rejoined):
+        if self._replica_group.rank == 0 and (self._is_joiner if has_requested else not self.has_rejoined):
             left_s, step_s = self._peers.time_to_sync(self._interval.outer_step)
             self._peers_sync = (time.monotonic() + left_s, step_s) if step_s else None
-        self._interval.hurry(self._control.broadcast([self._steps_that_fit()]).wait()[0])
+        self._interval.hurry(self._replica_group.broadcast([self._steps_that_fit()]).wait()[0])
         self.has_rejoined = True
         self._peer_endpoint.set_at_sync(has_requested)
 

@@ -35,7 +35,7 @@ class Healer:
     def __init__(
         self,
         *,
-        control: ReplicaGroup,
+        replica_group: ReplicaGroup,
         peers: Peers,
         committed_state: CommittedState,
         interval: Interval,
@@ -50,7 +50,7 @@ class Healer:
             timeout_s: timeout of one transfer, and of the search for a donor.
             remains: what this rank found in its memory file. Only the first heal considers it.
         """
-        self._control = control
+        self._replica_group = replica_group
         self._peers = peers
         self._committed_state = committed_state
         self._interval = interval
@@ -58,7 +58,7 @@ class Healer:
         self._hooks = hooks
         self._sync_events = sync_events
         self._timeout_s = timeout_s
-        self._fetcher = Fetcher(control, peers, sync_events, alive=hooks.alive, timeout_s=timeout_s)
+        self._fetcher = Fetcher(replica_group, peers, sync_events, alive=hooks.on_alive, timeout_s=timeout_s)
         self._remains = Remains.of(remains)
 
     def find_donors(self, at_least: int, among: Sequence[int] | None) -> DonorOffer | None:
@@ -77,7 +77,7 @@ class Healer:
             offer = self.find_donors(at_least, among)
             if offer is not None and (healed := self._heal(offer)) is not None:
                 return healed
-            if self._control.broadcast([int(time.monotonic() > end)]).wait()[0]:
+            if self._replica_group.broadcast([int(time.monotonic() > end)]).wait()[0]:
                 return None
 
     def catch_up(self, offer: DonorOffer, voted: tuple[int, int, Contribution] | None) -> Sync | None:
@@ -102,24 +102,24 @@ class Healer:
         to_come = {step % count for step in range(offer.outer_step, interval.schedule.outer_steps)[:count]}
         own = {included.fragment} if included is not None else set()
         self._adopt(snapshot, carried=to_come - own)
-        self._hooks.follow(snapshot, included=included is not None)
-        before = interval.unsettled
+        self._hooks.load_positions(snapshot, included=included is not None)
+        before = interval.pending_tokens
         if included is not None:
             interval.settle(included.fragment, included.trained, included.row.lr_sum)
         if not to_come:
-            interval.settle_all()
+            interval.clear_pending()
         interval.begin(offer.outer_step)
-        settled = before - interval.unsettled
-        self._sync_events.caught_up(offer.outer_step, settled, fetched.primary.slot)
-        carried = interval.unsettled
+        settled = before - interval.pending_tokens
+        self._sync_events.on_caught_up(offer.outer_step, settled, fetched.primary.slot)
+        carried = interval.pending_tokens
         return Sync(kind=SyncKind.CAUGHT_UP, outer_step=offer.outer_step, tokens=settled, carried=carried)
 
     def _heal(self, offer: DonorOffer) -> Sync | None:
         """Load the full state. Return None if the transfer failed on any rank."""
-        self._sync_events.heal_started(offer.slots, offer.outer_step)
+        self._sync_events.on_heal_started(offer.slots, offer.outer_step)
         began = time.monotonic()
         remains = self._remains_for(offer)
-        has_outer = remains is not None and have_outer(remains, offer, self._control)
+        has_outer = remains is not None and have_outer(remains, offer, self._replica_group)
         confirmer = self._confirmer(offer) if has_outer else _NO_SLOT
         if has_outer and confirmer == _NO_SLOT:
             # The registry learns of a commit only once its snapshot is published.
@@ -131,7 +131,7 @@ class Healer:
         self._remains = None
         self._load(parts[0].snapshot, parts[-1].snapshot)
         self._report(parts, confirmer, time.monotonic() - began)
-        self._interval.settle_all()
+        self._interval.clear_pending()
         self._interval.begin(offer.outer_step)
         return Sync(kind=SyncKind.HEALED, outer_step=offer.outer_step)
 
@@ -154,11 +154,11 @@ class Healer:
             NoPeerState: the hash of what was loaded differs from the snapshot's.
         """
         self._adopt(outer, carried=())
-        self._hooks.take(moments)
+        self._hooks.load_state(moments)
         rank_hash = self._committed_state.rank_hash
         if moments.header["outer_step"] != outer.header["outer_step"]:
             logger.info("the moments are those of outer step %d", moments.header["outer_step"])
-            self._hooks.follow(outer, included=False)
+            self._hooks.load_positions(outer, included=False)
             rank_hash = moments.header["rank_hash"]
         if whole_hash(rank_hash, self._hooks.moments()) != moments.header["whole_hash"]:
             raise NoPeerState("the state in place differs from the donor's: it was damaged on the way")
@@ -173,7 +173,7 @@ class Healer:
             primary = moments.primary.slot
             self._peers.taken(moments.primary, moments.outer_step)
         self._peers.released()
-        self._sync_events.heal_finished(
+        self._sync_events.on_heal_finished(
             primary,
             given or {confirmer: 0},
             parts[-1].outer_step,
@@ -197,12 +197,12 @@ class Healer:
 
     def _remains_for(self, offer: DonorOffer) -> Remains | None:
         """Return the remains if all ranks have sound moments for the offered state. Otherwise drop them."""
-        if have_moments(self._remains, offer, self._control):
+        if have_moments(self._remains, offer, self._replica_group):
             assert self._remains is not None
             moments = self._remains.moments.snapshot
             is_sound = whole_hash(moments.header["rank_hash"], moments.sections[INNER]) == moments.header["whole_hash"]
-            self._hooks.alive()
-            if self._control.all(is_sound):
+            self._hooks.on_alive()
+            if self._replica_group.all(is_sound):
                 return self._remains
             logger.warning("the moments in this host's memory are damaged on some rank")
         self._remains = None
@@ -210,8 +210,8 @@ class Healer:
 
     def _confirmer(self, offer: DonorOffer) -> int:
         """Return the slot of a donor that says itself that the offered state is current."""
-        confirmer = self._peers.confirms(offer) if self._control.rank == 0 else None
-        return self._control.broadcast([confirmer[0] if confirmer is not None else _NO_SLOT]).wait()[0]
+        confirmer = self._peers.confirms(offer) if self._replica_group.rank == 0 else None
+        return self._replica_group.broadcast([confirmer[0] if confirmer is not None else _NO_SLOT]).wait()[0]
 
     def _stage_outer(self, outer: StatePart, offer: DonorOffer) -> bool:
         """Stage the outer state of the remains. Return whether that of all ranks has the offer's hash."""
@@ -219,8 +219,8 @@ class Healer:
             row = [1, self._committed_state.stage(outer.snapshot)]
         except (KeyError, StateMismatch):
             row = [0, 0]
-        self._hooks.alive()
-        rows = self._control.gather(row)
+        self._hooks.on_alive()
+        rows = self._replica_group.gather(row)
         if all(row[0] for row in rows) and combine([row[1] for row in rows]) == offer.state_hash:
             return True
         logger.warning("outer step %d in this host's memory is damaged on some rank", offer.outer_step)

@@ -102,11 +102,11 @@ class Interval:
         return self._grad_norm
 
     @property
-    def unsettled(self) -> int:
+    def pending_tokens(self) -> int:
         """Tokens that no sync of any fragment has included yet."""
         return self.tokens - self._settled
 
-    def unsettled_of(self, fragment: int) -> int:
+    def pending_tokens_of(self, fragment: int) -> int:
         """Return the tokens trained since that fragment's last sync."""
         return self.tokens - self._settled_by_fragment[fragment]
 
@@ -171,7 +171,7 @@ class Interval:
         everywhere = min(self._settled_by_fragment)
         self._steps = [step for step in self._steps if step.end > everywhere]
 
-    def settle_all(self) -> None:
+    def clear_pending(self) -> None:
         """Mark all tokens so far as settled: they are in the anchor, or lost."""
         self._settled = self.tokens
         self._settled_by_fragment = [self.tokens] * self.schedule.fragments

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 from torch.distributed import TCPStore
 
-from elastic_train.diloco.quorum import name_of
+from elastic_train.diloco.quorum import replica_name
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.exchange.prepared import PreparedGroups, PreparedState
 from elastic_train.exchange.store import open_store
@@ -61,10 +61,10 @@ def _from_stage(reports: Mapping[int, Readiness], stage: JoinStage) -> Members:
 
 def _in_order(members: Iterable[Member]) -> Members:
     """The Lighthouse sorts ids as text."""
-    return tuple(sorted(members, key=lambda member: f"{name_of(member[0])}:"))
+    return tuple(sorted(members, key=lambda member: f"{replica_name(member[0])}:"))
 
 
-class NextGroups:
+class GroupPlanner:
     """One rank's part in that, until ``close``. Rank 0 reports and plans for its replica."""
 
     def __init__(
@@ -103,7 +103,7 @@ class NextGroups:
         self._guard = threading.Lock()
         self._changed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="next_groups", daemon=True)
-        registry.bulletin.on_change = self._on_news
+        registry.state.on_change = self._on_news
         self._thread.start()
 
     def enter(self, stage: JoinStage) -> None:
@@ -123,7 +123,7 @@ class NextGroups:
             self._last, self._is_intact = _in_order(members), is_intact
         self._changed.set()
 
-    def await_group(self, control: ReplicaGroup, timeout_s: float, alive: Callable[[], None]) -> None:
+    def await_group(self, replica_group: ReplicaGroup, timeout_s: float, alive: Callable[[], None]) -> None:
         """Wait until this joiner's group is connected, has failed, or is not planned. Every rank must call this."""
         self.enter(JoinStage.WAITING)
         began = planned_at = time.monotonic()
@@ -137,7 +137,7 @@ class NextGroups:
                 planned_at = now
             is_expected = planner_of(reports) is not None and now < planned_at + _UNPLANNED_S
             waits = own == {PreparedState.CONNECTING} if own else is_expected
-            if not control.any(waits and now < began + timeout_s):
+            if not replica_group.any(waits and now < began + timeout_s):
                 return
             alive()
             pause.wait(_POLL_S)
@@ -150,12 +150,12 @@ class NextGroups:
 
     def _on_news(self) -> None:
         # Most news are of progress, and would wake every rank for every replica in every sync.
-        if self._registry.bulletin.membership_version != self._seen:
+        if self._registry.state.membership_version != self._seen:
             self._changed.set()
 
     def _reports(self) -> dict[int, Readiness]:
         """Return the replicas' reports. This replica's stage may not have come back from the registry yet."""
-        reports, (slot, incarnation) = dict(self._registry.bulletin.readiness), self._member
+        reports, (slot, incarnation) = dict(self._registry.state.readiness), self._member
         plans = reports[slot].plans if slot in reports else ()
         stage = self._stage if self._is_enabled else JoinStage.ABSENT
         return {**reports, slot: Readiness(incarnation=incarnation, number=0, stage=stage, plans=plans)}
@@ -173,7 +173,7 @@ class NextGroups:
             now = time.monotonic()
             with self._guard:
                 is_last = self._is_closed
-                self._seen = self._registry.bulletin.membership_version
+                self._seen = self._registry.state.membership_version
                 reports, last, is_syncing = self._reports(), self._last, self._is_syncing
                 present = last if self._is_intact else None
             if self._rank == 0:
@@ -231,7 +231,7 @@ class NextGroups:
 
     def _follow(self, reports: Mapping[int, Readiness]) -> None:
         """Hold a group for each plan that names this replica and no dead one."""
-        is_dead = self._registry.known.is_dead
+        is_dead = self._registry.membership.is_dead
         plans = {
             self._part_of(plan): plan.members
             for plan in _plans_in(reports)
@@ -241,7 +241,7 @@ class NextGroups:
         for address in known - plans.keys():
             self._prepared.abandon(address)
         for address in plans.keys() - known:
-            names = [name_of(slot) for slot, _ in plans[address]]
+            names = [replica_name(slot) for slot, _ in plans[address]]
             self._prepared.start(address, names, plans[address].index(self._member), self._changed.set)
 
 

@@ -196,7 +196,7 @@ class FlatFragment:
             out[at : at + piece.stop - piece.start].copy_(view[piece])
 
     @torch.no_grad()
-    def pseudo_gradient(self, out: torch.Tensor, start: int = 0, *, anchor: torch.Tensor | None = None) -> None:
+    def write_pseudo_gradient(self, out: torch.Tensor, start: int = 0, *, anchor: torch.Tensor | None = None) -> None:
         """Write anchor minus parameters into ``out``, float32 ``[n]``, for the range that begins at ``start``.
 
         Args:
@@ -219,7 +219,7 @@ class FlatFragment:
                 torch.sub(origin, parameters, out=part)
 
     def differences(self, scratch: torch.Tensor, start: int) -> list[Difference]:
-        """Return ``pseudo_gradient(scratch, start)`` in pieces that begin at blocks, and compute as little as possible.
+        """Return ``write_pseudo_gradient(scratch, start)`` in pieces that begin at blocks, and compute as little as possible.
 
         Only what no kernel can read in place is computed into ``scratch``: blocks that span two parameters, and
         parameters of another type.
@@ -229,7 +229,7 @@ class FlatFragment:
 
         def compute_until(end: int) -> None:
             if end > done:
-                self.pseudo_gradient(scratch[done:end], start + done)
+                self.write_pseudo_gradient(scratch[done:end], start + done)
                 found.append(Difference(scratch[done:end]))
 
         for view, at, piece in self._pieces(start, start + numel):
@@ -261,7 +261,7 @@ class FlatFragment:
 
         def magnitudes(piece: torch.Tensor, start: int) -> torch.Tensor:
             values = scratch[: piece.numel()]
-            self.pseudo_gradient(values, start)
+            self.write_pseudo_gradient(values, start)
             values.abs_()
             if piece.dtype != torch.float32:
                 values.sub_(piece.abs(), alpha=_ROUNDINGS * torch.finfo(piece.dtype).eps).clamp_(min=0)

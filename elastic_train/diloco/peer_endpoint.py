@@ -44,7 +44,7 @@ class PeerEndpoint:
     def __init__(
         self,
         identity: EngineSettings,
-        control: ReplicaGroup,
+        replica_group: ReplicaGroup,
         registry: RegistryClient,
         attempt_log: AttemptLog,
         sync_events: SyncListener,
@@ -55,7 +55,7 @@ class PeerEndpoint:
             memory: shared memory that may hold the served tensors.
         """
         self._identity = identity
-        self._control = control
+        self._replica_group = replica_group
         self._registry = registry
         self._attempt_log = attempt_log
         self._sync_events = sync_events
@@ -89,18 +89,18 @@ class PeerEndpoint:
             RegistrationRefused: on rank 0, this incarnation is known to have ended.
         """
         # Ranks may be on several hosts.
-        addresses = self._control.gather_texts(self.server.address)
+        addresses = self._replica_group.gather_texts(self.server.address)
         registered = False
-        if self._control.rank == 0:
+        if self._replica_group.rank == 0:
             registered = self._registry.register(self._identity.slot, self._identity.incarnation, addresses)
-        return bool(self._control.broadcast([int(registered)]).wait()[0])
+        return bool(self._replica_group.broadcast([int(registered)]).wait()[0])
 
     def register_within(self, timeout_s: float, alive: Callable[[], None]) -> None:
         """As ``register``, but retry while the registry is down. Raises RegistryUnreachable."""
         end, pause = time.monotonic() + timeout_s, threading.Event()
         while not self.register():
             alive()
-            if self._control.any(time.monotonic() > end):
+            if self._replica_group.any(time.monotonic() > end):
                 raise RegistryUnreachable("the registry did not answer within diloco.quorum_timeout_s")
             pause.wait(_RETRY_S)
 
@@ -127,10 +127,10 @@ class PeerEndpoint:
 
         Skip the notification while the previous one is unanswered.
         """
-        if self._control.rank != 0 or not self._notifying.acquire(blocking=False):
+        if self._replica_group.rank != 0 or not self._notifying.acquire(blocking=False):
             return
         try:
-            self._registry.held(
+            self._registry.report_state(
                 self._identity.slot,
                 self._identity.incarnation,
                 outer_step=header["outer_step"],
@@ -153,7 +153,7 @@ class PeerEndpoint:
         progress = ReplicaProgress(
             self._identity.incarnation, self._reported[0], self._at_sync, self._left, self._voters
         )
-        if self._control.rank == 0 and progress != self._progress:
+        if self._replica_group.rank == 0 and progress != self._progress:
             self._progress = progress
             self._registry.report_progress(self._identity.slot, progress)
 
@@ -178,4 +178,4 @@ class PeerEndpoint:
 
     def _served(self, header: Mapping[str, Any], joiner: str) -> None:
         """Called in a thread of the server."""
-        self._sync_events.served(header["outer_step"], header["whole_hash"])
+        self._sync_events.on_state_served(header["outer_step"], header["whole_hash"])

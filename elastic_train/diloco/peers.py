@@ -91,7 +91,7 @@ NO_OFFER = [0] * (3 + 2 * MAX_DONORS)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Transfers:
+class TransferSettings:
     """The settings of state transfers."""
 
     timeout_s: float = 300.0
@@ -104,7 +104,7 @@ class Transfers:
     """Connections per donor."""
 
     @classmethod
-    def of(cls, config: PeerCkptConfig) -> Transfers:
+    def of(cls, config: PeerCkptConfig) -> TransferSettings:
         return cls(
             timeout_s=config.timeout_s, idle_s=config.idle_timeout_s, donors=config.donors, streams=config.streams
         )
@@ -123,7 +123,7 @@ class EngineSettings:
     config_digest: int
     watchdog_s: float
     """Time within which a hung peer is detected and killed."""
-    transfers: Transfers = Transfers()
+    transfers: TransferSettings = TransferSettings()
     snapshots: int = 2
     """How many outer steps are served at once."""
     channel_device: torch.device | None = None
@@ -145,7 +145,7 @@ class Peers:
         registry: RegistryClient,
         client: PeerClient,
         *,
-        transfers: Transfers = Transfers(),
+        transfers: TransferSettings = TransferSettings(),
         incarnation: int = 0,
         host: str = "",
     ) -> None:
@@ -209,7 +209,7 @@ class Peers:
         has no state or has left without a later one. Silence proves nothing.
         """
         # One version of the membership: a joiner registers before its donor dies.
-        roll = self._registry.roll()
+        roll = self._registry.fetch_membership()
         for slot, incarnation in sorted({*members, *((slot, entry.incarnation) for slot, entry in roll.peers.items())}):
             if slot in present or roll.is_dead(slot, incarnation):
                 continue
@@ -223,24 +223,24 @@ class Peers:
 
     def reports(self) -> Mapping[int, ReplicaProgress]:
         """Return the progress that the replicas have reported; none if the registry does not answer."""
-        return self._registry.bulletin.progress if self._registry.refresh() else {}
+        return self._registry.state.progress if self._registry.refresh() else {}
 
     def is_reported(self, at_least: int) -> bool:
         """Return whether a replica has reported outer step ``at_least`` or a later one; sends no request."""
-        return any(report.outer_step >= at_least for report in self._registry.bulletin.progress.values())
+        return any(report.outer_step >= at_least for report in self._registry.state.progress.values())
 
     def have_deserted(self, members: Collection[Member]) -> bool:
         """Return whether the last commit had other ``members``, of which none trains on; sends no request."""
         if all(slot == self.slot for slot, _ in members):
             return False
-        reports = self._registry.bulletin.progress
+        reports = self._registry.state.progress
         # This replica's own report sets the newest outer step too, but must not count.
         own = [reports[self.slot]._replace(voters=0)] if self.slot in reports else []
         return not newest_voters([*own, *(report for slot, report in reports.items() if slot != self.slot)])
 
     def time_to_sync(self, outer_step: int) -> tuple[float, float]:
         """Return the seconds until a peer at ``outer_step`` reaches its sync, and of its inner step; 0 if unknown."""
-        reports, known = self.reports(), self._registry.known.peers
+        reports, known = self.reports(), self._registry.membership.peers
         level = [slot for slot, report in reports.items() if report.outer_step == outer_step and not report.left]
         others = [slot for slot in level if slot != self.slot and slot in known]
         # Voters open the grace window. Without a window there are none.
@@ -253,7 +253,7 @@ class Peers:
 
     def registered(self) -> list[Member]:
         """Return the registered replicas, including this one."""
-        return [(slot, entry.incarnation) for slot, entry in self._registry.peers().items()]
+        return [(slot, entry.incarnation) for slot, entry in self._registry.fetch_peers().items()]
 
     def still_training(self, members: Collection[Member], *, confirm: bool = True) -> list[int]:
         """Return slots of those members that have not reached their next sync; at least one, if there are any.
@@ -261,7 +261,7 @@ class Peers:
         Args:
             confirm: return only members that answer. Otherwise a report to the registry is enough.
         """
-        reports, known = self.reports(), self._registry.known.peers
+        reports, known = self.reports(), self._registry.membership.peers
         living = [slot for slot, incarnation in members if slot in known and known[slot].incarnation == incarnation]
         training = [slot for slot in living if slot in reports and not (reports[slot].at_sync or reports[slot].left)]
         unreported = [slot for slot in living if slot not in reports]
@@ -278,7 +278,7 @@ class Peers:
 
     def confirms(self, offer: DonorOffer) -> Member | None:
         """Return a donor that confirms the offer as its current state, or None."""
-        known = self._registry.peers()
+        known = self._registry.fetch_peers()
         for slot, incarnation in offer.donors:
             entry = known.get(slot)
             if slot == self.slot or entry is None or entry.incarnation != incarnation:
@@ -306,11 +306,11 @@ class Peers:
     @property
     def retired(self) -> tuple[int, ...]:
         """The permanently retired slots received so far, in the registry's order."""
-        return self._registry.known.retired
+        return self._registry.membership.retired
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
         """Return whether all processes of that incarnation have certainly ended, by what was pushed so far."""
-        return self._registry.known.is_dead(slot, incarnation)
+        return self._registry.membership.is_dead(slot, incarnation)
 
     def fetch(
         self,
@@ -367,18 +367,18 @@ class Peers:
     def released(self) -> None:
         """Release the donors that the registry chose."""
         if self._rank == 0:
-            self._registry.taken(self.slot, self._incarnation)
+            self._registry.release_donors(self.slot, self._incarnation)
 
     def _entry(self, slot: int, incarnation: int) -> PeerEntry | None:
         """Return the registration of that incarnation. The local copy may lack it, so then ask the registry."""
-        entry = self._registry.known.peers.get(slot)
+        entry = self._registry.membership.peers.get(slot)
         if entry is None or entry.incarnation != incarnation:
-            entry = self._registry.peers().get(slot)
+            entry = self._registry.fetch_peers().get(slot)
         return entry if entry is not None and entry.incarnation == incarnation else None
 
     def _locate(self, members: Sequence[Member]) -> list[Donor]:
         """Return the address of the same rank in each member that is still registered."""
-        known = self._registry.peers()
+        known = self._registry.fetch_peers()
         return [
             Donor(slot=slot, incarnation=incarnation, address=known[slot].addresses[self._rank])
             for slot, incarnation in members
@@ -389,7 +389,7 @@ class Peers:
         self, at_least: int, at_most: int | None, among: Collection[int] | None, avoid: Collection[Member], count: int
     ) -> DonorOffer | None:
         """Return the donors that the registry chooses."""
-        answer = self._registry.donors(
+        answer = self._registry.request_donors(
             self.slot,
             self._incarnation,
             self._host,
@@ -430,7 +430,7 @@ class Peers:
         Args:
             count: how many are enough.
         """
-        reports, known = self.reports(), self._registry.known.peers
+        reports, known = self.reports(), self._registry.membership.peers
         slots = [
             slot
             for slot, entry in known.items()

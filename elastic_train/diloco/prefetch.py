@@ -27,7 +27,7 @@ from elastic_train.peer_ckpt.shared_memory import SharedMemory
 logger = logging.getLogger(__name__)
 
 _MISSES = 2
-"""Transfers in vain after which it stops. An outer state that takes longer than an interval would never be current."""
+"""TransferSettings in vain after which it stops. An outer state that takes longer than an interval would never be current."""
 _OUTER_STATES = 3
 """It stops when it has had this many. Otherwise the donors would send one for each commit of a long compilation."""
 _PREPARED_AT_ONCE = 256 << 20
@@ -37,7 +37,7 @@ _PREPARED_AT_ONCE = 256 << 20
 class PrefetchListener(SyncListener, Protocol):
     """Receives the events of a prefetch."""
 
-    def prefetch_started(self, donors: Sequence[int], outer_step: int) -> None:
+    def on_prefetch_started(self, donors: Sequence[int], outer_step: int) -> None:
         """Report the first transfer of that outer step."""
 
 
@@ -48,12 +48,12 @@ class Prefetcher:
         self,
         memory: SharedMemory,
         *,
-        control: ReplicaGroup,
+        replica_group: ReplicaGroup,
         peers: Peers,
         sync_events: PrefetchListener,
         built: threading.Event,
         alive: Callable[[], None],
-        moments_last: int,
+        moment_lifetime: int,
         has_second_state: bool,
         timeout_s: float,
     ) -> None:
@@ -61,23 +61,23 @@ class Prefetcher:
         Args:
             built: set once the rank waits for its state. The transfer under way is then the last one.
             alive: called several times a second, unless a transfer has taken longer than ``timeout_s``.
-            moments_last: for how many further outer steps moments stay usable.
+            moment_lifetime: for how many further outer steps moments stay usable.
             has_second_state: whether the rank will keep another outer state in this memory.
         """
         self._memory = memory
-        self._control = control
+        self._replica_group = replica_group
         self._peers = peers
         self._sync_events = sync_events
         self._built = built
         self._alive = alive
-        self._moments_last = moments_last
+        self._moment_lifetime = moment_lifetime
         self._has_second_state = has_second_state
         self._next_bytes = 0
         """At least this much is allocated after the running transfer. Its pages are made meanwhile."""
-        self._fetcher = Fetcher(control, peers, sync_events, alive=self._polled, timeout_s=timeout_s, hurry=built)
-        self._kept = memory.remains
+        self._fetcher = Fetcher(replica_group, peers, sync_events, alive=self._polled, timeout_s=timeout_s, hurry=built)
+        self._kept = memory.previous_snapshot
         self._remains: Remains | None = None
-        sections = memory.remains.sections if memory.remains is not None else {}
+        sections = memory.previous_snapshot.sections if memory.previous_snapshot is not None else {}
         self._tensors = {(section, name): each for section, named in sections.items() for name, each in named.items()}
         self._under_way: DonorOffer | None = None
         """Of the running transfer, until the log has said that the rank waits for it."""
@@ -87,11 +87,11 @@ class Prefetcher:
         """Follow the donors until the model is built, or until that has cost them too much."""
         self._keep(self._inherited())
         at_least, misses, outer_states = 0, 0, 0
-        while misses < _MISSES and outer_states < _OUTER_STATES and not self._control.any(self._built.is_set()):
+        while misses < _MISSES and outer_states < _OUTER_STATES and not self._replica_group.any(self._built.is_set()):
             # Until a commit's snapshot is published, the registry offers the one before, which would be a miss.
             if (offer := self._fetcher.find_donors(max(at_least, self._newest_commit()), None)) is None:
                 continue
-            if not have_moments(self._remains, offer, self._control):
+            if not have_moments(self._remains, offer, self._replica_group):
                 misses += not self._fetch_moments(offer)
             elif self._fetch_outer(offer):
                 at_least, misses, outer_states = offer.outer_step + 1, 0, outer_states + 1
@@ -106,11 +106,11 @@ class Prefetcher:
 
     def _inherited(self) -> Remains | None:
         """Return what earlier incarnations have left, without the bytes and seconds of their transfers."""
-        if (found := Remains.of(self._memory.remains)) is None:
+        if (found := Remains.of(self._memory.previous_snapshot)) is None:
             return None
         moments, outer = (part and replace(part, given={}, duration_s=0.0) for part in (found.moments, found.outer))
         assert moments is not None
-        return Remains(moments=moments, outer=outer, usable_until=moments.outer_step + self._moments_last)
+        return Remains(moments=moments, outer=outer, usable_until=moments.outer_step + self._moment_lifetime)
 
     def _fetch_moments(self, offer: DonorOffer) -> bool:
         # An outer state of the time of unusable moments is of no use either.
@@ -119,12 +119,12 @@ class Prefetcher:
             return False
         # Their age counts from their arrival, or a slow link would never bring usable ones.
         newest = max(offer.outer_step, self._newest_commit())
-        self._keep(Remains(moments=moments, outer=None, usable_until=newest + self._moments_last))
+        self._keep(Remains(moments=moments, outer=None, usable_until=newest + self._moment_lifetime))
         return True
 
     def _fetch_outer(self, offer: DonorOffer) -> bool:
         assert self._remains is not None
-        if have_outer(self._remains, offer, self._control):
+        if have_outer(self._remains, offer, self._replica_group):
             return True
         self._keep(without := replace(self._remains, outer=None))
         outer = self._fetch(offer, OUTER, is_wanted=lambda: not self._peers.is_reported(offer.outer_step + 1))
@@ -134,7 +134,7 @@ class Prefetcher:
     def _fetch(self, offer: DonorOffer, section: str, is_wanted: Callable[[], bool] = lambda: True) -> StatePart | None:
         if offer.outer_step != self._announced:
             self._announced = offer.outer_step
-            self._sync_events.prefetch_started(offer.slots, offer.outer_step)
+            self._sync_events.on_prefetch_started(offer.slots, offer.outer_step)
         began, self._under_way, self._next_bytes = time.monotonic(), offer, 0
         # The bytes are hashed where they are loaded. Until then the chunks' checksums and the headers vouch for them.
         fetched = self._fetcher.fetch(
@@ -165,5 +165,5 @@ class Prefetcher:
         self._alive()
         self._memory.prepare(self._next_bytes, _PREPARED_AT_ONCE)
         if self._under_way is not None and self._built.is_set():
-            self._sync_events.heal_started(self._under_way.slots, self._under_way.outer_step)
+            self._sync_events.on_heal_started(self._under_way.slots, self._under_way.outer_step)
             self._under_way = None

@@ -70,9 +70,9 @@ class SnapshotPublisher:
         self._memory = memory
         self._on_shown = on_shown
         self._buffer_sets = [_Buffers() for _ in range(snapshots)]
-        if memory is not None and memory.remains is not None:
-            self._take_over(memory.remains)
-            memory.forget(memory.remains)
+        if memory is not None and memory.previous_snapshot is not None:
+            self._take_over(memory.previous_snapshot)
+            memory.forget(memory.previous_snapshot)
         self._published: list[Snapshot] = []
         self._kept: Snapshot | None = None
         self._spares: dict[FlatFragment, OuterState] = {}
@@ -86,13 +86,13 @@ class SnapshotPublisher:
         self._loans: list[tuple[Future[Snapshot], Loan]] = []
 
     def publish(self, header: Mapping[str, Any]) -> None:
-        """Start publishing the current state, which must not change until :meth:`finish` returns.
+        """Start publishing the current state, which must not change until :meth:`wait_until_copied` returns.
 
         Args:
             header: identifies the state: outer_step, rank_hash, state_hash, history. The publisher adds the trainer's
                 counters and a hash over rank_hash and the moments.
         """
-        self.settle()
+        self.wait_until_published()
         buffer_set = self._buffer_sets.pop(1 if self._is_kept(self._buffer_sets[0].snapshot) else 0)
         self._buffer_sets.append(buffer_set)
         self._clear(buffer_set)
@@ -106,14 +106,14 @@ class SnapshotPublisher:
         )
         self._thread.start()
 
-    def finish(self) -> None:
+    def wait_until_copied(self) -> None:
         """Wait until the pending snapshot is copied. Call this before the inner optimizer steps."""
         if self._thread is None:
             return
         self._copied.wait()
         self._raise()
 
-    def settle(self) -> None:
+    def wait_until_published(self) -> None:
         """Wait until peers can fetch the pending snapshot."""
         if self._thread is not None:
             # Do not join the thread: it still has to notify the registry.
@@ -124,7 +124,7 @@ class SnapshotPublisher:
     @property
     def newest(self) -> Snapshot:
         """The newest snapshot, also if it is retired. Waits for a pending one."""
-        self.settle()
+        self.wait_until_published()
         assert self._newest is not None, "a rank publishes before it trains"
         return self._newest.result()
 
@@ -142,13 +142,13 @@ class SnapshotPublisher:
 
     def retire(self, section: str) -> None:
         """Invalidate ``section`` in all published snapshots."""
-        self.settle()
+        self.wait_until_published()
         for snapshot in self._published:
             self._retire_section(snapshot, section)
 
     def retire_candidate_of(self, fragment: FlatFragment) -> None:
         """Make the candidate of ``fragment`` safe to write. Older snapshots may still serve its memory."""
-        self.settle()
+        self.wait_until_published()
         candidate = fragment.candidate
         for snapshot in self._published:
             if not any(tensor is candidate.anchor for tensor in snapshot.sections[OUTER].values()):
@@ -259,7 +259,7 @@ class SnapshotPublisher:
         self, buffer_set: _Buffers, moments: Mapping[str, torch.Tensor]
     ) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
         """Return the inner and outer sections of the next snapshot."""
-        self._hooks.at_point("snapshot")
+        self._hooks.on_fault_point("snapshot")
         inner = {name: self._host_copy(buffer_set.moments, name, tensor) for name, tensor in moments.items()}
         outer: dict[str, torch.Tensor] = {}
         for index, fragment in enumerate(self._fragments):

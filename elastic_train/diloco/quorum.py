@@ -54,7 +54,7 @@ _NAMED_IDS = 4
 _ID_CHARACTERS = 80
 
 
-def name_of(slot: int) -> str:
+def replica_name(slot: int) -> str:
     """Return the part of torchft's replica id before its colon."""
     return f"replica_{slot}"
 
@@ -177,11 +177,11 @@ class QuorumRequest:
         return self._request is not None
 
     @property
-    def fired(self) -> bool:
+    def is_answered(self) -> bool:
         """Whether the pending request was answered, or failed."""
         return self._request is not None and self._request.done()
 
-    def announce(self, outer_step: int) -> None:
+    def send(self, outer_step: int) -> None:
         """Request a quorum at ``outer_step`` without waiting, unless a request is pending."""
         self._manager.load_state_dict({"step": outer_step + COLD_START_STEP, "batches_committed": 0})
         if self._request is None:
@@ -258,7 +258,7 @@ class QuorumWaiter:
 
     def __init__(
         self,
-        control: ReplicaGroup,
+        replica_group: ReplicaGroup,
         find_ahead: Callable[[], PeerState | None],
         waiting: Callable[[], None] = lambda: None,
     ) -> None:
@@ -267,7 +267,7 @@ class QuorumWaiter:
             find_ahead: finds a peer that is ahead; it may take a while, and is called in a thread.
             waiting: called several times a second while this rank waits.
         """
-        self._control = control
+        self._replica_group = replica_group
         self._find_ahead = find_ahead
         self._waiting = waiting
         self._poller: PeerPoller | None = None
@@ -275,7 +275,7 @@ class QuorumWaiter:
     def start(self, period_s: float) -> None:
         """Look for a peer that is ahead every ``period_s``, and discard earlier results."""
         self.stop()
-        if self._control.rank == 0:
+        if self._replica_group.rank == 0:
             self._poller = PeerPoller(self._find_ahead, period_s)
 
     def stop(self) -> None:
@@ -286,7 +286,7 @@ class QuorumWaiter:
     def poll(self, request: QuorumRequest, outer_step: int) -> tuple[bool, PeerState | None]:
         """Return at once whether rank 0 has the quorum, and any peer that is ahead."""
         found = self._found(outer_step)
-        fired, *source = self._control.broadcast([int(request.fired), *(found or NO_PEER).to_ints()]).wait()
+        fired, *source = self._replica_group.broadcast([int(request.is_answered), *(found or NO_PEER).to_ints()]).wait()
         ahead = PeerState.from_ints(source)
         return bool(fired), ahead if ahead.outer_step > outer_step else None
 
@@ -298,7 +298,7 @@ class QuorumWaiter:
         """
         while True:
             row = [_WAIT, *NO_PEER.to_ints()]
-            if self._control.rank == 0:
+            if self._replica_group.rank == 0:
                 found = self._found(outer_step)
                 if request.wait(_POLL_S):
                     row[0] = _GO
@@ -306,7 +306,7 @@ class QuorumWaiter:
                     row = [_CATCH_UP, *found.to_ints()]
                 elif time.monotonic() > end:
                     row[0] = _GIVE_UP
-            decision, *source = self._control.broadcast(row).wait()
+            decision, *source = self._replica_group.broadcast(row).wait()
             if decision == _GIVE_UP:
                 raise SyncFailed("no quorum within diloco.quorum_timeout_s")
             if decision != _WAIT:
@@ -320,7 +320,7 @@ class QuorumWaiter:
         moment later would have the next such request, and so on for ever. This way none is pending after that attempt.
         """
         end, pause = time.monotonic() + random.SystemRandom().uniform(2, 3) * attempt_s, threading.Event()
-        while self._control.any(time.monotonic() < end):
+        while self._replica_group.any(time.monotonic() < end):
             self._waiting()
             pause.wait(_LONG_PAUSE_S)
 

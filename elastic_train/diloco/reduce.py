@@ -88,7 +88,7 @@ class PeerGroup:
         self._run(Operation(Collective.ALL_TO_ALL, tensor, received), tensor.nbytes, metadata=False)
         return received
 
-    def gather_rows(self, row: Sequence[int]) -> list[list[int]]:
+    def gather_ints(self, row: Sequence[int]) -> list[list[int]]:
         """Return every member's ``row`` of 64-bit integers, in rank order. All have the same length."""
         return self.all_gather(torch.tensor(row, dtype=torch.int64), metadata=True).tolist()
 
@@ -113,7 +113,7 @@ class PeerGroup:
         self._bytes += size * (self.world - 1) // self.world
 
 
-class Feedback:
+class ErrorFeedback:
     """Error feedback of one fragment: each sync's compression error is added to the next sync's data.
 
     It is local to this rank, and not part of the shared state. New errors are held back until the sync commits. It
@@ -206,7 +206,7 @@ class Reducer:
         self._codecs = None if codec is None else _Codecs(codec, deepcopy(codec), deepcopy(codec))
 
     def bucket(
-        self, span: slice, weights: Sequence[float], *, feedback: Feedback | None = None, place: int = 0
+        self, span: slice, weights: Sequence[float], *, feedback: ErrorFeedback | None = None, place: int = 0
     ) -> Bucket:
         """Return the bucket for a range of a fragment.
 
@@ -256,7 +256,7 @@ class Bucket(ABC):
         codecs: _Codecs,
         span: slice,
         weights: Sequence[float],
-        feedback: Feedback | None,
+        feedback: ErrorFeedback | None,
         place: int,
     ) -> None:
         self.span = span

@@ -88,7 +88,7 @@ class Remains:
         return Snapshot({"parts": described, "usable_until": self.usable_until}, sections)
 
 
-def have_moments(remains: Remains | None, offer: DonorOffer, control: ReplicaGroup) -> bool:
+def have_moments(remains: Remains | None, offer: DonorOffer, replica_group: ReplicaGroup) -> bool:
     """Return whether all ranks have moments for the offered state, of one replica and one outer step.
 
     All ranks must call this.
@@ -100,12 +100,12 @@ def have_moments(remains: Remains | None, offer: DonorOffer, control: ReplicaGro
         are_older = moments.outer_step < offer.outer_step <= remains.usable_until and moments.snapshot.sections[INNER]
         origin = (-1, -1) if primary is None else (primary.slot, primary.incarnation)
         row = [int(moments.belongs_to(offer) or bool(are_older)), moments.outer_step, *origin]
-    return all(other[0] and other == row for other in control.gather(row))
+    return all(other[0] and other == row for other in replica_group.gather(row))
 
 
-def have_outer(remains: Remains, offer: DonorOffer, control: ReplicaGroup) -> bool:
+def have_outer(remains: Remains, offer: DonorOffer, replica_group: ReplicaGroup) -> bool:
     """Return whether all ranks have the offered outer state, by its header. All ranks must call this."""
-    return control.all(remains.outer is not None and remains.outer.belongs_to(offer))
+    return replica_group.all(remains.outer is not None and remains.outer.belongs_to(offer))
 
 
 def _part(snapshot: Snapshot, section: str) -> StatePart:

@@ -57,7 +57,7 @@ class SyncAlerts:
 
     def _tell_of_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
         # First, since the disk may be slow.
-        self._sync_events.loss_spiked(outer_step, step, spike, checkpoint)
+        self._sync_events.on_loss_spike(outer_step, step, spike, checkpoint)
         if checkpoint is None:
             return
         # The user may read of the spike only days later.

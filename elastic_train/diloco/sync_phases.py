@@ -28,14 +28,14 @@ from elastic_train.diloco.engine import Sync, SyncKind, SyncListener, TrainerHoo
 from elastic_train.diloco.grace import Pacer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.interval import Interval
-from elastic_train.diloco.next_groups import NextGroups
+from elastic_train.diloco.next_groups import GroupPlanner
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
 from elastic_train.diloco.peers import EngineSettings, Peers
 from elastic_train.diloco.publisher import SnapshotPublisher
 from elastic_train.diloco.quorum import QuorumRequest
-from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
+from elastic_train.diloco.reduce import ErrorFeedback, PeerGroup, Reducer
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.sync_alerts import SyncAlerts
 from elastic_train.diloco.votes_and_weights import (
@@ -65,9 +65,9 @@ class SyncPhases:
         config: DilocoConfig,
         interval: Interval,
         committed_state: CommittedState,
-        control: ReplicaGroup,
+        replica_group: ReplicaGroup,
         group: Group,
-        next_groups: NextGroups,
+        group_planner: GroupPlanner,
         peers: Peers,
         peer_endpoint: PeerEndpoint,
         attempt_log: AttemptLog,
@@ -82,9 +82,9 @@ class SyncPhases:
         self._config = config
         self._interval = interval
         self._committed_state = committed_state
-        self._control = control
+        self._replica_group = replica_group
         self._group = group
-        self._next_groups = next_groups
+        self._group_planner = group_planner
         self._peers = peers
         self._peer_endpoint = peer_endpoint
         self._guard = guard
@@ -93,24 +93,24 @@ class SyncPhases:
         self._publisher = publisher
         self._hooks = hooks
         self._sync_events = sync_events
-        self._alerts = SyncAlerts(identity.slot, control.rank, interval, hooks, sync_events)
+        self._alerts = SyncAlerts(identity.slot, replica_group.rank, interval, hooks, sync_events)
         fragments = committed_state.fragments
-        self._wire = PeerGroup(group, pin_memory=fragments[0].pin_memory, on_operation=hooks.alive)
-        self._feedback = [Feedback() if config.compression != "none" else None for _ in fragments]
+        self._wire = PeerGroup(group, pin_memory=fragments[0].pin_memory, on_operation=hooks.on_alive)
+        self._feedback = [ErrorFeedback() if config.compression != "none" else None for _ in fragments]
         self._protocol = CommitProtocol(
             slot=identity.slot,
-            control=control,
+            replica_group=replica_group,
             wire=self._wire,
             attempt_log=attempt_log,
             peers=self._peers,
-            at_point=hooks.at_point,
-            alive=hooks.alive,
+            on_fault_point=hooks.on_fault_point,
+            alive=hooks.on_alive,
             doubt_timeout_s=max(2 * config.timeout_s, identity.watchdog_s + _DEATH_DETECTION_S),
             combine=combine,
         )
-        self._layout_digest = combine([row[0] for row in control.gather([_digest(fragments)])])
+        self._layout_digest = combine([row[0] for row in replica_group.gather([_digest(fragments)])])
         # Pipeline stages may have matrices of different sizes.
-        self._largest_step = max(float_of(row[0]) for row in control.gather([float_bits(identity.largest_step)]))
+        self._largest_step = max(float_of(row[0]) for row in replica_group.gather([float_bits(identity.largest_step)]))
         self._request: QuorumRequest | None = None
         self._runner: AttemptRunner | None = None
         self._contribution: Contribution | None = None
@@ -138,7 +138,7 @@ class SyncPhases:
     def open(self, request: QuorumRequest) -> None:
         """Begin a membership that gets its quorums from ``request``."""
         self._request = request
-        self._next_groups.enter(JoinStage.ANNOUNCED)
+        self._group_planner.enter(JoinStage.ANNOUNCED)
         self._runner = AttemptRunner(
             quorum=self._request,
             count=self._committed_state.count,
@@ -148,13 +148,13 @@ class SyncPhases:
             fragments=self._committed_state.fragments,
             weighting=self._config.weighting,
             bucket_bytes=self._config.bucket_mb << 20,
-            at_point=self._hooks.at_point,
+            on_fault_point=self._hooks.on_fault_point,
             guard=self._check,
             on_quorum=self._on_quorum,
         )
 
     def close(self, stage: JoinStage = JoinStage.ABSENT) -> None:
-        self._next_groups.enter(stage)
+        self._group_planner.enter(stage)
         if self._request is not None:
             self._request.shutdown()
             self._request = None
@@ -178,17 +178,17 @@ class SyncPhases:
         interval = self._interval
         fragment = self._committed_state.fragments[interval.fragment]
         stored = self.stored_gradient.begin(fragment) if store else None
-        interval.sum_labels(self._control.gather)
-        ranks = self._control.gather([fragment.numel, _bits(interval.loss), _bits(interval.grad_norm)])
+        interval.sum_labels(self._replica_group.gather)
+        ranks = self._replica_group.gather([fragment.numel, _bits(interval.loss), _bits(interval.grad_norm)])
         norm, largest = self._update_size(fragment)
         recent, lr_sum = self._committed_state.recent, interval.lr_sums[interval.fragment]
         numel = sum(rank[0] for rank in ranks)
         usual = recent.usual_size(interval.fragment, lr_sum=lr_sum, numel=numel, largest_step=self._largest_step)
         row = MemberReport(
             outer_step=self._interval.outer_step,
-            tokens=interval.unsettled,
-            labels=interval.labels_in(interval.unsettled),
-            weight_tokens=interval.labels_in(interval.unsettled_of(interval.fragment)),
+            tokens=interval.pending_tokens,
+            labels=interval.labels_in(interval.pending_tokens),
+            weight_tokens=interval.labels_in(interval.pending_tokens_of(interval.fragment)),
             finite=math.isfinite(norm),
             state_hash=self._committed_state.state_hash,
             slot=self._identity.slot,
@@ -207,11 +207,11 @@ class SyncPhases:
             usual_norm=usual[0],
             usual_largest=usual[1],
             lenient=self.repeated == interval.outer_step or not recent.knows(interval.fragment),
-            rereads=interval.tokens - interval.unsettled_of(interval.fragment) < self._rereads_until,
+            rereads=interval.tokens - interval.pending_tokens_of(interval.fragment) < self._rereads_until,
             is_voter=self._is_voter,
         )
         # Step times differ between ranks, so all use the report of rank 0.
-        row = MemberReport.from_ints(self._control.broadcast(row.to_ints()).wait())
+        row = MemberReport.from_ints(self._replica_group.broadcast(row.to_ints()).wait())
         self._contribution = Contribution(
             fragment=interval.fragment,
             row=row,
@@ -222,8 +222,8 @@ class SyncPhases:
         return self._contribution
 
     def request_quorum(self) -> None:
-        self._next_groups.sync_began()
-        self.request.announce(self._interval.outer_step)
+        self._group_planner.sync_began()
+        self.request.send(self._interval.outer_step)
         self._peer_endpoint.set_at_sync(True)
 
     def start_in_background(self) -> None:
@@ -245,7 +245,7 @@ class SyncPhases:
         """Run the attempt, or wait for the background attempt. Rank 0 must have the quorum."""
         background, self._background = self._background, None
         if background is not None:
-            return background.wait(self._hooks.alive)
+            return background.wait(self._hooks.on_alive)
         if not self.request.wait(self._config.timeout_s):
             raise ReplicaBroken("rank 0 of this replica received a quorum, but this rank did not")
         assert self._contribution is not None
@@ -258,7 +258,7 @@ class SyncPhases:
         part = self._committed_state.rank_hash_with(mine.fragment, attempted.candidate)
         decided = self._protocol.run(attempted, part)
         if decided.doubt is not None:
-            self._sync_events.doubt(self._interval.outer_step + 1, decided.doubt, decided.doubt_s)
+            self._sync_events.on_doubt_resolved(self._interval.outer_step + 1, decided.doubt, decided.doubt_s)
         if decided.voted:
             self.voted = (self._interval.outer_step + 1, decided.candidate, mine)
         if (
@@ -266,15 +266,17 @@ class SyncPhases:
             and (feedback := self._feedback[mine.fragment]) is not None
         ):
             feedback.abort()
-        if self._is_voter and self._control.any(bool(attempted.statuses) and attempted.status is not MemberStatus.OK):
+        if self._is_voter and self._replica_group.any(
+            bool(attempted.statuses) and attempted.status is not MemberStatus.OK
+        ):
             self.set_voters(0)
         # A member that was left out may reach this outer step in another group, and so not notice that it has changed.
         has_all = len(attempted.counted) == len(attempted.rows)
         is_committed = decided.commit_outcome is CommitOutcome.COMMITTED
-        is_intact = decided.unbroken and is_committed and has_all and not self._control.any(self._group.is_worn)
+        is_intact = decided.unbroken and is_committed and has_all and not self._replica_group.any(self._group.is_worn)
         self.request.rebuild_group(broken=not is_intact)
         if is_committed:
-            self._next_groups.committed([(row.slot, row.incarnation) for row in attempted.rows], is_intact=is_intact)
+            self._group_planner.committed([(row.slot, row.incarnation) for row in attempted.rows], is_intact=is_intact)
         return decided
 
     def commit(self, attempted: AttemptResult, decided: CommitResult) -> Sync:
@@ -311,7 +313,7 @@ class SyncPhases:
             all_tokens=sum(row.tokens for row in counted),
             wait_s=attempted.wait_s,
             reduce_s=time.monotonic() - attempted.ready_at,
-            bytes=sum(row[0] for row in self._control.gather([self._wire.take_bytes()])),
+            bytes=sum(row[0] for row in self._replica_group.gather([self._wire.take_bytes()])),
             loss=weighted_mean([row.loss for row in counted], labels),
             grad_norm=weighted_mean([row.grad_norm for row in counted], labels),
         )
@@ -319,7 +321,7 @@ class SyncPhases:
     def expect_rereading(self) -> None:
         """Note, before an outlier heals, that its next tokens are those of the update that it gives up."""
         interval = self._interval
-        self._rereads_until = interval.tokens + interval.unsettled_of(interval.fragment)
+        self._rereads_until = interval.tokens + interval.pending_tokens_of(interval.fragment)
 
     def recheck(self) -> None:
         """Measure the contribution again before a retry. A stored one can only have stopped being finite."""
@@ -330,7 +332,7 @@ class SyncPhases:
             norm, largest = self._update_size(self._committed_state.fragments[mine.fragment])
             row = replace(mine.row, finite=math.isfinite(norm), norm=norm, largest=largest)
         else:
-            finite = self._control.all(bool(torch.isfinite(mine.stored.sum())))
+            finite = self._replica_group.all(bool(torch.isfinite(mine.stored.sum())))
             row = replace(mine.row, finite=mine.row.finite and finite)
         self._contribution = replace(mine, row=replace(row, is_voter=self._is_voter))
 
@@ -338,7 +340,7 @@ class SyncPhases:
         """Cancel an attempt that still waits for its quorum, on all ranks or on none. The request stays pending."""
         background, mine = self._background, self._contribution
         cancelled = background is None or background.cancel()
-        if self._control.all(cancelled):
+        if self._replica_group.all(cancelled):
             self._background = self._contribution = None
             return True
         if background is not None and cancelled:
@@ -351,7 +353,7 @@ class SyncPhases:
         if self._background is None or self.cancel():
             return
         background, self._background = self._background, None
-        attempted = background.wait(self._hooks.alive)
+        attempted = background.wait(self._hooks.on_alive)
         attempted.complete = False
         self._wire.abort()
         self.vote(attempted)
@@ -385,25 +387,25 @@ class SyncPhases:
 
     def _update_size(self, fragment: FlatFragment) -> tuple[float, float]:
         """Return the norm and the largest magnitude of the replica's pseudo-gradient, the same on all ranks."""
-        ranks = self._control.gather([float_bits(value) for value in fragment.update_size()])
+        ranks = self._replica_group.gather([float_bits(value) for value in fragment.update_size()])
         return math.hypot(*(float_of(rank[0]) for rank in ranks)), max(float_of(rank[1]) for rank in ranks)
 
     def _on_quorum(self, number: int, rows: Sequence[MemberReport]) -> None:
         """Emit the events of a new quorum. The attempt's thread calls this before it exchanges data."""
-        self._sync_events.wait_ended()
+        self._sync_events.on_wait_ended()
         if self._pacer is not None:
             # If this replica hangs in the attempt, it is late for the next one.
             self._peer_endpoint.set_at_sync(False)
-        self._sync_events.quorum(number, [row.slot for row in rows])
+        self._sync_events.on_quorum(number, [row.slot for row in rows])
         if self._join_is_due:
             self._join_is_due = False
-            self._sync_events.joined(self._interval.outer_step, self._interval.next_step - 1)
+            self._sync_events.on_joined(self._interval.outer_step, self._interval.next_step - 1)
 
     def _retire(self, known: int) -> tuple[int, ...]:
         """Return the slots that retire with this commit. Every member has the first ``known`` retired slots."""
         new = range(len(self._committed_state.retired), known)
-        is_root = self._control.rank == 0
-        slots = [self._control.broadcast([self._peers.retired[i] if is_root else 0]).wait()[0] for i in new]
+        is_root = self._replica_group.rank == 0
+        slots = [self._replica_group.broadcast([self._peers.retired[i] if is_root else 0]).wait()[0] for i in new]
         self._committed_state.retired += tuple(slots)
         return tuple(slots)
 

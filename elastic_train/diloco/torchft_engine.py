@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 class SyncHooks:
     """The torchft engine's calls into the trainer."""
 
-    at_point: FaultHook
+    on_fault_point: FaultHook
     progress: Callable[[], torch.Tensor]
     """Returns the data read since the last commit (``PositionTable.delta``), int64 ``[virtual_shards, 7]``. Called
     after the quorum, which may have replaced this replica's state.
@@ -190,7 +190,7 @@ class TorchftEngine(OuterSync):
         if self._state_loaded:
             self._hooks.on_state()
         self._diloco._fragments[self._fragment_id].prepare_sync()
-        self._hooks.at_point("reduce")
+        self._hooks.on_fault_point("reduce")
         self._prepared = (wait_s, time.monotonic() - began - wait_s)
 
     def sync(self) -> Sync:
@@ -247,8 +247,8 @@ class TorchftEngine(OuterSync):
         max_failures = self._config.max_retries + (self._manager.participating_rank() or 0)
         if self._failures > max_failures:
             raise SyncFailed(f"{self._failures} syncs failed in a row, the last: {cause}")
-        settled = self._interval.unsettled
-        self._interval.settle_all()
+        settled = self._interval.pending_tokens
+        self._interval.clear_pending()
         self._interval.begin(self.outer_step)
         return Sync(
             kind=SyncKind.COMMITTED if committed else SyncKind.FAILED,

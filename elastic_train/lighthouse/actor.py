@@ -79,11 +79,11 @@ class LighthouseActor(Actor):
         return _this_process()
 
     @concurrent_endpoint
-    async def start(self, ports: Ports, roll: Membership) -> Listening:
+    async def start(self, ports: Ports, membership: Membership) -> Listening:
         """Start the servers and return their addresses.
 
         Args:
-            roll: the registry's initial membership.
+            membership: the registry's initial membership.
 
         Raises:
             OSError: the host is not one of this machine's.
@@ -91,7 +91,7 @@ class LighthouseActor(Actor):
         """
         loop = asyncio.get_running_loop()
         return self._services.start(
-            ports, roll, lambda address: loop.call_soon_threadsafe(self._strangers.put_nowait, address)
+            ports, membership, lambda address: loop.call_soon_threadsafe(self._strangers.put_nowait, address)
         )
 
     @concurrent_endpoint
@@ -100,7 +100,7 @@ class LighthouseActor(Actor):
         await asyncio.Event().wait()
 
     @concurrent_endpoint
-    async def stranger(self) -> str:
+    async def wait_for_stranger(self) -> str:
         """Wait until the gate refuses a client at a new address, and return that address."""
         return await self._strangers.get()
 
@@ -128,10 +128,10 @@ class LighthouseServices:
         self._server: Any = None
         self._registry: RegistryServer | None = None
 
-    def start(self, ports: Ports, roll: Membership, on_stranger: Callable[[str], object]) -> Listening:
+    def start(self, ports: Ports, membership: Membership, on_stranger: Callable[[str], object]) -> Listening:
         """Start the servers. ``on_stranger`` is the gate's."""
         config = self._config
-        self._registry = RegistryServer(config.host, ports.registry, self._token, tls=self._tls, roll=roll)
+        self._registry = RegistryServer(config.host, ports.registry, self._token, tls=self._tls, membership=membership)
         if self._gate_tls is None:
             lighthouse = direct = config.address or _url(
                 config.host, self._start_lighthouse(config.host, ports.lighthouse)

@@ -9,7 +9,7 @@ from itertools import takewhile
 from elastic_train.lighthouse.members import Changes, Membership, Readiness, ReplicaProgress
 
 
-class Bulletin:
+class VersionedState:
     """The registry's own state, or a copy of it; thread-safe. Its size depends only on the number of slots."""
 
     def __init__(self, membership: Membership | None = None) -> None:

@@ -79,7 +79,7 @@ class LoopListener:
             await self._serve(connection, peer)
 
 
-async def streams_of(
+async def open_streams(
     connection: socket.socket, tls: ssl.SSLContext | None = None, limit: int = _CHUNK_BYTES
 ) -> Streams:
     """Return the streams of an accepted connection, after the server's handshake if ``tls`` is given.

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 from elastic_train.config import LighthouseConfig
-from elastic_train.lighthouse.forwarding import LOOPBACK, LoopListener, Streams, closed_after, copy, pipe, streams_of
+from elastic_train.lighthouse.forwarding import LOOPBACK, LoopListener, Streams, closed_after, copy, open_streams, pipe
 from elastic_train.lighthouse.page_access import PageRequest, route
 from elastic_train.peer_ckpt.tls import Tls, host_tls
 
@@ -72,7 +72,7 @@ class Gate:
                 await self._serve_page(connection, peer)
                 return
             try:
-                client = await streams_of(connection, self._context)
+                client = await open_streams(connection, self._context)
             except ssl.SSLError:
                 # Not a reset or a timeout: a replica that dies in its handshake is no stranger.
                 self._report(peer)
@@ -82,7 +82,7 @@ class Gate:
 
     async def _serve_page(self, connection: socket.socket, peer: str) -> None:
         port = connection.getsockname()[1]
-        with closed_after(await streams_of(connection, limit=_HEAD_BYTES)) as (reader, writer):
+        with closed_after(await open_streams(connection, limit=_HEAD_BYTES)) as (reader, writer):
             try:
                 head = await reader.readuntil(b"\r\n\r\n")
             except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):

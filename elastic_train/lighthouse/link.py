@@ -206,7 +206,7 @@ class Link:
                 if self._calls or time.monotonic() - began > _FIRST_PAUSE_S:
                     continue
             elif not self._is_closed:
-                self._outage.goes_on(failure)
+                self._outage.record_failure(failure)
                 self._fail(tried, failure)
             # The jitter spreads the handshakes. The global generator is the training's, and alike on all replicas.
             self._wanted.wait(pause_s * random.SystemRandom().uniform(0.5, 1.0))
@@ -245,7 +245,7 @@ class Link:
             urgent = self._on_changes(message["changes"], is_first)
             end.send(b"".join(encode({"id": 0, "target": target, "body": body}) for target, body in urgent))
             if is_first:
-                self._outage.is_over()
+                self._outage.record_success()
                 with self._guard:
                     self._end = end
                     end.send(b"".join(line for line, _ in self._calls.values()))

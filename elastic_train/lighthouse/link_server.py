@@ -15,7 +15,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-from elastic_train.lighthouse.bulletin import Bulletin
+from elastic_train.lighthouse.bulletin import VersionedState
 from elastic_train.lighthouse.link import PING, LinkEnd, encode
 from elastic_train.peer_ckpt.http_client import RequestRefused
 from elastic_train.peer_ckpt.http_server import BODY_LIMIT
@@ -42,7 +42,7 @@ class _Client:
 class LinkServer:
     """Serves the connections that it is given, until ``close``."""
 
-    def __init__(self, bulletin: Bulletin, answer: Callable[[str, Any], Future[Any]]) -> None:
+    def __init__(self, bulletin: VersionedState, answer: Callable[[str, Any], Future[Any]]) -> None:
         """
         Args:
             answer: gets a call's target and body, and must not block. Its future may fail with RequestRefused.

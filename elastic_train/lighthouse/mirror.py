@@ -20,7 +20,7 @@ class RegistryMirror:
 
     def __init__(self, registry: str, token: str, tls: Tls | None) -> None:
         self.client = RegistryClient(registry, token, tls=tls)
-        self._links = LinkServer(self.client.bulletin, self.client.send)
+        self._links = LinkServer(self.client.state, self.client.send)
         self._server = TokenServer(LOOPBACK, 0, token, self._respond, tls=tls)
         self.url = self._server.address
         """What the ranks take for the registry's address."""

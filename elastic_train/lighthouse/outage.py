@@ -24,7 +24,7 @@ class OutageLogger:
         self._logged_at = 0.0
         self._guard = threading.Lock()
 
-    def goes_on(self, error: object) -> None:
+    def record_failure(self, error: object) -> None:
         """Record a failed request."""
         with self._guard:
             now = self._clock.monotonic()
@@ -35,7 +35,7 @@ class OutageLogger:
                 self._logged_at = now
                 self._logger.warning("%s has not answered for %.0f s: %s", self._name, now - self._since, error)
 
-    def is_over(self) -> None:
+    def record_success(self) -> None:
         """Record an answered request."""
         with self._guard:
             if self._since is not None:

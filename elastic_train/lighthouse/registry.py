@@ -15,7 +15,7 @@ from typing import Any, TypeGuard
 
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.event_types import REPLICA_LIMIT
-from elastic_train.lighthouse.bulletin import Bulletin
+from elastic_train.lighthouse.bulletin import VersionedState
 from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose
 from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.link import LINK_ROUTE
@@ -48,14 +48,14 @@ class IncarnationEnded(ValueError):
 class Registry:
     """The registry's state; thread-safe."""
 
-    def __init__(self, clock: Clock | None = None, roll: Membership | None = None) -> None:
+    def __init__(self, clock: Clock | None = None, membership: Membership | None = None) -> None:
         """
         Args:
             clock: times leases and heartbeats.
-            roll: the initial membership; None: empty.
+            membership: the initial membership; None: empty.
         """
         self._clock = clock or SystemClock()
-        self.bulletin = Bulletin(roll)
+        self.state = VersionedState(membership)
         self._holders: dict[int, Holder] = {}
         self._leases = Leases()
         self._heartbeats: dict[int, tuple[int, str, float]] = {}
@@ -63,8 +63,8 @@ class Registry:
         self._guard = threading.Lock()
 
     @property
-    def roll(self) -> Membership:
-        return self.bulletin.membership
+    def membership(self) -> Membership:
+        return self.state.membership
 
     def register(self, slot: int, entry: PeerEntry) -> None:
         """Put a replica into its slot, in the place of an older incarnation.
@@ -84,7 +84,7 @@ class Registry:
     def heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
         """Count a replica as alive for ``valid_ms`` from now, unless its end is reported."""
         with self._guard:
-            if not self.roll.is_dead(slot, incarnation):
+            if not self.membership.is_dead(slot, incarnation):
                 self._heartbeats[slot] = (incarnation, replica_id, self._clock.monotonic() + valid_ms / 1000)
 
     def alive(self, window: GraceWindow | None = None) -> list[str]:
@@ -94,23 +94,23 @@ class Registry:
             living = {
                 slot: replica_id
                 for slot, (incarnation, replica_id, until) in self._heartbeats.items()
-                if now < until and not self.roll.is_dead(slot, incarnation)
+                if now < until and not self.membership.is_dead(slot, incarnation)
             }
-        return [living[slot] for slot in (window.awaited(living, self.bulletin.progress, now) if window else living)]
+        return [living[slot] for slot in (window.awaited(living, self.state.progress, now) if window else living)]
 
     def retired(self, slot: int) -> None:
         """Record that a replica is permanently retired."""
         with self._guard:
-            if slot not in self.roll.retired:
-                self._add(Membership(retired=(*self.roll.retired, slot)))
+            if slot not in self.membership.retired:
+                self._add(Membership(retired=(*self.membership.retired, slot)))
 
     def progress(self, slot: int, report: ReplicaProgress) -> None:
         """Note how far a replica is, unless it has ended."""
-        self.bulletin.apply(Changes(progress={slot: report}))
+        self.state.apply(Changes(progress={slot: report}))
 
     def readiness(self, slot: int, report: Readiness) -> None:
         """Note a replica's stage and plans, unless a later report has come."""
-        self.bulletin.apply(Changes(readiness={slot: report}))
+        self.state.apply(Changes(readiness={slot: report}))
 
     def held(self, slot: int, incarnation: int, state: HeldState, *, host: str, load: int) -> None:
         """Note that a replica serves a state, as the newest of its last two.
@@ -156,7 +156,7 @@ class Registry:
                     ListedDonor(
                         slot=donor.slot,
                         incarnation=donor.incarnation,
-                        addresses=self.roll.peers[donor.slot].addresses,
+                        addresses=self.membership.peers[donor.slot].addresses,
                     )
                     for donor in choice.donors
                 ),
@@ -168,20 +168,20 @@ class Registry:
             self._leases.end((slot, incarnation))
 
     def _add(self, news: Membership) -> None:
-        self.bulletin.apply(Changes(membership=news))
+        self.state.apply(Changes(membership=news))
 
     def _check_not_ended(self, slot: int, incarnation: int) -> None:
-        if self.roll.is_dead(slot, incarnation):
+        if self.membership.is_dead(slot, incarnation):
             raise IncarnationEnded(f"incarnation {incarnation} of replica {slot} has ended")
 
     def _living(self) -> list[Holder]:
         """Return the registered holders, with leases included in their load."""
-        leases = self._leases.load(self.roll.is_dead, self._clock.monotonic())
+        leases = self._leases.load(self.membership.is_dead, self._clock.monotonic())
         return [
             # A running transfer appears in both counts.
             replace(holder, load=max(holder.load, leases.get(holder.member, 0)))
             for slot, holder in self._holders.items()
-            if slot in self.roll.peers and self.roll.peers[slot].incarnation == holder.incarnation
+            if slot in self.membership.peers and self.membership.peers[slot].incarnation == holder.incarnation
         ]
 
 
@@ -201,20 +201,20 @@ class RegistryServer:
         *,
         clock: Clock | None = None,
         tls: Tls | None = None,
-        roll: Membership | None = None,
+        membership: Membership | None = None,
     ) -> None:
         """
         Args:
             port: 0: any that is free.
-            clock: as for ``Registry``, as well as ``roll``.
+            clock: as for ``Registry``, as well as ``membership``.
             tls: None: in plain text.
 
         Raises:
             OSError: it cannot listen there.
             ValueError: the token is empty.
         """
-        self._registry = Registry(clock, roll)
-        self._links = LinkServer(self._registry.bulletin, self._answer)
+        self._registry = Registry(clock, membership)
+        self._links = LinkServer(self._registry.state, self._answer)
         try:
             self._server = TokenServer(host, port, token, self._respond, tls=tls)
         except (OSError, ValueError):
@@ -240,14 +240,14 @@ class RegistryServer:
             case "GET", place if place == LINK_ROUTE:
                 self._links.adopt(request.upgrade())
             case "GET", "/roll":
-                request.answer(self._registry.roll.to_json())
+                request.answer(self._registry.membership.to_json())
             case "POST", place if place in _POSTS:
                 try:
                     answer = self._carry_out(place, request.read_json())
                 except IncarnationEnded as error:
                     request.refuse(HTTPStatus.CONFLICT, str(error))
                 else:
-                    request.answer(self._registry.roll.to_json() if answer is None else answer)
+                    request.answer(self._registry.membership.to_json() if answer is None else answer)
             case method, place:
                 request.refuse(HTTPStatus.NOT_FOUND, f"there is no {method} {place}")
 

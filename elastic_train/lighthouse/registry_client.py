@@ -13,7 +13,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
-from elastic_train.lighthouse.bulletin import Bulletin
+from elastic_train.lighthouse.bulletin import VersionedState
 from elastic_train.lighthouse.link import Call, Link
 from elastic_train.lighthouse.members import Changes, DonorList, Membership, PeerEntry, Readiness, ReplicaProgress
 from elastic_train.lighthouse.outage import OutageLogger
@@ -50,13 +50,13 @@ class RegistryClient:
             url: the registry's, ``http://host:port``; with ``tls``: ``https://host:port``.
         """
         self._url = url
-        self.bulletin = Bulletin()
+        self.state = VersionedState()
         """The local copy."""
         self._standing: dict[str, Any] = {}
         self._outage = OutageLogger("the registry of the replicas", logger)
         # The link's thread must not keep this object alive.
         self._link = Link(
-            url, token, tls, on_changes=partial(_take_changes, self.bulletin, self._standing), outage=self._outage
+            url, token, tls, on_changes=partial(_take_changes, self.state, self._standing), outage=self._outage
         )
         weakref.finalize(self, self._link.close).atexit = False
 
@@ -88,12 +88,12 @@ class RegistryClient:
             return False
         return True
 
-    def ended(self, slot: int, incarnation: int) -> bool:
+    def report_ended(self, slot: int, incarnation: int) -> bool:
         """Report that an incarnation and all earlier ones have ended. Return False if the request failed.
 
         The end is recorded locally in any case, and is resent on the next connection.
         """
-        self.bulletin.apply(Changes(membership=Membership(ended={slot: incarnation})))
+        self.state.apply(Changes(membership=Membership(ended={slot: incarnation})))
         try:
             self._request("/ended", {"slot": slot, "incarnation": incarnation}, timeout_s=_REPORT_TIMEOUT_S)
         except RequestFailed as error:
@@ -101,7 +101,7 @@ class RegistryClient:
             return False
         return True
 
-    def heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
+    def send_heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
         """Report a replica as alive for ``valid_ms``; 0: no longer alive. A lost heartbeat is not retried."""
         body = {"slot": slot, "incarnation": incarnation, "id": replica_id, "valid_ms": valid_ms}
         try:
@@ -117,19 +117,19 @@ class RegistryClient:
         """Report a replica's stage and plans, without waiting."""
         self.send("/readiness", {"slot": slot, **readiness.to_json()})
 
-    def vacant(self, among: Collection[int]) -> set[int]:
+    def fetch_vacant_slots(self, among: Collection[int]) -> set[int]:
         """Return those slots whose replica has ended and has no successor yet; none if the registry does not answer.
 
         It sends a request only to confirm one, since the local copy may lack the successor.
         """
 
         def locally() -> set[int]:
-            known = self.known
+            known = self.membership
             return {slot for slot in among if slot in known.ended and slot not in known.peers}
 
         return locally() if locally() and self.refresh() else set()
 
-    def retired(self, slot: int) -> bool:
+    def report_retired(self, slot: int) -> bool:
         """Report that a replica is permanently retired. Return False if the request failed."""
         try:
             self._request("/retired", {"slot": slot}, timeout_s=_REPORT_TIMEOUT_S)
@@ -138,7 +138,9 @@ class RegistryClient:
             return False
         return True
 
-    def held(self, slot: int, incarnation: int, *, outer_step: int, state_hash: int, host: str, load: int = 0) -> None:
+    def report_state(
+        self, slot: int, incarnation: int, *, outer_step: int, state_hash: int, host: str, load: int = 0
+    ) -> None:
         """Report the newest of the two states that a replica serves. A failed report is not retried.
 
         Args:
@@ -159,7 +161,7 @@ class RegistryClient:
         except RequestFailed as error:
             logger.debug("cannot report that replica %d holds outer step %d: %s", slot, outer_step, error)
 
-    def donors(
+    def request_donors(
         self,
         slot: int,
         incarnation: int,
@@ -171,7 +173,7 @@ class RegistryClient:
         among: Collection[int] | None = None,
         avoid: Collection[tuple[int, int]] = (),
     ) -> DonorList | None:
-        """Request donors. They count as busy until ``taken`` or the next request.
+        """Request donors. They count as busy until ``release_donors`` or the next request.
 
         Args:
             host: where we run; donors on the same host are preferred.
@@ -202,7 +204,7 @@ class RegistryClient:
             logger.debug("replica %d's request for donors failed: %s", slot, error)
             return None
 
-    def taken(self, slot: int, incarnation: int) -> None:
+    def release_donors(self, slot: int, incarnation: int) -> None:
         """Release this joiner's donors. If the request fails, they count as busy a while longer."""
         try:
             self._request("/taken", {"slot": slot, "incarnation": incarnation}, timeout_s=_POLL_TIMEOUT_S)
@@ -218,19 +220,19 @@ class RegistryClient:
             return False
         return True
 
-    def roll(self) -> Membership:
+    def fetch_membership(self) -> Membership:
         """Return the current membership, or the local copy if the registry does not answer."""
         self.refresh()
-        return self.known
+        return self.membership
 
     @property
-    def known(self) -> Membership:
+    def membership(self) -> Membership:
         """The local copy of the membership; sends no request."""
-        return self.bulletin.membership
+        return self.state.membership
 
-    def peers(self) -> Mapping[int, PeerEntry]:
+    def fetch_peers(self) -> Mapping[int, PeerEntry]:
         """Fetch the registered replicas by slot, including this one."""
-        return self.roll().peers
+        return self.fetch_membership().peers
 
     def _request(self, target: str, body: Mapping[str, Any] | None = None, *, timeout_s: float) -> Any:
         try:
@@ -240,13 +242,13 @@ class RegistryClient:
             raise
         except (RequestFailed, TimeoutError) as error:
             failure = RequestFailed(str(error) or f"{self._url}{target}: timed out")
-            self._outage.goes_on(failure)
+            self._outage.record_failure(failure)
             raise failure from error
-        self._outage.is_over()
+        self._outage.record_success()
         return answer
 
 
-def _take_changes(bulletin: Bulletin, standing: Mapping[str, Any], value: Any, is_first: bool) -> list[Call]:
+def _take_changes(bulletin: VersionedState, standing: Mapping[str, Any], value: Any, is_first: bool) -> list[Call]:
     """Apply changes to the local copy. On a new connection, return the reports that the registry lacks."""
     changes = Changes.from_json(value)
     bulletin.apply(changes)

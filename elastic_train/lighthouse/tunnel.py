@@ -7,7 +7,7 @@ import logging
 import socket
 from urllib.parse import urlsplit
 
-from elastic_train.lighthouse.forwarding import LOOPBACK, LoopListener, Streams, closed_after, pipe, streams_of
+from elastic_train.lighthouse.forwarding import LOOPBACK, LoopListener, Streams, closed_after, open_streams, pipe
 from elastic_train.lighthouse.outage import OutageLogger
 from elastic_train.peer_ckpt.tls import Tls
 
@@ -40,7 +40,7 @@ class Tunnel:
     async def _serve(self, connection: socket.socket, _peer: str) -> None:
         async with asyncio.timeout(self._connect_timeout_s):
             gate = await self._connect()
-        with closed_after(gate), closed_after(await streams_of(connection)) as client:
+        with closed_after(gate), closed_after(await open_streams(connection)) as client:
             await pipe(client, gate)
 
     async def _connect(self) -> Streams:
@@ -53,8 +53,8 @@ class Tunnel:
             try:
                 streams = await asyncio.open_connection(self._gate.hostname, self._gate.port, ssl=self._context)
             except OSError as error:
-                self._outage.goes_on(error)
+                self._outage.record_failure(error)
                 await asyncio.sleep(_RETRY_S)
             else:
-                self._outage.is_over()
+                self._outage.record_success()
                 return streams

@@ -71,7 +71,7 @@ class RunHistory:
     def following(cls, run_dir: Path) -> tuple[Self, RunLog]:
         """Return the history before the tail of a folder's log, and a reader that feeds it the rest incrementally."""
         history, bookmark = before_tail(run_dir, cls)
-        history.run_state.found_in = str(run_dir)
+        history.run_state.read_from = str(run_dir)
         if logged := history.run_state.run_dir:
             # The cached messages name the folder as the log does, and it may have been moved.
             told = (each._replace(text=each.text.replace(logged, str(run_dir))) for each in history.event_messages)

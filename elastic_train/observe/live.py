@@ -108,7 +108,7 @@ class LiveView:
             self._guarded(lambda: self._line(text))
         self._output.finish()
 
-    def progress(self, text: str) -> None:
+    def show_progress(self, text: str) -> None:
         """Show one line of progress on the slow preparations before the first replica starts.
 
         It may be called at any rate, also before `start`. On a terminal each call replaces the previous line, and long
@@ -252,7 +252,7 @@ def watch(run_dir: Path, *, console: Console | None = None, clock: Clock | None 
     folder = find_run(run_dir)
     view = LiveView(console=console, clock=clock)
     view.run_state, bookmark = before_tail(folder, RunState)
-    view.run_state.found_in = str(folder)
+    view.run_state.read_from = str(folder)
     log = RunLog(folder, on_event=view.on_event, on_metrics=view.on_metrics, after=bookmark)
     # Read the past before the view starts, so that it is not replayed on the screen.
     log.read()

@@ -12,13 +12,13 @@ _LISTED = 4
 
 def folder(run_state: RunState) -> str:
     """Return the run folder; empty if it is unknown."""
-    return run_state.found_in or run_state.run_dir
+    return run_state.read_from or run_state.run_dir
 
 
 def located(path: str, run_state: RunState) -> str:
     """Return the present place of a path that the log names."""
-    if run_state.found_in and run_state.run_dir and Path(path).is_relative_to(run_state.run_dir):
-        return str(run_state.found_in / Path(path).relative_to(run_state.run_dir))
+    if run_state.read_from and run_state.run_dir and Path(path).is_relative_to(run_state.run_dir):
+        return str(run_state.read_from / Path(path).relative_to(run_state.run_dir))
     return path
 
 

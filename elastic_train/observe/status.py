@@ -17,7 +17,7 @@ from elastic_train import lineage
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import last_events
-from elastic_train.line_file import plain
+from elastic_train.line_file import to_json_value
 from elastic_train.observe import data_use, headline, messages, places, table, vocabulary
 from elastic_train.observe.summary import INCIDENTS_SHOWN, checkpoint_line, recovery_lines, summary_lines
 from elastic_train.observe.terminal import Output, printable
@@ -120,7 +120,7 @@ def find_run(path: Path) -> Path:
 def read_run_state(run_dir: Path) -> RunState:
     """Return the state after a run folder's whole log. Raise EnvironmentProblem if it has no event."""
     run_state, bookmark = before_tail(run_dir, RunState)
-    run_state.found_in = str(run_dir)
+    run_state.read_from = str(run_dir)
     RunLog(run_dir, on_event=run_state.apply, on_metrics=run_state.apply_metrics, after=bookmark).read()
     if run_state.started_t is None:
         raise EnvironmentProblem(f"{run_dir}: the log is still empty; try again in a moment, or {_HINT}")
@@ -161,7 +161,7 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
     is_gone = is_abandoned(run_state, controller)
     first_loss, last_loss = run_state.losses or (None, None)
     learning, shares = run_state.learning, run_state.shares(now)
-    status: dict[str, Any] = plain(
+    status: dict[str, Any] = to_json_value(
         {
             "held_out": headline.held_out_fields(run_state),
             "status": run_state.status,
@@ -225,7 +225,7 @@ def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
         run_state.faults[-latest:],
         run_state.validations[-latest:],
     )
-    fields: dict[str, Any] = plain(
+    fields: dict[str, Any] = to_json_value(
         {
             "recoveries": [dataclasses.asdict(recovery) | {"phases": recovery.phases()} for recovery in recoveries],
             "faults": [dataclasses.asdict(fault) for fault in faults],

@@ -6,7 +6,7 @@ import shlex
 import statistics
 from pathlib import Path
 
-from elastic_train.learning import Earlier
+from elastic_train.learning import LearningHistory
 from elastic_train.observe import data_use, headline, messages, places
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES
@@ -73,7 +73,7 @@ def _skipped_steps(run_state: RunState) -> str:
     step = run_state.committed_step
     is_short = run_state.tokens_in_model < (run_state.tokens_planned_until(step) or 0)
     on_the_way = any(run_state.first_step < each.inner_step < step for each in run_state.validations)
-    earlier = run_state.learning.earlier or Earlier()
+    earlier = run_state.learning.earlier or LearningHistory()
     has_failed = run_state.recoveries or run_state.learning.fences or earlier.failures or earlier.fences
     if is_short and on_the_way and len(run_state.replicas) > 1 and not has_failed:
         return "; a replica skips steps while it evaluates (validation.freq) or is away"

@@ -20,7 +20,7 @@ from elastic_train.orchestrator.scheduler import Host
 from elastic_train.orchestrator.serving_process import serving_command
 from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.health.error_text import one_line
-from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure, of_process, of_status
+from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure, end_from_report, end_from_status
 from elastic_train.replica.health.process_watch import ProcessId, kill_process
 from elastic_train.replica.incarnation_spec import Incarnation
 
@@ -177,7 +177,7 @@ class ReplicaActorHandle:
         return await self.ask(self.actor.prepare_data, self._for_this_host(incarnation), data)
 
     def _for_this_host(self, incarnation: Incarnation) -> Incarnation:
-        return replace(incarnation, part=self._part, place=self._place)
+        return replace(incarnation, host_index=self._part, allocation_name=self._place)
 
     async def close(self, grace_s: float) -> bool:
         """End the ranks on this host, but not the actor. Return whether the actor confirmed their end."""
@@ -238,7 +238,7 @@ class ReplicaActorHandle:
             status = await host.exit_status(process)
         finally:
             await cancel_all(watching)
-        return ReplicaActorLost(_UNKNOWN_END if status is None else of_status(status), "its process has ended")
+        return ReplicaActorLost(_UNKNOWN_END if status is None else end_from_status(status), "its process has ended")
 
     async def _kill_if_silent(self, process: ProcessId) -> None:
         """Kill a local actor that answers nothing. Its ranks would have no watchdog."""
@@ -264,7 +264,7 @@ class ReplicaActorHandle:
 def _loss_by(error: BaseException) -> ReplicaActorLost:
     """Return the loss that a call's error describes."""
     # An exit status in the actor's own answer is that of a rank.
-    end = None if isinstance(error, ActorError) else of_process(str(error))
+    end = None if isinstance(error, ActorError) else end_from_report(str(error))
     return ReplicaActorLost(end, one_line(error))
 
 

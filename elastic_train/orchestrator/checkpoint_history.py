@@ -118,7 +118,7 @@ def history(resume: Location, folder_name: str) -> Iterator[tuple[int, Location]
 
 def leading_to(checkpoint: Checkpoint) -> tuple[tuple[int, Location], ...]:
     """Return the steps and folders of a checkpoint and of those that led to it, newest first."""
-    path, step = checkpoint.path, checkpoint.facts.step
+    path, step = checkpoint.path, checkpoint.info.step
     others = () if is_copy(path) else history(path, path.parent.name)
     return ((step, path), *((earlier, other) for earlier, other in others if earlier < step))
 

@@ -17,7 +17,7 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventLog, Record
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.run_attempt import RunAttempt
-from elastic_train.replica.evaluation_turns import evaluator
+from elastic_train.replica.evaluation_turns import evaluating_slot
 from elastic_train.replica.health.failure import ReplicaFailure
 
 logger = logging.getLogger(__name__)
@@ -148,7 +148,9 @@ class EvaluationLedger:
         if outer_step not in self._committed:
             self._committed.add(outer_step)
             self._committed.discard(outer_step - _REMEMBERED)
-            if (turn := evaluator(self._schedule, outer_step, self._config.validation.freq, participants)) is not None:
+            if (
+                turn := evaluating_slot(self._schedule, outer_step, self._config.validation.freq, participants)
+            ) is not None:
                 self._turns[outer_step] = turn
 
     def _restore(self, outer_step: int, step: int, slots: Iterable[int]) -> None:

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 _TRIES = 3
 _GONE_S = 10.0
-OF_RANKS = (
+RANK_MODULES = (
     "elastic_train.replica.trainer",
     "elastic_train.replica.orphan",
     "elastic_train.replica.compile_cache",
@@ -40,7 +40,12 @@ class ForkSupervisor:
     """Starts a fork server, and another one when it has died; leaving the context ends it. Ranks outlive it."""
 
     def __init__(
-        self, environment: Mapping[str, str], *, accelerators: bool, output: int = 2, modules: Sequence[str] = OF_RANKS
+        self,
+        environment: Mapping[str, str],
+        *,
+        accelerators: bool,
+        output: int = 2,
+        modules: Sequence[str] = RANK_MODULES,
     ) -> None:
         """Let every process that is started from now on find the server.
 

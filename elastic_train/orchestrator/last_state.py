@@ -105,15 +105,15 @@ async def wait_for_cut_off(run: RunContext, run_attempt: RunAttempt) -> None:
     watch = watch_orphans(folder, run.clock)
     while await from_storage(watch.is_alive) or run.clock.monotonic() < run_attempt.cut_off_until:
         await asyncio.sleep(POLL_S)
-    facts = await from_storage(_newest_in, folder)
-    if facts is not None and facts.restores == run_attempt.number:
-        run_attempt.found = facts
-        if facts.whole and run.config.diloco.engine == "elastic":
-            run_attempt.saved_step = max(run_attempt.saved_step, facts.outer_step)
+    info = await from_storage(_newest_in, folder)
+    if info is not None and info.restores == run_attempt.number:
+        run_attempt.found = info
+        if info.full and run.config.diloco.engine == "elastic":
+            run_attempt.saved_step = max(run_attempt.saved_step, info.outer_step)
 
 
 def _newest_in(folder: Location) -> CheckpointInfo | None:
-    """Return the facts of the newest checkpoint; None if there is none, or it cannot be read."""
+    """Return the info of the newest checkpoint; None if there is none, or it cannot be read."""
     try:
         return next((read_manifest(path)[0] for path in step_folders(folder)), None)
     except (CorruptCheckpoint, OSError, StoreRefused) as error:

@@ -29,8 +29,8 @@ from elastic_train.orchestrator.scheduler import Host
 from elastic_train.orchestrator.scheduler.local import this_machine
 from elastic_train.orchestrator.serving_process import serving_command
 from elastic_train.peer_ckpt.tls import tls_of
-from elastic_train.replica.health.failure import TOLD_S, ProcessEnd, of_process, of_status
-from elastic_train.replica.health.process_watch import ProcessWatch, kill_process, until_exit
+from elastic_train.replica.health.failure import EXIT_STATUS_TIMEOUT_S, ProcessEnd, end_from_report, end_from_status
+from elastic_train.replica.health.process_watch import ProcessWatch, kill_process, wait_for_exit
 
 logger = logging.getLogger(__name__)
 
@@ -120,18 +120,18 @@ class LighthouseProcess:
         # The call may fail when the process dies, which ``ended`` reports.
         with contextlib.suppress(Exception):
             while True:
-                self._on_stranger(await result(self._actor.stranger.call_one()))
+                self._on_stranger(await result(self._actor.wait_for_stranger.call_one()))
 
     async def ended(self) -> ProcessEnd:
         """Wait until the process is gone. Return how it ended, according to the kernel or Monarch."""
         serving, watch = asyncio.ensure_future(result(self._actor.serve.call_one())), self._watch
         try:
             while not serving.done() and not self.is_gone:
-                await until_exit([] if watch is None else [watch], _POLL_S)
-            for _ in range(round(TOLD_S / _SHORT_POLL_S)):
+                await wait_for_exit([] if watch is None else [watch], _POLL_S)
+            for _ in range(round(EXIT_STATUS_TIMEOUT_S / _SHORT_POLL_S)):
                 if watch is not None and (status := watch.status()) is not None:
-                    return of_status(status)
-                if serving.done() and (end := of_process(str(serving.exception()))):
+                    return end_from_status(status)
+                if serving.done() and (end := end_from_report(str(serving.exception()))):
                     return end
                 if serving.done() and not self.is_gone:
                     break
@@ -266,7 +266,7 @@ class LighthouseSupervisor:
                 await self._until_ports_are_free()
                 try:
                     # Pass on the last known membership, so that no end and no order is forgotten.
-                    await self._start(self._run.registry_client.known)
+                    await self._start(self._run.registry_client.membership)
                     break
                 except EnvironmentProblem as error:
                     # It may listen at one of the ports already.

@@ -12,7 +12,7 @@ from elastic_train.config import RunConfig
 from elastic_train.orchestrator.checkpoint_history import checkpoint_folder, resumed_run
 from elastic_train.replica.checkpoint.storage import checkpoints_in
 from elastic_train.replica.orphan_mark import NOTICE_S, POLL_S, watch_orphans
-from elastic_train.run_log import after_events
+from elastic_train.run_log import read_events_state
 from elastic_train.run_state import RunState
 from elastic_train.store_path import Location
 
@@ -59,7 +59,7 @@ def _unnoticed_s(config: RunConfig, run: Location, folder: Location, is_requeue:
     if not isinstance(run, Path):
         return NOTICE_S + lease_s if is_requeue else 0.0
     with contextlib.suppress(OSError):
-        run_state = after_events(run, RunState)
+        run_state = read_events_state(run, RunState)
         if run_state.status == "running" and run_state.committed_step:
             is_stored = any(step >= run_state.committed_step for step, _ in checkpoints_in(folder))
             return NOTICE_S + (0.0 if is_stored else lease_s)

@@ -90,7 +90,7 @@ class RunFailure:
     """One line for the user."""
     outer_step: int | None
     """Outer step of the newest usable checkpoint; None if there is none."""
-    without: str
+    no_checkpoint_reason: str
     """Why there is none, and what to do about it; one line."""
     healthy_s: float
     """How long the replicas had trained in this run attempt."""
@@ -190,7 +190,7 @@ def decide_restore(
     `history` holds the earlier failures that led to a restore, oldest first; `jitter` as in `decide`.
     """
     if failure.outer_step is None:
-        return Stop(failure.cause, f"{failure.reason}; {failure.without}")
+        return Stop(failure.cause, f"{failure.reason}; {failure.no_checkpoint_reason}")
     failures = [*history, failure]
     # As for a replica, an orderly drain proves no defect.
     counting = [each for each in failures if each.cause != "preempted"]

@@ -64,8 +64,8 @@ class Restorer:
             failure = RunFailure(
                 cause=restore_request.cause,
                 reason=restore_request.reason,
-                outer_step=checkpoint.facts.outer_step if checkpoint is not None else None,
-                without=without,
+                outer_step=checkpoint.info.outer_step if checkpoint is not None else None,
+                no_checkpoint_reason=without,
                 healthy_s=healthy_s,
             )
             decision = decide_restore(failure, self._history, recovery=run.config.recovery, jitter=run.jitter.random())
@@ -103,8 +103,8 @@ class Restorer:
         if (checkpoint := run_attempt.checkpoint) is not None:
             self._run.log.emit(
                 "run_restored",
-                outer_step=checkpoint.facts.outer_step,
-                inner_step=checkpoint.facts.step,
+                outer_step=checkpoint.info.outer_step,
+                inner_step=checkpoint.info.step,
                 path=str(checkpoint.path),
                 replicas=sorted(slots),
             )

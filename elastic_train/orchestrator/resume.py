@@ -46,7 +46,7 @@ def resumption(
         EnvironmentProblem: there is none to go on from.
     """
     checkpoint, passed = find_checkpoint(config, resume)
-    config, remarks = resumed_optimizer(config, checkpoint.facts.origin)
+    config, remarks = resumed_optimizer(config, checkpoint.info.origin)
     return config, checkpoint, [*passed, *resume_notes(config, resume, checkpoint, pruned), *remarks]
 
 
@@ -93,10 +93,10 @@ def newest_checkpoint(config: RunConfig, run_dir: Location, paths: Iterable[Loca
         except CorruptCheckpoint as damaged:
             passed.append(f"the checkpoint {path.name} was passed over: {damaged}")
             continue
-        if checkpoint.facts.whole:
+        if checkpoint.info.full:
             _check_fit(checkpoint, config)
             skipped = (
-                [f"{_only_weights(weights)}; this run goes back to step {checkpoint.facts.step}"] if weights else []
+                [f"{_only_weights(weights)}; this run goes back to step {checkpoint.info.step}"] if weights else []
             )
             return checkpoint, [*skipped, *passed]
         weights = weights or path
@@ -124,12 +124,12 @@ def _named_checkpoint(config: RunConfig, resume: Location) -> Checkpoint:
         except CorruptCheckpoint as damaged:
             problem = f"the checkpoint {path.name} is damaged: {damaged}"
         else:
-            if step not in (_NEWEST, checkpoint.facts.step):
+            if step not in (_NEWEST, checkpoint.info.step):
                 raise ConfigError(
-                    f"the checkpoint {path} is of step {checkpoint.facts.step}, and checkpoint.load_step is {step}: "
+                    f"the checkpoint {path} is of step {checkpoint.info.step}, and checkpoint.load_step is {step}: "
                     "name only one of them"
                 )
-            if checkpoint.facts.whole:
+            if checkpoint.info.full:
                 return checkpoint
             problem = _only_weights(path)
     others = listed(its_step for its_step, each in there if each != path and is_resumable(each))
@@ -173,7 +173,7 @@ def toml_without(config: RunConfig, keys: Collection[str]) -> str:
     return "\n".join(kept)
 
 
-def with_own_checkpoints(
+def claim_checkpoint_folder(
     config: RunConfig,
     run_dir: Path,
     resume: Location | None,
@@ -214,7 +214,7 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
     Raises:
         ConfigError: the checkpoint was written with an incompatible config, or no step is left to train.
     """
-    origin = checkpoint.facts.origin
+    origin = checkpoint.info.origin
     if origin.get("diloco.engine") != "elastic":
         raise ConfigError(
             f'the checkpoint {checkpoint.path} was written with diloco.engine = "{origin.get("diloco.engine")}": it '
@@ -232,9 +232,9 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
             f"the checkpoint {checkpoint.path} is of a run with another config ({'; '.join(differing)}): give these "
             "keys the values that they had"
         )
-    if checkpoint.facts.step >= config.training.steps:
+    if checkpoint.info.step >= config.training.steps:
         raise ConfigError(
-            f"the checkpoint {checkpoint.path} is of step {checkpoint.facts.step} and training.steps is "
+            f"the checkpoint {checkpoint.path} is of step {checkpoint.info.step} and training.steps is "
             f"{config.training.steps}: raise training.steps, which counts from step 0"
         )
 
@@ -248,9 +248,9 @@ def _by_source(config: RunConfig) -> Iterator[RunConfig]:
 
 def _interval_of(checkpoint: Checkpoint) -> float:
     """Return the inner steps between two outer steps of the run that wrote the checkpoint."""
-    facts = checkpoint.facts
+    info = checkpoint.info
     stored = stored_settings(resumed_run(checkpoint.path), "diloco")
-    every, fragments = (facts.origin.get(f"diloco.{key}", stored.get(key)) for key in ("sync_every", "fragments"))
+    every, fragments = (info.origin.get(f"diloco.{key}", stored.get(key)) for key in ("sync_every", "fragments"))
     if isinstance(every, int) and isinstance(fragments, int) and fragments > 0:
         return every // fragments
-    return facts.step / max(facts.outer_step, 1)
+    return info.step / max(info.outer_step, 1)

@@ -35,7 +35,7 @@ def resume_notes(
     folders = [folder for folder, path in one_of_each.items() if folder == its_folder or not is_copy(path)]
     own = {folder.resolve() for folder in pruned}
     return [
-        f"the run goes on from {checkpoint.path} (step {checkpoint.facts.step} of {config.training.steps})",
+        f"the run goes on from {checkpoint.path} (step {checkpoint.info.step} of {config.training.steps})",
         *_schedule_notes(config, checkpoint),
         *_staying_notes([folder for folder in folders if folder.resolve() not in own and step_folders(folder)]),
     ]
@@ -51,7 +51,7 @@ def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
         )
     if before is None:
         return
-    step, steps = checkpoint.facts.step, config.training.steps
+    step, steps = checkpoint.info.step, config.training.steps
     if (before.training.steps, before.lr_scheduler, before.optimizer.lr) == (
         steps,
         config.lr_scheduler,

@@ -15,12 +15,12 @@ from typing import Protocol
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.config.parallelism import lacking
+from elastic_train.config.parallelism import machine_problem
 from elastic_train.data.corpus import tokenizer_folder
 from elastic_train.data.input_checks import check_inputs, check_tokens
 from elastic_train.data.preparation import mended_notes, prepare
-from elastic_train.data.resumed_data import continued
-from elastic_train.data.run_data import DATA_FILE, RunData, remarks, settle, to_json
+from elastic_train.data.resumed_data import resume_data
+from elastic_train.data.run_data import DATA_FILE, RunData, data_notes, pin_data, to_json
 from elastic_train.data.tokenizer import FOLDER as TOKENIZER
 from elastic_train.data.tokenizer import copy_tokenizer, write_template
 from elastic_train.events import EventLog, Record
@@ -33,23 +33,23 @@ from elastic_train.orchestrator.checkpoint_history import leading_to
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.orphan_wait import await_orphans
 from elastic_train.orchestrator.resume import (
+    claim_checkpoint_folder,
     names_checkpoint,
     refuse_step_without_run,
     resumption,
-    with_own_checkpoints,
     without_load_step,
 )
-from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, ending_as_ctrl_c
+from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, treat_signals_as_ctrl_c
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.storage_notes import StorageNotes, last_lines
 from elastic_train.orchestrator.store_runs import publish_run_files, require_store
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
-from elastic_train.process_setup import bypass_proxy, relayed_console, settle_temporary_folder, stderr_to
+from elastic_train.process_setup import bypass_proxy, choose_temporary_folder, relayed_console, stderr_to
 from elastic_train.relay import Relay, RelayedLines
 from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.rank_proxy import server_socket
-from elastic_train.replica.segments import keeping_segments
+from elastic_train.replica.segments import keep_segments
 from elastic_train.replica.warm_start import serving_if_slow
 from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.store_path import Location
@@ -68,7 +68,7 @@ class View(Protocol):
 
     def stop(self) -> None: ...
 
-    def progress(self, text: str) -> None: ...
+    def show_progress(self, text: str) -> None: ...
 
     def say(self, text: str) -> None: ...
 
@@ -102,7 +102,7 @@ def run(
     """
     if refusal := refused_call():
         raise EnvironmentProblem(refusal)
-    notes = (*notes, *filter(None, [settle_temporary_folder()]))
+    notes = (*notes, *filter(None, [choose_temporary_folder()]))
     with serving_if_slow():
         return _check_and_run(config, notes, name, run_dir, resume, view, job)
 
@@ -127,9 +127,9 @@ def _check_and_run(
     problems, address_notes = try_addresses(addressed)
     if problems:
         raise EnvironmentProblem("\n".join(problems))
-    await_lighthouse(config.lighthouse.address, view.progress, SystemClock(), is_job=job is not None)
+    await_lighthouse(config.lighthouse.address, view.show_progress, SystemClock(), is_job=job is not None)
     bypass_proxy(own_hosts(addressed))
-    with ending_as_ctrl_c(), ExitStack() as resources:
+    with treat_signals_as_ctrl_c(), ExitStack() as resources:
 
         @cache
         def reserve() -> run_folder.RunFolder:
@@ -140,7 +140,7 @@ def _check_and_run(
             resources.enter_context(_fork_server(config, reserve(), view))
 
         def waits(reason: str) -> None:
-            view.progress(reason)
+            view.show_progress(reason)
             # The imports go on while the last run's replicas write. A full disk may have room again afterwards.
             with suppress(EnvironmentProblem, OSError):
                 start_imports()
@@ -148,8 +148,8 @@ def _check_and_run(
         config, checkpoint, passed = _starting_point(config, resume, run_dir, job, waits)
         folder = reserve()
         start_imports()
-        data, data_notes = _ready_data(config, checkpoint, view.progress)
-        config, folder_notes = with_own_checkpoints(config, folder.path, resume, job, checkpoint)
+        data, data_notes = _ready_data(config, checkpoint, view.show_progress)
+        config, folder_notes = claim_checkpoint_folder(config, folder.path, resume, job, checkpoint)
         addressed = dataclasses.replace(config, orchestrator=addressed.orchestrator, lighthouse=addressed.lighthouse)
         passed += [*address_notes, *data_notes, *folder_notes]
         run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, job))
@@ -160,7 +160,7 @@ def _check_and_run(
             with (
                 stderr_to(folder.controller_log),
                 relayed_console(),
-                keeping_segments(here, config.orchestrator.procs_per_replica),
+                keep_segments(here, config.orchestrator.procs_per_replica),
             ):
                 return asyncio.run(_run(addressed, data, (*notes, *passed), folder, name, checkpoint, view))
         finally:
@@ -225,7 +225,7 @@ def _fork_server(config: RunConfig, folder: run_folder.RunFolder, view: View) ->
         closing(log),
         ForkSupervisor(environment, accelerators=bool(found.ids), output=log.descriptor),
     ):
-        view.progress("importing PyTorch, torchtitan and torchft, once for all ranks")
+        view.show_progress("importing PyTorch, torchtitan and torchft, once for all ranks")
         yield
 
 
@@ -240,11 +240,11 @@ def _ready_data(
         ConfigError: the checkpoint is of a run with other data.
         EnvironmentProblem: the data cannot be read, or not be converted.
     """
-    data, notes = settle(config), list[str]()
+    data, notes = pin_data(config), list[str]()
     if checkpoint is not None:
-        data, notes = continued(config, data, checkpoint.path, checkpoint.facts.origin)
+        data, notes = resume_data(config, data, checkpoint.path, checkpoint.info.origin)
         notes += [note for source in data.sources for note in check_tokens(config, source)]
-    notes = [*remarks(data), *notes]
+    notes = [*data_notes(data), *notes]
     if config.scheduler.kind in _ON_THIS_MACHINE:
         prepare(data, progress)
         notes += mended_notes(data)
@@ -323,7 +323,7 @@ def _check_accelerators(config: RunConfig) -> None:
         raise EnvironmentProblem(
             'diloco.backend = "nccl" needs accelerators, and this machine shows none: use "gloo" or "auto"'
         )
-    if problem := lacking(config, accelerated=bool(found.ids)):
+    if problem := machine_problem(config, accelerated=bool(found.ids)):
         raise EnvironmentProblem(problem)
 
 

@@ -146,7 +146,7 @@ class RunAttempt:
     @property
     def began_at(self) -> int:
         """The outer step that it begins from."""
-        return 0 if self.checkpoint is None else self.checkpoint.facts.outer_step
+        return 0 if self.checkpoint is None else self.checkpoint.info.outer_step
 
     @property
     def stored_step(self) -> int:
@@ -165,7 +165,7 @@ class RunAttempt:
 
     def orphans_wrote(self, outer_step: int, *, whole: bool) -> bool:
         """Return whether that commit was found on storage: the ``whole`` state, or at least the parameters."""
-        return self.found is not None and self.found.outer_step == outer_step and (self.found.whole or not whole)
+        return self.found is not None and self.found.outer_step == outer_step and (self.found.full or not whole)
 
     def ask_to_restore(self, restore_request: RestoreRequest) -> None:
         """Request the next run attempt. ``over`` returns if it is granted."""

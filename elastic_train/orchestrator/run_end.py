@@ -71,7 +71,7 @@ class ShutdownSignals:
 
 
 @contextmanager
-def ending_as_ctrl_c() -> Iterator[None]:
+def treat_signals_as_ctrl_c() -> Iterator[None]:
     """Raise ``KeyboardInterrupt`` on SIGTERM and SIGHUP within the block, so that an aborted start cleans up."""
     before = {number: signal.signal(number, signal.default_int_handler) for number in (signal.SIGTERM, *_hangup())}
     try:

@@ -13,7 +13,7 @@ from elastic_train.config import RunConfig, digest
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.data.run_data import RunData
 from elastic_train.futures import from_storage
-from elastic_train.learning import Earlier, Subject
+from elastic_train.learning import LearningHistory, Subject
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.run_state import RunState
@@ -30,7 +30,7 @@ class Beginning:
     tokens_before: int | None = None
     """In the model of the checkpoint."""
     subject: Subject
-    earlier: Earlier | None = None
+    earlier: LearningHistory | None = None
 
 
 async def log_start(run: RunContext, name: str) -> None:
@@ -59,8 +59,8 @@ async def log_start(run: RunContext, name: str) -> None:
     if checkpoint is not None and begins.earlier is not None:
         run.log.emit(
             "run_resumed",
-            outer_step=checkpoint.facts.outer_step,
-            inner_step=checkpoint.facts.step,
+            outer_step=checkpoint.info.outer_step,
+            inner_step=checkpoint.info.step,
             path=str(checkpoint.path),
             **begins.earlier.as_fields(),
         )
@@ -73,13 +73,13 @@ def beginning(
     subject = Subject.of_config(config)
     if checkpoint is None:
         return Beginning(tokens=_step_tokens(config) * config.training.steps, subject=subject)
-    facts, before = checkpoint.facts, lineage.state_beside(checkpoint.path, say)
-    earlier, weights = lineage.led_to(before, facts.outer_step)
-    trained, planned = facts.tokens, 0
-    if before is not None and before.outer_step >= facts.outer_step and before.tokens_before is not None:
-        trained = before.tokens_before + before.tokens_until(facts.outer_step)
-        planned = _planned_until(before, facts.step)
-    to_come = _step_tokens(config) * (config.training.steps - facts.step)
+    info, before = checkpoint.info, lineage.read_state_beside(checkpoint.path, say)
+    earlier, weights = lineage.history_until(before, info.outer_step)
+    trained, planned = info.tokens, 0
+    if before is not None and before.outer_step >= info.outer_step and before.tokens_before is not None:
+        trained = before.tokens_before + before.tokens_until(info.outer_step)
+        planned = _planned_until(before, info.step)
+    to_come = _step_tokens(config) * (config.training.steps - info.step)
     return Beginning(
         tokens=None if trained is None else max(trained, planned) + to_come,
         tokens_before=trained,
@@ -97,7 +97,7 @@ def _planned_until(before: RunState, step: int) -> int:
     if (planned := before.tokens_planned_until(step)) is not None:
         return planned
     # The log is of an older release.
-    config = lineage.config_in(Path(before.found_in))
+    config = lineage.config_in(Path(before.read_from))
     if config is None:
         return 0
     whole = before.tokens_planned or _step_tokens(config) * config.training.steps

@@ -15,7 +15,7 @@ import signal
 import threading
 from typing import Any, NoReturn
 
-from elastic_train.replica.health.failure import TOLD_S
+from elastic_train.replica.health.failure import EXIT_STATUS_TIMEOUT_S
 from elastic_train.replica.rank_proxy import end_with
 from elastic_train.replica.warm_start import bootstrap_command
 from elastic_train.system_calls import kernel_keeps_exit_status
@@ -50,7 +50,7 @@ def _keep_status(child: int) -> NoReturn:
     ended = os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
     has_failed = ended is not None and ended.si_status != 0
     if has_failed:
-        threading.Event().wait(TOLD_S)
+        threading.Event().wait(EXIT_STATUS_TIMEOUT_S)
     os.waitpid(child, 0)
     os._exit(int(has_failed))
 

@@ -228,7 +228,7 @@ class SlotHosts:
     async def _report_end(self, number: int) -> None:
         """Report to the registry that all incarnations up to ``number`` are dead."""
         if self._run.registry and number >= 0:
-            await asyncio.to_thread(self._run.registry_client.ended, self.slot, number)
+            await asyncio.to_thread(self._run.registry_client.report_ended, self.slot, number)
 
     def retire(self) -> None:
         """Begin to report the slot's retirement, after ``release``."""
@@ -240,7 +240,7 @@ class SlotHosts:
 
     async def _report_retired(self) -> None:
         """Report the retirement to the registry, so that other replicas take over this slot's data."""
-        while not await asyncio.to_thread(self._run.registry_client.retired, self.slot):
+        while not await asyncio.to_thread(self._run.registry_client.report_retired, self.slot):
             await asyncio.sleep(_RETRY_S)
 
 

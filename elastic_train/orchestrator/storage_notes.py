@@ -9,7 +9,7 @@ from pathlib import Path
 from elastic_train.clock import Clock
 from elastic_train.relay import RelayedLines
 from elastic_train.replica.checkpoint.disk_space import free_bytes
-from elastic_train.storage_watch import StorageWatch, change
+from elastic_train.storage_watch import StorageWatch, probe_write
 
 STALL_S = 5.0
 """A busy file system may take some seconds."""
@@ -60,7 +60,7 @@ class StorageNotes:
     def _probe(self, run_dir: Path) -> None:
         free = free_bytes(run_dir)
         self._is_full = free is not None and free < _FULL_BYTES
-        change(run_dir / "segments")
+        probe_write(run_dir / "segments")
 
 
 async def last_lines(files: Sequence[RelayedLines], say: Callable[[str], object], hurried: Callable[[], bool]) -> None:

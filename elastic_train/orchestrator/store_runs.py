@@ -64,14 +64,14 @@ def credentials_note(config: RunConfig) -> str:
 def take_store_folder(
     config: RunConfig, wanted: StorePath, owner: FolderOwner, checkpoint: Checkpoint | None, clock: Clock
 ) -> tuple[RunConfig, list[str]]:
-    """As ``resume.with_own_checkpoints``, for a URL and a run that begins from ``checkpoint``."""
+    """As ``resume.claim_checkpoint_folder``, for a URL and a run that begins from ``checkpoint``."""
     base, runs = _base_of(wanted), _runs_at(wanted)
     owner = owner._replace(
         base=str(base),
         # The machine of an earlier run may have had a faster clock.
         t=max(clock.now(), *(other.t + 1 for other in runs.values()), 0.0),
         began_from="" if checkpoint is None else str(checkpoint.path),
-        began_step=0 if checkpoint is None else checkpoint.facts.step,
+        began_step=0 if checkpoint is None else checkpoint.info.step,
         ancestors=() if checkpoint is None else _line_to(checkpoint.path.parent, base, runs),
     )
     if not step_folders(wanted) and take_folder(wanted, owner):

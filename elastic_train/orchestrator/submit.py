@@ -57,7 +57,7 @@ def describe(config: RunConfig, *, name: str, run_dir: Path | None, resume: Loca
         EnvironmentProblem: the named checkpoint cannot be resumed.
     """
     _require_slurm(config)
-    config, resume = _settled(config, resume)
+    config, resume = _resolve_resume(config, resume)
     return _script(config, name, run_folder.proposed(config, name, run_dir), resume)
 
 
@@ -74,7 +74,7 @@ def submit(
     """
     _require_slurm(config)
     require_store(config, writes=True)
-    config, resume = _settled(config, resume)
+    config, resume = _resolve_resume(config, resume)
     check_scheduler(config)
     folder = run_folder.reserve(config, name, run_dir)
     script = _script(config, name, folder, resume)
@@ -98,7 +98,7 @@ def submit(
         ) from error
 
 
-def _settled(config: RunConfig, resume: Location | None) -> tuple[RunConfig, Location | None]:
+def _resolve_resume(config: RunConfig, resume: Location | None) -> tuple[RunConfig, Location | None]:
     """Check a named checkpoint before the job waits in the queue, and name it by its folder alone.
 
     The newest checkpoint of a run is found when the job starts: that run may still be training now.
@@ -247,7 +247,7 @@ class TimeLimit:
         signal.raise_signal(signal.SIGTERM)
 
 
-def queue_again(config: RunConfig, job_run: JobRun) -> str:
+def requeue(config: RunConfig, job_run: JobRun) -> str:
     """Requeue the job if there is a checkpoint to resume. Return the outcome as text for the user."""
     if not config.scheduler.slurm.controller_requeue:
         return "the job is not queued again: scheduler.slurm.controller_requeue = false"

@@ -24,7 +24,7 @@ from elastic_train.atomic_file import write_atomically
 from elastic_train.events import Record
 from elastic_train.futures import cancel_all
 from elastic_train.learning import LossPoint
-from elastic_train.line_file import plain
+from elastic_train.line_file import to_json_value
 from elastic_train.orchestrator import wandb_sender
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import WANDB_FILE, run_files
@@ -115,7 +115,7 @@ class WandbRun:
             case "run_restored":
                 self._step, self._outer_step = event["inner_step"], event["outer_step"]
                 # The service keeps the rows that are superseded now. Its summary has the last one that it got.
-                if evaluations := run_state.learning.from_the_start(run_state.tokens_before).evaluations:
+                if evaluations := run_state.learning.full_history(run_state.tokens_before).evaluations:
                     self._put(self._held_out_row(evaluations[-1]))
             case "sync_committed" if event["outer_step"] > self._outer_step:
                 self._outer_step = event["outer_step"]
@@ -239,4 +239,4 @@ def _stored_identity(path: Location) -> dict[str, str]:
 
 
 def _line(record: Record) -> bytes:
-    return json.dumps(plain(record), separators=(",", ":")).encode() + b"\n"
+    return json.dumps(to_json_value(record), separators=(",", ":")).encode() + b"\n"

@@ -166,7 +166,7 @@ class Layout:
     header: Mapping[str, Any]
     """The snapshot's."""
     sections: tuple[str, ...]
-    places: tuple[TensorSpec, ...]
+    specs: tuple[TensorSpec, ...]
     """Section by section."""
     part_bytes: int = PART_BYTES
     """Maximum chunk size."""
@@ -174,11 +174,11 @@ class Layout:
     @property
     def size(self) -> int:
         """Bytes of all tensors."""
-        return sum(spec.size for spec in self.places)
+        return sum(spec.size for spec in self.specs)
 
     def size_of(self, section: str) -> int:
         """Bytes of its tensors."""
-        return sum(spec.size for spec in self.places if spec.section == section)
+        return sum(spec.size for spec in self.specs if spec.section == section)
 
     @property
     def count(self) -> int:
@@ -193,12 +193,12 @@ class Layout:
     @classmethod
     def of(cls, snapshot: Snapshot, sections: Sequence[str], part_bytes: int = PART_BYTES) -> Layout:
         """Raises KeyError if there is no such section."""
-        places = tuple(
+        specs = tuple(
             TensorSpec(section=section, name=name, dtype=tensor.dtype, shape=tuple(tensor.shape))
             for section in sections
             for name, tensor in snapshot.sections[section].items()
         )
-        return cls(header=snapshot.header, sections=tuple(sections), places=places, part_bytes=part_bytes)
+        return cls(header=snapshot.header, sections=tuple(sections), specs=specs, part_bytes=part_bytes)
 
     def encode(self) -> bytes:
         """Encode the length and the header. Raises KeyError for an unsupported dtype."""
@@ -210,7 +210,7 @@ class Layout:
             }
         }
         end = 0
-        for spec in self.places:
+        for spec in self.specs:
             start, end = end, end + spec.size
             described[f"{spec.section}/{spec.name}"] = {
                 "dtype": DTYPE_NAMES[spec.dtype],
@@ -242,7 +242,7 @@ class Layout:
                 raise LayoutError(f"its chunks have {part_bytes} bytes")
             if len(set(sections)) < len(sections):
                 raise LayoutError("a section is listed twice")
-            end, last, places = 0, 0, []
+            end, last, specs = 0, 0, []
             for full_name, entry in described.items():
                 section, _, name = full_name.partition("/")
                 if section not in sections:
@@ -254,8 +254,8 @@ class Layout:
                 if entry["data_offsets"] != [end, end + spec.size]:
                     raise LayoutError(f"{full_name} has wrong offsets")
                 end += spec.size
-                places.append(spec)
-            layout = cls(header=header, sections=tuple(sections), places=tuple(places), part_bytes=part_bytes)
+                specs.append(spec)
+            layout = cls(header=header, sections=tuple(sections), specs=tuple(specs), part_bytes=part_bytes)
         except LayoutError:
             raise
         except (ValueError, KeyError, TypeError, AttributeError, OverflowError) as error:

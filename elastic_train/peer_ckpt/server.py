@@ -176,7 +176,7 @@ class PeerServer:
             return
         if (wanted := _number(request, "outer_step", max(shown))) not in shown:
             # Name the newest outer step instead.
-            self._send_layout(request, Layout(header={"outer_step": max(shown)}, sections=(), places=()))
+            self._send_layout(request, Layout(header={"outer_step": max(shown)}, sections=(), specs=()))
             return
         snapshot = shown[wanted]
         if not _may_be_read(request, snapshot, sections):

@@ -115,10 +115,10 @@ class SharedMemory:
             logger.info("shared memory cannot be bound to NUMA node %d", node)
         # So that clearing the index needs no memory that might not be there.
         os.posix_fallocate(self.file, 0, mmap.PAGESIZE)
-        self.remains = self._read_previous()
+        self.previous_snapshot = self._read_previous()
         """The snapshot that the file held, if any. Check its hashes before use, and ``forget`` it before a write."""
-        self._kept = self.remains
-        if self.remains is None:
+        self._kept = self.previous_snapshot
+        if self.previous_snapshot is None:
             clear_index(self.file)
 
     def allocate(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:

@@ -100,10 +100,10 @@ class _Download:
 
     def begin(self, layout: Layout, into: Destination) -> None:
         """Queue all chunks. Allocate the tensors, unless those of an earlier start fit."""
-        if self.layout is None or self.layout.places != layout.places:
+        if self.layout is None or self.layout.specs != layout.specs:
             # Free the old tensors first: there is no room for both.
             self.tensors = {section: {} for section in self.sections}
-            for place in layout.places:
+            for place in layout.specs:
                 tensor = into(place)
                 if (tuple(tensor.shape), tensor.dtype) != (place.shape, place.dtype):
                     raise ValueError(
@@ -247,7 +247,7 @@ class Transfer:
         """Start fetching from a donor, if its layout matches the other donors'."""
         if download is self._shared and self._reference is not None:
             reference = self._reference.offers[download]
-            if (layout.places, layout.part_bytes) != (reference.places, reference.part_bytes):
+            if (layout.specs, layout.part_bytes) != (reference.specs, reference.part_bytes):
                 self._drop(session, f"it has other tensors than replica {self._reference.donor.slot}")
                 return
         else:

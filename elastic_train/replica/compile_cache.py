@@ -100,7 +100,7 @@ class CompileCache:
         # Otherwise kernels that are written in Triton itself go to the user's home.
         environ.setdefault(TRITON_VARIABLE, str(folder / "triton"))
 
-    def step_ended(self) -> None:
+    def pack_if_compiled(self) -> None:
         """If torch has compiled since the last call, pack the cache in the background. Nothing may be compiling."""
         from torch._dynamo.utils import calculate_time_spent
 

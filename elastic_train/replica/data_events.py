@@ -37,7 +37,7 @@ class DataEvents:
     def read(self, outer_step: int) -> None:
         """Log what the committed positions cover."""
         trainer = self._trainer
-        if trainer.control.rank:
+        if trainer.replica_group.rank:
             return
         to_come = tokens_to_come(trainer.run_config, self._loader.sources, trainer.schedule.start(outer_step))
         sources = [

@@ -24,7 +24,7 @@ class DrainRequest:
         self.warned = False
         """No Event: a second SIGTERM can interrupt the handler of the first, which then holds its lock."""
 
-    def give(self, within_s: float) -> None:
+    def request(self, within_s: float) -> None:
         """Request a drain at the next commit, within ``within_s``. A later request can only shorten the deadline."""
         leave_by = time.monotonic() + within_s
         if not self._given.is_set() or leave_by < self._leave_by:
@@ -32,7 +32,7 @@ class DrainRequest:
         self._given.set()
 
     @property
-    def given(self) -> bool:
+    def is_requested(self) -> bool:
         return self._given.is_set()
 
     def leaves_no_time_for(self, seconds: float) -> bool:

@@ -28,9 +28,9 @@ from elastic_train.device import numa_node_of
 from elastic_train.diloco.buckets import working_device
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState, OuterSync
-from elastic_train.diloco.next_groups import NextGroups
+from elastic_train.diloco.next_groups import GroupPlanner
 from elastic_train.diloco.outer_state import FlatFragment, flatten, split
-from elastic_train.diloco.peers import EngineSettings, Transfers
+from elastic_train.diloco.peers import EngineSettings, TransferSettings
 from elastic_train.diloco.publisher import OUTER
 from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.torchft_engine import SyncHooks, TorchftEngine
@@ -76,7 +76,7 @@ from elastic_train.store_path import location
 logger = logging.getLogger(__name__)
 
 _client = lru_cache(maxsize=1)(RegistryClient)
-_next_groups = lru_cache(maxsize=1)(NextGroups)
+_group_planner = lru_cache(maxsize=1)(GroupPlanner)
 
 
 def make_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore) -> OuterSync:
@@ -94,15 +94,15 @@ def make_peer_group(trainer: RankTrainer) -> Group:
     group = make_group(config.diloco, titan_fixes.DEVICE, trainer.device, _registry_of(trainer).vacant)
     if trainer.incarnation.joining:
         # Its group then connects beside the throw-away step and the transfer.
-        _next_groups_of(trainer, group).enter(JoinStage.BUILDING)
+        _group_planner_of(trainer, group).enter(JoinStage.BUILDING)
     return group
 
 
-def _next_groups_of(trainer: RankTrainer, group: Group) -> NextGroups:
+def _group_planner_of(trainer: RankTrainer, group: Group) -> GroupPlanner:
     """Return this process's one preparer of groups."""
     incarnation = trainer.incarnation
     member = incarnation.slot, incarnation.number
-    return _next_groups(
+    return _group_planner(
         group.prepared,
         _registry_of(trainer),
         member=member,
@@ -123,9 +123,9 @@ def make_store(trainer: RankTrainer) -> dist.TCPStore:
     host, timeout = trainer.incarnation.hosts[0], timedelta(seconds=trainer.run_config.comm.init_timeout_seconds)
     if trainer.rank == 0:
         store = open_store(host, timeout)
-        trainer.control.gather([store.port])
+        trainer.replica_group.gather([store.port])
         return store
-    port = trainer.control.gather([0])[0][0]
+    port = trainer.replica_group.gather([0])[0][0]
     return dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
 
 
@@ -148,15 +148,15 @@ class ElasticAdapter:
         self._trainer = trainer
         self._thread = threading.current_thread()
 
-    def at_point(self, point: str) -> None:
-        self._trainer.at_point(point)
+    def on_fault_point(self, point: str) -> None:
+        self._trainer.on_fault_point(point)
 
-    def alive(self) -> None:
+    def on_alive(self) -> None:
         if threading.current_thread() is self._thread:
             trainer = self._trainer
             trainer.heartbeat.record_progress(Phase.SYNC if trainer.has_state else Phase.BUILD)
 
-    def waiting(self) -> None:
+    def on_quorum_wait(self) -> None:
         self._trainer.heartbeat.record_progress(Phase.QUORUM)
         self._trainer.check_drain()
 
@@ -169,12 +169,12 @@ class ElasticAdapter:
     def counters(self) -> dict[str, Any]:
         return counters(self._trainer)
 
-    def take(self, snapshot: Snapshot) -> None:
+    def load_state(self, snapshot: Snapshot) -> None:
         load_moments(self._trainer, snapshot.sections["inner"])
         load_counters(self._trainer, snapshot.header["extra"])
         self._trainer.dataloader.retire(snapshot.header["retired"])
 
-    def follow(self, snapshot: Snapshot, *, included: bool) -> None:
+    def load_positions(self, snapshot: Snapshot, *, included: bool) -> None:
         dataloader = self._trainer.dataloader
         if self._trainer.has_state:
             # Peers committed only this replica's own progress on its shards, so its read position stays.
@@ -211,7 +211,9 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
         pin_memory=titan_fixes.DEVICE.pins_memory,
         allocate=memory.allocate if memory is not None else None,
         blank=incarnation.joining,
-        received=memory.remains.sections.get(OUTER) if memory is not None and memory.remains is not None else None,
+        received=memory.previous_snapshot.sections.get(OUTER)
+        if memory is not None and memory.previous_snapshot is not None
+        else None,
         from_rounded=rounds_stochastically(config),
     )
     if trainer.restored is not None:
@@ -229,7 +231,7 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
             registry=incarnation.registry,
             token=incarnation.token,
             config_digest=xxhash.xxh3_64_intdigest(f"{digest(config)} {rounding}".encode()) >> 1,
-            transfers=Transfers.of(config.peer_ckpt),
+            transfers=TransferSettings.of(config.peer_ckpt),
             snapshots=config.peer_ckpt.snapshots,
             channel_device=group.device if config.peer_ckpt.transport == "process_group" else None,
             tls=tls_of(config.peer_ckpt),
@@ -240,7 +242,7 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
         config=config.diloco,
         schedule=trainer.schedule,
         fragments=fragments,
-        control=trainer.control,
+        replica_group=trainer.replica_group,
         group=group,
         make_quorum_request=partial(_make_quorum_request, trainer, hooks, group, store),
         hooks=hooks,
@@ -248,7 +250,7 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
         memory=memory,
         recent=None if trainer.restored is None else trainer.restored.recent,
         registry=_registry_of(trainer),
-        next_groups=_next_groups_of(trainer, group),
+        group_planner=_group_planner_of(trainer, group),
     )
 
 
@@ -257,7 +259,7 @@ def _make_quorum_request(
 ) -> QuorumRequest:
     """Make the replica a member: from here on it sends heartbeats, and its peers wait for it."""
     incarnation, config = trainer.incarnation, trainer.run_config
-    address = ManagerAddress.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks)
+    address = ManagerAddress.of(incarnation, rank=trainer.rank, ranks=trainer.replica_group.ranks)
     if address.rank == 0:
         # A replica that was late at the start had a Manager before, which its other ranks must not find.
         store.delete_key(MANAGER_ADDR_KEY)
@@ -293,16 +295,16 @@ def _await_lighthouse(trainer: RankTrainer, hooks: ElasticAdapter, address: Mana
     diloco = trainer.run_config.diloco
     end, outage = time.monotonic() + diloco.quorum_timeout_s, OutageLogger("the Lighthouse", logger)
     public = trainer.incarnation.gate or address.lighthouse
-    trainer.sync_events.waits("the Lighthouse", lambda: f"{public} does not answer")
+    trainer.sync_events.on_wait("the Lighthouse", lambda: f"{public} does not answer")
     while True:
         answered = trainer.rank == 0 and send_heartbeat(address, diloco)
-        if trainer.control.broadcast([int(answered)]).wait()[0]:
-            outage.is_over()
-            trainer.sync_events.wait_ended()
+        if trainer.replica_group.broadcast([int(answered)]).wait()[0]:
+            outage.record_success()
+            trainer.sync_events.on_wait_ended()
             return
-        outage.goes_on(public)
-        hooks.alive()
-        if trainer.control.any(time.monotonic() > end):
+        outage.record_failure(public)
+        hooks.on_alive()
+        if trainer.replica_group.any(time.monotonic() > end):
             raise TimeoutError("the Lighthouse did not answer within diloco.quorum_timeout_s")
 
 
@@ -334,7 +336,7 @@ class TorchftAdapter:
             tls=tls_of(config.peer_ckpt),
         )
         self.hooks = SyncHooks(
-            at_point=trainer.at_point,
+            on_fault_point=trainer.on_fault_point,
             progress=trainer.progress,
             on_state=self._state_is_in_place,
             participants=lambda: self._quorum.participants,
@@ -351,19 +353,19 @@ class TorchftAdapter:
         self._trainer.heartbeat.record_progress(Phase.SYNC)
         if self._export_error is not None:
             raise self._export_error
-        self._trainer.sync_events.quorum(quorum.quorum_id, quorum.participants)
+        self._trainer.sync_events.on_quorum(quorum.quorum_id, quorum.participants)
 
     def give_state(self) -> dict[str, object]:
         """Export the state for a joiner. torchft calls this while the main thread waits for the quorum."""
         trainer = self._trainer
         try:
-            trainer.faults.passing("snapshot", trainer.step)
+            trainer.faults.fire_due("snapshot", trainer.step)
             state = export_state(trainer)
         except Exception as error:
             # torchft would only log it, and the joiner would wait for a state that never comes.
             self._export_error = error
             raise
-        trainer.sync_events.served(trainer.outer_step, state["hash"])
+        trainer.sync_events.on_state_served(trainer.outer_step, state["hash"])
         return state
 
     def take_state(self, state: dict[str, object]) -> None:
@@ -376,7 +378,7 @@ class TorchftAdapter:
     def _receives(self) -> None:
         quorum = self._quorum
         assert quorum.donor is not None
-        self._trainer.sync_events.heal_started([quorum.donor], quorum.outer_step)
+        self._trainer.sync_events.on_heal_started([quorum.donor], quorum.outer_step)
 
     def _state_is_in_place(self) -> None:
         donor, transfer = self._quorum.donor, self.transport.received
@@ -384,10 +386,10 @@ class TorchftAdapter:
         assert transfer is not None
         assert self._received_hash is not None
         trainer = self._trainer
-        trainer.sync_events.heal_finished(
+        trainer.sync_events.on_heal_finished(
             donor, {donor: transfer.bytes}, trainer.outer_step, transfer.duration_s, self._received_hash
         )
-        trainer.sync_events.joined(trainer.outer_step, trainer.step)
+        trainer.sync_events.on_joined(trainer.outer_step, trainer.step)
 
 
 def make_torchft_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore) -> TorchftEngine:
@@ -395,7 +397,7 @@ def make_torchft_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
     incarnation, config = trainer.incarnation, trainer.run_config
     hooks = TorchftAdapter(trainer)
     hooks.manager = make_healing_manager(
-        ManagerAddress.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks),
+        ManagerAddress.of(incarnation, rank=trainer.rank, ranks=trainer.replica_group.ranks),
         config=config.diloco,
         min_replicas=config.lighthouse.min_replicas,
         store=store,
@@ -407,7 +409,7 @@ def make_torchft_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
             load_state=hooks.take_state,
             first_step=0 if incarnation.joining else COLD_START_STEP,
         ),
-        hook=trainer.at_point,
+        hook=trainer.on_fault_point,
         on_quorum=hooks.on_quorum,
     )
     return TorchftEngine(

@@ -22,9 +22,9 @@ from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.diloco.votes_and_weights import float_bits, float_of
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.compile_cache import compiles
-from elastic_train.replica.evaluation_turns import evaluator, is_due
+from elastic_train.replica.evaluation_turns import evaluating_slot, is_due
 from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts
-from elastic_train.replica.held_out import GivenUp, HeldOutData
+from elastic_train.replica.held_out import EvaluationAborted, HeldOutData
 from elastic_train.replica.trainer_state import RankTrainer
 
 _TIMEOUT_FRACTION = 0.8
@@ -48,7 +48,7 @@ class Evaluation:
         self._data = [
             HeldOutData(
                 replace(validator.dl_config, sources=(source,)),
-                trainer.control,
+                trainer.replica_group,
                 self._abort_reason,
                 microbatches=microbatches,
             )
@@ -60,12 +60,12 @@ class Evaluation:
         """Evaluate if it is this replica's turn. The trainer must have applied the commit."""
         trainer = self._trainer
         config = trainer.run_config
-        turn = evaluator(trainer.schedule, sync.outer_step, config.validation.freq, sync.participants)
+        turn = evaluating_slot(trainer.schedule, sync.outer_step, config.validation.freq, sync.participants)
         if turn != trainer.incarnation.slot:
             return
         seconds = self._on_the_way(sync.outer_step, trained=False)
         if len(sync.participants) > 1 and trainer.step_s:
-            trainer.engine.leave_out(trainer.control.broadcast([round(seconds / trainer.step_s)]).wait()[0])
+            trainer.engine.leave_out(trainer.replica_group.broadcast([round(seconds / trainer.step_s)]).wait()[0])
 
     def make_up(self, lost: int, *, trained: bool) -> float:
         """Between two inner steps, make an evaluation that another replica has lost. Return the seconds it took.
@@ -117,9 +117,9 @@ class Evaluation:
         self._give_up_at = began + _TIMEOUT_FRACTION * timeout_s
         try:
             with trainer.heartbeat.during(phase), model:
-                trainer.faults.passing("evaluate", step)
+                trainer.faults.fire_due("evaluate", step)
                 loss, tokens, sources = self._losses(step)
-        except GivenUp as reason:
+        except EvaluationAborted as reason:
             if str(reason) != _LEAVES:
                 trainer.sync_events.note(f"outer step {outer_step} was not evaluated: {reason}")
         else:
@@ -127,7 +127,7 @@ class Evaluation:
 
     def _abort_reason(self) -> str:
         drain = self._trainer.drain_request
-        if drain.given and self._trains:
+        if drain.is_requested and self._trains:
             return _LEAVES
         if drain.leaves_no_time_for(0.0):
             return "the stop leaves no time for it; raise orchestrator.drain_timeout_s, or lower validation.steps"
@@ -139,15 +139,15 @@ class Evaluation:
         """Return the mean loss over the held-out tokens, their number, and of a mixture both by source.
 
         Raises:
-            GivenUp: on all ranks.
+            EvaluationAborted: on all ranks.
         """
         metrics = self._trainer.metrics_processor
-        with metrics.apart():
+        with metrics.measure_separately():
             if not self._names:
                 return *self._loss(self._data[0], step), []
-            metrics.validates_part = True
+            metrics.validates_one_source = True
             losses, counts = zip(*(self._loss(data, step) for data in self._data), strict=True)
-            metrics.validates_part = False
+            metrics.validates_one_source = False
             mean = sum(loss * tokens for loss, tokens in zip(losses, counts, strict=True)) / sum(counts)
             by_name = dict(zip(self._names, losses, strict=True))
             metrics.log_validation(mean, step, {f"source_held_out_loss/{name}": loss for name, loss in by_name.items()})
@@ -166,7 +166,7 @@ class Evaluation:
                 part.train()
                 _shard(part)
         has_loss = not trainer.parallel_dims.pp_enabled or trainer.pp_has_last_stage
-        rows = trainer.control.gather(
+        rows = trainer.replica_group.gather(
             [int(has_loss), float_bits(metrics.validation_loss), data.tokens if trainer.reads_data else 0]
         )
         return next(float_of(row[1]) for row in rows if row[0]), sum(row[2] for row in rows)

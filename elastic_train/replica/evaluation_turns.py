@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from elastic_train.diloco.schedule import OuterSchedule
 
 
-def evaluator(schedule: OuterSchedule, outer_step: int, freq: int, participants: Collection[int]) -> int | None:
+def evaluating_slot(schedule: OuterSchedule, outer_step: int, freq: int, participants: Collection[int]) -> int | None:
     """Return the slot that evaluates the model of ``outer_step`` right after its commit; None if none does.
 
     The participants take turns. The first and the last state of a run are no one's turn: the controller asks for them.

@@ -99,7 +99,7 @@ class FaultPlan:
         with self._lock:
             self._pending.append(spec)
 
-    def passing(self, point: str, step: int) -> None:
+    def fire_due(self, point: str, step: int) -> None:
         """Fire the fault that is due at ``point`` and nominal ``step``, if any. Called by the main thread."""
         with self._lock:
             due = next((s for s in self._pending if s.point == point and s.step <= step), None)

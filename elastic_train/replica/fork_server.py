@@ -56,9 +56,9 @@ def main() -> None:
     if accelerators == "yes" and "rocm" in version("torch"):
         bind_triton_to_its_llvm()
 
-    from elastic_train.device import detect, fork_finds, unasked
+    from elastic_train.device import assume_cuda_available, detect, fork_has_device
 
-    with unasked(accelerators == "yes"):
+    with assume_cuda_available(accelerators == "yes"):
         for name in modules:
             import_module(name)
         device = detect()
@@ -66,7 +66,7 @@ def main() -> None:
     command = _become_rank(_serve(Path(path)))
     gc.enable()
     _reset_libraries()
-    if not fork_finds(device):
+    if not fork_has_device(device):
         os.environ[NOT_FORKED_VARIABLE] = "their accelerators cannot be used in a fork"
         os.environ[SERVER_VARIABLE] = ""
         os.execv(command[0], command)

@@ -25,7 +25,7 @@ _HOLDOUT_PARTS = 32
 sequences do not depend on the number of ranks."""
 
 
-class GivenUp(Exception):
+class EvaluationAborted(Exception):
     """An evaluation ends on all ranks without a result; the message says why."""
 
 
@@ -35,7 +35,7 @@ class HeldOutData:
     def __init__(
         self,
         config: ElasticDataLoader.Config,
-        control: ReplicaGroup,
+        replica_group: ReplicaGroup,
         obstacle: Callable[[], str] = lambda: "",
         *,
         microbatches: int = 1,
@@ -46,7 +46,7 @@ class HeldOutData:
             microbatches: batches that the validator draws per step. It drops an incomplete step.
         """
         self._config = config
-        self._control = control
+        self._replica_group = replica_group
         self._obstacle = obstacle
         self._microbatches = microbatches
         self._loader: ElasticDataLoader | None = None
@@ -57,7 +57,7 @@ class HeldOutData:
         """Yield this rank's batches from the start. All ranks must draw each batch together.
 
         Raises:
-            GivenUp: when one is drawn, on all ranks.
+            EvaluationAborted: when one is drawn, on all ranks.
         """
         batches: Iterator[Batch] | None = None
         drawn = self.tokens = 0
@@ -72,11 +72,11 @@ class HeldOutData:
                 problem = f"its data cannot be read: {error}"
                 # Its streams have ended with the error.
                 self._loader = None
-            if self._control.any(bool(problem)):
-                raise GivenUp(next(filter(None, self._control.gather_texts(problem))))
-            if not self._control.any(batch is not None) and drawn % self._microbatches == 0:
+            if self._replica_group.any(bool(problem)):
+                raise EvaluationAborted(next(filter(None, self._replica_group.gather_texts(problem))))
+            if not self._replica_group.any(batch is not None) and drawn % self._microbatches == 0:
                 if not drawn:
-                    raise GivenUp("its data holds no text")
+                    raise EvaluationAborted("its data holds no text")
                 return
             assert self._loader is not None
             inputs, labels = batch or self._loader.empty_batch()

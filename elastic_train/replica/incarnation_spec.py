@@ -34,13 +34,13 @@ class Incarnation:
     """Names of these hosts in the log; empty: the same as ``hosts``."""
     data: RunData | None = None
     """The run's data, resolved at its start; None: each rank resolves the names in the config."""
-    skipped: frozenset[str] = frozenset()
+    skipped_records: frozenset[str] = frozenset()
     """Data records to skip, because two earlier incarnations died at them."""
-    suspects: frozenset[str] = frozenset()
+    suspect_records: frozenset[str] = frozenset()
     """Data records that were being read at a failure."""
-    part: int = 0
+    host_index: int = 0
     """Index of this host in ``hosts``."""
-    fired: frozenset[str]
+    fired_faults: frozenset[str]
     """Faults that have already fired in this run, in the config's notation."""
     registry: str = ""
     """Address of the registry, ``http://host:port``. The ranks get that of their ReplicaActor's mirror."""
@@ -72,24 +72,24 @@ class Incarnation:
     """The pipe of the relay that copies the events to the run folder; empty: none."""
     compile_folder: Path | None = None
     """Where its ranks compile and leave their archives (``compile_folder``); None: torch chooses, and none travels."""
-    place: str = ""
+    allocation_name: str = ""
     """Unique name of its allocation on a remote host; empty on the controller's host."""
 
     @property
     def host(self) -> str:
         """Name under which peers reach the ranks on this host."""
-        return self.hosts[self.part]
+        return self.hosts[self.host_index]
 
     @property
     def host_name(self) -> str:
         """Name of this host in the log."""
-        return (self.host_names or self.hosts)[self.part]
+        return (self.host_names or self.hosts)[self.host_index]
 
     @property
     def ranks(self) -> range:
         """The replica's ranks on this host."""
         count = self.config.orchestrator.procs_per_replica // len(self.hosts)
-        return range(self.part * count, (self.part + 1) * count)
+        return range(self.host_index * count, (self.host_index + 1) * count)
 
     def heartbeat_file(self, rank: int) -> Path:
         """Return the heartbeat file of a rank on this host."""
@@ -145,8 +145,8 @@ class SegmentPaths:
     metrics: Path
 
     @classmethod
-    def of(cls, run_dir: Path, slot: int, place: str = "") -> SegmentPaths:
-        folder = run_dir / "segments" / place
+    def of(cls, run_dir: Path, slot: int, allocation_name: str = "") -> SegmentPaths:
+        folder = run_dir / "segments" / allocation_name
         return cls(events=folder / f"replica_{slot}.events.jsonl", metrics=folder / f"replica_{slot}.metrics.jsonl")
 
     @property

@@ -90,7 +90,7 @@ class OrphanGuard:
             with mark.beating():
                 self._write_in_turn()
         finally:
-            mark.settle()
+            mark.wait_until_removed()
 
     def _write_in_turn(self) -> None:
         trainer, writes = self._trainer, watch_writes(self._folder, SystemClock())
@@ -110,7 +110,7 @@ class OrphanGuard:
                 turn_at = max(turn_at, time.monotonic() + delay_s)
             elif action == _WRITE and time.monotonic() < turn_at:
                 action = _WAIT
-            action = trainer.control.broadcast([_END if time.monotonic() > give_up_at else action]).wait()[0]
+            action = trainer.replica_group.broadcast([_END if time.monotonic() > give_up_at else action]).wait()[0]
             if action == _END:
                 return
             if action == _WAIT:
@@ -150,12 +150,12 @@ class OrphanGuard:
         own_step, restores = self._trainer.step, self._trainer.incarnation.restores
         for step, path in checkpoints_in(self._folder):
             try:
-                facts = read_manifest(path)[0]
+                info = read_manifest(path)[0]
             except CorruptCheckpoint:
                 continue
-            if facts.restores > restores or step < own_step:
-                return facts.restores > restores
+            if info.restores > restores or step < own_step:
+                return info.restores > restores
             # One from before the last restore was passed over as damaged, or came too late.
-            if facts.restores == restores and (facts.whole or not whole or step > own_step):
+            if info.restores == restores and (info.full or not whole or step > own_step):
                 return True
         return False

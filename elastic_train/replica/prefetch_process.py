@@ -27,7 +27,7 @@ from elastic_train import titan_fixes
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import init_timeout_s
 from elastic_train.device import numa_node_of
-from elastic_train.diloco.peers import Peers, Transfers
+from elastic_train.diloco.peers import Peers, TransferSettings
 from elastic_train.diloco.prefetch import Prefetcher
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import EventWriter
@@ -144,24 +144,24 @@ def _prefetch(
     dist.init_process_group(
         "gloo", store=dist.PrefixStore("prefetch", store), rank=rank, world_size=ranks, timeout=timeout
     )
-    control, tls = ReplicaGroup(timeout.total_seconds()), tls_of(config.peer_ckpt)
+    replica_group, tls = ReplicaGroup(timeout.total_seconds()), tls_of(config.peer_ckpt)
     peers = Peers(
         incarnation.slot,
         rank,
         RegistryClient(incarnation.registry, incarnation.token, tls=tls),
         PeerClient(incarnation.token, tls=tls),
-        transfers=Transfers.of(config.peer_ckpt),
+        transfers=TransferSettings.of(config.peer_ckpt),
         incarnation=incarnation.number,
         host=incarnation.host,
     )
     Prefetcher(
         SharedMemory(path, node=node),
-        control=control,
+        replica_group=replica_group,
         peers=peers,
-        sync_events=SyncEvents(events, control),
+        sync_events=SyncEvents(events, replica_group),
         built=built,
         alive=alive,
-        moments_last=_MOMENT_INTERVALS * config.diloco.fragments,
+        moment_lifetime=_MOMENT_INTERVALS * config.diloco.fragments,
         has_second_state=config.diloco.anchor_device != "device" or config.peer_ckpt.snapshots > 1,
         timeout_s=config.peer_ckpt.timeout_s,
     ).run()

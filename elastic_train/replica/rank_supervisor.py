@@ -108,7 +108,7 @@ class RankSupervisor:
         waits = WaitLog(events, SystemClock())
         try:
             with waits.waiting(f"the data to be prepared on {incarnation.host_name}"):
-                await prepare_in_subprocess(data, lambda text: waits.news(text.removeprefix("data: ")))
+                await prepare_in_subprocess(data, lambda text: waits.set_reason(text.removeprefix("data: ")))
         except DataNotReady as error:
             failure = ReplicaFailure(
                 cause="data_error", rank=None, step=0, error=first_line(str(error)), host=incarnation.host_name
@@ -139,7 +139,9 @@ class RankSupervisor:
             incarnation = replace(incarnation, lighthouse=self._tunnel.address, gate=incarnation.lighthouse)
         self._adopt_orphans()
         return replace(
-            incarnation, supervisor_pid=os.getpid(), fired=incarnation.fired | set(self.segment.legacy().fired)
+            incarnation,
+            supervisor_pid=os.getpid(),
+            fired_faults=incarnation.fired_faults | set(self.segment.legacy().fired),
         )
 
     def _adopt_orphans(self) -> None:
@@ -171,9 +173,9 @@ class RankSupervisor:
         )
         self._inputs = self._inputs or InputWatch(input_folders(incarnation.data), SystemClock())
         self._warning = asyncio.Event()
-        self.detector = FailureDetector(incarnation, partial(self._inputs.look, self.events(incarnation)))
+        self.detector = FailureDetector(incarnation, partial(self._inputs.poll, self.events(incarnation)))
         # Remove files that an earlier run in this folder left on this host.
-        self.detector.forget()
+        self.detector.remove_heartbeats()
         if failure := await self._started(incarnation, self._spawn(incarnation, handle)):
             return failure
         answers = await self.on_all_ranks(lambda trainer: trainer.prepare.call_one())
@@ -321,7 +323,7 @@ class RankSupervisor:
                 done, _ = await asyncio.wait({*running, reported, watch}, return_when=asyncio.FIRST_COMPLETED)
                 running -= done
                 if reported in done or watch in done or any(call.exception() for call in done & set(calls)):
-                    cause = await detector.cause(calls, watch)
+                    cause = await detector.find_root_cause(calls, watch)
                     failure = self._detected(incarnation, await self._with_stacks(incarnation, cause))
                     break
             else:
@@ -337,7 +339,7 @@ class RankSupervisor:
             # After a warning, any failure counts as a preemption.
             failure = replace(failure, cause="preempted", error=f"{PREEMPTED}; {failure.error}", doubt=0)
         if self.detector is not None:
-            silence_s, record = self.detector.silence_s(failure.rank), self.detector.record(failure.rank)
+            silence_s, record = self.detector.silence_s(failure.rank), self.detector.data_record(failure.rank)
             failure = replace(failure, detect_s=round(silence_s, 3), record=record)
         processes = self.procs.identities if self.procs is not None else []
         if not needs_stack_dump(failure, incarnation.config.orchestrator.procs_per_replica):
@@ -428,7 +430,7 @@ class RankSupervisor:
         self._orphans = []
         if (ended := self.incarnation) is not None:
             if self.detector is not None:
-                self.detector.forget()
+                self.detector.remove_heartbeats()
             for rank in () if ended.stack_answers else ended.ranks:
                 ended.stack_answer_file(rank).unlink(missing_ok=True)
         await self._report_end()
@@ -438,7 +440,7 @@ class RankSupervisor:
         number = self._holder
         if self._registry is None or number <= self._reported_end:
             return
-        if await asyncio.to_thread(self._registry.ended, self._slot, number):
+        if await asyncio.to_thread(self._registry.report_ended, self._slot, number):
             self._reported_end = number
 
     def events(self, incarnation: Incarnation) -> EventWriter:

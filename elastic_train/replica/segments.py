@@ -19,7 +19,7 @@ from typing import Any
 
 from elastic_train.clock import SystemClock
 from elastic_train.events import EventWriter, Record, read_records
-from elastic_train.line_file import encoded
+from elastic_train.line_file import encode_line
 from elastic_train.relay import Relay, write_all
 from elastic_train.replica.health.process_watch import ProcessId, is_alive
 from elastic_train.replica.incarnation_spec import SegmentPaths
@@ -47,7 +47,7 @@ class SegmentPart:
 
 
 @contextmanager
-def keeping_segments(slots: Sequence[int | None], ranks: int) -> Iterator[None]:
+def keep_segments(slots: Sequence[int | None], ranks: int) -> Iterator[None]:
     """Keep the memory for the ReplicaActors that start within the block, with at most ``ranks`` ranks each.
 
     Args:
@@ -88,7 +88,7 @@ class SegmentEvents(EventWriter):
     def emit(self, event: str, /, **fields: Any) -> Record:
         record = super().emit(event, **fields)
         with suppress(OSError):
-            write_all(self._copy, encoded(record))
+            write_all(self._copy, encode_line(record))
         return record
 
     def close(self) -> None:
@@ -122,7 +122,7 @@ class Legacy:
 
 
 class Segment:
-    """A slot's segment on this host, in its ReplicaActor. Without ``keeping_segments`` it is in the run folder."""
+    """A slot's segment on this host, in its ReplicaActor. Without ``keep_segments`` it is in the run folder."""
 
     def __init__(self, run_dir: Path, slot: int, place: str = "") -> None:
         on_disk = SegmentPaths.of(run_dir, slot, place)

@@ -28,28 +28,28 @@ _DONORS = 16
 class SyncEvents:
     """The events of one incarnation: those of ``diloco.engine.SyncListener``, and the trainer's."""
 
-    def __init__(self, events: EventWriter, control: ReplicaGroup) -> None:
+    def __init__(self, events: EventWriter, replica_group: ReplicaGroup) -> None:
         self._events = events
-        self._control = control
+        self._replica_group = replica_group
         self._waits = WaitLog(events, SystemClock())
-        self._is_rank_0 = control.rank == 0
+        self._is_rank_0 = replica_group.rank == 0
         self._last_quorum: tuple[int, list[int]] | None = None
         self._failures = 0
         self._next_progress = 0.0
 
-    def quorum(self, number: int, participants: Sequence[int]) -> None:
+    def on_quorum(self, number: int, participants: Sequence[int]) -> None:
         """Log a quorum if it differs from the last."""
         quorum = (number, sorted(participants))
         if quorum != self._last_quorum:
             self.emit("quorum_changed", quorum_id=number, participants=quorum[1])
         self._last_quorum = quorum
 
-    def waits(self, what: str, explain: Callable[[], str]) -> None:
+    def on_wait(self, what: str, explain: Callable[[], str]) -> None:
         """Begin or continue a wait. It is logged once, if it lasts."""
         if self._is_rank_0:
             self._waits.begin(what, explain)
 
-    def wait_ended(self) -> None:
+    def on_wait_ended(self) -> None:
         """End the current wait, if any."""
         self._waits.end()
 
@@ -74,9 +74,9 @@ class SyncEvents:
     def failed(self, sync: Sync) -> None:
         """Log a failed sync of the torchft engine, which retries after the next interval."""
         self._failures += 1
-        self.retried(sync.outer_step + 1, self._failures, str(sync.cause), sync.wait_s + sync.reduce_s)
+        self.on_retry(sync.outer_step + 1, self._failures, str(sync.cause), sync.wait_s + sync.reduce_s)
 
-    def retried(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
+    def on_retry(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
         """Log that an attempt at ``outer_step`` failed and is retried."""
         self.emit(
             "sync_retried",
@@ -87,16 +87,16 @@ class SyncEvents:
             duration_s=round(duration_s, 4),
         )
 
-    def doubt(self, outer_step: int, outcome: str, duration_s: float) -> None:
+    def on_doubt_resolved(self, outer_step: int, outcome: str, duration_s: float) -> None:
         """Log how peers resolved an attempt in doubt: this replica voted yes but missed the result."""
         self.emit("doubt_settled", outer_step=outer_step, outcome=outcome, duration_s=round(duration_s, 4))
 
-    def fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
+    def on_fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
         """Log that this replica is excluded from the average and loads a donor's state."""
         sizes = {} if excess is None else {"norm": excess.size, "usual_norm": excess.usual}
         self.emit("fenced", cause=cause, outer_step=outer_step, **sizes)
 
-    def loss_spiked(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
+    def on_loss_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
         """Log that the loss of all replicas has spiked. ``checkpoint`` is the last good one."""
         self.emit(
             "loss_spiked",
@@ -107,34 +107,34 @@ class SyncEvents:
             **({} if checkpoint is None else {"checkpoint": checkpoint}),
         )
 
-    def caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
+    def on_caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
         """Log that it loaded a newer outer state, which already includes ``tokens`` of its own."""
         self.emit("caught_up", outer_step=outer_step, tokens=tokens, donor=donor)
 
-    def prefetch_started(self, donors: Sequence[int], outer_step: int) -> None:
+    def on_prefetch_started(self, donors: Sequence[int], outer_step: int) -> None:
         """Log that a joiner fetches from ``donors`` while it builds its model."""
         self.emit("prefetch_started", donors=list(donors), outer_step=outer_step)
 
-    def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
+    def on_heal_started(self, donors: Sequence[int], outer_step: int) -> None:
         """Log the start of a heal from ``donors``."""
         self.emit("donor_selected", donors=list(donors), outer_step=outer_step)
         self.emit("heal_started")
 
-    def transfer_started(self) -> None:
+    def on_transfer_started(self) -> None:
         """Log no progress of this transfer unless it takes long."""
         self._next_progress = time.monotonic() + PROGRESS_S
 
-    def transferred(self, received: int, total: int, donors: Mapping[int, int]) -> None:
+    def on_transfer_progress(self, received: int, total: int, donors: Mapping[int, int]) -> None:
         """Log the bytes that rank 0 has received, at most every ``PROGRESS_S``."""
         if self._is_rank_0 and total and time.monotonic() >= self._next_progress:
             self._next_progress = time.monotonic() + PROGRESS_S
             self._events.emit("transfer_progress", bytes=received, total_bytes=total, donor_bytes=donors)
 
-    def served(self, outer_step: int, state_hash: int) -> None:
+    def on_state_served(self, outer_step: int, state_hash: int) -> None:
         """Log that this rank sent its state to a joiner. Each rank writes its own event."""
         self._events.emit("state_served", outer_step=outer_step, state_hash=f"{state_hash:x}")
 
-    def heal_finished(
+    def on_heal_finished(
         self,
         primary: int,
         donors: Mapping[int, int],
@@ -146,7 +146,7 @@ class SyncEvents:
         """Log a completed heal. ``donors`` maps slots to bytes sent to this rank. All ranks must call this."""
         given = [number for donor in donors.items() for number in donor][: 2 * _DONORS]
         mine = [primary, sum(donors.values()), round(duration_s * 1000), rank_hash, len(given)]
-        rows = self._control.gather(mine + given + [0] * (2 * _DONORS - len(given)))
+        rows = self._replica_group.gather(mine + given + [0] * (2 * _DONORS - len(given)))
         bytes_of: dict[int, int] = {}
         for row in rows:
             numbers = row[5 : 5 + row[4]]
@@ -165,11 +165,11 @@ class SyncEvents:
             rank_hashes=[f"{row[3]:x}" for row in rows],
         )
 
-    def heal_failed(self, cause: str, error: str) -> None:
+    def on_heal_failed(self, cause: str, error: str) -> None:
         """Log that a joiner (cause heal_failed), or a replica fenced for ``cause``, got no state."""
         self.emit("heal_failed", cause=cause, error=first_line(error))
 
-    def joined(self, outer_step: int, step: int) -> None:
+    def on_joined(self, outer_step: int, step: int) -> None:
         """Log the replica's first quorum after a heal."""
         self.emit("joined", outer_step=outer_step, inner_step=step)
 

@@ -28,7 +28,7 @@ from torchft.manager import REPLICA_ID_KEY, Manager
 from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.device import Device
 from elastic_train.diloco.engine import COLD_START_STEP, FaultHook
-from elastic_train.diloco.quorum import StrangerInQuorum, name_of
+from elastic_train.diloco.quorum import StrangerInQuorum, replica_name
 from elastic_train.exchange.group import Ended, Group, none_ended
 from elastic_train.exchange.libraries import accelerator_library
 from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT, MANAGER_HEARTBEATS_PER_TIMEOUT
@@ -71,7 +71,7 @@ def slot_of(replica_id: str) -> int:
 def ended_among(registry: RegistryClient, replica_ids: Sequence[str]) -> list[str]:
     """Return the ids of the replicas that the registry lists as ended."""
     slots = {slot_of(replica_id): replica_id for replica_id in replica_ids}
-    return [slots[slot] for slot in sorted(registry.vacant(slots))]
+    return [slots[slot] for slot in sorted(registry.fetch_vacant_slots(slots))]
 
 
 class _QuorumRecorder:
@@ -172,7 +172,7 @@ class ManagerAddress:
     @property
     def replica_id(self) -> str:
         """torchft's id of the replica under the elastic engine, the same in all incarnations."""
-        return f"{name_of(self.slot)}:{self.run}"
+        return f"{replica_name(self.slot)}:{self.run}"
 
     @classmethod
     def of(cls, incarnation: Incarnation, *, rank: int, ranks: int) -> ManagerAddress:
@@ -286,7 +286,7 @@ def _common(
         "world_size": address.ranks,
         "store_addr": store.host,
         "store_port": store.port,
-        "replica_id": name_of(address.slot),
+        "replica_id": replica_name(address.slot),
         "hostname": address.host,
         "port": config.manager_port,
         "init_sync": False,
@@ -343,7 +343,7 @@ class RegistryHeartbeat:
     """Sends heartbeats to the registry, which relays them to the Lighthouse (``lighthouse/actor.py``)."""
 
     def __init__(self, registry: RegistryClient, address: ManagerAddress, incarnation: int, timeout_ms: int) -> None:
-        self._beat = partial(registry.heartbeat, address.slot, incarnation, address.replica_id)
+        self._beat = partial(registry.send_heartbeat, address.slot, incarnation, address.replica_id)
         self._timeout_ms = timeout_ms
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="heartbeat", daemon=True)

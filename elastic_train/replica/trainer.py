@@ -21,8 +21,8 @@ from torchtitan.components.dataloader import DataloaderExhaustedError
 from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.trainer import Trainer
 
-from elastic_train.data.loader import DataError
 from elastic_train.data.sample_log import SampleLog
+from elastic_train.data.sources import DataError
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
@@ -48,7 +48,7 @@ from elastic_train.replica.incarnation_spec import GaveUp, Incarnation, TrainEnd
 from elastic_train.replica.prefetch_process import start_prefetch
 from elastic_train.replica.rank_setup import check_vocabulary, note_start, set_environment
 from elastic_train.replica.sync_events import SyncEvents
-from elastic_train.replica.titan.comm_traces import with_traces_folder_made_later
+from elastic_train.replica.titan.comm_traces import defer_traces_folder
 from elastic_train.replica.titan.garbage import GarbageCollector
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.steps import builds_slowly, lr_step, set_lr_step, throw_away_step
@@ -89,7 +89,7 @@ class ElasticTrainer(Trainer):
         # A donor, a checkpoint or a file will replace the initial weights.
         has_weights = incarnation.joining or incarnation.resume or config.checkpoint.initial_load_path
         super().__init__(
-            with_traces_folder_made_later(
+            defer_traces_folder(
                 translate(
                     config,
                     slot=incarnation.slot,
@@ -108,19 +108,19 @@ class ElasticTrainer(Trainer):
             steps=config.training.steps,
             sync_every=config.diloco.sync_every,
             fragments=config.diloco.fragments,
-            first=incarnation.resume.facts.outer_step if incarnation.resume else 0,
-            first_step=incarnation.resume.facts.step if incarnation.resume else 0,
+            first=incarnation.resume.info.outer_step if incarnation.resume else 0,
+            first_step=incarnation.resume.info.step if incarnation.resume else 0,
         )
-        self.control = ReplicaGroup(self.config.comm.init_timeout_seconds)
-        self.rank = self.control.rank
-        self.sync_events = SyncEvents(events, self.control)
+        self.replica_group = ReplicaGroup(self.config.comm.init_timeout_seconds)
+        self.rank = self.replica_group.rank
+        self.sync_events = SyncEvents(events, self.replica_group)
         self.metrics_processor.note = lambda text: events.emit("note", text=text)
-        self.metrics_processor.gather_texts = self.control.gather_texts
+        self.metrics_processor.gather_texts = self.replica_group.gather_texts
         if self.rank == logging_rank(self.parallel_dims, self.config.parallelism.pipeline_parallel_schedule):
             self.metrics_processor.sink = lambda record: self._write_metrics(record, metrics)
 
         batch_rank = self.parallel_dims.get_mesh("batch").get_local_rank() if self.parallel_dims.dp_enabled else 0
-        batch_ranks = [row[0] for row in self.control.gather([batch_rank])]
+        batch_ranks = [row[0] for row in self.replica_group.gather([batch_rank])]
         # Ranks that share a batch (tensor, context, pipeline parallel) read the same data. Count only one.
         self.reads_data = batch_ranks.index(batch_rank) == self.rank
         if config.training.dataloader.log_samples and self.reads_data:
@@ -171,7 +171,7 @@ class ElasticTrainer(Trainer):
         for optimizer in self.optimizers:
             optimizer.register_step_pre_hook(self._before_optimizer)
         # A joiner has no engine yet, so the anchor is looked up later.
-        aborts = (self.control.abort, self._group.abort)
+        aborts = (self.replica_group.abort, self._group.abort)
         faults.attach(self.model_parts, lambda: self.engine.anchor(), aborts)  # noqa: PLW0108
         if not incarnation.joining:
             # Before the start barrier opens, so that the Lighthouse has all replicas at the first quorum request.
@@ -255,7 +255,7 @@ class ElasticTrainer(Trainer):
     def isolate(self) -> None:
         """Commit nothing more, and leave at once: peers may soon count this replica as dead. For any thread."""
         self.is_orphan = True
-        self.drain_request.give(0.0)
+        self.drain_request.request(0.0)
         self._group.abort()
 
     def evaluate(self) -> None:
@@ -292,7 +292,7 @@ class ElasticTrainer(Trainer):
         try:
             sync = self.engine.join()
         except NoPeerState as error:
-            self.sync_events.heal_failed("heal_failed", str(error))
+            self.sync_events.on_heal_failed("heal_failed", str(error))
             raise
         self.apply_sync(sync)
         self.has_state = True
@@ -330,7 +330,7 @@ class ElasticTrainer(Trainer):
                 began += self._evaluation.make_up(self._lost_evaluation, trained=steps > 0)
             # Start the broadcast before the step and read it after, so that it overlaps with compute.
             no_time = self.drain_request.leaves_no_time_for(self.engine.steps_to_sync * self.step_s)
-            requests = self.control.broadcast([int(no_time), MAKE_UP.outer_step])
+            requests = self.replica_group.broadcast([int(no_time), MAKE_UP.outer_step])
             self.inner_step(batches)
             steps += 1
             self.step_s = (time.monotonic() - began) / steps
@@ -343,23 +343,23 @@ class ElasticTrainer(Trainer):
         sync = self.engine.sync()
         self.apply_sync(sync)
         # Stay for one more sync if work was carried over, so that it is not lost.
-        return sync.carried > 0 or not self.control.broadcast([int(self.drain_request.given)]).wait()[0]
+        return sync.carried > 0 or not self.replica_group.broadcast([int(self.drain_request.is_requested)]).wait()[0]
 
     def check_drain(self) -> None:
         """Raise ``DrainNow`` in an orphan, or if a drain must not wait longer. All ranks must call this."""
         self._check_orphan()
         self._check_deserted()
-        if self.control.broadcast([int(self.drain_request.leaves_no_time_for(0.0))]).wait()[0]:
+        if self.replica_group.broadcast([int(self.drain_request.leaves_no_time_for(0.0))]).wait()[0]:
             raise DrainNow
 
     def _check_deserted(self) -> None:
         """End a drain that has no member to sync with: this replica would commit alone, or wait in vain."""
-        if self.control.broadcast([int(self.drain_request.given and self.engine.is_deserted)]).wait()[0]:
+        if self.replica_group.broadcast([int(self.drain_request.is_requested and self.engine.is_deserted)]).wait()[0]:
             raise DrainNow
 
     def _check_orphan(self) -> None:
         # With several hosts, only some ranks may have lost the controller.
-        if self.control.any(rank_parent.is_orphan()):
+        if self.replica_group.any(rank_parent.is_orphan()):
             self.is_orphan = True
             raise DrainNow
 
@@ -372,7 +372,7 @@ class ElasticTrainer(Trainer):
         self._put_lr_at(self.step - 1)
         self.dataloader.set_step(self.step)
         self.heartbeat.record_progress(Phase.STEP if self.first_step_done else Phase.FIRST_STEP, self.step)
-        self.faults.passing("step", self.step)
+        self.faults.fire_due("step", self.step)
         self._garbage.before_step()
         seen, lr = self.ntokens_seen, largest_lr(self)
         self._losses.clear()
@@ -442,11 +442,11 @@ class ElasticTrainer(Trainer):
 
     # -- the outer sync ------------------------------------------------------------------------------------------
 
-    def at_point(self, point: str) -> None:
+    def on_fault_point(self, point: str) -> None:
         """Handle a named point of the outer sync: fire any fault that is due there."""
         if point == "quorum":
             self.heartbeat.record_progress(Phase.QUORUM)
-        self.faults.passing(point, self.step)
+        self.faults.fire_due(point, self.step)
         if rank_parent.is_orphan():
             # The group may be newer than the one that ``isolate`` has aborted.
             self._group.abort()
@@ -454,7 +454,7 @@ class ElasticTrainer(Trainer):
     def progress(self) -> torch.Tensor:
         """Return how far the replica's ranks have read since the last commit, as int64 ``[virtual_shards, 7]``."""
         mine = self.dataloader.positions().delta(self.dataloader.committed)
-        return self.control.sum(mine if self.reads_data else torch.zeros_like(mine))
+        return self.replica_group.sum(mine if self.reads_data else torch.zeros_like(mine))
 
     def apply_sync(self, sync: Sync) -> None:
         """Update step, LR and data positions after a sync. Save and evaluate if due."""

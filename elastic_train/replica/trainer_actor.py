@@ -172,7 +172,9 @@ class TrainerActor(Actor):
 
     def _build(self, port: int) -> None:
         incarnation, rank = self._incarnation, self._rank
-        paths = incarnation.segment or SegmentPaths.of(incarnation.run_dir, incarnation.slot, incarnation.place)
+        paths = incarnation.segment or SegmentPaths.of(
+            incarnation.run_dir, incarnation.slot, incarnation.allocation_name
+        )
         events = SegmentEvents(
             paths.events, incarnation.events_copy, replica=incarnation.slot, incarnation=incarnation.number, rank=rank
         )
@@ -180,14 +182,20 @@ class TrainerActor(Actor):
             events.emit("note", text=f"replica {incarnation.slot} starts slowly, as its ranks are not forked: {reason}")
         heartbeat = Heartbeat(incarnation.heartbeat_file(rank))
         plan = fault_injection.FaultPlan(
-            (spec for spec in map(FaultSpec.parse, incarnation.config.faults.at) if str(spec) not in incarnation.fired),
+            (
+                spec
+                for spec in map(FaultSpec.parse, incarnation.config.faults.at)
+                if str(spec) not in incarnation.fired_faults
+            ),
             replica=incarnation.slot,
             rank=rank,
             announce=lambda spec: events.emit("fault_injected", kind=spec.kind, point=spec.point, spec=str(spec)),
             supervisor_pid=incarnation.supervisor_pid,
         )
         fault_injection.install(plan)
-        read_monitor.install(RankMonitor(heartbeat, events, SystemClock(), incarnation.skipped, incarnation.suspects))
+        read_monitor.install(
+            RankMonitor(heartbeat, events, SystemClock(), incarnation.skipped_records, incarnation.suspect_records)
+        )
 
         from elastic_train.replica.compile_cache import CompileCache, compiles
         from elastic_train.replica.compiler_fixes import adapt_compiler
@@ -208,7 +216,7 @@ class TrainerActor(Actor):
         adapt_compiler(self._trainer.model_parts, incarnation.config)
         if compiles(incarnation.config):
             for optimizer in self._trainer.optimizers:
-                optimizer.register_step_post_hook(lambda *_: cache.step_ended())
+                optimizer.register_step_post_hook(lambda *_: cache.pack_if_compiled())
 
     @contextmanager
     def _reporting(self) -> Iterator[None]:
@@ -219,7 +227,7 @@ class TrainerActor(Actor):
             from elastic_train.replica.health.causes import is_io_error, of_exception
 
             if is_io_error(error):
-                read_monitor.current().reading("")
+                read_monitor.current().report_reading("")
             text = traceback.format_exc()
             # A config that has already trained cannot be the cause.
             proven = self._incarnation.joining or self._incarnation.restores > 0
@@ -266,7 +274,7 @@ class DrainActor(Actor):
     @concurrent_endpoint
     async def leave(self, within_s: float) -> None:
         """Request a drain at the next commit, within ``within_s`` at the latest. Call it on rank 0."""
-        drain_request.current_request().give(within_s)
+        drain_request.current_request().request(within_s)
 
     @concurrent_endpoint
     async def make_up(self, outer_step: int) -> None:
@@ -329,7 +337,7 @@ def set_torchrun_env(incarnation: Incarnation, rank: int, port: int) -> None:
         "WORLD_SIZE": str(ranks),
         "LOCAL_RANK": str(rank - own.start),
         "LOCAL_WORLD_SIZE": str(len(own)),
-        "GROUP_RANK": str(incarnation.part),
+        "GROUP_RANK": str(incarnation.host_index),
         "GROUP_WORLD_SIZE": str(len(incarnation.hosts)),
         "ROLE_RANK": str(rank),
         "ROLE_WORLD_SIZE": str(ranks),

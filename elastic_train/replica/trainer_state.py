@@ -14,7 +14,7 @@ import torch
 import xxhash
 
 from elastic_train.config import RunConfig
-from elastic_train.data.loader import PositionTable
+from elastic_train.data.position import PositionTable
 from elastic_train.diloco.engine import OuterSync
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.diloco.replica_group import ReplicaGroup
@@ -43,7 +43,7 @@ class RankTrainer(Protocol):
     incarnation: Incarnation
     run_config: RunConfig
     schedule: OuterSchedule
-    control: ReplicaGroup
+    replica_group: ReplicaGroup
     engine: OuterSync
     heartbeat: Heartbeat
     sync_events: SyncEvents
@@ -58,7 +58,7 @@ class RankTrainer(Protocol):
 
 def anchor_hash(trainer: RankTrainer) -> str:
     """Return the hash of the outer state over all ranks. All ranks must call this."""
-    return trainer.engine.anchor_hash(lambda value: [row[0] for row in trainer.control.gather([value])])
+    return trainer.engine.anchor_hash(lambda value: [row[0] for row in trainer.replica_group.gather([value])])
 
 
 def moments(trainer: RankTrainer) -> dict[str, torch.Tensor]:

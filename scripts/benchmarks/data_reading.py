@@ -25,7 +25,7 @@ from elastic_train.data.corpus import ensure_corpus
 from elastic_train.data.encoding import Encoder
 from elastic_train.data.loader import training_loader
 from elastic_train.data.preparation import ensure_tokenizer, prepare
-from elastic_train.data.run_data import settle
+from elastic_train.data.run_data import pin_data
 from elastic_train.data.stored_texts import open_parts
 
 _SEQ_LEN, _BATCH = 2048, 8
@@ -98,7 +98,7 @@ def measure(kind: str, folder: Path, copies: int, tokenizer: Path, steps: int) -
         training=TrainingConfig(dataset=str(place), seq_len=_SEQ_LEN, local_batch_size=_BATCH),
         orchestrator=OrchestratorConfig(replicas=8, procs_per_replica=1),
     )
-    data = settle(config)
+    data = pin_data(config)
     prepare(data, lambda _: None)
     assert data.tokenizer is not None
     settings = {

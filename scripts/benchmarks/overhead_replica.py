@@ -30,7 +30,7 @@ _HOST = "127.0.0.1"
 _ANSWER_S = 600.0
 
 
-class Places:
+class Services:
     """The services that the replicas use: a Lighthouse for each engine, and a registry."""
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ class Places:
 class Replica:
     """The benchmark's handle on a replica process."""
 
-    def __init__(self, slot: int, core: int, config: RunConfig, folder: Path, places: Places) -> None:
+    def __init__(self, slot: int, core: int, config: RunConfig, folder: Path, places: Services) -> None:
         context = multiprocessing.get_context("spawn")
         self._connection, theirs = context.Pipe()
         where = (places.registry, places.token, places.lighthouses)
@@ -95,7 +95,7 @@ class Replica:
 
 
 @contextlib.contextmanager
-def replicas(count: int, config: RunConfig, folder: Path, places: Places) -> Iterator[list[Replica]]:
+def replicas(count: int, config: RunConfig, folder: Path, places: Services) -> Iterator[list[Replica]]:
     """Start replicas, one per core, and enter both quorums. Always kill them on exit."""
     cores = sorted(os.sched_getaffinity(0))
     started = [Replica(slot, cores[slot % len(cores)], config, folder, places) for slot in range(count)]
@@ -167,7 +167,7 @@ class _Stage:
             joining=False,
             lighthouse=lighthouses[0],
             hosts=(_HOST,),
-            fired=frozenset(),
+            fired_faults=frozenset(),
             registry=registry,
             token=token,
         )

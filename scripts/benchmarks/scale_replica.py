@@ -32,7 +32,7 @@ from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica.sync_events import SyncEvents
 from scripts.faults.sync.rank import make_quorum_request
-from scripts.faults.sync.spec import HOST, Place, WorldSpec
+from scripts.faults.sync.spec import HOST, RankSpec, WorldSpec
 
 LOG = "events.jsonl"
 _PARAMETER_NUMEL = 5_000_000
@@ -60,13 +60,13 @@ class ScaleHooks:
             parameter.grad = gradient[: parameter.numel()]
         self.optimizer = torch.optim.AdamW(self.model.parameters(), fused=True)
 
-    def at_point(self, point: str) -> None: ...
+    def on_fault_point(self, point: str) -> None: ...
 
-    def alive(self) -> None: ...
+    def on_alive(self) -> None: ...
 
-    def waiting(self) -> None: ...
+    def on_quorum_wait(self) -> None: ...
 
-    def follow(self, snapshot: Snapshot, *, included: bool) -> None: ...
+    def load_positions(self, snapshot: Snapshot, *, included: bool) -> None: ...
 
     def progress(self) -> torch.Tensor:
         return torch.zeros(1, 1, dtype=torch.int64)
@@ -78,7 +78,7 @@ class ScaleHooks:
         states = (self.optimizer.state[parameter] for parameter in self.model)
         return {f"{index}.{key}": value for index, state in enumerate(states) for key, value in state.items()}
 
-    def take(self, snapshot: Snapshot) -> None:
+    def load_state(self, snapshot: Snapshot) -> None:
         states: list[dict[str, Any]] = [{} for _ in self.model]
         for name, tensor in snapshot.sections["inner"].items():
             index, key = name.split(".")
@@ -86,7 +86,7 @@ class ScaleHooks:
         load_optimizer(self.optimizer, states)
 
 
-def run_replica(scale: Scale, place: Place, memory_path: str) -> None:
+def run_replica(scale: Scale, place: RankSpec, memory_path: str) -> None:
     """Train until the process is killed. Its events ``built`` and ``interval`` hold the timings."""
     redirect_output(scale.folder / f"replica_{place.slot}.log")
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
@@ -126,10 +126,10 @@ def run_replica(scale: Scale, place: Place, memory_path: str) -> None:
         tell("interval", outer_step=sync.outer_step, members=len(sync.participants), wait_s=sync.wait_s)
 
 
-def _engine(scale: Scale, place: Place, hooks: ScaleHooks, memory_path: str) -> ElasticEngine:
+def _engine(scale: Scale, place: RankSpec, hooks: ScaleHooks, memory_path: str) -> ElasticEngine:
     store = open_store(HOST, timedelta(seconds=_TIMEOUT_S))
     dist.init_process_group("gloo", store=dist.PrefixStore("replica", store), rank=0, world_size=1)
-    control, group = ReplicaGroup(_TIMEOUT_S), Group(connect_s=_TIMEOUT_S, timeout_s=_TIMEOUT_S)
+    replica_group, group = ReplicaGroup(_TIMEOUT_S), Group(connect_s=_TIMEOUT_S, timeout_s=_TIMEOUT_S)
     memory = SharedMemory(memory_path)
     events = EventWriter(scale.folder / LOG, SystemClock(), replica=place.slot, incarnation=place.incarnation)
     return ElasticEngine(
@@ -149,10 +149,10 @@ def _engine(scale: Scale, place: Place, hooks: ScaleHooks, memory_path: str) -> 
         fragments=flatten(
             [hooks.model], device=torch.device("cpu"), pin_memory=False, allocate=memory.allocate, blank=place.joining
         ),
-        control=control,
+        replica_group=replica_group,
         group=group,
         make_quorum_request=partial(make_quorum_request, scale.spec, place, store, group),
         hooks=hooks,
-        sync_events=SyncEvents(events, control),
+        sync_events=SyncEvents(events, replica_group),
         memory=memory,
     )

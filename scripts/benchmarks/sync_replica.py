@@ -35,7 +35,7 @@ from elastic_train.diloco.compress import Scratch, make_codec
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
-from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
+from elastic_train.diloco.reduce import ErrorFeedback, PeerGroup, Reducer
 from elastic_train.diloco.votes_and_weights import MemberReport, averaging_weights
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.shards import raw_bytes
@@ -80,7 +80,7 @@ class TimedSync:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Way:
+class SyncSetup:
     """How replicas sync."""
 
     by_torchft: bool = False
@@ -93,7 +93,7 @@ class Way:
 class Replicas:
     """All replicas of one measurement, in lockstep. Leaving the context ends their processes."""
 
-    def __init__(self, world: int, numel: int, bucket_bytes: int, way: Way | None = None) -> None:
+    def __init__(self, world: int, numel: int, bucket_bytes: int, way: SyncSetup | None = None) -> None:
         """
         Args:
             world: number of replicas.
@@ -103,7 +103,7 @@ class Replicas:
         self._store = dist.TCPStore(
             _HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=_CONNECT_S)
         )
-        address, way = f"{_HOST}:{self._store.port}/bench", way or Way()
+        address, way = f"{_HOST}:{self._store.port}/bench", way or SyncSetup()
         if way.by_torchft:
             self._lighthouse = LighthouseServer(bind=f"{_HOST}:0", min_replicas=world, quorum_tick_ms=1)
             address = f"http://{_HOST}:{self._lighthouse.address().rpartition(':')[2]}"
@@ -280,7 +280,7 @@ class _Replica(_Trained):
         self._fragment = FlatFragment(self._parameters, device=_CPU, pin_memory=False, allocate=memory.allocate)
         self._bucket_numel = bucket_bytes // 4
         # All compressions share it, because it is large. Each adds what another left, which costs the same.
-        self._feedback = Feedback()
+        self._feedback = ErrorFeedback()
         self._scratch = Scratch(torch.float32)
         self._wire = PeerGroup(group)
         tokens = [1000 * (place + 2) for place in range(world)]
@@ -301,7 +301,7 @@ class _Replica(_Trained):
                 fragments=[self._fragment],
                 weighting="tokens",
                 bucket_bytes=bucket_bytes,
-                at_point=lambda point: None,
+                on_fault_point=lambda point: None,
                 guard=lambda rows: None,
                 on_quorum=lambda number, rows: None,
             )
@@ -368,7 +368,7 @@ class _Replica(_Trained):
 
     def _plain_s(self) -> float:
         with socket.create_server((_HOST, 0)) as server:
-            ports = self._wire.gather_rows([server.getsockname()[1]])
+            ports = self._wire.gather_ints([server.getsockname()[1]])
             outgoing = socket.create_connection((_HOST, ports[self._wire.rank - 1][0]))
             with outgoing, server.accept()[0] as incoming, ThreadPoolExecutor(1) as pool:
                 began, room = time.perf_counter(), raw_bytes(self._fragment.candidate.anchor)
@@ -416,7 +416,7 @@ def _limit_connections(mbit: int) -> None:
 
 
 def _serve(
-    connection: Connection, address: str, rank: int, world: int, numel: int, bucket_bytes: int, way: Way
+    connection: Connection, address: str, rank: int, world: int, numel: int, bucket_bytes: int, way: SyncSetup
 ) -> None:
     # Ctrl-C reaches every process of a terminal. The parent ends this one.
     signal.signal(signal.SIGINT, signal.SIG_IGN)

@@ -61,7 +61,7 @@ class PeerFailed(RuntimeError):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class DonorHost:
     """Where a donor is."""
 
     host: str = _LOOPBACK
@@ -71,10 +71,10 @@ class Place:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Way:
+class TransferMethod:
     """How a state is transferred."""
 
-    wire: str
+    transport: str
     """RAW: plain sockets that check nothing; OURS: PeerServer and PeerClient; GROUP: the same, the bytes by process
     groups of gloo; HTTP: torchft's transport."""
     warm: bool = False
@@ -107,7 +107,7 @@ class Offer:
 class Peers:
     """Donors, all with the same state. Leaving the context ends their processes, and a joiner's if one is left."""
 
-    def __init__(self, size: int, donors: Sequence[Place], *, streams: int, joiner: str = "") -> None:
+    def __init__(self, size: int, donors: Sequence[DonorHost], *, streams: int, joiner: str = "") -> None:
         """
         Args:
             size: bytes of the state, about: it is divided into equal tensors.
@@ -142,16 +142,16 @@ class Peers:
     ) -> None:
         self.end()
 
-    def transfer(self, way: Way, donors: int = 1) -> TimedTransfer:
+    def transfer(self, way: TransferMethod, donors: int = 1) -> TimedTransfer:
         """Let a new joiner have the state from the first ``donors`` donors; only OURS takes it from more than one.
 
         Raises:
             PeerFailed: a process failed, or the received state differs.
         """
-        if donors > 1 and way.wire != OURS:
-            raise ValueError(f"{way.wire} takes a state from one donor")
+        if donors > 1 and way.transport != OURS:
+            raise ValueError(f"{way.transport} takes a state from one donor")
         self._turn += 1
-        offers: list[Offer] = [self._ask(slot, "offer", way.wire, self._turn) for slot in range(donors)]
+        offers: list[Offer] = [self._ask(slot, "offer", way.transport, self._turn) for slot in range(donors)]
         end = self._start(_take, self._namespace, self._token, self._numel, self._streams, way, self._turn, offers)
         joiner = self.processes.pop()
         try:
@@ -161,9 +161,9 @@ class Peers:
             joiner.join(_LEAVE_S)
             end.close()
         for slot in range(donors):
-            self._ask(slot, "withdraw", way.wire)
+            self._ask(slot, "withdraw", way.transport)
         if any(timed.hash != offer.hash for offer in offers):
-            raise PeerFailed(f"{way.wire}: what arrived is not what was sent")
+            raise PeerFailed(f"{way.transport}: what arrived is not what was sent")
         return timed
 
     def end(self) -> None:
@@ -300,17 +300,17 @@ class _Donor:
 
     def obey(self, order: str, *arguments: Any) -> Any:
         match order, *arguments:
-            case "offer", wire, turn:
-                return Offer(address=self._offer(wire, turn), hash=self._hash)
-            case "withdraw", wire:
-                return self._withdraw(wire)
+            case "offer", transport, turn:
+                return Offer(address=self._offer(transport, turn), hash=self._hash)
+            case "withdraw", transport:
+                return self._withdraw(transport)
         raise ValueError(f"no such order: {order}")
 
-    def _offer(self, wire: str, turn: int) -> str:
-        if wire == RAW:
+    def _offer(self, transport: str, turn: int) -> str:
+        if transport == RAW:
             self._raw = RawServer(self._host, _listed(self._state), self._streams)
             return self._raw.address
-        if wire == HTTP:
+        if transport == HTTP:
             self._http.send_checkpoint([1], turn, self._state, timedelta(seconds=_ANSWER_S))
             return self._http.address()
         # A snapshot of its own for every transfer, so that the checksums are made in each, as after an outer step.
@@ -318,15 +318,17 @@ class _Donor:
         self._server.publish(Snapshot(header, self._state))
         return self._server.address
 
-    def _withdraw(self, wire: str) -> None:
-        if wire == HTTP:
+    def _withdraw(self, transport: str) -> None:
+        if transport == HTTP:
             self._http.disallow_checkpoint()
         if self._raw is not None:
             self._raw.close()
             self._raw = None
 
 
-def _fetch(way: Way, token: str, numel: int, streams: int, turn: int, offers: Sequence[Offer]) -> TimedTransfer:
+def _fetch(
+    way: TransferMethod, token: str, numel: int, streams: int, turn: int, offers: Sequence[Offer]
+) -> TimedTransfer:
     addresses = [offer.address for offer in offers]
     # Not zeros(), which leaves it to the kernel to make the memory when it is first written.
     spare = _listed(make_state(numel, lambda numel: torch.full((numel,), 1.0))) if way.warm else []
@@ -335,11 +337,11 @@ def _fetch(way: Way, token: str, numel: int, streams: int, turn: int, offers: Se
         return spare.pop() if spare else torch.empty(shape, dtype=dtype)
 
     shares: tuple[int, ...] = ()
-    if way.wire == RAW:
+    if way.transport == RAW:
         began = time.perf_counter()
         state = make_state(numel, lambda numel: memory((numel,), torch.float32))
         receive_raw(addresses[0], _listed(state), streams)
-    elif way.wire == HTTP:
+    elif way.transport == HTTP:
         transport = _http_end(_LOOPBACK)
         # torch warns of torchft's read-only bytes, which are never written here.
         warnings.simplefilter("ignore", UserWarning)
@@ -347,7 +349,7 @@ def _fetch(way: Way, token: str, numel: int, streams: int, turn: int, offers: Se
         state = transport.recv_checkpoint(0, addresses[0], turn, timedelta(seconds=_ANSWER_S))
     else:
         donors = [Donor(slot=slot, incarnation=1, address=address) for slot, address in enumerate(addresses)]
-        client = PeerClient(token, channel_device=_CPU if way.wire == GROUP else None)
+        client = PeerClient(token, channel_device=_CPU if way.transport == GROUP else None)
         began = time.perf_counter()
         fetched = client.fetch(
             donors,
@@ -361,7 +363,7 @@ def _fetch(way: Way, token: str, numel: int, streams: int, turn: int, offers: Se
             into=memory,
         )
         state = {section: dict(tensors) for section, tensors in fetched.snapshot.sections.items()}
-        if way.wire == GROUP and fetched.by_channel != sum(fetched.donors.values()):
+        if way.transport == GROUP and fetched.by_channel != sum(fetched.donors.values()):
             raise PeerFailed("not everything came by process groups")
         shares = tuple(fetched.donors.get(donor, 0) for donor in donors)
     seconds = time.perf_counter() - began
@@ -379,7 +381,7 @@ def _take(
     token: str,
     numel: int,
     streams: int,
-    way: Way,
+    way: TransferMethod,
     turn: int,
     offers: Sequence[Offer],
 ) -> None:
@@ -387,7 +389,7 @@ def _take(
         connection.send(_fetch(way, token, numel, streams, turn, offers))
 
 
-def _give(connection: Connection, place: Place, token: str, numel: int, streams: int) -> None:
+def _give(connection: Connection, place: DonorHost, token: str, numel: int, streams: int) -> None:
     with child_setup(connection, place.namespace, "a donor"):
         giver = _Donor(place.host, token, numel, streams)
         connection.send(None)

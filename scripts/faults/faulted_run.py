@@ -116,7 +116,7 @@ def run_under(plan: FaultPlan, target: Target, run_dir: Path, *, seed: int) -> O
         Lives(target.config, storage, run_dir.name, flags_of(0)) as lives,
     ):
         outages, deadline = deque(plan.outages), began + _bound_s(plan, target)
-        while lives.look() and time.monotonic() < deadline:
+        while lives.poll() and time.monotonic() < deadline:
             if outages and not storage.is_stalled and lives.present.step() >= outages[0].step:
                 if outages[0].kind == STALL:
                     storage.stall(_stall_s(target))

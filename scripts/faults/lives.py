@@ -86,7 +86,7 @@ class Lives:
         """When the controllers were killed, in unix seconds."""
         return [life.killed_t for life in self.all if life.killed_t is not None]
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Read on in the log, and return whether the present controller lives. Call it often."""
         self.present.read()
         # By now the orphans have written, and only a stall may keep their relays.
@@ -169,8 +169,8 @@ def missing_from_storage(
         for run_dir in reversed(run_dirs):
             for _, path in history(run_dir, checkpoint_folder):
                 with contextlib.suppress(CorruptCheckpoint):
-                    if (facts := check(path).facts).whole or has_finished:
-                        yield facts
+                    if (info := check(path).info).full or has_finished:
+                        yield info
 
     newest = next(stored(), None)
     anchors = {event["outer_step"]: event.get("anchor_hash") for event in events if event["event"] == "sync_committed"}

@@ -21,8 +21,8 @@ from elastic_train.data import conversion, converted, size_estimate, token_copie
 from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.loader import training_loader
 from elastic_train.data.preparation import ensure_token_list, prepare
-from elastic_train.data.resumed_data import continued
-from elastic_train.data.run_data import DATA_FILE, settle, to_json
+from elastic_train.data.resumed_data import resume_data
+from elastic_train.data.run_data import DATA_FILE, pin_data, to_json
 from elastic_train.data.sources import find_source
 from elastic_train.tools.doctor.paths import judge_data
 from elastic_train.tools.planning.input_notes import input_notes
@@ -164,7 +164,7 @@ def test_a_url_gives_the_samples_and_the_notes_of_a_copy(write, name, keys, copi
     expected = [*check_inputs(here), *input_notes(here)]
 
     assert [note.replace(copies.url.rpartition("/")[2], "copy") for note in notes] == expected
-    assert samples(loaders_of(there, settle(there))) == samples(loaders_of(here))
+    assert samples(loaders_of(there, pin_data(there))) == samples(loaders_of(here))
 
 
 def test_init_and_doctor_take_a_url(copies, tmp_path, capfd):
@@ -207,7 +207,7 @@ def test_the_dry_run_estimates_large_files_from_their_beginnings(write, copies, 
 def test_a_changed_file_is_named_and_never_kept(write, name, named, copies, tokenizer, monkeypatch):
     copies.fill(write)
     config = config_of(tokenizer, dataset=copies.url)
-    data, words = settle(config), f"{copies.url}/{named} is not what it was when the run began"
+    data, words = pin_data(config), f"{copies.url}/{named} is not what it was when the run began"
     copies.put("added.jsonl" if write is json_files else "added.bin", b"not listed")
     for change in (copies.delete, copies.edit):
         change(name)
@@ -226,7 +226,7 @@ def test_a_changed_file_is_named_and_never_kept(write, name, named, copies, toke
         thread.join(END_S)
     copies.put_back(name)
 
-    [source], [expected] = data.training, settle(config_of(tokenizer, dataset=str(copies.folder))).training
+    [source], [expected] = data.training, pin_data(config_of(tokenizer, dataset=str(copies.folder))).training
     assert content_in_cache(source) == content_in_cache(expected)
 
 
@@ -243,11 +243,11 @@ def test_a_resume_compares_content_wherever_it_lies(copies, tokenizer, tmp_path)
     here, there = (config_of(tokenizer, dataset=str(place)) for place in (copies.folder, copies.url))
 
     def resumed(config):
-        return continued(config, settle(config), tmp_path, {})
+        return resume_data(config, pin_data(config), tmp_path, {})
 
     for before, now in ((there, here), (here, there), (there, there)):
-        (tmp_path / DATA_FILE).write_text(to_json(settle(before)))
-        assert resumed(now) == (settle(now), [])
+        (tmp_path / DATA_FILE).write_text(to_json(pin_data(before)))
+        assert resumed(now) == (pin_data(now), [])
     copies.put("train-2.jsonl", b'{"text": "w1"}')
     copies.edit("train-0.jsonl")
     data, (rewritten, added) = resumed(there)
@@ -261,7 +261,7 @@ def test_a_resume_compares_content_wherever_it_lies(copies, tokenizer, tmp_path)
 def test_a_store_that_is_away_is_waited_for_and_not_needed_later(copies, tokenizer, monkeypatch):
     copies.fill(lambda folder: (json_files(folder), token_files(folder)))
     configs = [config_of(tokenizer, dataset=copies.url, dataset_files=files) for files in ("*.json*", "*.bin")]
-    settled, waits, done = [settle(config) for config in configs], threading.Semaphore(0), []
+    settled, waits, done = [pin_data(config) for config in configs], threading.Semaphore(0), []
     monkeypatch.setattr(store_path, "_PAUSE_S", 0.1)
 
     def host(data):
@@ -275,7 +275,9 @@ def test_a_store_that_is_away_is_waited_for_and_not_needed_later(copies, tokeniz
         done.append(prepare(data, progress))
 
     # The second lacks the list of files, as a rank does whose cache was deleted.
-    hosts = [threading.Thread(target=host, args=[data], daemon=True) for data in (settled[0], settled[1].brief())]
+    hosts = [
+        threading.Thread(target=host, args=[data], daemon=True) for data in (settled[0], settled[1].without_files())
+    ]
     # To a client, this is the server that is down. Its restart would take a quarter of a minute.
     with socket.socket() as closed, monkeypatch.context() as patch:
         closed.bind(("127.0.0.1", 0))
@@ -294,7 +296,7 @@ def test_a_store_that_is_away_is_waited_for_and_not_needed_later(copies, tokeniz
     monkeypatch.setattr(store_path, "_client", lambda scheme: pytest.fail("a prepared host asks the store"))
     for config, data in zip(configs, settled, strict=True):
         prepare(data, print)
-        loader = training_loader(config, data.brief(), slot=0).build(**settings_of(config, data))
+        loader = training_loader(config, data.without_files(), slot=0).build(**settings_of(config, data))
         local = replace(config, training=replace(config.training, dataset=str(copies.folder)))
         assert samples([loader]) == samples(loaders_of(local))
 

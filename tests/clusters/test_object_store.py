@@ -19,7 +19,7 @@ from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.observe.invariants import violations
 from elastic_train.orchestrator.checkpoint_history import history
 from elastic_train.orchestrator.restore import last_checkpoint
-from elastic_train.orchestrator.resume import with_own_checkpoints
+from elastic_train.orchestrator.resume import claim_checkpoint_folder
 from elastic_train.orchestrator.store_runs import publish_run_files
 from elastic_train.orchestrator.submit import next_job_run
 from elastic_train.replica.checkpoint import storage, tensor_files
@@ -63,7 +63,7 @@ class Writer(CheckpointWriter):
             incarnation=incarnation,
             keep=keep,
             device=torch.device("cpu"),
-            control=ReplicaGroup(END_S),
+            replica_group=ReplicaGroup(END_S),
             on_saved=lambda checkpoint, duration_s: None,
             on_note=self.notes.append,
             pulse_s=0.2,
@@ -72,8 +72,8 @@ class Writer(CheckpointWriter):
 
     def begin(self, step, value=0.0, size=1 << 20):
         identity = storage.training_identity(RunConfig())
-        facts = CheckpointInfo(step=step, outer_step=1, state_hash="", whole=True, origin=identity)
-        self.start({"numbers": torch.full((size // 4,), float(value))}, facts)
+        info = CheckpointInfo(step=step, outer_step=1, state_hash="", full=True, origin=identity)
+        self.start({"numbers": torch.full((size // 4,), float(value))}, info)
         return self
 
     def write(self, *steps):
@@ -142,7 +142,7 @@ def test_a_damaged_checkpoint_is_passed_over_and_then_replaced(folder):
     file = folder / "step-2" / "__0_0.distcp.replica_0-0-2"
     file.write_bytes(file.read_bytes()[::-1])
     found, passed = storage.newest_valid(folder)
-    assert (found.facts.step, passed) == (1, [f"the checkpoint step-2 was passed over: {file} has a wrong checksum"])
+    assert (found.info.step, passed) == (1, [f"the checkpoint step-2 was passed over: {file} has a wrong checksum"])
 
     writer.begin(2, value=5).wait()
 
@@ -173,7 +173,7 @@ def test_a_writer_that_is_killed_in_mid_upload_leaves_nothing_that_counts_or_sta
 
     assert (store.uploads(folder.name), writes_under_way(folder)) == ([], None)
     assert {key.split("/")[0] for key in store.keys(folder.name)} == {"step-1", "step-4"}
-    assert check(folder / "step-1").facts.step == 1
+    assert check(folder / "step-1").info.step == 1
 
 
 def test_a_server_that_is_away_delays_a_write_and_a_restore(folder, store, tmp_path, monkeypatch, caplog):
@@ -195,7 +195,7 @@ def test_a_server_that_is_away_delays_a_write_and_a_restore(folder, store, tmp_p
     writer.wait()
     restore.join(END_S)
 
-    assert restored[0][0].facts.step in (2, 3)
+    assert restored[0][0].info.step in (2, 3)
     assert (steps_in(folder), store.uploads(folder.name)) == ([3, 2], [])
     assert value_in(check(folder / "step-3").path, size=2 * PART) == 3
 
@@ -218,7 +218,7 @@ def test_a_job_goes_on_and_prunes_although_each_run_folder_is_lost(folder, tmp_p
     def run(name, *steps, resume=None, job=None):
         (tmp_path / name).mkdir(exist_ok=True)
         checkpoint = resume and check(next(history(resume, str(folder)))[1])
-        own, _ = with_own_checkpoints(config, tmp_path / name, resume, job, checkpoint)
+        own, _ = claim_checkpoint_folder(config, tmp_path / name, resume, job, checkpoint)
         (tmp_path / name / "config.toml").write_text("")
         if job:
             job.write(tmp_path / name)
@@ -226,7 +226,7 @@ def test_a_job_goes_on_and_prunes_although_each_run_folder_is_lost(folder, tmp_p
         shutil.rmtree(tmp_path / name)
         files = storage.run_files(tmp_path / name, own.checkpoint.folder)
         Writer(files.parent, keep=2, earlier=lambda: earlier_checkpoint_folders(run_dir, files)).write(*steps)
-        return checkpoint and checkpoint.facts.step
+        return checkpoint and checkpoint.info.step
 
     def requeued(*steps):
         job_run = next_job_run(run_dir, None, str(folder))

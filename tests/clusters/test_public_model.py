@@ -51,7 +51,7 @@ def test_a_learning_rate_of_0_leaves_a_public_model_as_it_was(public: Path, tmp_
 
     exported = export(run.run_dir, tmp_path / "out")
 
-    assert (exported.checkpoint.facts.step, exported.checkpoint.facts.outer_step) == (2, 1)
+    assert (exported.checkpoint.info.step, exported.checkpoint.info.outer_step) == (2, 1)
     before, after = (load_file(folder / "model.safetensors") for folder in (public, tmp_path / "out"))
     torch.testing.assert_close(after, before, atol=0, rtol=0, check_dtype=False)
     chat = [{"role": "user", "content": "What is the capital of France?"}]

@@ -28,8 +28,8 @@ def named(run: LaunchedRun, event: str) -> list[Record]:
 
 
 def facts_of(checkpoint: Path) -> dict[str, object]:
-    facts: dict[str, object] = json.loads((checkpoint / "MANIFEST.json").read_text())["facts"]
-    return facts
+    info: dict[str, object] = json.loads((checkpoint / "MANIFEST.json").read_text())["facts"]
+    return info
 
 
 @pytest.mark.timeout(3 * END_S)

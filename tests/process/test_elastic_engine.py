@@ -10,45 +10,45 @@ import pytest
 
 from elastic_train.config import FaultSpec
 from elastic_train.events import Record
-from scripts.faults.sync.checks import faults_of
+from scripts.faults.sync.checks import violations_of
 from scripts.faults.sync.families import FAMILIES, GRACE, partition, slowed
-from scripts.faults.sync.spec import Outage, WorldSpec, brisk
-from scripts.faults.sync.world import Account, World
+from scripts.faults.sync.spec import Outage, WorldSpec, fast_config
+from scripts.faults.sync.world import World, WorldResult
 
-FSDP = WorldSpec(ranks=2, steps=120, diloco=brisk(sync_every=4))
+FSDP = WorldSpec(ranks=2, steps=120, diloco=fast_config(sync_every=4))
 
 
 def faults(*texts: str) -> tuple[FaultSpec, ...]:
     return tuple(map(FaultSpec.parse, texts))
 
 
-def run(spec: WorldSpec, folder: Path) -> Account:
+def run(spec: WorldSpec, folder: Path) -> WorldResult:
     """A world that came to its end with nothing wrong: all agree with each other and with the oracle."""
     account = World(spec, folder).run()
-    assert faults_of(spec, account) == []
+    assert violations_of(spec, account) == []
     return account
 
 
-def told(account: Account, event: str, slot: int | None = None) -> list[Record]:
+def told(account: WorldResult, event: str, slot: int | None = None) -> list[Record]:
     return [e for s, records in account.events.items() for e in records if e["event"] == event and slot in (None, s)]
 
 
-def participants(account: Account, outer_step: int) -> list[int]:
+def participants(account: WorldResult, outer_step: int) -> list[int]:
     return next(e["participants"] for e in told(account, "sync_committed") if e["outer_step"] == outer_step)
 
 
-def last_outer_step(account: Account) -> int:
+def last_outer_step(account: WorldResult) -> int:
     return max(int(e["outer_step"]) for e in told(account, "sync_committed"))
 
 
 def test_replicas_with_unequal_tokens_average_as_the_oracle_does(run_dir: Path) -> None:
-    account = run(WorldSpec(heartbeat_timeout_ms=10_000, stall_s=40.0, diloco=brisk(timeout_s=30.0)), run_dir)
+    account = run(WorldSpec(heartbeat_timeout_ms=10_000, stall_s=40.0, diloco=fast_config(timeout_s=30.0)), run_dir)
     assert len(told(account, "sync_committed")) == 3 * 20
     assert not told(account, "sync_retried")
 
 
 def test_all_ranks_take_the_group_that_a_joiner_has_prepared(run_dir: Path) -> None:
-    diloco = brisk(timeout_s=30.0, fragments=2, overlap_steps=2)
+    diloco = fast_config(timeout_s=30.0, fragments=2, overlap_steps=2)
     # Six ranks take ten times as long on busy cores, and an idle machine needs all steps for the joiner to arrive.
     calm = WorldSpec(heartbeat_timeout_ms=10_000, stall_s=40.0, bound_s=240.0, diloco=diloco, step_s=(0.03,) * 3)
     account = run(replace(calm, ranks=2, steps=150, late={0: 2}, setup_s=0.3, nccl_like=True), run_dir)
@@ -61,7 +61,7 @@ def test_a_pseudo_gradient_of_several_buckets(run_dir: Path) -> None:
 
 
 def test_uniform_weights_and_weight_decay(run_dir: Path) -> None:
-    run(WorldSpec(diloco=brisk(weighting="uniform", outer_weight_decay=0.01, outer_nesterov=False)), run_dir)
+    run(WorldSpec(diloco=fast_config(weighting="uniform", outer_weight_decay=0.01, outer_nesterov=False)), run_dir)
 
 
 @pytest.mark.parametrize("point", ["step", "quorum", "reduce", "vote", "commit", "snapshot"])
@@ -99,13 +99,13 @@ def test_one_rank_that_hangs_is_ended_with_its_replica(run_dir: Path) -> None:
 
 @pytest.mark.parametrize("merge_alpha", [0.0, 0.5])
 def test_fragments_beside_the_inner_steps_survive_a_death(merge_alpha: float, run_dir: Path) -> None:
-    diloco = brisk(fragments=2, overlap_steps=2, merge_alpha=merge_alpha)
+    diloco = fast_config(fragments=2, overlap_steps=2, merge_alpha=merge_alpha)
     run(WorldSpec(steps=200, diloco=diloco, faults=faults("1.0@7/reduce:kill")), run_dir)
 
 
 @pytest.mark.parametrize("overlap_steps", [0, 2])
 def test_a_replica_joins_in_the_middle_of_a_cycle_of_fragments(overlap_steps: int, run_dir: Path) -> None:
-    diloco = brisk(fragments=2, overlap_steps=overlap_steps, outer_warmup=12)
+    diloco = fast_config(fragments=2, overlap_steps=overlap_steps, outer_warmup=12)
     account = run(WorldSpec(steps=300, diloco=diloco, late={2: 9}), run_dir)
     assert len(told(account, "heal_finished", slot=2)) == 1
     assert participants(account, last_outer_step(account)) == [0, 1, 2]
@@ -124,7 +124,7 @@ def test_three_join_at_once_with_one_donor_left(run_dir: Path) -> None:
 @pytest.mark.parametrize("replicas", [2, 3])
 def test_int8_stays_near_the_oracle(replicas: int, run_dir: Path) -> None:
     account = run(
-        WorldSpec(replicas=replicas, diloco=brisk(compression="int8"), faults=faults("1.0@8/vote:comms")), run_dir
+        WorldSpec(replicas=replicas, diloco=fast_config(compression="int8"), faults=faults("1.0@8/vote:comms")), run_dir
     )
     assert told(account, "sync_retried")
 
@@ -158,7 +158,7 @@ def test_a_replica_with_another_config_is_refused_by_name(run_dir: Path) -> None
 
 
 def test_replicas_of_different_speed_train_for_the_same_time(run_dir: Path) -> None:
-    spec = WorldSpec(step_s=(0.03, 0.03, 0.06), diloco=brisk(interval="time"))
+    spec = WorldSpec(step_s=(0.03, 0.03, 0.06), diloco=fast_config(interval="time"))
     account = run(spec, run_dir)
     trained = {slot: [e["steps"] for e in told(account, "sync_committed", slot)] for slot in range(3)}
     # From the second interval on, each has a length of its own; half as fast, half as many.

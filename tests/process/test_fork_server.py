@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.orchestrator.fork_supervisor import OF_RANKS, ForkSupervisor
+from elastic_train.orchestrator.fork_supervisor import RANK_MODULES, ForkSupervisor
 
 START_S = 120
 # A driver that remembers which processes have asked it.
@@ -51,7 +51,7 @@ def test_a_rank_with_an_accelerator_is_forked_and_asks_for_it_itself(
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{Path(__file__).parents[2]}")
     monkeypatch.setenv("OMP_NUM_THREADS", "2")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
-    with ForkSupervisor({}, accelerators=True, modules=["made_up_driver", *OF_RANKS, "made_up_rank"]):
+    with ForkSupervisor({}, accelerators=True, modules=["made_up_driver", *RANK_MODULES, "made_up_rank"]):
         command = [sys.executable, "-P", "-m", "elastic_train.replica.rank_process"]
         proxy = subprocess.run(command, capture_output=True, text=True, timeout=START_S, env=os.environ, check=False)
     assert proxy.returncode == 0, proxy.stderr

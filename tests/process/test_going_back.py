@@ -24,7 +24,7 @@ FLAGS = [
 
 
 def steps_in(run: Path) -> list[int]:
-    return sorted(check(path).facts.step for path in step_folders(run / "checkpoint"))
+    return sorted(check(path).info.step for path in step_folders(run / "checkpoint"))
 
 
 def events(run: Path, name: str) -> list[dict]:
@@ -86,7 +86,7 @@ def test_back_to_an_earlier_step_and_on_as_a_job(launch: Launch, fork_server: ps
 
     trained = 10 * 2 * 64 + sum(event["all_tokens"] for event in commits.values())
     run_state = read_run_state(job[1])
-    assert check(job[1] / "checkpoint" / f"step-{end}").facts.tokens == run_state.tokens_in_model == trained
+    assert check(job[1] / "checkpoint" / f"step-{end}").info.tokens == run_state.tokens_in_model == trained
     assert run_state.tokens_planned == (10 * 2 + (end - 10) * 2 * 3) * 64
     notes = [event["text"] for event in events(job[1], "note") if "keeps its checkpoints" in event["text"]]
     assert [note.partition(" ")[0] for note in notes] == [str(run.run_dir / "checkpoint") for run in (second, first)]

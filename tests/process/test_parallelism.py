@@ -51,8 +51,8 @@ MODELS = {
 
 # The ranks are forks, so the imports may not start the driver.
 RANKS = """
-from elastic_train.device import unasked
-with unasked({}):
+from elastic_train.device import assume_cuda_available
+with assume_cuda_available({}):
     from tests.support.training_ranks import main
 main()
 """

@@ -106,19 +106,19 @@ writer = writing.CheckpointWriter(
 def denied(*args, **kwargs):
     raise OSError("denied")
 
-facts = CheckpointInfo(step=1, outer_step=1, state_hash="", whole=True, origin={})
+info = CheckpointInfo(step=1, outer_step=1, state_hash="", full=True, origin={})
 writes = [(writing.Staging, "prepare", 0), (writing.dcp.FileSystemWriter, "write_data", 1), (writing, "finish", 0)]
 for place, name, failing in writes:
     sound = getattr(place, name)
     if rank == failing:
         setattr(place, name, denied)
-    writer.start({"numbers": torch.full((3,), float(rank))}, facts)
+    writer.start({"numbers": torch.full((3,), float(rank))}, info)
     try:
         writer.wait()
     except writing.NotWritten as error:
         print(error, flush=True)
     setattr(place, name, sound)
-writer.start({"numbers": torch.full((3,), float(rank))}, facts)
+writer.start({"numbers": torch.full((3,), float(rank))}, info)
 writer.wait()
 print(told, flush=True)
 """

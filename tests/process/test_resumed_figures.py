@@ -31,7 +31,7 @@ def test_they_count_from_step_0_without_the_earlier_folder(launch: Launch) -> No
 
     status, run_state = json.loads(second.command("status", "--json").stdout), read_run_state(second.run_dir)
     assert status["tokens_in_model"] == status["tokens_planned"] == 64 * (4 * 2 * 2 + 8 * 3)
-    curve = run_state.learning.from_the_start(run_state.tokens_before).evaluations
+    curve = run_state.learning.full_history(run_state.tokens_before).evaluations
     assert [(point.tokens, point.loss) for point in curve] == [
         (0, before[0]),
         (1024, before[4]),

@@ -1,15 +1,15 @@
 """The replicas of the benchmark of outer syncs, as it starts them."""
 
-from tests.support.programs import finished
+from tests.support.programs import run_program
 
 # In a program of its own, because the server that forks the replicas lives as long as its parent.
 _PROGRAM = """
-from scripts.benchmarks.sync_replica import ReplicaFailed, Replicas, Way
+from scripts.benchmarks.sync_replica import ReplicaFailed, Replicas, SyncSetup
 
-with Replicas(2, 3000, 4096, Way(by_torchft=True)) as replicas:
+with Replicas(2, 3000, 4096, SyncSetup(by_torchft=True)) as replicas:
     assert replicas.torchft_s() > 0
 
-with Replicas(2, 3000, 4096, Way(connections=2, connection_mbit=1000)) as replicas:
+with Replicas(2, 3000, 4096, SyncSetup(connections=2, connection_mbit=1000)) as replicas:
     assert replicas.check("none") < 1e-6
     assert 0.01 < replicas.check("int4") < 0.3
     exact, coarse = replicas.sync("none"), replicas.sync("int4")
@@ -26,6 +26,6 @@ assert not any(process.is_alive() for process in processes)
 
 
 def test_replicas_compute_the_same_and_end_when_one_is_lost() -> None:
-    done = finished(_PROGRAM)
+    done = run_program(_PROGRAM)
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("lost:")

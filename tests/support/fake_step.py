@@ -109,4 +109,4 @@ def peak_of_a_step(config: RunConfig) -> int:
 
 def counted_bytes(config: RunConfig) -> int:
     """The dry run's estimate for the accelerator, without the parts that are no tensors of the rank."""
-    return sum(item.size for item in memory_of(config).device if not item.what.endswith("(assumed)"))
+    return sum(item.size for item in memory_of(config).device if not item.name.endswith("(assumed)"))

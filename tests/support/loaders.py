@@ -15,7 +15,7 @@ from torchtitan.components.tokenizer import HuggingFaceTokenizer
 from elastic_train.config import ModelConfig, OrchestratorConfig, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.data.loader import Batch, ElasticDataLoader, training_loader
 from elastic_train.data.preparation import ensure_tokenizer, prepare
-from elastic_train.data.run_data import RunData, settle
+from elastic_train.data.run_data import RunData, pin_data
 
 END = 0
 WORDS = 70_000
@@ -70,7 +70,7 @@ def settings_of(config: RunConfig, data: RunData) -> dict[str, Any]:
 
 def loaders_of(config: RunConfig, data: RunData | None = None, **changes: Any) -> list[ElasticDataLoader]:
     """One for each replica."""
-    data = data or settle(config)
+    data = data or pin_data(config)
     prepare(data, lambda _: None)
     settings = settings_of(config, data)
     return [

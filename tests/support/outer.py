@@ -31,7 +31,7 @@ OUTER = DilocoConfig(sync_every=2, outer_lr=0.7, outer_momentum=0.9, timeout_s=5
 STEPS = 1000
 """Of the whole run: more than any test trains."""
 NOTHING_READ = SyncHooks(
-    at_point=lambda point: None, progress=lambda: torch.zeros(1, 4, dtype=torch.int64), on_state=lambda: None
+    on_fault_point=lambda point: None, progress=lambda: torch.zeros(1, 4, dtype=torch.int64), on_state=lambda: None
 )
 
 
@@ -90,7 +90,7 @@ def member(
             load_state=load_state,
             first_step=first_step,
         ),
-        hook=hooks.at_point,
+        hook=hooks.on_fault_point,
         on_quorum=on_quorum,
     )
     schedule = OuterSchedule(steps=STEPS, sync_every=config.sync_every, fragments=config.fragments)

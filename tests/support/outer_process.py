@@ -82,7 +82,7 @@ class _Replica:
         self.healed = 0
         self.dies_at: Moment | None = None
         self.hooks = SyncHooks(
-            at_point=self.at, progress=self.read, on_state=self.on_state, participants=self.participants
+            on_fault_point=self.at, progress=self.read, on_state=self.on_state, participants=self.participants
         )
 
     def at(self, point: str) -> None:

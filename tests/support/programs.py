@@ -19,7 +19,7 @@ def running(program: str, *arguments: object) -> Iterator[subprocess.Popen[str]]
         process.communicate()
 
 
-def finished(
+def run_program(
     program: str, *arguments: object, environ: Mapping[str, str] | None = None
 ) -> subprocess.CompletedProcess[str]:
     """The program, run to its end with further environment variables; its output is captured."""

@@ -48,7 +48,7 @@ def together(ranks: int) -> list[ReplicaGroup]:
     return [Together(rank, rows, here) for rank in range(ranks)]
 
 
-def each(ranks: int, act: Callable[[int], T]) -> list[T]:
+def on_each_rank(ranks: int, act: Callable[[int], T]) -> list[T]:
     """Have all ranks act at the same time; their results, or the first failure."""
     with ThreadPoolExecutor(ranks) as pool:
         return [done.result() for done in [pool.submit(act, rank) for rank in range(ranks)]]

@@ -180,7 +180,7 @@ def test_status_and_dashboard_show_any_log(
 
     state = PageState(tmp_path, CLOCK)
     state.read()
-    json.dumps([state.whole(), state.news(), state.status(), state.window(0.0, 15.0)])
+    json.dumps([state.whole(), state.take_changes(), state.status(), state.window(0.0, 15.0)])
     assert generate_latest(registry_of(state))
 
 

@@ -18,7 +18,7 @@ from elastic_train.tools.doctor.hardware import judge_host
 from elastic_train.tools.doctor.probe import Probe
 from elastic_train.tools.planning.machine_fit import machine_notes
 from elastic_train.tools.sweep.grid import make_grid
-from elastic_train.tools.sweep.sweep_command import _places
+from elastic_train.tools.sweep.sweep_command import _environments
 
 TINY = Path(__file__).parents[2] / "configs" / "llama3_tiny.toml"
 V2 = "/ /cg rw shared:4 - cgroup2 cgroup2 rw,nsdelegate"
@@ -122,10 +122,10 @@ def test_init_goes_by_the_limit(limit):
 @pytest.mark.parametrize("files", [v2(".", 0, 50_000_000), {"cpu.max": "200000 100000"}], ids=["memory", "cores"])
 def test_a_sweep_goes_by_the_limit(limit, files):
     grid = make_grid(TINY, {"diloco.sync_every": "5,10,20"}, {})
-    assert len(_places(grid, None)) == 3
+    assert len(_environments(grid, None)) == 3
     limit(files)
 
-    assert len(_places(grid, None)) == 1
+    assert len(_environments(grid, None)) == 1
 
 
 def test_the_doctor_and_the_dry_run_go_by_the_limit(limit):

@@ -1,6 +1,6 @@
 from pathlib import Path
 
-from tests.support.programs import finished
+from tests.support.programs import run_program
 
 # Prints in every way there is: Python, logging, native code, a child.
 PRINTS = """
@@ -21,7 +21,7 @@ def test_everything_that_a_process_prints_goes_to_its_log(tmp_path: Path) -> Non
     log = tmp_path / "logs" / "replica_0" / "rank_0.log"
 
     for word in ("first", "second"):
-        done = finished(PRINTS + f"redirect_output(path); say({word!r})", log)
+        done = run_program(PRINTS + f"redirect_output(path); say({word!r})", log)
         assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
     written = log.read_text()
@@ -33,7 +33,7 @@ def test_everything_that_a_process_prints_goes_to_its_log(tmp_path: Path) -> Non
 
 
 def test_no_write_fails_on_a_full_disk() -> None:
-    done = finished(PRINTS + "redirect_output(path); say('long' * 20_000); say('more')", Path("/dev/full"))
+    done = run_program(PRINTS + "redirect_output(path); say('long' * 20_000); say('more')", Path("/dev/full"))
 
     assert (done.returncode, done.stderr) == (0, "")
 
@@ -46,7 +46,7 @@ with stderr_to(path):
 os.write(2, b"native err after\\n")
 """
 
-    done = finished(PRINTS + program, log)
+    done = run_program(PRINTS + program, log)
 
     assert done.stdout == "print inside\nnative out inside\nchild inside\n"
     assert done.stderr == "native err after\n"
@@ -55,6 +55,6 @@ os.write(2, b"native err after\\n")
 
 
 def test_stderr_comes_back_after_an_error(tmp_path: Path) -> None:
-    done = finished(PRINTS + "with stderr_to(path): raise SystemExit('this run failed')", tmp_path / "log")
+    done = run_program(PRINTS + "with stderr_to(path): raise SystemExit('this run failed')", tmp_path / "log")
 
     assert (done.returncode, done.stderr) == (1, "this run failed\n")

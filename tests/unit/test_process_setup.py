@@ -4,20 +4,20 @@ import urllib.request
 
 import pytest
 
-from elastic_train.process_setup import bypass_proxy, settle_temporary_folder
+from elastic_train.process_setup import bypass_proxy, choose_temporary_folder
 
 
 @pytest.mark.parametrize(("folder", "why"), [("/no/such", "No such file"), ("/" + "long" * 20, "more than 48 bytes")])
 def test_a_tmpdir_that_cannot_hold_sockets_is_replaced(folder, why):
     environ = {"TMPDIR": folder}
-    assert why in settle_temporary_folder(environ)
+    assert why in choose_temporary_folder(environ)
     assert environ == {"TMPDIR": "/tmp"}
 
 
 def test_a_relative_tmpdir_becomes_absolute(monkeypatch):
     monkeypatch.chdir("/var")
     environ = {"TMPDIR": "tmp"}
-    assert settle_temporary_folder(environ) == ""
+    assert choose_temporary_folder(environ) == ""
     assert environ == {"TMPDIR": "/var/tmp"}
 
 

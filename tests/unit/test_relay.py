@@ -15,7 +15,7 @@ from elastic_train.line_file import BACKLOG_BYTES
 from elastic_train.relay import Relay, RelayedLines
 from elastic_train.relay_process import Backlog
 from tests.support.disks import disk_or_skip
-from tests.support.programs import finished
+from tests.support.programs import run_program
 from tests.support.waiting import wait_until
 
 LONG_S = 60.0
@@ -47,7 +47,7 @@ from elastic_train.relay import RelayedLines
 RelayedLines(pathlib.Path(sys.argv[1])).append({"last": True})
 os.kill(os.getpid(), 9)
 """
-    assert finished(program, tmp_path / "lines").returncode == -signal.SIGKILL
+    assert run_program(program, tmp_path / "lines").returncode == -signal.SIGKILL
     assert wait_until(lambda: read_all(tmp_path / "lines")) == [{"last": True}]
 
 
@@ -93,7 +93,7 @@ with relayed_console():
     print("x" * 1_000_000, flush=True)
     assert len(os.fdopen(unread).readline()) == 1_000_001
 """
-    finished(program)
+    run_program(program)
 
 
 def test_a_console_that_is_a_file_keeps_its_order(tmp_path: Path) -> None:
@@ -106,7 +106,7 @@ with relayed_console():
     print("pipe:", stat.S_ISFIFO(os.fstat(1).st_mode))
 print("after")
 """
-    finished(program, tmp_path / "out")
+    run_program(program, tmp_path / "out")
     assert (tmp_path / "out").read_text() == "before\npipe: True\nafter\n"
 
 

@@ -87,7 +87,7 @@ class Subscribers:
     def broadcast_changes(self) -> None:
         """Send all browsers the changes since the last call."""
         self._sent_version = self._page_state.version
-        self._broadcast(_event("news", self._page_state.news()))
+        self._broadcast(_event("news", self._page_state.take_changes()))
 
     def dismiss(self) -> None:
         """End the streams of all browsers."""

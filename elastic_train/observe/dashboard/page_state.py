@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from elastic_train import lineage
 from elastic_train.clock import Clock
-from elastic_train.line_file import plain
+from elastic_train.line_file import to_json_value
 from elastic_train.observe import data_use, headline, messages
 from elastic_train.observe.commits import Commit
 from elastic_train.observe.dashboard.next_quorum import next_quorum
@@ -83,7 +83,7 @@ class PageState:
         """Return the fields of `status --json`, and what the next quorum waits for."""
         return as_dict(self.history.run_state, self._controller, self.now) | {"next_quorum": self._next_quorum()}
 
-    def news(self) -> Message:
+    def take_changes(self) -> Message:
         """Return the changes since the last call."""
         start = self._start
         self._take_steps(start)
@@ -104,13 +104,13 @@ class PageState:
             message["happenings"] = self._event_messages(max(sent, self._sent - SHOWN))
         # Include the stretch that began with the last event: the page extends the last piece to the present.
         until = start + run_state.wall_s() + _LAST_PIECE_S
-        lanes = self._lanes.news({slot: run_state.lane(slot, until) for slot in run_state.replicas}, start)
+        lanes = self._lanes.take_changes({slot: run_state.lane(slot, until) for slot in run_state.replicas}, start)
         message["lanes"] = _lanes(lanes)
         if any(lane.comes_or_goes for lane in lanes.values()):
             self._active = [(t - start, count) for t, count in active(self.history)]
             message["active"] = self._replicas_active()
         for name, series in self._series:
-            rows = series.news()
+            rows = series.take_changes()
             if rows is not None:
                 message[name] = _rows(rows)
         return message
@@ -140,7 +140,7 @@ class PageState:
             for slot in history.run_state.replicas
         }
         return {
-            "lanes": _lanes(Lanes().news(lanes, start)),
+            "lanes": _lanes(Lanes().take_changes(lanes, start)),
             **{name: _rows(series.whole()) for name, series in curves.items()},
             "syncs": _rows(syncs.whole()),
         }
@@ -175,9 +175,9 @@ class PageState:
 
     def _learning_curves(self) -> Message:
         run_state = self.history.run_state
-        curves = run_state.learning.from_the_start(run_state.tokens_before)
+        curves = run_state.learning.full_history(run_state.tokens_before)
         return {
-            name: plain([(point.inner_step, point.tokens, round(point.loss, 5)) for point in points])
+            name: to_json_value([(point.inner_step, point.tokens, round(point.loss, 5)) for point in points])
             for name, points in (("held_out", curves.evaluations), ("training", curves.intervals))
         }
 

@@ -90,7 +90,7 @@ class Series:
         self._changed = min(self._changed, number * self._width)
         return number * self._width
 
-    def news(self) -> Rows | None:
+    def take_changes(self) -> Rows | None:
         """Return the rows that changed since the last call; None if there are none."""
         if self._changed == math.inf:
             return None
@@ -147,7 +147,7 @@ class Lanes:
         """The width of a cell; 0 while nothing is downsampled."""
         self._seen: dict[int, list[Stretch]] = {}
 
-    def news(self, lanes: Mapping[int, list[Stretch]], start: float) -> dict[int, LaneNews]:
+    def take_changes(self, lanes: Mapping[int, list[Stretch]], start: float) -> dict[int, LaneNews]:
         """Return the changes by replica, given all stretches of each. Times count from the run's `start`."""
         self._start = start
         before, self._seen = self._seen, dict(lanes)

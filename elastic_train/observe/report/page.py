@@ -19,7 +19,7 @@ from elastic_train.atomic_file import write_atomically
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.keys import without_values
-from elastic_train.line_file import plain
+from elastic_train.line_file import to_json_value
 from elastic_train.observe import data_use, headline, messages, palette, places, vocabulary
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.figures import Figures, Spread
@@ -355,7 +355,7 @@ def write(run_dirs: Sequence[Path], clock: Clock) -> Written:
 
 def as_dict(written: Written) -> dict[str, Any]:
     """Return the report's files and figures as plain values."""
-    fields: dict[str, Any] = plain(
+    fields: dict[str, Any] = to_json_value(
         {
             "page": str(written.page),
             "pictures": [str(path) for path in written.pictures],

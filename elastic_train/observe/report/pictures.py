@@ -23,7 +23,7 @@ from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.palette import CURVES
 from elastic_train.observe.report.figures import training_span
 from elastic_train.observe.report.reported_run import Run
-from elastic_train.observe.report.style import Picture, TimeUnit, is_narrow, legend, light, panels, picture
+from elastic_train.observe.report.style import Picture, TimeUnit, add_panels, is_narrow, legend, light, render_picture
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, RATE
 from elastic_train.recovery_times import Recovery
 from elastic_train.timeline import AWAY, Stretch
@@ -125,7 +125,7 @@ def held_out_losses(history: RunHistory) -> list[Loss]:
     validations = history.run_state.validations
     if history.outer_steps.is_thinned:
         # The recent ones are denser, and would take most of the curve's points.
-        even = {point.outer_step for point in history.run_state.learning.from_the_start(None).evaluations}
+        even = {point.outer_step for point in history.run_state.learning.full_history(None).evaluations}
         validations = [each for each in validations if each.outer_step in even]
     return [Loss(v.inner_step, v.t, v.loss) for v in validations if math.isfinite(v.loss)]
 
@@ -171,7 +171,7 @@ def lane(stretches: Sequence[Stretch], start: float, end: float, columns: int = 
 def learning(runs: Sequence[Run]) -> Picture | None:
     """Draw the held-out and the training loss of each run by tokens, over all resumes; None if there is neither."""
     states = [run.history.run_state for run in runs]
-    curves = [state.learning.from_the_start(state.tokens_before) for state in states]
+    curves = [state.learning.full_history(state.tokens_before) for state in states]
     if not (points := [point for each in curves for point in (*each.evaluations, *each.intervals)]):
         return None
     # The tokens before a resume may be unknown.
@@ -182,7 +182,7 @@ def learning(runs: Sequence[Run]) -> Picture | None:
         return [(p.tokens or 0) if by_tokens else p.inner_step for p in points], [p.loss for p in points]
 
     def paint(figure: Figure) -> None:
-        (axes,) = panels(figure, 1, 1, top=0.3)
+        (axes,) = add_panels(figure, 1, 1, top=0.3)
         faint: dict[str, Any] = {"lw": 1.0, "alpha": 0.45} if is_evaluated else {"lw": 1.8}
         for run, each in reversed(list(zip(runs, curves, strict=True))):
             marker = "o" if len(each.evaluations) <= _EVALUATIONS_SHOWN else "none"
@@ -207,7 +207,7 @@ def losses(runs: Sequence[Run]) -> Picture:
     """Draw the loss of each run by step and by time."""
 
     def paint(figure: Figure) -> None:
-        by_step, *by_time = panels(figure, 1, 1 if is_narrow(figure) else 2, top=0.3, sharey=True)
+        by_step, *by_time = add_panels(figure, 1, 1 if is_narrow(figure) else 2, top=0.3, sharey=True)
         draw_losses(by_step, next(iter(by_time), None), runs)
 
     return _picture(3.3, paint)
@@ -226,7 +226,7 @@ def training(run: Run) -> Picture | None:
     colours = {slot: light("run" if is_many else f"curve-{place}") for place, slot in enumerate(slots)}
 
     def paint(figure: Figure) -> None:
-        stacked = panels(figure, len(curves), 1, top=0.55)
+        stacked = add_panels(figure, len(curves), 1, top=0.55)
         for axes, (name, by_slot) in zip(stacked, curves.items(), strict=True):
             for slot, curve in by_slot.items():
                 times = [(t - run.start) / unit.seconds for t, _ in curve]
@@ -245,25 +245,25 @@ def training(run: Run) -> Picture | None:
 
 
 def _picture(height: float, paint: Callable[[Figure], None]) -> Picture:
-    return picture(height, paint, also_narrow=True)
+    return render_picture(height, paint, also_narrow=True)
 
 
 def participants(run: Run) -> Picture:
     """Draw the number of training replicas over time, and the failures."""
-    return _picture(2.1, lambda figure: draw_participants(panels(figure, 1, 1, top=0.42)[0], run))
+    return _picture(2.1, lambda figure: draw_participants(add_panels(figure, 1, 1, top=0.42)[0], run))
 
 
 def lanes(run: Run) -> Picture:
     """Draw each replica's timeline as a lane."""
     count = len(run.history.run_state.replicas)
     height = min(0.3, 7.0 / max(1, count))
-    return _picture(0.78 + height * count, lambda figure: _draw_lanes(panels(figure, 1, 1, top=0.3)[0], run))
+    return _picture(0.78 + height * count, lambda figure: _draw_lanes(add_panels(figure, 1, 1, top=0.3)[0], run))
 
 
 def shares(runs: Sequence[Run]) -> Picture:
     """Draw where the replicas' time went, one bar per run."""
     height = 0.55 * len(runs)
-    return _picture(0.35 + height, lambda figure: _draw_shares(panels(figure, 1, 1, top=0.3, bottom=0.05)[0], runs))
+    return _picture(0.35 + height, lambda figure: _draw_shares(add_panels(figure, 1, 1, top=0.3, bottom=0.05)[0], runs))
 
 
 def recoveries(run: Run) -> Picture:
@@ -271,7 +271,7 @@ def recoveries(run: Run) -> Picture:
     shown = slowest(run.history.run_state.recoveries)
 
     def paint(figure: Figure) -> None:
-        _draw_recoveries(panels(figure, 1, 1, top=0.34, left=1.5)[0], shown)
+        _draw_recoveries(add_panels(figure, 1, 1, top=0.34, left=1.5)[0], shown)
 
     return _picture(0.85 + 0.27 * len(shown), paint)
 

@@ -108,7 +108,7 @@ class TimeUnit(NamedTuple):
         return cls("minutes", 60.0) if seconds < 3 * 3600 else cls("hours", 3600.0)
 
 
-def picture(height: float, paint: Callable[[Figure], None], *, also_narrow: bool = False) -> Picture:
+def render_picture(height: float, paint: Callable[[Figure], None], *, also_narrow: bool = False) -> Picture:
     """Call `paint` on an empty figure, `height` inches high, and return the result."""
     with mpl.rc_context(_STYLE), warnings.catch_warnings():
         # A run's name may have letters that the font lacks; the page shows them all the same.
@@ -139,7 +139,7 @@ def _as_svg(figure: Figure) -> str:
     return as_variables(_for_page(svg.getvalue()))
 
 
-def panels(
+def add_panels(
     figure: Figure,
     rows: int,
     columns: int,

@@ -96,7 +96,7 @@ class BatchJob(JobTrait):
         self.request = request
         self.number = ""
         """The batch system's job id, once submitted."""
-        self.callers: list[ConnectedWorker] = []
+        self.workers: list[ConnectedWorker] = []
         """The workers on its hosts, once connected."""
 
     def look(self) -> JobLook:
@@ -121,7 +121,7 @@ class BatchJob(JobTrait):
         return JobState(
             {
                 str(part): worker.link.attach(f"{self.request.name.replace('-', '_')}_{part}")
-                for part, worker in enumerate(self.callers)
+                for part, worker in enumerate(self.workers)
             }
         )
 
@@ -192,7 +192,7 @@ class BatchScheduler(Scheduler):
         if self._watching is not None:
             self._watching.cancel()
         for job in list(self._held):
-            self._give_up(job, job.callers)
+            self._give_up(job, job.workers)
         if self._ending:
             await asyncio.wait(self._ending.values(), timeout=_CANCEL_S)
         for job, ending in self._ending.items():
@@ -222,7 +222,7 @@ class BatchScheduler(Scheduler):
         """Poll which of the run's hosts an operator wants emptied."""
         while True:
             await asyncio.sleep(self._settings.poll_s)
-            names = {worker.host for job in self._held for worker in job.callers}
+            names = {worker.host for job in self._held for worker in job.workers}
             try:
                 marked = await self._in_thread(partial(self._queue.leaving, names)) if names else {}
             except QueueUnreachable as error:
@@ -266,7 +266,7 @@ class BatchScheduler(Scheduler):
         except BaseException:
             # Reject further workers of this job. The cancellation continues even if this wait is interrupted.
             self._rendezvous.forget(request.name)
-            await asyncio.wait({self._give_up(job, expected.callers, submitting)}, timeout=_CANCEL_S)
+            await asyncio.wait({self._give_up(job, expected.workers, submitting)}, timeout=_CANCEL_S)
             raise
         finally:
             self._rendezvous.forget(request.name)
@@ -287,12 +287,12 @@ class BatchScheduler(Scheduler):
         logger.info("job %s is %s", job.request.name, job.number)
 
     async def _arrived(self, name: str, job: BatchJob, expected: JobWorkers) -> BatchAllocation:
-        callers = await self._all_connected(name, job, expected)
-        job.callers = callers
-        listening = [asyncio.ensure_future(worker.link.port()) for worker in callers]
+        workers = await self._all_connected(name, job, expected)
+        job.workers = workers
+        listening = [asyncio.ensure_future(worker.link.port()) for worker in workers]
         try:
             await asyncio.wait(listening, timeout=self._settings.start_timeout_s)
-            for worker, port in zip(callers, listening, strict=True):
+            for worker, port in zip(workers, listening, strict=True):
                 if not port.done() or port.result() is None:
                     self._failed_hosts.failed([worker.host], _now())
                     raise HostFailed(f"{worker.host} called, but did not start a worker: see logs/hosts")
@@ -310,7 +310,7 @@ class BatchScheduler(Scheduler):
                 link=worker.link,
                 why=partial(self._reason, job),
             )
-            for part, worker in enumerate(callers)
+            for part, worker in enumerate(workers)
         )
         self._held.add(job)
         return BatchAllocation(name=name, hosts=hosts, job=job)
@@ -342,7 +342,7 @@ class BatchScheduler(Scheduler):
                     case JobPhase.RUNNING:
                         runs_since = runs_since or _now()
                         if _now() - runs_since > self._settings.start_timeout_s:
-                            called = {worker.host for worker in expected.callers}
+                            called = {worker.host for worker in expected.workers}
                             self._failed_hosts.failed(set(look.hosts) - called, _now())
                             raise HostFailed(
                                 f"job {job.number} runs, but its hosts did not call within scheduler.start_timeout_s = "
@@ -380,20 +380,20 @@ class BatchScheduler(Scheduler):
             looking.cancel()
 
     def _give_up(
-        self, job: BatchJob, callers: Sequence[ConnectedWorker] = (), submitting: asyncio.Future[None] | None = None
+        self, job: BatchJob, workers: Sequence[ConnectedWorker] = (), submitting: asyncio.Future[None] | None = None
     ) -> asyncio.Task[None]:
         """Return a task that ends a job and its workers. The task runs even if it is not awaited."""
         self._held.discard(job)
         if (under_way := self._ending.get(job)) is not None:
             return under_way
-        ending = self._ending[job] = asyncio.ensure_future(self._end(job, callers, submitting))
+        ending = self._ending[job] = asyncio.ensure_future(self._end(job, workers, submitting))
         ending.add_done_callback(lambda _: self._ending.pop(job))
         return ending
 
     async def _end(
-        self, job: BatchJob, callers: Sequence[ConnectedWorker], submitting: asyncio.Future[None] | None
+        self, job: BatchJob, workers: Sequence[ConnectedWorker], submitting: asyncio.Future[None] | None
     ) -> None:
-        await asyncio.gather(*(worker.link.end() for worker in callers))
+        await asyncio.gather(*(worker.link.end() for worker in workers))
         if submitting is not None:
             await asyncio.wait({submitting})
             if not submitting.cancelled() and (error := submitting.exception()) is not None:

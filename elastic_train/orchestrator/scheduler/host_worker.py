@@ -41,11 +41,11 @@ from elastic_train.orchestrator.scheduler.controller_link import (
 )
 from elastic_train.orchestrator.visible_devices import find
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
-from elastic_train.process_setup import settle_temporary_folder
+from elastic_train.process_setup import choose_temporary_folder
 from elastic_train.replica.health.process_watch import ProcessWatch
 from elastic_train.replica.lease import descendants_but_ranks, is_relay, rank_parents
 from elastic_train.replica.rank_proxy import end_with, readable
-from elastic_train.replica.segments import keeping_segments
+from elastic_train.replica.segments import keep_segments
 from elastic_train.replica.warm_start import is_serving, serving_if_slow
 from elastic_train.system_calls import pidfd_open, refused_call
 
@@ -81,12 +81,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if given.folder and os.path.isdir(given.folder):
         os.chdir(given.folder)
     configure()
-    if note := settle_temporary_folder():
+    if note := choose_temporary_folder():
         logger.warning("%s", note)
     if refusal := refused_call():
         logger.error("%s", refusal)
         return 1
-    with keeping_segments([None], given.procs), serving_if_slow():
+    with keep_segments([None], given.procs), serving_if_slow():
         return _serve(given)
 
 

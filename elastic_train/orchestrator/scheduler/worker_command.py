@@ -79,7 +79,7 @@ def worker_environment(environ: Mapping[str, str] = os.environ) -> dict[str, str
     return {name: environ[name] for name in SETTINGS if name in environ}
 
 
-def remote_words(config: RunConfig, host: str, address: str, *, position: int = 0) -> list[str]:
+def ssh_command_line(config: RunConfig, host: str, address: str, *, position: int = 0) -> list[str]:
     """Return the whole command line that starts a host's worker. The arguments are as for ``remote_worker``."""
     login = RemoteShell(config.scheduler.ssh_command).login(host)
     return [*login, remote_worker(config, address, position=position)]

@@ -219,14 +219,14 @@ class JobWorkers:
         self._complete = asyncio.Event()
 
     @property
-    def callers(self) -> list[ConnectedWorker]:
+    def workers(self) -> list[ConnectedWorker]:
         """The connected workers, by host index."""
         return [self._workers[part] for part in sorted(self._workers)]
 
     async def complete(self) -> list[ConnectedWorker]:
         """Wait for all workers, and return them by host index."""
         await self._complete.wait()
-        return self.callers
+        return self.workers
 
     def wants(self, part: int) -> bool:
         """Whether the worker with that host index is still expected."""

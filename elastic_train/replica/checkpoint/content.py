@@ -63,7 +63,7 @@ class OuterContent:
     recent: RecentSyncs
 
 
-def whole_state(trainer: RankTrainer, copies: HostCopies | None = None) -> dict[str, Any]:
+def copy_full_state(trainer: RankTrainer, copies: HostCopies | None = None) -> dict[str, Any]:
     """Return host copies of all that a resume needs. All ranks must call this, after a commit.
 
     Args:
@@ -93,9 +93,9 @@ def _find_in_snapshot(trainer: RankTrainer, copies: HostCopies) -> None:
     flats, are_anchor = (trainer.engine.anchor(), trainer.engine.momentum()), not _has_own_anchor(trainer)
     for parameter, fragment, span in _spans(trainer.model_parts, trainer.run_config.diloco.fragments):
         for kind, flat in zip(("anchor", "momentum"), flats, strict=True):
-            copies.has_place(flat[fragment][span], (OUTER, f"{fragment}.{kind}", span.start))
+            copies.register(flat[fragment][span], (OUTER, f"{fragment}.{kind}", span.start))
         if are_anchor:
-            copies.has_place(parameter, (OUTER, f"{fragment}.anchor", span.start))
+            copies.register(parameter, (OUTER, f"{fragment}.anchor", span.start))
 
 
 def estimated_bytes(trainer: RankTrainer, dtype: torch.dtype | None = None) -> int:
@@ -112,7 +112,7 @@ def estimated_bytes(trainer: RankTrainer, dtype: torch.dtype | None = None) -> i
         groups = [group for each in trainer.optimizers if isinstance(each, Muon) for group in each.param_groups]
         size -= sum(parameter.numel() * parameter.element_size() for group in groups for parameter in group["params"])
     # Each rank has counted the unsharded parameters of its pipeline stage.
-    sizes = [row[0] for row in trainer.control.gather([size])]
+    sizes = [row[0] for row in trainer.replica_group.gather([size])]
     return sum(sizes) * trainer.run_config.parallelism.pipeline_parallel_degree // len(sizes)
 
 
@@ -144,13 +144,13 @@ def read(trainer: RankTrainer, checkpoint: Checkpoint) -> OuterContent:
     }
     anchor = None
     try:
-        if holds(checkpoint.path, OUTER_ANCHOR):
+        if has_section(checkpoint.path, OUTER_ANCHOR):
             state[OUTER_ANCHOR] = anchor = like_parameters(trainer.model_parts)
         positions |= _stored_part(checkpoint.path, trainer.dataloader.committed)
         fill(state, tensor_reader(checkpoint.path))
     except (CheckpointException, OSError) as error:
         raise ConfigError(
-            f"the checkpoint {checkpoint.path} cannot be loaded ({what_failed(error)}): resume with the model, the "
+            f"the checkpoint {checkpoint.path} cannot be loaded ({error_summary(error)}): resume with the model, the "
             "optimizer and the training.dataloader.virtual_shards of the run that wrote it, on hosts that all see it"
         ) from error
     model.load_state_dict(state)
@@ -158,17 +158,17 @@ def read(trainer: RankTrainer, checkpoint: Checkpoint) -> OuterContent:
     table = PositionTable.from_tensors(positions).extended(len(trainer.dataloader.committed))
     trainer.dataloader.commit(table)
     trainer.dataloader.restore(table)
-    trainer.step = checkpoint.facts.step
+    trainer.step = checkpoint.info.step
     set_lr_step(trainer.lr_schedulers, trainer.step)
-    facts = checkpoint.facts
-    recent = RecentSyncs.resumed(trainer.run_config.diloco.fragments, facts.outer_step, facts.losses)
+    info = checkpoint.info
+    recent = RecentSyncs.resumed(trainer.run_config.diloco.fragments, info.outer_step, info.losses)
     return OuterContent(momentum=momentum, anchor=anchor, recent=recent)
 
 
 def by_parameter(
     model_parts: Sequence[nn.Module], fragments: int, flat: Flat, copies: HostCopies | None = None
 ) -> dict[str, torch.Tensor]:
-    """Return host copies by parameter, each with its parameter's shape and sharding. See ``whole_state``."""
+    """Return host copies by parameter, each with its parameter's shape and sharding. See ``copy_full_state``."""
     named, copies = like_parameters(model_parts), copies or HostCopies()
     for name, part in _parts(model_parts, fragments, flat):
         copies.fill(named[name], part)
@@ -225,7 +225,7 @@ def fill(state: dict[str, Any], reader: dcp.StorageReader) -> None:
         dcp.load(state, storage_reader=reader, no_dist=True)
 
 
-def what_failed(error: BaseException) -> str:
+def error_summary(error: BaseException) -> str:
     """Summarize an error in one line. torch's CheckpointException would show the tracebacks of all ranks."""
     if isinstance(error, CheckpointException):
         error = next(iter(error.failures.values()))[0]
@@ -251,7 +251,7 @@ def _stored_part(path: Location, table: PositionTable) -> dict[str, torch.Tensor
     }
 
 
-def holds(path: Location, section: str) -> bool:
+def has_section(path: Location, section: str) -> bool:
     """Return whether a section, or a tensor in one, is part of the checkpoint in that folder."""
     keys = tensor_reader(path).read_metadata().state_dict_metadata
     return any(f"{key}.".startswith(f"{section}.") for key in keys)

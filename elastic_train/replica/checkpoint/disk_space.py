@@ -25,23 +25,23 @@ def free_bytes(path: Path) -> int | None:
     return usage.free if usage.total else None
 
 
-def room_warning(config: RunConfig, folder: Path, *, first_step: int, whole: int, last: int) -> str | None:
+def room_warning(config: RunConfig, folder: Path, *, first_step: int, full: int, last: int) -> str | None:
     """Return a warning if the checkpoints of a run will not fit into ``folder``.
 
     Args:
-        whole: bytes of a resumable checkpoint.
+        full: bytes of a resumable checkpoint.
         last: bytes of the last state.
     """
     settings = config.checkpoint
     count = (config.training.steps - 1) // settings.interval - first_step // settings.interval if settings.enable else 0
-    needed = count * whole + last
+    needed = count * full + last
     if 0 < settings.keep_latest_k < count:
         # An old checkpoint is removed only after the new one is complete.
-        needed = (settings.keep_latest_k + 1) * whole
+        needed = (settings.keep_latest_k + 1) * full
     free = free_bytes(folder)
     if free is None or needed <= free:
         return None
-    what = f"its checkpoints ({megabytes(whole)} each)" if count else "its last state"
+    what = f"its checkpoints ({megabytes(full)} each)" if count else "its last state"
     advice = "free some room, or lower checkpoint.keep_latest_k" if count > 1 else "free some room"
     return (
         f"the disk of {folder} has {megabytes(free)} free, and the run needs about {megabytes(needed)} for {what}: "

@@ -34,9 +34,9 @@ class HostCopies:
         self._places: dict[object, Place] = {}
         self._pending: list[tuple[torch.Tensor, Place]] = []
         for name, tensor in loan.moments.items() if loan is not None else ():
-            self.has_place(tensor, (INNER, name, 0))
+            self.register(tensor, (INNER, name, 0))
 
-    def has_place(self, tensor: torch.Tensor, place: Place) -> None:
+    def register(self, tensor: torch.Tensor, place: Place) -> None:
         """Note where the snapshot has the numbers of a live tensor."""
         if self._loan is not None:
             self._places[_identity(tensor)] = place
@@ -61,14 +61,14 @@ class HostCopies:
         else:
             _copy_to_host(flat, local(source.detach()).reshape(-1))
 
-    def complete(self, advanced: Callable[[], None] = lambda: None) -> None:
+    def complete(self, on_progress: Callable[[], None] = lambda: None) -> None:
         """Make the copies from the snapshot, and return it to its owner. For any thread."""
         if self._loan is None:
             return
         with self._loan as snapshot:
             for target, (section, name, start) in self._pending:
                 target.copy_(snapshot.sections[section][name].view(-1)[start : start + target.numel()])
-                advanced()
+                on_progress()
 
     def abandon(self) -> None:
         """Return the snapshot unread."""

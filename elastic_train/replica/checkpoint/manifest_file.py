@@ -45,7 +45,7 @@ class CheckpointInfo:
     outer_step: int
     state_hash: str
     """Hash of the outer state over all ranks of the writing replica, as in ``sync_committed``."""
-    whole: bool
+    full: bool
     """Whether a run can resume from it; otherwise it holds only the parameters."""
     origin: Mapping[str, Any]
     """The ``training_identity`` of the run that wrote it."""
@@ -73,9 +73,12 @@ class Digest:
         return {"size": self.size, "xxh3": self._hash.hexdigest()}
 
 
-def manifest_bytes(facts: CheckpointInfo, files: Files) -> bytes:
+def manifest_bytes(info: CheckpointInfo, files: Files) -> bytes:
     """Return the content of a manifest."""
-    content = {"facts": dataclasses.asdict(facts), "files": dict(sorted(files.items()))}
+    content = {
+        "facts": {"whole" if k == "full" else k: v for k, v in (dataclasses.asdict(info)).items()},
+        "files": dict(sorted(files.items())),
+    }
     return json.dumps({**content, "checksum": _checksum_of(content)}, indent=1).encode()
 
 
@@ -113,8 +116,8 @@ def read_manifest(path: Location) -> tuple[CheckpointInfo, Files]:
         raise CorruptCheckpoint(f"{manifest} cannot be read: it is nested too deeply") from error
     if not intact:
         raise CorruptCheckpoint(f"{manifest} has a wrong checksum")
-    facts = {name: content["facts"].get(name) for name in (*_FACTS, "tokens", "restores")}
-    return CheckpointInfo(**facts, losses=tuple(losses)), content["files"]
+    info = {"full" if name == "whole" else name: content["facts"].get(name) for name in (*_FACTS, "tokens", "restores")}
+    return CheckpointInfo(**info, losses=tuple(losses)), content["files"]
 
 
 def index_name(files: Files) -> str:
@@ -144,15 +147,15 @@ def regular_size(path: Location) -> int | None:
     return status.st_size if stat.S_ISREG(status.st_mode) else None
 
 
-def measure(folder: Location, names: Iterable[str], advanced: Callable[[], None]) -> Files:
-    """Read files in parallel, and return their entries. ``advanced`` is called after each piece."""
+def measure(folder: Location, names: Iterable[str], on_progress: Callable[[], None]) -> Files:
+    """Read files in parallel, and return their entries. ``on_progress`` is called after each piece."""
 
     def read(name: str) -> tuple[str, dict[str, Any]]:
         digest = Digest()
         with (folder / name).open("rb") as file:
             while piece := file.read(PIECE):
                 digest.update(piece)
-                advanced()
+                on_progress()
         return name, digest.entry()
 
     # Taking from a list's iterator is atomic.

@@ -37,7 +37,7 @@ from elastic_train.replica.checkpoint.manifest_file import (
     require_sizes,
 )
 from elastic_train.replica.checkpoint.unfinished import clear_stagings, pulses, remove_folder, staging_folder
-from elastic_train.store_path import Location, StorePath, StoreRefused, is_same_place, location
+from elastic_train.store_path import Location, StorePath, StoreRefused, is_same_location, location
 
 __all__ = [
     "CONFIG_FILE",
@@ -106,7 +106,7 @@ class Checkpoint:
     """A complete checkpoint."""
 
     path: Location
-    facts: CheckpointInfo
+    info: CheckpointInfo
 
 
 def checkpoint_path(folder: Location, step: int) -> Location:
@@ -133,12 +133,12 @@ def writes_under_way(folder: Location) -> tuple[tuple[str, bytes], ...] | None:
 
 def finish(
     staging: Location,
-    facts: CheckpointInfo,
+    info: CheckpointInfo,
     *,
     keep: int,
     earlier: Sequence[Location] = (),
     written: Files | None = None,
-    advanced: Callable[[], None] = lambda: None,
+    on_progress: Callable[[], None] = lambda: None,
 ) -> Checkpoint:
     """Write the manifest and put the checkpoint in its place. Keep an existing valid one of the same step instead.
 
@@ -149,7 +149,7 @@ def finish(
         keep: number of resumable checkpoints to keep, newest first; 0: all.
         earlier: the checkpoint folders of the job's earlier runs, newest first. ``keep`` counts over them as well.
         written: the files, as their writers have measured them; None: read all that are in ``staging``.
-        advanced: called at each sign of progress.
+        on_progress: called at each sign of progress.
 
     Raises:
         OSError: the disk is full, or fails.
@@ -157,38 +157,38 @@ def finish(
         NotWritten: the run has abandoned this history.
     """
     if written is None:
-        written = measure(staging, [path.name for path in staging.iterdir()], advanced)
+        written = measure(staging, [path.name for path in staging.iterdir()], on_progress)
     require_sizes(staging, written)
-    advanced()
-    target = checkpoint_path(staging.parent, facts.step)
+    on_progress()
+    target = checkpoint_path(staging.parent, info.step)
     if isinstance(staging, StorePath):
-        _commit_by_manifest(staging, facts, written, advanced)
+        _commit_by_manifest(staging, info, written, on_progress)
     else:
         assert isinstance(target, Path)
-        _commit_by_renaming(staging, target, facts, written, advanced)
-    advanced()
-    _remove_abandoned(target, facts)
+        _commit_by_renaming(staging, target, info, written, on_progress)
+    on_progress()
+    _remove_abandoned(target, info)
     if keep:
         _prune(target.parent, earlier, keep)
-    return Checkpoint(path=target, facts=facts)
+    return Checkpoint(path=target, info=info)
 
 
-def check(path: Location, advanced: Callable[[], None] = lambda: None) -> Checkpoint:
-    """Verify every byte of a checkpoint, and return it. ``advanced`` is called after each piece.
+def check(path: Location, on_progress: Callable[[], None] = lambda: None) -> Checkpoint:
+    """Verify every byte of a checkpoint, and return it. ``on_progress`` is called after each piece.
 
     Raises:
         CorruptCheckpoint: a file is missing or has changed.
     """
-    facts, files = read_manifest(path)
+    info, files = read_manifest(path)
     require_sizes(path, files)
     try:
-        found = measure(path, files, advanced)
+        found = measure(path, files, on_progress)
     except OSError as error:
         raise CorruptCheckpoint(f"{error.filename or path} cannot be read: {error.strerror}") from error
     for name, wanted in files.items():
         if found[name] != wanted:
             raise CorruptCheckpoint(f"{path / name} has a wrong checksum")
-    return Checkpoint(path=path, facts=facts)
+    return Checkpoint(path=path, info=info)
 
 
 def newest_valid(folder: Location) -> tuple[Checkpoint | None, list[str]]:
@@ -197,12 +197,12 @@ def newest_valid(folder: Location) -> tuple[Checkpoint | None, list[str]]:
     return next(valid_checkpoints(folder, passed), None), passed
 
 
-def valid_checkpoints(folder: Location, passed: list[str], *, whole: bool = True) -> Iterator[Checkpoint]:
+def valid_checkpoints(folder: Location, passed: list[str], *, full: bool = True) -> Iterator[Checkpoint]:
     """Yield the valid checkpoints below ``folder``, newest first. Each is verified lazily.
 
     Args:
         passed: receives the reason for each skipped checkpoint.
-        whole: yield only resumable checkpoints.
+        full: yield only resumable checkpoints.
     """
     for path in step_folders(folder):
         try:
@@ -210,7 +210,7 @@ def valid_checkpoints(folder: Location, passed: list[str], *, whole: bool = True
         except CorruptCheckpoint as damaged:
             passed.append(f"the checkpoint {path.name} was passed over: {damaged}")
             continue
-        if found.facts.whole or not whole:
+        if found.info.full or not full:
             yield found
         else:
             passed.append(f"the checkpoint {path.name} was passed over: it holds the parameters alone")
@@ -246,7 +246,7 @@ def spare(folder: Location, checkpoint: Location, loss: float, *, earlier: Seque
 def is_resumable(path: Location) -> bool:
     """Return whether a checkpoint holds the whole state. Only its manifest is read."""
     try:
-        return read_manifest(path)[0].whole
+        return read_manifest(path)[0].full
     except CorruptCheckpoint:
         return False
 
@@ -338,15 +338,15 @@ def _by_step(folder: Location) -> list[tuple[int, Location]]:
 
 
 def _commit_by_renaming(
-    staging: Path, target: Path, facts: CheckpointInfo, files: Files, advanced: Callable[[], None]
+    staging: Path, target: Path, info: CheckpointInfo, files: Files, on_progress: Callable[[], None]
 ) -> None:
     with (staging / MANIFEST).open("wb") as file:
-        file.write(manifest_bytes(facts, files))
+        file.write(manifest_bytes(info, files))
         file.flush()
         os.fsync(file.fileno())
-    advanced()
+    on_progress()
     flush(staging)
-    advanced()
+    on_progress()
     while True:
         try:
             staging.rename(target)
@@ -354,7 +354,7 @@ def _commit_by_renaming(
         except OSError:
             if not target.is_dir():
                 raise
-        if _stands_in_for(facts, target, advanced):
+        if _stands_in_for(info, target, on_progress):
             shutil.rmtree(staging)
             break
         # Another writer of this step may be replacing it as well.
@@ -363,11 +363,11 @@ def _commit_by_renaming(
     flush(target.parent)
 
 
-def _commit_by_manifest(target: StorePath, facts: CheckpointInfo, files: Files, advanced: Callable[[], None]) -> None:
+def _commit_by_manifest(target: StorePath, info: CheckpointInfo, files: Files, on_progress: Callable[[], None]) -> None:
     """Of the writers of one step, the first to create the manifest wins. The others remove their files."""
-    manifest = manifest_bytes(facts, files)
+    manifest = manifest_bytes(info, files)
     if not (target / MANIFEST).create(manifest):
-        if _stands_in_for(facts, target, advanced):
+        if _stands_in_for(info, target, on_progress):
             for name in files.keys() - read_manifest(target)[1].keys():
                 (target / name).unlink(missing_ok=True)
             return
@@ -376,20 +376,20 @@ def _commit_by_manifest(target: StorePath, facts: CheckpointInfo, files: Files, 
     (target / TORCH_INDEX).write_bytes((target / index_name(files)).read_bytes())
 
 
-def _remove_abandoned(target: Location, facts: CheckpointInfo) -> None:
+def _remove_abandoned(target: Location, info: CheckpointInfo) -> None:
     """Let no checkpoint stand above one of a later history: pruning and resuming go by the step.
 
     Both writers look after their commit, so at least one of them sees the other.
     """
     steps = _by_step(target.parent)
-    below = (restores_of(path) for step, path in steps if step < facts.step)
-    if next((restores for restores in below if restores is not None), 0) > facts.restores:
+    below = (restores_of(path) for step, path in steps if step < info.step)
+    if next((restores for restores in below if restores is not None), 0) > info.restores:
         # Its own step may have been taken by the later history.
-        if restores_of(target) == facts.restores:
+        if restores_of(target) == info.restores:
             remove_folder(target)
         raise NotWritten("the run has gone back to an earlier checkpoint, and has trained on from there")
     for step, path in steps:
-        if step > facts.step and restores_of(path) in range(facts.restores):
+        if step > info.step and restores_of(path) in range(info.restores):
             logger.warning("%s is removed: the run has gone back to a checkpoint before it", path)
             # The next checkpoint tries again.
             with contextlib.suppress(StoreRefused):
@@ -402,7 +402,7 @@ def _prune(folder: Location, earlier: Sequence[Location], keep: int) -> None:
     for other in earlier:
         # An earlier run's folder must not fail the checkpoint that was just written.
         with contextlib.suppress(OSError, StoreRefused):
-            if not is_same_place(folder, other):
+            if not is_same_location(folder, other):
                 paths += _by_step(other)
                 listed.append(other)
                 clear_stagings(other)
@@ -446,9 +446,9 @@ def _spared(folders: Sequence[Location]) -> dict[str, float]:
     return {}
 
 
-def _stands_in_for(facts: CheckpointInfo, path: Location, advanced: Callable[[], None]) -> bool:
+def _stands_in_for(info: CheckpointInfo, path: Location, on_progress: Callable[[], None]) -> bool:
     """Return whether the checkpoint that is there is valid, and not of an earlier history."""
     try:
-        return check(path, advanced).facts.restores >= facts.restores
+        return check(path, on_progress).info.restores >= info.restores
     except CorruptCheckpoint:
         return False

@@ -138,7 +138,7 @@ class _HashingStream(io.RawIOBase):
                 self.digest.update(view[begin : begin + PIECE])
                 if self.digest.size - self._flushed >= _FLUSH_EVERY:
                     self.make_durable()
-                self._progress.advanced()
+                self._progress.record_progress()
         except Exception as error:
             self.error = error
             raise

@@ -85,7 +85,7 @@ class Pulse:
                 self._holders -= 1
                 self._changed.notify_all()
 
-    def settle(self) -> None:
+    def wait_until_removed(self) -> None:
         """Wait until the file is gone, unless it is needed again."""
         with self._changed:
             self._changed.wait_for(lambda: self._holders or not self._has_thread)
@@ -138,12 +138,12 @@ def pulses(folder: Location, slot: int | None = None) -> dict[str, bytes]:
     return found
 
 
-def await_writers(folder: Location, slot: int, *, but: Location, pulse_s: float) -> None:
-    """Return once no write of a slot is alive, ``but`` the one with this pulse file."""
+def await_writers(folder: Location, slot: int, *, own_pulse: Location, pulse_s: float) -> None:
+    """Return once no write of a slot is alive, ``own_pulse`` the one with this pulse file."""
     before, missed, excused = None, 0, 0
     while True:
         began = time.monotonic()
-        now = {name: beat for name, beat in pulses(folder, slot).items() if name != but.name}
+        now = {name: beat for name, beat in pulses(folder, slot).items() if name != own_pulse.name}
         if now != before:
             before, missed, excused = now, 0, 0
         elif time.monotonic() - began > pulse_s and excused < EXCUSED_READS:
@@ -157,14 +157,14 @@ def await_writers(folder: Location, slot: int, *, but: Location, pulse_s: float)
         time.sleep(pulse_s)
 
 
-def clear_stagings(folder: Location, slot: int | None = None, *, but: Location | None = None) -> None:
-    """Remove what the writes of one slot, or of all, have left unfinished, ``but`` one pulse file."""
+def clear_stagings(folder: Location, slot: int | None = None, *, own_pulse: Location | None = None) -> None:
+    """Remove what the writes of one slot, or of all, have left unfinished, ``own_pulse`` one pulse file."""
     if isinstance(folder, StorePath):
         _clear_tagged(folder, slot)
     for path in _stagings(folder, slot):
         if not path.name.endswith(_ALIVE):
             remove_folder(path)
-        elif path != but:
+        elif path != own_pulse:
             path.unlink(missing_ok=True)
 
 

@@ -26,22 +26,22 @@ class WriteProgress:
         """Seconds since the last progress."""
         return time.monotonic() - self._advanced_at
 
-    def advanced(self) -> None:
+    def record_progress(self) -> None:
         """Record that the storage has taken or given some bytes."""
         self._advanced_at = time.monotonic()
 
     @contextmanager
     def in_storage(self) -> Iterator[None]:
         """Mark a block that waits for nothing but the storage. Standing still in it is a stall, not a hang."""
-        self.advanced()
+        self.record_progress()
         self._in_storage += 1
         try:
             yield
         finally:
-            self.advanced()
+            self.record_progress()
             self._in_storage -= 1
 
-    def row(self, is_alive: bool) -> list[int]:
+    def encode(self, is_alive: bool) -> list[int]:
         """Return the record for ``ReplicaWrite.of``, given whether the writer's thread runs."""
         return [int(is_alive), int(self._in_storage > 0), int(self.error is not None), int(1000 * self.still_s)]
 

@@ -28,7 +28,7 @@ from elastic_train.data.run_data import DATA_FILE
 from elastic_train.device import side_stream
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.replica.checkpoint.content import estimated_bytes, parameters, what_failed, whole_state
+from elastic_train.replica.checkpoint.content import copy_full_state, error_summary, estimated_bytes, parameters
 from elastic_train.replica.checkpoint.disk_space import lack_of_room, room_warning
 from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
@@ -83,7 +83,7 @@ class CheckpointWriter:
         incarnation: int,
         keep: int,
         device: torch.device,
-        control: ReplicaGroup,
+        replica_group: ReplicaGroup,
         on_saved: Callable[[Checkpoint, float], None],
         on_note: Callable[[str], None],
         enclosed: Sequence[Location] = (),
@@ -110,8 +110,8 @@ class CheckpointWriter:
         self._incarnation = incarnation
         self._keep = keep
         self._device = device
-        self._control = control
-        self._leads = control.rank == 0
+        self._replica_group = replica_group
+        self._leads = replica_group.rank == 0
         self._on_saved = on_saved
         self._on_note = on_note if self._leads else lambda text: None
         self._enclosed = enclosed
@@ -139,7 +139,7 @@ class CheckpointWriter:
     def start(
         self,
         state: Mapping[str, Any],
-        facts: CheckpointInfo,
+        info: CheckpointInfo,
         *,
         copies: HostCopies | None = None,
         size: int = 0,
@@ -153,13 +153,13 @@ class CheckpointWriter:
             report: whether a failure goes to ``on_note``.
         """
         self.join()
-        if self._control.any(self._progress.error is not None):
+        if self._replica_group.any(self._progress.error is not None):
             # Some ranks may have failed in a collective that others never reached.
             dist.destroy_process_group(self._group)
             self._group = _new_group()
         self._progress, self._writes = WriteProgress(), self._writes + 1
-        staging = Staging.of(self._folder, self._slot, self._incarnation, facts.step, self._writes)
-        arguments = (state, copies or HostCopies(), facts, staging, self._progress, size, report)
+        staging = Staging.of(self._folder, self._slot, self._incarnation, info.step, self._writes)
+        arguments = (state, copies or HostCopies(), info, staging, self._progress, size, report)
         self._thread = threading.Thread(target=self._write, args=arguments, name="checkpoint", daemon=True)
         self._thread.start()
 
@@ -196,7 +196,7 @@ class CheckpointWriter:
 
     def _look(self) -> ReplicaWrite:
         is_alive = self._thread is not None and self._thread.is_alive()
-        write = ReplicaWrite.of(self._control.gather(self._progress.row(is_alive)))
+        write = ReplicaWrite.of(self._replica_group.gather(self._progress.encode(is_alive)))
         if write.is_alive and write.has_failed and not write.is_in_storage and write.still_s > _ORPHANED_S:
             self._progress.error = self._progress.error or _ANOTHER_RANK
             self._thread, write = None, write._replace(is_alive=False)
@@ -213,8 +213,8 @@ class CheckpointWriter:
         """Clean up after the slot's earlier incarnations."""
         try:
             # One that is cut off from the controller may be writing the run's last commit.
-            await_writers(self._folder, self._slot, but=self._pulse.path, pulse_s=pulse_s)
-            clear_stagings(self._folder, self._slot, but=self._pulse.path)
+            await_writers(self._folder, self._slot, own_pulse=self._pulse.path, pulse_s=pulse_s)
+            clear_stagings(self._folder, self._slot, own_pulse=self._pulse.path)
         except OSError as error:
             # The first write reports it.
             logger.warning("leftovers in %s stay: %s", self._folder, error)
@@ -225,7 +225,7 @@ class CheckpointWriter:
         self,
         state: Mapping[str, Any],
         copies: HostCopies,
-        facts: CheckpointInfo,
+        info: CheckpointInfo,
         staging: Staging,
         progress: WriteProgress,
         size: int,
@@ -235,7 +235,7 @@ class CheckpointWriter:
         with self.under_way():
             try:
                 with _all_fail_together(group):
-                    copies.complete(progress.advanced)
+                    copies.complete(progress.record_progress)
                 with side_stream(self._device):
                     with _all_fail_together(group), progress.in_storage():
                         # No rank may write before the staging folder is cleared.
@@ -245,38 +245,38 @@ class CheckpointWriter:
                     files = TensorFiles(staging, progress)
                     dcp.save(dict(state), storage_writer=files, process_group=group)
                     with _all_fail_together(group), progress.in_storage():
-                        checkpoint = self._finished(files, staging, facts, progress) if self._leads else None
+                        checkpoint = self._finished(files, staging, info, progress) if self._leads else None
                 if checkpoint is not None:
                     with progress.in_storage():
                         self._on_saved(checkpoint, time.monotonic() - began)
             except BaseException as error:  # torch's CheckpointException is no Exception
                 with progress.in_storage():
                     # Keep only the text: the traceback would keep the copy of the state alive.
-                    progress.error = what_failed(error)
-                    logger.exception("the checkpoint of step %d could not be written", facts.step)
+                    progress.error = error_summary(error)
+                    logger.exception("the checkpoint of step %d could not be written", info.step)
                     if self._leads:
                         if isinstance(staging.folder, Path):
                             progress.error = lack_of_room(error, staging.folder, size) or progress.error
                         with contextlib.suppress(OSError, StoreRefused):
-                            clear_stagings(self._folder, self._slot, but=self._pulse.path)
+                            clear_stagings(self._folder, self._slot, own_pulse=self._pulse.path)
                     if report:
-                        self._on_note(f"the checkpoint of step {facts.step} could not be written: {progress.error}")
+                        self._on_note(f"the checkpoint of step {info.step} could not be written: {progress.error}")
         with progress.in_storage():
-            self._pulse.settle()
+            self._pulse.wait_until_removed()
 
     def _finished(
-        self, files: TensorFiles, staging: Staging, facts: CheckpointInfo, progress: WriteProgress
+        self, files: TensorFiles, staging: Staging, info: CheckpointInfo, progress: WriteProgress
     ) -> Checkpoint:
         for file in self._enclosed:
             if file.is_file():
                 files.enclose(file.name, file.read_bytes())
         return finish(
             staging.folder,
-            facts,
+            info,
             keep=0 if self._is_orphan() else self._keep,
             earlier=self._earlier(),
             written=files.written,
-            advanced=progress.advanced,
+            on_progress=progress.record_progress,
         )
 
 
@@ -287,10 +287,10 @@ def make_writer(trainer: RankTrainer) -> CheckpointWriter:
     def saved(checkpoint: Checkpoint, duration_s: float) -> None:
         trainer.sync_events.emit(
             "checkpoint_saved",
-            outer_step=checkpoint.facts.outer_step,
-            inner_step=checkpoint.facts.step,
+            outer_step=checkpoint.info.outer_step,
+            inner_step=checkpoint.info.step,
             path=str(checkpoint.path),
-            resumable=checkpoint.facts.whole and trainer.run_config.diloco.engine == "elastic",
+            resumable=checkpoint.info.full and trainer.run_config.diloco.engine == "elastic",
             duration_s=round(duration_s, 3),
         )
 
@@ -301,7 +301,7 @@ def make_writer(trainer: RankTrainer) -> CheckpointWriter:
         incarnation=incarnation.number,
         keep=settings.keep_latest_k,
         device=trainer.device,
-        control=trainer.control,
+        replica_group=trainer.replica_group,
         on_saved=saved,
         on_note=trainer.sync_events.note,
         enclosed=[files / name for name in (CONFIG_FILE, DATA_FILE, WANDB_FILE)],
@@ -318,14 +318,14 @@ def warn_of_little_room(trainer: RankTrainer) -> None:
     whole = last = estimated_bytes(trainer)
     if settings.last_save_model_only:
         last = estimated_bytes(trainer, TORCH_DTYPE_MAP[settings.export_dtype])
-    first_step = incarnation.resume.facts.step if incarnation.resume else 0
+    first_step = incarnation.resume.info.step if incarnation.resume else 0
     folder = location(settings.folder, incarnation.run_dir)
 
     def warn(disk: Path) -> None:
-        if warning := room_warning(config, disk, first_step=first_step, whole=whole, last=last):
+        if warning := room_warning(config, disk, first_step=first_step, full=whole, last=last):
             trainer.sync_events.note(warning)
 
-    if trainer.control.rank == 0 and isinstance(folder, Path):
+    if trainer.replica_group.rank == 0 and isinstance(folder, Path):
         # In a thread, since the disk may stall.
         threading.Thread(target=warn, args=(folder,), name="room", daemon=True).start()
 
@@ -351,11 +351,11 @@ def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bo
 
     # The copy of a large state takes long, and is part of the write for those that wait for it.
     with trainer.heartbeat.during(Phase.SAVE), writer.under_way():
-        facts = CheckpointInfo(
+        info = CheckpointInfo(
             step=trainer.step,
             outer_step=trainer.outer_step,
             state_hash=anchor_hash(trainer),
-            whole=whole,
+            full=whole,
             origin=training_identity(trainer.run_config),
             tokens=_committed_tokens(trainer),
             losses=tuple(trainer.engine.recent_losses()),
@@ -373,7 +373,7 @@ def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bo
                 raise NotWritten(failure)
             trainer.sync_events.note(failure)
             return
-        writer.start(state, facts, copies=copies, size=estimated_bytes(trainer, model_as), report=not wait)
+        writer.start(state, info, copies=copies, size=estimated_bytes(trainer, model_as), report=not wait)
     if wait:
         with trainer.heartbeat.during(Phase.SAVE):
             writer.wait(is_well)
@@ -388,10 +388,10 @@ def _copy_state(trainer: RankTrainer, model_as: torch.dtype | None, copies: Host
     """Copy the whole state, or only the parameters as ``model_as``, to the host. Return None if any rank fails."""
     state: dict[str, Any] | None = None
     try:
-        state = whole_state(trainer, copies) if model_as is None else parameters(trainer, model_as)
+        state = copy_full_state(trainer, copies) if model_as is None else parameters(trainer, model_as)
     except (RuntimeError, MemoryError):  # torch's allocators raise a RuntimeError
         logger.exception("the state of step %d could not be copied to the host", trainer.step)
-    return state if trainer.control.all(state is not None) else None
+    return state if trainer.replica_group.all(state is not None) else None
 
 
 def _new_group() -> dist.ProcessGroup:

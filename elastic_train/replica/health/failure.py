@@ -17,7 +17,7 @@ PREEMPTED = "a process of it was told to end, by SIGTERM"
 ASKED_TO_LEAVE = "it was asked to leave, from outside"
 """That prefix for a replica that the user drained."""
 
-TOLD_S = 10.0
+EXIT_STATUS_TIMEOUT_S = 10.0
 """Timeout for the exit status of a dead process to arrive on a busy machine."""
 
 _KILLED = re.compile(r"Killed\(sig=(\d+)\)")
@@ -67,7 +67,7 @@ class ProcessEnd:
     error: str
 
 
-def of_status(status: int) -> ProcessEnd:
+def end_from_status(status: int) -> ProcessEnd:
     """Return how a process ended, from its wait status (``os.waitpid``)."""
     if os.WIFSIGNALED(status):
         return _by_signal(os.WTERMSIG(status))
@@ -80,7 +80,7 @@ def crashed_ranks(report: str) -> list[int]:
     return [int(rank) for rank in found[1].split(",") if rank.strip()] if found else []
 
 
-def of_process(report: str) -> ProcessEnd | None:
+def end_from_report(report: str) -> ProcessEnd | None:
     """Parse a process exit from a Monarch supervision report; None if it has none."""
     if killed := _KILLED.search(report):
         return _by_signal(int(killed[1]))

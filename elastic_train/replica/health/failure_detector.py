@@ -12,15 +12,15 @@ from typing import Any
 from elastic_train.clock import SystemClock
 from elastic_train.replica.health.error_text import one_line
 from elastic_train.replica.health.failure import (
-    TOLD_S,
+    EXIT_STATUS_TIMEOUT_S,
     ProcessEnd,
     ReplicaFailure,
     crashed_ranks,
-    of_process,
-    of_status,
+    end_from_report,
+    end_from_status,
 )
 from elastic_train.replica.health.heartbeat import HeartbeatReader, PhaseTimeouts, hang_reason
-from elastic_train.replica.health.process_watch import OomWatch, ProcessWatch, until_exit
+from elastic_train.replica.health.process_watch import OomWatch, ProcessWatch, wait_for_exit
 from elastic_train.replica.incarnation_spec import Incarnation
 
 _CAUSE_POLL_S = 0.01
@@ -35,7 +35,7 @@ class FailureDetector:
     """Watches the heartbeats, process exits and error reports of one incarnation's ranks on this host."""
 
     def __init__(self, incarnation: Incarnation, stalled_at: Callable[[float], float] = lambda _: -math.inf) -> None:
-        """``stalled_at`` is ``InputWatch.look``, for this incarnation."""
+        """``stalled_at`` is ``InputWatch.poll``, for this incarnation."""
         self._stalled_at = stalled_at
         self._ranks = incarnation.ranks
         self._timeouts = PhaseTimeouts.of(incarnation.config)
@@ -61,7 +61,7 @@ class FailureDetector:
 
     def on_supervision_report(self, report: str) -> None:
         """Record an exit status from Monarch's supervision. ``first_failure`` detects the exit itself sooner."""
-        if end := of_process(report):
+        if end := end_from_report(report):
             for place in crashed_ranks(report):
                 if place < len(self._processes) and self._processes[place].ended:
                     self._ends[self._ranks.start + place] = end
@@ -82,10 +82,10 @@ class FailureDetector:
                     return ReplicaFailure(cause="hang", rank=rank, step=sample.step, error=reason)
                 if sample is None and starting_s > self._timeouts.build_s:
                     return ReplicaFailure(cause="hang", rank=rank, step=0, error="its process wrote no first heartbeat")
-            self._memory.look()
-            await until_exit(self._processes, _HANG_POLL_S)
+            self._memory.poll()
+            await wait_for_exit(self._processes, _HANG_POLL_S)
 
-    async def cause(
+    async def find_root_cause(
         self, calls: Mapping[asyncio.Task[Any], int], first: asyncio.Future[ReplicaFailure]
     ) -> ReplicaFailure:
         """Return the most likely root cause, after a short wait for more evidence.
@@ -99,17 +99,17 @@ class FailureDetector:
             found = [(0 if report.cause != "comm_error" else 2, report) for report in self._reports]
             for rank, process in zip(self._ranks, self._processes, strict=False):
                 if (status := process.status()) is not None:
-                    self._ends[rank] = of_status(status)
+                    self._ends[rank] = end_from_status(status)
             found += [(0, self._of_end(rank, end)) for rank, end in self._ends.items()]
             if first.done():
                 found.append((1 if first.result().error == _ENDED_UNSEEN else 0, first.result()))
             for call, rank in calls.items():
                 if call.done() and (error := call.exception()):
-                    end = of_process(str(error))
+                    end = end_from_report(str(error))
                     found.append((0, self._of_end(rank, end)) if end else (3, self._of_call(rank, error)))
             doubt, best = min(found, key=lambda weighed: weighed[0])
             all_reported = {report.rank for report in self._reports} == set(calls.values())
-            timeout_s = TOLD_S if best.error == _ENDED_UNSEEN else _SETTLE_S
+            timeout_s = EXIT_STATUS_TIMEOUT_S if best.error == _ENDED_UNSEEN else _SETTLE_S
             if doubt == 0 or all_reported or time.monotonic() - began >= timeout_s:
                 return replace(best, doubt=doubt)
             await asyncio.sleep(_CAUSE_POLL_S)
@@ -128,12 +128,12 @@ class FailureDetector:
             return silences[rank]
         return max(silences.values(), default=0.0)
 
-    def record(self, rank: int | None) -> str:
+    def data_record(self, rank: int | None) -> str:
         """Return the data record that ``rank`` (if unknown, any local rank) was reading; empty: none."""
         heartbeats = [self._heartbeats[rank]] if rank in self._heartbeats else self._heartbeats.values()
-        return next(filter(None, (heartbeat.record() for heartbeat in heartbeats)), "")
+        return next(filter(None, (heartbeat.data_record() for heartbeat in heartbeats)), "")
 
-    def forget(self) -> None:
+    def remove_heartbeats(self) -> None:
         """Remove the heartbeat files of dead ranks, or of an earlier run in this folder."""
         if self._on_disk:
             for heartbeat in self._heartbeats.values():
@@ -146,6 +146,6 @@ class FailureDetector:
 
     def _of_end(self, rank: int, end: ProcessEnd) -> ReplicaFailure:
         failure = ReplicaFailure(cause=end.cause, rank=rank, step=self.last_step(), error=end.error, signal=end.signal)
-        if end.signal == "SIGKILL" and self._memory.look():
+        if end.signal == "SIGKILL" and self._memory.poll():
             return replace(failure, error=f"{end.error} (out of memory)", out_of_memory=True)
         return failure

@@ -238,7 +238,7 @@ class HeartbeatReader:
             self._last = HeartbeatSample(phase=Phase(phase), step=step, progress_at=progress_at, alive_at=alive_at)
         return self._last
 
-    def record(self) -> str:
+    def data_record(self) -> str:
         """Return the data record that the rank reads, or read when it died; empty: none, or half of a write."""
         data = self._bytes(_SAMPLE_BYTES, _SIZE - _SAMPLE_BYTES)
         if len(data) < _RECORD_HEAD.size:

@@ -12,7 +12,7 @@ from elastic_train.clock import Clock
 from elastic_train.data.cache import cache_folder
 from elastic_train.data.run_data import RunData
 from elastic_train.events import EventWriter
-from elastic_train.storage_watch import StorageWatch, ask_server
+from elastic_train.storage_watch import StorageWatch, probe_read
 
 _STALL_S = 1.0
 """Well below any hang timeout."""
@@ -37,7 +37,7 @@ class InputWatch:
         """The writer of the logged wait, bound to what it is for, and its beginning."""
         self._watch = StorageWatch(self._asked, clock, self._probe)
 
-    def look(self, events: EventWriter, idle_s: float) -> float:
+    def poll(self, events: EventWriter, idle_s: float) -> float:
         """Return when a folder was last seen not to answer, in monotonic time. Call it often.
 
         Args:
@@ -63,4 +63,4 @@ class InputWatch:
         for folder in self._folders:
             self._asked = folder
             with suppress(OSError):
-                ask_server(self._asked)
+                probe_read(self._asked)

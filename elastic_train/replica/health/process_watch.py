@@ -166,7 +166,7 @@ class ProcessWatch:
             self.descriptor = -1
 
 
-async def until_exit(watches: Collection[ProcessWatch], timeout_s: float) -> None:
+async def wait_for_exit(watches: Collection[ProcessWatch], timeout_s: float) -> None:
     """Return as soon as one of the processes has ended, or after the timeout."""
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
     # Copies, since a watch may be closed meanwhile.
@@ -187,7 +187,7 @@ async def exit_status(process: ProcessId) -> int | None:
     """Wait until a process has ended, and return its wait status; None if that is lost."""
     with closing(ProcessWatch(process)) as watch:
         while not watch.ended:
-            await until_exit([watch], _HELD_UP_S)
+            await wait_for_exit([watch], _HELD_UP_S)
         for _ in range(round(_TAKEN_S / _POLL_S)):
             if (status := watch.status()) is not None:
                 return status
@@ -204,7 +204,7 @@ class OomWatch:
         self._count = self._read()
         self._rose_at: float | None = None
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Return whether the count rose a moment ago. Call it often: a rise is dated by the call that sees it."""
         count, now = self._read(), self._clock.monotonic()
         if count > self._count:

@@ -69,13 +69,13 @@ class WaitLog:
                 self._watch = threading.Thread(target=self._poll_forever, name="waits", daemon=True)
                 self._watch.start()
 
-    def news(self, reason: str) -> None:
+    def set_reason(self, reason: str) -> None:
         """Update the reason or progress of the current wait."""
         with self._lock:
             if self._wait is not None:
                 self._wait.reason = reason
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Log the current wait if an event is due."""
         wait = self._wait
         if wait is None or self._clock.monotonic() - wait.began < _LOG_AFTER_S:
@@ -105,7 +105,7 @@ class WaitLog:
     def _poll_forever(self) -> None:
         pause = threading.Event()
         while not pause.wait(_POLL_S):
-            self.look()
+            self.poll()
 
 
 class RankMonitor(ReadMonitor):
@@ -126,21 +126,21 @@ class RankMonitor(ReadMonitor):
         self._waits = WaitLog(events, clock)
         self._passed: set[str] = set()
 
-    def reading(self, record: str) -> None:
+    def report_reading(self, record: str) -> None:
         self._heartbeat.reading(record)
 
-    def passed_over(self, record: str) -> None:
+    def report_skipped(self, record: str) -> None:
         # Log it once, although each epoch skips it again.
         if record not in self._passed:
             self._passed.add(record)
             self._events.emit("note", text=f"skipped {record}: two incarnations died at it")
 
     @contextmanager
-    def remote(self, source: str) -> Iterator[None]:
+    def wait_for_remote(self, source: str) -> Iterator[None]:
         # Do not blame the previous record for a hub that fails or hangs.
         self._heartbeat.reading("")
         with self._heartbeat.during(Phase.DATA), self._waits.waiting(f"dataset {source}"):
             yield
 
-    def retried(self, source: str, error: str) -> None:
-        self._waits.news(error)
+    def report_retry(self, source: str, error: str) -> None:
+        self._waits.set_reason(error)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from torchtitan.trainer import Trainer
 
 
-def with_traces_folder_made_later(config: Trainer.Config) -> Trainer.Config:
+def defer_traces_folder(config: Trainer.Config) -> Trainer.Config:
     """Make that folder in a thread, and return a config with which torchtitan does not.
 
     torchtitan makes the folder, and names the files ``<folder>/<prefix>``. So the whole path goes into the prefix.

@@ -65,7 +65,7 @@ def _adapted(parallelize: Callable[..., nn.Module], seed: int | None) -> Callabl
         if seed is None:
             leave_unset(model)
         else:
-            draw_by_place(model, seed)
+            draw_by_position(model, seed)
         # gloo has no PREMUL_SUM, which FSDP uses to average: sum and divide instead.
         if titan_fixes.DEVICE.backend == "gloo":
             for module in model.modules():
@@ -96,7 +96,7 @@ class Normal:
         return numbers
 
 
-def draw_by_place(model: nn.Module, seed: int) -> None:
+def draw_by_position(model: nn.Module, seed: int) -> None:
     """Make ``init_weights`` of a model or pipeline stage draw each rank's shards by their position.
 
     Raises:

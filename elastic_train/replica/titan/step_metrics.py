@@ -26,7 +26,7 @@ from torchtitan.distributed import ParallelDims
 from elastic_train.clock import SystemClock
 from elastic_train.config.parallelism import SCHEDULES
 from elastic_train.device import detect
-from elastic_train.line_file import plain
+from elastic_train.line_file import to_json_value
 from elastic_train.replica.resource_use import ResourceMeter
 
 logger = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ class StepMetrics(MetricsProcessor):
     """Returns the text of each of the replica's ranks; set by the trainer."""
     validation_loss = math.nan
     """The loss of the last evaluation."""
-    validates_part = False
+    validates_one_source = False
     """Whether that is of one source of a mixture, which is logged with the others."""
 
     def _build_metric_logger(self, *, config: Config, **settings: Any) -> BaseLogger:
@@ -119,12 +119,12 @@ class StepMetrics(MetricsProcessor):
         """Return all that torchtitan has logged for this step. All ranks must call this."""
         figures = dict(self._log.last)
         if self.config.save_for_all_ranks:
-            for rank, text in enumerate(self.gather_texts(json.dumps(plain(figures)))):
+            for rank, text in enumerate(self.gather_texts(json.dumps(to_json_value(figures)))):
                 figures |= {f"rank_{rank}/{name}": value for name, value in json.loads(text).items()}
         return figures
 
     @contextmanager
-    def apart(self) -> Iterator[None]:
+    def measure_separately(self) -> Iterator[None]:
         """Measure an evaluation's throughput separately, and exclude the block from the training throughput."""
         tokens, elapsed = self.ntokens_since_last_log, time.perf_counter() - self.time_last_log
         self.ntokens_since_last_log, self.time_last_log = 0, time.perf_counter()
@@ -135,7 +135,7 @@ class StepMetrics(MetricsProcessor):
 
     def log_validation(self, loss: float, step: int, extra_metrics: dict[str, Any] | None = None) -> None:
         self.validation_loss = loss
-        if not self.validates_part:
+        if not self.validates_one_source:
             super().log_validation(loss, step, extra_metrics)
 
 

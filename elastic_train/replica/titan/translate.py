@@ -24,7 +24,7 @@ from elastic_train.config import ActivationCheckpointConfig, ConfigError, RunCon
 from elastic_train.config.derived import init_timeout_s, loss_chunks
 from elastic_train.config.model_schema import shape_of
 from elastic_train.config.optimizer_checks import rounds_stochastically
-from elastic_train.config.parallelism import lacking, schedule_name, stages
+from elastic_train.config.parallelism import machine_problem, schedule_name, stages
 from elastic_train.data.corpus import tokenizer_folder
 from elastic_train.data.loader import held_out_loader, training_loader
 from elastic_train.data.preparation import ensure_tokenizer
@@ -63,7 +63,7 @@ def translate(
         ConfigError: this rank's device does not support a setting.
     """
     training, parallelism, on_cpu = config.training, config.parallelism, titan_fixes.DEVICE.kind == "cpu"
-    if problem := lacking(config, accelerated=not on_cpu):
+    if problem := machine_problem(config, accelerated=not on_cpu):
         raise ConfigError(problem)
     spec = model_spec(shape_of(config.model), seed=(config.debug.seed or 0) if new_weights else None)
     if on_cpu and training.mixed_precision_param != "float32":

@@ -33,7 +33,7 @@ from elastic_train.config.model_schema import shape_in
 from elastic_train.data.tokenizer import FOLDER
 from elastic_train.data.tokenizer_trial import export_tokenizer, token_ids
 from elastic_train.diloco.model_tensors import synced_tensors
-from elastic_train.replica.checkpoint.content import OUTER_ANCHOR, fill, holds
+from elastic_train.replica.checkpoint.content import OUTER_ANCHOR, fill, has_section
 from elastic_train.replica.checkpoint.storage import (
     Checkpoint,
     CorruptCheckpoint,
@@ -58,7 +58,7 @@ class Exported:
     dtype: str
     size: int
     """Bytes of all weights."""
-    passed: tuple[str, ...]
+    skip_reasons: tuple[str, ...]
     """The reasons for skipping newer checkpoints."""
     inexact: tuple[str, ...] = ()
     """The reasons why transformers will compute other logits than the run did."""
@@ -88,7 +88,9 @@ def export(run_dir: Location, out: Path, *, step: int | None = None, dtype: str 
         # transformers renamed torch_dtype in version 5, but still reads it.
         _write_json(folder / CONFIG, {**config_of(model.shape), **tokens, "torch_dtype": name})
         _write_json(folder / "generation_config.json", tokens)
-    return Exported(checkpoint=checkpoint, dtype=name, size=size, passed=tuple(passed), inexact=tuple(model.inexact()))
+    return Exported(
+        checkpoint=checkpoint, dtype=name, size=size, skip_reasons=tuple(passed), inexact=tuple(model.inexact())
+    )
 
 
 def find_model(run_dir: Location, step: int | None = None) -> tuple[Checkpoint, list[str]]:
@@ -105,11 +107,9 @@ def find_model(run_dir: Location, step: int | None = None) -> tuple[Checkpoint, 
         try:
             return check(checkpoint_path(folder, step)), passed
         except CorruptCheckpoint as damaged:
-            there = (
-                ", ".join(str(found.facts.step) for found in valid_checkpoints(folder, passed, whole=False)) or "none"
-            )
+            there = ", ".join(str(found.info.step) for found in valid_checkpoints(folder, passed, full=False)) or "none"
             raise EnvironmentProblem(f"no valid checkpoint of step {step}: {damaged}; valid steps: {there}") from None
-    found = next(valid_checkpoints(folder, passed, whole=False), None)
+    found = next(valid_checkpoints(folder, passed, full=False), None)
     if found is None:
         why = f" ({'; '.join(passed)})" if passed else ""
         raise EnvironmentProblem(
@@ -127,14 +127,14 @@ class CheckpointModel:
         Args:
             dtype: type of the returned tensors; None: as stored.
         """
-        self.shape = shape_in(checkpoint.facts.origin)
+        self.shape = shape_in(checkpoint.info.origin)
         spec = model_spec(self.shape)
         with torch.device("meta"):
             self._model = spec.model.build()
         self._translation = Translation(spec.state_dict_adapter(spec.model, None))
         self._keeps_balance = model_type_of(self.shape) == "deepseek_v3"
         self._reader = tensor_reader(checkpoint.path)
-        self._is_anchored = holds(checkpoint.path, OUTER_ANCHOR)
+        self._is_anchored = has_section(checkpoint.path, OUTER_ANCHOR)
         self.dtype = dtype or self._stored_dtype()
 
     def layout(self) -> Tensors:

@@ -18,7 +18,7 @@ from elastic_train.config.flavors import Shape
 from elastic_train.config.hf_config import contradictions, minor_differences
 from elastic_train.config.model_schema import SIZE_KEYS, shape_in, shape_of
 from elastic_train.data.corpus import tokenizer_folder
-from elastic_train.data.tokenizer import cleaned
+from elastic_train.data.tokenizer import cleaned_text
 from elastic_train.replica.checkpoint.manifest_file import TORCH_INDEX
 from elastic_train.replica.checkpoint.storage import MANIFEST, CorruptCheckpoint, check
 from elastic_train.store_path import Location, StorePath, location
@@ -77,7 +77,7 @@ def _has_another_tokenizer(folder: Path, config: RunConfig) -> bool:
     if not theirs.is_file():
         return False
     ours = tokenizer_folder(config.model.hf_assets_path) / _TOKENIZER
-    return not ours.is_file() or cleaned(ours) != cleaned(theirs)
+    return not ours.is_file() or cleaned_text(ours) != cleaned_text(theirs)
 
 
 def _check(folder: Location, shape: Shape, *, in_hf: bool) -> list[str]:
@@ -100,7 +100,7 @@ def _check(folder: Location, shape: Shape, *, in_hf: bool) -> list[str]:
         )
     # On a store, a write that never ended has all files but the manifest. torchtitan's have the plain index.
     if (folder / MANIFEST).is_file() or not (folder / TORCH_INDEX).is_file():
-        was = shape_in(check(folder).facts.origin)
+        was = shape_in(check(folder).info.origin)
         _refuse(
             (
                 f"model.{key} is {getattr(was, field)!r} there and {getattr(shape, field)!r} here"

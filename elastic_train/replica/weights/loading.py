@@ -19,11 +19,11 @@ from elastic_train.config import ConfigError
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.content import (
     OUTER_ANCHOR,
+    error_summary,
     fill,
-    holds,
+    has_section,
     like_parameters,
     named_parameters,
-    what_failed,
 )
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.weights.translation import HF_BALANCE, Translation
@@ -53,7 +53,7 @@ def load_weights(model_parts: Sequence[nn.Module], folder: Location, adapter: Ba
             }
             fill(state, reader)
             model.load_state_dict(translation.from_hf(state))
-        elif holds(folder, OUTER_ANCHOR):
+        elif has_section(folder, OUTER_ANCHOR):
             anchor = like_parameters(model_parts)
             fill({OUTER_ANCHOR: anchor}, tensor_reader(folder))
             for name, parameter in named_parameters(model_parts):
@@ -64,6 +64,6 @@ def load_weights(model_parts: Sequence[nn.Module], folder: Location, adapter: Ba
             model.load_state_dict(state)
     except (CheckpointException, OSError) as error:
         raise ConfigError(
-            f"the weights in {folder} cannot be loaded ({what_failed(error)}): checkpoint.initial_load_path must "
+            f"the weights in {folder} cannot be loaded ({error_summary(error)}): checkpoint.initial_load_path must "
             "name weights of the model in [model], on a file system that all hosts see"
         ) from error

@@ -8,7 +8,7 @@ from itertools import groupby
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.config.parallelism import lacking
+from elastic_train.config.parallelism import machine_problem
 from elastic_train.machine_limits import HostMemory
 from elastic_train.observe import messages
 from elastic_train.orchestrator.visible_devices import Accelerators
@@ -58,7 +58,7 @@ def judge_accelerators(found: Accelerators, probe: Probe, config: RunConfig | No
     """
     seen = probe.accelerators
     here = config is not None and config.scheduler.kind in ON_THIS_MACHINE
-    if here and config is not None and (reason := lacking(config, accelerated=bool(seen))):
+    if here and config is not None and (reason := machine_problem(config, accelerated=bool(seen))):
         yield error(reason)
     if len(seen) < len(found.ids):
         yield error(

@@ -17,7 +17,7 @@ from elastic_train.machine_limits import usable_cores, usable_memory
 from elastic_train.observe import messages
 from elastic_train.orchestrator.addresses import address_of, lighthouse_problem, try_addresses, with_addresses
 from elastic_train.orchestrator.scheduler.host_worker import interface_of
-from elastic_train.process_setup import has_proxy, settle_temporary_folder
+from elastic_train.process_setup import choose_temporary_folder, has_proxy
 from elastic_train.system_calls import memfd_create, refused_call
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
@@ -216,7 +216,7 @@ def judge_environment(environ: Mapping[str, str] = os.environ) -> Iterator[Findi
     """Report the cores, and the variables that a run overrides."""
     threads = environ.get("OMP_NUM_THREADS")
     yield ok(f"{usable_cores()} usable cores" + (f"; OMP_NUM_THREADS gives each rank {threads}" if threads else ""))
-    if note := settle_temporary_folder(dict(environ)):
+    if note := choose_temporary_folder(dict(environ)):
         yield warning(note)
     if has_proxy(environ):
         yield ok("a proxy is set: downloads use it, the run's own traffic does not")
@@ -229,7 +229,7 @@ def judge_compile_cache(
     if not (accelerated or (config is not None and (config.compile.enable or asks_for_accelerators(config)))):
         return
     settled = dict(environ)
-    settle_temporary_folder(settled)
+    choose_temporary_folder(settled)
     refusal = error if config is None or config.scheduler.kind in ON_THIS_MACHINE else warning
     names = ["TORCHINDUCTOR_CACHE_DIR" if settled.get("TORCHINDUCTOR_CACHE_DIR") else "TMPDIR"]
     if accelerated and settled.get("TRITON_CACHE_DIR"):

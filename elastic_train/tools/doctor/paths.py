@@ -19,7 +19,7 @@ from elastic_train.data.input_checks import (
     trial_texts,
     validation_warnings,
 )
-from elastic_train.data.run_data import extent
+from elastic_train.data.run_data import describe_source
 from elastic_train.data.selection import VALIDATION
 from elastic_train.data.sources import (
     Source,
@@ -102,7 +102,7 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
                 f"{section}: {dataset} is on a hub, which was not contacted; hosts must reach it, or have it cached"
             )
         else:
-            read = f" ({extent(source)})" if source.is_local else ""
+            read = f" ({describe_source(source)})" if source.is_local else ""
             hosts = ", which each host fetches into its cache" if source.is_on_store else _everywhere(config)
             yield ok(f"{section}: {dataset}{read}{hosts}")
         yield from map(ok, held_out)

@@ -21,7 +21,7 @@ from elastic_train.data.input_checks import (
     trial_texts,
     validation_warnings,
 )
-from elastic_train.data.run_data import RunData, extent
+from elastic_train.data.run_data import RunData, describe_source
 from elastic_train.data.selection import VALIDATION
 from elastic_train.data.sources import (
     NothingAtUrl,
@@ -59,7 +59,7 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
         check_source(source)
         found[section] = source
         if source.is_local:
-            notes.append(f"{source.selection.key} reads {extent(source)}")
+            notes.append(f"{source.selection.key} reads {describe_source(source)}")
         notes += holdout_notes(config, source)
     notes += source_warnings(config, list(found.values()))
     training = [source for section, source in found.items() if section != VALIDATION]

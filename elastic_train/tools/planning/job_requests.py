@@ -12,7 +12,7 @@ from elastic_train.orchestrator.addresses import bracketed, host_address, with_a
 from elastic_train.orchestrator.remote_shell import RemoteShell
 from elastic_train.orchestrator.scheduler import make_queue
 from elastic_train.orchestrator.scheduler.queue import BatchQueue, JobRefused, JobRequest, QueueUnreachable
-from elastic_train.orchestrator.scheduler.worker_command import job_request, remote_words, worker_command
+from elastic_train.orchestrator.scheduler.worker_command import job_request, ssh_command_line, worker_command
 from elastic_train.tools.planning.plan import Request
 
 _UNKNOWN = "CONTROLLER"
@@ -55,7 +55,7 @@ def _ssh(config: RunConfig) -> Request:
     return Request(
         title="the remote shell to the first host; the others have their own name and --address, and --position counts "
         "the replicas that share one",
-        text=shlex.join(remote_words(config, host, address)),
+        text=shlex.join(ssh_command_line(config, host, address)),
     )
 
 

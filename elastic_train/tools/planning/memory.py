@@ -120,7 +120,7 @@ def _share(config: RunConfig, units: dict[str, list[Weight]]) -> Share:
 class Item:
     """A part of the memory of a rank."""
 
-    what: str
+    name: str
     size: int
     """Bytes."""
 
@@ -170,10 +170,10 @@ def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
         *(() if at_wire else outer),
         *beside_the_rank(config, "host"),
         Item(
-            what="Python, torch and libraries (assumed)",
+            name="Python, torch and libraries (assumed)",
             size=_PROCESS_BYTES if accelerated else _CPU_PROCESS_BYTES,
         ),
-        *([Item(what="standby", size=_STANDBY_BYTES * config.recovery.standbys)] if config.recovery.standby else []),
+        *([Item(name="standby", size=_STANDBY_BYTES * config.recovery.standbys)] if config.recovery.standby else []),
     )
     return Memory(device=device, host=host, spare=_spare(config, share))
 
@@ -212,16 +212,16 @@ def activations_per_token(shape: Shape, mode: str, element: int = 2) -> int:
 def _trained(config: RunConfig, share: Share, accelerated: bool) -> Iterator[Item]:
     """Yield parameters, gradients and moments, then a step's temporary memory."""
     number = _BYTES[config.training.dtype]
-    yield Item(what="parameters", size=number * share.numel)
-    yield Item(what="gradients", size=number * share.numel)
-    yield Item(what="moments of the inner optimizer", size=_moments(config, share))
+    yield Item(name="parameters", size=number * share.numel)
+    yield Item(name="gradients", size=number * share.numel)
+    yield Item(name="moments of the inner optimizer", size=_moments(config, share))
     if config.optimizer.name == "Muon":
-        yield Item(what="matrices that Muon orthogonalizes", size=_MUON_BYTES * share.largest_matrix)
-    yield Item(what="gathered by FSDP", size=_gathered(config, share))
-    yield Item(what="activations", size=_activations(config, share))
-    yield Item(what="logits and loss", size=_loss(config, in_chunks=accelerated))
+        yield Item(name="matrices that Muon orthogonalizes", size=_MUON_BYTES * share.largest_matrix)
+    yield Item(name="gathered by FSDP", size=_gathered(config, share))
+    yield Item(name="activations", size=_activations(config, share))
+    yield Item(name="logits and loss", size=_loss(config, in_chunks=accelerated))
     if accelerated:
-        yield Item(what="context and collective library (assumed)", size=_RUNTIME_BYTES)
+        yield Item(name="context and collective library (assumed)", size=_RUNTIME_BYTES)
 
 
 def _moments(config: RunConfig, share: Share) -> int:
@@ -268,40 +268,40 @@ def _tokens(config: RunConfig, sequences: int) -> int:
     return sequences * config.training.seq_len // config.parallelism.context_parallel_degree
 
 
-def _outer_state(config: RunConfig, share: Share, place: str) -> Iterator[Item]:
-    """Yield the state that persists between syncs in ``place``."""
+def _outer_state(config: RunConfig, share: Share, location: str) -> Iterator[Item]:
+    """Yield the state that persists between syncs in ``location``."""
     diloco, moments = config.diloco, _moments(config, share)
     pair = 2 * _OUTER_BYTES * share.numel
     if diloco.engine == "torchft":
-        if place == "host":
-            yield Item(what="parameters of the last sync", size=_BYTES[config.training.dtype] * share.numel)
+        if location == "host":
+            yield Item(name="parameters of the last sync", size=_BYTES[config.training.dtype] * share.numel)
         else:
-            yield Item(what="outer momentum", size=_BYTES[config.training.dtype] * share.numel)
+            yield Item(name="outer momentum", size=_BYTES[config.training.dtype] * share.numel)
         return
-    if place == diloco.anchor_device:
-        yield Item(what="anchor and outer momentum", size=pair)
-        yield Item(what="candidate for both", size=pair)
-    if place == "host":
+    if location == diloco.anchor_device:
+        yield Item(name="anchor and outer momentum", size=pair)
+        yield Item(name="candidate for both", size=pair)
+    if location == "host":
         shown = moments + (pair if diloco.anchor_device == "device" else 0)
-        yield Item(what="snapshots for peers", size=shown * config.peer_ckpt.snapshots)
+        yield Item(name="snapshots for peers", size=shown * config.peer_ckpt.snapshots)
 
 
 def _outer_sync(config: RunConfig, share: Share, accelerated: bool) -> Iterator[Item]:
     """Yield the exchange's buffers, which live on the process group's device."""
     diloco, replicas = config.diloco, config.orchestrator.replicas
     if diloco.engine == "torchft":
-        yield Item(what="averaged pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
+        yield Item(name="averaged pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
         return
-    yield Item(what="buckets of the outer sync", size=_WIRE_BUCKETS * _bucket(config, share))
+    yield Item(name="buckets of the outer sync", size=_WIRE_BUCKETS * _bucket(config, share))
     if diloco.overlap_steps:
-        yield Item(what="stored pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
+        yield Item(name="stored pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
     if diloco.compression != "none" and replicas > 1:
         bucket = _bucket(config, share)
         pieces = [bucket, -(-bucket // replicas)] if replicas > 2 else [bucket]
         if accelerated and diloco.backend != "nccl":
             # torch rounds each page-locked allocation up to a power of two.
             pieces = [1 << (size - 1).bit_length() for size in pieces]
-        yield Item(what="error feedback", size=2 * _OUTER_BYTES * share.numel * sum(pieces) // bucket)
+        yield Item(name="error feedback", size=2 * _OUTER_BYTES * share.numel * sum(pieces) // bucket)
 
 
 def _sync_on_device(config: RunConfig, share: Share) -> Iterator[Item]:
@@ -311,15 +311,15 @@ def _sync_on_device(config: RunConfig, share: Share) -> Iterator[Item]:
         # With NCCL the pseudo-gradient is averaged in place, and counted as that.
         copies = 1 if diloco.backend == "nccl" else 2
         size = copies * _BYTES[config.training.dtype] * share.numel // diloco.fragments
-        yield Item(what="work of the outer sync", size=size)
+        yield Item(name="work of the outer sync", size=size)
         return
     buckets = _WORKING_BUCKETS
     buckets += _PASSING_BUCKETS if diloco.anchor_device == "host" else 0
     buckets += _CODEC_BUCKETS if diloco.compression != "none" else 0
     size = buckets * _bucket(config, share) + _HASH_BYTES * min(_HASHED_AT_ONCE, share.numel)
-    yield Item(what="work of the outer sync", size=size)
+    yield Item(name="work of the outer sync", size=size)
     if diloco.backend == "nccl" and config.peer_ckpt.transport == "process_group":
-        yield Item(what="channels to peers", size=_CHANNEL_BYTES * (config.orchestrator.replicas - 1))
+        yield Item(name="channels to peers", size=_CHANNEL_BYTES * (config.orchestrator.replicas - 1))
 
 
 def _bucket(config: RunConfig, share: Share) -> int:
@@ -331,20 +331,20 @@ def has_library_processes(config: RunConfig) -> bool:
     return config.diloco.overlap_steps > 0 or "rocm" in version("torch")
 
 
-def beside_the_rank(config: RunConfig, place: str) -> Iterator[Item]:
-    """Yield what other processes take in ``place`` because of ``backend = "nccl"`` (``exchange/libraries.py``)."""
+def beside_the_rank(config: RunConfig, location: str) -> Iterator[Item]:
+    """Yield what other processes take in ``location`` because of ``backend = "nccl"`` (``exchange/libraries.py``)."""
     if config.diloco.backend != "nccl":
         return
     prepared = _PREPARED_GROUPS if config.diloco.prepare_groups and config.diloco.engine == "elastic" else 0
     if has_library_processes(config):
         size = (_LIBRARY_PROCESSES + prepared) * _LIBRARY_PROCESS_BYTES
-        yield Item(what="processes of NCCL or RCCL (assumed)", size=size)
-    elif place == "device":
+        yield Item(name="processes of NCCL or RCCL (assumed)", size=size)
+    elif location == "device":
         # The watchdog thread of torch's nccl2 selects no device, so each rank makes a context on the first one.
         size = (_ranks_on_host(config) - 1) * _CONTEXT_BYTES
-        yield Item(what="contexts of the host's other ranks, with CUDA (assumed)", size=size)
+        yield Item(name="contexts of the host's other ranks, with CUDA (assumed)", size=size)
         if prepared:
-            yield Item(what="prepared groups of NCCL (assumed)", size=prepared * _COMMUNICATOR_BYTES)
+            yield Item(name="prepared groups of NCCL (assumed)", size=prepared * _COMMUNICATOR_BYTES)
 
 
 def _ranks_on_host(config: RunConfig) -> int:

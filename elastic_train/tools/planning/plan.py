@@ -46,7 +46,7 @@ class AllocationPlan:
 class Degree:
     """A kind of parallelism within a replica, and its degree."""
 
-    what: str
+    name: str
     ranks: int
 
 
@@ -122,11 +122,11 @@ def _ranks(procs: int, hosts: int) -> tuple[range, ...]:
 def _degrees(config: RunConfig) -> tuple[Degree, ...]:
     parallelism = config.parallelism
     return (
-        Degree(what="FSDP", ranks=config.data_parallel_shard_degree),
-        Degree(what="HSDP copies", ranks=parallelism.data_parallel_replicate_degree),
-        Degree(what="tensor parallel", ranks=parallelism.tensor_parallel_degree),
-        Degree(what="context parallel", ranks=parallelism.context_parallel_degree),
-        Degree(what="pipeline", ranks=parallelism.pipeline_parallel_degree),
+        Degree(name="FSDP", ranks=config.data_parallel_shard_degree),
+        Degree(name="HSDP copies", ranks=parallelism.data_parallel_replicate_degree),
+        Degree(name="tensor parallel", ranks=parallelism.tensor_parallel_degree),
+        Degree(name="context parallel", ranks=parallelism.context_parallel_degree),
+        Degree(name="pipeline", ranks=parallelism.pipeline_parallel_degree),
     )
 
 
@@ -185,7 +185,7 @@ def _places(config: RunConfig, plan: RunPlan) -> Iterator[str]:
         f"host {number} ranks {ranks[0]} to {ranks[-1]}" if len(ranks) > 1 else f"host {number} rank {ranks[0]}"
         for number, ranks in enumerate(first.ranks)
     )
-    used = [f"{degree.what} {degree.ranks}" for degree in plan.degrees if degree.ranks > 1]
+    used = [f"{degree.name} {degree.ranks}" for degree in plan.degrees if degree.ranks > 1]
     yield f"  a replica's ranks: {' x '.join(used) or 'one, with the whole model'}"
     if (expert := config.parallelism.expert_parallel_degree) > 1:
         yield f"  expert parallel {expert}: each has {shape_of(config.model).experts // expert} of a layer's experts"
@@ -217,7 +217,7 @@ def _memory(plan: RunPlan) -> Iterator[str]:
 
 
 def _items(items: Iterable[Item]) -> Iterator[str]:
-    return (f"  {messages.size(item.size):>9}  {item.what}" for item in items if item.size)
+    return (f"  {messages.size(item.size):>9}  {item.name}" for item in items if item.size)
 
 
 def _traffic(config: RunConfig, plan: RunPlan) -> Iterator[str]:

@@ -12,7 +12,7 @@ from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
 from elastic_train.atomic_file import write_atomically
-from elastic_train.observe.report.style import TimeUnit, legend, light, panels, picture
+from elastic_train.observe.report.style import TimeUnit, add_panels, legend, light, render_picture
 from elastic_train.tools.simulation.comparison import ELASTIC, LOCKSTEP, RELOAD, Comparison
 
 if TYPE_CHECKING:
@@ -27,13 +27,13 @@ def draw(comparisons: Sequence[Comparison], path: Path) -> None:
     """Write a PNG."""
 
     def paint(figure: Figure) -> None:
-        shares, *courses = panels(figure, len(comparisons) + 1, 1, top=0.35)
+        shares, *courses = add_panels(figure, len(comparisons) + 1, 1, top=0.35)
         _draw_shares(shares, comparisons)
         for axes, comparison in zip(courses, comparisons, strict=True):
             _draw_participants(axes, comparison)
 
     path.parent.mkdir(parents=True, exist_ok=True)
-    write_atomically(path, picture(_PANEL_INCHES * (len(comparisons) + 1), paint).png)
+    write_atomically(path, render_picture(_PANEL_INCHES * (len(comparisons) + 1), paint).png)
 
 
 def _draw_shares(axes: Axes, comparisons: Sequence[Comparison]) -> None:

@@ -147,7 +147,7 @@ class Cluster:
                 cause=cause,
                 reason=reason,
                 outer_step=self._saved.commits or None,
-                without="there is no checkpoint to go back to",
+                no_checkpoint_reason="there is no checkpoint to go back to",
                 healthy_s=env.now - began,
             )
             decision = decide_restore(loss, losses, recovery=recovery, jitter=self._chance.random())

@@ -12,7 +12,7 @@ import click
 
 from elastic_train.atomic_file import write_atomically
 from elastic_train.config import ConfigError, RunConfig
-from elastic_train.line_file import plain
+from elastic_train.line_file import to_json_value
 from elastic_train.observe import messages
 from elastic_train.tools.simulation.comparison import Comparison, Scenario, compare, sized
 from elastic_train.tools.simulation.failure_rates import FailureRates
@@ -95,7 +95,7 @@ def as_dict(
     comparisons: Sequence[Comparison], inputs: Inputs, scenario: Scenario, cost_per_hour: float | None
 ) -> dict[str, Any]:
     """Return inputs and results as strict JSON values."""
-    told: dict[str, Any] = plain(
+    told: dict[str, Any] = to_json_value(
         {
             "inputs": {
                 name: {

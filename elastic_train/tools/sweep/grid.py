@@ -16,7 +16,7 @@ from elastic_train.config import ConfigError, EnvironmentProblem, FaultsConfig, 
 from elastic_train.config.keys import changed, value_text
 from elastic_train.data.holdout import TooFewDocuments
 from elastic_train.data.input_checks import preview_holdout
-from elastic_train.data.sources import training_sources_found
+from elastic_train.data.sources import find_training_sources
 
 SEED = "debug.seed"
 # Compared runs must start alike, so they cannot each draw a seed.
@@ -158,7 +158,7 @@ def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> 
 
 def _can_hold_out(config: RunConfig) -> bool:
     try:
-        for source in training_sources_found(config):
+        for source in find_training_sources(config):
             preview_holdout(config, source)
     except EnvironmentProblem as problem:
         # Any other problem is the run's to report: its hosts may see files that this machine does not.

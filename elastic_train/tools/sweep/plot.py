@@ -12,7 +12,7 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import EngFormatter, LogLocator, NullLocator
 
 from elastic_train.atomic_file import write_atomically
-from elastic_train.observe.report.style import legend, light, panels, picture
+from elastic_train.observe.report.style import add_panels, legend, light, render_picture
 from elastic_train.tools.sweep.recommendation import Recommendation, SweepSetting
 from elastic_train.tools.sweep.results import Trial, TrialFigures
 
@@ -56,10 +56,10 @@ def draw(
     colours = {setting.name: shades(_LIGHTEST * number / last) for number, setting in enumerate(settings)}
 
     def paint(figure: Figure) -> None:
-        (curves,) = panels(figure, 1, 1, top=0.62, bottom=_HEIGHT - _CURVES_END)
+        (curves,) = add_panels(figure, 1, 1, top=0.62, bottom=_HEIGHT - _CURVES_END)
         curves.set_title(title, pad=24, color=light("text"))
         _draw_curves(curves, trials, colours)
-        costs = panels(figure, 1, len(_COSTS), top=_CURVES_END + 0.75, sharey=True)
+        costs = add_panels(figure, 1, len(_COSTS), top=_CURVES_END + 0.75, sharey=True)
         for axes, (name, cost) in zip(costs, _COSTS.items(), strict=True):
             for setting in settings:
                 _draw_setting(axes, setting, cost, colours[setting.name])
@@ -73,7 +73,7 @@ def draw(
         ring = Line2D([], [], marker="o", ms=9, mfc="none", mec=light("failure"), mew=1.4, lw=0, label="recommended")
         legend(costs[0], [ring, Line2D([], [], lw=0, label=f"loss at the end: {loss}")])
 
-    write_atomically(path, picture(_HEIGHT, paint).png)
+    write_atomically(path, render_picture(_HEIGHT, paint).png)
 
 
 def _draw_curves(axes: Axes, trials: Mapping[str, Sequence[Trial]], colours: Mapping[str, _Colour]) -> None:

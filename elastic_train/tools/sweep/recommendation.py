@@ -25,7 +25,7 @@ from elastic_train.config import RunConfig
 from elastic_train.config.keys import changed, sections, source_lines, value_of, value_text
 from elastic_train.config.mixture import SOURCES
 from elastic_train.config.outer_settings import OPEN_KEYS
-from elastic_train.line_file import plain
+from elastic_train.line_file import to_json_value
 from elastic_train.observe import messages
 from elastic_train.tools.sweep.grid import SEED, Grid, Point, label, short_names
 from elastic_train.tools.sweep.results import Trial, TrialFigures, figures_of, mean
@@ -228,7 +228,7 @@ def table(settings: Sequence[SweepSetting], recommendation: Recommendation | Non
 def as_dict(settings: Sequence[SweepSetting], recommendation: Recommendation | None, **more: Any) -> dict[str, Any]:
     """Return the table as JSON values, merged with `more`."""
     time_s = least_time(settings) if settings else 0.0
-    found: dict[str, Any] = plain(
+    found: dict[str, Any] = to_json_value(
         {
             "settings": [
                 {

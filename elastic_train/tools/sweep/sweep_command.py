@@ -44,7 +44,7 @@ def sweep(grid: Grid, *, out: Path | None, jobs: int | None, tolerance: float, a
     folder = SweepFolder(out or _folder_of(grid), grid)
     for note in grid.notes:
         errors.print(Text(f"note: {note}"), soft_wrap=True)
-    sweep_result = run_missing(grid, folder, _places(grid, jobs), errors)
+    sweep_result = run_missing(grid, folder, _environments(grid, jobs), errors)
     trials = {name: trial for name, run in sweep_result.runs.items() if (trial := read_trial(run)) is not None}
     missing = [point.name for point in grid.points if point.name not in trials]
     _print_results(grid, folder, trials, missing, tolerance, as_json)
@@ -134,7 +134,7 @@ def _folder_of(grid: Grid) -> Path:
     return Path(grid.points[0].config.job.dump_folder) / f"sweep-{grid.name}-{grid.digest[:8]}"
 
 
-def _places(grid: Grid, jobs: int | None) -> list[dict[str, str]]:
+def _environments(grid: Grid, jobs: int | None) -> list[dict[str, str]]:
     configs, found = [point.config for point in grid.points], visible_devices.find(os.environ)
     cores, memory = usable_cores(), usable_memory().available
     wanted = jobs or runs_that_fit(configs, found, cores=cores, memory=memory)

@@ -34,7 +34,7 @@ from elastic_train.config import (
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.orchestrator.resume import find_checkpoint
 from elastic_train.process_setup import redirect_output
-from elastic_train.replica.checkpoint.content import OUTER_MOMENTUM, what_failed
+from elastic_train.replica.checkpoint.content import OUTER_MOMENTUM, error_summary
 from elastic_train.replica.checkpoint.storage import MANIFEST, Checkpoint, CheckpointInfo, training_identity
 from elastic_train.replica.checkpoint.writer import CheckpointWriter, NotWritten
 from scripts.benchmarks.transfer_peers import PeerFailed, answer_of, child_setup, peer_context
@@ -173,7 +173,7 @@ class Scene:
             checkpoint, passed = find_checkpoint(config(), self._run_dir)
         except EnvironmentProblem as error:
             return Found(step=0, passed=(str(error),))
-        return Found(step=checkpoint.facts.step, wrong=tuple(differences(checkpoint)), passed=tuple(passed))
+        return Found(step=checkpoint.info.step, wrong=tuple(differences(checkpoint)), passed=tuple(passed))
 
     def _harm(self, damage: Damage) -> str:
         """Damage the newest checkpoint and return the damaged file."""
@@ -207,7 +207,7 @@ def facts_of(step: int) -> CheckpointInfo:
         step=step,
         outer_step=step // INTERVAL,
         state_hash=f"{step * 0x9E3779B97F4A7C15 & (1 << 64) - 1:016x}",
-        whole=True,
+        full=True,
         origin=training_identity(config()),
     )
 
@@ -241,7 +241,7 @@ def state_of(step: int, tensors: Mapping[str, Mapping[str, Any]]) -> State:
 
 def differences(checkpoint: Checkpoint) -> list[str]:
     """Return the checkpoint's differences from the written state, a sentence each."""
-    step = checkpoint.facts.step
+    step = checkpoint.info.step
     wanted = tensors_of(step)
     read = {section: {name: torch.zeros_like(t) for name, t in those.items()} for section, those in wanted.items()}
     state = state_of(0, read)
@@ -251,7 +251,7 @@ def differences(checkpoint: Checkpoint) -> list[str]:
             warnings.simplefilter("ignore")
             dcp.load(state, storage_reader=dcp.FileSystemReader(checkpoint.path), no_dist=True)
     except (Exception, CheckpointException) as error:
-        return [f"the checkpoint of step {step} cannot be loaded: {what_failed(error)}"]
+        return [f"the checkpoint of step {step} cannot be loaded: {error_summary(error)}"]
     found = [
         f"{section}.{name} of step {step} is not what was written".removeprefix(".")
         for section, those in wanted.items()
@@ -260,8 +260,8 @@ def differences(checkpoint: Checkpoint) -> list[str]:
     ]
     if not torch.equal(state[DATALOADER]["positions"], positions_of(step)):
         found.append(f"the positions of step {step} are not what was written")
-    if state[TRAIN_STATE] != state_of(step, wanted)[TRAIN_STATE] or checkpoint.facts != facts_of(step):
-        found.append(f"the checkpoint of step {step} says that it is {state[TRAIN_STATE]}, {checkpoint.facts}")
+    if state[TRAIN_STATE] != state_of(step, wanted)[TRAIN_STATE] or checkpoint.info != facts_of(step):
+        found.append(f"the checkpoint of step {step} says that it is {state[TRAIN_STATE]}, {checkpoint.info}")
     return found
 
 
@@ -284,7 +284,7 @@ def _live(connection: Connection, run_dir: Path, keep: int, life: Life, rank: in
             incarnation=life.incarnation,
             keep=keep,
             device=torch.device("cpu"),
-            control=control,
+            replica_group=control,
             on_saved=lambda checkpoint, duration_s: None,
             on_note=lambda text: None,
             pulse_s=_PULSE_S,

@@ -9,8 +9,8 @@ from pathlib import Path
 import click
 
 from elastic_train.config import ConfigError, FaultSpec
-from scripts.faults.sync.checks import faults_of
-from scripts.faults.sync.spec import WorldSpec, brisk
+from scripts.faults.sync.checks import violations_of
+from scripts.faults.sync.spec import WorldSpec, fast_config
 from scripts.faults.sync.world import World
 from scripts.testbed.command_line import CONTEXT, FAILED, PASSED, main
 
@@ -48,7 +48,7 @@ def world(
             replicas=replicas,
             ranks=ranks,
             steps=steps,
-            diloco=brisk(
+            diloco=fast_config(
                 fragments=fragments, overlap_steps=overlap_steps, merge_alpha=merge_alpha, compression=compression
             ),
             tokens=tuple(100 * (slot + 1) for slot in range(replicas)),
@@ -62,7 +62,7 @@ def world(
         raise click.UsageError(str(error)) from error
     folder = folder or Path(tempfile.mkdtemp(prefix="world-"))
     account = World(spec, folder).run()
-    wrong = faults_of(spec, account)
+    wrong = violations_of(spec, account)
     for end in account.ends:
         click.echo(f"ended: {end}")
     for reason in wrong:

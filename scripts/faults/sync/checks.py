@@ -11,13 +11,13 @@ from elastic_train.events import Record
 from scripts.faults.sync.oracle import Inconsistent, Oracle
 from scripts.faults.sync.positions import read_by
 from scripts.faults.sync.spec import WorldSpec
-from scripts.faults.sync.world import Account
+from scripts.faults.sync.world import WorldResult
 
 _EXACT = 1e-5
 _COMPRESSED = {"none": _EXACT, "bf16": 2e-2, "int8": 5e-2, "int4": 0.5}
 
 
-def faults_of(spec: WorldSpec, account: Account) -> list[str]:
+def violations_of(spec: WorldSpec, account: WorldResult) -> list[str]:
     """Return all violations, one sentence each."""
     found = [account.unfinished] if account.unfinished else []
     found += [f"left behind: {process}" for process in account.left]
@@ -40,7 +40,7 @@ def faults_of(spec: WorldSpec, account: Account) -> list[str]:
     return found
 
 
-def _no_other_deaths(account: Account) -> Iterator[str]:
+def _no_other_deaths(account: WorldResult) -> Iterator[str]:
     """Check that only killed or refused replicas ended."""
     for end in account.ends:
         mine = [record for record in account.events[end.slot] if record["incarnation"] == end.incarnation]
@@ -118,7 +118,7 @@ def _commits(events: dict[int, list[Record]]) -> Iterator[Record]:
     return (record for records in events.values() for record in records if record["event"] == "sync_committed")
 
 
-def _as_computed_again(spec: WorldSpec, account: Account, finished: dict[int, Record]) -> Iterator[str]:
+def _as_computed_again(spec: WorldSpec, account: WorldResult, finished: dict[int, Record]) -> Iterator[str]:
     try:
         oracle = Oracle(spec, account.events)
     except Inconsistent as error:

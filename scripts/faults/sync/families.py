@@ -8,20 +8,22 @@ from dataclasses import replace
 
 from elastic_train.config import FaultSpec
 from elastic_train.config.fault_spec import POINTS
-from scripts.faults.sync.spec import Outage, WorldSpec, brisk
+from scripts.faults.sync.spec import Outage, WorldSpec, fast_config
 
 KINDS = ("kill", "stop", "comms")
 _FIRST_OUTER_STEP, _LAST_OUTER_STEP = 3, 8
 
-GRACE = WorldSpec(replicas=4, steps=300, tokens=(100, 200, 300, 400), step_s=(0.02,) * 4, diloco=brisk(grace_s=0.4))
-_STREAMING = replace(GRACE, steps=200, diloco=brisk(grace_s=0.4, fragments=2, overlap_steps=2, merge_alpha=0.5))
+GRACE = WorldSpec(
+    replicas=4, steps=300, tokens=(100, 200, 300, 400), step_s=(0.02,) * 4, diloco=fast_config(grace_s=0.4)
+)
+_STREAMING = replace(GRACE, steps=200, diloco=fast_config(grace_s=0.4, fragments=2, overlap_steps=2, merge_alpha=0.5))
 
 FAMILIES: Mapping[str, WorldSpec] = {
     "plain": WorldSpec(steps=300),
-    "fsdp": WorldSpec(ranks=2, steps=120, diloco=brisk(sync_every=4)),
-    "fragments": WorldSpec(steps=300, diloco=brisk(fragments=2, overlap_steps=2)),
-    "joiner": WorldSpec(steps=300, diloco=brisk(fragments=2)),
-    "prepared": replace(GRACE, ranks=2, steps=160, diloco=brisk()),
+    "fsdp": WorldSpec(ranks=2, steps=120, diloco=fast_config(sync_every=4)),
+    "fragments": WorldSpec(steps=300, diloco=fast_config(fragments=2, overlap_steps=2)),
+    "joiner": WorldSpec(steps=300, diloco=fast_config(fragments=2)),
+    "prepared": replace(GRACE, ranks=2, steps=160, diloco=fast_config()),
     "prepared_grace": _STREAMING,
     "slow": _STREAMING,
     "hung": replace(GRACE, ranks=2, steps=200),

@@ -23,7 +23,7 @@ from elastic_train.replica.fault_injection import GARBAGE, FaultPlan
 from scripts.faults.sync.board import Board
 from scripts.faults.sync.model import Model, move, parameters, shard
 from scripts.faults.sync.positions import Positions
-from scripts.faults.sync.spec import Place, WorldSpec
+from scripts.faults.sync.spec import RankSpec, WorldSpec
 
 _FLIPPED_BIT = 1 << 20
 _PAUSE_S = 0.01
@@ -32,7 +32,7 @@ _PAUSE_S = 0.01
 class ReplicaLog:
     """The events of one replica, in a file that all its incarnations write to; rank 0 logs for the replica."""
 
-    def __init__(self, file: LineFile, place: Place) -> None:
+    def __init__(self, file: LineFile, place: RankSpec) -> None:
         self._file = file
         self._place = place
 
@@ -66,12 +66,18 @@ class WorldHooks:
     """Moves the parameters by numbers that depend on slot, incarnation and step alone."""
 
     def __init__(
-        self, spec: WorldSpec, place: Place, model: Model, control: ReplicaGroup, board: Board, replica_log: ReplicaLog
+        self,
+        spec: WorldSpec,
+        place: RankSpec,
+        model: Model,
+        replica_group: ReplicaGroup,
+        board: Board,
+        replica_log: ReplicaLog,
     ) -> None:
         self._spec = spec
         self._place = place
         self._model = model
-        self._control = control
+        self._replica_group = replica_group
         self._board = board
         self._replica_log = replica_log
         self._parameters = {name: local(p.detach()) for name, p in model.named_parameters()}
@@ -133,8 +139,8 @@ class WorldHooks:
 
     # -- TrainerHooks
 
-    def at_point(self, point: str) -> None:
-        self.faults.passing(point, self.outer_step)
+    def on_fault_point(self, point: str) -> None:
+        self.faults.fire_due(point, self.outer_step)
         if point == "step" and self._is_hung():
             self._board.wait_for_peers(self._place.slot, self._place.rank)
             while self._is_hung():
@@ -144,17 +150,17 @@ class WorldHooks:
         if point == "quorum":
             self._board.wait_for_peers(self._place.slot, self._place.rank)
 
-    def alive(self) -> None:
+    def on_alive(self) -> None:
         self._board.beat(self._place.slot, self._place.rank)
 
-    def waiting(self) -> None:
+    def on_quorum_wait(self) -> None:
         self._board.wait_for_peers(self._place.slot, self._place.rank)
         self.check_drain()
 
     def progress(self) -> torch.Tensor:
         self._replica_log.tell("captured", outer_step=self.outer_step, steps=self.steps)
         mine = self.positions.progress()
-        return self._control.sum(mine if self._control.rank == 0 else torch.zeros_like(mine))
+        return self._replica_group.sum(mine if self._replica_group.rank == 0 else torch.zeros_like(mine))
 
     def moments(self) -> Mapping[str, torch.Tensor]:
         return self._moments
@@ -162,12 +168,12 @@ class WorldHooks:
     def counters(self) -> dict[str, Any]:
         return {"positions": self.positions.committed.tolist()}
 
-    def take(self, snapshot: Snapshot) -> None:
+    def load_state(self, snapshot: Snapshot) -> None:
         for name, moment in snapshot.sections[INNER].items():
             self._moments[name].copy_(moment)
         self.positions.restore(snapshot.header["extra"]["positions"])
 
-    def follow(self, snapshot: Snapshot, *, included: bool) -> None:
+    def load_positions(self, snapshot: Snapshot, *, included: bool) -> None:
         self.included = included
         self.positions.follow(snapshot.header["extra"]["positions"])
 
@@ -185,38 +191,38 @@ class WorldListener:
         self._replica_log = replica_log
         self._hooks = hooks
 
-    def quorum(self, number: int, participants: Sequence[int]) -> None:
+    def on_quorum(self, number: int, participants: Sequence[int]) -> None:
         self._hooks.participants = participants
         self._replica_log.tell("quorum", number=number, participants=sorted(participants))
 
-    def waits(self, what: str, explain: Callable[[], str]) -> None:
+    def on_wait(self, what: str, explain: Callable[[], str]) -> None:
         """Do nothing: commit events already record the wait."""
 
-    def wait_ended(self) -> None:
+    def on_wait_ended(self) -> None:
         """As ``waits``."""
 
-    def retried(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
+    def on_retry(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
         self._replica_log.tell(
             "sync_retried", outer_step=outer_step, attempt=attempt, cause=cause, duration_s=duration_s
         )
 
-    def doubt(self, outer_step: int, outcome: str, duration_s: float) -> None:
+    def on_doubt_resolved(self, outer_step: int, outcome: str, duration_s: float) -> None:
         self._replica_log.tell("doubt_settled", outer_step=outer_step, outcome=outcome, duration_s=duration_s)
 
-    def fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
+    def on_fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
         self._replica_log.tell("fenced", cause=cause, outer_step=outer_step)
 
-    def loss_spiked(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
+    def on_loss_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
         """Do nothing: a world has no loss."""
 
-    def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
+    def on_heal_started(self, donors: Sequence[int], outer_step: int) -> None:
         self._replica_log.tell("heal_started", donors=list(donors), outer_step=outer_step)
 
-    def transfer_started(self) -> None: ...
+    def on_transfer_started(self) -> None: ...
 
-    def transferred(self, received: int, total: int, donors: Mapping[int, int]) -> None: ...
+    def on_transfer_progress(self, received: int, total: int, donors: Mapping[int, int]) -> None: ...
 
-    def heal_finished(
+    def on_heal_finished(
         self,
         primary: int,
         donors: Mapping[int, int],
@@ -235,16 +241,16 @@ class WorldListener:
             steps=self._hooks.steps,
         )
 
-    def heal_failed(self, cause: str, error: str) -> None:
+    def on_heal_failed(self, cause: str, error: str) -> None:
         self._replica_log.tell("heal_failed", cause=cause, error=error)
 
-    def served(self, outer_step: int, state_hash: int) -> None:
+    def on_state_served(self, outer_step: int, state_hash: int) -> None:
         self._replica_log.tell_for_rank("state_served", outer_step=outer_step)
 
-    def joined(self, outer_step: int, step: int) -> None:
+    def on_joined(self, outer_step: int, step: int) -> None:
         self._replica_log.tell("joined", outer_step=outer_step, step=step, steps=self._hooks.steps)
 
-    def caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
+    def on_caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
         self._replica_log.tell(
             "caught_up",
             outer_step=outer_step,

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 from urllib.parse import urlsplit
 
-from elastic_train.lighthouse.forwarding import LoopListener, Streams, closed_after, streams_of
+from elastic_train.lighthouse.forwarding import LoopListener, Streams, closed_after, open_streams
 from elastic_train.peer_ckpt.client import PeerClient, TransferFailed
 from scripts.faults.sync.spec import HOST
 
@@ -31,7 +31,7 @@ class Cable:
 
     async def _serve(self, connection: socket.socket, _peer: str) -> None:
         with (
-            closed_after(await streams_of(connection)) as client,
+            closed_after(await open_streams(connection)) as client,
             closed_after(await asyncio.open_connection(HOST, self._port)) as server,
         ):
             ways = [asyncio.ensure_future(self._copy(*ends)) for ends in ((client, server), (server, client))]

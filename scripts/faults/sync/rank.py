@@ -19,7 +19,7 @@ from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import IncompatibleReplica, Sync, SyncKind
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.outer_state import flatten, split
-from elastic_train.diloco.peers import EngineSettings, Transfers
+from elastic_train.diloco.peers import EngineSettings, TransferSettings
 from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.exchange.communicator import GlooCommunicator
@@ -35,7 +35,7 @@ from scripts.faults.sync.board import Board, Stage
 from scripts.faults.sync.hooks import ReplicaLog, WorldHooks, WorldListener
 from scripts.faults.sync.model import build
 from scripts.faults.sync.outages import cut_requests
-from scripts.faults.sync.spec import HOST, Place, WorldSpec
+from scripts.faults.sync.spec import HOST, RankSpec, WorldSpec
 from scripts.testbed import nccl_like
 from scripts.testbed.slow_setup import slow_down
 
@@ -59,7 +59,7 @@ def state_of(folder: Path, slot: int, rank: int) -> Path:
     return folder / f"replica_{slot}.{rank}.npz"
 
 
-def run_rank(spec: WorldSpec, place: Place, board: Board, folder: Path) -> None:
+def run_rank(spec: WorldSpec, place: RankSpec, board: Board, folder: Path) -> None:
     """Run one incarnation. Never returns: the process ends with DONE, FAILED or REFUSED."""
     redirect_output(folder / f"replica_{place.slot}.{place.rank}.log")
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
@@ -82,7 +82,7 @@ def run_rank(spec: WorldSpec, place: Place, board: Board, folder: Path) -> None:
 class WorldRank:
     """A rank and its engine."""
 
-    def __init__(self, spec: WorldSpec, place: Place, board: Board, replica_log: ReplicaLog) -> None:
+    def __init__(self, spec: WorldSpec, place: RankSpec, board: Board, replica_log: ReplicaLog) -> None:
         self._spec = spec
         self._place = place
         self._board = board
@@ -95,7 +95,7 @@ class WorldRank:
             world_size=spec.ranks,
             timeout=timedelta(seconds=_LOCAL_TIMEOUT_S),
         )
-        self._control = control = ReplicaGroup(_LOCAL_TIMEOUT_S)
+        self._replica_group = replica_group = ReplicaGroup(_LOCAL_TIMEOUT_S)
         model = build(spec.width, spec.ranks)
         self._group = Group(
             connect_s=spec.diloco.timeout_s,
@@ -105,7 +105,7 @@ class WorldRank:
         )
         slow_down(NcclCommunicator if spec.nccl_like else GlooCommunicator, spec.setup_s)
         self._log_setups()
-        self._hooks = hooks = WorldHooks(spec, place, model, control, board, replica_log)
+        self._hooks = hooks = WorldHooks(spec, place, model, replica_group, board, replica_log)
         self._fragments = flatten(split([model], spec.diloco.fragments), device=_CPU, pin_memory=False)
         if any(outage.apart for outage in spec.outages):
             cut_requests(hooks.is_cut_from)
@@ -122,14 +122,14 @@ class WorldRank:
                 registry=place.registry,
                 token=place.token,
                 config_digest=int(place.slot in spec.foreign),
-                transfers=Transfers(timeout_s=_TRANSFER_TIMEOUT_S),
+                transfers=TransferSettings(timeout_s=_TRANSFER_TIMEOUT_S),
                 channel_device=_CPU if spec.channels else None,
                 watchdog_s=15.0,
             ),
             config=spec.diloco,
             schedule=spec.schedule,
             fragments=self._fragments,
-            control=control,
+            replica_group=replica_group,
             group=self._group,
             make_quorum_request=lambda: make_quorum_request(spec, place, self._store, self._group),
             hooks=hooks,
@@ -175,17 +175,17 @@ class WorldRank:
         self._check_deserted()
         sync = self._engine.sync()
         self._take_in(sync)
-        return sync.carried > 0 or not self._control.any(self._board.drains(self._place.slot))
+        return sync.carried > 0 or not self._replica_group.any(self._board.drains(self._place.slot))
 
     def _check_deserted(self) -> None:
-        if self._control.any(self._board.drains(self._place.slot) and self._engine.is_deserted):
+        if self._replica_group.any(self._board.drains(self._place.slot) and self._engine.is_deserted):
             raise DrainNow
 
     def _step(self) -> None:
         spec, slot = self._spec, self._place.slot
         began = time.monotonic()
-        self._hooks.alive()
-        self._hooks.at_point("step")
+        self._hooks.on_alive()
+        self._hooks.on_fault_point("step")
         self._hooks.compute()
         self._engine.before_optimizer()
         self._hooks.optimize()
@@ -249,7 +249,7 @@ class WorldRank:
         np.savez(path, **arrays)  # type: ignore[arg-type]
 
 
-def make_quorum_request(spec: WorldSpec, place: Place, store: dist.TCPStore, group: Group) -> QuorumRequest:
+def make_quorum_request(spec: WorldSpec, place: RankSpec, store: dist.TCPStore, group: Group) -> QuorumRequest:
     """Create a Manager that never heals, and start the replica's heartbeats."""
     connect = timedelta(seconds=spec.diloco.connect_timeout_s)
     manager = Manager(

@@ -11,7 +11,7 @@ from elastic_train.diloco.schedule import OuterSchedule
 HOST = "127.0.0.1"
 
 
-def brisk(**settings: object) -> DilocoConfig:
+def fast_config(**settings: object) -> DilocoConfig:
     """An outer sync of short intervals and short timeouts; ``settings`` are keys of ``[diloco]``."""
     values: dict[str, object] = {"sync_every": 10, "timeout_s": 2.0, "bucket_mb": 1, "quorum_timeout_s": 60.0}
     return DilocoConfig(**{**values, **settings})  # type: ignore[arg-type]
@@ -49,7 +49,7 @@ class WorldSpec:
     """Processes of each replica; from 2 on they shard the model with FSDP."""
     steps: int = 200
     """Inner steps of the run."""
-    diloco: DilocoConfig = field(default_factory=brisk)
+    diloco: DilocoConfig = field(default_factory=fast_config)
     tokens: tuple[int, ...] = (100, 200, 300)
     """Trained in an inner step."""
     step_s: tuple[float, ...] = (0.004, 0.004, 0.004)
@@ -96,7 +96,7 @@ class WorldSpec:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class RankSpec:
     """A process's identity in a world, and the addresses it needs."""
 
     slot: int

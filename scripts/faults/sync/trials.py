@@ -6,7 +6,7 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
-from scripts.faults.sync.checks import faults_of
+from scripts.faults.sync.checks import violations_of
 from scripts.faults.sync.families import draw
 from scripts.faults.sync.world import World
 from scripts.faults.trials import Trial
@@ -27,7 +27,7 @@ def make(family: str, seed: int, folder: Path, *, keep: bool, nccl_like: bool = 
     account = World(spec, here).run()
     events = [record["event"] for records in account.events.values() for record in records]
     prepared = sum(record.get("prepared", False) for records in account.events.values() for record in records)
-    reasons = faults_of(spec, account)
+    reasons = violations_of(spec, account)
     if "fault_injected" not in events:
         reasons.append("the fault did not strike")
     if not reasons and not keep:

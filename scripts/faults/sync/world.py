@@ -24,7 +24,7 @@ from scripts.faults.sync.lighthouse import Lighthouse
 from scripts.faults.sync.model import Arrays
 from scripts.faults.sync.outages import Cable
 from scripts.faults.sync.rank import DONE, REFUSED, events_of, run_rank, state_of
-from scripts.faults.sync.spec import HOST, Outage, Place, WorldSpec
+from scripts.faults.sync.spec import HOST, Outage, RankSpec, WorldSpec
 
 _LOOK_S = 0.02
 _LEAVE_S = 10.0
@@ -33,7 +33,7 @@ _RELAYED_MS = 300
 
 
 @dataclass(frozen=True, kw_only=True)
-class End:
+class RankExit:
     """How one process ended."""
 
     slot: int
@@ -50,14 +50,14 @@ class End:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Account:
+class WorldResult:
     """The output of a world."""
 
     events: dict[int, list[Record]]
     """By slot, in the order in which they happened there."""
     states: dict[tuple[int, int], Arrays]
     """By slot and rank: ``<fragment>.anchor`` and ``<fragment>.momentum`` at the end."""
-    ends: tuple[End, ...]
+    ends: tuple[RankExit, ...]
     """Of processes that ended before the world did."""
     wall_s: float
     unfinished: str = ""
@@ -98,7 +98,7 @@ class World:
         self._token = secrets.token_hex(16)
         self._board = Board(self._context, spec.replicas, spec.ranks)
         self._replicas = [_Replica(processes={}) for _ in range(spec.replicas)]
-        self._ends: list[End] = []
+        self._ends: list[RankExit] = []
         self._released = False
         self._is_stopping = False
         self._lost: dict[tuple[int, int], int] = {}
@@ -107,7 +107,7 @@ class World:
         self._outage_ends = (spec.outages_at, math.inf)
         """At this outer step, or at this time."""
 
-    def run(self) -> Account:
+    def run(self) -> WorldResult:
         """Run to the end or the timeout. No process is left."""
         spec = self._spec
         self._registry = RegistryServer(HOST, 0, self._token)
@@ -142,7 +142,7 @@ class World:
             self._lighthouse.end()
             self._directory.close()
             self._registry.close()
-        return Account(
+        return WorldResult(
             events={slot: self._events(slot) for slot in range(spec.replicas)},
             states=self._states(),
             ends=tuple(self._ends),
@@ -206,7 +206,7 @@ class World:
         for slot in outage.retired:
             self._replicas[slot].gone = True
             self._handle_death(slot)
-            self._directory.retired(slot)
+            self._directory.report_retired(slot)
         kept = max(map(self._board.outer_step_of, set(range(self._spec.replicas)) - outage.killed))
         for process in (process for slot in outage.killed for process in self._replicas[slot].processes.values()):
             process.kill()
@@ -238,9 +238,9 @@ class World:
         codes = {rank: process.exitcode for rank, process in replica.processes.items()}
         for rank, code in codes.items():
             if first[rank] is not None and not is_planned:
-                end = End(slot=slot, rank=rank, incarnation=replica.incarnation, exit_code=code, hung=replica.hung)
+                end = RankExit(slot=slot, rank=rank, incarnation=replica.incarnation, exit_code=code, hung=replica.hung)
                 self._ends.append(end)
-        self._directory.ended(slot, replica.incarnation)
+        self._directory.report_ended(slot, replica.incarnation)
         replica.processes, replica.hung = {}, False
         replica.gone |= REFUSED in codes.values() or self._is_stopping
         if not replica.gone:
@@ -255,7 +255,7 @@ class World:
         for rank in range(spec.ranks):
             self._board.clear(slot, rank)
         for rank in range(spec.ranks):
-            place = Place(
+            place = RankSpec(
                 slot=slot,
                 rank=rank,
                 incarnation=replica.incarnation,

@@ -25,7 +25,7 @@ from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import hash_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from scripts.benchmarks.transfer_peers import PeerFailed, answer_of, child_setup, peer_context
-from scripts.faults.transfer.scenario import INNER, MIB, OUTER, OUTER_STEP, Ending, Held, Plan, draw, judge
+from scripts.faults.transfer.scenario import INNER, MIB, OUTER, OUTER_STEP, DonorState, JoinerResult, Plan, draw, judge
 from scripts.faults.trials import Trial
 from scripts.testbed.fault_proxy import FaultProxy, NetworkFault
 
@@ -56,14 +56,14 @@ RESULTS = "transfers.jsonl"
 class Account:
     """The result of a trial."""
 
-    endings: Mapping[int, Ending]
+    results: Mapping[int, JoinerResult]
     """By joiner."""
     wall_s: float
     reasons: tuple[str, ...]
     """Why it failed; empty if it passed."""
 
 
-class Scene:
+class TransferTrial:
     """One trial in real processes. It is used once, by :meth:`run`."""
 
     def __init__(self, plan: Plan) -> None:
@@ -73,8 +73,8 @@ class Scene:
         self._donors: list[tuple[BaseProcess, Connection]] = []
         self._joiners: list[tuple[BaseProcess, Connection]] = []
         self._crowd: tuple[BaseProcess, Connection] | None = None
-        self._held: list[Held] = []
-        self._endings: dict[int, Ending] = {}
+        self._held: list[DonorState] = []
+        self._endings: dict[int, JoinerResult] = {}
 
     def run(self) -> Account:
         """Run the trial until all its processes have ended."""
@@ -87,7 +87,7 @@ class Scene:
         finally:
             reasons += self._end_all()
         return Account(
-            endings=self._endings,
+            results=self._endings,
             wall_s=time.monotonic() - began,
             reasons=(*reasons, *judge(self._plan, self._held, self._endings)),
         )
@@ -96,7 +96,7 @@ class Scene:
         plan = self._plan
         self._donors = [self._start(_give, self._token, plan, slot) for slot in range(plan.donors)]
         self._held = [self._answer(slot) for slot in range(plan.donors)]
-        if plan.trouble == "strangers":
+        if plan.fault == "strangers":
             self._crowd = self._start(_crowd, [held.address for held in self._held])
             self._gather_crowd()
         with contextlib.closing(self._proxy()) as proxy:
@@ -108,7 +108,7 @@ class Scene:
             if self._await_moment(proxy):
                 self._strike()
             else:
-                reasons.append("the transfers ended before the trouble could strike")
+                reasons.append("the transfers ended before the fault could strike")
             proxy.release()
             for number, (process, end) in enumerate(self._joiners):
                 self._endings[number] = answer_of(end, f"joiner {number}", _WAIT_S)
@@ -117,9 +117,9 @@ class Scene:
     def _proxy(self) -> FaultProxy:
         plan = self._plan
         addresses = [held.address for held in self._held]
-        if plan.trouble == "mislead":
+        if plan.fault == "mislead":
             return FaultProxy(addresses, NetworkFault.MISLEAD, plan.manifest_byte)
-        act = NetworkFault.FLIP if plan.trouble == "flip" else NetworkFault.STALL
+        act = NetworkFault.FLIP if plan.fault == "flip" else NetworkFault.STALL
         return FaultProxy(addresses, act, int(plan.fraction * plan.mib * MIB * len(plan.orders)))
 
     def _await_moment(self, proxy: FaultProxy) -> bool:
@@ -132,7 +132,7 @@ class Scene:
 
     def _strike(self) -> None:
         """Inject the fault. All forwarded bytes have arrived, and the donors are stalled meanwhile."""
-        match self._plan.trouble:
+        match self._plan.fault:
             case "kill" | "primary" | "most":
                 for slot in self._plan.struck:
                     self._donors[slot][0].kill()
@@ -220,7 +220,7 @@ class _Donor:
         }
         self._snapshot = Snapshot(self._header(OUTER_STEP, slot), state)
         # Made before, so that the others are held up no longer than it takes to publish them.
-        count = {"publish": 1, "overtake": 2}.get(plan.trouble, 0)
+        count = {"publish": 1, "overtake": 2}.get(plan.fault, 0)
         self._later = [
             Snapshot(self._header(OUTER_STEP + number, slot), _filled(state, number)) for number in range(1, count + 1)
         ]
@@ -228,9 +228,9 @@ class _Donor:
         self._server.publish(self._snapshot)
 
     @property
-    def held(self) -> Held:
+    def held(self) -> DonorState:
         hashes = {section: hash_tensors(tensors) for section, tensors in self._snapshot.sections.items()}
-        return Held(address=self._server.address, header=dict(self._snapshot.header), hashes=hashes)
+        return DonorState(address=self._server.address, header=dict(self._snapshot.header), hashes=hashes)
 
     def obey(self, order: str, argument: Any) -> None:
         match order:
@@ -268,7 +268,7 @@ def _join(connection: Connection, token: str, number: int, first: Sequence[Donor
         connection.send(_fetch(token, f"{100 + number}.0", first, donors))
 
 
-def _fetch(token: str, joiner: str, first: Sequence[Donor], donors: Sequence[Donor]) -> Ending:
+def _fetch(token: str, joiner: str, first: Sequence[Donor], donors: Sequence[Donor]) -> JoinerResult:
     lost: set[int] = set()
 
     def replace(gone: Collection[Donor]) -> Sequence[Donor]:
@@ -289,15 +289,15 @@ def _fetch(token: str, joiner: str, first: Sequence[Donor], donors: Sequence[Don
         )
     except Exception as error:
         text = str(error) or type(error).__name__
-        return Ending(
+        return JoinerResult(
             error=text, failed=isinstance(error, TransferFailed), lost=tuple(sorted(lost)), threads=_threads()
         )
     sections = fetched.snapshot.sections
-    return Ending(
+    return JoinerResult(
         primary=fetched.primary.slot,
         header=dict(fetched.snapshot.header),
         hashes={section: hash_tensors(tensors) for section, tensors in sections.items()},
-        told=client.taken(fetched.primary, OUTER_STEP, joiner, _TAKEN_S),
+        confirmed=client.taken(fetched.primary, OUTER_STEP, joiner, _TAKEN_S),
         lost=tuple(sorted(lost)),
         refetched=fetched.refetched,
         threads=_threads(),
@@ -342,24 +342,24 @@ def _rude_ways(addresses: Sequence[str]) -> Iterator[None]:
         yield
 
 
-def make(trouble: str, seed: int) -> Trial:
+def make(fault: str, seed: int) -> Trial:
     """Make the trial of that seed.
 
     It counts joiners, those that failed because no donor was left, as they should (``without_donor``), and bytes that
     the joiners had to fetch again.
     """
-    plan = draw(trouble, seed)
-    account = Scene(plan).run()
-    endings = account.endings.values()
+    plan = draw(fault, seed)
+    account = TransferTrial(plan).run()
+    results = account.results.values()
     return Trial(
-        kind=trouble,
+        kind=fault,
         seed=seed,
         fault=str(plan),
         wall_s=round(account.wall_s, 1),
         counts={
             "joiners": len(plan.orders),
-            "without_donor": sum(bool(ending.error) for ending in endings),
-            "refetched_bytes": sum(ending.refetched for ending in endings),
+            "without_donor": sum(bool(ending.error) for ending in results),
+            "refetched_bytes": sum(ending.refetched for ending in results),
         },
         reasons=account.reasons,
     )

@@ -6,7 +6,7 @@ import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-TROUBLES: Mapping[str, str] = {
+TRANSFER_FAULTS: Mapping[str, str] = {
     "kill": "a donor is killed",
     "stop": "a donor is stopped",
     "primary": "the donor that the first joiner takes for its primary is killed",
@@ -38,7 +38,7 @@ MIB = 1 << 20
 class Plan:
     """One trial."""
 
-    trouble: str
+    fault: str
     seed: int
     donors: int
     """Their slots count from 0."""
@@ -47,7 +47,7 @@ class Plan:
     mib: int
     """Of the state, about."""
     fraction: float
-    """Of the bytes of all joiners, when the trouble strikes."""
+    """Of the bytes of all joiners, when the fault strikes."""
     struck: tuple[int, ...] = ()
     """Donors that cannot be relied on from then on."""
     section: str = ""
@@ -59,7 +59,7 @@ class Plan:
         joiners = f"{len(self.orders)} joiner{'s' if len(self.orders) > 1 else ''}"
         donors = f"{self.donors} donor{'s' if self.donors > 1 else ''}"
         details = [f"{joiners}, {donors}, {self.mib} MiB"]
-        if self.trouble == "mislead":
+        if self.fault == "mislead":
             details.append(f"at byte {self.manifest_byte} of the manifests")
         else:
             details.append(f"at {self.fraction:.0%}")
@@ -68,15 +68,15 @@ class Plan:
         return ", ".join([*details, self.section] if self.section else details)
 
 
-def draw(trouble: str, seed: int) -> Plan:
+def draw(fault: str, seed: int) -> Plan:
     """The trial of that seed."""
-    chance = random.Random(f"{trouble} {seed}")
-    donors = chance.randint(2 if trouble == "most" else 1, _MOST)
+    chance = random.Random(f"{fault} {seed}")
+    donors = chance.randint(2 if fault == "most" else 1, _MOST)
     orders = tuple(
         tuple(chance.sample(range(donors), chance.randint(1, donors))) for _ in range(chance.randint(1, _MOST))
     )
     struck: tuple[int, ...] = ()
-    match trouble:
+    match fault:
         case "kill" | "stop" | "retire" | "overtake":
             struck = (chance.randrange(donors),)
         case "primary":
@@ -84,20 +84,20 @@ def draw(trouble: str, seed: int) -> Plan:
         case "most":
             struck = tuple(sorted(chance.sample(range(donors), donors - 1)))
     return Plan(
-        trouble=trouble,
+        fault=fault,
         seed=seed,
         donors=donors,
         orders=orders,
         mib=chance.randint(_LEAST_MIB, _MOST_MIB),
         fraction=chance.choice(_FRACTIONS),
         struck=struck,
-        section=chance.choice((INNER, OUTER)) if trouble == "retire" else "",
-        manifest_byte=chance.randrange(_IN_MANIFESTS) if trouble == "mislead" else 0,
+        section=chance.choice((INNER, OUTER)) if fault == "retire" else "",
+        manifest_byte=chance.randrange(_IN_MANIFESTS) if fault == "mislead" else 0,
     )
 
 
 @dataclass(frozen=True, kw_only=True)
-class Held:
+class DonorState:
     """A donor's state at the requested outer step."""
 
     address: str
@@ -107,7 +107,7 @@ class Held:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Ending:
+class JoinerResult:
     """How the transfer of one joiner ended."""
 
     error: str = ""
@@ -118,7 +118,7 @@ class Ending:
     """Slot of the donor that it has the header and the inner section from."""
     header: Mapping[str, object] | None = None
     hashes: Mapping[str, int] | None = None
-    told: bool = False
+    confirmed: bool = False
     """The primary received the joiner's confirmation."""
     lost: tuple[int, ...] = ()
     """Donors dropped during the transfer."""
@@ -128,42 +128,42 @@ class Ending:
     """Those that were left when it had ended."""
 
 
-def judge(plan: Plan, held: Sequence[Held], endings: Mapping[int, Ending]) -> list[str]:
+def judge(plan: Plan, held: Sequence[DonorState], results: Mapping[int, JoinerResult]) -> list[str]:
     """Return all violations, one sentence each.
 
     Args:
         held: by slot.
-        endings: by joiner; one that is not there did not end.
+        results: by joiner; one that is not there did not end.
     """
     found: list[str] = []
-    failed = [number for number, ending in endings.items() if ending.error]
+    failed = [number for number, ending in results.items() if ending.error]
     for number, _ in enumerate(plan.orders):
-        if (ending := endings.get(number)) is None:
+        if (ending := results.get(number)) is None:
             found.append(f"joiner {number} did not end")
             continue
         found += [f"joiner {number} {complaint}" for complaint in _complaints(plan, held, ending)]
-    if plan.trouble in _ON_THE_WAY:
+    if plan.fault in _ON_THE_WAY:
         # It strikes one joiner on the way from one donor.
         if len(failed) > (plan.donors == 1):
-            found.append(f"one bit was flipped, and {len(failed)} joiners failed: {endings[failed[0]].error}")
-        if plan.trouble == "flip" and not failed and not any(ending.refetched for ending in endings.values()):
+            found.append(f"one bit was flipped, and {len(failed)} joiners failed: {results[failed[0]].error}")
+        if plan.fault == "flip" and not failed and not any(ending.refetched for ending in results.values()):
             found.append("no joiner noticed the flipped bit")
     elif failed and len(plan.struck) < plan.donors:
-        found.append(f"joiner {failed[0]} failed with a sound donor at hand: {endings[failed[0]].error}")
+        found.append(f"joiner {failed[0]} failed with a sound donor at hand: {results[failed[0]].error}")
     return found
 
 
-def _complaints(plan: Plan, held: Sequence[Held], ending: Ending) -> list[str]:
+def _complaints(plan: Plan, held: Sequence[DonorState], ending: JoinerResult) -> list[str]:
     found: list[str] = []
     if ending.threads:
         found.append(f"has left threads behind: {', '.join(ending.threads)}")
-    if plan.trouble not in _ON_THE_WAY and (innocent := sorted(set(ending.lost) - set(plan.struck))):
+    if plan.fault not in _ON_THE_WAY and (innocent := sorted(set(ending.lost) - set(plan.struck))):
         found.append(f"gave up {innocent}, which nothing had struck")
     if ending.error:
         return found if ending.failed else [*found, f"ended in something else: {ending.error}"]
     if ending.primary not in range(len(held)):
         return [*found, f"has the state of {ending.primary}, which was no donor"]
-    if not ending.told and ending.primary not in plan.struck:
+    if not ending.confirmed and ending.primary not in plan.struck:
         found.append(f"could not tell replica {ending.primary} that the state arrived")
     primary = held[ending.primary]
     if ending.header != primary.header:

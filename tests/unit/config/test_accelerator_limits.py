@@ -7,7 +7,7 @@ import pytest
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, load_config
 from elastic_train.config.accelerator_limits import check_shared_torch, refused_by_accelerators
 from elastic_train.config.flavors import FLAVORS
-from elastic_train.config.parallelism import lacking
+from elastic_train.config.parallelism import machine_problem
 
 CONFIGS = Path(__file__).parents[3] / "configs"
 EXPERTS = {"model.name": "qwen3", "model.flavor": "tiny_moe"}
@@ -37,8 +37,8 @@ def loaded(flags: dict[str, str]) -> RunConfig:
 def test_it_is_refused_only_where_accelerators_train(flags: dict[str, str], reason: str) -> None:
     config = loaded(flags)
 
-    assert lacking(config, accelerated=False) == ""
-    assert reason in lacking(config, accelerated=True)
+    assert machine_problem(config, accelerated=False) == ""
+    assert reason in machine_problem(config, accelerated=True)
     with pytest.raises(ConfigError, match=reason):
         loaded(flags | {"diloco.backend": "nccl"})
 
@@ -54,7 +54,7 @@ def test_it_is_refused_only_where_accelerators_train(flags: dict[str, str], reas
     ],
 )
 def test_what_is_just_inside_the_limits_is_accepted(flags: dict[str, str]) -> None:
-    assert lacking(loaded(flags | {"diloco.backend": "nccl"}), accelerated=True) == ""
+    assert machine_problem(loaded(flags | {"diloco.backend": "nccl"}), accelerated=True) == ""
 
 
 def test_every_flavor_fits_an_accelerator() -> None:

@@ -14,7 +14,7 @@ from torchtitan.distributed.pipeline_parallel import (
 )
 
 from elastic_train.config import ConfigError, RunConfig, load_config
-from elastic_train.config.parallelism import SCHEDULES, kept_microbatches, lacking, modules_of_ranks, stages
+from elastic_train.config.parallelism import SCHEDULES, kept_microbatches, machine_problem, modules_of_ranks, stages
 
 CONFIG = Path(__file__).parents[3] / "configs" / "llama3_debug.toml"
 ALL = '"tok_embeddings", "layers.0", "layers.1", "layers.2", "layers.3", "layers.4", "layers.5", "norm"'
@@ -165,7 +165,7 @@ def test_what_a_machine_lacks(tmp_path: Path) -> None:
     def lacks(accelerated: bool = False, **flags: str) -> str:
         named = {f"parallelism.{key}": value for key, value in flags.items()}
         compiled = {"compile.enable": "true", "orchestrator.procs_per_replica": "2", "training.seq_len": "256"}
-        return lacking(load_config(CONFIG, {**named, **compiled}, {}).config, accelerated=accelerated)
+        return machine_problem(load_config(CONFIG, {**named, **compiled}, {}).config, accelerated=accelerated)
 
     asynchronous = {"tensor_parallel_degree": "2", "enable_async_tensor_parallel": "true"}
     assert lacks() == lacks(tensor_parallel_degree="2") == lacks(pipeline_parallel_degree="2") == ""

@@ -94,12 +94,12 @@ class Waits(read_monitor.ReadMonitor):
         self.retries: list[tuple[str, str]] = []
 
     @contextmanager
-    def remote(self, source: str) -> Iterator[None]:
+    def wait_for_remote(self, source: str) -> Iterator[None]:
         self.inside += 1
         yield
         self.inside -= 1
 
-    def retried(self, source: str, error: str) -> None:
+    def report_retry(self, source: str, error: str) -> None:
         assert self.inside == 1
         self.retries.append((source, error))
 

@@ -12,7 +12,7 @@ import pytest
 from elastic_train.config import RunConfig
 from elastic_train.data.converted import _home, ensure_prepared
 from elastic_train.data.data_process import DataNotReady, prepare_in_subprocess
-from elastic_train.data.run_data import RunData, settle
+from elastic_train.data.run_data import RunData, pin_data
 
 END_S = 60
 
@@ -22,7 +22,7 @@ def data(tmp_path: Path) -> RunData:
     path = tmp_path / "texts.jsonl"
     path.write_text("".join(json.dumps({"text": f"document {number}"}) + "\n" for number in range(3)))
     config = RunConfig()
-    return settle(replace(config, training=replace(config.training, dataset=str(path))))
+    return pin_data(replace(config, training=replace(config.training, dataset=str(path))))
 
 
 def test_what_it_has_prepared_is_in_the_cache_of_the_host(data: RunData, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -208,10 +208,10 @@ class Reports(read_monitor.ReadMonitor):
         self.read: list[str] = []
         self.over: list[str] = []
 
-    def reading(self, record: str) -> None:
+    def report_reading(self, record: str) -> None:
         self.read.append(record)
 
-    def passed_over(self, record: str) -> None:
+    def report_skipped(self, record: str) -> None:
         self.over.append(record)
 
 

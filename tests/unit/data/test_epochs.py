@@ -18,7 +18,7 @@ from elastic_train.data.balanced_shards import BalancedShards
 from elastic_train.data.encoding import Encoder
 from elastic_train.data.loader import held_out_loader
 from elastic_train.data.position import ShardPosition
-from elastic_train.data.run_data import settle
+from elastic_train.data.run_data import pin_data
 from elastic_train.data.shuffle import permutation, shuffled
 from elastic_train.data.sources import DataError, Source
 from elastic_train.data.stored_texts import StoredTexts, write_offsets
@@ -197,7 +197,7 @@ def test_data_without_a_token_is_refused_before_the_start(tmp_path, tokenizer):
 
 
 def evaluated(config):
-    data = settle(config)
+    data = pin_data(config)
     loader = replace(held_out_loader(config, data), samples=None)
     return inputs_of(list(HeldOutData(loader, together(1)[0]).build(**settings_of(config, data))))
 
@@ -292,7 +292,7 @@ def test_a_reader_ends_the_epoch_of_unequal_streamed_files_before_it_tells_that_
     write_records(tmp_path / "data" / "b.jsonl", texts[180:])
     config = config_of(tokenizer)
     stream = Source(kind="hub", name=str(tmp_path / "data"), seed=0, shards=2, begins_as_prompts=True)
-    (loader,) = loaders_of(config, replace(settle(config), training=(stream,)))
+    (loader,) = loaders_of(config, replace(pin_data(config), training=(stream,)))
     repeats = []
     loader.on_repeat = repeats.append
 

@@ -34,14 +34,14 @@ from elastic_train.data.loader import held_out_loader, training_loader
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.preparation import prepare
 from elastic_train.data.resumed_data import as_first_release, selection_changes
-from elastic_train.data.run_data import RunData, from_json, settle, to_json
+from elastic_train.data.run_data import RunData, from_json, pin_data, to_json
 from elastic_train.data.sources import Source, find_source
 from elastic_train.data.stream_search import search
 from elastic_train.data.virtual_shards import Documents
 from elastic_train.replica.held_out import HeldOutData
 from elastic_train.tools.doctor.paths import judge_data
 from elastic_train.tools.planning.input_notes import input_notes
-from tests.support.replica_groups import each, together
+from tests.support.replica_groups import on_each_rank, together
 
 ALL = 1 << 40
 
@@ -110,7 +110,7 @@ def test_every_document_is_on_one_side_with_all_its_copies(tmp_path: Path, count
     distinct = [f"{number} " + "text " * 100 * few for number in range(count)]
     write_lines(tmp_path / "a.jsonl", distinct[: count // 2])
     write_lines(tmp_path / "b.jsonl", distinct[count // 2 :] + distinct[::2])
-    source = settle(config_of(tmp_path)).training[0]
+    source = pin_data(config_of(tmp_path)).training[0]
 
     trained, evaluated = divided(source)
 
@@ -123,7 +123,7 @@ def test_every_document_is_on_one_side_with_all_its_copies(tmp_path: Path, count
 
 
 def test_the_embedded_corpus_is_divided() -> None:
-    trained, evaluated = divided(settle(config_of("stdlib")).training[0])
+    trained, evaluated = divided(pin_data(config_of("stdlib")).training[0])
 
     whole = texts_of(open_documents(find_source("stdlib", ""), 1))
     assert len(evaluated) == round(len(whole) / 100)
@@ -140,7 +140,7 @@ def test_a_stream_is_divided_as_the_same_files_are(tmp_path: Path) -> None:
     prepare(RunData(training=(stream,)), told.append)
 
     assert "searching" in told[0]
-    expected = [sorted(side) for side in divided(settle(config_of(tmp_path)).training[0])]
+    expected = [sorted(side) for side in divided(pin_data(config_of(tmp_path)).training[0])]
     assert [sorted(side) for side in divided(stream, 4)] == expected
     for file in tmp_path.glob("*.jsonl"):
         file.unlink()
@@ -178,11 +178,11 @@ def test_the_search_of_endless_data_ends_and_takes_from_every_place(monkeypatch:
 def test_one_long_file_gives_a_part_and_a_long_record_goes_whole(tmp_path: Path) -> None:
     book = "".join(f"line {number}\n" for number in range(30_000))
     (tmp_path / "book.txt").write_text(book)
-    trained, (evaluated,) = divided(settle(config_of(tmp_path / "book.txt")).training[0])
+    trained, (evaluated,) = divided(pin_data(config_of(tmp_path / "book.txt")).training[0])
     assert "".join(trained) == book.replace(evaluated, "")
 
     records = [letter * 70_000 for letter in "abc"]
-    trained, evaluated_records = divided(settle(config_of(write_lines(tmp_path / "long.jsonl", records))).training[0])
+    trained, evaluated_records = divided(pin_data(config_of(write_lines(tmp_path / "long.jsonl", records))).training[0])
     assert (len(evaluated_records), sorted(trained + evaluated_records)) == (1, records)
 
 
@@ -197,13 +197,13 @@ def test_three_files_feed_two_replicas_wherever_the_held_out_one_is(tmp_path: Pa
     loaders = [training_loader(config, None, slot=slot) for slot in range(2)] + [held_out_loader(config, None)]
 
     assert sorted(chr(next(iter(each.build(**settings)))[1][0, 0]) for each in loaders) == ["a", "b", "c"]
-    note = held_out_of(settle(config).training[0]).holdout.note(config)
+    note = held_out_of(pin_data(config).training[0]).holdout.note(config)
     assert "keeps 1 of the 3 documents of training.dataset (33 % of its text) out of training" in note
     assert note in input_notes(config)
     for freq, told in [(30, ", every 30 inner"), (35, ", about every 35 inner")]:
         diloco, validation = replace(config.diloco, sync_every=10), replace(config.validation, freq=freq)
         changed = replace(config, diloco=diloco, validation=validation, training=replace(config.training, steps=100))
-        assert told in held_out_of(settle(config).training[0]).holdout.note(changed)
+        assert told in held_out_of(pin_data(config).training[0]).holdout.note(changed)
     assert note in [finding.text for finding in judge_data(config)]
 
 
@@ -235,7 +235,7 @@ def test_evaluations_see_many_documents_at_once_and_the_same_sequences_on_any_ra
             batches = islice(HeldOutData(loader, controls[rank]).build(dp_rank=rank, **settings), steps)
             return [row for _, labels in batches for row in labels.tolist() if row[0] != IGNORE_INDEX]
 
-        return sorted(row for rows in each(ranks, read) for row in rows)
+        return sorted(row for rows in on_each_rank(ranks, read) for row in rows)
 
     assert len({row[0] for row in sequences(1, 2, steps=8)}) == 16
     assert sequences(1, 2) == sequences(3, 5)
@@ -244,20 +244,20 @@ def test_evaluations_see_many_documents_at_once_and_the_same_sequences_on_any_ra
 
 def test_a_resume_keeps_the_share(tmp_path: Path) -> None:
     file = write_lines(tmp_path / "texts.jsonl", ["a", "b", "c"])
-    stored = from_json(to_json(settle(config_of(file)))).training[0]
+    stored = from_json(to_json(pin_data(config_of(file)))).training[0]
 
-    assert selection_changes(stored, settle(config_of(file)).training[0]) == []
+    assert selection_changes(stored, pin_data(config_of(file)).training[0]) == []
     for share in (0.0, 0.02):
-        (change,) = selection_changes(stored, settle(config_of(file, share, enable=False)).training[0])
+        (change,) = selection_changes(stored, pin_data(config_of(file, share, enable=False)).training[0])
         assert change.startswith(f"validation.holdout was 0.01 and is {share:g}")
     with pytest.raises(ConfigError, match=r"validation\.holdout was 0 and is 0\.01"):
-        as_first_release(settle(config_of(file)).training[0])
+        as_first_release(pin_data(config_of(file)).training[0])
 
 
 def test_named_held_out_data_is_evaluated_and_the_share_still_kept_out(tmp_path: Path) -> None:
     file = write_lines(tmp_path / "texts.jsonl", ["a", "b", "c"])
     config = config_of(file, dataset="stdlib")
-    data = settle(config)
+    data = pin_data(config)
 
     assert (held_out_loader(config, data).sources, held_out_loader(config, data).held_out) == (
         (data.validation,),

@@ -10,7 +10,7 @@ import pytest
 from elastic_train.config import EnvironmentProblem, ModelConfig, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.data.input_checks import check_inputs, source_warnings
-from elastic_train.data.sources import training_sources_found
+from elastic_train.data.sources import find_training_sources
 from elastic_train.tools.doctor.paths import judge_data, judge_tokenizer
 from elastic_train.tools.planning.input_notes import input_notes
 from tests.support.token_files import write_megatron
@@ -49,7 +49,7 @@ def assert_refused(config: RunConfig, complaint: str) -> None:
 def test_each_source_has_its_section_its_weights_and_its_training_split(tmp_path: Path) -> None:
     folders = [make(tmp_path / name, "train.txt", "test.txt") for name in "ab"]
 
-    found = training_sources_found(mixture(*folders))
+    found = find_training_sources(mixture(*folders))
 
     assert [(source.selection.section, source.weights, source.split) for source in found] == [
         ("training.sources[0]", ((0, 1),), "train"),
@@ -166,7 +166,7 @@ def test_what_counts_as_the_same_data(tmp_path: Path) -> None:
 def test_many_sources_are_compared_in_one_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = [records(tmp_path / f"{number}.jsonl", "a") for number in range(255)]
     config = mixture(tmp_path, *files)
-    sources, resolved = training_sources_found(config), []
+    sources, resolved = find_training_sources(config), []
     monkeypatch.setattr(os.path, "realpath", lambda path: resolved.append(path) or path)
 
     notes = source_warnings(config, sources)

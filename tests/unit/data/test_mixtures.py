@@ -15,8 +15,8 @@ from elastic_train.data import read_monitor
 from elastic_train.data.epochs import names_of
 from elastic_train.data.input_checks import check_inputs, check_tokens
 from elastic_train.data.mixing import choose_source, steps_by_source
-from elastic_train.data.resumed_data import continued
-from elastic_train.data.run_data import DATA_FILE, settle, to_json
+from elastic_train.data.resumed_data import resume_data
+from elastic_train.data.run_data import DATA_FILE, pin_data, to_json
 from elastic_train.data.sample_log import sample_hash
 from elastic_train.data.sources import Source
 from elastic_train.data.tokenizer import stored_template, write_template
@@ -182,7 +182,7 @@ def test_a_long_conversation_loses_no_answer_and_no_sample_is_without_a_label(pl
 def test_streamed_conversations_are_those_of_the_file(place, tmp_path):
     shutil.copy(place / "chat.jsonl", tmp_path)
     config = mixture(place, chat=1.0, shards=1)
-    data = settle(config)
+    data = pin_data(config)
     stream = replace(data.training[0], kind="hub", name=str(tmp_path), key="", files=())
 
     local, streamed = (loaders_of(config, each)[0] for each in (data, replace(data, training=(stream,))))
@@ -207,14 +207,14 @@ def logged(loaders):
 
 def resumed(config, data, folder):
     (folder / DATA_FILE).write_text(to_json(data))
-    return continued(config, settle(config), folder, {})
+    return resume_data(config, pin_data(config), folder, {})
 
 
 @settings(max_examples=8, phases=[Phase.explicit, Phase.reuse, Phase.generate])
 @given(data=st.data())
 def test_every_sample_is_committed_once_and_is_the_same_for_any_reader(place, tmp_path_factory, data):
     config = mixture(place, 3, web=2.0, chat=1.0)
-    run, table, committed = settle(config), None, []
+    run, table, committed = pin_data(config), None, []
     for part in range(2):
         loaders = loaders_of(config, run)
         logs = logged(loaders)
@@ -251,7 +251,7 @@ def test_every_sample_is_committed_once_and_is_the_same_for_any_reader(place, tm
 
 
 def test_a_resume_keeps_each_source_its_place_and_order_and_adds_new_ones_behind(place, tmp_path):
-    before = settle(mixture(place, 2, web=1.0, code=1.0))
+    before = pin_data(mixture(place, 2, web=1.0, code=1.0))
     shutil.copytree(place, tmp_path / "moved")
     write_records(tmp_path / "moved" / "web" / "b.jsonl", ["w5"])
     config = mixture(tmp_path / "moved", 5, chat=5.0, code=0.0, web=2.0)
@@ -275,7 +275,7 @@ def test_a_resume_keeps_each_source_its_place_and_order_and_adds_new_ones_behind
 
 
 def test_a_resume_refuses_to_drop_a_source_or_to_have_more_readers_than_shards(place, tmp_path):
-    before = settle(mixture(place, web=1.0, code=1.0))
+    before = pin_data(mixture(place, web=1.0, code=1.0))
 
     with pytest.raises(ConfigError, match=r'code\.bin", which the config lacks.* weight = 0'):
         resumed(mixture(place, web=1.0, chat=1.0), before, tmp_path)
@@ -284,12 +284,12 @@ def test_a_resume_refuses_to_drop_a_source_or_to_have_more_readers_than_shards(p
 
 
 def test_a_source_of_an_earlier_release_keeps_its_order_beside_a_new_one(place, tmp_path):
-    stored = json.loads(to_json(settle(mixture(place, web=1.0))))
+    stored = json.loads(to_json(pin_data(mixture(place, web=1.0))))
     released = {key: stored["datasets"][0][key] for key in ("kind", "name", "path", "key", "files")}
     (tmp_path / DATA_FILE).write_text(json.dumps({"tokenizer": stored["tokenizer"], "datasets": [released]}))
     config = mixture(place, shards=1, code=1.0, web=1.0)
 
-    (loader,) = loaders_of(config, continued(config, settle(config), tmp_path, {})[0])
+    (loader,) = loaders_of(config, resume_data(config, pin_data(config), tmp_path, {})[0])
 
     web = [token for token in inputs_of(take(loader, 40)) if SPAN <= token < 2 * SPAN]
     assert web == list(range(SPAN, SPAN + len(web)))
@@ -319,7 +319,7 @@ def test_a_resume_with_another_subset_is_refused_and_with_both_goes_on(place, tm
         sources = tuple(SourceConfig(dataset=str(tmp_path / "wiki"), dataset_subset=name) for name in names)
         return config_of(place / "tokenizer", sources=sources)
 
-    before = settle(subsets("en"))
+    before = pin_data(subsets("en"))
 
     with pytest.raises(ConfigError, match=r"dataset_subset was 'en' and is 'de'; .* name both"):
         resumed(subsets("de"), before, tmp_path)
@@ -331,7 +331,7 @@ def test_a_resume_with_another_subset_is_refused_and_with_both_goes_on(place, tm
 
 def test_a_resume_follows_a_renamed_file_and_not_its_name(place, tmp_path):
     file = write_records(tmp_path / "a.jsonl", ["w1"])
-    before = settle(config_of(place / "tokenizer", dataset=str(file)))
+    before = pin_data(config_of(place / "tokenizer", dataset=str(file)))
     old = file.rename(tmp_path / "old.jsonl")
     sources = (SourceConfig(dataset=str(write_records(file, ["w2"]))), SourceConfig(dataset=str(old)))
 
@@ -344,8 +344,8 @@ def test_a_resume_keeps_a_file_that_an_earlier_release_chose_by_other_rules(plac
     for name in ("a.txt", "test.txt"):
         (tmp_path / name).write_text(name)
     config = config_of(place / "tokenizer", dataset=str(tmp_path))
-    whole = settle(replace(config, training=replace(config.training, dataset_split="all"))).training[0]
-    now = settle(config)
+    whole = pin_data(replace(config, training=replace(config.training, dataset_split="all"))).training[0]
+    now = pin_data(config)
     (checkpoint := tmp_path / ".checkpoint").mkdir()
 
     data, _ = resumed(config, replace(now, training=(replace(whole, selection=now.training[0].selection),)), checkpoint)
@@ -354,7 +354,7 @@ def test_a_resume_keeps_a_file_that_an_earlier_release_chose_by_other_rules(plac
 
 
 def test_a_resume_keeps_the_chat_template_for_old_and_new_sources(place, tmp_path):
-    before = settle(mixture(place, chat=1.0))
+    before = pin_data(mixture(place, chat=1.0))
     tokenizer = shutil.copytree(place / "tokenizer", tmp_path / "tokenizer")
     (tokenizer / "chat_template.jinja").unlink()
     more = write_records(tmp_path / "more.jsonl", [conversation(5, 1, 1)], "messages")

@@ -19,7 +19,7 @@ from elastic_train.data.corpus import ensure_corpus, tokenizer_folder
 from elastic_train.data.loader import held_out_loader, training_loader
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.preparation import ensure_tokenizer, mended_notes, prepare
-from elastic_train.data.run_data import RunData, settle
+from elastic_train.data.run_data import RunData, pin_data
 from elastic_train.data.text_files import DOCUMENT_CHARS, cut
 
 HALF = r"\ud83d"
@@ -41,7 +41,7 @@ def silent(_: str) -> None:
 
 
 def data_in(path: Path) -> RunData:
-    return settle(RunConfig(training=TrainingConfig(dataset=str(path))))
+    return pin_data(RunConfig(training=TrainingConfig(dataset=str(path))))
 
 
 def write(folder: Path, **texts: list[str]) -> Path:
@@ -84,7 +84,7 @@ def test_ranks_need_neither_the_list_nor_the_files(tmp_path: Path) -> None:
     before = rows(data)
     for file in folder.iterdir():
         file.unlink()
-    brief = data.brief()
+    brief = data.without_files()
 
     assert rows(brief) == before
     assert len(pickle.dumps(brief)) < 2000
@@ -92,7 +92,7 @@ def test_ranks_need_neither_the_list_nor_the_files(tmp_path: Path) -> None:
 
 def test_a_host_that_lost_its_cache_finds_the_same_files_again(tmp_path: Path) -> None:
     folder = write(tmp_path / "data", a=["one"])
-    data = data_in(folder).brief()
+    data = data_in(folder).without_files()
     assert rows(data) == [("a.jsonl", 1, "one")]
 
     write(folder, b=["two"])

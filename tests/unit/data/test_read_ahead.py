@@ -67,19 +67,19 @@ def test_a_wait_for_a_hub_is_the_ranks_only_once_it_needs_the_item(monkeypatch):
 
     class Monitor(read_monitor.ReadMonitor):
         @contextmanager
-        def remote(self, source):
+        def wait_for_remote(self, source):
             told.append((source, threading.current_thread()))
             yield
             told.append("over")
 
-        def retried(self, source, error):
+        def report_retry(self, source, error):
             told.append(error)
             noticed.set()
 
     def items():
         yield 1
-        with read_monitor.current().remote("hub"):
-            read_monitor.current().retried("hub", "503")
+        with read_monitor.current().wait_for_remote("hub"):
+            read_monitor.current().report_retry("hub", "503")
             inside.set()
             noticed.wait(WAIT_S)
         yield from count(2)
@@ -105,17 +105,17 @@ def test_an_item_is_taken_although_the_thread_waits_for_the_hub_again():
     release = threading.Event()
 
     def items():
-        with read_monitor.current().remote("hub"):
+        with read_monitor.current().wait_for_remote("hub"):
             waits.wait(WAIT_S)
         yield 1
-        with read_monitor.current().remote("hub"):
+        with read_monitor.current().wait_for_remote("hub"):
             late.append(not release.wait(5))
         yield from count(2)
 
     class Monitor(read_monitor.ReadMonitor):
-        def remote(self, source):
+        def wait_for_remote(self, source):
             waits.set()
-            return super().remote(source)
+            return super().wait_for_remote(source)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(read_monitor, "_installed", Monitor())
@@ -133,7 +133,7 @@ def test_a_record_at_which_a_process_died_is_read_only_while_the_step_waits(monk
     class Monitor(read_monitor.ReadMonitor):
         suspects = frozenset({"2"})
 
-        def reading(self, record):
+        def report_reading(self, record):
             told.append(record)
             if not record:
                 parked.set()

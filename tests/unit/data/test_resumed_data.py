@@ -19,8 +19,6 @@ from elastic_train.data.run_data import (
     RunData,
     data_of,
     from_json,
-    remarks,
-    settle,
     to_json,
 )
 from elastic_train.data.selection import Selection
@@ -60,18 +58,18 @@ def snapshot(tmp_path: Path, old: Path) -> Checkpoint:
     """Left by a run on the data in the old place."""
     staging = staging_folder(tmp_path / "run" / "checkpoint", 0, 0)
     staging.mkdir(parents=True)
-    (staging / DATA_FILE).write_text(to_json(settle(config(old))))
-    facts = CheckpointInfo(step=20, outer_step=1, state_hash="", whole=True, origin=training_identity(config(old)))
-    return finish(staging, facts, keep=0)
+    (staging / DATA_FILE).write_text(to_json(pin_data(config(old))))
+    info = CheckpointInfo(step=20, outer_step=1, state_hash="", full=True, origin=training_identity(config(old)))
+    return finish(staging, info, keep=0)
 
 
-def continued(data: RunData, checkpoint: Checkpoint, settings: RunConfig | None = None) -> tuple[RunData, list[str]]:
-    return resumed_data.continued(settings or RunConfig(), data, checkpoint.path, checkpoint.facts.origin)
+def resume_data(data: RunData, checkpoint: Checkpoint, settings: RunConfig | None = None) -> tuple[RunData, list[str]]:
+    return resumed_data.resume_data(settings or RunConfig(), data, checkpoint.path, checkpoint.info.origin)
 
 
 def go_on(place: Path, run_dir: Path) -> tuple[RunData, list[str]]:
     found, _ = find_checkpoint(config(place), run_dir)
-    return continued(settle(config(place)), found)
+    return resume_data(pin_data(config(place)), found)
 
 
 def names(data: RunData) -> list[str]:
@@ -90,7 +88,7 @@ def test_data_and_tokenizer_that_were_moved_go_on(tmp_path: Path, old: Path, sna
 
 
 def test_a_file_that_was_added_is_told_and_not_read(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
-    before = settle(config(old)).training[0].key
+    before = pin_data(config(old)).training[0].key
     (old / "data" / "a0.txt").write_text("new")
 
     data, notes = go_on(old, tmp_path / "run")
@@ -125,7 +123,7 @@ def test_another_kind_of_data_is_refused(tmp_path: Path, old: Path, snapshot: Ch
     found, _ = find_checkpoint(other, tmp_path / "run")
 
     with pytest.raises(ConfigError, match="not stdlib: give it the same data"):
-        continued(settle(other), found)
+        resume_data(pin_data(other), found)
 
 
 def test_a_dataset_on_the_hub_stays_at_its_revision(snapshot: Checkpoint) -> None:
@@ -134,8 +132,8 @@ def test_a_dataset_on_the_hub_stays_at_its_revision(snapshot: Checkpoint) -> Non
 
     (snapshot.path / DATA_FILE).write_text(to_json(at("old")))
 
-    assert continued(at("old"), snapshot) == (at("old"), [])
-    data, (note,) = continued(at("new"), snapshot)
+    assert resume_data(at("old"), snapshot) == (at("old"), [])
+    data, (note,) = resume_data(at("new"), snapshot)
     assert data == at("old")
     assert "the run goes on with old" in note
 
@@ -143,12 +141,12 @@ def test_a_dataset_on_the_hub_stays_at_its_revision(snapshot: Checkpoint) -> Non
 def test_the_embedded_corpus_is_that_of_one_python(
     tmp_path: Path, snapshot: Checkpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    data = settle(RunConfig())
-    assert continued(data, snapshot_with(snapshot, data)) == (data, [])
+    data = pin_data(RunConfig())
+    assert resume_data(data, snapshot_with(snapshot, data)) == (data, [])
 
     elsewhere = dataclasses.replace(data, training=(dataclasses.replace(data.training[0], key="stdlib-3.99-2"),))
     with pytest.raises(ConfigError, match="and here is stdlib-3"):
-        continued(data, snapshot_with(snapshot, elsewhere))
+        resume_data(data, snapshot_with(snapshot, elsewhere))
 
 
 def snapshot_with(snapshot: Checkpoint, data: RunData) -> Checkpoint:
@@ -160,10 +158,10 @@ def test_a_checkpoint_without_a_list_goes_by_the_paths(tmp_path: Path, old: Path
     manifest = json.loads((snapshot.path / "MANIFEST.json").read_text())
     staging = staging_folder(tmp_path / "first" / "checkpoint", 0, 0)
     staging.mkdir(parents=True)
-    finish(staging, CheckpointInfo(**manifest["facts"]), keep=0)
+    finish(staging, CheckpointInfo(**{"full" if k == "whole" else k: v for k, v in manifest["facts"].items()}), keep=0)
 
-    data = settle(config(old))
-    resumed, (note,) = continued(data, find_checkpoint(config(old), tmp_path / "first")[0])
+    data = pin_data(config(old))
+    resumed, (note,) = resume_data(data, find_checkpoint(config(old), tmp_path / "first")[0])
     assert resumed.training == (dataclasses.replace(data.training[0], seed=None, shards=0, begins_as_prompts=False),)
     assert "in the order of an earlier release" in note
     shutil.copytree(old, tmp_path / "new")
@@ -172,7 +170,7 @@ def test_a_checkpoint_without_a_list_goes_by_the_paths(tmp_path: Path, old: Path
 
 
 def test_the_list_is_kept_whole(old: Path, tmp_path: Path) -> None:
-    data = settle(config(old))
+    data = pin_data(config(old))
 
     assert from_json(to_json(data)) == data
     assert data_of(tmp_path) is None
@@ -183,7 +181,7 @@ def test_what_is_read_and_what_is_not_is_told(old: Path) -> None:
         (old / "data" / name).write_text("")
     os.truncate(old / "data" / "a.txt", 1_200_000)
 
-    assert remarks(settle(config(old))) == [
+    assert data_notes(pin_data(config(old))) == [
         "training.dataset reads 2 files, 1.2 MB; not read: 3 files of another format (x.gz, y.gz, z.ndjson)"
     ]
 
@@ -191,7 +189,7 @@ def test_what_is_read_and_what_is_not_is_told(old: Path) -> None:
 def test_another_column_is_other_data(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"text": "a", "title": "b"}')
     before, now = (
-        settle(RunConfig(training=TrainingConfig(dataset=str(tmp_path), dataset_column=column)))
+        pin_data(RunConfig(training=TrainingConfig(dataset=str(tmp_path), dataset_column=column)))
         for column in ("text", "title")
     )
 
@@ -210,7 +208,7 @@ def test_a_run_does_not_go_on_with_another_column(tmp_path: Path, snapshot: Chec
     now = dataclasses.replace(before, selection=Selection(column="title"))
 
     with pytest.raises(ConfigError, match="dataset_column was 'text' and is 'title'"):
-        continued(RunData(training=(now,)), snapshot)
+        resume_data(RunData(training=(now,)), snapshot)
 
 
 def test_another_subset_on_the_hub_is_other_data() -> None:
@@ -223,7 +221,7 @@ def test_another_subset_on_the_hub_is_other_data() -> None:
 def test_positions_of_the_first_release_count_the_files_that_it_read(old: Path) -> None:
     (old / "data" / "test.txt").write_text("held out")
     (old / "data" / "z.txt.gz").write_bytes(gzip.compress(b"z"))
-    data = settle(config(old))
+    data = pin_data(config(old))
 
     assert names(data) == ["a.txt", "z.txt.gz", "b/c.txt"]
     assert [file.name for file in as_first_release(data.training[0]).files] == ["a.txt", "test.txt", "b/c.txt"]

@@ -22,7 +22,7 @@ from elastic_train.diloco.engine import IncompatibleReplica
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment, flatten
 from elastic_train.diloco.quorum import Quorum, QuorumFailed, QuorumNumbering, QuorumRequest
-from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
+from elastic_train.diloco.reduce import ErrorFeedback, PeerGroup, Reducer
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus
 from elastic_train.exchange.communicator import ExchangeError
 from tests.support.peer_groups import CPU, Members, members
@@ -82,14 +82,14 @@ class Member:
         self.points: list[str] = []
         self.quorums: list[tuple[int, list[int]]] = []
         self.guard: Callable[[list[MemberReport]], None] = lambda rows: None
-        self.at_point: Callable[[str], None] = self.points.append
+        self.on_fault_point: Callable[[str], None] = self.points.append
         self.count = QuorumNumbering()
         names = tuple(f"replica_{i}:x" for i in range(wire.world))
         self.formed = Quorum(key=0xAB, number=3, replica_ids=names, rank=rank)
         self.seat = FakeRequest(self.formed)
         self.gave_up = False
         self._abort, wire.abort = wire.abort, self._give_up  # type: ignore[method-assign]
-        self.feedback = Feedback() if compression != "none" else None
+        self.feedback = ErrorFeedback() if compression != "none" else None
         self.runner = AttemptRunner(
             quorum=self.seat,
             count=self.count,
@@ -99,7 +99,7 @@ class Member:
             fragments=self.fragments,
             weighting=weighting,
             bucket_bytes=BUCKET_BYTES,
-            at_point=self._pass,
+            on_fault_point=self._pass,
             guard=self._check,
             on_quorum=lambda number, rows: self.quorums.append((number, [row.slot for row in rows])),
         )
@@ -109,7 +109,7 @@ class Member:
         self._abort()
 
     def _pass(self, point: str) -> None:
-        self.at_point(point)
+        self.on_fault_point(point)
 
     def _check(self, rows: list[MemberReport]) -> None:
         self.guard(rows)
@@ -123,7 +123,7 @@ class Member:
         fragment, kept = self.fragments[self.fragment], None
         if stored:
             kept = torch.empty(fragment.numel)
-            fragment.pseudo_gradient(kept)
+            fragment.write_pseudo_gradient(kept)
             # The inner steps beside the sync are no part of it.
             self.parameters[self.fragment].data += 9.0
         mine = Contribution(fragment=self.fragment, row=self.row, trained=0, progress=self.progress, stored=kept)
@@ -463,7 +463,7 @@ def test_a_member_that_stops_in_the_middle_of_the_data_stops_the_others(failing:
 
     with members(2) as joined:
         quorum = World(joined)
-        quorum.members[failing].at_point = stop
+        quorum.members[failing].on_fault_point = stop
         before = [member.agreed() for member in quorum.members]
 
         ends = quorum.run()

@@ -74,7 +74,7 @@ class Wire:
         self.aborted = False
         self.vote: Vote | None = None
 
-    def gather_rows(self, row: Sequence[int]) -> list[list[int]]:
+    def gather_ints(self, row: Sequence[int]) -> list[list[int]]:
         self.vote = Vote.from_ints(row)
         if self._broken:
             raise ExchangeError("a peer is gone")
@@ -172,14 +172,14 @@ class World:
             complete=fault != "incomplete",
         )
 
-    def _land(self, slot: int, rank: int, control: Control) -> CommitResult:
+    def _land(self, slot: int, rank: int, replica_group: Control) -> CommitResult:
         agreement = CommitProtocol(
             slot=slot,
-            control=control,  # type: ignore[arg-type]
+            replica_group=replica_group,  # type: ignore[arg-type]
             wire=self.wires[slot, rank],  # type: ignore[arg-type]
             attempt_log=self.attempt_logs[slot],
             peers=self,  # type: ignore[arg-type]
-            at_point=self.points[slot, rank].append,
+            on_fault_point=self.points[slot, rank].append,
             alive=self._is_alive,
             doubt_timeout_s=self.doubt_timeout_s,
             combine=combine,

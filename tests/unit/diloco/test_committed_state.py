@@ -14,15 +14,15 @@ from elastic_train.diloco.quorum import Quorum
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.peer_ckpt.shards import StateMismatch, combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from tests.support.replica_groups import Alone, each, together
+from tests.support.replica_groups import Alone, on_each_rank, together
 
 MEMBERS = [(0, 3), (2, 0)]
 
 
-def committed_state_of(*sizes: int, control: ReplicaGroup | None = None, first: float = 0.0) -> CommittedState:
+def committed_state_of(*sizes: int, replica_group: ReplicaGroup | None = None, first: float = 0.0) -> CommittedState:
     """Of fragments of those sizes, whose numbers count up."""
     modules = [nn.ParameterList([nn.Parameter(torch.arange(float(size)) + first)]) for size in sizes]
-    return CommittedState(flatten(modules, device=torch.device("cpu"), pin_memory=False), control or Alone())
+    return CommittedState(flatten(modules, device=torch.device("cpu"), pin_memory=False), replica_group or Alone())
 
 
 def commit(committed_state: CommittedState, outer_step: int, fragment: int, value: float) -> int:
@@ -58,7 +58,7 @@ def test_all_replicas_begin_with_the_same_hash() -> None:
 def test_the_state_is_that_of_all_ranks_in_their_order() -> None:
     controls = together(2)
 
-    ranks = each(2, lambda rank: committed_state_of(3, control=controls[rank], first=float(rank)))
+    ranks = on_each_rank(2, lambda rank: committed_state_of(3, replica_group=controls[rank], first=float(rank)))
 
     assert ranks[0].rank_hash != ranks[1].rank_hash
     assert [committed_state.state_hash for committed_state in ranks] == [

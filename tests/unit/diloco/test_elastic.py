@@ -29,7 +29,7 @@ from elastic_train.diloco.engine import NonFinite, Outlier, Sync, SyncFailed, Sy
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.next_groups import planner_of
 from elastic_train.diloco.outer_state import FlatFragment, flatten
-from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, Transfers
+from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, TransferSettings
 from elastic_train.diloco.publisher import INNER
 from elastic_train.diloco.quorum import Quorum, QuorumRequest
 from elastic_train.diloco.recent_syncs import LossSpike
@@ -106,10 +106,10 @@ class FakeRequest(QuorumRequest):
         return self._asking
 
     @property
-    def fired(self) -> bool:
+    def is_answered(self) -> bool:
         return self._asking and self._lighthouse.answered(self._slot, 0.0)
 
-    def announce(self, outer_step: int) -> None:
+    def send(self, outer_step: int) -> None:
         if not self._asking:
             self._asking = True
             self._lighthouse.ask(self._slot)
@@ -175,14 +175,14 @@ class Replica:
                 registry=registry,
                 token=TOKEN,
                 config_digest=0,
-                transfers=Transfers(timeout_s=TIMEOUT_S),
+                transfers=TransferSettings(timeout_s=TIMEOUT_S),
                 watchdog_s=TIMEOUT_S,
                 largest_step=self.largest_step,
             ),
             config=config,
             schedule=OuterSchedule(steps=steps, sync_every=config.sync_every, fragments=config.fragments),
             fragments=flatten(modules, device=CPU, pin_memory=False),
-            control=Alone(),
+            replica_group=Alone(),
             group=self.group,
             make_quorum_request=lambda: self.seat,
             hooks=hooks,
@@ -191,13 +191,13 @@ class Replica:
 
     # What the engine asks of a trainer.
 
-    def at_point(self, point: str) -> None:
+    def on_fault_point(self, point: str) -> None:
         self.points.append(point)
         self.strike(point)
 
-    def alive(self) -> None: ...
+    def on_alive(self) -> None: ...
 
-    def waiting(self) -> None: ...
+    def on_quorum_wait(self) -> None: ...
 
     def progress(self) -> torch.Tensor:
         return torch.full((1, 4), 10**self.slot, dtype=torch.int64)
@@ -208,10 +208,10 @@ class Replica:
     def counters(self) -> dict[str, Any]:
         return {}
 
-    def take(self, snapshot: Snapshot) -> None:
+    def load_state(self, snapshot: Snapshot) -> None:
         load_tensors(self.moments().items(), snapshot.sections[INNER])
 
-    def follow(self, snapshot: Snapshot, *, included: bool) -> None:
+    def load_positions(self, snapshot: Snapshot, *, included: bool) -> None:
         self.followed.append(included)
 
     def checkpoint_until(self, outer_step: int) -> str:
@@ -372,7 +372,7 @@ def test_replicas_with_equal_tokens_weigh_by_their_labels(
         one.strike = strike
         syncs = run.each(Replica.sync)
 
-        assert len(one.sync_events.of("retried")) == fails_once
+        assert len(one.sync_events.of("on_retry")) == fails_once
         moved = (share * 2 + (1 - share) * 6) * 0.7 * 1.9
         for replica, sync in zip(run.replicas, syncs, strict=True):
             torch.testing.assert_close(replica.engine.anchor()["0"], torch.arange(5.0) + moved)
@@ -474,20 +474,20 @@ def test_a_sync_beside_the_inner_steps_takes_in_what_was_learned_before(merge_al
 
 
 def test_the_optimizer_and_the_attempt_wait_for_the_stored_pseudo_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
-    compute, release = FlatFragment.pseudo_gradient, threading.Event()
+    compute, release = FlatFragment.write_pseudo_gradient, threading.Event()
 
     def compute_late(fragment: FlatFragment, out: torch.Tensor, start: int = 0) -> None:
         assert threading.current_thread() is threading.main_thread() or release.wait(TIMEOUT_S)
         compute(fragment, out, start)
 
-    monkeypatch.setattr(FlatFragment, "pseudo_gradient", compute_late)
+    monkeypatch.setattr(FlatFragment, "write_pseudo_gradient", compute_late)
     with world(1, replace(CONFIG, sync_every=3, overlap_steps=1)) as run, ThreadPoolExecutor(1) as trainer:
         (replica,) = run.replicas
         replica.train(1.0, steps=2)
         step = trainer.submit(replica.train, 50.0, steps=1)
         try:
             assert not wait([step], timeout=0.3).done, "the optimizer did not wait"
-            assert replica.seat.fired, "the attempt took its quorum without waiting"
+            assert replica.seat.is_answered, "the attempt took its quorum without waiting"
         finally:
             release.set()
         step.result(TIMEOUT_S)
@@ -524,7 +524,7 @@ def test_an_attempt_that_fails_is_made_again_with_the_same_contribution() -> Non
         undisturbed.interval()
 
         assert [sync.kind for sync in syncs] == [SyncKind.COMMITTED] * 2
-        assert [told[1:4] for told in one.sync_events.of("retried")] == [(1, 1, "no memory")]
+        assert [told[1:4] for told in one.sync_events.of("on_retry")] == [(1, 1, "no memory")]
         assert one.anchor_hash() == undisturbed.replicas[0].anchor_hash()
 
 
@@ -541,7 +541,7 @@ def test_a_replica_that_fails_again_and_again_gives_up() -> None:
         with pytest.raises(SyncFailed, match="3 attempts at outer step 1 failed, the last: no memory"):
             replica.sync()
 
-        assert [told[2] for told in replica.sync_events.of("retried")] == [1, 2, 3]
+        assert [told[2] for told in replica.sync_events.of("on_retry")] == [1, 2, 3]
         assert torch.equal(replica.engine.anchor()["0"], torch.arange(5.0))
         assert replica.values() == [[2.0, 3.0, 4.0, 5.0, 6.0]]
 
@@ -552,7 +552,7 @@ def test_a_replica_that_must_leave_makes_no_further_attempt_even_if_the_quorum_c
 
         def strike(point: str) -> None:
             if point == "reduce":
-                orphan.waiting = mock.Mock(side_effect=InterruptedError)
+                orphan.on_quorum_wait = mock.Mock(side_effect=InterruptedError)
                 raise OSError("the group was aborted")
 
         orphan.strike = strike
@@ -578,7 +578,7 @@ def test_a_peer_that_lives_on_is_waited_for_without_new_quorums(intervals_before
 
         def sync(replica: Replica) -> Sync:
             if replica is two:
-                _, _, explain = wait_until(lambda: one.sync_events.of("waits")[2:])[0]
+                _, _, explain = wait_until(lambda: one.sync_events.of("on_wait")[2:])[0]
                 assert explain() == "replica 1 has not reached the sync"
                 run.lighthouse.expect(0, 1)
             return replica.sync()
@@ -586,7 +586,7 @@ def test_a_peer_that_lives_on_is_waited_for_without_new_quorums(intervals_before
         syncs = run.each(sync)
 
         assert [sync.participants for sync in syncs] == [(0, 1)] * 2
-        assert one.sync_events.of("retried", "quorum") == [("quorum", intervals_before + 2, [0, 1])]
+        assert one.sync_events.of("on_retry", "on_quorum") == [("on_quorum", intervals_before + 2, [0, 1])]
         assert one.anchor_hash() == two.anchor_hash()
 
 
@@ -613,7 +613,7 @@ def test_a_peer_that_has_left_is_not_waited_for_and_still_gives_its_state() -> N
         sync = one.sync()
 
         assert (sync.kind, sync.outer_step, sync.participants) == (SyncKind.COMMITTED, 2, (0,))
-        assert one.sync_events.of("retried") == []
+        assert one.sync_events.of("on_retry") == []
 
 
 def test_a_commit_of_a_peer_that_has_left_is_not_made_again() -> None:
@@ -655,9 +655,9 @@ def test_one_that_no_peer_mends_says_so(monkeypatch: pytest.MonkeyPatch) -> None
         said = run.each(sync)[1]
 
         assert "no peer's state healed it" in said
-        assert broken.sync_events.of("fenced", "heal_failed") == [
-            ("fenced", "non_finite", 1, None),
-            ("heal_failed", "non_finite", said),
+        assert broken.sync_events.of("on_fenced", "on_heal_failed") == [
+            ("on_fenced", "non_finite", 1, None),
+            ("on_heal_failed", "non_finite", said),
         ]
 
 
@@ -673,7 +673,7 @@ def test_one_whose_parameters_are_no_numbers_is_mended_in_place() -> None:
 
         assert [sync.kind for sync in syncs] == [SyncKind.COMMITTED, SyncKind.HEALED, SyncKind.COMMITTED]
         assert [syncs[0].participants, syncs[2].participants] == [(0, 2)] * 2
-        assert broken.sync_events.of("fenced") == [("fenced", "non_finite", 1, None)]
+        assert broken.sync_events.of("on_fenced") == [("on_fenced", "non_finite", 1, None)]
         assert torch.equal(broken.parameters[0].detach(), broken.engine.anchor()["0"])
         assert bool(torch.isfinite(broken.parameters[0]).all())
         # It has the moments of its primary donor.
@@ -711,11 +711,11 @@ def test_one_whose_memory_changed_takes_a_peers_state(kind: str) -> None:
             [SyncKind.HEALED, SyncKind.COMMITTED],
         ]
         assert {of_one[-1].participants for of_one in syncs} == {(0, 1, 2)}
-        assert struck.sync_events.of("fenced") == [("fenced", "diverged", 1, None)]
-        assert struck.sync_events.of("joined") == [("joined", 1, 3)]
+        assert struck.sync_events.of("on_fenced") == [("on_fenced", "diverged", 1, None)]
+        assert struck.sync_events.of("on_joined") == [("on_joined", 1, 3)]
         assert len({replica.anchor_hash() for replica in run.replicas}) == 1
         # No other replica takes a peer's state for it.
-        assert not any(replica.sync_events.of("fenced") for replica in run.replicas[:2])
+        assert not any(replica.sync_events.of("on_fenced") for replica in run.replicas[:2])
 
 
 def test_a_joiner_takes_a_peers_state_and_is_in_the_next_sync() -> None:
@@ -744,7 +744,7 @@ def test_a_joiner_takes_a_peers_state_and_is_in_the_next_sync() -> None:
         assert len({replica.anchor_hash() for replica in run.replicas}) == 1
         # With the steps that it had done when the quorum was there.
         assert syncs[2][-1].tokens in (TOKENS[2], 2 * TOKENS[2])
-        assert len(late.sync_events.of("heal_finished")) == 1
+        assert len(late.sync_events.of("on_heal_finished")) == 1
 
 
 def join_after(run: World, peers_steps: int) -> tuple[Replica, Replica]:
@@ -796,13 +796,13 @@ def test_a_joiner_is_no_member_before_its_group_is_connected(monkeypatch: pytest
     with world(1) as run:
         run.interval()
         joiner, states = run.add(), []
-        wait_until(lambda: planner_of(joiner.engine._peers._registry.bulletin.readiness) == 0)
-        monkeypatch.setattr(joiner.seat, "announce", lambda _: states.extend(joiner.group.prepared.states.values()))
+        wait_until(lambda: planner_of(joiner.engine._peers._registry.state.readiness) == 0)
+        monkeypatch.setattr(joiner.seat, "send", lambda _: states.extend(joiner.group.prepared.states.values()))
         joiner.engine.join()
     assert states == [PreparedState.READY]
 
 
-@pytest.mark.parametrize("knows", ["waits", "votes"])
+@pytest.mark.parametrize("knows", ["on_wait", "votes"])
 def test_one_that_is_behind_catches_up_with_what_it_has_learned(knows: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with world(2) as run:
         run.interval()
@@ -884,11 +884,11 @@ def test_an_outlier_among_two_leaves_no_trace_and_heals(config: DilocoConfig, in
         syncs = run.each(Replica.sync)
 
         assert [(sync.kind, sync.participants) for sync in syncs] == [(SyncKind.HEALED, ()), (SyncKind.COMMITTED, (1,))]
-        ((_, cause, outer_step, excess),) = sick.sync_events.of("fenced")
+        ((_, cause, outer_step, excess),) = sick.sync_events.of("on_fenced")
         assert (cause, outer_step, excess.size) == ("outlier", intervals_before, pytest.approx(1e30))
         assert all(abs(value) < 100 for replica in run.replicas for value in replica.values()[0])
         assert sick.moment[0] == 1.0
-        assert sound.sync_events.of("fenced", "retried") == []
+        assert sound.sync_events.of("on_fenced", "on_retry") == []
 
 
 def notes_of(replica: Replica) -> list[str]:
@@ -909,7 +909,7 @@ def test_one_number_may_move_as_far_as_the_inner_optimizer_can_move_it(
 
         run.interval()
 
-        assert bool(run.replicas[0].sync_events.of("fenced")) == is_fenced
+        assert bool(run.replicas[0].sync_events.of("on_fenced")) == is_fenced
 
 
 def test_a_large_update_that_the_data_causes_is_fenced_once_and_then_averaged() -> None:
@@ -926,14 +926,14 @@ def test_a_large_update_that_the_data_causes_is_fenced_once_and_then_averaged() 
             run.each(train)
 
         until_both_count(22.0)
-        assert len(reader.sync_events.of("fenced")) == 1
+        assert len(reader.sync_events.of("on_fenced")) == 1
         (note,) = notes_of(reader)
         assert note.startswith("the update of replica 0 at step")
         until_both_count(1.0)
         # Past that data the limit is the usual one again, and the large update has not become the usual size.
         until_both_count(22.0)
-        assert [cause for _, cause, *_ in reader.sync_events.of("fenced")] == ["outlier"] * 2
-        assert peer.sync_events.of("fenced") == []
+        assert [cause for _, cause, *_ in reader.sync_events.of("on_fenced")] == ["outlier"] * 2
+        assert peer.sync_events.of("on_fenced") == []
 
 
 def test_a_corrupt_anchor_is_named_although_it_looks_like_an_outlier() -> None:
@@ -943,7 +943,7 @@ def test_a_corrupt_anchor_is_named_although_it_looks_like_an_outlier() -> None:
 
         run.interval()
 
-        assert run.replicas[1].sync_events.of("fenced") == [("fenced", "diverged", 1, None)]
+        assert run.replicas[1].sync_events.of("on_fenced") == [("on_fenced", "diverged", 1, None)]
 
 
 def test_an_outlier_alone_trains_the_interval_again() -> None:
@@ -1003,7 +1003,7 @@ def test_one_that_is_sick_again_and_again_gives_up(
             run.each(recover)
         last, _ = run.each(fall_sick)
 
-        assert len(sick.sync_events.of("fenced")) == 3
+        assert len(sick.sync_events.of("on_fenced")) == 3
         assert isinstance(last, Outlier) == gives_up
         assert ("was fenced 3 times" in str(last)) == gives_up
 
@@ -1031,8 +1031,8 @@ def test_one_replica_says_that_all_have_spiked_and_no_sync_waits_for_the_disk(
         lookups.get(timeout=TIMEOUT_S).join(TIMEOUT_S)
 
         spike = LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=3)
-        told = [replica.sync_events.of("loss_spiked", "fenced") for replica in run.replicas]
-        assert told == [[("loss_spiked", 5, 10, spike, checkpoint)], []]
+        told = [replica.sync_events.of("on_loss_spike", "on_fenced") for replica in run.replicas]
+        assert told == [[("on_loss_spike", 5, 10, spike, checkpoint)], []]
         assert [replica.spared for replica in run.replicas] == [[(checkpoint, 3.0)] if checkpoint else [], []]
 
 
@@ -1122,11 +1122,11 @@ def test_the_wait_for_absent_members_ends_when_a_majority_has_arrived() -> None:
         first.sync_events.told.clear()
         run.lighthouse.expect(0)
         waiting = run._pool.submit(first.sync)
-        wait_until(lambda: first.sync_events.of("waits")[2:])
+        wait_until(lambda: first.sync_events.of("on_wait")[2:])
         run.lighthouse.expect(0, 1)
 
         assert second.sync().participants == waiting.result().participants == (0, 1)
-        assert first.sync_events.of("retried", "quorum") == [("quorum", 3, [0, 1])]
+        assert first.sync_events.of("on_retry", "on_quorum") == [("on_quorum", 3, [0, 1])]
 
 
 def test_a_joiner_that_is_left_alone_trains_before_it_commits() -> None:
@@ -1143,7 +1143,7 @@ def test_a_joiner_that_is_left_alone_trains_before_it_commits() -> None:
         committed = joiner.until_committed()[-1]
 
         assert (committed.outer_step, committed.tokens) == (2, GRACE.sync_every * joiner.tokens)
-        assert joiner.sync_events.of("retried") == []
+        assert joiner.sync_events.of("on_retry") == []
 
 
 def test_the_last_fragments_sync_without_inner_steps_under_a_window() -> None:

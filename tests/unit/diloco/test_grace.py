@@ -122,7 +122,7 @@ def passes(
         answer = {"incarnation": peer.incarnation, "outer_step": len(peer.history), "left": False}
         return answer if peer.slot in heard else None
 
-    registry: Any = SimpleNamespace(known=roll, roll=lambda: roll, peers=lambda: roll.peers)
+    registry: Any = SimpleNamespace(membership=roll, fetch_membership=lambda: roll, fetch_peers=lambda: roll.peers)
     client: Any = SimpleNamespace(replica_status=status)
     state: Any = me
     try:

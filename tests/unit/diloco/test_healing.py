@@ -25,7 +25,7 @@ from elastic_train.peer_ckpt.shards import combine, hash_tensors, load_tensors, 
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.system_calls import memfd_create
-from tests.support.replica_groups import Alone, each, together
+from tests.support.replica_groups import Alone, on_each_rank, together
 from tests.support.reports import ROW
 
 TIMEOUT_S = 30.0
@@ -45,16 +45,16 @@ class RecordedEvents:
         self.sources: list[StateSource] = []
         self.transfers = 0
 
-    def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
+    def on_heal_started(self, donors: Sequence[int], outer_step: int) -> None:
         self.told.append(("heal_started", *donors, outer_step))
 
-    def transfer_started(self) -> None:
+    def on_transfer_started(self) -> None:
         self.transfers += 1
 
-    def transferred(self, received: int, total: int, donors: Mapping[int, int]) -> None:
+    def on_transfer_progress(self, received: int, total: int, donors: Mapping[int, int]) -> None:
         assert received <= total == sum(donors.values())
 
-    def heal_finished(
+    def on_heal_finished(
         self,
         primary: int,
         donors: Mapping[int, int],
@@ -63,11 +63,11 @@ class RecordedEvents:
         rank_hash: int,
         source: StateSource = StateSource.PEERS,
     ) -> None:
-        assert primary in (*donors, Market.slot)
+        assert primary in (*donors, FakePeers.slot)
         self.sources.append(source)
         self.told.append(("heal_finished", primary, outer_step, sum(donors.values()), rank_hash))
 
-    def caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
+    def on_caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
         self.told.append(("caught_up", outer_step, tokens, donor))
 
 
@@ -83,12 +83,12 @@ class Rank:
         self.after_take: Callable[[], None] = lambda: None
         self.shown: list[Snapshot] = []
 
-    def at_point(self, point: str) -> None: ...
+    def on_fault_point(self, point: str) -> None: ...
 
-    def alive(self) -> None:
+    def on_alive(self) -> None:
         self.lives += 1
 
-    def waiting(self) -> None: ...
+    def on_quorum_wait(self) -> None: ...
 
     def moments(self) -> dict[str, torch.Tensor]:
         return {"exp_avg": self.moment}
@@ -96,20 +96,20 @@ class Rank:
     def counters(self) -> dict[str, Any]:
         return {"counter": self.counter}
 
-    def take(self, snapshot: Snapshot) -> None:
+    def load_state(self, snapshot: Snapshot) -> None:
         load_tensors(self.moments().items(), snapshot.sections[INNER])
         self.counter = snapshot.header["extra"]["counter"]
         self.taken.append(snapshot)
         self.after_take()
 
-    def follow(self, snapshot: Snapshot, *, included: bool) -> None:
+    def load_positions(self, snapshot: Snapshot, *, included: bool) -> None:
         self.followed.append(included)
 
     def publish(self, snapshot: Snapshot) -> None:
         self.shown.append(snapshot)
 
 
-class Market:
+class FakePeers:
     """The peers of a rank: states to be had, or not, in the order in which they are preferred."""
 
     slot = 9
@@ -153,7 +153,7 @@ class Market:
         if isinstance(found, Exception):
             raise found
         received = {section: {} for section in sections}
-        for place in Layout.of(found, sections, 1 << 20).places:
+        for place in Layout.of(found, sections, 1 << 20).specs:
             received[place.section][place.name] = into(place).copy_(found.sections[place.section][place.name])
         snapshot = Snapshot(found.header, received)
         size = tensor_bytes(snapshot.sections)
@@ -178,15 +178,15 @@ class Replica:
 
     def __init__(
         self,
-        control: ReplicaGroup | None = None,
+        replica_group: ReplicaGroup | None = None,
         *,
         first: float = 0.0,
         timeout_s: float = TIMEOUT_S,
         remains: Snapshot | None = None,
         memory: SharedMemory | None = None,
-        market: Market | None = None,
+        market: FakePeers | None = None,
     ) -> None:
-        self.control = control or Alone()
+        self.replica_group = replica_group or Alone()
         self.found = remains
         self.parameters = [nn.Parameter(torch.arange(float(size)) + first) for size in SIZES]
         modules = [nn.ParameterList([parameter]) for parameter in self.parameters]
@@ -198,15 +198,15 @@ class Replica:
             blank=remains is not None,
             received=remains.sections.get(OUTER) if remains is not None and memory is not None else None,
         )
-        self.committed_state = CommittedState(self.fragments, self.control)
+        self.committed_state = CommittedState(self.fragments, self.replica_group)
         self.interval = Interval(SCHEDULE)
-        self.rank, self.sync_events, self.market = Rank(first), RecordedEvents(), market or Market()
+        self.rank, self.sync_events, self.market = Rank(first), RecordedEvents(), market or FakePeers()
         hooks: Any = self.rank
         self.publisher = SnapshotPublisher(hooks, self.fragments, hooks, memory=memory)
         peers: Any = self.market
         sync_events: Any = self.sync_events
         self.healer = Healer(
-            control=self.control,
+            replica_group=self.replica_group,
             peers=peers,
             committed_state=self.committed_state,
             interval=self.interval,
@@ -225,7 +225,7 @@ class Replica:
 
     def shows(self, outer_step: int) -> Snapshot:
         self.publisher.publish(self.committed_state.header(outer_step))
-        self.publisher.settle()
+        self.publisher.wait_until_published()
         return self.rank.shown[-1]
 
     def is_offered(self, snapshot: Snapshot | Exception, source: DonorOffer) -> None:
@@ -243,7 +243,7 @@ class Replica:
             self.rank.moment.tolist(),
             self.rank.counter,
             (self.rank.followed, self.rank.taken),
-            (self.interval.outer_step, self.interval.done, self.interval.unsettled),
+            (self.interval.outer_step, self.interval.done, self.interval.pending_tokens),
             [(shown.is_retired(INNER), shown.is_retired(OUTER)) for shown in self.rank.shown],
         )
 
@@ -313,7 +313,7 @@ def test_own_progress_is_carried_into_what_still_syncs(outer_step: int, carried:
     assert sync == Sync(kind=SyncKind.CAUGHT_UP, outer_step=outer_step, tokens=settled, carried=left)
     assert holds(replica, snapshot)
     assert learned(replica) == carried
-    assert replica.interval.unsettled == left
+    assert replica.interval.pending_tokens == left
     assert (replica.interval.outer_step, replica.interval.done) == (outer_step, 0)
     assert replica.committed_state.state_hash == source.state_hash
     assert replica.rank.followed == [False]
@@ -351,9 +351,9 @@ def test_what_the_peer_has_already_is_not_carried(fragment: int) -> None:
     assert (sync.tokens, sync.carried) == (OWN_TOKENS, 4)
     assert holds(replica, snapshot)
     assert learned(replica) == [0.0 if index == fragment else LEARNED for index in range(2)]
-    assert replica.interval.unsettled == 4
+    assert replica.interval.pending_tokens == 4
     # The other fragment's next sync has all of it still to come.
-    assert [replica.interval.unsettled_of(index) for index in range(2)] == [
+    assert [replica.interval.pending_tokens_of(index) for index in range(2)] == [
         4 if index == fragment else OWN_TOKENS + 4 for index in range(2)
     ]
     assert replica.rank.followed == [True]
@@ -372,7 +372,7 @@ def test_a_candidate_that_came_to_nothing_is_in_no_replicas_state(other: str) ->
 
     assert sync == Sync(kind=SyncKind.CAUGHT_UP, outer_step=LAST - 2, tokens=0, carried=OWN_TOKENS)
     assert learned(replica) == [LEARNED, LEARNED]
-    assert replica.interval.unsettled == OWN_TOKENS
+    assert replica.interval.pending_tokens == OWN_TOKENS
     assert replica.rank.followed == [False]
 
 
@@ -389,7 +389,7 @@ def test_at_the_end_of_the_run_all_is_settled_although_one_fragment_had_it() -> 
     assert sync is not None
     assert sync.tokens == OWN_TOKENS + 4
     assert learned(replica) == [0.0, 0.0]
-    assert [replica.interval.unsettled_of(index) for index in range(2)] == [0, 0]
+    assert [replica.interval.pending_tokens_of(index) for index in range(2)] == [0, 0]
 
 
 def test_what_it_shows_is_withdrawn_before_a_peers_state_lies_there() -> None:
@@ -447,7 +447,7 @@ def test_a_state_that_is_not_the_one_named_on_one_rank_is_refused_on_all(way: st
         assert not [told for told in replica.sync_events.told if told[0] != "heal_started"]
         return taken is None and replica.everything() == before
 
-    assert each(2, refuses) == [True, True]
+    assert on_each_rank(2, refuses) == [True, True]
 
 
 def test_the_same_state_whole_on_all_ranks_is_taken_by_all() -> None:
@@ -464,7 +464,7 @@ def test_the_same_state_whole_on_all_ranks_is_taken_by_all() -> None:
         assert bool(replica.market.looks) is (mine == 0)
         return taken is not None and holds(replica, parts[mine])
 
-    assert each(2, takes) == [True, True]
+    assert on_each_rank(2, takes) == [True, True]
 
 
 def test_parts_of_two_states_are_no_state() -> None:
@@ -478,7 +478,7 @@ def test_parts_of_two_states_are_no_state() -> None:
         replica.is_offered(parts[1 - mine], source)
         return replica.catch_up(source)
 
-    assert each(2, swapped) == [None, None]
+    assert on_each_rank(2, swapped) == [None, None]
 
 
 # -- healing -----------------------------------------------------------------------------------------------------------
@@ -497,8 +497,8 @@ def test_a_heal_takes_everything_and_forgets_its_own() -> None:
     assert learned(replica) == [0.0, 0.0]
     assert torch.equal(replica.rank.moment, snapshot.sections[INNER]["exp_avg"])
     assert replica.rank.counter == 100.0
-    assert [replica.interval.unsettled_of(index) for index in range(2)] == [0, 0]
-    assert (replica.interval.outer_step, replica.interval.done, replica.interval.unsettled) == (LAST - 2, 0, 0)
+    assert [replica.interval.pending_tokens_of(index) for index in range(2)] == [0, 0]
+    assert (replica.interval.outer_step, replica.interval.done, replica.interval.pending_tokens) == (LAST - 2, 0, 0)
     size = 2 * 4 * sum(SIZES) + 4 * 4
     assert replica.sync_events.told == [
         ("heal_started", DONOR, LAST - 2),
@@ -551,7 +551,7 @@ def test_the_search_for_a_donor_goes_on_until_one_is_there() -> None:
     def appears(at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()) -> Any:
         if len(looks) == 2:
             replica.is_offered(snapshot, source)
-        return Market.offer(replica.market, at_least, among, avoid)
+        return FakePeers.offer(replica.market, at_least, among, avoid)
 
     replica.market.offer = appears  # type: ignore[method-assign]
 
@@ -612,7 +612,7 @@ def test_moments_come_from_one_replica_for_all_ranks(same: bool) -> None:
         replica.market.primary = (DONOR, 0) if same or mine == 0 else (4, 0)
         return replica.healer.heal_from_any(0, None) is not None
 
-    assert each(2, takes) == [same, same]
+    assert on_each_rank(2, takes) == [same, same]
 
 
 def test_a_member_that_has_only_moved_on_is_asked_again_at_once() -> None:
@@ -682,9 +682,9 @@ def left() -> Iterator[Left]:
     made.close()
 
 
-def heals(left: Left, rank: int, control: ReplicaGroup, now: Mapping[Member, tuple[int, int]]) -> Replica:
+def heals(left: Left, rank: int, replica_group: ReplicaGroup, now: Mapping[Member, tuple[int, int]]) -> Replica:
     """One rank of the next incarnation, after it has healed."""
-    replica = Replica(control, remains=SharedMemory(left.path(rank)).remains)
+    replica = Replica(replica_group, remains=SharedMemory(left.path(rank)).previous_snapshot)
     # Over the network comes a state with other moments.
     part = left.donors[rank][1]
     inner = {name: tensor + 1 for name, tensor in part.sections[INNER].items()}
@@ -704,7 +704,7 @@ def test_a_state_that_is_still_the_runs_is_taken_from_memory(left: Left) -> None
     # The first donor of the offer is gone; the second says it.
     now = {(4, 0): (LAST - 2, left.offer.state_hash)}
 
-    replicas = each(2, lambda rank: heals(left, rank, controls[rank], now))
+    replicas = on_each_rank(2, lambda rank: heals(left, rank, controls[rank], now))
 
     for rank, replica in enumerate(replicas):
         assert replica.market.fetched == replica.market.took == []
@@ -748,12 +748,12 @@ def test_any_doubt_about_it_means_the_network_for_all_ranks(left: Left, why: str
 
     # Sound moments stay, whatever becomes of the outer state.
     are_fetched = why in ("one rank has none", "a moment", "index")
-    assert each(2, act) == [(are_fetched, [DONOR], [StateSource.PEERS])] * 2
+    assert on_each_rank(2, act) == [(are_fetched, [DONOR], [StateSource.PEERS])] * 2
 
 
 def test_memory_is_looked_at_once(left: Left) -> None:
     left.keep(0)
-    replica = Replica(remains=SharedMemory(left.path(0)).remains)
+    replica = Replica(remains=SharedMemory(left.path(0)).previous_snapshot)
     offer, snapshot = donor_at(LAST - 2, first=100.0)
     replica.is_offered(TransferFailed("gone"), DonorOffer(outer_step=LAST - 1, state_hash=1, donors=((3, 0),)))
     replica.is_offered(snapshot, offer)
@@ -782,7 +782,7 @@ def test_incarnations_hand_a_state_on_in_the_same_pages(left: Left) -> None:
     sources, blocks = [], set()
     for _ in range(4):
         memory = SharedMemory(left.path(0))
-        replica = Replica(remains=memory.remains, memory=memory)
+        replica = Replica(remains=memory.previous_snapshot, memory=memory)
         replica.is_offered(snapshot, source)
         replica.market.now[DONOR, 0] = (LAST - 2, source.state_hash)
         replica.healer.heal_from_any(0, None)

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.schedule import OuterSchedule
-from tests.support.replica_groups import each, together
+from tests.support.replica_groups import on_each_rank, together
 
 SCHEDULE = OuterSchedule(steps=20, sync_every=8, fragments=2)
 STEP = Trained(tokens=10, seconds=0.5)
@@ -120,19 +120,19 @@ def test_means_are_those_since_the_last_outer_step(interval: Interval) -> None:
 
 def test_each_fragment_settles_its_own_tokens(interval: Interval) -> None:
     train(interval, 4)
-    assert (interval.unsettled, interval.unsettled_of(0), interval.unsettled_of(1)) == (40, 40, 40)
+    assert (interval.pending_tokens, interval.pending_tokens_of(0), interval.pending_tokens_of(1)) == (40, 40, 40)
 
     interval.settle(0, interval.tokens)
     interval.begin(1)
     train(interval, 4)
 
-    assert interval.unsettled == 40
-    assert (interval.unsettled_of(0), interval.unsettled_of(1)) == (40, 80)
+    assert interval.pending_tokens == 40
+    assert (interval.pending_tokens_of(0), interval.pending_tokens_of(1)) == (40, 80)
 
     interval.settle(1, interval.tokens)
 
-    assert interval.unsettled == 0
-    assert (interval.unsettled_of(0), interval.unsettled_of(1)) == (40, 0)
+    assert interval.pending_tokens == 0
+    assert (interval.pending_tokens_of(0), interval.pending_tokens_of(1)) == (40, 0)
 
 
 def test_what_was_trained_beside_a_sync_stays_unsettled(interval: Interval) -> None:
@@ -143,7 +143,12 @@ def test_what_was_trained_beside_a_sync_stays_unsettled(interval: Interval) -> N
     interval.settle(0, captured)
     interval.begin(1)
 
-    assert (interval.tokens, interval.unsettled, interval.unsettled_of(0), interval.unsettled_of(1)) == (40, 10, 10, 40)
+    assert (interval.tokens, interval.pending_tokens, interval.pending_tokens_of(0), interval.pending_tokens_of(1)) == (
+        40,
+        10,
+        10,
+        40,
+    )
 
 
 def test_ranks_sum_their_labels_and_weight_each_steps_loss_by_the_sum() -> None:
@@ -157,15 +162,15 @@ def test_ranks_sum_their_labels_and_weight_each_steps_loss_by_the_sum() -> None:
             interval.add(Trained(tokens=20, labels=shares[rank], seconds=1.0, loss=torch.tensor(loss)))
             # Again after each step, as after a cancelled attempt.
             interval.sum_labels(groups[rank].gather)
-        return interval.labels_in(interval.unsettled), interval.loss
+        return interval.labels_in(interval.pending_tokens), interval.loss
 
-    assert each(3, count) == [(12, (3 * 2.0 + 9 * 6.0) / 12)] * 3
+    assert on_each_rank(3, count) == [(12, (3 * 2.0 + 9 * 6.0) / 12)] * 3
 
 
 def test_labels_are_settled_with_their_tokens(interval: Interval) -> None:
     def pending() -> list[int]:
         interval.sum_labels(lambda own: [own, own])
-        return [interval.labels_in(interval.unsettled_of(fragment)) for fragment in (0, 1)]
+        return [interval.labels_in(interval.pending_tokens_of(fragment)) for fragment in (0, 1)]
 
     interval.add(Trained(tokens=10, labels=1, seconds=1.0))
     captured = interval.tokens
@@ -181,17 +186,17 @@ def test_labels_are_settled_with_their_tokens(interval: Interval) -> None:
     interval.settle(1, interval.tokens)
     assert pending() == [12, 0]
     interval.add(Trained(tokens=10, labels=5, seconds=1.0))
-    interval.settle_all()
+    interval.clear_pending()
     assert pending() == [0, 0]
 
 
 def test_all_is_settled_at_once(interval: Interval) -> None:
     train(interval, 3)
 
-    interval.settle_all()
+    interval.clear_pending()
 
-    assert (interval.tokens, interval.unsettled) == (30, 0)
-    assert (interval.unsettled_of(0), interval.unsettled_of(1)) == (0, 0)
+    assert (interval.tokens, interval.pending_tokens) == (30, 0)
+    assert (interval.pending_tokens_of(0), interval.pending_tokens_of(1)) == (0, 0)
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.sampled_from(["commit", "retry", "abandon"])), max_size=12))
@@ -200,12 +205,12 @@ def test_every_token_is_settled_once_or_pending(intervals: list[tuple[int, str]]
     for steps, end in intervals:
         train(interval, steps)
         if end == "commit":
-            settled += interval.unsettled
+            settled += interval.pending_tokens
             interval.settle(interval.fragment, interval.tokens)
             interval.begin(interval.outer_step + 1)
         elif end == "abandon":
-            gone += interval.unsettled
-            interval.settle_all()
+            gone += interval.pending_tokens
+            interval.clear_pending()
             interval.begin(interval.outer_step)
-        assert settled + gone + interval.unsettled == interval.tokens
-        assert all(interval.unsettled_of(fragment) >= interval.unsettled for fragment in (0, 1))
+        assert settled + gone + interval.pending_tokens == interval.tokens
+        assert all(interval.pending_tokens_of(fragment) >= interval.pending_tokens for fragment in (0, 1))

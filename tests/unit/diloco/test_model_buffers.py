@@ -16,7 +16,7 @@ from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensor
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment, flatten, split
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering
-from elastic_train.diloco.reduce import Feedback, Reducer
+from elastic_train.diloco.reduce import ErrorFeedback, Reducer
 from tests.support.outer import OUTER, lighthouse, member
 from tests.support.peer_groups import CPU, members
 from tests.support.reports import ROW
@@ -104,7 +104,7 @@ def test_buffers_become_their_exact_weighted_mean(compression: Literal["none", "
             fragments=[fragment],
             weighting="tokens",
             bucket_bytes=16,
-            at_point=lambda point: None,
+            on_fault_point=lambda point: None,
             guard=lambda rows: None,
             on_quorum=lambda number, rows: None,
         )
@@ -113,7 +113,7 @@ def test_buffers_become_their_exact_weighted_mean(compression: Literal["none", "
             layer.weight.data += 7
             layer.bias += moves[rank]
             mine = Contribution(fragment=0, row=row, trained=0, progress=torch.zeros(1, dtype=torch.int64))
-            attempted = runner.run(mine, Feedback())
+            attempted = runner.run(mine, ErrorFeedback())
             assert (attempted.error, attempted.candidate) == (None, fragment.candidate.hash())
             fragment.adopt(carry=False)
         return layer.bias.tolist(), layer.weight[0].item()

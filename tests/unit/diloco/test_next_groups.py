@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from elastic_train.diloco import next_groups
-from elastic_train.diloco.next_groups import NextGroups, likely_quorums, planner_of
-from elastic_train.diloco.quorum import Quorum, QuorumFailed, await_members, name_of
+from elastic_train.diloco.next_groups import GroupPlanner, likely_quorums, planner_of
+from elastic_train.diloco.quorum import Quorum, QuorumFailed, await_members, replica_name
 from elastic_train.exchange.communicator import Collective, GlooCommunicator, Operation
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.prepared import PreparedState
@@ -36,7 +36,7 @@ class Rank:
         self.group = Group(connect_s=run.connect_s, timeout_s=NEVER_S, library=run.library)
         self.client = RegistryClient(run.registry.url, TOKEN)
         assert self.client.refresh(60.0)
-        self.next = NextGroups(
+        self.next = GroupPlanner(
             self.group.prepared, self.client, member=member, rank=rank, host=HOST, is_enabled=run.is_enabled
         )
 
@@ -75,11 +75,11 @@ class Run:
         """Start replicas of one rank, and commit their first sync."""
         started = [self.start(slot) for slot in range(replicas)]
         assert not self.sync(started)
-        wait_until(lambda: planner_of(self.controller.bulletin.readiness) == 0)
+        wait_until(lambda: planner_of(self.controller.state.readiness) == 0)
         return started
 
     def kill(self, *ranks):
-        self.controller.ended(*ranks[0].member)
+        self.controller.report_ended(*ranks[0].member)
         for rank in ranks:
             self.ranks.remove(rank)
             rank.close()
@@ -87,7 +87,7 @@ class Run:
     def attempt(self, ranks):
         """Sum in a new group of these ranks. Return whether it was prepared: on all, or on none."""
         key, address = next(self._keys), f"{HOST}:{self.store.port}"
-        ids = tuple(f"{name_of(rank.member[0])}:run" for rank in ranks)
+        ids = tuple(f"{replica_name(rank.member[0])}:run" for rank in ranks)
 
         def act(place, rank):
             rank.next.sync_began()
@@ -192,7 +192,7 @@ def test_without_prepared_groups_a_joiner_waits_for_none(run):
 
     assert not run.sync(run.ranks)
     assert not any(rank.group.prepared.states for rank in run.ranks)
-    assert planner_of(run.controller.bulletin.readiness) is None
+    assert planner_of(run.controller.state.readiness) is None
 
 
 def test_a_joiner_waits_for_its_group_and_the_others_sync_meanwhile(run):
@@ -220,7 +220,7 @@ def test_a_joiner_does_not_wait_for_a_planner_that_is_silent(run, monkeypatch):
     monkeypatch.setattr(next_groups, "_UNPLANNED_S", 0.05)
     run.controller.report_readiness(0, reports(member=[0])[0])
     joiner = run.start(1)
-    wait_until(lambda: 0 in joiner.client.bulletin.readiness)
+    wait_until(lambda: 0 in joiner.client.state.readiness)
     await_group(joiner)
 
 
@@ -258,7 +258,7 @@ def test_a_sync_does_not_wait_for_a_group_that_is_half_finished(run):
 
 @pytest.mark.parametrize("spoil", ["lost", "another"])
 def test_a_group_that_one_member_does_not_offer_is_used_by_none(run, spoil):
-    ranks, names = [run.start(slot) for slot in range(3)], [name_of(slot) for slot in range(3)]
+    ranks, names = [run.start(slot) for slot in range(3)], [replica_name(slot) for slot in range(3)]
     for rank in ranks:
         rank.next.close()
     first, second = (f"{HOST}:{run.store.port}/{name}" for name in "ab")

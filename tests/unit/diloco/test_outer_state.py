@@ -65,7 +65,7 @@ def test_any_range_is_read_across_the_borders_of_parameters(shapes: list[Shape],
     read = torch.full((stop - start,), math.nan)
     fragment.read_parameters(read, start)
     difference = torch.full((stop - start,), math.nan)
-    fragment.pseudo_gradient(difference, start)
+    fragment.write_pseudo_gradient(difference, start)
 
     assert torch.equal(read, flat(parameters)[start:stop])
     assert torch.equal(difference, torch.full((stop - start,), -0.5))
@@ -78,11 +78,11 @@ def test_ranges_side_by_side_make_up_the_whole(shapes: list[Shape], bucket: int)
     for number, parameter in enumerate(parameters):
         parameter.data *= number
     whole = torch.empty(fragment.numel)
-    fragment.pseudo_gradient(whole)
+    fragment.write_pseudo_gradient(whole)
 
     parts = torch.empty(fragment.numel)
     for start in range(0, fragment.numel, bucket):
-        fragment.pseudo_gradient(parts[start : start + bucket], start)
+        fragment.write_pseudo_gradient(parts[start : start + bucket], start)
 
     assert torch.equal(parts, whole)
     assert torch.equal(whole, fragment.committed.anchor - flat(parameters))
@@ -221,7 +221,7 @@ def test_low_precision_parameters_have_an_anchor_in_float32() -> None:
     rounded = anchor.to(torch.bfloat16)
     assert torch.equal(flat(parameters), rounded.float())
     difference = torch.empty(6)
-    fragment.pseudo_gradient(difference)
+    fragment.write_pseudo_gradient(difference)
     assert torch.equal(difference, anchor - rounded.float())
 
 
@@ -242,7 +242,7 @@ def test_a_fragment_may_be_empty() -> None:
     fragment = fragment_of(nn.ModuleList())
     out = torch.empty(0)
 
-    fragment.pseudo_gradient(out)
+    fragment.write_pseudo_gradient(out)
     fragment.write_parameters()
     fragment.stage(torch.empty(0), torch.empty(0))
     fragment.adopt(carry=True)

@@ -8,14 +8,14 @@ import torch
 
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply, AttemptState
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
-from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, PeerState, Transfers
+from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, PeerState, TransferSettings
 from elastic_train.diloco.publisher import INNER, OUTER
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from tests.support.replica_groups import Alone, each, together
+from tests.support.replica_groups import Alone, on_each_rank, together
 
 HOST = "127.0.0.1"
 TOKEN = "0123456789abcdef"
@@ -29,7 +29,7 @@ class RecordedEvents:
     def __init__(self) -> None:
         self.told: list[tuple[int, int]] = []
 
-    def served(self, outer_step: int, state_hash: int) -> None:
+    def on_state_served(self, outer_step: int, state_hash: int) -> None:
         self.told.append((outer_step, state_hash))
 
 
@@ -43,7 +43,7 @@ class World:
         self.made: list[PeerEndpoint] = []
 
     def peer_endpoint(
-        self, control: ReplicaGroup | None = None, *, incarnation: int = INCARNATION, host: str = HOST
+        self, replica_group: ReplicaGroup | None = None, *, incarnation: int = INCARNATION, host: str = HOST
     ) -> PeerEndpoint:
         identity = EngineSettings(
             largest_step=1.0,
@@ -53,11 +53,11 @@ class World:
             registry=self.registry.url,
             token=TOKEN,
             config_digest=0,
-            transfers=Transfers(timeout_s=TIMEOUT_S),
+            transfers=TransferSettings(timeout_s=TIMEOUT_S),
             watchdog_s=TIMEOUT_S,
         )
         sync_events: Any = self.sync_events
-        made = PeerEndpoint(identity, control or Alone(), self.directory(), self.attempt_log, sync_events)
+        made = PeerEndpoint(identity, replica_group or Alone(), self.directory(), self.attempt_log, sync_events)
         self.made.append(made)
         return made
 
@@ -116,11 +116,11 @@ def test_no_member_knows_of_it_before_it_registers(world: World) -> None:
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_all_ranks_are_found_in_their_order(world: World, ranks: int) -> None:
     controls = together(ranks)
-    peer_endpoints = [world.peer_endpoint(control) for control in controls]
+    peer_endpoints = [world.peer_endpoint(replica_group) for replica_group in controls]
 
-    each(ranks, lambda rank: peer_endpoints[rank].register())
+    on_each_rank(ranks, lambda rank: peer_endpoints[rank].register())
 
-    entry = world.directory().peers()[SLOT]
+    entry = world.directory().fetch_peers()[SLOT]
     assert entry.incarnation == INCARNATION
     assert entry.addresses == tuple(peer_endpoint.server.address for peer_endpoint in peer_endpoints)
     assert len(set(entry.addresses)) == ranks
@@ -128,19 +128,20 @@ def test_all_ranks_are_found_in_their_order(world: World, ranks: int) -> None:
 
 def test_ranks_on_several_hosts_are_found_there(world: World) -> None:
     peer_endpoints = [
-        world.peer_endpoint(control, host=host) for control, host in zip(together(2), (HOST, "127.0.0.20"), strict=True)
+        world.peer_endpoint(replica_group, host=host)
+        for replica_group, host in zip(together(2), (HOST, "127.0.0.20"), strict=True)
     ]
 
-    each(2, lambda rank: peer_endpoints[rank].register())
+    on_each_rank(2, lambda rank: peer_endpoints[rank].register())
 
-    addresses = world.directory().peers()[SLOT].addresses
+    addresses = world.directory().fetch_peers()[SLOT].addresses
     assert [address.rpartition(":")[0] for address in addresses] == ["http://127.0.0.1", "http://127.0.0.20"]
 
 
 def test_each_rank_gives_its_own_part(world: World) -> None:
     controls = together(2)
-    peer_endpoints = [world.peer_endpoint(control) for control in controls]
-    each(2, lambda rank: peer_endpoints[rank].register())
+    peer_endpoints = [world.peer_endpoint(replica_group) for replica_group in controls]
+    on_each_rank(2, lambda rank: peer_endpoints[rank].register())
     for rank, peer_endpoint in enumerate(peer_endpoints):
         peer_endpoint.server.publish(Snapshot({"outer_step": 4}, {OUTER: {"anchor": torch.full((2,), float(rank))}}))
     offer = DonorOffer(outer_step=4, state_hash=0, donors=((SLOT, INCARNATION),))
@@ -206,7 +207,7 @@ def test_a_registry_that_is_away_is_asked_again(world: World) -> None:
     assert not peer_endpoint.register()
     world.registry = RegistryServer(HOST, port, TOKEN)
     assert peer_endpoint.register()
-    assert SLOT in world.directory().peers()
+    assert SLOT in world.directory().fetch_peers()
 
 
 def test_a_replica_that_left_gives_its_state_and_goes_on_no_more(world: World) -> None:

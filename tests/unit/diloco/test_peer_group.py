@@ -20,7 +20,7 @@ def test_operations_and_what_they_send(world: int) -> None:
             sent.append(wire.take_bytes())
             mixed = wire.all_to_all(torch.arange(2 * world, dtype=torch.uint8) + 10 * rank)
             sent.append(wire.take_bytes())
-            rows = wire.gather_rows([rank, -(2**63), 2**63 - 1])
+            rows = wire.gather_ints([rank, -(2**63), 2**63 - 1])
             sent.append(wire.take_bytes())
             return summed.tolist(), [part.tolist() for part in gathered], mixed.tolist(), rows, sent
 
@@ -56,7 +56,7 @@ def test_every_operation_is_announced_first() -> None:
         wire, calls = joined.wires[0], []
         wire._on_operation = lambda: calls.append(wire.take_bytes())
         wire.all_reduce(torch.ones(1))
-        wire.gather_rows([1])
+        wire.gather_ints([1])
         wire.all_to_all(torch.ones(1))
 
     assert calls == [0, 0, 0]
@@ -90,7 +90,7 @@ def test_a_group_that_was_given_up_fails_every_operation() -> None:
     with members(1) as joined:
         wire = joined.wires[0]
         wire.abort()
-        for act in (lambda: wire.all_reduce(torch.ones(1)), lambda: wire.gather_rows([1])):
+        for act in (lambda: wire.all_reduce(torch.ones(1)), lambda: wire.gather_ints([1])):
             with pytest.raises(ExchangeError):
                 act()
 

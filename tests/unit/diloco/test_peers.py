@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply, AttemptState
 from elastic_train.diloco.peer_endpoint import status_of
-from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers, PeerState, Transfers
+from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers, PeerState, TransferSettings
 from elastic_train.lighthouse.members import ReplicaProgress
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
@@ -22,7 +22,7 @@ from tests.support.waiting import wait_until
 HOST = "127.0.0.1"
 TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
-TRANSFERS = Transfers(timeout_s=TIMEOUT_S)
+TRANSFERS = TransferSettings(timeout_s=TIMEOUT_S)
 ME = 2
 
 
@@ -75,7 +75,7 @@ class World:
         self.directory.register(slot, incarnation, [replica.server.address])
         return replica
 
-    def peers(self, slot: int = ME, *, rank: int = 0, transfers: Transfers = TRANSFERS) -> Peers:
+    def peers(self, slot: int = ME, *, rank: int = 0, transfers: TransferSettings = TRANSFERS) -> Peers:
         directory = RegistryClient(self.registry.url, TOKEN)
         return Peers(slot, rank, directory, PeerClient(TOKEN), transfers=transfers, host=HOST)
 
@@ -293,7 +293,7 @@ def test_the_registry_decides_which_peers_are_dead(world: World) -> None:
     peers = world.peers()
     assert not peers.is_dead(0, 1)
 
-    world.directory.ended(0, 1)
+    world.directory.report_ended(0, 1)
 
     wait_until(lambda: peers.is_dead(0, 1))
     assert not peers.is_dead(0, 2)
@@ -313,7 +313,9 @@ def test_an_offer_survives_its_journey() -> None:
 def test_the_registry_chooses_the_donors_of_the_newest_state(world: World) -> None:
     for slot, outer_step in ((0, 6), (1, 7), (3, 7), (4, 7)):
         world.add(slot, outer_step)
-        world.directory.held(slot, 0, outer_step=outer_step, state_hash=outer_step, host=HOST, load=int(slot == 3))
+        world.directory.report_state(
+            slot, 0, outer_step=outer_step, state_hash=outer_step, host=HOST, load=int(slot == 3)
+        )
 
     offer = world.peers().offer(0)
 
@@ -343,7 +345,7 @@ def test_after_a_failure_donors_are_offered_one_at_a_time(world: World, told: bo
     for slot in (0, 1, 3):
         world.add(slot, 7).state_hash = 7
         if told:
-            world.directory.held(slot, 0, outer_step=7, state_hash=7, host=HOST)
+            world.directory.report_state(slot, 0, outer_step=7, state_hash=7, host=HOST)
     peers = world.peers()
 
     assert peers.offer(0, None, {(3, 0)}) == DonorOffer(outer_step=7, state_hash=7, donors=((0, 0),))
@@ -432,7 +434,7 @@ def test_it_does_not_wait_for_ever(world: World, published: int | None) -> None:
         replica.server.publish(snapshot(published))
 
     with pytest.raises(TransferFailed):
-        fetch(world.peers(transfers=Transfers(timeout_s=0.1, idle_s=0.1)), offer_of(replica))
+        fetch(world.peers(transfers=TransferSettings(timeout_s=0.1, idle_s=0.1)), offer_of(replica))
 
 
 def test_another_incarnation_is_not_what_was_named(world: World) -> None:

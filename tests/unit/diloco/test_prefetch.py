@@ -23,8 +23,8 @@ from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.system_calls import memfd_create
 from tests.support.mutations import changed, fuzz
-from tests.support.replica_groups import Alone, each, together
-from tests.unit.diloco.test_healing import DONOR, TIMEOUT_S, Market, RecordedEvents, Replica, donor_at, flip, holds
+from tests.support.replica_groups import Alone, on_each_rank, together
+from tests.unit.diloco.test_healing import DONOR, TIMEOUT_S, FakePeers, RecordedEvents, Replica, donor_at, flip, holds
 
 FIRST = 2
 ROOM = 64 << 20
@@ -40,16 +40,16 @@ def state_at(outer_step: int, rank: int = 0, ranks: int = 1) -> tuple[DonorOffer
 
 
 class Events(RecordedEvents):
-    def prefetch_started(self, donors: Sequence[int], outer_step: int) -> None:
+    def on_prefetch_started(self, donors: Sequence[int], outer_step: int) -> None:
         self.told.append(("prefetch_started", *donors, outer_step))
 
 
-class Joiner(Market):
+class Joiner(FakePeers):
     """One rank's memory file, and the donors as that rank sees them."""
 
-    def __init__(self, control: ReplicaGroup | None = None) -> None:
+    def __init__(self, replica_group: ReplicaGroup | None = None) -> None:
         super().__init__()
-        self.control = control or Alone()
+        self.replica_group = replica_group or Alone()
         self.file = memfd_create("rank")
         self.built = threading.Event()
         self.events = Events()
@@ -63,7 +63,7 @@ class Joiner(Market):
 
     def commit(self) -> None:
         self.outer_step += 1
-        offer, self.state = state_at(self.outer_step, self.control.rank, self.control.ranks)
+        offer, self.state = state_at(self.outer_step, self.replica_group.rank, self.replica_group.ranks)
         self.offers = {offer: self.state} | self.offers
         self.now[DONOR, 0] = (offer.outer_step, offer.state_hash)
 
@@ -98,7 +98,7 @@ class Joiner(Market):
         alive: Callable[[], None] = lambda: None,
         room: int = ROOM,
         has_second_state: bool = True,
-        moments_last: int = 1,
+        moment_lifetime: int = 1,
     ) -> list[tuple[Any, ...]]:
         """Return its transfers."""
         self.built.clear()
@@ -107,12 +107,12 @@ class Joiner(Market):
         events: Any = self.events
         Prefetcher(
             self.memory(room),
-            control=self.control,
+            replica_group=self.replica_group,
             peers=peers,
             sync_events=events,
             built=self.built,
             alive=alive,
-            moments_last=moments_last,
+            moment_lifetime=moment_lifetime,
             has_second_state=has_second_state,
             timeout_s=TIMEOUT_S,
         ).run()
@@ -121,7 +121,9 @@ class Joiner(Market):
     def heal(self) -> list[tuple[Any, ...]]:
         """Return its transfers. The rank then has the newest state, and publishes it."""
         self.transfers, memory = [], self.memory()
-        self.replica = replica = Replica(self.control, remains=memory.remains, memory=memory, market=self)
+        self.replica = replica = Replica(
+            self.replica_group, remains=memory.previous_snapshot, memory=memory, market=self
+        )
         assert replica.healer.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=self.outer_step)
         assert holds(replica, self.state)
         self.shown = replica.shows(self.outer_step)
@@ -222,7 +224,7 @@ def test_only_what_is_missing_is_fetched(
     ("commits", "transfers", "primary", "source"),
     [
         (0, [], DONOR, StateSource.MEMORY),
-        (1, [(3, OUTER)], Market.slot, StateSource.PEERS),
+        (1, [(3, OUTER)], FakePeers.slot, StateSource.PEERS),
         (2, [(4, INNER), (4, OUTER)], DONOR, StateSource.PEERS),
     ],
 )
@@ -260,7 +262,7 @@ def test_the_pages_of_the_engines_second_state_are_made_in_advance(
 def test_a_long_build_costs_the_donors_three_outer_states(joiner: Joiner, later: int, after_build: list[Any]) -> None:
     joiner.when_idle = [commit] * 8
 
-    assert joiner.prefetch(moments_last=4) == [(2, INNER), (2, OUTER), (3, OUTER), (4, OUTER)]
+    assert joiner.prefetch(moment_lifetime=4) == [(2, INNER), (2, OUTER), (3, OUTER), (4, OUTER)]
 
     for _ in range(later):
         joiner.commit()
@@ -320,7 +322,7 @@ def test_what_is_being_overwritten_is_not_in_the_index(joiner: Joiner, section: 
     for _ in range(2 if section == INNER else 1):
         joiner.commit()
     found: list[Snapshot | None] = []
-    joiner.in_transfers = [lambda joiner: found.append(joiner.memory().remains)]
+    joiner.in_transfers = [lambda joiner: found.append(joiner.memory().previous_snapshot)]
 
     joiner.prefetch()
 
@@ -349,18 +351,18 @@ def test_with_a_full_memory_file_the_heal_fetches_everything(joiner: Joiner) -> 
 
 @pytest.mark.parametrize("why", ["sound", "a moment", "an anchor", "none", "another donor", "another outer step"])
 def test_all_ranks_use_their_prefetch_or_none_does(why: str) -> None:
-    joiners = [Joiner(control) for control in together(2)]
-    assert each(2, lambda rank: joiners[rank].prefetch()) == [[(FIRST, INNER), (FIRST, OUTER)]] * 2
+    joiners = [Joiner(replica_group) for replica_group in together(2)]
+    assert on_each_rank(2, lambda rank: joiners[rank].prefetch()) == [[(FIRST, INNER), (FIRST, OUTER)]] * 2
     memory = joiners[1].memory()
-    remains = Remains.of(memory.remains)
+    remains = Remains.of(memory.previous_snapshot)
     moments = remains.moments
     match why:
         case "a moment":
-            flip(memory.remains.sections[INNER]["exp_avg"])
+            flip(memory.previous_snapshot.sections[INNER]["exp_avg"])
         case "an anchor":
-            flip(memory.remains.sections[OUTER]["0.anchor"])
+            flip(memory.previous_snapshot.sections[OUTER]["0.anchor"])
         case "none":
-            memory.forget(memory.remains)
+            memory.forget(memory.previous_snapshot)
         case "another donor":
             moments = replace(moments, primary=Donor(slot=4, incarnation=0, address=""))
             memory.keep(replace(remains, moments=moments).to_snapshot())
@@ -369,7 +371,7 @@ def test_all_ranks_use_their_prefetch_or_none_does(why: str) -> None:
             memory.keep(replace(remains, moments=replace(moments, snapshot=older)).to_snapshot())
 
     fetched = {"sound": [], "an anchor": [(FIRST, OUTER)]}.get(why, [(FIRST, INNER, OUTER)])
-    assert each(2, lambda rank: joiners[rank].heal()) == [fetched] * 2
+    assert on_each_rank(2, lambda rank: joiners[rank].heal()) == [fetched] * 2
     for joiner in joiners:
         os.close(joiner.file)
 

@@ -33,7 +33,7 @@ class Rank:
         self.points: list[str] = []
         self.at_copy: Callable[[], None] = lambda: None
 
-    def at_point(self, point: str) -> None:
+    def on_fault_point(self, point: str) -> None:
         self.points.append(point)
         self.at_copy()
 
@@ -79,7 +79,7 @@ class Shop:
     def publish(self, **header: Any) -> Snapshot:
         """Publish, and wait for it."""
         self.publisher.publish({**HEADER, **header})
-        self.publisher.settle()
+        self.publisher.wait_until_published()
         return self.server.shown[-1]
 
     def fetched(self, *sections: str, outer_step: int = 3) -> Snapshot:
@@ -128,7 +128,7 @@ def test_the_trainer_waits_for_the_copy_before_it_changes_the_moments(shop: Shop
         assert go.wait(TIMEOUT_S)
 
     def train() -> None:
-        shop.publisher.finish()
+        shop.publisher.wait_until_copied()
         rank.optimizer_steps()
         changed.set()
 
@@ -149,9 +149,9 @@ def test_the_trainer_waits_for_the_copy_before_it_changes_the_moments(shop: Shop
 
 
 def test_there_may_be_nothing_to_wait_for(shop: Shop) -> None:
-    shop.publisher.finish()
+    shop.publisher.wait_until_copied()
     shop.publish()
-    shop.publisher.finish()
+    shop.publisher.wait_until_copied()
 
     assert len(shop.server.shown) == 1
 
@@ -164,7 +164,7 @@ def test_what_fails_beside_the_training_fails_the_trainer_once(shop: Shop) -> No
     shop.publisher.publish(HEADER)
 
     with pytest.raises(OSError, match="no memory"):
-        shop.publisher.finish()
+        shop.publisher.wait_until_copied()
 
     assert shop.server.shown == []
     shop.rank.at_copy = lambda: None
@@ -418,7 +418,7 @@ def test_a_snapshot_is_lent_before_it_is_made_and_not_overwritten_until_it_is_ba
     wait = loan.wait
     loan.wait = lambda: (waits.set(), wait())
     may_copy.set()
-    shop.publisher.finish()
+    shop.publisher.wait_until_copied()
     shop.rank.optimizer_steps()
 
     with loan as snapshot:

@@ -258,47 +258,47 @@ def seat(manager: FakeManager) -> QuorumRequest:
 
 
 def test_a_request_goes_from_announced_to_taken(seat: QuorumRequest, manager: FakeManager) -> None:
-    assert (seat.pending, seat.fired, seat.wait(0)) == (False, False, True)
+    assert (seat.pending, seat.is_answered, seat.wait(0)) == (False, False, True)
 
-    seat.announce(3)
-    assert (seat.pending, seat.fired, seat.wait(0)) == (True, False, False)
+    seat.send(3)
+    assert (seat.pending, seat.is_answered, seat.wait(0)) == (True, False, False)
     manager.answers(7)
-    assert (seat.pending, seat.fired, seat.wait(0)) == (True, True, True)
+    assert (seat.pending, seat.is_answered, seat.wait(0)) == (True, True, True)
     formed = seat.take()
 
-    assert (seat.pending, seat.fired, seat.wait(0)) == (False, False, True)
+    assert (seat.pending, seat.is_answered, seat.wait(0)) == (False, False, True)
     assert (formed.number, formed.replica_ids) == (7, PAIR)
     assert manager.states == [{"step": 3 + COLD_START_STEP, "batches_committed": 0}]
 
 
 def test_a_pending_request_is_not_asked_again_but_its_step_follows(seat: QuorumRequest, manager: FakeManager) -> None:
-    seat.announce(3)
-    seat.announce(4)
+    seat.send(3)
+    seat.send(4)
 
     assert len(manager.requests) == 1
     assert [state["step"] - COLD_START_STEP for state in manager.states] == [3, 4]
     manager.answers(1)
     seat.take()
-    seat.announce(5)
+    seat.send(5)
     assert len(manager.requests) == 2
 
 
 def test_a_request_that_failed_does_not_stand_in_the_way_of_the_next(seat: QuorumRequest, manager: FakeManager) -> None:
-    seat.announce(3)
+    seat.send(3)
     manager.requests[-1].set_exception(TimeoutError("the Lighthouse is gone"))
-    assert seat.fired
+    assert seat.is_answered
 
     with pytest.raises(QuorumFailed, match="no quorum: the Lighthouse is gone"):
         seat.take()
 
     assert not seat.pending
-    seat.announce(3)
+    seat.send(3)
     manager.answers(2)
     assert seat.take().number == 2
 
 
 def test_a_group_that_could_not_be_set_up_is_no_quorum(seat: QuorumRequest, manager: FakeManager) -> None:
-    seat.announce(3)
+    seat.send(3)
     manager.answers(2)
     manager.error = SimpleNamespace(original_exception=ConnectionError("the store is down"))
 
@@ -312,7 +312,7 @@ def test_only_an_unbroken_group_may_stay(seat: QuorumRequest, manager: FakeManag
     told, keys = [], []
     for broken in [True, False, True, True, False]:
         seat.rebuild_group(broken)
-        seat.announce(0)
+        seat.send(0)
         manager.answers(1)
         keys.append(seat.take().key)
         told.append(manager._client._client.asked[-1]["commit_failures"])
@@ -324,7 +324,7 @@ def test_only_an_unbroken_group_may_stay(seat: QuorumRequest, manager: FakeManag
 
 
 def test_a_new_incarnation_asks_for_a_new_group(seat: QuorumRequest, manager: FakeManager) -> None:
-    seat.announce(0)
+    seat.send(0)
     manager.answers(1)
 
     assert manager._client._client.asked[-1]["commit_failures"] == 1
@@ -362,7 +362,7 @@ def test_a_real_lighthouse_answers(real_seat: QuorumRequest) -> None:
     taken = []
     for outer_step, broken in enumerate([False, False, True]):
         real_seat.rebuild_group(broken)
-        real_seat.announce(outer_step)
+        real_seat.send(outer_step)
         assert real_seat.wait(30)
         taken.append(real_seat.take())
 

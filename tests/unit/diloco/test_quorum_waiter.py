@@ -84,7 +84,7 @@ class FakeRequest(QuorumRequest):
         self._answers = list(answers)
 
     @property
-    def fired(self) -> bool:
+    def is_answered(self) -> bool:
         return self._answers[0]
 
     def wait(self, timeout_s: float) -> bool:
@@ -100,17 +100,17 @@ def test_a_quorum_ends_the_wait() -> None:
 
 
 @pytest.mark.parametrize(
-    ("control", "seat"),
+    ("replica_group", "seat"),
     [
         (Alone(), FakeRequest(False, False, True)),
         (Led([0, 0, 0, -1, 0], [0, 0, 0, -1, 0], [1, 0, 0, -1, 0]), FakeRequest(False)),
     ],
     ids=["rank 0", "another rank"],
 )
-def test_a_rank_that_waits_shows_that_it_does(control: Alone, seat: FakeRequest) -> None:
+def test_a_rank_that_waits_shows_that_it_does(replica_group: Alone, seat: FakeRequest) -> None:
     turns: list[bool] = []
 
-    assert QuorumWaiter(control, lambda: None, lambda: turns.append(True)).wait(seat, 4, soon()) is None
+    assert QuorumWaiter(replica_group, lambda: None, lambda: turns.append(True)).wait(seat, 4, soon()) is None
 
     assert len(turns) == 2
 

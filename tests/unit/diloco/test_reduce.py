@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from elastic_train.diloco.compress import BLOCK, Bfloat16, make_codec
-from elastic_train.diloco.reduce import Feedback, Reducer, Residual
+from elastic_train.diloco.reduce import ErrorFeedback, Reducer, Residual
 from elastic_train.exchange.communicator import ExchangeError
 from tests.support.allocations import Allocations
 from tests.support.peer_groups import Members, members, reduce_in_place, without_kernels
@@ -72,7 +72,7 @@ class Reducers:
     def __init__(self, joined: Members, codec: str, *, feedback: bool = False) -> None:
         self._joined = joined
         self._reducers = [Reducer(wire, make_codec(codec)) for wire in joined.wires]
-        self.feedback = [Feedback() for _ in joined.wires] if feedback else None
+        self.feedback = [ErrorFeedback() for _ in joined.wires] if feedback else None
 
     def __call__(self, parts: Sequence[torch.Tensor], weights: Sequence[float], *, at: int = 0) -> list[torch.Tensor]:
         """What each member gets."""
@@ -85,16 +85,16 @@ class Reducers:
 
         return self._joined.each(act)
 
-    def all_feedback(self, act: Callable[[Feedback], None]) -> None:
+    def all_feedback(self, act: Callable[[ErrorFeedback], None]) -> None:
         assert self.feedback is not None
         for feedback in self.feedback:
             act(feedback)
 
     def commit(self) -> None:
-        self.all_feedback(Feedback.commit)
+        self.all_feedback(ErrorFeedback.commit)
 
     def abort(self) -> None:
-        self.all_feedback(Feedback.abort)
+        self.all_feedback(ErrorFeedback.abort)
 
 
 def the_same(results: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -182,7 +182,7 @@ def test_weight_zero_delivers_no_errors_and_keeps_them(peers: Members, codec: st
     reduce, parts, world = Reducers(peers, codec, feedback=True), gradients(peers.world, 1000), peers.world
     assert reduce.feedback is not None
 
-    def left(rank: int, feedback: list[Feedback]) -> torch.Tensor:
+    def left(rank: int, feedback: list[ErrorFeedback]) -> torch.Tensor:
         values = torch.zeros(1000)
         if (errors := feedback[rank].sent.kept(0)) is not None:
             values += errors
@@ -245,7 +245,7 @@ def test_only_a_committed_sync_leaves_something_behind(peers: Members, codec: st
     assert not torch.equal(second, first)
     assert torch.equal(the_same(reduce(parts, weights)), second)
     reduce.abort()
-    reduce.all_feedback(Feedback.reset)
+    reduce.all_feedback(ErrorFeedback.reset)
     assert torch.equal(the_same(reduce(parts, weights)), first)
 
 
@@ -271,8 +271,8 @@ def test_sums_made_for_others_are_forgotten_with_them(three: Members) -> None:
     reduce, weights = Reducers(three, "int4", feedback=True), some_weights(3)
     parts = gradients(3, 1000)
 
-    def after(change: Callable[[Feedback], None]) -> torch.Tensor:
-        reduce.all_feedback(Feedback.reset)
+    def after(change: Callable[[ErrorFeedback], None]) -> torch.Tensor:
+        reduce.all_feedback(ErrorFeedback.reset)
         reduce(parts, weights)
         reduce.commit()
         reduce.all_feedback(change)
@@ -280,18 +280,18 @@ def test_sums_made_for_others_are_forgotten_with_them(three: Members) -> None:
         reduce.abort()
         return result
 
-    def without_sums(feedback: Feedback) -> None:
+    def without_sums(feedback: ErrorFeedback) -> None:
         feedback.summed.reset()
 
     stayed = after(lambda feedback: None)
-    assert torch.equal(after(Feedback.members_changed), after(without_sums))
-    assert not torch.equal(after(Feedback.members_changed), stayed)
+    assert torch.equal(after(ErrorFeedback.members_changed), after(without_sums))
+    assert not torch.equal(after(ErrorFeedback.members_changed), stayed)
     assert torch.equal(after(lambda feedback: feedback.take_place(*_place(reduce, feedback, three))), stayed)
     # Elsewhere in between, and back at its place: others were there.
     assert torch.equal(after(lambda feedback: feedback.take_place(7, 9)), after(without_sums))
 
 
-def _place(reduce: Reducers, feedback: Feedback, joined: Members) -> tuple[int, int]:
+def _place(reduce: Reducers, feedback: ErrorFeedback, joined: Members) -> tuple[int, int]:
     assert reduce.feedback is not None
     return next(rank for rank, own in enumerate(reduce.feedback) if own is feedback), joined.world
 
@@ -319,14 +319,20 @@ def test_nothing_large_is_allocated_after_the_first_syncs(joined: Members, codec
     parts = gradients(joined.world, numel)
 
     def act(rank: int) -> int:
-        reducer, feedback = Reducer(joined.wires[rank], make_codec(codec)), Feedback()
+        reducer, feedback = Reducer(joined.wires[rank], make_codec(codec)), ErrorFeedback()
         bucket = parts[rank].clone()
         for _ in range(3):
             reduce_in_place(reducer, bucket, weights, feedback=feedback)
             feedback.commit()
         allocations = Allocations()
         with allocations:
-            for decide in (Feedback.commit, Feedback.abort, Feedback.commit, Feedback.reset, Feedback.commit):
+            for decide in (
+                ErrorFeedback.commit,
+                ErrorFeedback.abort,
+                ErrorFeedback.commit,
+                ErrorFeedback.reset,
+                ErrorFeedback.commit,
+            ):
                 reduce_in_place(reducer, bucket, weights, feedback=feedback)
                 decide(feedback)
         return allocations.largest

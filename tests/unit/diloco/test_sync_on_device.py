@@ -11,7 +11,7 @@ from elastic_train.diloco.buckets import Averager
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
-from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
+from elastic_train.diloco.reduce import ErrorFeedback, PeerGroup, Reducer
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.shards import hash_tensors
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
@@ -37,7 +37,7 @@ def synced(wire, place, compression, weights):
     model.register_buffer("bias", torch.ones(7, device=held))
     wire.pin_memory = place != "host"
     fragment = FlatFragment(model, device=anchored, pin_memory=wire.pin_memory)
-    averager, feedback, hashes = Averager(Reducer(wire, make_codec(compression)), BUCKET_BYTES), Feedback(), []
+    averager, feedback, hashes = Averager(Reducer(wire, make_codec(compression)), BUCKET_BYTES), ErrorFeedback(), []
     for _ in range(2):
         for tensor in (*model, model.bias):
             tensor.data -= torch.randn(tensor.shape, generator=own).to(held)
@@ -93,7 +93,7 @@ def subtract_bfloat16():
         model = nn.ParameterList([before.to(held, copy=True)])
         fragment = FlatFragment(model, device=anchored, pin_memory=True, from_rounded=True)
         model[0].data.copy_(after)
-        fragment.pseudo_gradient(out := torch.empty(1000, device=wanted))
+        fragment.write_pseudo_gradient(out := torch.empty(1000, device=wanted))
         assert torch.equal(out.cpu(), before.float() - after.float()), (held, anchored, wanted)
 
 

@@ -41,7 +41,7 @@ class Points:
 
     def __init__(self) -> None:
         self.passed: list[str] = []
-        self.hooks = dataclasses.replace(NOTHING_READ, at_point=self.passed.append)
+        self.hooks = dataclasses.replace(NOTHING_READ, on_fault_point=self.passed.append)
 
 
 def flat(tensors: dict[str, torch.Tensor]) -> list[float]:
@@ -268,7 +268,7 @@ def test_progress_is_asked_for_after_the_quorum(address: str) -> None:
         asked.append(list(points.passed))
         return read.clone()
 
-    hooks = SyncHooks(at_point=points.passed.append, progress=progress, on_state=lambda: None)
+    hooks = SyncHooks(on_fault_point=points.passed.append, progress=progress, on_state=lambda: None)
     with member(address, modules(parameters, 1), torch.optim.SGD(parameters), hooks=hooks) as seat:
         outcome = seat.engine.sync()
 

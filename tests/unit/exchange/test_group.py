@@ -33,7 +33,7 @@ from elastic_train.exchange.libraries import accelerator_library, with_spare
 from elastic_train.exchange.prepared import PreparedState
 from elastic_train.exchange.store import open_store
 from scripts.testbed import nccl_like
-from tests.support.programs import finished, running
+from tests.support.programs import run_program, running
 from tests.support.waiting import wait_until
 
 CPU = torch.device("cpu")
@@ -458,7 +458,7 @@ def test_a_torch_that_refuses_to_make_a_reconfigurable_group_gets_the_fallback(m
 @pytest.mark.skipif(bool(torch.version.hip), reason="torch for ROCm refuses these options")
 def test_nccl2_takes_the_options_that_it_is_given():
     # The process skips the group's destructor, which needs a driver.
-    done = finished(
+    done = run_program(
         "import datetime, os, torch.distributed as dist; from elastic_train.exchange import nccl; "
         "group = nccl._nccl2(dist.HashStore(), 0, 1, datetime.timedelta(seconds=1)); "
         "print(group.supports_reconfigure, flush=True); os._exit(0)"

@@ -2,7 +2,7 @@
 
 import signal
 
-from tests.support.programs import finished
+from tests.support.programs import run_program
 
 TORCHFT_GROUP = """
 import contextlib, os, threading, torch, torch.distributed as dist
@@ -26,7 +26,7 @@ group = groups[0]
 
 
 def outcome(program):
-    return finished(TORCHFT_GROUP + program, environ={"GLOO_SOCKET_IFNAME": "lo"})
+    return run_program(TORCHFT_GROUP + program, environ={"GLOO_SOCKET_IFNAME": "lo"})
 
 
 def test_a_missing_member_ends_the_survivor_in_spite_of_its_abort():

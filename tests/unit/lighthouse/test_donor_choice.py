@@ -246,8 +246,8 @@ def test_a_donor_is_never_dead_nor_the_joiner(actions: list[tuple[str, int, int]
         assert answers[0] == answers[1]
         for donor_slot, donor_incarnation in answers[0]:
             assert donor_slot != slot
-            assert not registry.roll.is_dead(donor_slot, donor_incarnation)
-            assert registry.roll.peers[donor_slot].incarnation == donor_incarnation
+            assert not registry.membership.is_dead(donor_slot, donor_incarnation)
+            assert registry.membership.peers[donor_slot].incarnation == donor_incarnation
 
 
 def act(registry: Registry, what: str, slot: int, incarnation: int, outer_step: int) -> list[Member]:
@@ -264,5 +264,5 @@ def act(registry: Registry, what: str, slot: int, incarnation: int, outer_step: 
             case _:
                 registry.taken(slot, incarnation)
     except IncarnationEnded:
-        assert registry.roll.is_dead(slot, incarnation)
+        assert registry.membership.is_dead(slot, incarnation)
     return []

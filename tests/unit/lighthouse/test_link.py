@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.lighthouse import link
-from elastic_train.lighthouse.bulletin import Bulletin
+from elastic_train.lighthouse.bulletin import VersionedState
 from elastic_train.lighthouse.link import LinkEnd, encode
 from elastic_train.lighthouse.members import (
     Changes,
@@ -65,16 +65,16 @@ def test_all_ranks_share_one_connection_and_get_changes_without_asking(keep):
     ranks = [keep(RegistryClient(mirror.url, TOKEN, tls=tls)) for _ in range(8)]
     assert ranks[0].register(0, 0, RANKS)
     first = connections_to(registry.url)
-    assert all(rank.refresh(WAIT_S) and 0 in rank.known.peers for rank in ranks)
+    assert all(rank.refresh(WAIT_S) and 0 in rank.membership.peers for rank in ranks)
     assert connections_to(registry.url) == first
     assert len(first) == 1
 
     other = keep(RegistryClient(registry.url, TOKEN, tls=tls))
     other.register(1, 0, RANKS)
     other.report_progress(1, AT_SYNC)
-    wait_until(lambda: all(rank.bulletin.progress == {1: AT_SYNC} for rank in ranks))
-    other.ended(1, 0)
-    wait_until(lambda: all(rank.known.is_dead(1, 0) and not rank.bulletin.progress for rank in ranks))
+    wait_until(lambda: all(rank.state.progress == {1: AT_SYNC} for rank in ranks))
+    other.report_ended(1, 0)
+    wait_until(lambda: all(rank.membership.is_dead(1, 0) and not rank.state.progress for rank in ranks))
     with pytest.raises(RegistrationRefused, match="409"):
         ranks[0].register(1, 0, RANKS)
 
@@ -88,16 +88,16 @@ def test_a_new_registry_gets_what_it_lacks_without_a_request_of_the_ranks(keep):
     rank.report_progress(0, AT_SYNC)
     rank.report_readiness(0, PLANNING)
     assert not rank.refresh(WAIT_S)
-    assert not mirror.client.ended(5, 1)
+    assert not mirror.client.report_ended(5, 1)
 
     keep(RegistryServer(HOST, port_of(registry.url), TOKEN))
     newcomer = keep(RegistryClient(registry.url, TOKEN))
-    wait_until(lambda: newcomer.bulletin.progress == {0: AT_SYNC} and newcomer.known.ended == {5: 1})
-    wait_until(lambda: newcomer.bulletin.readiness == {0: PLANNING})
+    wait_until(lambda: newcomer.state.progress == {0: AT_SYNC} and newcomer.membership.ended == {5: 1})
+    wait_until(lambda: newcomer.state.readiness == {0: PLANNING})
 
 
 def test_readiness_counts_until_a_later_report_or_the_end_of_its_incarnation():
-    bulletin, successor = Bulletin(), Readiness(incarnation=1, number=1, stage=JoinStage.BUILDING)
+    bulletin, successor = VersionedState(), Readiness(incarnation=1, number=1, stage=JoinStage.BUILDING)
     for report in (PLANNING, Readiness(incarnation=0, number=1, stage=JoinStage.WAITING)):
         bulletin.apply(Changes(readiness={0: report}))
     assert bulletin.readiness == {0: PLANNING}
@@ -111,12 +111,12 @@ def test_readiness_counts_until_a_later_report_or_the_end_of_its_incarnation():
 def test_a_vacancy_costs_a_request_only_if_it_is_a_members_and_is_confirmed(keep, monkeypatch):
     registry = keep(RegistryServer(HOST, 0, TOKEN))
     client = keep(RegistryClient(registry.url, TOKEN))
-    client.ended(7, 0)
-    assert client.vacant({1, 7}) == {7}
+    client.report_ended(7, 0)
+    assert client.fetch_vacant_slots({1, 7}) == {7}
     registry.close()
-    assert client.vacant({1, 7}) == set()
+    assert client.fetch_vacant_slots({1, 7}) == set()
     monkeypatch.delattr(RegistryClient, "send")
-    assert client.vacant({1, 2}) == set()
+    assert client.fetch_vacant_slots({1, 2}) == set()
 
 
 def test_a_connection_that_has_gone_silent_is_replaced(keep, monkeypatch):
@@ -176,7 +176,7 @@ CHANGES = st.builds(
 @fuzz()
 @given(st.lists(st.tuples(CHANGES, st.booleans())))
 def test_the_changes_add_up_to_the_whole_however_many_are_sent_at_once(steps):
-    original, copy, version = Bulletin(), Bulletin(), 0
+    original, copy, version = VersionedState(), VersionedState(), 0
     for changes, is_sent in steps:
         original.apply(changes)
         if is_sent:
@@ -188,7 +188,7 @@ def test_the_changes_add_up_to_the_whole_however_many_are_sent_at_once(steps):
 
 
 def test_a_change_names_only_its_own_slot():
-    bulletin = Bulletin(Membership(peers=dict.fromkeys(range(100), PeerEntry(incarnation=0, addresses=RANKS))))
+    bulletin = VersionedState(Membership(peers=dict.fromkeys(range(100), PeerEntry(incarnation=0, addresses=RANKS))))
     version, change = bulletin.version, Changes(membership=Membership(ended={4: 0}), progress={9: AT_SYNC})
     bulletin.apply(change)
     assert bulletin.since(version)[1] == change
@@ -206,7 +206,7 @@ def test_a_change_names_only_its_own_slot():
 )
 def test_changes_are_usable_or_refused(value):
     with suppress(ValueError):
-        Bulletin().apply(Changes.from_json(value))
+        VersionedState().apply(Changes.from_json(value))
 
 
 @fuzz()

@@ -10,12 +10,12 @@ def test_a_line_at_first_then_one_a_minute_and_one_at_the_end(caplog: pytest.Log
     clock = ManualClock()
     outage = OutageLogger("it", logging.getLogger("outage"), clock)
     caplog.set_level(logging.INFO)
-    outage.is_over()
+    outage.record_success()
     for _ in range(700):
-        outage.goes_on("refused")
+        outage.record_failure("refused")
         clock.advance(0.2)
-    outage.is_over()
-    outage.is_over()
+    outage.record_success()
+    outage.record_success()
     assert caplog.messages == [
         "it does not answer; retrying: refused",
         "it has not answered for 60 s: refused",

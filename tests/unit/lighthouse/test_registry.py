@@ -39,7 +39,7 @@ def test_the_dead_cannot_register() -> None:
     registry.register(0, entry(2))
     with pytest.raises(IncarnationEnded):
         registry.register(0, entry(1))
-    assert registry.roll.peers == {0: entry(2)}
+    assert registry.membership.peers == {0: entry(2)}
 
 
 def test_nothing_is_lost_when_several_register_at_once() -> None:
@@ -56,7 +56,7 @@ def test_nothing_is_lost_when_several_register_at_once() -> None:
         thread.start()
     for thread in threads:
         thread.join()
-    assert registry.roll.ended == dict.fromkeys(range(8), 49)
+    assert registry.membership.ended == dict.fromkeys(range(8), 49)
 
 
 def test_replicas_find_each_other(server: RegistryServer, directory: RegistryClient) -> None:
@@ -64,69 +64,69 @@ def test_replicas_find_each_other(server: RegistryServer, directory: RegistryCli
     directory.register(0, 0, RANKS)
     other.register(1, 4, RANKS[:1])
     expected = {0: entry(0), 1: PeerEntry(incarnation=4, addresses=RANKS[:1])}
-    assert directory.peers() == other.peers() == expected
+    assert directory.fetch_peers() == other.fetch_peers() == expected
 
 
 def test_an_end_reaches_every_client(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 2, RANKS)
-    assert not directory.roll().is_dead(0, 2)
-    assert directory.roll().is_dead(0, 1)
-    assert RegistryClient(server.url, TOKEN).ended(0, 2)
-    assert directory.roll().is_dead(0, 2)
-    assert directory.peers() == {}
+    assert not directory.fetch_membership().is_dead(0, 2)
+    assert directory.fetch_membership().is_dead(0, 1)
+    assert RegistryClient(server.url, TOKEN).report_ended(0, 2)
+    assert directory.fetch_membership().is_dead(0, 2)
+    assert directory.fetch_peers() == {}
 
 
 def test_the_retired_stay_in_the_order_in_which_they_were_told() -> None:
     registry = Registry()
     for slot in (3, 1, 3, 2):
         registry.retired(slot)
-    assert registry.roll.retired == (3, 1, 2)
+    assert registry.membership.retired == (3, 1, 2)
 
 
 def test_a_newer_incarnation_proves_that_the_older_is_gone(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 2, RANKS)
     RegistryClient(server.url, TOKEN).register(0, 3, RANKS)
-    assert directory.roll().is_dead(0, 2)
-    assert not directory.roll().is_dead(0, 3)
+    assert directory.fetch_membership().is_dead(0, 2)
+    assert not directory.fetch_membership().is_dead(0, 3)
 
 
 def test_an_unknown_replica_is_not_dead(directory: RegistryClient) -> None:
-    assert not directory.roll().is_dead(5, 0)
+    assert not directory.fetch_membership().is_dead(5, 0)
 
 
 def test_what_was_known_holds_while_the_registry_is_away(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 1, RANKS)
     directory.register(1, 0, RANKS)
-    directory.ended(1, 0)
+    directory.report_ended(1, 0)
     server.close()
-    assert directory.peers() == {0: entry(1)}
-    assert directory.roll().is_dead(1, 0)
-    assert not directory.roll().is_dead(0, 1)
-    assert not directory.ended(0, 1)
+    assert directory.fetch_peers() == {0: entry(1)}
+    assert directory.fetch_membership().is_dead(1, 0)
+    assert not directory.fetch_membership().is_dead(0, 1)
+    assert not directory.report_ended(0, 1)
     directory.register(0, 1, RANKS)
 
 
 def test_a_registry_that_starts_anew_revives_no_replica(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 1, RANKS)
-    directory.ended(1, 0)
+    directory.report_ended(1, 0)
     port = int(server.url.rpartition(":")[2])
     server.close()
     successor = RegistryServer("127.0.0.1", port, TOKEN)
     try:
-        assert directory.roll().ended == {1: 0}
-        assert directory.peers() == {0: entry(1)}
-        assert RegistryClient(server.url, TOKEN).roll().ended == {1: 0}
+        assert directory.fetch_membership().ended == {1: 0}
+        assert directory.fetch_peers() == {0: entry(1)}
+        assert RegistryClient(server.url, TOKEN).fetch_membership().ended == {1: 0}
     finally:
         successor.close()
 
 
 def test_one_that_was_given_what_is_known_says_it_from_the_beginning() -> None:
     roll = Membership(peers={0: entry(1)}, ended={0: 0, 2: 5}, retired=(3, 2))
-    server = RegistryServer("127.0.0.1", 0, TOKEN, roll=roll)
+    server = RegistryServer("127.0.0.1", 0, TOKEN, membership=roll)
     try:
         newcomer = RegistryClient(server.url, TOKEN)
-        assert newcomer.roll() == roll
-        assert newcomer.roll().is_dead(2, 5)
+        assert newcomer.fetch_membership() == roll
+        assert newcomer.fetch_membership().is_dead(2, 5)
         with pytest.raises(RegistrationRefused):
             newcomer.register(2, 5, RANKS)
     finally:
@@ -135,33 +135,35 @@ def test_one_that_was_given_what_is_known_says_it_from_the_beginning() -> None:
 
 def test_one_that_starts_anew_is_told_again_by_its_clients(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 1, RANKS)
-    directory.ended(1, 0)
+    directory.report_ended(1, 0)
     for slot in (3, 2):
-        directory.retired(slot)
+        directory.report_retired(slot)
     port = int(server.url.rpartition(":")[2])
     server.close()
     assert not directory.refresh()
-    assert not directory.ended(1, 4)
+    assert not directory.report_ended(1, 4)
     successor = RegistryServer("127.0.0.1", port, TOKEN)
     try:
         assert directory.refresh()
-        assert RegistryClient(server.url, TOKEN).roll() == Membership(peers={0: entry(1)}, ended={1: 4}, retired=(3, 2))
+        assert RegistryClient(server.url, TOKEN).fetch_membership() == Membership(
+            peers={0: entry(1)}, ended={1: 4}, retired=(3, 2)
+        )
     finally:
         successor.close()
 
 
 def test_an_end_is_kept_locally_if_its_report_fails(server: RegistryServer, directory: RegistryClient) -> None:
     server.close()
-    assert not directory.ended(1, 0)
-    assert directory.roll().is_dead(1, 0)
-    assert not directory.roll().is_dead(1, 1)
+    assert not directory.report_ended(1, 0)
+    assert directory.fetch_membership().is_dead(1, 0)
+    assert not directory.fetch_membership().is_dead(1, 1)
 
 
 def test_a_replica_that_cannot_register_learns_why(server: RegistryServer) -> None:
     with pytest.raises(RegistrationRefused, match=r"replica 0 could not be registered: .*401"):
         RegistryClient(server.url, "another").register(0, 0, RANKS)
     directory = RegistryClient(server.url, TOKEN)
-    directory.ended(0, 3)
+    directory.report_ended(0, 3)
     with pytest.raises(RegistrationRefused, match="409 incarnation 3 of replica 0 has ended"):
         directory.register(0, 3, RANKS)
     server.close()
@@ -175,12 +177,12 @@ def test_a_registry_that_is_away_is_a_line_and_not_a_flood(
     port = int(server.url.rpartition(":")[2])
     server.close()
     for _ in range(20):
-        directory.roll()
-        directory.donors(0, 0, "a", at_least=0, count=1)
+        directory.fetch_membership()
+        directory.request_donors(0, 0, "a", at_least=0, count=1)
     successor = RegistryServer("127.0.0.1", port, TOKEN)
     try:
         for _ in range(3):
-            directory.roll()
+            directory.fetch_membership()
     finally:
         successor.close()
     told = [record.getMessage() for record in caplog.records if record.name.endswith("registry_client")]
@@ -197,7 +199,7 @@ def test_without_the_token_nothing_is_told_or_taken(
     body = None if target == "/roll" else {"slot": 0, "incarnation": 0, "addresses": []}
     with pytest.raises(RequestFailed, match="401"):
         request_json(server.url, target, "another", timeout_s=TIMEOUT_S, body=body)
-    assert directory.roll().to_json() == {"peers": {}, "ended": {}, "retired": ()}
+    assert directory.fetch_membership().to_json() == {"peers": {}, "ended": {}, "retired": ()}
 
 
 @pytest.mark.parametrize(
@@ -218,7 +220,7 @@ def test_without_the_token_nothing_is_told_or_taken(
 def test_what_makes_no_sense_is_refused(server: RegistryServer, directory: RegistryClient, body: Any) -> None:
     with pytest.raises(RequestFailed):
         request_json(server.url, "/register", TOKEN, timeout_s=TIMEOUT_S, body=body)
-    assert directory.peers() == {}
+    assert directory.fetch_peers() == {}
 
 
 def test_there_is_nothing_else(server: RegistryServer) -> None:

@@ -27,7 +27,7 @@ def directory(server: RegistryServer) -> RegistryClient:
 
 
 def hold(directory: RegistryClient, slot: int, outer_step: int, incarnation: int = 0) -> None:
-    directory.held(slot, incarnation, outer_step=outer_step, state_hash=HASH, host="a")
+    directory.report_state(slot, incarnation, outer_step=outer_step, state_hash=HASH, host="a")
 
 
 def slots(found: DonorList | None) -> list[int]:
@@ -47,8 +47,8 @@ def test_a_joiner_gets_the_donors_with_the_newest_state(directory: RegistryClien
         hold(directory, slot, slot + 4, incarnation=2)
     donor = ListedDonor(slot=1, incarnation=2, addresses=RANKS)
     expected = DonorList(outer_step=5, state_hash=HASH, donors=(donor,))
-    assert directory.donors(3, 0, "b", at_least=0, count=2) == expected
-    assert directory.donors(3, 0, "b", at_least=6, count=2) == DonorList()
+    assert directory.request_donors(3, 0, "b", at_least=0, count=2) == expected
+    assert directory.request_donors(3, 0, "b", at_least=6, count=2) == DonorList()
 
 
 def test_a_joiner_can_restrict_its_donors(directory: RegistryClient) -> None:
@@ -56,9 +56,9 @@ def test_a_joiner_can_restrict_its_donors(directory: RegistryClient) -> None:
         directory.register(slot, 0, RANKS)
         hold(directory, slot, 4)
         hold(directory, slot, 5)
-    assert slots(directory.donors(2, 0, "a", at_least=0, count=2, avoid={(3, 0)})) == [0, 1]
-    assert slots(directory.donors(2, 0, "a", at_least=0, count=4, among={1, 2})) == [1]
-    replaced = directory.donors(2, 0, "a", at_least=4, at_most=4, count=1)
+    assert slots(directory.request_donors(2, 0, "a", at_least=0, count=2, avoid={(3, 0)})) == [0, 1]
+    assert slots(directory.request_donors(2, 0, "a", at_least=0, count=4, among={1, 2})) == [1]
+    replaced = directory.request_donors(2, 0, "a", at_least=4, at_most=4, count=1)
     assert replaced is not None
     assert replaced.outer_step == 4
 
@@ -67,35 +67,35 @@ def test_joiners_are_sent_to_different_donors_until_they_are_done(directory: Reg
     for slot in (0, 1):
         directory.register(slot, 0, RANKS)
         hold(directory, slot, 4)
-    asked = [slots(directory.donors(joiner, 0, "a", at_least=0, count=1)) for joiner in (2, 3)]
+    asked = [slots(directory.request_donors(joiner, 0, "a", at_least=0, count=1)) for joiner in (2, 3)]
     assert asked == [[0], [1]]
-    directory.taken(3, 0)
-    assert slots(directory.donors(4, 0, "a", at_least=0, count=1)) == [1]
+    directory.release_donors(3, 0)
+    assert slots(directory.request_donors(4, 0, "a", at_least=0, count=1)) == [1]
 
 
 def test_the_dead_neither_give_nor_take(directory: RegistryClient) -> None:
     directory.register(0, 0, RANKS)
     hold(directory, 0, 4)
-    directory.ended(0, 0)
+    directory.report_ended(0, 0)
     hold(directory, 0, 5)
-    assert directory.donors(1, 0, "a", at_least=0, count=1) == DonorList()
-    assert directory.donors(0, 0, "a", at_least=0, count=1) is None
+    assert directory.request_donors(1, 0, "a", at_least=0, count=1) == DonorList()
+    assert directory.request_donors(0, 0, "a", at_least=0, count=1) is None
 
 
 def test_no_client_waits_for_a_registry_that_is_away(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 0, RANKS)
     server.close()
     hold(directory, 0, 4)
-    directory.taken(0, 0)
-    assert directory.donors(1, 0, "a", at_least=0, count=1) is None
-    assert not directory.retired(2)
+    directory.release_donors(0, 0)
+    assert directory.request_donors(1, 0, "a", at_least=0, count=1) is None
+    assert not directory.report_retired(2)
 
 
 def test_every_client_learns_of_the_retired_in_one_order(server: RegistryServer, directory: RegistryClient) -> None:
     other = RegistryClient(server.url, TOKEN)
     for teller, slot in ((directory, 3), (other, 1), (directory, 3)):
-        assert teller.retired(slot)
-    assert directory.roll().retired == other.roll().retired == (3, 1)
+        assert teller.report_retired(slot)
+    assert directory.fetch_membership().retired == other.fetch_membership().retired == (3, 1)
 
 
 def test_a_registry_that_starts_anew_learns_again_what_is_held(
@@ -103,27 +103,27 @@ def test_a_registry_that_starts_anew_learns_again_what_is_held(
 ) -> None:
     directory.register(0, 1, RANKS)
     hold(directory, 0, 4, incarnation=1)
-    directory.retired(3)
-    directory.retired(2)
+    directory.report_retired(3)
+    directory.report_retired(2)
     with_nothing = successor_of(server)
     try:
         fresh = RegistryClient(with_nothing.url, TOKEN)
-        assert fresh.donors(1, 0, "a", at_least=0, count=1) == DonorList()
+        assert fresh.request_donors(1, 0, "a", at_least=0, count=1) == DonorList()
         hold(directory, 0, 5, incarnation=1)
-        found = fresh.donors(1, 0, "a", at_least=0, count=1)
+        found = fresh.request_donors(1, 0, "a", at_least=0, count=1)
         assert found is not None
         assert [donor.addresses for donor in found.donors] == [RANKS]
-        assert fresh.roll().retired == (3, 2)
+        assert fresh.fetch_membership().retired == (3, 2)
     finally:
         with_nothing.close()
 
 
 def test_the_order_of_the_retired_outlives_the_registry(server: RegistryServer, directory: RegistryClient) -> None:
-    directory.retired(3)
+    directory.report_retired(3)
     with_nothing = successor_of(server)
     try:
-        assert directory.retired(1)
-        assert RegistryClient(with_nothing.url, TOKEN).roll().retired == (3, 1)
+        assert directory.report_retired(1)
+        assert RegistryClient(with_nothing.url, TOKEN).fetch_membership().retired == (3, 1)
     finally:
         with_nothing.close()
 
@@ -164,7 +164,7 @@ def test_what_makes_no_sense_is_refused(server: RegistryServer, target: str, bod
 def test_without_the_token_nothing_is_told_or_taken(server: RegistryServer, target: str) -> None:
     with pytest.raises(RequestFailed, match="401"):
         request_json(server.url, target, "another", timeout_s=TIMEOUT_S, body={**GOOD_WISH, **GOOD_STATE})
-    assert RegistryClient(server.url, TOKEN).roll().retired == ()
+    assert RegistryClient(server.url, TOKEN).fetch_membership().retired == ()
 
 
 @pytest.mark.parametrize(

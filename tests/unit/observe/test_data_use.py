@@ -45,7 +45,7 @@ MIXTURE = '[[training.sources]]\ndataset = "a/web"\nweight = {}\n[[training.sour
 
 def resumed(folder: Path, log: list[Record], outer_step: int) -> list[Record]:
     """The first events of a run that goes on from `log`, as a reader gets them."""
-    earlier, _ = lineage.led_to(RunState.of(log), outer_step)
+    earlier, _ = lineage.history_until(RunState.of(log), outer_step)
     went_on = event(0.0, "run_resumed", outer_step=outer_step, inner_step=20 * outer_step, **earlier.as_fields())
     return read_all(folder_of(folder, [STARTED, went_on]) / "events.jsonl")
 

@@ -319,10 +319,10 @@ def test_a_drain_says_when_the_replica_leaves(within_s: float, when: str) -> Non
 def test_progress_of_the_preparation_takes_one_line() -> None:
     clock = ManualClock(START)
     view = LiveView(console=terminal(), clock=clock)
-    view.progress("data: 1 %")
-    view.progress("data: 2 % " + "of a long name " * 20)
+    view.show_progress("data: 1 %")
+    view.show_progress("data: 2 % " + "of a long name " * 20)
     view.start()
-    view.progress("hosts: 1 of 2")
+    view.show_progress("hosts: 1 of 2")
     assert "hosts: 1 of 2" in frame(view)
     view.on_event(events()[0])
     assert "hosts: 1 of 2" not in frame(view)
@@ -337,6 +337,6 @@ def test_progress_elsewhere_is_a_line_every_few_seconds() -> None:
     clock = ManualClock(START)
     view = LiveView(console=plain_console(), clock=clock)
     for percent in range(11):
-        view.progress(f"data: {percent} % of a text that is longer than the console")
+        view.show_progress(f"data: {percent} % of a text that is longer than the console")
         clock.advance(1.0)
     assert [line.split()[2] for line in output(view.console).splitlines()] == ["0", "5", "10"]

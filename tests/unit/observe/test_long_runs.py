@@ -33,7 +33,7 @@ from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.live import watch
 from elastic_train.observe.report import page
 from elastic_train.observe.report.figures import figures_of
-from elastic_train.run_log import RunLog, after_events
+from elastic_train.run_log import RunLog, read_events_state
 from elastic_train.run_state import RunState
 from scripts.testbed.long_log import INTERVAL_S, SYNC_EVERY, LongLog
 from tests.support import walkthrough
@@ -73,8 +73,8 @@ def shown(run_dir: Path) -> list[str]:
     """Return all that status, dashboard, report and a resume take from the log."""
     page_state = PageState(run_dir, CLOCK)
     page_state.read()
-    page_state.news()
-    resumed = after_events(run_dir, RunState)
+    page_state.take_changes()
+    resumed = read_events_state(run_dir, RunState)
     views = (
         status.as_dict(status.read_run_state(run_dir), None),
         page_state.whole(),
@@ -139,7 +139,7 @@ def finished(run_dir: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "read", [status.read_run_state, RunHistory.of, lambda run_dir: after_events(run_dir, RunState), finished]
+    "read", [status.read_run_state, RunHistory.of, lambda run_dir: read_events_state(run_dir, RunState), finished]
 )
 def test_a_reader_reads_only_the_tail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, read: Any) -> None:
     written(tmp_path / "run")
@@ -239,7 +239,7 @@ def test_thinning_keeps_totals_and_extremes(
     assert active(thinned) == active(whole)
     if not back_to:
         assert numbers(asdict(figures_of(thinned))) == pytest.approx(numbers(asdict(figures_of(whole))), abs=1e-3)
-        assert mine.learning.from_the_start(0) == exact.learning.from_the_start(0)
+        assert mine.learning.full_history(0) == exact.learning.full_history(0)
     for end in (min, max):
         for name in ("loss", "wait_s", "bytes"):
             assert len({end(getattr(commit, name) for commit in each.commits) for each in (thinned, whole)}) == 1
@@ -268,7 +268,7 @@ def test_a_page_gets_the_extremes_however_rarely_it_is_told(tmp_path: Path, ever
     for first in range(2, 152, every):
         log.extend(tmp_path, range(first, first + every))
         page_state.read()
-        messages += page_state.news().get("happenings", [])
+        messages += page_state.take_changes().get("happenings", [])
     logged = [record["grad_norm"] for record in read_all(tmp_path / "metrics.jsonl")]
     drawn = [value for row in page_state.whole()["grad_norm"]["rows"] for value in row[1:] if value is not None]
     assert (min(drawn), max(drawn)) == (min(logged), max(logged))

@@ -166,7 +166,7 @@ def test_control_characters_are_never_passed_on(tmp_path: Path, is_over: bool) -
         for each in log:
             view.on_event(each)
         view.say(HOSTILE)
-        view.progress(HOSTILE)
+        view.show_progress(HOSTILE)
         console.print(view.render())
     for text in (written_to(console), on_console(folder), on_report(folder)):
         assert "abc?2J" in text

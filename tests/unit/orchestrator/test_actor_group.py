@@ -104,7 +104,7 @@ class Scene:
             joining=True,
             lighthouse="http://127.0.0.1:1",
             hosts=tuple("ab"[:hosts]),
-            fired=frozenset(),
+            fired_faults=frozenset(),
         )
 
     async def started(self) -> None:

@@ -152,10 +152,10 @@ def test_a_worker_gives_its_token_to_no_other_controller():
         process = await worker_of(rendezvous, Authority())
         _, errors = await asyncio.wait_for(process.communicate(), TIMEOUT_S)
         rendezvous.close()
-        return process.returncode, errors.decode(), job.callers
+        return process.returncode, errors.decode(), job.workers
 
-    code, errors, callers = asyncio.run(scene())
-    assert (code, callers) == (1, [])
+    code, errors, workers = asyncio.run(scene())
+    assert (code, workers) == (1, [])
     assert "is not this run's controller" in errors
 
 

@@ -13,14 +13,14 @@ from elastic_train import cli
 from elastic_train.cli import train_commands
 from elastic_train.config import CheckpointConfig, RunConfig, SchedulerConfig, to_toml
 from elastic_train.config.slurm_schema import SlurmConfig
-from elastic_train.orchestrator.resume import with_own_checkpoints
+from elastic_train.orchestrator.resume import claim_checkpoint_folder
 from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
-from elastic_train.orchestrator.submit import TimeLimit, next_job_run, queue_again
+from elastic_train.orchestrator.submit import TimeLimit, next_job_run, requeue
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish, staging_folder, step_folders, step_in_name
 
-FACTS = CheckpointInfo(step=20, outer_step=1, state_hash="a", whole=True, origin={})
+FACTS = CheckpointInfo(step=20, outer_step=1, state_hash="a", full=True, origin={})
 
 
 def lived(folder: Path) -> Path:
@@ -29,10 +29,10 @@ def lived(folder: Path) -> Path:
     return folder
 
 
-def saved(run_dir: Path, facts: CheckpointInfo = FACTS, keep: int = 0) -> None:
+def saved(run_dir: Path, info: CheckpointInfo = FACTS, keep: int = 0) -> None:
     staging = run_dir / "checkpoint" / "staging"
     staging.mkdir(parents=True)
-    finish(staging, facts, keep=keep, earlier=earlier_checkpoint_folders(run_dir))
+    finish(staging, info, keep=keep, earlier=earlier_checkpoint_folders(run_dir))
 
 
 def begun(first: Path, resume: Path | None = None) -> Path:
@@ -64,7 +64,7 @@ def test_each_life_has_a_folder_and_goes_on_from_the_newest_snapshot(tmp_path: P
     assert upcoming(first, given) == ("run-2", first)
     # One that ended before its first checkpoint, and one that left nothing but parameters.
     begun(first)
-    saved(begun(first), replace(FACTS, whole=False))
+    saved(begun(first), replace(FACTS, full=False))
     assert upcoming(first, given) == ("run-4", first)
 
 
@@ -91,7 +91,7 @@ def test_the_latest_k_stay_over_all_runs_of_the_job(tmp_path: Path) -> None:
 
 def test_weights_alone_never_replace_the_only_resumable_checkpoint(tmp_path: Path) -> None:
     saved(begun(tmp_path / "run"), keep=1)
-    saved(begun(tmp_path / "run"), replace(FACTS, step=40, whole=False), keep=1)
+    saved(begun(tmp_path / "run"), replace(FACTS, step=40, full=False), keep=1)
     assert steps_below(tmp_path) == {"run": [20], "run-2": [40]}
 
 
@@ -109,7 +109,7 @@ def begun_in(shared: Path, first: Path) -> tuple[Path, Path]:
     """Begin a job's next run with an absolute checkpoint.folder. Return its folder and that of its checkpoints."""
     job_run = next_job_run(first, None, str(shared))
     config = RunConfig(checkpoint=CheckpointConfig(folder=str(shared)))
-    config, _ = with_own_checkpoints(config, lived(job_run.run_dir), job_run.resume, job_run.job)
+    config, _ = claim_checkpoint_folder(config, lived(job_run.run_dir), job_run.resume, job_run.job)
     job_run.job.write(job_run.run_dir)
     (job_run.run_dir / "config.toml").write_text(to_toml(config))
     return job_run.run_dir, Path(config.checkpoint.folder)
@@ -247,19 +247,19 @@ def test_it_is_queued_again_only_if_it_can_go_on(tmp_path: Path, monkeypatch) ->
     once = RunConfig(scheduler=SchedulerConfig(kind="slurm", slurm=SlurmConfig(controller_requeue=False)))
     life = next_job_run(tmp_path / "run", None, "checkpoint")
     lived(life.run_dir)
-    assert "there is no checkpoint" in queue_again(RunConfig(), life)
+    assert "there is no checkpoint" in requeue(RunConfig(), life)
     saved(life.run_dir)
-    assert "controller_requeue = false" in queue_again(once, life)
+    assert "controller_requeue = false" in requeue(once, life)
     assert queued == []
-    assert "is queued again" in queue_again(RunConfig(), life)
-    assert "is queued again" in queue_again(RunConfig(), next_job_run(life.run_dir, None, "checkpoint"))
+    assert "is queued again" in requeue(RunConfig(), life)
+    assert "is queued again" in requeue(RunConfig(), next_job_run(life.run_dir, None, "checkpoint"))
     assert queued == ["5", "5"]
 
     def refuse(job: str) -> None:
         raise JobRefused("Requested operation is presently disabled")
 
     monkeypatch.setattr(slurm_commands, "requeue", refuse)
-    assert queue_again(RunConfig(), life) == "the job is not queued again: Requested operation is presently disabled"
+    assert requeue(RunConfig(), life) == "the job is not queued again: Requested operation is presently disabled"
 
 
 @pytest.mark.parametrize(

@@ -67,8 +67,8 @@ class Scene:
     def __init__(
         self, folder: Path, *outer_steps: int, config: RunConfig = CONFIG, began_at: int | None = None
     ) -> None:
-        facts = CheckpointInfo(step=0, outer_step=began_at or 0, state_hash="", whole=True, origin={})
-        checkpoint = None if began_at is None else Checkpoint(path=folder, facts=facts)
+        info = CheckpointInfo(step=0, outer_step=began_at or 0, state_hash="", full=True, origin={})
+        checkpoint = None if began_at is None else Checkpoint(path=folder, info=info)
         self.events = folder / "events.jsonl"
         self.run = context_in(
             folder, config=config, run_attempt=RunAttempt(barrier=StartBarrier(len(outer_steps)), checkpoint=checkpoint)

@@ -156,7 +156,7 @@ def test_a_job_outlasts_an_outage(address, start_lighthouse):
 def test_a_run_starts_nothing(address, tmp_path, monkeypatch):
     monkeypatch.setattr(addresses, "_PATIENCE_S", 0.0)
     monkeypatch.setattr(run, "serving_if_slow", nullcontext)
-    monkeypatch.setattr(run, "settle_temporary_folder", str)
+    monkeypatch.setattr(run, "choose_temporary_folder", str)
     config = load_config(TINY, {}, {"TORCHFT_LIGHTHOUSE": address}).config
 
     with pytest.raises(EnvironmentProblem, match="refuses connections"):

@@ -3,9 +3,9 @@
 import subprocess
 import sys
 
-from elastic_train.orchestrator.fork_supervisor import OF_RANKS
+from elastic_train.orchestrator.fork_supervisor import RANK_MODULES
 
 
 def test_the_preloaded_modules_do_not_import_monarch() -> None:
-    program = f"import sys, {', '.join(OF_RANKS)}; assert 'monarch' not in sys.modules"
+    program = f"import sys, {', '.join(RANK_MODULES)}; assert 'monarch' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -18,7 +18,7 @@ from elastic_train.config import ConfigError, EnvironmentProblem, load_config, t
 from elastic_train.data.position import PositionTable
 from elastic_train.orchestrator.checkpoint_history import leading_to, listed, resumed_run
 from elastic_train.orchestrator.restore import last_checkpoint
-from elastic_train.orchestrator.resume import find_checkpoint, resumption, with_own_checkpoints
+from elastic_train.orchestrator.resume import claim_checkpoint_folder, find_checkpoint, resumption
 from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.replica.checkpoint.storage import (
     CheckpointInfo,
@@ -81,7 +81,7 @@ def ran(tmp_path, config):
             origin = training_identity(config)
             finish(
                 staging,
-                CheckpointInfo(step=step, outer_step=step // 10, state_hash="", whole=True, origin=origin),
+                CheckpointInfo(step=step, outer_step=step // 10, state_hash="", full=True, origin=origin),
                 keep=0,
             )
         return run
@@ -230,15 +230,15 @@ def test_a_longer_run_is_told_its_learning_rate(ran, config):
 
 def test_runs_with_one_absolute_folder_get_their_own_below_it(ran, config, tmp_path):
     shared = changed(config, "checkpoint", folder=str(tmp_path / "scratch"))
-    assert with_own_checkpoints(shared, tmp_path / "first", None) == (shared, [])
+    assert claim_checkpoint_folder(shared, tmp_path / "first", None) == (shared, [])
     first = ran("first", [10, 20], config=shared)
 
-    own, (note,) = with_own_checkpoints(shared, tmp_path / "second", first)
+    own, (note,) = claim_checkpoint_folder(shared, tmp_path / "second", first)
     second = ran("second", [20], began=tmp_path / "scratch" / "step-10", t=2.0, config=own)
 
     assert f"writes its own to {tmp_path / 'scratch' / 'second'}" in note
     assert found(shared, second) == tmp_path / "scratch" / "second" / "step-20"
-    assert with_own_checkpoints(own, tmp_path / "third", second)[0].checkpoint.folder == str(
+    assert claim_checkpoint_folder(own, tmp_path / "third", second)[0].checkpoint.folder == str(
         tmp_path / "scratch" / "third"
     )
 
@@ -247,7 +247,7 @@ def test_a_folder_that_is_named_after_its_run_is_not_left(ran, config, tmp_path)
     shared = changed(config, "checkpoint", folder=str(tmp_path / "mount" / "first"))
     first = ran("first", [10], config=shared)
 
-    own, _ = with_own_checkpoints(shared, tmp_path / "second", first)
+    own, _ = claim_checkpoint_folder(shared, tmp_path / "second", first)
 
     assert f"{tmp_path / 'mount' / 'first'} keeps its checkpoints (step 10;" in resumption(own, first)[2][-1]
     assert own.checkpoint.folder == str(tmp_path / "mount" / "first" / "second")
@@ -256,7 +256,7 @@ def test_a_folder_that_is_named_after_its_run_is_not_left(ran, config, tmp_path)
 def test_the_history_goes_back_through_runs_with_an_absolute_folder(ran, config, tmp_path):
     shared, run, began = changed(config, "checkpoint", folder=str(tmp_path / "scratch")), None, None
     for name, step in (("first", 10), ("second", 20), ("third", 30)):
-        own, _ = with_own_checkpoints(shared, tmp_path / name, run)
+        own, _ = claim_checkpoint_folder(shared, tmp_path / name, run)
         run = ran(name, [step], began=began, t=step, config=own)
         began = Path(own.checkpoint.folder) / f"step-{step}"
 

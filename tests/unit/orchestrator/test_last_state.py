@@ -29,7 +29,7 @@ def orphans_write(run: RunContext, step: int, *, whole: bool = True, restores: i
     staging.mkdir(parents=True)
     finish(
         staging,
-        CheckpointInfo(step=step, outer_step=2, state_hash="", whole=whole, origin={}, restores=restores),
+        CheckpointInfo(step=step, outer_step=2, state_hash="", full=whole, origin={}, restores=restores),
         keep=0,
     )
     run.run_attempt.cut_off_until = run.clock.monotonic()

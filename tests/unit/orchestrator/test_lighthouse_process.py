@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from elastic_train.lighthouse.liveness import is_responding
-from tests.support.programs import finished
+from tests.support.programs import run_program
 from tests.support.waiting import wait_until
 
 LIGHTHOUSE = """
@@ -60,5 +60,5 @@ native = load_native()
 from torchft.coordination import LighthouseServer
 print(native.LighthouseServer is LighthouseServer, load_native() is native)
 """
-    done = finished(program)
+    done = run_program(program)
     assert (done.returncode, done.stdout.split()) == (0, ["True", "True"]), done.stderr

@@ -39,11 +39,11 @@ class Life:
         self.killed = self.stopped = False
         self.starved_s = 0.0
 
-    async def start(self, ports: Ports, roll: Membership) -> Listening:
-        self._world.started.append((ports, roll))
+    async def start(self, ports: Ports, membership: Membership) -> Listening:
+        self._world.started.append((ports, membership))
         if self.number in self._world.fails:
             raise EnvironmentProblem("it cannot listen")
-        self.registry = RegistryServer(HOST, ports.registry, self._world.run.token, roll=roll)
+        self.registry = RegistryServer(HOST, ports.registry, self._world.run.token, membership=membership)
         self._world.answers = True
         lighthouse = f"http://{HOST}:{ports.lighthouse}"
         return Listening(lighthouse=lighthouse, registry=self.registry.url, process=(100 + self.number, 0.0))
@@ -168,19 +168,21 @@ def test_what_the_registry_knew_is_what_its_successor_knows(world: Callable[...,
         async with world.kept():
             replica = RegistryClient(world.run.registry, world.run.token)
             replica.register(0, 4, ["http://a:1"])
-            replica.ended(1, 2)
+            replica.report_ended(1, 2)
             for slot in (3, 1):
-                assert world.run.registry_client.retired(slot)
-            await until(lambda: world.run.registry_client.known.peers and world.run.registry_client.known.ended)
-            known = replica.roll()
+                assert world.run.registry_client.report_retired(slot)
+            await until(
+                lambda: world.run.registry_client.membership.peers and world.run.registry_client.membership.ended
+            )
+            known = replica.fetch_membership()
             world.lives[0].end(KILLED)
             await until(lives_begun(world, 2))
             assert world.started[1][1] == known
             assert known.retired == (3, 1)
             newcomer = RegistryClient(world.run.registry, world.run.token)
-            assert newcomer.roll() == known
-            assert newcomer.known.is_dead(1, 2)
-            assert not newcomer.known.is_dead(0, 4)
+            assert newcomer.fetch_membership() == known
+            assert newcomer.membership.is_dead(1, 2)
+            assert not newcomer.membership.is_dead(0, 4)
 
     asyncio.run(scene(world()))
 

@@ -10,7 +10,7 @@ import pytest
 from elastic_train import cli
 from elastic_train.orchestrator import monarch_client
 from elastic_train.orchestrator.addresses import ReservedPort
-from tests.support.programs import finished, running
+from tests.support.programs import run_program, running
 
 WORKER = """
 import sys
@@ -76,13 +76,13 @@ def worker() -> Iterator[tuple[str, int]]:
 
 
 def test_it_changes_neither_the_last_output_nor_the_exit_code(worker: tuple[str, int]) -> None:
-    done = finished(CONTROLLER, *worker, environ={"HYPERACTOR_MESH_PROC_STOP_MAX_IDLE": "4s"})
+    done = run_program(CONTROLLER, *worker, environ={"HYPERACTOR_MESH_PROC_STOP_MAX_IDLE": "4s"})
 
     assert (done.returncode, done.stdout) == (130, "the summary"), done.stderr
 
 
 def test_the_exit_handlers_run_but_not_the_finalization_in_which_a_thread_would_abort() -> None:
-    done = finished(ABORTS_AT_THE_END)
+    done = run_program(ABORTS_AT_THE_END)
 
     assert done.returncode == 130, done.stderr
     assert not Path(done.stdout).exists()

@@ -340,7 +340,7 @@ def loss(outer_step: int | None = 3, *, healthy_s: float = 0.0) -> RunFailure:
         cause="signal",
         reason="all are dead",
         outer_step=outer_step,
-        without="no checkpoint is there",
+        no_checkpoint_reason="no checkpoint is there",
         healthy_s=healthy_s,
     )
 
@@ -384,8 +384,8 @@ def test_no_run_goes_round_in_a_circle(healths: list[float]) -> None:
 
 
 def test_drains_of_the_last_replica_spend_no_restores() -> None:
-    drained = RunFailure(cause="preempted", reason="drained", outer_step=7, without="", healthy_s=1.0)
-    killed = RunFailure(cause="signal", reason="killed", outer_step=7, without="", healthy_s=1.0)
+    drained = RunFailure(cause="preempted", reason="drained", outer_step=7, no_checkpoint_reason="", healthy_s=1.0)
+    killed = RunFailure(cause="signal", reason="killed", outer_step=7, no_checkpoint_reason="", healthy_s=1.0)
     recovery = RecoveryConfig(restores=1)
     for failure in (drained, killed):
         assert isinstance(decide_restore(failure, [drained] * 50, recovery=recovery, jitter=0), RestoreAll)

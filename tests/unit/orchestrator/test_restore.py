@@ -100,10 +100,8 @@ def write_snapshot(folder: Path, outer_step: int, config: RunConfig) -> Checkpoi
     staging.mkdir(parents=True)
     (staging / "data").write_bytes(b"numbers")
     step = outer_step * config.diloco.sync_every
-    facts = CheckpointInfo(
-        step=step, outer_step=outer_step, state_hash="", whole=True, origin=training_identity(config)
-    )
-    return finish(staging, facts, keep=0)
+    info = CheckpointInfo(step=step, outer_step=outer_step, state_hash="", full=True, origin=training_identity(config))
+    return finish(staging, info, keep=0)
 
 
 async def until(condition: Callable[[], bool]) -> None:

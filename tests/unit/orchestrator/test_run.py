@@ -13,7 +13,7 @@ import pytest
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.orchestrator import run
 from elastic_train.orchestrator.run import _with_seed
-from tests.support.programs import finished
+from tests.support.programs import run_program
 
 # Tries one config after the other, each given as a mapping of keys to values.
 PROGRAM = """
@@ -22,7 +22,7 @@ from elastic_train.config import EnvironmentProblem, load_config
 from elastic_train.orchestrator.run import run
 
 folder = pathlib.Path(sys.argv[1])
-view = types.SimpleNamespace(progress=print)
+view = types.SimpleNamespace(show_progress=print)
 (folder / "run.toml").write_text("")
 for overrides in json.loads(sys.argv[2]):
     loaded = load_config(folder / "run.toml", overrides, {})
@@ -56,7 +56,7 @@ def refusals(taken_port: int, tmp_path_factory: pytest.TempPathFactory) -> dict[
         "context": {"parallelism.context_parallel_degree": "2", "orchestrator.procs_per_replica": "2"},
         "resume": {},
     }
-    done = finished(PROGRAM, folder, json.dumps(list(reasons.values())), environ={"CUDA_VISIBLE_DEVICES": ""})
+    done = run_program(PROGRAM, folder, json.dumps(list(reasons.values())), environ={"CUDA_VISIBLE_DEVICES": ""})
     assert (done.returncode, done.stderr) == (0, "")
     return dict(zip(reasons, map(json.loads, done.stdout.splitlines()), strict=True))
 
@@ -115,7 +115,7 @@ def test_the_imports_go_on_while_orphans_write(tmp_path: Path, monkeypatch: pyte
 
     monkeypatch.setattr(run, "_fork_server", fork_server)
     monkeypatch.setattr(run, "await_orphans", await_orphans)
-    view: Any = SimpleNamespace(progress=seen.append)
+    view: Any = SimpleNamespace(show_progress=seen.append)
     with pytest.raises(EnvironmentProblem, match="no such run folder"):
         run._check_and_run(RunConfig(), (), "run", tmp_path / "run", tmp_path / "none", view, None)
     assert seen == ["waiting", "imports", "still waiting"]

@@ -27,7 +27,7 @@ from elastic_train.learning import CURVE_CELLS
 from elastic_train.line_file import LineFile
 from elastic_train.observe import headline, messages
 from elastic_train.observe.status import read_run_state
-from elastic_train.orchestrator.resume import with_own_checkpoints
+from elastic_train.orchestrator.resume import claim_checkpoint_folder
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.run_start import beginning, log_start
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, check
@@ -76,7 +76,7 @@ def test_a_resumed_run_counts_what_was_trained_before(stored_run: Path) -> None:
         assert planned() == (None, None)
     log.unlink()
     assert planned() == (None, None)
-    assert planned(replace(checkpoint, facts=replace(checkpoint.facts, tokens=500))) == (500 + 3660 * 2 * 128, 500)
+    assert planned(replace(checkpoint, info=replace(checkpoint.info, tokens=500))) == (500 + 3660 * 2 * 128, 500)
 
 
 def config_of(steps: int, replicas: int = 2, batch: int = 1) -> RunConfig:
@@ -86,8 +86,8 @@ def config_of(steps: int, replicas: int = 2, batch: int = 1) -> RunConfig:
 
 
 def checkpoint_of(run_dir: Path, step: int) -> Checkpoint:
-    facts = CheckpointInfo(step=step, outer_step=step // 10, state_hash="", whole=True, origin={})
-    return Checkpoint(path=run_dir / "checkpoint" / f"step-{step}", facts=facts)
+    info = CheckpointInfo(step=step, outer_step=step // 10, state_hash="", full=True, origin={})
+    return Checkpoint(path=run_dir / "checkpoint" / f"step-{step}", info=info)
 
 
 def train(run_dir: Path, config: RunConfig, resume: tuple[Path, int] | None = None, until: int = 0) -> RunState:
@@ -120,7 +120,7 @@ def test_a_chain_with_other_batches_replicas_and_lengths_needs_only_its_last_fol
     assert headline.held_out(last) == "held-out loss fell from 10.0000 at the start to 4.0000 at step 150"
     assert "begun from random weights" in headline.subject(last)
     assert messages.incidents(last, 1) == ["before the run was resumed: 2 failures"]
-    curves = last.learning.from_the_start(last.tokens_before)
+    curves = last.learning.full_history(last.tokens_before)
     tokens = [0, 20, 40, 60, 80, 120, 160, 200, *range(230, 441, 30)]
     assert [(point.inner_step, point.tokens) for point in curves.evaluations] == list(
         zip(range(0, 151, 10), tokens, strict=True)
@@ -130,7 +130,7 @@ def test_a_chain_with_other_batches_replicas_and_lengths_needs_only_its_last_fol
 
 def test_the_losses_are_found_from_an_absolute_checkpoint_folder(tmp_path: Path) -> None:
     config = replace(config_of(100), checkpoint=CheckpointConfig(folder=str(tmp_path / "scratch")))
-    with_own_checkpoints(config, tmp_path / "a", None)
+    claim_checkpoint_folder(config, tmp_path / "a", None)
     train(tmp_path / "a", config)
     (tmp_path / "a" / "config.toml").write_text(to_toml(config))
 
@@ -228,7 +228,9 @@ def test_the_logs_of_the_second_release_are_followed_from_folder_to_folder(tmp_p
 
 def test_the_earlier_log_is_read_in_a_thread_that_nothing_else_waits_for(tmp_path: Path, monkeypatch) -> None:
     threads = []
-    monkeypatch.setattr("elastic_train.lineage.state_beside", lambda *_: threads.append(threading.current_thread()))
+    monkeypatch.setattr(
+        "elastic_train.lineage.read_state_beside", lambda *_: threads.append(threading.current_thread())
+    )
 
     train(tmp_path / "b", config_of(20), resume=(tmp_path / "a", 10))
 

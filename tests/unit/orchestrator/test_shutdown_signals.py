@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from elastic_train.orchestrator.run_end import ShutdownSignals, ending_as_ctrl_c
+from elastic_train.orchestrator.run_end import ShutdownSignals, treat_signals_as_ctrl_c
 
 END_S = 20
 
@@ -57,13 +57,13 @@ def test_nohup_holds() -> None:
         assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
 
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    with ending_as_ctrl_c():
+    with treat_signals_as_ctrl_c():
         asyncio.run(play())
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_during_the_start_unwinds_it(number: signal.Signals) -> None:
     signal.signal(number, signal.SIG_DFL)
-    with pytest.raises(KeyboardInterrupt), ending_as_ctrl_c():
+    with pytest.raises(KeyboardInterrupt), treat_signals_as_ctrl_c():
         signal.raise_signal(number)
     assert signal.getsignal(number) is signal.SIG_DFL

@@ -62,13 +62,13 @@ def test_ranks_without_an_actor_are_ended_and_then_known_to_be_dead(
     slot = slot_of_a_lost_actor(tmp_path, registry.url, 2, procs_started(rank, 2))
     asyncio.run(slot.shut_down())
     assert rank.poll() is not None
-    assert RegistryClient(registry.url, TOKEN).roll().ended == {1: 2}
+    assert RegistryClient(registry.url, TOKEN).fetch_membership().ended == {1: 2}
 
 
 def test_no_replica_is_called_dead_whose_processes_are_not_known(tmp_path: Path, registry: RegistryServer) -> None:
     slot = slot_of_a_lost_actor(tmp_path, registry.url, 0)
     asyncio.run(slot.shut_down())
-    assert RegistryClient(registry.url, TOKEN).roll().ended == {}
+    assert RegistryClient(registry.url, TOKEN).fetch_membership().ended == {}
 
 
 def test_a_newer_incarnation_that_has_not_been_heard_of_is_not_called_dead(
@@ -78,7 +78,7 @@ def test_a_newer_incarnation_that_has_not_been_heard_of_is_not_called_dead(
     slot._number = 3
     asyncio.run(slot.shut_down())
     assert rank.poll() is not None
-    assert RegistryClient(registry.url, TOKEN).roll().ended == {}
+    assert RegistryClient(registry.url, TOKEN).fetch_membership().ended == {}
 
 
 def test_the_highest_quorum_that_was_shown_is_known_to_the_next_run_attempt(tmp_path: Path) -> None:

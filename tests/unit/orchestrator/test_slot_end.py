@@ -412,7 +412,7 @@ def test_a_record_at_which_two_incarnations_died_is_skipped_by_all_that_start_la
         for number in range(3):
             scene.actor.ends(dataclasses.replace(KILLED, step=number, record=record, host="a"))
             await scene.until(lambda number=number: len(scene.actor.incarnations) == number + 2)  # type: ignore[misc]
-        assert [incarnation.skipped for incarnation in scene.actor.incarnations] == [
+        assert [incarnation.skipped_records for incarnation in scene.actor.incarnations] == [
             frozenset(),
             frozenset(),
             frozenset(),
@@ -556,7 +556,7 @@ def test_the_final_weights_count_also_if_orphans_wrote_them(tmp_path: Path, orph
         await ended(task)
         saving = asyncio.ensure_future(scene.slot.save(whole=whole))
         await scene.until(lambda: bool(orphans))
-        scene.run.run_attempt.found = CheckpointInfo(step=9, outer_step=found, state_hash="", whole=False, origin={})
+        scene.run.run_attempt.found = CheckpointInfo(step=9, outer_step=found, state_hash="", full=False, origin={})
         orphans[0].set()
         assert await saving == is_saved
 

@@ -37,7 +37,7 @@ class Elsewhere(Scheduler):
 
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
         self.released.append((failed, within_s))
-        self.known_then.append(dict((await asyncio.to_thread(self._directory.roll)).ended))
+        self.known_then.append(dict((await asyncio.to_thread(self._directory.fetch_membership)).ended))
 
 
 class Silent:
@@ -85,5 +85,5 @@ async def _play(folder: Path, registry: str, surely: bool, within_s: float, ende
     # 25 s until it ends itself and 2 s more, of which 10 have passed.
     assert scheduler.released == [(True, within_s)]
     assert scheduler.known_then == [{}]
-    assert RegistryClient(registry, TOKEN).roll().ended == ended
+    assert RegistryClient(registry, TOKEN).fetch_membership().ended == ended
     assert [event["event"] for event in read_all(folder / "events.jsonl")][-1] == "failure_detected"

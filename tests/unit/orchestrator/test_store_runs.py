@@ -10,7 +10,7 @@ from elastic_train.cli.model_commands import _run_and_step
 from elastic_train.config import CheckpointConfig, EnvironmentProblem, RunConfig, TrainingConfig, to_toml
 from elastic_train.orchestrator import resume
 from elastic_train.orchestrator.checkpoint_history import resumed_run
-from elastic_train.orchestrator.submit import _settled, next_job_run
+from elastic_train.orchestrator.submit import _resolve_resume, next_job_run
 from elastic_train.replica.checkpoint.storage import RUN_FILES, CheckpointInfo, finish
 from elastic_train.store_path import StorePath, location
 
@@ -52,13 +52,13 @@ def run(tmp_path):
     def ran(name, *steps, after=None, job=None):
         """Return the folder of a run that resumed ``after`` and wrote these steps."""
         checkpoint = after and resume.find_checkpoint(CONFIG, after)[0]
-        config, _ = resume.with_own_checkpoints(CONFIG, tmp_path / name, after, job, checkpoint)
+        config, _ = resume.claim_checkpoint_folder(CONFIG, tmp_path / name, after, job, checkpoint)
         folder = location(config.checkpoint.folder)
         (folder / RUN_FILES / "config.toml").write_bytes(to_toml(config).encode())
         for step in steps:
             (folder / f"step-{step}" / ".metadata.tag").write_bytes(b"1")
-            facts = CheckpointInfo(step=step, outer_step=step, state_hash="", whole=True, origin={})
-            finish(folder / f"step-{step}", facts, keep=0)
+            info = CheckpointInfo(step=step, outer_step=step, state_hash="", full=True, origin={})
+            finish(folder / f"step-{step}", info, keep=0)
         return folder
 
     return ran
@@ -107,7 +107,7 @@ def test_a_url_with_a_newer_unrelated_run_is_refused_until_the_user_chooses(run)
 
     for command in (
         lambda: resume.find_checkpoint(CONFIG, URL),
-        lambda: _settled(CONFIG, URL),
+        lambda: _resolve_resume(CONFIG, URL),
         lambda: _run_and_step(URL, None),
     ):
         with pytest.raises(EnvironmentProblem) as refused:

@@ -104,8 +104,8 @@ def notes(folder: Path) -> list[str]:
 def test_all_replicas_and_a_resumed_run_are_one_named_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settings, *rows = train(tmp_path / "first", monkeypatch)
     shutil.copy(tmp_path / "first" / WANDB_FILE, tmp_path)
-    facts = CheckpointInfo(step=0, outer_step=0, state_hash="", whole=True, origin={})
-    resumed = RunAttempt(barrier=StartBarrier(2), checkpoint=Checkpoint(path=tmp_path, facts=facts))
+    info = CheckpointInfo(step=0, outer_step=0, state_hash="", full=True, origin={})
+    resumed = RunAttempt(barrier=StartBarrier(2), checkpoint=Checkpoint(path=tmp_path, info=info))
     again, *_ = train(tmp_path / "second", monkeypatch, run_attempt=resumed)
 
     assert rows == [
@@ -138,8 +138,8 @@ def test_a_resumed_run_sends_the_earlier_curve_to_a_run_that_lacks_it(
 ) -> None:
     if was_there:
         (tmp_path / WANDB_FILE).write_text('{"id": "old"}', encoding="utf-8")
-    facts = CheckpointInfo(step=40, outer_step=2, state_hash="", whole=True, origin={})
-    resumed = RunAttempt(barrier=StartBarrier(2), checkpoint=Checkpoint(path=tmp_path, facts=facts))
+    info = CheckpointInfo(step=40, outer_step=2, state_hash="", full=True, origin={})
+    resumed = RunAttempt(barrier=StartBarrier(2), checkpoint=Checkpoint(path=tmp_path, info=info))
     curve = [{"outer_step": k, "inner_step": 20 * k, "loss": 8.0 - k, "tokens": 100 * k} for k in (0, 2)]
     at = {"outer_step": 2, "inner_step": 40}
     before, first = [event(0.0, "run_resumed", evaluations=curve, **at)], [event(1.0, "run_restored", **at)]

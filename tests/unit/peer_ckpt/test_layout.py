@@ -53,7 +53,7 @@ def described(metadata: object = None, **entries: object) -> bytes:
 
 def test_a_tensor_has_its_place() -> None:
     place = TensorSpec(section="a", name="w", dtype=torch.float32, shape=(2, 3))
-    assert Layout.decode(described(a__w=PLACE)).places == (place,)
+    assert Layout.decode(described(a__w=PLACE)).specs == (place,)
 
 
 @pytest.mark.parametrize(

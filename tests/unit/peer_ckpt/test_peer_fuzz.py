@@ -194,7 +194,7 @@ def test_a_manifest_describes_tensors_or_is_refused(text: bytes) -> None:
     except LayoutError:
         return
     assert layout.count <= CHUNK_LIMIT
-    for spec in layout.places:
+    for spec in layout.specs:
         assert torch.empty(spec.shape, dtype=spec.dtype, device="meta").nbytes == spec.size
 
 

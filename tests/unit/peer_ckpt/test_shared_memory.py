@@ -122,14 +122,12 @@ def test_tensors_do_not_lie_in_each_other_nor_in_the_index(file: int) -> None:
     memory = memory_in(file)
     tensors = [memory.allocate((size,), torch.uint8) for size in (1, 63, 64, 65, 200_000, 300_000, 10, 1 << 20)]
 
-    places = sorted(
-        (place.start, place.start + tensor.nbytes) for tensor in tensors if (place := memory.locate(tensor))
-    )
+    specs = sorted((place.start, place.start + tensor.nbytes) for tensor in tensors if (place := memory.locate(tensor)))
 
-    assert len(places) == len(tensors)
-    assert places[0][0] >= HEAD_BYTES
-    assert all(start % shared_memory.ALIGN == 0 for start, _ in places)
-    assert all(stop <= start for (_, stop), (start, _) in pairwise(places))
+    assert len(specs) == len(tensors)
+    assert specs[0][0] >= HEAD_BYTES
+    assert all(start % shared_memory.ALIGN == 0 for start, _ in specs)
+    assert all(stop <= start for (_, stop), (start, _) in pairwise(specs))
 
 
 def test_a_part_of_a_tensor_is_located_and_ordinary_memory_is_not(file: int) -> None:
@@ -233,12 +231,12 @@ def test_what_was_kept_is_found(file: int) -> None:
     snapshot = state(memory)
     memory.keep(snapshot)
 
-    assert is_same(memory_in(file).remains, snapshot)
+    assert is_same(memory_in(file).previous_snapshot, snapshot)
     # An incarnation that has not touched it passes it on.
     later = memory_in(file)
-    assert is_same(later.remains, snapshot)
-    later.forget(later.remains)
-    assert memory_in(file).remains is None
+    assert is_same(later.previous_snapshot, snapshot)
+    later.forget(later.previous_snapshot)
+    assert memory_in(file).previous_snapshot is None
 
 
 def test_new_tensors_take_the_pages_around_what_was_kept_and_no_others(file: int) -> None:
@@ -253,8 +251,8 @@ def test_new_tensors_take_the_pages_around_what_was_kept_and_no_others(file: int
         sizes.append(sizes.pop(0))
         memory = memory_in(file)
         assert all(memory.locate(memory.allocate((size,), torch.float32).fill_(2)) for size in sizes)
-        assert all(tensor.eq(1).all() for tensor in memory.remains.sections["outer"].values())
-        memory.keep(memory.remains)
+        assert all(tensor.eq(1).all() for tensor in memory.previous_snapshot.sections["outer"].values())
+        memory.keep(memory.previous_snapshot)
 
     assert held(file) == pages
 
@@ -294,7 +292,7 @@ def test_it_outlives_a_process_that_is_killed(file: int, overwriting: bool) -> N
         finally:
             child.send_signal(signal.SIGKILL)
 
-    found = memory_in(file).remains
+    found = memory_in(file).previous_snapshot
 
     if overwriting:
         assert found is None
@@ -315,7 +313,7 @@ def test_it_names_nothing_from_before_its_memory_is_written(file: int) -> None:
     assert read_index(file) is None
     memory.keep(later)
     memory.forget(snapshot)
-    assert is_same(memory_in(file).remains, later)
+    assert is_same(memory_in(file).previous_snapshot, later)
 
 
 def test_a_snapshot_that_lies_elsewhere_is_not_kept_and_the_one_before_is_not_either(file: int) -> None:
@@ -356,7 +354,7 @@ def test_an_index_with_any_bit_flipped_is_refused(file: int, caplog: pytest.LogC
 
     assert read_index(file) is not None
     flip(file, 20)
-    assert memory_in(file).remains is None
+    assert memory_in(file).previous_snapshot is None
     assert [record.levelno for record in caplog.records] == [logging.WARNING]
 
 
@@ -411,12 +409,12 @@ def test_what_describes_nothing_is_refused(text: bytes) -> None:
 def test_a_section_without_a_proper_name_is_refused(file: int, caplog: pytest.LogCaptureFixture) -> None:
     memory_in(file)
     write_index(file, Index(header={}, sections={"a/b": {}}))
-    assert memory_in(file).remains is None
+    assert memory_in(file).previous_snapshot is None
     assert "is unusable" in caplog.text
 
 
 def test_an_unused_file_holds_nothing(file: int, caplog: pytest.LogCaptureFixture) -> None:
-    assert memory_in(file).remains is None
+    assert memory_in(file).previous_snapshot is None
     assert not caplog.records
 
 

@@ -7,7 +7,7 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip
 from torchtitan.config import CommConfig
 from torchtitan.distributed.utils import init_distributed
 
-from elastic_train.replica.titan.comm_traces import with_traces_folder_made_later
+from elastic_train.replica.titan.comm_traces import defer_traces_folder
 from tests.support.disks import disk_or_skip
 from tests.support.waiting import wait_until
 
@@ -20,6 +20,6 @@ def test_torchtitan_starts_during_a_stall_and_its_traces_go_to_the_same_place(tm
             mock.patch("torch.distributed.init_process_group"),
             mock.patch("torch.distributed.get_world_size"),
         ):
-            init_distributed(with_traces_folder_made_later(config).comm, base_folder=config.dump_folder)
+            init_distributed(defer_traces_folder(config).comm, base_folder=config.dump_folder)
         wait_until((disk.path / "traces").is_dir)
         assert f"/{disk.path}/traces/rank_" in os.environ.values()

@@ -41,7 +41,7 @@ class Rank:
         self.write(sizes)
         torch.compiler.reset()
         torch.compile(torch.cos, backend="eager")(torch.ones(1))
-        self.cache.step_ended()
+        self.cache.pack_if_compiled()
         wait_until(lambda: len(self.events) > before)
         return self.events[-1]
 
@@ -54,7 +54,7 @@ def test_the_next_incarnation_has_what_was_complete_and_nothing_that_was_half_wr
     first = Rank(tmp_path, 9)
     event = first.compile({"whole.so": 10})
     first.write({"half.so": 5})
-    first.cache.step_ended()
+    first.cache.pack_if_compiled()
     second = Rank(tmp_path, 10)
 
     assert (event["cached"], event["serial"], event["archive"]) == (False, 1, first.archive.name)

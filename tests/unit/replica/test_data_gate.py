@@ -65,7 +65,7 @@ def test_only_ranks_whose_data_may_be_late_pass_a_gate(tmp_path: Path, kind: str
         lighthouse="",
         hosts=("a",),
         data=RunData(training=(Source(kind=kind, name="corpus"),)),
-        fired=frozenset(),
+        fired_faults=frozenset(),
     )
     own = [1, 2]
     heartbeat = Heartbeat(tmp_path / "heartbeat")

@@ -9,24 +9,24 @@ LONG_S = 3600.0
 
 def test_no_replica_leaves_without_a_request() -> None:
     drain_request = DrainRequest()
-    assert not drain_request.given
+    assert not drain_request.is_requested
     assert not drain_request.leaves_no_time_for(LONG_S)
 
 
 def test_what_fits_into_the_time_is_still_done() -> None:
     drain_request = DrainRequest()
-    drain_request.give(LONG_S)
-    assert drain_request.given
+    drain_request.request(LONG_S)
+    assert drain_request.is_requested
     assert not drain_request.leaves_no_time_for(LONG_S / 2)
     assert drain_request.leaves_no_time_for(2 * LONG_S)
 
 
 def test_a_later_word_counts_only_if_it_is_shorter() -> None:
     drain_request = DrainRequest()
-    drain_request.give(LONG_S)
-    drain_request.give(2 * LONG_S)
+    drain_request.request(LONG_S)
+    drain_request.request(2 * LONG_S)
     assert drain_request.leaves_no_time_for(1.5 * LONG_S)
-    drain_request.give(0.0)
+    drain_request.request(0.0)
     assert drain_request.leaves_no_time_for(0.0)
 
 

@@ -36,7 +36,7 @@ class Trainer(SimpleNamespace):
             step=7,
             has_state=True,
             heartbeat=SimpleNamespace(record_progress=self.phases.append),
-            faults=SimpleNamespace(passing=lambda point, step: self.points.append((point, step))),
+            faults=SimpleNamespace(fire_due=lambda point, step: self.points.append((point, step))),
             **fields,
         )
 
@@ -45,7 +45,7 @@ class Trainer(SimpleNamespace):
 def test_a_point_is_where_faults_strike(point: str, phases: list[Phase]) -> None:
     trainer = Trainer()
 
-    ElasticTrainer.at_point(trainer, point)  # type: ignore[arg-type]
+    ElasticTrainer.on_fault_point(trainer, point)  # type: ignore[arg-type]
 
     assert trainer.points == [(point, 7)]
     # From here on the rank waits for peers, for as long as they need.
@@ -57,34 +57,34 @@ def test_the_sync_gets_somewhere(has_state: bool, phase: Phase) -> None:
     trainer = Trainer()
     trainer.has_state = has_state
 
-    ElasticAdapter(trainer).alive()  # type: ignore[arg-type]
+    ElasticAdapter(trainer).on_alive()  # type: ignore[arg-type]
 
     assert trainer.phases == [phase]
 
 
 def test_a_wait_for_a_quorum_goes_on_in_its_own_phase_until_the_replica_is_to_leave() -> None:
     drain_request = DrainRequest()
-    trainer = Trainer(drain_request=drain_request, control=Alone(), engine=SimpleNamespace(is_deserted=False))
+    trainer = Trainer(drain_request=drain_request, replica_group=Alone(), engine=SimpleNamespace(is_deserted=False))
     trainer.check_drain = partial(ElasticTrainer.check_drain, trainer)  # type: ignore[arg-type]
     trainer._check_orphan = partial(ElasticTrainer._check_orphan, trainer)
     trainer._check_deserted = partial(ElasticTrainer._check_deserted, trainer)
     hooks = ElasticAdapter(trainer)  # type: ignore[arg-type]
 
-    hooks.waiting()
+    hooks.on_quorum_wait()
     assert trainer.phases == [Phase.QUORUM]
 
-    drain_request.give(3600.0)
-    hooks.waiting()
-    drain_request.give(0.0)
+    drain_request.request(3600.0)
+    hooks.on_quorum_wait()
+    drain_request.request(0.0)
     with pytest.raises(DrainNow):
-        hooks.waiting()
+        hooks.on_quorum_wait()
 
 
 def test_another_thread_says_nothing_about_the_main_one() -> None:
     trainer = Trainer()
     hooks = ElasticAdapter(trainer)  # type: ignore[arg-type]
 
-    thread = threading.Thread(target=hooks.alive)
+    thread = threading.Thread(target=hooks.on_alive)
     thread.start()
     thread.join()
 
@@ -123,7 +123,7 @@ def test_a_replica_that_catches_up_goes_on_counting_what_the_peers_have_not(
     peers = START.replace({0: ShardPosition(document=8, samples=8), 1: included})
     snapshot = Snapshot({"extra": {"positions": peers.to_list()}, "retired": [3]}, {})
 
-    ElasticAdapter(Trainer(dataloader=loader)).follow(snapshot, included=True)  # type: ignore[arg-type]
+    ElasticAdapter(Trainer(dataloader=loader)).load_positions(snapshot, included=True)  # type: ignore[arg-type]
 
     assert loader.committed == peers
     assert loader.retired == [3]
@@ -140,7 +140,7 @@ def test_a_joiner_with_older_moments_has_the_newer_positions_and_counters() -> N
     rng = base64.b64encode(torch.get_rng_state().numpy()).decode()
     extra = {"step": 9, "lr": 9, "tokens": 90, "rng": rng, "positions": peers.to_list()}
 
-    ElasticAdapter(trainer).follow(Snapshot({"extra": extra, "retired": []}, {}), included=False)
+    ElasticAdapter(trainer).load_positions(Snapshot({"extra": extra, "retired": []}, {}), included=False)
 
     assert (restored, trainer.dataloader.committed) == ([peers], peers)
     assert (trainer.step, trainer.ntokens_seen) == (9, 90)
@@ -151,8 +151,8 @@ def test_the_last_good_checkpoint_is_resumable_and_not_later(tmp_path: Path) -> 
     def write(run: str, step: int, whole: bool = True, keep: int = 0) -> Checkpoint:
         staging = tmp_path / run / "checkpoint" / "staging"
         staging.mkdir(parents=True)
-        facts = CheckpointInfo(step=step, outer_step=step // 10, state_hash="", whole=whole, origin={})
-        return finish(staging, facts, keep=keep)
+        info = CheckpointInfo(step=step, outer_step=step // 10, state_hash="", full=whole, origin={})
+        return finish(staging, info, keep=keep)
 
     older, resumed = write("before", 10), write("before", 20)
     earlier = ((20, resumed.path), (10, older.path))

@@ -37,7 +37,7 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.exchange.store import open_store
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.evaluation import Evaluation
-from elastic_train.replica.evaluation_turns import evaluator
+from elastic_train.replica.evaluation_turns import evaluating_slot
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.trainer_state import moments
@@ -50,7 +50,7 @@ def turns(schedule: OuterSchedule, freq: int, members: list[set[int]] | None = N
     """Which slot evaluates after which outer step; ``members`` take part in one after the other, by default 0 1 2."""
     found = {}
     for outer_step in range(1, schedule.outer_steps + 1):
-        slot = evaluator(schedule, outer_step, freq, members[outer_step - 1] if members else {0, 1, 2})
+        slot = evaluating_slot(schedule, outer_step, freq, members[outer_step - 1] if members else {0, 1, 2})
         if slot is not None:
             found[outer_step] = slot
     return found
@@ -119,11 +119,11 @@ class Rank(Trainer):
         super().__init__(translate(config, slot=1, run_dir=folder))
         self.run_config = config
         self.schedule = OuterSchedule(steps=config.training.steps, sync_every=10)
-        self.control = Alone()
+        self.replica_group = Alone()
         self.drain_request = DrainRequest()
         self.incarnation = SimpleNamespace(slot=1)
         self.heartbeat = SimpleNamespace(during=lambda phase: contextlib.nullcontext())
-        self.faults = SimpleNamespace(passing=lambda point, step: None)
+        self.faults = SimpleNamespace(fire_due=lambda point, step: None)
         self.reads_data = True
         self.first_step_done = True
         self.step_s = 1e-6
@@ -270,13 +270,13 @@ def test_one_that_is_to_leave_evaluates_only_afterwards_and_in_time(
 ) -> None:
     monkeypatch.setattr(rank, "drain_request", DrainRequest())
     monkeypatch.setattr(rank.engine, "outer_step", 1)
-    rank.drain_request.give(600.0)
+    rank.drain_request.request(600.0)
 
     assert rank.evaluate() is None
     assert all(part.training for part in rank.model_parts)
     rank.evaluation.at_rest()
     assert rank.told.pop()[:2] == (1, 10)
-    rank.drain_request.give(0.0)
+    rank.drain_request.request(0.0)
     rank.evaluation.at_rest()
     assert rank.told.pop()[0].startswith("outer step 1 was not evaluated: the stop leaves no time for it")
 

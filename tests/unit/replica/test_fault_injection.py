@@ -23,7 +23,7 @@ spec = FaultSpec.parse(sys.argv[1])
 plan = FaultPlan(
     [spec], replica=0, rank=0, announce=lambda spec: print(spec, flush=True), supervisor_pid=int(sys.argv[2])
 )
-plan.passing(spec.point, spec.step)
+plan.fire_due(spec.point, spec.step)
 print("went on", flush=True)
 """
 
@@ -43,7 +43,7 @@ class Passages:
 
     def fires(self, point: str, step: int) -> bool:
         try:
-            self.plan.passing(point, step)
+            self.plan.fire_due(point, step)
         except InjectedError:
             return True
         return False
@@ -79,7 +79,7 @@ def test_faults_that_are_due_together_fire_one_a_passage() -> None:
 
 def test_the_exception_names_its_fault() -> None:
     with pytest.raises(InjectedError, match=r"injected by 1\.2@5/vote:exception"):
-        Passages("1.2@5/vote:exception").plan.passing("vote", 5)
+        Passages("1.2@5/vote:exception").plan.fire_due("vote", 5)
 
 
 ACTS = {"comms": "abort_groups", "nan": "poison", "garbage": "corrupt", "bitflip": "flip_bit", "slow": "slow_down"}
@@ -92,8 +92,8 @@ def test_what_the_trainer_provides_acts_once_after_it_was_announced(kind: str) -
     for act in ACTS.values():
         setattr(passages.plan, act, lambda act=act: acted.append((act, len(passages.announced))))
 
-    passages.plan.passing("step", 5)
-    passages.plan.passing("step", 6)
+    passages.plan.fire_due("step", 5)
+    passages.plan.fire_due("step", 6)
 
     assert acted == [(ACTS[kind], 1)]
 
@@ -112,7 +112,7 @@ def test_a_fault_that_comes_before_what_it_acts_on_is_an_error(kind: str, said: 
     passages = Passages(f"1.2@5:{kind}")
 
     with pytest.raises(InjectedError, match=f"^{said}$"):
-        passages.plan.passing("step", 5)
+        passages.plan.fire_due("step", 5)
 
     assert passages.announced == [f"1.2@5:{kind}"]
 

@@ -15,8 +15,8 @@ from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.virtual_shards import Documents
-from elastic_train.replica.held_out import GivenUp, HeldOutData
-from tests.support.replica_groups import Alone, each, together
+from elastic_train.replica.held_out import EvaluationAborted, HeldOutData
+from tests.support.replica_groups import Alone, on_each_rank, together
 
 
 class CharTokenizer(BaseTokenizer):
@@ -58,7 +58,7 @@ def evaluate(
             for _, drawn in data.build(dp_rank=rank, **settings):
                 assert drawn.shape == (batch, seq_len)
                 labels.append(drawn.flatten().tolist())
-        except GivenUp as reason:
+        except EvaluationAborted as reason:
             return labels, data.tokens, str(reason)
         return labels, data.tokens, ""
 
@@ -67,7 +67,7 @@ def evaluate(
         patch.setattr(
             "elastic_train.data.shard_samples.open_documents", lambda _, shards, **__: Documents(data, shards)
         )
-        return each(ranks, act)
+        return on_each_rank(ranks, act)
 
 
 @given(
@@ -120,7 +120,7 @@ def test_the_data_is_opened_once_unless_it_failed(monkeypatch: pytest.MonkeyPatc
     assert opened == [1]
     with monkeypatch.context() as patch:
         patch.setattr(CharTokenizer, "encode", lambda *_, **__: 1 // 0)
-        with pytest.raises(GivenUp, match="division"):
+        with pytest.raises(EvaluationAborted, match="division"):
             read()
     assert read() == first
     assert opened == [1, 1]

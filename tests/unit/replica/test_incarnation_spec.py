@@ -13,7 +13,7 @@ def test_an_incarnation_can_be_logged_without_its_token() -> None:
         joining=False,
         lighthouse="http://127.0.0.1:1",
         hosts=("127.0.0.1",),
-        fired=frozenset(),
+        fired_faults=frozenset(),
         registry="http://127.0.0.1:2",
         token="0123456789abcdef",
     )
@@ -32,8 +32,8 @@ def test_ranks_are_spread_over_the_hosts_in_their_order() -> None:
             joining=False,
             lighthouse="http://127.0.0.1:1",
             hosts=("a", "b", "c"),
-            part=part,
-            fired=frozenset(),
+            host_index=part,
+            fired_faults=frozenset(),
         )
         for part in range(3)
     ]

@@ -17,9 +17,11 @@ def trainer(sync: Sync, *, told: bool, is_deserted: bool = False) -> Any:
     """A trainer at the end of an interval."""
     drain_request = DrainRequest()
     if told:
-        drain_request.give(60.0)
+        drain_request.request(60.0)
     engine = SimpleNamespace(due=True, sync=lambda: sync, is_deserted=is_deserted)
-    made = SimpleNamespace(engine=engine, apply_sync=lambda sync: None, control=Alone(), drain_request=drain_request)
+    made = SimpleNamespace(
+        engine=engine, apply_sync=lambda sync: None, replica_group=Alone(), drain_request=drain_request
+    )
     made._check_orphan = partial(ElasticTrainer._check_orphan, made)
     made._check_deserted = partial(ElasticTrainer._check_deserted, made)
     made.check_drain = partial(ElasticTrainer.check_drain, made)
@@ -56,7 +58,7 @@ def test_it_does_not_sync_when_the_other_members_left_during_its_last_step() -> 
 
 def test_it_begins_no_sync_when_its_time_is_over() -> None:
     hurried = trainer(Sync(kind=SyncKind.COMMITTED, outer_step=3), told=False)
-    hurried.drain_request.give(0.0)
+    hurried.drain_request.request(0.0)
     with pytest.raises(DrainNow):
         ElasticTrainer._train_interval(hurried, iter(()), None)
 
@@ -78,7 +80,9 @@ def test_a_rank_that_is_stopped_by_an_orphan_on_another_host_is_an_orphan_too() 
     rank = trainer(Sync(kind=SyncKind.COMMITTED, outer_step=3), told=False)
     rank.engine.due, rank.engine.steps_to_sync, rank.step_s, rank._evaluation = False, 9, 0.0, None
     rank.inner_step, rank._check_deserted, rank.is_orphan = lambda batches: None, lambda: None, False
-    rank.control = SimpleNamespace(broadcast=lambda row: SimpleNamespace(wait=lambda: [1, 0]), any=lambda own: True)
+    rank.replica_group = SimpleNamespace(
+        broadcast=lambda row: SimpleNamespace(wait=lambda: [1, 0]), any=lambda own: True
+    )
     with pytest.raises(DrainNow):
         ElasticTrainer._train_interval(rank, iter(()), SimpleNamespace(step=lambda: None))
     assert rank.is_orphan
@@ -92,7 +96,7 @@ def test_a_joiner_that_gets_no_state_says_so() -> None:
 
     joiner: Any = SimpleNamespace(
         engine=SimpleNamespace(join=join),
-        sync_events=SimpleNamespace(heal_failed=lambda cause, error: told.append((cause, error))),
+        sync_events=SimpleNamespace(on_heal_failed=lambda cause, error: told.append((cause, error))),
     )
     with pytest.raises(NoPeerState):
         ElasticTrainer._join(joiner)

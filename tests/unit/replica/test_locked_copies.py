@@ -16,7 +16,7 @@ from elastic_train.diloco.peers import DonorOffer
 from elastic_train.diloco.publisher import INNER, OUTER, SnapshotPublisher
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from elastic_train.replica.checkpoint.content import read, whole_state
+from elastic_train.replica.checkpoint.content import copy_full_state, read
 from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.trainer_state import load_moments, moments
 from elastic_train.system_calls import memfd_create
@@ -24,7 +24,7 @@ from scripts.testbed.simulated_device.machine import SimulatedMachine
 from scripts.testbed.simulated_device.runtime import copied_bytes
 from tests.support.groups import group_of_one
 from tests.support.replica_groups import Alone
-from tests.unit.diloco.test_healing import DONOR, SCHEDULE, TIMEOUT_S, Market, RecordedEvents
+from tests.unit.diloco.test_healing import DONOR, SCHEDULE, TIMEOUT_S, FakePeers, RecordedEvents
 from tests.unit.replica.checkpoint.test_writer import Told, make
 
 WIDTH = 100_000
@@ -51,7 +51,7 @@ class Rank:
             device=torch.device(anchor_device),
             pin_memory=True,
             allocate=memory.allocate,
-            received=memory.remains and memory.remains.sections[OUTER],
+            received=memory.previous_snapshot and memory.previous_snapshot.sections[OUTER],
         )
         self.fragment.committed.momentum.copy_(torch.randn(NUMEL))
         self.committed_state = CommittedState(fragments, Alone())
@@ -64,11 +64,11 @@ class Rank:
 
     def commit(self) -> None:
         self.publisher.publish(self.committed_state.header(1))
-        self.publisher.settle()
+        self.publisher.wait_until_published()
 
-    def at_point(self, point: str) -> None: ...
+    def on_fault_point(self, point: str) -> None: ...
 
-    def alive(self) -> None: ...
+    def on_alive(self) -> None: ...
 
     def publish(self, snapshot: Snapshot) -> None: ...
 
@@ -78,7 +78,7 @@ class Rank:
     def moments(self) -> Mapping[str, torch.Tensor]:
         return moments(self.trainer)
 
-    def take(self, snapshot: Snapshot) -> None:
+    def load_state(self, snapshot: Snapshot) -> None:
         load_moments(self.trainer, snapshot.sections[INNER])
 
 
@@ -91,17 +91,17 @@ def heal_from_memory(anchor_device: str) -> Copied:
     before = Rank(file, anchor_device)
     before.commit()
     pages = os.fstat(file).st_blocks
-    rank, market = Rank(file, anchor_device, seed=1), Market()
+    rank, market = Rank(file, anchor_device, seed=1), FakePeers()
     offer = DonorOffer(outer_step=1, state_hash=before.committed_state.state_hash, donors=((DONOR, 0),))
     market.offers[offer], market.now[DONOR, 0] = AssertionError("nothing is fetched"), (1, offer.state_hash)
     parts: dict[str, Any] = {"peers": market, "hooks": rank, "sync_events": RecordedEvents()}
     healer = Healer(
-        control=Alone(),
+        replica_group=Alone(),
         committed_state=rank.committed_state,
         interval=Interval(SCHEDULE),
         publisher=rank.publisher,
         timeout_s=TIMEOUT_S,
-        remains=rank.memory.remains,
+        remains=rank.memory.previous_snapshot,
         **parts,
     )
 
@@ -116,14 +116,14 @@ def heal_from_memory(anchor_device: str) -> Copied:
 def write_checkpoint(folder: Path, anchor_device: str, **diloco: Any) -> Copied:
     rank, told = Rank(memfd_create("rank"), anchor_device, **diloco), Told(folder)
     rank.commit()
-    expected = whole_state(rank.trainer)
+    expected = copy_full_state(rank.trainer)
 
     with copied_bytes() as copied:
         copies = HostCopies(rank.publisher.lend())
-        state = whole_state(rank.trainer, copies)
+        state = copy_full_state(rank.trainer, copies)
         # Training goes on.
         rank.trainer.optimizers.step()
-        told.writer.start(state, rank.trainer.facts, copies=copies)
+        told.writer.start(state, rank.trainer.info, copies=copies)
         told.writer.wait()
 
     torch.testing.assert_close(tensors_of(state), tensors_of(expected), rtol=0, atol=0)

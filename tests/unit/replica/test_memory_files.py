@@ -34,7 +34,7 @@ def test_a_state_that_is_forgotten_is_not_found_and_its_pages_stay(files: Memory
 
     files.forget()
 
-    assert SharedMemory(path).remains is None
+    assert SharedMemory(path).previous_snapshot is None
     assert os.stat(path).st_blocks == blocks
 
 

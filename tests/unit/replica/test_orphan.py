@@ -34,7 +34,7 @@ class Orphan:
             run_config=RunConfig(),
             incarnation=SimpleNamespace(slot=0, restores=1),
             heartbeat=SimpleNamespace(record_progress=lambda phase: self.signs.release()),
-            control=together(1)[0],
+            replica_group=together(1)[0],
             save=self._save,
         )
 
@@ -57,8 +57,8 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def store(folder: Path, step: int, *, restores: int = 1, whole: bool = True) -> Path:
     (folder / "staging").mkdir()
-    facts = CheckpointInfo(step=step, outer_step=step // 10, state_hash="", whole=whole, origin={}, restores=restores)
-    return finish(folder / "staging", facts, keep=0).path
+    info = CheckpointInfo(step=step, outer_step=step // 10, state_hash="", full=whole, origin={}, restores=restores)
+    return finish(folder / "staging", info, keep=0).path
 
 
 @pytest.mark.parametrize(

@@ -42,8 +42,8 @@ def test_a_rank_on_another_host_knows_its_place_as_by_torchrun(monkeypatch: pyte
         joining=False,
         lighthouse="http://127.0.0.1:1",
         hosts=("10.0.0.1", "10.0.0.2"),
-        part=1,
-        fired=frozenset(),
+        host_index=1,
+        fired_faults=frozenset(),
     )
     set_torchrun_env(incarnation, 4, 1234)
     assert os.environ == {

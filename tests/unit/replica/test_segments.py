@@ -11,14 +11,14 @@ import pytest
 from elastic_train.events import read_all
 from elastic_train.line_file import LineFile
 from elastic_train.replica.incarnation_spec import SegmentPaths
-from elastic_train.replica.segments import Offsets, Segment, SegmentEvents, keeping_segments
+from elastic_train.replica.segments import Offsets, Segment, SegmentEvents, keep_segments
 from tests.support.disks import disk_or_skip
 from tests.support.waiting import wait_until
 
 
 @pytest.fixture
 def kept() -> Iterator[None]:
-    with keeping_segments([0], ranks=2):
+    with keep_segments([0], ranks=2):
         yield
 
 
@@ -72,7 +72,7 @@ def test_what_was_read_is_freed_and_a_successor_still_knows_it(tmp_path: Path) -
 
 
 def test_a_rank_still_writes_to_the_run_folder_when_controller_and_replica_actor_are_gone(tmp_path: Path) -> None:
-    with keeping_segments([0], ranks=1), closing(Segment(tmp_path, 0)) as segment:
+    with keep_segments([0], ranks=1), closing(Segment(tmp_path, 0)) as segment:
         events = SegmentEvents(segment.paths.events, segment.copy)
     event = events.emit("note", text="last")
     events.close()

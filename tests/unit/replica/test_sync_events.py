@@ -63,7 +63,7 @@ Act = Callable[[SyncEvents], None]
 
 WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
     "quorum": (
-        lambda sync_events: sync_events.quorum(7, [2, 0]),
+        lambda sync_events: sync_events.on_quorum(7, [2, 0]),
         [{"event": "quorum_changed", "quorum_id": 7, "participants": [0, 2]}],
     ),
     "committed": (
@@ -85,7 +85,7 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
         ],
     ),
     "retried": (
-        lambda sync_events: sync_events.retried(5, 2, "a peer is gone", 0.77777),
+        lambda sync_events: sync_events.on_retry(5, 2, "a peer is gone", 0.77777),
         [
             {
                 "event": "sync_retried",
@@ -98,41 +98,41 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
         ],
     ),
     "doubt": (
-        lambda sync_events: sync_events.doubt(5, "commit", 0.25),
+        lambda sync_events: sync_events.on_doubt_resolved(5, "commit", 0.25),
         [{"event": "doubt_settled", "outer_step": 5, "outcome": "commit", "duration_s": 0.25}],
     ),
     "fenced": (
-        lambda sync_events: sync_events.fenced("non_finite", 5),
+        lambda sync_events: sync_events.on_fenced("non_finite", 5),
         [{"event": "fenced", "cause": "non_finite", "outer_step": 5}],
     ),
     "fenced as an outlier": (
-        lambda sync_events: sync_events.fenced("outlier", 5, Excess(3e40, 0.5)),
+        lambda sync_events: sync_events.on_fenced("outlier", 5, Excess(3e40, 0.5)),
         [{"event": "fenced", "cause": "outlier", "outer_step": 5, "norm": 3e40, "usual_norm": 0.5}],
     ),
     "loss spiked": (
-        lambda sync_events: sync_events.loss_spiked(
+        lambda sync_events: sync_events.on_loss_spike(
             5, 100, LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=3), None
         ),
         [{"event": "loss_spiked", "outer_step": 5, "inner_step": 100, "loss": 7.0, "usual_loss": 3.0}],
     ),
     "caught up": (
-        lambda sync_events: sync_events.caught_up(5, 320, 1),
+        lambda sync_events: sync_events.on_caught_up(5, 320, 1),
         [{"event": "caught_up", "outer_step": 5, "tokens": 320, "donor": 1}],
     ),
     "prefetch started": (
-        lambda sync_events: sync_events.prefetch_started([1, 3], 5),
+        lambda sync_events: sync_events.on_prefetch_started([1, 3], 5),
         [{"event": "prefetch_started", "donors": [1, 3], "outer_step": 5}],
     ),
     "heal started": (
-        lambda sync_events: sync_events.heal_started([1, 3], 5),
+        lambda sync_events: sync_events.on_heal_started([1, 3], 5),
         [{"event": "donor_selected", "donors": [1, 3], "outer_step": 5}, {"event": "heal_started"}],
     ),
     "heal failed": (
-        lambda sync_events: sync_events.heal_failed("heal_failed", "no donor available"),
+        lambda sync_events: sync_events.on_heal_failed("heal_failed", "no donor available"),
         [{"event": "heal_failed", "cause": "heal_failed", "error": "no donor available"}],
     ),
     "joined": (
-        lambda sync_events: sync_events.joined(5, 41),
+        lambda sync_events: sync_events.on_joined(5, 41),
         [{"event": "joined", "outer_step": 5, "inner_step": 41}],
     ),
     "validated": (
@@ -181,7 +181,7 @@ def test_rank_0_writes_for_all(tmp_path: Path, act: str) -> None:
 def test_each_rank_tells_itself_what_it_served(tmp_path: Path, rank: int) -> None:
     book = Book(tmp_path, rank)
 
-    book.sync_events.served(5, -255)
+    book.sync_events.on_state_served(5, -255)
 
     assert book.events() == [{"event": "state_served", "outer_step": 5, "state_hash": "-ff"}]
 
@@ -192,7 +192,7 @@ def test_a_heal_is_that_of_all_ranks(tmp_path: Path) -> None:
     others = [[0, 200, 1500, -2, 2, 0, 200, 0, 0, *padding], [1, 300, 700, 3, 4, 1, 250, 0, 50, *padding]]
     book = Book(tmp_path, others=others)
 
-    book.sync_events.heal_finished(1, {1: 60, 2: 40}, 5, 0.9, 16)
+    book.sync_events.on_heal_finished(1, {1: 60, 2: 40}, 5, 0.9, 16)
 
     assert book.events() == [
         {
@@ -213,7 +213,7 @@ def test_a_heal_is_that_of_all_ranks(tmp_path: Path) -> None:
 def test_a_heal_from_memory_names_the_peer_that_confirmed_it(tmp_path: Path) -> None:
     book = Book(tmp_path, others=[[1, 0, 20, 3, 2, 1, 0, *[0] * 30]])
 
-    book.sync_events.heal_finished(1, {1: 0}, 5, 0.01, 2, StateSource.MEMORY)
+    book.sync_events.on_heal_finished(1, {1: 0}, 5, 0.01, 2, StateSource.MEMORY)
 
     assert book.events() == [
         {
@@ -242,7 +242,7 @@ def test_another_rank_has_its_part_in_a_heal(tmp_path: Path) -> None:
     book = Book(tmp_path)
     sync_events = SyncEvents(book.events_writer, Listening(1, [[0] * 37]))  # type: ignore[arg-type]
 
-    sync_events.heal_finished(1, {1: 100}, 5, 0.9, -7)
+    sync_events.on_heal_finished(1, {1: 100}, 5, 0.9, -7)
 
     assert told == [[[1, 100, 900, -7, 2, 1, 100, *[0] * 30]]]
     assert book.events() == []
@@ -252,13 +252,13 @@ def test_a_transfer_is_spoken_of_while_it_takes_long(tmp_path: Path, monkeypatch
     book, silent = Book(tmp_path / "0"), Book(tmp_path / "1", rank=1)
     monkeypatch.setattr("elastic_train.replica.sync_events.PROGRESS_S", 0.0)
     for sync_events in (book.sync_events, silent.sync_events):
-        sync_events.transfer_started()
+        sync_events.on_transfer_started()
         # Nothing is known of its size yet.
-        sync_events.transferred(0, 0, {})
-        sync_events.transferred(30, 100, {1: 20, 3: 10})
+        sync_events.on_transfer_progress(0, 0, {})
+        sync_events.on_transfer_progress(30, 100, {1: 20, 3: 10})
     monkeypatch.setattr("elastic_train.replica.sync_events.PROGRESS_S", 3600.0)
-    book.sync_events.transfer_started()
-    book.sync_events.transferred(30, 100, {1: 30})
+    book.sync_events.on_transfer_started()
+    book.sync_events.on_transfer_progress(30, 100, {1: 30})
 
     assert [event for event in book.events() if event["event"] == "transfer_progress"] == [
         {"event": "transfer_progress", "bytes": 30, "total_bytes": 100, "donor_bytes": {"1": 20, "3": 10}}
@@ -270,7 +270,7 @@ def test_a_quorum_is_written_when_it_changes(tmp_path: Path) -> None:
     book = Book(tmp_path)
 
     for number, participants in [(7, [0, 2]), (7, [2, 0]), (7, (0, 2)), (8, [0, 2]), (8, [2])]:
-        book.sync_events.quorum(number, participants)
+        book.sync_events.on_quorum(number, participants)
 
     assert [(event["quorum_id"], event["participants"]) for event in book.events()] == [
         (7, [0, 2]),

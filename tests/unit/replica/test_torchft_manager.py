@@ -102,7 +102,7 @@ def test_the_runs_token_makes_the_difference_and_does_not_show(tmp_path: Path) -
                 joining=False,
                 lighthouse="http://nowhere",
                 hosts=(HOST,),
-                fired=frozenset(),
+                fired_faults=frozenset(),
                 token=token,
             ),
             rank=0,
@@ -123,7 +123,7 @@ def test_a_new_run_attempt_shares_no_id_with_the_previous_one(tmp_path: Path) ->
         joining=False,
         lighthouse="http://nowhere",
         hosts=(HOST,),
-        fired=frozenset(),
+        fired_faults=frozenset(),
         token="secret",
     )
     before, after = (ManagerAddress.of(replace(incarnation, restores=number), rank=0, ranks=1) for number in (0, 1))
@@ -138,7 +138,7 @@ def test_torchft_gives_other_managers_ids_as_before() -> None:
 def quorum_of(*seats: QuorumRequest) -> list[Quorum]:
     """The next quorum, as each of them sees it."""
     for each in seats:
-        each.announce(0)
+        each.send(0)
     return [taken(each) for each in seats]
 
 
@@ -183,7 +183,7 @@ store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=t
 where = ManagerAddress(slot=1, rank=0, ranks=1, lighthouse=sys.argv[1], host=HOST, run="run")
 group = Group(connect_s=OUTER.connect_timeout_s, timeout_s=OUTER.timeout_s)
 member = QuorumRequest(make_manager(where, config=OUTER, min_replicas=1, store=store, group=group))
-member.announce(0)
+member.send(0)
 assert member.wait(60)
 member.take()
 print("in", flush=True)
@@ -199,7 +199,7 @@ def test_a_replica_that_is_back_under_its_old_id_is_what_the_others_wait_for() -
         running(_MEMBER, address) as member,
     ):
         survivor = QuorumRequest(stack.enter_context(managed(seat(address, 0))))
-        survivor.announce(0)
+        survivor.send(0)
         assert member.stdout is not None
         assert member.stdout.readline() == "in\n"
         before = taken(survivor)
@@ -208,13 +208,13 @@ def test_a_replica_that_is_back_under_its_old_id_is_what_the_others_wait_for() -
 
         # One with another id does not take its place.
         stranger = QuorumRequest(stack.enter_context(managed(seat(address, 2))))
-        survivor.announce(0)
-        stranger.announce(0)
+        survivor.send(0)
+        stranger.send(0)
         assert not survivor.wait(1)
-        assert not stranger.fired
+        assert not stranger.is_answered
 
         back = QuorumRequest(stack.enter_context(managed(seat(address, 1))))
-        back.announce(0)
+        back.send(0)
         after = [taken(each) for each in (survivor, back, stranger)]
 
     assert [slot_of(i) for i in before.replica_ids] == [0, 1]

@@ -83,7 +83,7 @@ def rank(folder: Path, seed: int, width: int = 8) -> Iterator[Any]:
         dp_world_size=1, dp_rank=0, tokenizer=ByteTokenizer(), seq_len=5, local_batch_size=2
     )
     hooks = SyncHooks(
-        at_point=lambda point: None,
+        on_fault_point=lambda point: None,
         progress=lambda: loader.positions().delta(loader.committed),
         on_state=lambda: None,
     )

@@ -16,12 +16,12 @@ from scripts.benchmarks.transfer_peers import (
     OUTER,
     PARAMETERS,
     RAW,
+    DonorHost,
     PeerFailed,
     Peers,
-    Place,
     RawServer,
     TimedTransfer,
-    Way,
+    TransferMethod,
     make_state,
     needed_bytes,
     receive_raw,
@@ -175,7 +175,7 @@ def test_the_hash_is_of_every_number() -> None:
 
 def test_only_our_own_wire_takes_a_state_from_several() -> None:
     with Peers(1, [], streams=1) as peers, pytest.raises(ValueError, match="from one donor"):
-        peers.transfer(Way(wire=RAW), 2)
+        peers.transfer(TransferMethod(transport=RAW), 2)
 
 
 def test_only_root_makes_namespaces(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -192,4 +192,4 @@ def test_a_missing_command_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_place_is_on_this_machine_unless_told_otherwise() -> None:
-    assert Place() == Place(host=HOST, namespace="")
+    assert DonorHost() == DonorHost(host=HOST, namespace="")

@@ -68,7 +68,7 @@ def test_where_something_is_damaged_something_sound_is_left() -> None:
         for seed in range(40):
             plan = draw(trouble, seed)
             assert plan.keep >= 2
-            assert len(plan.lives[0].whole) >= 2
+            assert len(plan.lives[0].full) >= 2
             assert plan.damage is not None
             assert (plan.damage.bit is None) == (trouble == TRUNCATE)
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.events import Record
-from elastic_train.line_file import encoded
+from elastic_train.line_file import encode_line
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish
 from scripts.benchmarks.goodput import goodput, goodput_of_whole_intervals
 from scripts.faults.lives import full_restarts, missing_from_storage, whole_log
@@ -18,7 +18,7 @@ COMMITS = [sync(float(step), 0, step, [0], 0.0) for step in (1, 2)]
 
 def write(path: Path, records: list[Record]) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_bytes(b"".join(map(encoded, records)))
+    path.write_bytes(b"".join(map(encode_line, records)))
 
 
 def store(run_dir: Path, outer_step: int, *, whole: bool = True, state_hash: str = "") -> Path:
@@ -27,8 +27,8 @@ def store(run_dir: Path, outer_step: int, *, whole: bool = True, state_hash: str
     staging.mkdir(parents=True)
     (staging / "tensors").write_text("1234")
     state_hash = state_hash or f"anchor-{outer_step}"
-    facts = CheckpointInfo(step=20 * outer_step, outer_step=outer_step, state_hash=state_hash, whole=whole, origin={})
-    return Path(str(finish(staging, facts, keep=0).path), "tensors")
+    info = CheckpointInfo(step=20 * outer_step, outer_step=outer_step, state_hash=state_hash, full=whole, origin={})
+    return Path(str(finish(staging, info, keep=0).path), "tensors")
 
 
 def test_the_log_of_a_killed_controller_is_completed_from_the_segments(tmp_path: Path) -> None:

@@ -12,16 +12,16 @@ import pytest
 
 from elastic_train.config import FaultSpec
 from elastic_train.events import Record
-from scripts.faults.sync.checks import faults_of
+from scripts.faults.sync.checks import violations_of
 from scripts.faults.sync.families import FAMILIES, draw
 from scripts.faults.sync.model import move, parameters
 from scripts.faults.sync.oracle import Inconsistent, Oracle
 from scripts.faults.sync.positions import Positions, read_by
-from scripts.faults.sync.spec import WorldSpec, brisk
-from scripts.faults.sync.world import Account, End
+from scripts.faults.sync.spec import WorldSpec, fast_config
+from scripts.faults.sync.world import RankExit, WorldResult
 from scripts.faults.trials import Trial, Trials, sum_up
 
-SPEC = WorldSpec(replicas=2, tokens=(100, 300), step_s=(0.0, 0.0), steps=8, width=4, diloco=brisk(sync_every=4))
+SPEC = WorldSpec(replicas=2, tokens=(100, 300), step_s=(0.0, 0.0), steps=8, width=4, diloco=fast_config(sync_every=4))
 
 
 def life(slot: int, *, incarnation: int = 0) -> list[Record]:
@@ -47,22 +47,22 @@ def life(slot: int, *, incarnation: int = 0) -> list[Record]:
     return [{"replica": slot, "incarnation": incarnation, "rank": 0, **event} for event in events]
 
 
-def account(**changes: Any) -> Account:
+def account(**changes: Any) -> WorldResult:
     """What a world leaves in which nothing went wrong."""
     events = {slot: life(slot) for slot in (0, 1)}
     expected = Oracle(SPEC, events).expected(0)
     states = {(slot, 0): {name: array.astype(np.float32) for name, array in expected.items()} for slot in (0, 1)}
-    return replace(Account(events=events, states=states, ends=(), wall_s=1.0), **changes)
+    return replace(WorldResult(events=events, states=states, ends=(), wall_s=1.0), **changes)
 
 
 def test_a_world_in_which_nothing_went_wrong() -> None:
-    assert faults_of(SPEC, account()) == []
+    assert violations_of(SPEC, account()) == []
 
 
 def test_a_prepared_group_that_only_one_member_took_is_found() -> None:
     made = {"event": "group_made", "incarnation": 0, "rank": 0, "key": 7}
     events = {slot: [{**made, "replica": slot, "prepared": bool(slot)}, *life(slot)] for slot in (0, 1)}
-    assert "took the prepared group" in faults_of(SPEC, account(events=events))[0]
+    assert "took the prepared group" in violations_of(SPEC, account(events=events))[0]
 
 
 def test_the_oracle_weighs_by_tokens_and_looks_ahead() -> None:
@@ -106,23 +106,23 @@ def changed(slot: int, index: int, **fields: Any) -> dict[int, list[Record]]:
     ],
 )
 def test_a_log_that_is_wrong_is_found(events: dict[int, list[Record]], complaint: str) -> None:
-    assert any(re.search(complaint, reason) for reason in faults_of(SPEC, account(events=events)))
+    assert any(re.search(complaint, reason) for reason in violations_of(SPEC, account(events=events)))
 
 
 def test_a_state_that_is_wrong_is_found() -> None:
     states = account().states
     states[1, 0] = {**states[1, 0], "0.anchor": states[1, 0]["0.anchor"] + np.float32(0.01)}
-    reasons = faults_of(SPEC, account(states=states))
+    reasons = violations_of(SPEC, account(states=states))
     assert any("is off by" in reason for reason in reasons)
     assert any("is not the same on replicas 0 and 1" in reason for reason in reasons)
 
 
 def test_only_the_struck_replica_may_die() -> None:
-    end = End(slot=1, rank=0, incarnation=0, exit_code=-9)
-    assert any("nothing struck it" in reason for reason in faults_of(SPEC, account(ends=(end,))))
+    end = RankExit(slot=1, rank=0, incarnation=0, exit_code=-9)
+    assert any("nothing struck it" in reason for reason in violations_of(SPEC, account(ends=(end,))))
     events = {slot: life(slot) for slot in (0, 1)}
     events[1].append({"event": "fault_injected", "incarnation": 0, "fault": "1.0@2/vote:kill"})
-    assert faults_of(SPEC, account(ends=(end,), events=events)) == []
+    assert violations_of(SPEC, account(ends=(end,), events=events)) == []
 
 
 def test_positions_are_counted_from_what_is_committed() -> None:

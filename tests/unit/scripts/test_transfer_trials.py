@@ -11,33 +11,34 @@ import pytest
 from click.testing import CliRunner
 
 from scripts.faults.transfer import harness
-from scripts.faults.transfer.harness import Scene, make_section
-from scripts.faults.transfer.scenario import INNER, OUTER, TROUBLES, Ending, Held, Plan, draw, judge
+from scripts.faults.transfer.harness import TransferTrial, make_section
+from scripts.faults.transfer.scenario import INNER, OUTER, TRANSFER_FAULTS, DonorState, JoinerResult, Plan, draw, judge
 from scripts.faults.trials import Trial, Trials, repeat, sum_up
 from scripts.stress import stress
 from scripts.testbed.command_line import FAILED, PASSED
 from scripts.testbed.fault_proxy import FaultProxy, NetworkFault
 from tests.support.canned_server import CannedServer
 
-PLAN = Plan(trouble="kill", seed=0, donors=2, orders=((0, 1), (1,)), mib=8, fraction=0.5, struck=(0,))
+PLAN = Plan(fault="kill", seed=0, donors=2, orders=((0, 1), (1,)), mib=8, fraction=0.5, struck=(0,))
 HELD = [
-    Held(address=f"http://127.0.0.1:{slot}", header={"slot": slot}, hashes={INNER: slot, OUTER: 9}) for slot in (0, 1)
+    DonorState(address=f"http://127.0.0.1:{slot}", header={"slot": slot}, hashes={INNER: slot, OUTER: 9})
+    for slot in (0, 1)
 ]
 
 
-def whole(primary: int, **changes: Any) -> Ending:
+def whole(primary: int, **changes: Any) -> JoinerResult:
     """How the transfer of a state from a primary ends when all is well."""
-    there = Ending(primary=primary, header=HELD[primary].header, hashes=HELD[primary].hashes, told=True)
+    there = JoinerResult(primary=primary, header=HELD[primary].header, hashes=HELD[primary].hashes, confirmed=True)
     return replace(there, **changes)
 
 
-FAILURE = Ending(error="no donor is left", failed=True)
+FAILURE = JoinerResult(error="no donor is left", failed=True)
 
 
 def test_a_seed_decides_everything() -> None:
-    for trouble in TROUBLES:
-        plans = [draw(trouble, seed) for seed in range(40)]
-        assert plans == [draw(trouble, seed) for seed in range(40)]
+    for fault in TRANSFER_FAULTS:
+        plans = [draw(fault, seed) for seed in range(40)]
+        assert plans == [draw(fault, seed) for seed in range(40)]
         assert len({str(plan) for plan in plans}) > 10
         assert {plan.fraction for plan in plans} == {0.1, 0.5, 0.9}
         for plan in plans:
@@ -78,23 +79,23 @@ def test_without_a_donor_a_joiner_may_fail() -> None:
         (whole(0, hashes=HELD[1].hashes), "joiner 0 has another state than replica 0"),
         (whole(0, header={}), "joiner 0 has another header than replica 0"),
         (replace(whole(0), primary=2), "joiner 0 has the state of 2, which was no donor"),
-        (whole(1, told=False), "joiner 0 could not tell replica 1 that the state arrived"),
+        (whole(1, confirmed=False), "joiner 0 could not tell replica 1 that the state arrived"),
         (whole(0, lost=(0, 1)), r"joiner 0 gave up [1], which nothing had struck"),
         (whole(0, threads=("parts 0 of replica 1",)), "joiner 0 has left threads behind: parts 0 of replica 1"),
     ],
 )
-def test_what_is_wrong_is_said(ending: Ending, complaint: str) -> None:
+def test_what_is_wrong_is_said(ending: JoinerResult, complaint: str) -> None:
     assert judge(PLAN, HELD, {0: ending, 1: whole(1)}) == [complaint]
 
 
 def test_anything_else_than_a_failed_transfer_is_wrong() -> None:
-    broken = Ending(error="KeyError('a')")
+    broken = JoinerResult(error="KeyError('a')")
     assert "joiner 0 ended in something else: KeyError('a')" in judge(PLAN, HELD, {0: broken, 1: whole(1)})
     assert judge(PLAN, HELD, {1: whole(1)}) == ["joiner 0 did not end"]
 
 
 def test_a_flipped_bit_costs_one_joiner_one_donor() -> None:
-    plan = replace(PLAN, trouble="flip", struck=())
+    plan = replace(PLAN, fault="flip", struck=())
     assert judge(plan, HELD, {0: whole(1, lost=(0,), refetched=1), 1: whole(1)}) == []
     assert judge(plan, HELD, {0: whole(0), 1: whole(1)}) == ["no joiner noticed the flipped bit"]
     assert judge(plan, HELD, {0: FAILURE, 1: whole(1)}) == [
@@ -137,8 +138,8 @@ def test_trials_are_gone_on_with(tmp_path: Path) -> None:
 def test_the_command_tells_what_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reasons: tuple[str, ...], code: int
 ) -> None:
-    def make(trouble: str, seed: int) -> Trial:
-        return replace(TRIAL, kind=trouble, seed=seed, reasons=reasons)
+    def make(fault: str, seed: int) -> Trial:
+        return replace(TRIAL, kind=fault, seed=seed, reasons=reasons)
 
     monkeypatch.setattr(harness, "make", make)
 
@@ -148,7 +149,7 @@ def test_the_command_tells_what_failed(
 
     assert done.return_value == code
     assert f"kill: {0 if reasons else 2} of 2 trials passed" in done.stdout
-    assert done.stderr.count(" 1.0 s") == 2 * len(TROUBLES)
+    assert done.stderr.count(" 1.0 s") == 2 * len(TRANSFER_FAULTS)
     assert ("joiner 0 did not end" in done.stderr) == bool(reasons)
 
 
@@ -212,12 +213,12 @@ def test_a_cut_comes_after_as_many_bytes_as_it_should(answers: CannedServer) -> 
     assert passed_on(answers, NetworkFault.CUT, 12_345, b"GET /part") == b"x" * 12_345
 
 
-@pytest.mark.parametrize("trouble", ["primary", "retire"])
-def test_a_trial_in_real_processes(trouble: str) -> None:
-    plan = replace(PLAN, trouble=trouble, mib=1, section=INNER if trouble == "retire" else "")
+@pytest.mark.parametrize("fault", ["primary", "retire"])
+def test_a_trial_in_real_processes(fault: str) -> None:
+    plan = replace(PLAN, fault=fault, mib=1, section=INNER if fault == "retire" else "")
 
-    account = Scene(plan).run()
+    account = TransferTrial(plan).run()
 
     assert account.reasons == ()
-    assert account.endings.keys() == {0, 1}
-    assert account.endings[1].primary == 1
+    assert account.results.keys() == {0, 1}
+    assert account.results[1].primary == 1

@@ -16,7 +16,7 @@ from packaging.utils import canonicalize_name
 
 from elastic_train import __version__
 from elastic_train.atomic_file import write_atomically
-from elastic_train.line_file import plain
+from elastic_train.line_file import to_json_value
 from elastic_train.machine_limits import usable_cores, usable_memory
 from elastic_train.store_path import without_secrets
 from elastic_train.tools.doctor import versions
@@ -119,7 +119,7 @@ class DeviceReport:
         return dict(self._cleaned(self.content))
 
     def _write(self) -> None:
-        write_atomically(self._file, json.dumps(plain(self._cleaned(self.content)), indent=2).encode() + b"\n")
+        write_atomically(self._file, json.dumps(to_json_value(self._cleaned(self.content)), indent=2).encode() + b"\n")
 
     def _cleaned(self, value: Any) -> Any:
         if isinstance(value, Mapping):

@@ -15,8 +15,8 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig
 from elastic_train.observe.messages import size
 from elastic_train.orchestrator import visible_devices
-from elastic_train.orchestrator.run_end import ending_as_ctrl_c
-from elastic_train.process_setup import limit_dns_timeout, settle_temporary_folder
+from elastic_train.orchestrator.run_end import treat_signals_as_ctrl_c
+from elastic_train.process_setup import choose_temporary_folder, limit_dns_timeout
 from elastic_train.replica.health.error_text import one_line
 from elastic_train.tools.doctor import diagnosis
 from elastic_train.tools.doctor.device_check import runs
@@ -53,7 +53,7 @@ def check_device(config: RunConfig | None, options: DeviceCheckOptions, say: Cal
         OSError: the report cannot be written.
     """
     limit_dns_timeout()
-    settle_temporary_folder()
+    choose_temporary_folder()
     entries = [entry.partition("=") for entry in (config.scheduler.environment if config else ())]
     # The hosts of the run would have these. torch reads some of them as it starts, also in doctor's probe.
     os.environ.update({name: value for name, has_value, value in entries if has_value})
@@ -79,7 +79,7 @@ def check_device(config: RunConfig | None, options: DeviceCheckOptions, say: Cal
             say(line)
 
     try:
-        with ending_as_ctrl_c():
+        with treat_signals_as_ctrl_c():
             attempt("machine", partial(_check_machine, probing, report), _STAGE_S)
             for name, (check, timeout_s) in _checks(config, probing.result_or_empty(), options).items():
                 if name in options.only or not options.only:

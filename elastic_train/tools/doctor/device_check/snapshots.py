@@ -45,9 +45,9 @@ def check_publication(rank: CheckedRank) -> Figures:
                 publisher.publish({"outer_step": turn, "rank_hash": turn, "state_hash": turn, "history": {}})
                 # The backward pass of the next inner step; only the optimizer must wait.
                 trainer.keep_busy()
-                publisher.finish()
+                publisher.wait_until_copied()
                 trainer.compute(-turn)
-                publisher.settle()
+                publisher.wait_until_published()
                 # The one before is still there, in memory of its own.
                 for shown in server.shown[-2:]:
                     _check_moments(shown)
@@ -73,7 +73,7 @@ def check_transfer(rank: CheckedRank) -> Figures:
         header = {"outer_step": 1, "rank_hash": rank_hash, "state_hash": rank_hash, "history": {}}
         began = time.perf_counter()
         publisher.publish(header)
-        publisher.settle()
+        publisher.wait_until_published()
         shown_s = time.perf_counter() - began
         began = time.perf_counter()
         fetched = PeerClient(_TOKEN).fetch(
@@ -153,7 +153,7 @@ class _Trainer:
         self._side = min(2048 if device.type == "cuda" else 64, 1 << max(0, numel.bit_length() // 2 - 1))
         self._factor = torch.full((self._side, self._side), 1 / self._side, device=device)
 
-    def at_point(self, point: str) -> None:
+    def on_fault_point(self, point: str) -> None:
         pass
 
     def moments(self) -> Mapping[str, torch.Tensor]:

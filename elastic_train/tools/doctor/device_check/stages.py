@@ -17,7 +17,7 @@ from elastic_train.diloco.buckets import Averager
 from elastic_train.diloco.compress import BLOCK, make_codec
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import Difference, FlatFragment
-from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
+from elastic_train.diloco.reduce import ErrorFeedback, PeerGroup, Reducer
 from elastic_train.exchange.communicator import Library
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.libraries import accelerator_library
@@ -134,7 +134,7 @@ def _synced(wire: PeerGroup, method: str, device: torch.device) -> torch.Tensor:
     """Return this rank's anchor after the syncs, with parameters on ``device``."""
     parameters = nn.ParameterList(value.to(device) for value in _drawn(0))
     fragment = FlatFragment(parameters, device=CPU, pin_memory=device.type != "cpu")
-    averager, feedback = Averager(Reducer(wire, make_codec(method)), _SMALL_BUCKET_BYTES), Feedback()
+    averager, feedback = Averager(Reducer(wire, make_codec(method)), _SMALL_BUCKET_BYTES), ErrorFeedback()
     for _ in range(_SYNCS):
         for parameter, move in zip(parameters, _moves(wire.rank), strict=True):
             parameter.detach().sub_(move.to(device))
@@ -169,7 +169,7 @@ def _speed(wire: PeerGroup, rank: CheckedRank) -> float:
     fragment = FlatFragment(parameters, device=CPU, pin_memory=rank.device.type != "cpu")
     averager = Averager(Reducer(wire, None), _BUCKET_BYTES)
     for _ in range(_SYNCS):
-        wire.gather_rows([0])
+        wire.gather_ints([0])
         began = time.perf_counter()
         averager.run(fragment, _OUTER, _weights(wire.world))
     return round(4 * fragment.numel / 1e9 / (time.perf_counter() - began), 3)

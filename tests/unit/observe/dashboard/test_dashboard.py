@@ -124,7 +124,7 @@ def test_the_changes_add_up_to_what_a_new_browser_gets(run_dir: Path) -> None:
         lines.append(record)
         lines.close()
         page_state.read()
-        news = json.loads(json.dumps(page_state.news()))
+        news = json.loads(json.dumps(page_state.take_changes()))
         known["happenings"] += news.pop("happenings", [])
         for slot, lane in news.pop("lanes").items():
             known["lanes"][slot] = extended(known["lanes"].get(slot, []), lane)
@@ -319,11 +319,11 @@ def test_what_began_with_the_last_event_shows(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.95)
     page_state = PageState(run_dir, ManualClock(START + 100.0))
     page_state.read()
-    page_state.news()
+    page_state.take_changes()
     waits = walkthrough.event(13.1, "wait_started", 1, 0, rank=0, what="the data hub")
     LineFile(run_dir / "events.jsonl").append(waits)
     page_state.read()
-    pieces = page_state.news()["lanes"]["1"]["pieces"]
+    pieces = page_state.take_changes()["lanes"]["1"]["pieces"]
     assert BUCKETS[pieces[-1][0]] == "wait"
 
 

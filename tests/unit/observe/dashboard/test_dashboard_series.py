@@ -52,7 +52,7 @@ def intervals(count: int, *, away: int) -> list[Stretch]:
 
 def test_a_short_absence_shows_among_thousands_of_syncs() -> None:
     lanes = Lanes(most=100)
-    (lane,) = lanes.news({0: intervals(5000, away=3210)}, 0.0).values()
+    (lane,) = lanes.take_changes({0: intervals(5000, away=3210)}, 0.0).values()
     assert len(lane.pieces) <= 100
     away = [(a[1], b[1]) for a, b in pairwise(lane.pieces) if BUCKETS[b[0]] == "down"]
     assert len(away) == 1

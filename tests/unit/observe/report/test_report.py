@@ -17,7 +17,7 @@ from elastic_train.observe.palette import INKS
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.page import Written, as_dict, report, write
 from elastic_train.observe.report.reported_run import Run, with_distinct_labels
-from elastic_train.observe.report.style import picture
+from elastic_train.observe.report.style import render_picture
 from tests.support import walkthrough
 from tests.support.walkthrough import START
 
@@ -174,7 +174,7 @@ def test_letters_that_the_font_lacks_are_no_warning() -> None:
     def paint(figure: Figure) -> None:
         figure.suptitle("\N{SLIGHTLY SMILING FACE}")
 
-    picture(1.0, paint)
+    render_picture(1.0, paint)
 
 
 def test_where_nothing_has_happened_there_is_nothing_to_report(tmp_path: Path) -> None:

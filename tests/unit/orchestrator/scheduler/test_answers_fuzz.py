@@ -194,8 +194,8 @@ def test_a_greeting_adds_a_worker_or_ends_the_connection(content: bytes) -> None
         rendezvous.token = "token"
         job = rendezvous.expect("job-1", 1)
         await rendezvous._receive(reader_of(content), writer)
-        assert writer.close.called != bool(job.callers)
-        assert not job.callers or (b"token" in content and b"\n" in content)
+        assert writer.close.called != bool(job.workers)
+        assert not job.workers or (b"token" in content and b"\n" in content)
 
     asyncio.run(scene())
 

@@ -30,12 +30,12 @@ def test_all_hosts_of_a_job_are_there_once_each_has_called() -> None:
         for part in (1, 0):
             _, writer = await call(rendezvous, f"call {rendezvous.token} job-1 {part} 10.0.0.{part} node{part}\n")
             writers.append(writer)
-        callers = await asyncio.wait_for(party.complete(), TIMEOUT_S)
-        for writer, caller in zip(writers, callers, strict=True):
+        workers = await asyncio.wait_for(party.complete(), TIMEOUT_S)
+        for writer, caller in zip(writers, workers, strict=True):
             writer.close()
             caller.link.close()
         rendezvous.close()
-        return callers
+        return workers
 
     assert [(caller.host, caller.address) for caller in asyncio.run(scene())] == [
         ("node0", "10.0.0.0"),
@@ -67,7 +67,7 @@ def test_an_unexpected_worker_is_turned_away(line: Callable[[str], str]) -> None
             said = b""
         writer.close()
         rendezvous.close()
-        return said, party.callers
+        return said, party.workers
 
     assert asyncio.run(scene()) == (b"", [])
 
@@ -82,9 +82,9 @@ def test_a_part_has_one_host() -> None:
         assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
         for writer in (first, second):
             writer.close()
-        party.callers[0].link.close()
+        party.workers[0].link.close()
         rendezvous.close()
-        return party.callers
+        return party.workers
 
     assert [caller.host for caller in asyncio.run(scene())] == ["first"]
 

@@ -53,7 +53,7 @@ def test_the_room_that_a_run_needs(
 
     def warning(free: int) -> str | None:
         monkeypatch.setattr(disk_space, "free_bytes", lambda path: free)
-        return room_warning(config, tmp_path, first_step=first_step, whole=100 * MB, last=20 * MB)
+        return room_warning(config, tmp_path, first_step=first_step, full=100 * MB, last=20 * MB)
 
     assert warning(needed * MB) is None
     assert f"{tmp_path} has {needed - 1} MB free, and the run needs about {needed} MB" in str(

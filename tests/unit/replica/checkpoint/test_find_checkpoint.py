@@ -26,14 +26,14 @@ def left_by_a_run(
     staging.mkdir(parents=True)
     (staging / "__0_0.distcp").write_text("tensors")
     identity = {**training_identity(config()), **(origin or {})}
-    facts = CheckpointInfo(
+    info = CheckpointInfo(
         step=step,
         outer_step=outer_step,
         state_hash="00ff",
-        whole=whole,
+        full=whole,
         origin={key: value for key, value in identity.items() if key not in (origin or {}) or value is not None},
     )
-    return finish(staging, facts, keep=0).path
+    return finish(staging, info, keep=0).path
 
 
 def config(steps: int = 100, **diloco: Any) -> RunConfig:
@@ -50,7 +50,7 @@ def test_the_newest_that_is_sound(tmp_path: Path) -> None:
 
     snapshot, passed = find_checkpoint(config(), tmp_path)
 
-    assert (snapshot.path, snapshot.facts.outer_step) == (sound, 2)
+    assert (snapshot.path, snapshot.info.outer_step) == (sound, 2)
     assert len(passed) == 1
     assert "step-60/__0_0.distcp has 6 bytes, not 7" in passed[0]
 

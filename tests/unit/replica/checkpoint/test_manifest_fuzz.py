@@ -19,7 +19,7 @@ from elastic_train.replica.checkpoint.storage import (
     has_resumable,
 )
 
-FACTS = CheckpointInfo(step=1, outer_step=1, state_hash="00ff", whole=True, origin={}, tokens=64)
+FACTS = CheckpointInfo(step=1, outer_step=1, state_hash="00ff", full=True, origin={}, tokens=64)
 QUICK = settings(max_examples=150, derandomize=True, database=None)
 NAMES = st.sampled_from(["", ".", "..", "/dev/zero", "../x", "a\0", "a\nb", "\ud83d", "x" * 300, "pipe", "tensors"])
 VALUES = st.recursive(
@@ -51,7 +51,7 @@ def refusal(path: Path, manifest: bytes) -> str | None:
     (path / MANIFEST).write_bytes(manifest)
     has_resumable(path.parent)
     try:
-        facts = check(path).facts
+        facts = check(path).info
     except CorruptCheckpoint as error:
         text = str(error)
     else:

@@ -1,4 +1,4 @@
-"""Folders of checkpoints: what is whole is found, whatever is damaged is passed over by name."""
+"""Folders of checkpoints: what is full is found, whatever is damaged is passed over by name."""
 
 import contextlib
 import json
@@ -23,18 +23,18 @@ from elastic_train.replica.checkpoint.storage import (
 )
 
 
-def facts(step: int, *, whole: bool = True) -> CheckpointInfo:
+def info(step: int, *, full: bool = True) -> CheckpointInfo:
     return CheckpointInfo(
-        step=step, outer_step=step // 10, state_hash="00ff", whole=whole, origin={"model.flavor": "tiny"}
+        step=step, outer_step=step // 10, state_hash="00ff", full=full, origin={"model.flavor": "tiny"}
     )
 
 
-def write(folder: Path, step: int, *, slot=0, text="tensors", keep=0, whole=True, earlier=(), restores=0) -> Path:
+def write(folder: Path, step: int, *, slot=0, text="tensors", keep=0, full=True, earlier=(), restores=0) -> Path:
     staging = staging_folder(folder, slot, 0)
     staging.mkdir(parents=True)
     (staging / "__0_0.distcp").write_text(text)
     (staging / ".metadata").write_text("what they are")
-    return finish(staging, replace(facts(step, whole=whole), restores=restores), keep=keep, earlier=earlier).path
+    return finish(staging, replace(info(step, full=full), restores=restores), keep=keep, earlier=earlier).path
 
 
 def names(folder: Path) -> list[str]:
@@ -46,7 +46,7 @@ def test_what_was_finished_is_whole(tmp_path: Path) -> None:
 
     assert path == tmp_path / "step-40"
     assert names(tmp_path) == ["step-40"]
-    assert check(path).facts == facts(40)
+    assert check(path).info == info(40)
     found, passed = newest_valid(tmp_path)
     assert found is not None
     assert (found.path, passed) == (path, [])
@@ -81,7 +81,7 @@ def test_the_one_before_a_spike_stays_and_the_best_that_was_not_regained(losses,
 def test_a_damaged_list_of_spared_ones_fails_no_checkpoint(text, tmp_path, caplog):
     (tmp_path / "before_spike.json").write_text(text)
 
-    assert check(write(tmp_path, 20, keep=1)).facts.step == 20
+    assert check(write(tmp_path, 20, keep=1)).info.step == 20
     assert "before_spike.json is damaged" in caplog.text
 
 
@@ -100,7 +100,7 @@ def test_the_last_losses_come_back_from_the_manifest(tmp_path):
     def stored(step, losses):
         staging = staging_folder(tmp_path, 0, 0)
         staging.mkdir()
-        return check(finish(staging, replace(facts(step), losses=losses), keep=0).path).facts.losses
+        return check(finish(staging, replace(info(step), losses=losses), keep=0).path).info.losses
 
     assert stored(10, (3.5, 3.0)) == (3.5, 3.0)
     with pytest.raises(CorruptCheckpoint, match="not a list of losses"):
@@ -133,7 +133,7 @@ def test_nothing_is_pruned_while_the_list_of_spared_ones_cannot_be_read(tmp_path
 def test_one_that_holds_the_parameters_alone_does_not_count_as_kept(tmp_path: Path) -> None:
     for step in (70, 80):
         write(tmp_path, step)
-    write(tmp_path, 90, keep=1, whole=False)
+    write(tmp_path, 90, keep=1, full=False)
 
     assert names(tmp_path) == ["step-80", "step-90"]
 
@@ -190,7 +190,7 @@ def test_what_is_damaged_is_passed_over_and_its_file_named(damage: str, name: st
         check(newest)
     found, passed = newest_valid(tmp_path)
     assert found is not None
-    assert found.facts == facts(30)
+    assert found.info == info(30)
     assert [str(newest / name) in text for text in passed] == [True]
 
 
@@ -215,12 +215,12 @@ def test_another_number_in_the_facts_is_seen(tmp_path: Path) -> None:
 
 def test_one_that_holds_the_parameters_alone_is_passed_over(tmp_path: Path) -> None:
     write(tmp_path, 30)
-    write(tmp_path, 40, whole=False)
+    write(tmp_path, 40, full=False)
 
     found, passed = newest_valid(tmp_path)
 
     assert found is not None
-    assert found.facts.step == 30
+    assert found.info.step == 30
     assert passed == ["the checkpoint step-40 was passed over: it holds the parameters alone"]
 
 
@@ -252,7 +252,7 @@ def test_a_replica_that_was_cut_off_does_not_outrank_the_restored_run(tmp_path: 
         with contextlib.suppress(NotWritten):
             write(tmp_path, step, keep=keep, restores=restores)
 
-    found = {int(path.name[5:]): check(path).facts.restores for path in tmp_path.iterdir()}
+    found = {int(path.name[5:]): check(path).info.restores for path in tmp_path.iterdir()}
     assert max(found) == 70
     assert all(restores == (step > 50) for step, restores in found.items())
 

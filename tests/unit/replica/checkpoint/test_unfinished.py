@@ -24,7 +24,7 @@ def waited(monkeypatch, *, outage=(0.0, 0.0), read_s=0.0, dies_at=0.0):
 
     monkeypatch.setattr(unfinished, "time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
     monkeypatch.setattr(unfinished, "pulses", pulses)
-    unfinished.await_writers(Path("checkpoint"), 0, but=Path("own"), pulse_s=2.0)
+    unfinished.await_writers(Path("checkpoint"), 0, own_pulse=Path("own"), pulse_s=2.0)
     return now
 
 

@@ -24,7 +24,7 @@ from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.checkpoint import storage, tensor_files
 from elastic_train.replica.checkpoint import writer as writing
-from elastic_train.replica.checkpoint.content import estimated_bytes, parameters, read, whole_state
+from elastic_train.replica.checkpoint.content import copy_full_state, estimated_bytes, parameters, read
 from elastic_train.replica.checkpoint.storage import (
     Checkpoint,
     CheckpointInfo,
@@ -100,8 +100,8 @@ class Replica(SimpleNamespace):
         self.dataloader.committed = PositionTable.start(SHARDS).replace({1: ShardPosition(1, 2, 3, self.step, 4, 5, 6)})
 
     @property
-    def facts(self) -> CheckpointInfo:
-        return CheckpointInfo(step=self.step, outer_step=self.step, state_hash="00ff", whole=True, origin={})
+    def info(self) -> CheckpointInfo:
+        return CheckpointInfo(step=self.step, outer_step=self.step, state_hash="00ff", full=True, origin={})
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -138,14 +138,14 @@ class Told:
             folder,
             keep=keep,
             device=torch.device("cpu"),
-            control=ReplicaGroup(END_S),
+            replica_group=ReplicaGroup(END_S),
             on_saved=lambda checkpoint, duration_s: self.saved.append(checkpoint),
             on_note=self.failed.append,
             **{"slot": 1, "incarnation": 2, "pulse_s": 0.02, **settings},
         )
 
     def write(self, replica: Any) -> Checkpoint:
-        self.writer.start(whole_state(replica), replica.facts)
+        self.writer.start(copy_full_state(replica), replica.info)
         self.writer.wait()
         return self.saved[-1]
 
@@ -245,7 +245,7 @@ def test_training_goes_on_while_it_is_written(tmp_path: Path, monkeypatch: pytes
         return save(*args, **kwargs)
 
     monkeypatch.setattr(dcp, "save", slow_save)
-    told.writer.start(whole_state(replica), replica.facts)
+    told.writer.start(copy_full_state(replica), replica.info)
     assert told.writer.is_busy()
     replica.train(2)
     assert newest_valid(tmp_path) == (None, [])
@@ -271,7 +271,7 @@ def test_a_full_disk_costs_the_snapshot_and_nothing_else(
     replica.train(1)
     with monkeypatch.context() as patched:
         patched.setattr(*where, no_space)
-        told.writer.start(whole_state(replica), replica.facts, size=70_000_000)
+        told.writer.start(copy_full_state(replica), replica.info, size=70_000_000)
         with pytest.raises(NotWritten, match="is full"):
             told.writer.wait()
 
@@ -286,9 +286,9 @@ def test_a_full_disk_costs_the_snapshot_and_nothing_else(
 @pytest.mark.parametrize("settings", [{}, {"overlap_steps": 1}, {"dtype": torch.bfloat16}])
 def test_the_estimated_size_is_that_of_the_tensors(settings: dict[str, Any]) -> None:
     replica = make(**settings)
-    replica.control, replica.run_config.parallelism = ReplicaGroup(END_S), RunConfig().parallelism
+    replica.replica_group, replica.run_config.parallelism = ReplicaGroup(END_S), RunConfig().parallelism
     replica.train(1)
-    state = whole_state(replica)
+    state = copy_full_state(replica)
     moments = [value for name, value in state["optimizer"].items() if "exp_avg" in name]
     outer = [*state["outer_momentum"].values(), *state.get("outer_anchor", {}).values()]
 
@@ -298,7 +298,7 @@ def test_the_estimated_size_is_that_of_the_tensors(settings: dict[str, Any]) -> 
 
 def test_the_estimated_size_has_one_moment_of_muon() -> None:
     replica = make()
-    replica.control, replica.run_config.parallelism = ReplicaGroup(END_S), RunConfig().parallelism
+    replica.replica_group, replica.run_config.parallelism = ReplicaGroup(END_S), RunConfig().parallelism
     with_adamw, [layer] = estimated_bytes(replica), replica.model_parts
     muon = InnerOptimizers.Config(settings=OptimizerConfig(name="Muon"))
     replica.optimizers = muon.build(model_parts=[nn.ModuleDict({"layers": layer})])
@@ -310,7 +310,7 @@ def test_an_error_of_a_file_is_told_in_one_line(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     replica, told = make(), Told(tmp_path / "file" / "ckpt")
 
-    told.writer.start(whole_state(replica), replica.facts)
+    told.writer.start(copy_full_state(replica), replica.info)
     with pytest.raises(NotWritten, match=r"^.*NotADirectoryError: .*$"):
         told.writer.wait()
 
@@ -351,7 +351,7 @@ def test_a_disk_that_stalls_is_named_and_waited_for(where, tmp_path, monkeypatch
     replica, signs = make(), []
     with held_up(monkeypatch, *where) as go_on:
         told = Told(tmp_path, stall_s=1.2)
-        told.writer.start(whole_state(replica), replica.facts)
+        told.writer.start(copy_full_state(replica), replica.info)
 
         def is_well():
             signs.append(len(told.failed))
@@ -361,7 +361,7 @@ def test_a_disk_that_stalls_is_named_and_waited_for(where, tmp_path, monkeypatch
         told.writer.wait(is_well)
 
     assert [f"the storage of {tmp_path} stalls" in note for note in told.failed] == [True]
-    assert check(told.saved[0].path).facts == replica.facts
+    assert check(told.saved[0].path).info == replica.info
 
 
 def test_a_write_that_is_stuck_outside_the_storage_shows_no_progress(tmp_path, monkeypatch):
@@ -376,7 +376,7 @@ def test_a_write_that_is_stuck_outside_the_storage_shows_no_progress(tmp_path, m
             return looks[-1]
 
         monkeypatch.setattr(told.writer, "_look", counted)
-        told.writer.start(whole_state(replica), replica.facts)
+        told.writer.start(copy_full_state(replica), replica.info)
         told.writer.wait(lambda: signs.append(looks[-1]))
 
     assert not [each for each in signs if each.still_s > 1]
@@ -401,7 +401,7 @@ def test_a_living_write_shows_in_the_folder_and_outlasts_the_next_incarnation(tm
     replica, told = make(), Told(tmp_path)
     assert writes_under_way(tmp_path) is None
     with held_up(monkeypatch, os, "fsync"):
-        told.writer.start(whole_state(replica), replica.facts)
+        told.writer.start(copy_full_state(replica), replica.info)
         wait_until(lambda: list(tmp_path.glob("*/*.distcp")) and writes_under_way(tmp_path))
         successor, seen = Told(tmp_path, incarnation=3, pulse_s=0.25), set()
         wait_until(lambda: seen.add(writes_under_way(tmp_path)) or len(seen) > 10)
@@ -415,7 +415,7 @@ def test_of_replicas_that_write_one_step_at_a_time_one_counts(tmp_path, monkeypa
     replicas, writers = [make(seed) for seed in range(3)], [Told(tmp_path, keep=1, slot=slot) for slot in range(3)]
     with held_up(monkeypatch, Path, "rename"):
         for replica, told in zip(replicas, writers, strict=True):
-            told.writer.start(whole_state(replica), replica.facts)
+            told.writer.start(copy_full_state(replica), replica.info)
         wait_until(lambda: len(list(tmp_path.glob("*/MANIFEST.json"))) == 3)
     for told in writers:
         told.writer.wait()
@@ -444,12 +444,12 @@ class Saving(SimpleNamespace):
             engine=SimpleNamespace(
                 anchor_hash=lambda gather: "00ff", recent_losses=list, lend_snapshot=lambda: self.loan
             ),
-            control=ReplicaGroup(END_S),
+            replica_group=ReplicaGroup(END_S),
             sync_events=SimpleNamespace(note=self.notes.append),
             _writer=SimpleNamespace(
                 under_way=contextlib.nullcontext,
                 join=lambda is_well: None,
-                start=lambda state, facts, **_: self.started.append(facts),
+                start=lambda state, info, **_: self.started.append(info),
             ),
             **fields,
         )
@@ -462,7 +462,7 @@ def no_memory(*args: Any, **kwargs: Any) -> Any:
 def test_without_memory_for_a_copy_the_replica_trains_on(monkeypatch: pytest.MonkeyPatch) -> None:
     trainer: Any = Saving()
     with monkeypatch.context() as patched:
-        patched.setattr(writing, "whole_state", no_memory)
+        patched.setattr(writing, "copy_full_state", no_memory)
         patched.setattr(writing, "parameters", no_memory)
         ElasticTrainer.save(trainer, whole=True, wait=False)
         with pytest.raises(NotWritten, match="could not copy its state"):
@@ -475,7 +475,7 @@ def test_without_memory_for_a_copy_the_replica_trains_on(monkeypatch: pytest.Mon
 def test_the_last_of_a_run_is_the_model_alone_in_the_type_that_was_asked_for(tmp_path: Path) -> None:
     replica, told = make(), Told(tmp_path)
 
-    told.writer.start(parameters(replica, torch.bfloat16), replica.facts)
+    told.writer.start(parameters(replica, torch.bfloat16), replica.info)
     told.writer.wait()
 
     tensors = dcp.FileSystemReader(told.saved[0].path).read_metadata().state_dict_metadata
@@ -510,7 +510,7 @@ def test_a_write_may_finish_before_the_shutdown_unless_it_stalls(stalls, tmp_pat
     replica = make()
     with held_up(monkeypatch, os, "fsync") as go_on:
         told = Told(tmp_path, stall_s=0.2 if stalls else END_S)
-        told.writer.start(whole_state(replica), replica.facts)
+        told.writer.start(copy_full_state(replica), replica.info)
         told.writer.let_finish(lambda: stalls or go_on.set())
         assert len(told.saved) == (not stalls)
     told.writer.wait()

@@ -44,8 +44,8 @@ def incarnation(tmp_path: Path) -> Incarnation:
         joining=False,
         lighthouse="http://127.0.0.1:1",
         hosts=("a", "b"),
-        part=1,
-        fired=frozenset(),
+        host_index=1,
+        fired_faults=frozenset(),
     )
 
 
@@ -72,7 +72,7 @@ def found(
         calls = {asyncio.ensure_future(call(rank)): rank for rank in incarnation.ranks}
         try:
             await asyncio.sleep(0)
-            return await asyncio.wait_for(detector.cause(calls, first), TIMEOUT_S)
+            return await asyncio.wait_for(detector.find_root_cause(calls, first), TIMEOUT_S)
         finally:
             for task in (*calls, first):
                 task.cancel()
@@ -138,7 +138,7 @@ def test_a_lost_peer_is_the_cause_when_nothing_else_shows(incarnation: Incarnati
 def test_an_end_without_an_exit_status_is_one_all_the_same(
     incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "TOLD_S", 0.1)
+    monkeypatch.setattr(module, "EXIT_STATUS_TIMEOUT_S", 0.1)
     failure = found(incarnation, Process(ended=True), Process())
     assert (failure.cause, failure.rank, failure.doubt) == ("proc_exit", 2, 1)
     assert failure.error == "its process ended with an unknown exit status"
@@ -168,14 +168,14 @@ def test_the_record_is_that_of_the_rank_that_failed_or_of_any_that_was_reading(i
         heartbeat.reading(record)
         heartbeat.close()
     detector = FailureDetector(incarnation)
-    assert [detector.record(rank) for rank in (2, 3, None)] == ["", "a.jsonl, record 17", "a.jsonl, record 17"]
+    assert [detector.data_record(rank) for rank in (2, 3, None)] == ["", "a.jsonl, record 17", "a.jsonl, record 17"]
 
 
 def test_what_an_earlier_run_has_left_is_forgotten(incarnation: Incarnation) -> None:
     path = heartbeat_path(incarnation.run_dir, 1, 0, 3)
     Heartbeat(path).close()
     detector = FailureDetector(incarnation)
-    detector.forget()
+    detector.remove_heartbeats()
     assert not path.exists()
     assert (detector.last_step(), detector.silence_s(None)) == (0, 0.0)
 
@@ -200,7 +200,7 @@ def test_an_exit_status_that_comes_late_is_waited_for(
 def test_a_kill_for_want_of_memory_is_told_as_that(
     incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch, status: int, counted: bool, words: str
 ) -> None:
-    monkeypatch.setattr(module.OomWatch, "look", lambda watch: counted)
+    monkeypatch.setattr(module.OomWatch, "poll", lambda watch: counted)
     failure = found(incarnation, Process(), Process(status))
     run_state = RunState.of([{"t": 0.0, "event": "failure_detected", "replica": 1, **failure.fields(), "host": ""}])
     assert failure_message(run_state.recoveries[0]) == f"replica 1 rank 3 failed at step 0: killed by {words}"

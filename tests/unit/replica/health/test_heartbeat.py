@@ -243,7 +243,7 @@ def test_a_file_that_is_not_whole_yet_is_no_heartbeat(path: Path) -> None:
     for size in range(len(whole)):
         path.write_bytes(whole[:size])
         assert HeartbeatReader(path).read() is None
-        assert HeartbeatReader(path).record() == ""
+        assert HeartbeatReader(path).data_record() == ""
 
 
 @pytest.mark.parametrize("record", ["a.jsonl, record 17", "a\udcff.txt, record 1", "ü" * 2080, ""])
@@ -252,7 +252,7 @@ def test_the_record_that_a_killed_rank_was_reading_is_known(path: Path, record: 
     with running(PROGRAM, path, "STEP", f"import os; {reads}") as rank:
         assert rank.wait() == -signal.SIGKILL
 
-    assert HeartbeatReader(path).record() == record
+    assert HeartbeatReader(path).data_record() == record
 
 
 def test_half_of_a_name_and_one_that_does_not_fit_are_no_record(path: Path) -> None:
@@ -261,13 +261,13 @@ def test_half_of_a_name_and_one_that_does_not_fit_are_no_record(path: Path) -> N
         heartbeat.reading("a.jsonl, record 17")
         whole = path.read_bytes()
         heartbeat.reading("b" * 5000)
-        assert HeartbeatReader(path).record() == ""
+        assert HeartbeatReader(path).data_record() == ""
     finally:
         heartbeat.close()
 
     # Its end is still that of the name before.
     path.write_bytes(whole.replace(b"record 17", b"record 16"))
-    assert HeartbeatReader(path).record() == ""
+    assert HeartbeatReader(path).data_record() == ""
 
 
 @pytest.mark.parametrize(

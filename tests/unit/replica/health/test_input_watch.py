@@ -14,11 +14,11 @@ def test_a_wait_is_logged_while_a_folder_does_not_answer_and_a_rank_stands_still
     with disk_or_skip(tmp_path, fuse=True) as disk, closing(EventWriter(log, clock)) as events:
         with disk.stalled():
             watch = InputWatch([disk.path, tmp_path / "missing"], clock)
-            assert watch.look(events, idle_s=100.0) == -math.inf
-            wait_until(lambda: clock.advance(10) or watch.look(events, idle_s=0.0) == clock.monotonic())
+            assert watch.poll(events, idle_s=100.0) == -math.inf
+            wait_until(lambda: clock.advance(10) or watch.poll(events, idle_s=0.0) == clock.monotonic())
             assert read_all(log) == []
-            watch.look(events, idle_s=100.0)
-        wait_until(lambda: watch.look(events, idle_s=100.0) and len(read_all(log)) == 2)
+            watch.poll(events, idle_s=100.0)
+        wait_until(lambda: watch.poll(events, idle_s=100.0) and len(read_all(log)) == 2)
         watch.close()
 
     what = f"the file system of {disk.path}"

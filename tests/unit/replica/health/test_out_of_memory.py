@@ -30,14 +30,14 @@ def test_only_a_recent_kill_in_the_own_cgroup_counts(tmp_path, cgroup, counter):
     watch = OomWatch(clock, tmp_path)
     if counter != "proc/vmstat":
         write("proc/vmstat", "oom_kill 8\n")
-    assert not watch.look()
+    assert not watch.poll()
     write(counter, "oom_kill_disable 0\noom_kill 3\n")
-    assert watch.look()
+    assert watch.poll()
     clock.advance(1.0)
-    assert watch.look()
+    assert watch.poll()
     clock.advance(60.0)
-    assert not watch.look()
+    assert not watch.poll()
 
 
 def test_without_a_counter_no_kill_is_blamed_on_memory(tmp_path):
-    assert not OomWatch(ManualClock(), tmp_path).look()
+    assert not OomWatch(ManualClock(), tmp_path).poll()

@@ -2,7 +2,7 @@ import signal
 
 import pytest
 
-from elastic_train.replica.health.failure import ProcessEnd, crashed_ranks, of_process, of_status
+from elastic_train.replica.health.failure import ProcessEnd, crashed_ranks, end_from_report, end_from_status
 
 # As Monarch 0.7 reports the end of a process.
 REPORT = (
@@ -31,7 +31,7 @@ def killed(name: str) -> ProcessEnd:
     ],
 )
 def test_wait_statuses(status: int, end: ProcessEnd) -> None:
-    assert of_status(status) == end
+    assert end_from_status(status) == end
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_wait_statuses(status: int, end: ProcessEnd) -> None:
     ],
 )
 def test_reports_of_supervision(text: str, end: ProcessEnd | None) -> None:
-    assert of_process(REPORT.format(text)) == end
+    assert end_from_report(REPORT.format(text)) == end
 
 
 @pytest.mark.parametrize(

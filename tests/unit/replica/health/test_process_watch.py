@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
-from elastic_train.replica.health.failure import ProcessEnd, of_status
+from elastic_train.replica.health.failure import ProcessEnd, end_from_status
 from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch, is_alive, kill_process
 from tests.support.programs import running
 from tests.support.waiting import wait_until
@@ -69,7 +69,7 @@ def test_the_exit_code_of_a_process_of_another_parent(code: int) -> None:
         status = watch.status()
         assert status is not None
         assert os.waitstatus_to_exitcode(status) == code
-        assert of_status(status).error == f"exited with code {code} before it had trained to the end"
+        assert end_from_status(status).error == f"exited with code {code} before it had trained to the end"
         assert watch.ended
 
 
@@ -80,7 +80,9 @@ def test_the_signal_that_ended_a_process_of_another_parent(number: signal.Signal
         os.kill(process.pid, number)
 
         status = wait_until(watch.status)
-        assert of_status(status) == ProcessEnd(cause="signal", signal=number.name, error=f"killed by {number.name}")
+        assert end_from_status(status) == ProcessEnd(
+            cause="signal", signal=number.name, error=f"killed by {number.name}"
+        )
 
 
 def test_a_zombie_has_ended() -> None:

@@ -47,13 +47,13 @@ def test_a_read_from_a_hub_has_a_phase_of_its_own_and_blames_no_record(
     def seen() -> tuple[Phase, str]:
         sample = reader.read()
         assert sample is not None
-        return sample.phase, reader.record()
+        return sample.phase, reader.data_record()
 
     for phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.STEP, Phase.EVALUATE):
         heartbeat.record_progress(phase)
-        monitor.reading(RECORD)
+        monitor.report_reading(RECORD)
         assert seen() == (phase, RECORD)
-        with contextlib.suppress(ConnectionError), monitor.remote(HUB):
+        with contextlib.suppress(ConnectionError), monitor.wait_for_remote(HUB):
             assert seen() == (Phase.DATA, "")
             raise ConnectionError
         assert seen() == (phase, "")
@@ -65,7 +65,7 @@ def test_a_record_that_is_skipped_is_told_once(
 ) -> None:
     monitor = RankMonitor(heartbeat, events, clock, frozenset({RECORD}))
     for _ in range(2):
-        monitor.passed_over(RECORD)
+        monitor.report_skipped(RECORD)
     assert told(tmp_path) == [{"event": "note", "text": f"skipped {RECORD}: two incarnations died at it"}]
 
 
@@ -77,8 +77,8 @@ def test_a_wait_is_told_once_it_lasts_and_again_when_there_is_news(
     def after(seconds: float, news: str = "") -> int:
         clock.advance(seconds)
         if news:
-            waits.news(news)
-        waits.look()
+            waits.set_reason(news)
+        waits.poll()
         return len(told(tmp_path))
 
     with waits.waiting(HUB):

@@ -32,7 +32,7 @@ from elastic_train.config import (
 )
 from elastic_train.config.flavors import FLAVORS
 from elastic_train.config.model_layouts import unsupported_layout
-from elastic_train.replica.titan.models import Normal, draw_by_place, model_spec, normal_part
+from elastic_train.replica.titan.models import Normal, draw_by_position, model_spec, normal_part
 from elastic_train.replica.titan.translate import translate
 
 SEED = 7
@@ -179,7 +179,7 @@ def test_tied_weights_are_one_parameter(ranks: int, tensor: int) -> None:
 @pytest.mark.parametrize(("flavor", "squares"), [("tiny", 133748.8995351234), ("debugmodel", 530880.1627777221)])
 def test_a_seed_gives_the_weights_of_the_first_release(flavor: str, squares: float) -> None:
     model = model_spec(FLAVORS["llama3"][flavor]).model.build()
-    draw_by_place(model, SEED)
+    draw_by_position(model, SEED)
     model.init_weights()
 
     assert sum(value.double().square().sum().item() for value in model.parameters()) == pytest.approx(squares, rel=1e-9)
@@ -209,7 +209,7 @@ def test_weights_are_distributed_as_torchtitans_own() -> None:
     spec = llama3.model_registry("debugmodel")
     theirs, ours = spec.model.build(), model_spec(FLAVORS[spec.name]["debugmodel"]).model.build()
     theirs.init_weights()
-    draw_by_place(ours, SEED)
+    draw_by_position(ours, SEED)
     ours.init_weights()
 
     for (name, value), (_, expected) in zip(ours.named_parameters(), theirs.named_parameters(), strict=True):
@@ -251,4 +251,4 @@ def test_an_initialiser_that_is_not_known_is_refused() -> None:
     model.lm_head._param_init = {"weight": partial(nn.init.uniform_, a=-1.0)}
 
     with pytest.raises(TypeError, match=r"lm_head\.weight has an initialiser that cannot be drawn by place"):
-        draw_by_place(model, SEED)
+        draw_by_position(model, SEED)

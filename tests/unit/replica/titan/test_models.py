@@ -14,7 +14,7 @@ from transformers.models.qwen3.modeling_qwen3 import Qwen3RotaryEmbedding
 from elastic_train.config.flavors import FLAVORS, Shape
 from elastic_train.device import Device
 from elastic_train.replica.titan.families import family_spec
-from elastic_train.replica.titan.models import draw_by_place, model_spec
+from elastic_train.replica.titan.models import draw_by_position, model_spec
 
 PACKAGES = {"llama3": llama3, "qwen3": qwen3, "deepseek_v3": deepseek_v3, "gpt_oss": gpt_oss}
 THEIR_FLAVORS = [
@@ -66,7 +66,7 @@ def test_a_flavor_is_torchtitans_own(monkeypatch: pytest.MonkeyPatch, family: st
 
 def built(shape: Shape) -> Any:
     model = model_spec(replace(shape, positions=64)).model.build()
-    draw_by_place(model, 0)
+    draw_by_position(model, 0)
     model.init_weights()
     return model
 

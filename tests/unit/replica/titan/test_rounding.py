@@ -123,9 +123,9 @@ def test_outer_steps_below_the_resolution_of_the_parameters_add_up(from_rounded,
     idle, moved = torch.empty(1), torch.empty(1)
 
     for _ in range(16):
-        fragment.pseudo_gradient(idle)
+        fragment.write_pseudo_gradient(idle)
         weight.data += 2**-7
-        fragment.pseudo_gradient(moved)
+        fragment.write_pseudo_gradient(moved)
         fragment.stage(fragment.committed.anchor - (7 * idle + moved) / 8, torch.zeros(1))
         fragment.adopt(carry=False)
 
@@ -142,5 +142,5 @@ def test_following_a_peer_adds_no_update_of_its_own():
         fragment.stage(1 + torch.rand(1000) / 50, torch.zeros(1000))
         fragment.adopt(carry=True)
 
-    fragment.pseudo_gradient(update)
+    fragment.write_pseudo_gradient(update)
     assert not update.any()

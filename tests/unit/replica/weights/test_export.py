@@ -97,10 +97,10 @@ def write(run_dir: Path, state: dict[str, Any], step: int = 20, keys: dict[str, 
     folder = run_dir / "checkpoint"
     dcp.save(state, storage_writer=dcp.FileSystemWriter(folder / "staging"), no_dist=True)
     origin = {f"model.{key}": value for key, value in keys.items()}
-    facts = CheckpointInfo(step=step, outer_step=1, state_hash="", whole=False, origin=origin)
+    info = CheckpointInfo(step=step, outer_step=1, state_hash="", full=False, origin=origin)
     (run_dir / "config.toml").write_text(to_toml(RunConfig()))
     copy_tokenizer(ensure_corpus().tokenizer, run_dir / "tokenizer")
-    return finish(folder / "staging", facts, keep=0).path
+    return finish(folder / "staging", info, keep=0).path
 
 
 def anchor_of(model: Any) -> dict[str, Any]:
@@ -274,7 +274,7 @@ def test_which_snapshot(tmp_path: Path) -> None:
     assert exporting.find_model(tmp_path)[0].path == damaged
     next(damaged.glob("*.distcp")).write_bytes(b"")
     found, passed = exporting.find_model(tmp_path)
-    assert found.facts.step == 20
+    assert found.info.step == 20
     assert "step-40 was passed over" in passed[0]
     with pytest.raises(EnvironmentProblem, match=r"no valid checkpoint of step 40: .*; valid steps: 20$"):
         exporting.find_model(tmp_path, 40)

@@ -28,7 +28,7 @@ def test_the_8b_model_on_four_replicas_of_eight():
     assert [allocation.name for allocation in plan.allocations] == ["replica_0", "replica_1", "replica_2", "replica_3"]
     assert plan.allocations[0].ranks == (range(8),)
     assert plan.processes == 32
-    assert {degree.what: degree.ranks for degree in plan.degrees if degree.ranks > 1} == {"FSDP": 8}
+    assert {degree.name: degree.ranks for degree in plan.degrees if degree.ranks > 1} == {"FSDP": 8}
     assert plan.tokens.replica_step == 8 * 8192
     assert plan.tokens.step == 4 * 8 * 8192
     assert plan.tokens.sync == 20 * 4 * 8 * 8192

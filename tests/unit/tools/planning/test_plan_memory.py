@@ -6,9 +6,8 @@ from typing import Any
 import pytest
 import torch
 
-from elastic_train.config import OrchestratorConfig, RunConfig
+from elastic_train.config import ActivationCheckpointConfig, ModelConfig, OrchestratorConfig, RunConfig, TrainingConfig
 from elastic_train.config.flavors import FLAVORS
-from elastic_train.config.torchtitan_schema import ActivationCheckpointConfig, ModelConfig, TrainingConfig
 from elastic_train.tools.planning.memory import activations_per_token, memory_of, share_of
 
 TOKENS = 1024
@@ -26,7 +25,7 @@ def config(**sections: dict[str, Any]) -> RunConfig:
 
 
 def size(config: RunConfig, what: str, place: str = "device") -> int:
-    return sum(item.size for item in getattr(memory_of(config), place) if item.what == what)
+    return sum(item.size for item in getattr(memory_of(config), place) if item.name == what)
 
 
 def kept_by_autograd(mode: str, layers: int) -> int:
@@ -140,7 +139,7 @@ def test_nccl_between_replicas_takes_memory_in_other_processes(monkeypatch, torc
 
     def assumed(backend: str, place: str) -> int:
         items = getattr(memory_of(config(diloco={**keys, "backend": backend})), place)
-        return sum(item.size for item in items if item.what.endswith("(assumed)"))
+        return sum(item.size for item in items if item.name.endswith("(assumed)"))
 
     assert [assumed("nccl", place) - assumed("gloo", place) for place in ("device", "host")] == [on_device, on_host]
 

@@ -5,8 +5,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.config import OrchestratorConfig, RunConfig
-from elastic_train.config.torchtitan_schema import ModelConfig
+from elastic_train.config import ModelConfig, OrchestratorConfig, RunConfig
 from elastic_train.diloco.compress import BLOCK, make_codec
 from elastic_train.tools.planning.memory import share_of
 from elastic_train.tools.planning.traffic import seconds, traffic_of
