@@ -28,7 +28,7 @@ from typing import Any, BinaryIO
 
 from elastic_train.clock import Clock
 from elastic_train.event_types import EVENTS, REPLICA_LIMIT
-from elastic_train.line_file import LineFile, Lines, to_json_value
+from elastic_train.storage.line_file import LineFile, Lines, to_json_value
 
 logger = logging.getLogger(__name__)
 

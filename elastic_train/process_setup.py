@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from pathlib import Path
 from typing import TextIO
 
-from elastic_train.relay import Relay
+from elastic_train.storage.relay import Relay
 
 _FORMAT = "%(asctime)s %(levelname).1s %(name)s: %(message)s"
 

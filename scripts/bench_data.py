@@ -24,8 +24,8 @@ _PREPARE = r"""
 import json, re, resource, sys, time
 import pyarrow.compute, pyarrow.parquet
 from elastic_train.config import RunConfig, TrainingConfig
-from elastic_train.data.corpus import ensure_corpus
-from elastic_train.data.preparation import prepare
+from elastic_train.data.host_cache.corpus import ensure_corpus
+from elastic_train.data.host_cache.preparation import prepare
 from elastic_train.data.run_data import pin_data
 config = RunConfig(training=TrainingConfig(dataset=sys.argv[1]))
 ensure_corpus()
@@ -40,9 +40,9 @@ print(json.dumps({"settle_s": settled - began, "convert_s": done - settled, "pea
 """
 _OPEN = """
 import json, sys, time
-from elastic_train.data.shard_samples import open_source
+from elastic_train.data.shards.opening import open_source
 from elastic_train.config import RunConfig, TrainingConfig
-from elastic_train.data.preparation import ensure_tokenizer
+from elastic_train.data.host_cache.preparation import ensure_tokenizer
 from elastic_train.data.run_data import pin_data
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 data = pin_data(RunConfig(training=TrainingConfig(dataset=sys.argv[1]))).without_files()

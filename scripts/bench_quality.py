@@ -13,7 +13,7 @@ from typing import Any
 import click
 from rich.table import Table
 
-from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
+from elastic_train.replica.startup.fork_supervisor import ForkSupervisor
 from scripts.benchmarks.quality_trials import (
     AVERAGING,
     DATA_PARALLEL,

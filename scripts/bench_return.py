@@ -21,10 +21,10 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 import datasets
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-from elastic_train.data.corpus import tokenizer_folder
+from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.position import ShardPosition
-from elastic_train.data.stream import PIECE_CHARS, ShardStream
-from elastic_train.data.virtual_shards import Documents
+from elastic_train.data.shards.documents import Documents
+from elastic_train.data.shards.packing import PIECE_CHARS, ShardStream
 from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
 
 _WORDS = "a text of some words that returns, "

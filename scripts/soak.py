@@ -19,7 +19,7 @@ from rich.table import Table
 from elastic_train.config import ConfigError
 from elastic_train.events import Record
 from elastic_train.observe.report.figures import spread
-from elastic_train.run_state import RunState
+from elastic_train.run_state.state import RunState
 from scripts.benchmarks.goodput import Goodput, goodput, goodput_of_whole_intervals
 from scripts.check_samples import differences, read_run
 from scripts.check_samples import faults as sample_faults

@@ -39,7 +39,7 @@ from elastic_train.cli.suggestions import PROGRAM, unknown_command, unknown_flag
 from elastic_train.cli.train_commands import INTERRUPTED
 from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.orchestrator import monarch_client
-from elastic_train.store_path import StoreRefused
+from elastic_train.storage.store_path import StoreRefused
 
 WRONG_CONFIG = 2
 

@@ -14,7 +14,7 @@ from elastic_train.cli.suggestions import foreign_flag
 from elastic_train.config import ConfigError, Loaded, RunConfig, load_config
 from elastic_train.config.key_conditions import notes_on_cpu, remark
 from elastic_train.config.keys import ENVIRONMENT, Key, keys, sections, value_text
-from elastic_train.store_path import Location
+from elastic_train.storage.store_path import Location
 
 USUAL_KEYS = (
     "model.flavor",

@@ -20,21 +20,21 @@ from elastic_train.cli.first_data import (
     shared_flags,
 )
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, SourceConfig, load_config
-from elastic_train.config.flavors import FLAVORS, FOR_ANY_TOKENIZER
 from elastic_train.config.keys import source_lines, value_text
 from elastic_train.config.mixture import SOURCES, source_names, training_sources
-from elastic_train.config.model_schema import shape_of
+from elastic_train.config.model.flavors import FLAVORS, FOR_ANY_TOKENIZER
+from elastic_train.config.model.schema import shape_of
 from elastic_train.config.path_keys import names_data
 from elastic_train.data.holdout import TooFewDocuments
 from elastic_train.data.input_checks import check_inputs, preview_holdout, source_warnings
 from elastic_train.data.run_data import describe_source
 from elastic_train.data.sources import STDLIB, Source, source_of
-from elastic_train.data.tokenizer import Tokenizer
+from elastic_train.data.tokenization.tokenizer import Tokenizer
 from elastic_train.machine_limits import usable_memory
 from elastic_train.observe.messages import size as size_text
 from elastic_train.orchestrator import visible_devices
 from elastic_train.orchestrator.store_runs import variables_left_here
-from elastic_train.store_path import is_url, parse_url
+from elastic_train.storage.store_path import is_url, parse_url
 from elastic_train.tools.planning.memory import memory_of
 
 _LARGE_DIM = 1024

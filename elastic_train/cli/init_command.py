@@ -14,7 +14,7 @@ import click
 
 from elastic_train.cli.suggestions import command_line
 from elastic_train.config import ConfigError, EnvironmentProblem
-from elastic_train.config.flavors import FLAVORS, Flavor
+from elastic_train.config.model.flavors import FLAVORS, Flavor
 
 if TYPE_CHECKING:
     from elastic_train.cli.first_config import InitAnswers

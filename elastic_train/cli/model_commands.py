@@ -9,7 +9,7 @@ import click
 from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.path_arguments import FOLDER, FOLDER_OR_URL, LATEST
 from elastic_train.number_flags import FiniteFloat
-from elastic_train.store_path import Location, StorePath
+from elastic_train.storage.store_path import Location, StorePath
 
 
 @click.command("export", short_help="Export a run's model in Hugging Face's format.")

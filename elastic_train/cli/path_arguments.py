@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from elastic_train.config import ConfigError
-from elastic_train.store_path import Location, is_url, parse_url, without_secrets
+from elastic_train.storage.store_path import Location, is_url, parse_url, without_secrets
 
 OUTPUTS = "outputs"
 """The default of job.dump_folder."""

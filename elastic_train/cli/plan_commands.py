@@ -16,7 +16,7 @@ from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, sett
 from elastic_train.cli.train_commands import inherited_keys, load_named
 from elastic_train.config import RunConfig
 from elastic_train.number_flags import FiniteFloat
-from elastic_train.store_path import is_url, location
+from elastic_train.storage.store_path import is_url, location
 from elastic_train.tools.doctor.device_check import CHECKS
 from elastic_train.tools.simulation.flags import FLAGS as SIMULATION_FLAGS
 
@@ -122,8 +122,8 @@ def _manifests(
         resume = str(FOLDER_OR_URL.convert(resume, None, None))
     loaded, name = load_named(config, None if resume is None else location(resume), flags)
 
-    from elastic_train.orchestrator.manifests import manifest_notes, manifests, write
-    from elastic_train.orchestrator.scheduler.kubernetes_yaml import to_yaml
+    from elastic_train.orchestrator.scheduler.kubernetes.manifests import manifest_notes, manifests, write
+    from elastic_train.orchestrator.scheduler.kubernetes.objects import to_yaml
 
     made = manifests(
         loaded.config,

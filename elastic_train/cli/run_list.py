@@ -10,14 +10,14 @@ from typing import Any
 
 import click
 
-from elastic_train import lineage
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem
-from elastic_train.line_file import to_json_value
 from elastic_train.observe.headline import held_out_fields
 from elastic_train.observe.messages import seconds
 from elastic_train.observe.status import lasts_until, read_controller, read_run_state
 from elastic_train.orchestrator.run_folder import holds_run
+from elastic_train.run_state import lineage
+from elastic_train.storage.line_file import to_json_value
 
 _HEADER = ("run", "status", "step", "held-out loss", "training loss", "started", "duration")
 

@@ -19,7 +19,7 @@ from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
 from elastic_train.config.outer_settings import OPEN_KEYS
 from elastic_train.process_setup import stderr_to
-from elastic_train.store_path import Location, StorePath, StoreRefused
+from elastic_train.storage.store_path import Location, StorePath, StoreRefused
 
 if TYPE_CHECKING:
     from elastic_train.observe.live import LiveView
@@ -112,7 +112,7 @@ def _submit(
     """
     loaded, name = load_named(config, resume, flags)
 
-    from elastic_train.orchestrator import submit
+    from elastic_train.orchestrator.scheduler.slurm import controller_job as submit
 
     if only_print:
         click.echo(submit.describe(loaded.config, name=name, run_dir=run_dir, resume=resume), nl=False)
@@ -140,7 +140,7 @@ def controller_job(config: Path, run_dir: Path, resume: Location | None) -> int:
     from elastic_train.clock import SystemClock
     from elastic_train.orchestrator.orphan_wait import await_orphans
     from elastic_train.orchestrator.resume import without_load_step
-    from elastic_train.orchestrator.submit import TimeLimit, next_job_run, requeue
+    from elastic_train.orchestrator.scheduler.slurm.controller_job import TimeLimit, next_job_run, requeue
 
     limit = TimeLimit()
     limit.listen()
@@ -167,8 +167,8 @@ def _has_finished(run_dir: Location, config: RunConfig) -> bool:
     """Return whether a run has trained to the end."""
     from elastic_train.orchestrator.checkpoint_history import checkpoint_folder
     from elastic_train.replica.checkpoint.storage import checkpoints_in, valid_checkpoints
-    from elastic_train.run_log import read_events_state
-    from elastic_train.run_state import RunState
+    from elastic_train.run_state.run_log import read_events_state
+    from elastic_train.run_state.state import RunState
 
     if isinstance(run_dir, Path) and read_events_state(run_dir, RunState).status == "succeeded":
         return True
@@ -216,7 +216,7 @@ def _write_hf(folder: Path) -> list[str]:
 
 def _view(config: RunConfig) -> LiveView:
     if config.dashboard.enable:
-        from elastic_train.observe.dashboard.beside_run import WithDashboard
+        from elastic_train.observe.dashboard.child_process import WithDashboard
 
         return WithDashboard(host=config.dashboard.host, port=config.dashboard.port)
 

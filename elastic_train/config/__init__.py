@@ -4,52 +4,32 @@ This package does not import torch, so that config errors appear at once.
 
 - ``schema``: ``RunConfig`` and elastic_train's own sections
 - ``diloco_schema``: the [diloco] section
-- ``scheduler_schema``: the [scheduler] section
-- ``slurm_schema``: [scheduler.slurm]
-- ``kubernetes_schema``: [scheduler.kubernetes]
-- ``skypilot_schema``: [scheduler.skypilot]
-- ``model_schema``: [model], and the shape that it describes
 - ``torchtitan_schema``: torchtitan's sections
-- ``training_schema``: torchtitan's [training] and [validation] sections
 - ``source_schema``: [[training.sources]], one dataset of a mixture
 - ``legacy_schema``: sections that exist only so that torchtitan's files load
 - ``section``: the decorator and the value types that declare a section
 - ``keys``: every key by its dotted name; values as TOML text
 - ``load``: from file, flags and environment to a checked config
-- ``settings``: values with the place where the user gave them
-- ``source_tables``: reads ``training.sources``; chooses between it and ``training.dataset``
+- ``layers``: reads ``training.sources``; chooses between it and ``training.dataset``
 - ``toml_text``: reads TOML as editors save it; names the cause of a syntax error
 - ``defaults``: defaults that give way to the user's values
 - ``outer_settings``: chooses the outer optimizer's settings
 - ``path_keys``: settles the keys that are paths
-- ``model_files``: settles sizes by the initial weights, and the vocabulary by the tokenizer
-- ``host_list``: parses and expands ``scheduler.hosts``
 - ``torchtitan_names``: keys that other torchtitan releases renamed or removed
 - ``errors``: the exceptions that become exit code 2; "did you mean"
 - ``checks``: runs all checks between keys
 - ``key_conditions``: when a key is in force, and which values are unsupported
 - ``timeouts``: which timeout must be shorter than which
-- ``model_checks``: checks of [model]
-- ``model_layouts``: layouts in which a model with experts cannot train
 - ``parallelism``: the split into pipeline stages; checks of the degrees
 - ``accelerator_limits``: what only an accelerator refuses
 - ``optimizer_checks``: checks of [optimizer] and [lr_scheduler]
-- ``source_checks``: checks of [[training.sources]]
 - ``validation_checks``: checks of [validation], and which data it evaluates
-- ``scheduler_checks``: checks of [scheduler]
-- ``slurm_checks``: checks of [scheduler.slurm]
-- ``kubernetes_checks``: checks of [scheduler.kubernetes]
-- ``skypilot_checks``: checks of [scheduler.skypilot]
-- ``kubernetes_forms``: parses resources, labels, taints and volumes
-- ``kubernetes_template``: reads a user's pod template
 - ``fault_spec``: parses an injected fault
-- ``flavors``: the shapes of the models' flavors
-- ``parameter_count``: a model's parameters, counted from its shape
-- ``learning_rate``: the inner learning rate of any step, without torch
-- ``hf_config``: between Hugging Face's ``config.json`` and a shape
 - ``mixture``: the sources of the training data, and their names
 - ``derived``: the digest of a config, and its tokens per step
 - ``reference``: generates the reference of keys and events
+- ``model``: TODO
+- ``scheduler``: TODO
 """
 
 from elastic_train.config.derived import digest
@@ -64,8 +44,8 @@ from elastic_train.config.legacy_schema import (
     QuantizeConfig,
 )
 from elastic_train.config.load import Loaded, load_config
-from elastic_train.config.model_schema import ModelConfig
-from elastic_train.config.scheduler_schema import SchedulerConfig
+from elastic_train.config.model.schema import ModelConfig
+from elastic_train.config.scheduler.schema import SchedulerConfig
 from elastic_train.config.schema import (
     DashboardConfig,
     FaultsConfig,

@@ -11,7 +11,7 @@ from functools import partial
 
 from elastic_train.config.errors import EnvironmentProblem
 from elastic_train.config.keys import Problem, setting_text
-from elastic_train.config.model_schema import shape_of
+from elastic_train.config.model.schema import shape_of
 from elastic_train.config.schema import RunConfig
 
 _SMALLEST_HEAD = 16

@@ -15,13 +15,12 @@ from elastic_train.config.errors import ConfigError
 from elastic_train.config.fault_spec import FaultSpec, check_kind
 from elastic_train.config.key_conditions import misplaced, unsupported
 from elastic_train.config.keys import Problem, setting_text, value_of, value_text
-from elastic_train.config.model_checks import sizes, unbuildable
-from elastic_train.config.model_layouts import unsupported_layout
-from elastic_train.config.model_schema import shape_of
+from elastic_train.config.mixture import source_problems
+from elastic_train.config.model.checks import sizes, unbuildable, unsupported_layout
+from elastic_train.config.model.schema import shape_of
 from elastic_train.config.parallelism import compiles_model, model_text, parallelism
-from elastic_train.config.scheduler_checks import scheduler
+from elastic_train.config.scheduler.checks import scheduler
 from elastic_train.config.schema import RunConfig
-from elastic_train.config.source_checks import source_problems
 from elastic_train.config.timeouts import timeouts
 from elastic_train.config.validation_checks import validation_problems
 from elastic_train.event_types import REPLICA_LIMIT

@@ -14,9 +14,9 @@ from operator import and_
 from types import MappingProxyType
 from typing import Any
 
-from elastic_train.config.flavors import FLAVORS
 from elastic_train.config.keys import Problem, changed, keys, setting_text, value_of, value_text
-from elastic_train.config.model_schema import shape_of
+from elastic_train.config.model.flavors import FLAVORS
+from elastic_train.config.model.schema import shape_of
 from elastic_train.config.schema import RunConfig
 
 ANY = object()

@@ -20,7 +20,7 @@ from pydantic.fields import FieldInfo
 
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.source_schema import DATASET_FIELDS, SourceConfig, WeightSteps
-from elastic_train.config.training_schema import TrainingConfig
+from elastic_train.config.torchtitan_schema import TrainingConfig
 
 ENVIRONMENT = "scheduler.environment"
 """Its values may be secrets, so no message has them."""

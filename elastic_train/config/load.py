@@ -17,24 +17,23 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from elastic_train.config import host_list, toml_text
+from elastic_train.config import toml_text
 from elastic_train.config.checks import check
 from elastic_train.config.defaults import adapted
 from elastic_train.config.errors import ConfigError, nearest
 from elastic_train.config.key_conditions import UNSUPPORTED
 from elastic_train.config.key_conditions import notes as notes_on_keys
 from elastic_train.config.keys import Key, Problem, keys, sections, value_text, without_values
-from elastic_train.config.mixture import SOURCES
-from elastic_train.config.model_checks import unbuildable
-from elastic_train.config.model_files import sizes_from_weights, vocabulary_from_tokenizer
+from elastic_train.config.layers import Layer, Setting, described, one_form, read_sources, several_datasets
+from elastic_train.config.mixture import SOURCES, source_notes
+from elastic_train.config.model.checks import unbuildable
+from elastic_train.config.model.files import sizes_from_weights, vocabulary_from_tokenizer
 from elastic_train.config.optimizer_checks import optimizer_notes
 from elastic_train.config.outer_settings import outer_settings
 from elastic_train.config.path_keys import settled_paths
+from elastic_train.config.scheduler import host_list
+from elastic_train.config.scheduler.slurm_checks import slurm_notes
 from elastic_train.config.schema import RunConfig
-from elastic_train.config.settings import Layer, Setting, described
-from elastic_train.config.slurm_checks import slurm_notes
-from elastic_train.config.source_checks import source_notes
-from elastic_train.config.source_tables import one_form, read_sources, several_datasets
 from elastic_train.config.timeouts import Adapted
 from elastic_train.config.torchtitan_names import (
     ANY,
@@ -46,7 +45,7 @@ from elastic_train.config.torchtitan_names import (
     old_name_error,
 )
 from elastic_train.config.validation_checks import names_dataset
-from elastic_train.store_path import Location, StorePath
+from elastic_train.storage.store_path import Location, StorePath
 
 MAX_PROBLEMS = 30
 """Problems that one error lists."""

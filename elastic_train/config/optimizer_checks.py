@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+from elastic_train.config.derived import learning_rate
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.keys import setting_text, value_of
-from elastic_train.config.learning_rate import learning_rate
 from elastic_train.config.schema import RunConfig
 
 _NAME, _ROUNDING = "optimizer.name", "optimizer.stochastic_rounding"

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from elastic_train.config.accelerator_limits import refused_by_accelerators
 from elastic_train.config.keys import Problem, setting_text
-from elastic_train.config.model_schema import has_own_sizes, shape_of
+from elastic_train.config.model.schema import has_own_sizes, shape_of
 from elastic_train.config.schema import RunConfig
 
 _FORMER_NAMES = {"output": "lm_head"}

@@ -17,7 +17,7 @@ from elastic_train.config.keys import Problem, keys, value_of, value_text
 from elastic_train.config.mixture import SOURCES
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.toml_text import NOT_UTF8
-from elastic_train.store_path import CLIENT_VARIABLES, StorePath, is_url, parse_url, without_secrets
+from elastic_train.storage.store_path import CLIENT_VARIABLES, StorePath, is_url, parse_url, without_secrets
 
 MAX_PATH = 4096
 

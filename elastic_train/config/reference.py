@@ -12,13 +12,14 @@ import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
-from elastic_train.config import host_list, toml_text
-from elastic_train.config.flavors import FLAVORS
+from elastic_train.config import toml_text
 from elastic_train.config.key_conditions import remark
 from elastic_train.config.keys import Key, Section, sections, source_section, value_text
 from elastic_train.config.load import MAX_PROBLEMS, MAX_STRING, VARIABLES
 from elastic_train.config.mixture import SOURCES
+from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.config.path_keys import MAX_PATH
+from elastic_train.config.scheduler import host_list
 from elastic_train.config.source_schema import MAX_SOURCES
 from elastic_train.config.torchtitan_names import REMOVED, RENAMED
 from elastic_train.event_types import GROUPS, table

@@ -11,7 +11,7 @@ from elastic_train.config.legacy_schema import (
     MemoryEstimationConfig,
     QuantizeConfig,
 )
-from elastic_train.config.scheduler_schema import SchedulerConfig
+from elastic_train.config.scheduler.schema import SchedulerConfig
 from elastic_train.config.section import (
     Count,
     Fraction,

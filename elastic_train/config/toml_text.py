@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config.errors import ConfigError
-from elastic_train.store_path import Location
+from elastic_train.storage.store_path import Location
 
 MAX_BYTES = 1 << 20
 MAX_DEPTH = 16

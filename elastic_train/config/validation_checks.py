@@ -9,7 +9,7 @@ from typing import Any
 
 from elastic_train.config.keys import Problem, keys, setting_text, value_of
 from elastic_train.config.schema import RunConfig
-from elastic_train.config.training_schema import ValidationConfig
+from elastic_train.config.torchtitan_schema import ValidationConfig
 
 _DATA_KEYS = tuple(f"validation.{each.name}" for each in fields(ValidationConfig) if each.name.startswith("dataset"))
 

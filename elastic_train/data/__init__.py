@@ -4,52 +4,19 @@
 - ``position``: positions in the virtual shards, and each shard's owner
 - ``mixing``: which source gives a reader's next sample
 - ``read_ahead``: the thread that reads ahead of the step
-- ``shard_samples``: opens any source as shards of samples
 - ``shuffle``: permutations that need no memory
-- ``balanced_shards``: shuffles converted documents, and gives each shard equal tokens
-- ``stored_texts``: reads any part of converted documents
-- ``token_counts``: counts their tokens, by samples
-- ``sequence_shards``: shuffles sequences that are known in advance
-- ``sequences``: counts those of token files, and holds some out
-- ``packed_conversations``: finds those of a small dataset of conversations
 - ``size_estimate``: the tokens of a dataset that is not converted
-- ``epochs``: how many epochs a run makes
-- ``stream``: tokenizes one shard and packs it into samples
-- ``virtual_shards``: splits a stream or held-out data into shards
-- ``documents``: opens any kind of dataset
 - ``sources``: finds and checks the dataset that a config names
 - ``input_checks``: checks a config's datasets against each other, the holdout and the tokenizer
 - ``selection``: the keys that select a column, split, subset and files
-- ``file_ranges``: reads parts of files, on a disk or on an object store
-- ``folder_listing``: lists a folder's files once each
-- ``folder_layout``: chooses a folder's subset, split and format
-- ``split_names``: tells the split of a file from the names in its folder
 - ``run_data``: pins a run's files and tokenizer
 - ``resumed_data``: compares them with a checkpoint's
-- ``cache``: a host's cache folder
-- ``preparation``: fills a host's cache with the run's data
-- ``data_process``: prepares data on a remote host
-- ``converted``: divides a dataset's conversion into parts, and finds the result
-- ``conversion``: converts files to Arrow, in worker processes
-- ``file_formats``: suffixes, compression and encodings
-- ``text_files``: reads text and JSON files
-- ``csv_files``: reads CSV and TSV files
-- ``table_files``: reads Parquet and Arrow files
-- ``conversation_files``: finds and reads the conversations in files
-- ``conversations``: recognizes conversations, and gives each one stored form
-- ``token_files``: reads tokens that were made beforehand, by memory map
-- ``token_copies``: copies those of an object store into the cache
-- ``token_formats``: finds the ids in such files, by header, index or metadata
-- ``token_content``: infers the width of ids from a file's bytes
-- ``tokenizer``: reads, identifies and copies a tokenizer's files
-- ``tokenizer_trial``: loads a tokenizer, and measures how much of a text it loses
-- ``encoding``: turns texts and conversations into token ids
-- ``chat_template``: renders a conversation, and finds the assistant's part of it
-- ``corpus``: the embedded corpus and its tokenizer
 - ``hub``: retries reads from data hubs
 - ``holdout``: decides which training documents are held out
-- ``holdout_files``: a host's record of them, with the documents to evaluate on
-- ``stream_search``: the program that finds them in a stream
 - ``read_monitor``: reports reads to the failure detection
 - ``sample_log``: logs every drawn sample
+- ``files``: TODO
+- ``tokenization``: TODO
+- ``host_cache``: TODO
+- ``shards``: TODO
 """

@@ -13,16 +13,15 @@ from itertools import islice
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig, ValidationConfig
-from elastic_train.config.flavors import EMBEDDED_VOCABULARY
 from elastic_train.config.mixture import training_sources
-from elastic_train.config.model_schema import ModelConfig, shape_of
+from elastic_train.config.model.flavors import EMBEDDED_VOCABULARY
+from elastic_train.config.model.schema import ModelConfig, shape_of
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.config.validation_checks import names_held_out_data
-from elastic_train.data.conversation_files import read_conversations
-from elastic_train.data.conversations import ROLES, messages_of
-from elastic_train.data.holdout import Holdout, choose
+from elastic_train.data.files.conversations import ROLES, messages_of, read_conversations
+from elastic_train.data.files.token_files import check_token_files, describe
+from elastic_train.data.holdout import Holdout, choose, holdout_note, split_sequences
 from elastic_train.data.selection import VALIDATION, listed
-from elastic_train.data.sequences import holdout_note, split_sequences
 from elastic_train.data.sources import (
     Source,
     check_source,
@@ -34,9 +33,7 @@ from elastic_train.data.sources import (
     spread_files,
     texts_in,
 )
-from elastic_train.data.token_files import check_token_files, describe
-from elastic_train.data.tokenizer import Tokenizer
-from elastic_train.data.tokenizer_trial import refuse_bare_vocabulary, try_tokenizer
+from elastic_train.data.tokenization.tokenizer import Tokenizer, refuse_bare_vocabulary, try_tokenizer
 
 _TRIAL_FILES = 4
 _TRIAL_RECORDS = 16
@@ -275,7 +272,7 @@ def _check_conversations(source: Source, hf_assets_path: str, seq_len: int) -> l
             "tokenizer of a chat model"
         )
     # Only conversations need Jinja.
-    from elastic_train.data.encoding import Encoder, chat_template_of
+    from elastic_train.data.tokenization.encoder import Encoder, chat_template_of
 
     folder = Path(hf_assets_path).expanduser().absolute()
     template = source.chat_template or chat_template_of(folder)

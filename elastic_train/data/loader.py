@@ -32,9 +32,9 @@ from elastic_train.data.position import PositionTable, ShardPosition, owners
 from elastic_train.data.read_ahead import ReadAhead
 from elastic_train.data.run_data import RunData, found_data
 from elastic_train.data.sample_log import SampleLog
-from elastic_train.data.shard_samples import Samples, ShardSamples, open_source
+from elastic_train.data.shards.opening import Samples, ShardSamples, open_source
+from elastic_train.data.shards.packing import Sample, empty_sample
 from elastic_train.data.sources import STDLIB, DataError, Source
-from elastic_train.data.stream import Sample, empty_sample
 
 __all__ = ["Batch", "DataError", "ElasticDataLoader", "PositionTable", "ShardPosition"]
 

@@ -1,11 +1,62 @@
-"""Which source of a mixture gives a reader's next sample, and how many tokens each source gets in a run."""
+"""Which source of a mixture gives a reader's next sample, and how many tokens each source gets in a run.
+
+How many epochs of each source a run makes, and how to tell the user.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 
+from elastic_train.config import RunConfig
+from elastic_train.config.derived import tokens_of_step
+from elastic_train.config.mixture import source_names, training_sources
 from elastic_train.data.sources import Source
+
+_REPEATS = 1.02
+"""Sizes are estimates, so a run of about one epoch gets no warning."""
+
+
+def names_of(config: RunConfig, sources: Sequence[Source]) -> list[str]:
+    """Return the name under which each source is reported. After a resume their order may not be the config's."""
+    names = dict(zip(training_sources(config), source_names(config), strict=True))
+    return [names[source.selection.section] for source in sources]
+
+
+def tokens_to_come(config: RunConfig, sources: Sequence[Source], step: int) -> list[float]:
+    """Return the tokens that each source gives after an inner step, if all replicas train to the end."""
+    of_step = tokens_of_step(config) * config.orchestrator.replicas
+    return [steps * of_step for steps in steps_by_source(sources, step, config.training.steps)]
+
+
+def epochs_note(name: str, tokens: float, epoch_tokens: int | None, before: int) -> str:
+    """Say how often a run reads a source.
+
+    Args:
+        tokens: that the run will read of it.
+        epoch_tokens: its size; None: unknown.
+        before: tokens that the runs before it have read.
+    """
+    if not tokens:
+        return f"the run reads nothing{' more' * bool(before)} of {name}: its weight is 0"
+    if epoch_tokens is None:
+        return f"the run reads {_count(tokens)} tokens of {name}, whose size is unknown: a note comes if it repeats"
+    epochs = (before + tokens) / epoch_tokens
+    so_far = f", {_figure(before / epoch_tokens)} of them before this resume" if before else ""
+    plan = f"the run makes {_figure(epochs)} epochs of {name} (about {_count(epoch_tokens)} tokens){so_far}"
+    return plan + ", so it repeats that data" * (epochs > _REPEATS)
+
+
+def _figure(number: float) -> str:
+    return f"{number:,.0f}" if number >= 100 else f"{number:.3g}" if number >= 1 else f"{number:.2g}"
+
+
+def _count(tokens: float) -> str:
+    for unit, size in (("T", 1e12), ("B", 1e9), ("M", 1e6), ("k", 1e3)):
+        if tokens >= size:
+            return f"{_figure(tokens / size)} {unit}"
+    return f"{tokens:.0f}"
+
 
 # The fractions of 2^64 that are sqrt(2) - 1 and (sqrt(13) - 3) / 2. Their multiples spread evenly, also in sums.
 _BY_SAMPLE = 0x6A09E667F3BCC908

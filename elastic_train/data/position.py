@@ -18,7 +18,7 @@ import torch
 import xxhash
 
 from elastic_train.config import ConfigError
-from elastic_train.store_path import Location
+from elastic_train.storage.store_path import Location
 
 if TYPE_CHECKING:
     from torch.distributed.checkpoint import StorageReader

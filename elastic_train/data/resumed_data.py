@@ -9,13 +9,13 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from elastic_train.config import ConfigError, RunConfig
-from elastic_train.data.file_ranges import place_of
-from elastic_train.data.folder_listing import DataFile, sampled
+from elastic_train.data.files.folder_listing import DataFile, sampled
+from elastic_train.data.files.ranges import place_of
 from elastic_train.data.run_data import DATA_FILE, RunData, data_of, readers_of, settled, with_files
 from elastic_train.data.selection import Selection
 from elastic_train.data.sources import Source, find_source, listed_files
-from elastic_train.data.tokenizer import FOLDER as TOKENIZER
-from elastic_train.store_path import Location
+from elastic_train.data.tokenization.tokenizer import FOLDER as TOKENIZER
+from elastic_train.storage.store_path import Location
 
 if TYPE_CHECKING:
     from torch.distributed.checkpoint import StorageReader

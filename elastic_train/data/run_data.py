@@ -14,13 +14,13 @@ import xxhash
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.validation_checks import names_held_out_data
-from elastic_train.data.corpus import corpus_name, tokenizer_folder
-from elastic_train.data.file_ranges import place_of
-from elastic_train.data.folder_listing import DataFile, sampled, size_text
+from elastic_train.data.files.folder_listing import DataFile, sampled, size_text
+from elastic_train.data.files.ranges import place_of
+from elastic_train.data.host_cache.corpus import corpus_name, tokenizer_folder
 from elastic_train.data.selection import TEXT_COLUMN, Selection
 from elastic_train.data.sources import Source, find_training_sources, source_of
-from elastic_train.data.tokenizer import Tokenizer, stored_template
-from elastic_train.store_path import Location
+from elastic_train.data.tokenization.tokenizer import Tokenizer, stored_template
+from elastic_train.storage.store_path import Location
 
 DATA_FILE = "data.json"
 """In the folders of runs and checkpoints."""

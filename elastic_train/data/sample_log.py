@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
-from elastic_train.line_file import LineFile, Lines
+from elastic_train.storage.line_file import LineFile, Lines
 
 if TYPE_CHECKING:
-    from elastic_train.data.stream import Sample
+    from elastic_train.data.shards.packing import Sample
 
 FOLDER = "samples"
 """In a run's folder. It has one file per reader, shared by the reader's incarnations."""

@@ -9,17 +9,17 @@ from itertools import islice
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.corpus import ensure_corpus
-from elastic_train.data.encoding import Encoder
-from elastic_train.data.file_formats import TABLES
-from elastic_train.data.file_ranges import size_of
+from elastic_train.data.files.formats import TABLES
+from elastic_train.data.files.ranges import size_of
+from elastic_train.data.files.token_formats import describe
+from elastic_train.data.holdout import split_sequences
+from elastic_train.data.host_cache.corpus import ensure_corpus
+from elastic_train.data.host_cache.stored_texts import open_parts
+from elastic_train.data.host_cache.token_counts import padded_length, windows
 from elastic_train.data.selection import TEXT_COLUMN
-from elastic_train.data.sequences import split_sequences
 from elastic_train.data.sources import Source, spread_files, texts_in
-from elastic_train.data.stored_texts import open_parts
-from elastic_train.data.token_counts import padded_length, windows
-from elastic_train.data.token_formats import describe
-from elastic_train.store_path import Location
+from elastic_train.data.tokenization.encoder import Encoder
+from elastic_train.storage.store_path import Location
 
 _FILES = 64
 _READ_BYTES = 1 << 25
@@ -85,7 +85,7 @@ def _rows(path: Location, kind: str, size: int, most: int) -> float:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    from elastic_train.data.table_files import ARROW_FILE, arrow_input, parquet_input
+    from elastic_train.data.files.table_readers import ARROW_FILE, arrow_input, parquet_input
 
     if kind == "parquet":
         with parquet_input(path) as opened:

@@ -19,18 +19,16 @@ from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, 
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.path_keys import parse_data_url
 from elastic_train.config.source_schema import SourceConfig
-from elastic_train.data.conversation_files import holds_conversations, read_conversations
-from elastic_train.data.conversations import CHAT_COLUMN
-from elastic_train.data.csv_files import read_csv
-from elastic_train.data.file_formats import SUFFIXES, TABLES, FileKind, check_encodings, is_binary, kind_of
-from elastic_train.data.file_ranges import place_of
-from elastic_train.data.folder_layout import choose_files, refuse_lone_index
-from elastic_train.data.folder_listing import DataFile as DataFile  # noqa: PLC0414
-from elastic_train.data.folder_listing import is_token_file, list_folder, sampled, single_file
+from elastic_train.data.files.conversations import CHAT_COLUMN, holds_conversations, read_conversations
+from elastic_train.data.files.folder_layout import choose_files, refuse_lone_index
+from elastic_train.data.files.folder_listing import DataFile as DataFile  # noqa: PLC0414
+from elastic_train.data.files.folder_listing import is_token_file, list_folder, sampled, single_file
+from elastic_train.data.files.formats import SUFFIXES, TABLES, FileKind, check_encodings, is_binary, kind_of
+from elastic_train.data.files.ranges import place_of
+from elastic_train.data.files.text_readers import Record, read_csv, read_json, read_text
+from elastic_train.data.files.token_formats import describe, is_companion
 from elastic_train.data.selection import EVERYTHING, TEXT_COLUMN, Selection, listed
-from elastic_train.data.text_files import Record, read_json, read_text
-from elastic_train.data.token_formats import describe, is_companion
-from elastic_train.store_path import Location, StorePath, StoreRefused, is_url, without_secrets
+from elastic_train.storage.store_path import Location, StorePath, StoreRefused, is_url, without_secrets
 
 Kind = Literal["stdlib", "torchtitan", "hub"] | FileKind
 
@@ -289,7 +287,7 @@ def texts_in(source: Source, path: Location, rows: int) -> Iterator[str]:
             yield from (text for _, text in read(path, source.kind, source.selection))
             return
         # The import takes a quarter of a second, so do it only for tables.
-        from elastic_train.data.table_files import read_table
+        from elastic_train.data.files.table_readers import read_table
 
         for texts, _ in read_table(path, source.kind, source.selection, rows):
             yield from texts.to_pylist()

@@ -7,7 +7,7 @@
 - ``sync_phases``: one sync of that engine: capture, quorum request, attempt, vote, commit
 - ``replica_group``: collectives between the ranks of one replica
 - ``quorum``: requests a quorum and waits for it
-- ``next_groups``: predicts the next quorum, and connects its group in advance
+- ``group_planner``: predicts the next quorum, and connects its group in advance
 - ``attempt``: one attempt, from the quorum to the candidate for the next anchor
 - ``buckets``: the three stages through which a fragment passes, bucket by bucket
 - ``votes_and_weights``: pure decisions: participants, votes, weights, step quotas
@@ -20,16 +20,14 @@
 - ``outer_state``: fragments, anchor and momentum
 - ``outer_optimizer``: the outer step, and the warm-up of its momentum
 - ``commit``: the two-phase commit, its guard, and the committed state
-- ``grace``: the majority that may commit without a late replica, and a slow replica's shorter intervals
-- ``arrival``: ends a joiner's interval just before its peers reach their sync
+- ``interval_length``: the majority that may commit without a late replica, and a slow replica's shorter intervals
 - ``in_doubt``: how a survivor decides when a peer dies during the vote
-- ``publisher``: publishes a snapshot after each outer step
+- ``snapshot_publisher``: publishes a snapshot after each outer step
 - ``peer_endpoint``: what a rank shows to its peers and reports to the registry
 - ``peers``: requests to peers outside a quorum
-- ``fetcher``: finds donors and fetches from them, with all ranks in step
-- ``remains``: the state that a joiner finds in its host's memory
+- ``state_fetcher``: finds donors and fetches from them, with all ranks in step
+- ``state_in_memory``: the state that a joiner finds in its host's memory
 - ``prefetch``: keeps that state current while the joiner builds its model
 - ``healing``: loads a peer's state, to heal or to catch up
-- ``fences``: what a replica does when its own state is bad
-- ``torchft_engine``: the other engine, torchft's own DiLoCo
+- ``fencing``: what a replica does when its own state is bad
 """

@@ -17,15 +17,15 @@ from typing import Any
 
 from elastic_train.diloco.attempt import AttemptResult, LiveMemberMissing
 from elastic_train.diloco.engine import FaultHook
-from elastic_train.diloco.grace import has_majority
 from elastic_train.diloco.in_doubt import AttemptLog, Resolution, resolve
+from elastic_train.diloco.interval_length import has_majority
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peers import Peers
-from elastic_train.diloco.publisher import OUTER
 from elastic_train.diloco.quorum import QuorumNumbering
 from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.diloco.reduce import PeerGroup
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
+from elastic_train.diloco.snapshot_publisher import OUTER
 from elastic_train.diloco.votes_and_weights import (
     MemberReport,
     MemberStatus,

@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 import torch
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.arrival import Arrival
 from elastic_train.diloco.attempt import AttemptResult
 from elastic_train.diloco.commit import (
     CommitOutcome,
@@ -24,20 +23,20 @@ from elastic_train.diloco.commit import (
     failure_reason,
 )
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind, SyncListener, TrainerHooks
-from elastic_train.diloco.fences import Fences
-from elastic_train.diloco.grace import EmptyInterval, Pacer
+from elastic_train.diloco.fencing import Fences
+from elastic_train.diloco.group_planner import GroupPlanner
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.interval import Interval, Trained
-from elastic_train.diloco.next_groups import GroupPlanner
+from elastic_train.diloco.interval_length import Arrival, EmptyInterval, Pacer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
 from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, PeerState
-from elastic_train.diloco.publisher import SnapshotPublisher
 from elastic_train.diloco.quorum import FAST_POLL_S, SLOW_POLL_S, QuorumRequest, QuorumWaiter
 from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.snapshot_publisher import SnapshotPublisher
 from elastic_train.diloco.sync_phases import SyncPhases
 from elastic_train.diloco.votes_and_weights import Excess, MemberReport, MemberStatus
 from elastic_train.exchange.group import Group

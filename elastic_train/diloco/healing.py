@@ -14,12 +14,12 @@ from dataclasses import replace
 from elastic_train.diloco.attempt import Contribution
 from elastic_train.diloco.commit import CommittedState
 from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind, SyncListener, TrainerHooks
-from elastic_train.diloco.fetcher import Fetcher
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.peers import DonorOffer, Peers
-from elastic_train.diloco.publisher import INNER, OUTER, SnapshotPublisher, whole_hash
-from elastic_train.diloco.remains import Remains, StatePart, have_moments, have_outer
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher, whole_hash
+from elastic_train.diloco.state_fetcher import Fetcher
+from elastic_train.diloco.state_in_memory import Remains, StatePart, have_moments, have_outer
 from elastic_train.peer_ckpt.client import Fetched
 from elastic_train.peer_ckpt.shards import StateMismatch, combine
 from elastic_train.peer_ckpt.snapshot import Snapshot

@@ -20,8 +20,8 @@ from elastic_train.diloco.votes_and_weights import IntRecord
 from elastic_train.lighthouse.grace_window import newest_voters
 from elastic_train.lighthouse.members import Member, PeerEntry, ReplicaProgress
 from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.net.tls import Tls
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, PeerClient, TransferFailed
-from elastic_train.peer_ckpt.tls import Tls
 
 logger = logging.getLogger(__name__)
 

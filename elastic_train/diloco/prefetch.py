@@ -16,11 +16,11 @@ from typing import Protocol
 import torch
 
 from elastic_train.diloco.engine import SyncListener
-from elastic_train.diloco.fetcher import Fetcher
 from elastic_train.diloco.peers import DonorOffer, Peers
-from elastic_train.diloco.publisher import INNER, OUTER
-from elastic_train.diloco.remains import Remains, StatePart, have_moments, have_outer
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.snapshot_publisher import INNER, OUTER
+from elastic_train.diloco.state_fetcher import Fetcher
+from elastic_train.diloco.state_in_memory import Remains, StatePart, have_moments, have_outer
 from elastic_train.peer_ckpt.layout import TensorSpec
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 

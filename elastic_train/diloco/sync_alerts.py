@@ -12,7 +12,7 @@ from elastic_train.diloco.engine import SyncListener, TrainerHooks
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.recent_syncs import LossSpike, RecentSyncs
 from elastic_train.diloco.votes_and_weights import OUTLIER_RATIO, excess, is_excused
-from elastic_train.store_path import StoreRefused
+from elastic_train.storage.store_path import StoreRefused
 
 logger = logging.getLogger(__name__)
 

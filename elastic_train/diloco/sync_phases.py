@@ -25,18 +25,18 @@ from elastic_train.diloco.buckets import working_device
 from elastic_train.diloco.commit import CommitOutcome, CommitProtocol, CommitResult, CommittedState, MemberGuard
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.engine import Sync, SyncKind, SyncListener, TrainerHooks
-from elastic_train.diloco.grace import Pacer
+from elastic_train.diloco.group_planner import GroupPlanner
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.interval import Interval
-from elastic_train.diloco.next_groups import GroupPlanner
+from elastic_train.diloco.interval_length import Pacer
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
 from elastic_train.diloco.peers import EngineSettings, Peers
-from elastic_train.diloco.publisher import SnapshotPublisher
 from elastic_train.diloco.quorum import QuorumRequest
 from elastic_train.diloco.reduce import ErrorFeedback, PeerGroup, Reducer
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
+from elastic_train.diloco.snapshot_publisher import SnapshotPublisher
 from elastic_train.diloco.sync_alerts import SyncAlerts
 from elastic_train.diloco.votes_and_weights import (
     MemberReport,

@@ -20,13 +20,13 @@ import psutil
 from monarch.actor import Actor, concurrent_endpoint
 
 from elastic_train.config import RunConfig
-from elastic_train.lighthouse.forwarding import LOOPBACK
 from elastic_train.lighthouse.gate import Gate, gate_tls
 from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT
 from elastic_train.lighthouse.members import Membership
 from elastic_train.lighthouse.registry import RegistryServer
-from elastic_train.peer_ckpt.tls import Tls
+from elastic_train.net.forwarding import LOOPBACK
+from elastic_train.net.tls import Tls
 from elastic_train.process_setup import raise_open_file_limit, redirect_output
 
 logger = logging.getLogger(__name__)

@@ -1,6 +1,6 @@
 """The grace window of ``diloco.grace_s``: when a quorum stops waiting for late replicas.
 
-It decides only when a quorum forms. Whether that quorum may commit is up to its members (``diloco/grace.py``), so a
+It decides only when a quorum forms. Whether that quorum may commit is up to its members (``diloco/interval_length.py``), so a
 stale report can cost time but not split the run.
 """
 

@@ -128,7 +128,7 @@ class GroupPlan:
 
 @dataclass(frozen=True, kw_only=True)
 class Readiness:
-    """What a replica reports for the preparation of the next groups (``diloco/next_groups.py``)."""
+    """What a replica reports for the preparation of the next groups (``diloco/group_planner.py``)."""
 
     incarnation: _Count
     number: _Count

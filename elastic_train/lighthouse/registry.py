@@ -15,11 +15,8 @@ from typing import Any, TypeGuard
 
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.event_types import REPLICA_LIMIT
-from elastic_train.lighthouse.bulletin import VersionedState
 from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose
 from elastic_train.lighthouse.grace_window import GraceWindow
-from elastic_train.lighthouse.link import LINK_ROUTE
-from elastic_train.lighthouse.link_server import LinkServer
 from elastic_train.lighthouse.members import (
     INT64,
     TEXT_LIMIT,
@@ -32,9 +29,12 @@ from elastic_train.lighthouse.members import (
     Readiness,
     ReplicaProgress,
 )
-from elastic_train.peer_ckpt.http_client import RequestRefused
-from elastic_train.peer_ckpt.http_server import BadRequest, HttpRequest, TokenServer
-from elastic_train.peer_ckpt.tls import Tls
+from elastic_train.lighthouse.registry_link import LINK_ROUTE
+from elastic_train.lighthouse.registry_link_server import LinkServer
+from elastic_train.lighthouse.versioned_state import VersionedState
+from elastic_train.net.http_client import RequestRefused
+from elastic_train.net.http_server import BadRequest, HttpRequest, TokenServer
+from elastic_train.net.tls import Tls
 
 _HELD = 2
 """Outer steps that a replica serves at once."""

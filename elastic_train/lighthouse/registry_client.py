@@ -13,12 +13,12 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
-from elastic_train.lighthouse.bulletin import VersionedState
-from elastic_train.lighthouse.link import Call, Link
 from elastic_train.lighthouse.members import Changes, DonorList, Membership, PeerEntry, Readiness, ReplicaProgress
-from elastic_train.lighthouse.outage import OutageLogger
-from elastic_train.peer_ckpt.http_client import RequestFailed, RequestRefused
-from elastic_train.peer_ckpt.tls import Tls
+from elastic_train.lighthouse.registry_link import Call, Link
+from elastic_train.lighthouse.versioned_state import VersionedState
+from elastic_train.net.http_client import RequestFailed, RequestRefused
+from elastic_train.net.outage import OutageLogger
+from elastic_train.net.tls import Tls
 
 logger = logging.getLogger(__name__)
 

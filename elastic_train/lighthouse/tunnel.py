@@ -7,9 +7,9 @@ import logging
 import socket
 from urllib.parse import urlsplit
 
-from elastic_train.lighthouse.forwarding import LOOPBACK, LoopListener, Streams, closed_after, open_streams, pipe
-from elastic_train.lighthouse.outage import OutageLogger
-from elastic_train.peer_ckpt.tls import Tls
+from elastic_train.net.forwarding import LOOPBACK, LoopListener, Streams, closed_after, open_streams, pipe
+from elastic_train.net.outage import OutageLogger
+from elastic_train.net.tls import Tls
 
 logger = logging.getLogger(__name__)
 

@@ -2,7 +2,6 @@
 
 - ``vocabulary``: the words of dashboard, report and console
 - ``palette``: their colours
-- ``places``: where a run's files and processes are
 - ``terminal``: output that neither fails nor passes on control characters
 - ``headline``: the held-out loss and what a run trains, in words
 - ``messages``: events and figures as sentences

@@ -17,8 +17,8 @@ from pathlib import Path
 from elastic_train.events import Record
 from elastic_train.observe.history import RunHistory
 from elastic_train.observe.live import LiveView
-from elastic_train.run_log import before_tail
-from elastic_train.run_state import RunState
+from elastic_train.run_state.run_log import before_tail
+from elastic_train.run_state.state import RunState
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from itertools import groupby
 from typing import Any, NamedTuple, Self
 
 from elastic_train.observe.logged_steps import extremes
-from elastic_train.timeline import cell_width
+from elastic_train.run_state.timeline import cell_width
 
 SYNC_BOUNDS_S = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 """Of the histograms of waits and reductions."""

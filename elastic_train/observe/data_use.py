@@ -7,10 +7,10 @@ from typing import Any
 
 from rich.cells import cell_len
 
-from elastic_train.learning import SourceUse
 from elastic_train.observe import headline, messages
 from elastic_train.observe.terminal import printable
-from elastic_train.run_state import RunState
+from elastic_train.run_state.learning import SourceUse
+from elastic_train.run_state.state import RunState
 
 _UNKNOWN = "-"
 _LEFT = ("source", "held-out loss")

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from elastic_train.learning import RANDOM_WEIGHTS, HeldOutLoss, LossPoint
 from elastic_train.observe.terminal import printable
-from elastic_train.run_state import RunState
+from elastic_train.run_state.learning import RANDOM_WEIGHTS, HeldOutLoss, LossPoint
+from elastic_train.run_state.state import RunState
 
 _HOW_TO_EVALUATE = "a run with validation.holdout = 0.01 evaluates on that share of its data"
 

@@ -15,10 +15,10 @@ from elastic_train.events import Record
 from elastic_train.observe import messages
 from elastic_train.observe.commits import Commit, Commits
 from elastic_train.observe.logged_steps import FIGURES, LoggedStep, LoggedSteps
-from elastic_train.outer_steps import RECENT, ROOM
-from elastic_train.run_log import RunLog, before_tail
-from elastic_train.run_state import RunState
-from elastic_train.timeline import AWAY
+from elastic_train.run_state.outer_steps import RECENT, ROOM
+from elastic_train.run_state.run_log import RunLog, before_tail
+from elastic_train.run_state.state import RunState
+from elastic_train.run_state.timeline import AWAY
 
 KEPT = 1000
 """The latest event messages and shifts of the clock."""

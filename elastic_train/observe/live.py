@@ -18,7 +18,6 @@ from rich.live import Live
 from rich.segment import ControlType
 from rich.text import Text
 
-from elastic_train import lineage
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.events import Record
 from elastic_train.observe import data_use, headline, messages, table, vocabulary
@@ -26,10 +25,11 @@ from elastic_train.observe.palette import TERMINAL
 from elastic_train.observe.status import find_run, read_controller, whether_alive
 from elastic_train.observe.summary import summary_lines
 from elastic_train.observe.terminal import Output, printable
-from elastic_train.run_log import RunLog, before_tail
-from elastic_train.run_records import number
-from elastic_train.run_state import RunState
-from elastic_train.timeline import SteadyTime
+from elastic_train.run_state import lineage
+from elastic_train.run_state.records import number
+from elastic_train.run_state.run_log import RunLog, before_tail
+from elastic_train.run_state.state import RunState
+from elastic_train.run_state.timeline import SteadyTime
 
 logger = logging.getLogger(__name__)
 

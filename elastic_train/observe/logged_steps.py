@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
 from typing import Any, NamedTuple, Self, TypeVar, overload
 
-from elastic_train.timeline import cell_width
+from elastic_train.run_state.timeline import cell_width
 
 Value = TypeVar("Value")
 

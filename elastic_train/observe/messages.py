@@ -10,13 +10,12 @@ from pathlib import PurePath
 
 from elastic_train.event_types import IMPORT_WAIT
 from elastic_train.events import Record
-from elastic_train.learning import SOURCES_NAMED, FenceRecord, Spike
-from elastic_train.observe import headline, places
+from elastic_train.observe import headline, vocabulary
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import RATE
-from elastic_train.recovery_times import Recovery
-from elastic_train.run_records import Wait
-from elastic_train.run_state import RunState
+from elastic_train.run_state.learning import SOURCES_NAMED, FenceRecord, Spike
+from elastic_train.run_state.records import Recovery, Wait
+from elastic_train.run_state.state import RunState
 
 _CAUSES: Mapping[str, str] = {
     "proc_exit": "a process ended",
@@ -209,12 +208,12 @@ def spike_message(spike: Spike, run_state: RunState) -> str:
             f"{text}; no checkpoint from before the rise was found: none was written (checkpoint.enable, "
             "checkpoint.interval), or checkpoint.keep_latest_k has removed it"
         )
-    path = places.located(spike.checkpoint, run_state)
+    path = vocabulary.located(spike.checkpoint, run_state)
     # Only the latest spike's checkpoint is sure to be spared.
     if spike.checkpoint != next(each.checkpoint for each in reversed(run_state.learning.spikes) if each.checkpoint):
         return f"{text}; the last good checkpoint was {path}, which checkpoint.keep_latest_k may have removed"
     # Without CONFIG, an earlier run's checkpoint would bring that run's settings, such as a length that is reached.
-    folder = places.folder(run_state)
+    folder = vocabulary.folder(run_state)
     config = [f"{folder}/config.toml"] if folder and not PurePath(path).is_relative_to(folder) else []
     return (
         f"{text}; the same optimizer.lr and data may cause it again; to go back to the last good checkpoint: "
@@ -315,10 +314,10 @@ def _procs_started(event: Record, run_state: RunState) -> str | None:
         return None
     if (after := _since_failure(event, run_state)) is None:
         view = run_state.replicas[event["replica"]]
-        where = f" on {places.listed(view.hosts)}" if view.hosts else ""
+        where = f" on {vocabulary.listed(view.hosts)}" if view.hosts else ""
         imports = "" if IMPORT_WAIT in run_state.waited else "imports PyTorch and "
         doing = "" if event.get("standby") else f": it {imports}builds the model"
-        return f"replica {view.slot} is starting{where}, pid {places.listed(view.pids)}{doing}"
+        return f"replica {view.slot} is starting{where}, pid {vocabulary.listed(view.pids)}{doing}"
     how = "switches to its standby" if event.get("standby") else "has processes again"
     return f"replica {event['replica']} {how}, {after}"
 
@@ -470,7 +469,7 @@ _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "fenced": lambda _, state: fence_message(state.learning.fences[-1]),
     "loss_spiked": lambda _, state: spike_message(state.learning.spikes[-1], state),
     "caught_up": _caught_up,
-    "checkpoint_saved": lambda e, state: f"outer step {e['outer_step']} saved to {places.inside(e['path'], state)}",
+    "checkpoint_saved": lambda e, state: f"outer step {e['outer_step']} saved to {vocabulary.inside(e['path'], state)}",
     "validated": _validated,
     "data_repeats": lambda e, _: f"{e['source']} begins its second epoch: its data repeats from here on",
     "fault_injected": _fault_injected,

@@ -13,18 +13,19 @@ import psutil
 from rich.console import Console
 from rich.text import Text
 
-from elastic_train import lineage
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import last_events
-from elastic_train.line_file import to_json_value
-from elastic_train.observe import data_use, headline, messages, places, table, vocabulary
+from elastic_train.observe import data_use, headline, messages, table, vocabulary
+from elastic_train.observe import vocabulary as places
 from elastic_train.observe.summary import INCIDENTS_SHOWN, checkpoint_line, recovery_lines, summary_lines
 from elastic_train.observe.terminal import Output, printable
-from elastic_train.run_log import RunLog, before_tail
-from elastic_train.run_records import CheckpointRecord, ReplicaView
-from elastic_train.run_state import RunState
-from elastic_train.timeline import EVALUATE, in_buckets
+from elastic_train.run_state import lineage
+from elastic_train.run_state.records import CheckpointRecord, ReplicaView
+from elastic_train.run_state.run_log import RunLog, before_tail
+from elastic_train.run_state.state import RunState
+from elastic_train.run_state.timeline import EVALUATE, in_buckets
+from elastic_train.storage.line_file import to_json_value
 
 _HINT = "give the folder of a run, for example outputs/latest"
 

@@ -6,12 +6,12 @@ import shlex
 import statistics
 from pathlib import Path
 
-from elastic_train.learning import LearningHistory
-from elastic_train.observe import data_use, headline, messages, places
+from elastic_train.observe import data_use, headline, messages, vocabulary
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES
-from elastic_train.recovery_times import Recovery
-from elastic_train.run_state import RunState
+from elastic_train.run_state.learning import LearningHistory
+from elastic_train.run_state.records import Recovery
+from elastic_train.run_state.state import RunState
 
 # With more recoveries, the first lines of the summary would scroll off the screen.
 _RECOVERIES_SHOWN = 10
@@ -37,7 +37,7 @@ def recovery_lines(recovery: Recovery, run_state: RunState) -> list[str]:
     injected = f" (injected: {recovery.fault})" if recovery.fault else ""
     lines = [f"{messages.failure_message(recovery)}{injected}"]
     if recovery.stacks:
-        lines.append(f"  stack traces: {Path(places.folder(run_state)) / recovery.stacks}")
+        lines.append(f"  stack traces: {Path(vocabulary.folder(run_state)) / recovery.stacks}")
     if recovery.t_healed is not None:
         lines.append(f"  state from {messages.origin(recovery.source, recovery.donors)}{_transfer(recovery)}")
     reached = ", ".join(f"{PHASES[name]} {messages.seconds(after)}" for name, after in recovery.phases().items())
@@ -161,7 +161,7 @@ def _retired(run_state: RunState) -> list[str]:
 
 def _places(run_state: RunState) -> list[str]:
     lines = []
-    if folder := places.folder(run_state):
+    if folder := vocabulary.folder(run_state):
         lines.append(f"log: {Path(folder) / 'events.jsonl'}")
         lines.append(f"for charts: elastic-train report {shlex.quote(folder)}")
     return [*lines, *filter(None, [checkpoint_line(run_state)])]
@@ -171,7 +171,7 @@ def checkpoint_line(run_state: RunState) -> str:
     """Name the last checkpoint and its step; empty if there is none."""
     if (checkpoint := run_state.checkpoint) is None:
         return ""
-    path = places.located(checkpoint.path, run_state)
+    path = vocabulary.located(checkpoint.path, run_state)
     step = f"outer step {checkpoint.outer_step}" if checkpoint.inner_step is None else f"step {checkpoint.inner_step}"
     if checkpoint.resumable is False:
         return f"final weights: {path} ({step}, not resumable)"
@@ -182,7 +182,7 @@ def checkpoint_line(run_state: RunState) -> str:
 
 def _use(run_state: RunState) -> list[str]:
     """Say how to export the finished model, and end with what it has learned."""
-    folder, losses = places.folder(run_state), run_state.learning.held_out
+    folder, losses = vocabulary.folder(run_state), run_state.learning.held_out
     if run_state.status != "succeeded" or run_state.checkpoint is None or not folder:
         return []
     lines = [f"to use the model: elastic-train export {shlex.quote(folder)} --out DIR"]

@@ -9,11 +9,12 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from elastic_train.observe import data_use, headline, messages, places, vocabulary
+from elastic_train.observe import data_use, headline, messages, vocabulary
+from elastic_train.observe import vocabulary as places
 from elastic_train.observe.palette import TERMINAL
 from elastic_train.observe.terminal import printable
-from elastic_train.run_records import ReplicaView
-from elastic_train.run_state import RunState
+from elastic_train.run_state.records import ReplicaView
+from elastic_train.run_state.state import RunState
 
 # The bar and the figures beside it fit 80 columns.
 _BAR = 24

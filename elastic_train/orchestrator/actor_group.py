@@ -18,7 +18,7 @@ from elastic_train.futures import T, cancel_all, first_of
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
 from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.replica.incarnation_spec import Incarnation, TrainEnd
+from elastic_train.replica.incarnation import Incarnation, TrainEnd
 from elastic_train.replica.segments import Offsets, SegmentPart
 
 logger = logging.getLogger(__name__)

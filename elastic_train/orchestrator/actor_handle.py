@@ -22,7 +22,7 @@ from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.health.error_text import one_line
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure, end_from_report, end_from_status
 from elastic_train.replica.health.process_watch import ProcessId, kill_process
-from elastic_train.replica.incarnation_spec import Incarnation
+from elastic_train.replica.incarnation import Incarnation
 
 logger = logging.getLogger(__name__)
 

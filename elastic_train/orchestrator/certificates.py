@@ -22,9 +22,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.net.tls import Tls, set_host_tls
 from elastic_train.orchestrator import monarch_env
 from elastic_train.orchestrator.addresses import address_of
-from elastic_train.peer_ckpt.tls import Tls, set_host_tls
 from elastic_train.system_calls import small_memory_file
 
 # A run has no longest duration, and hosts' clocks may be wrong. The certificates end with the run, as all keys do.

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.events import read_records
-from elastic_train.lineage import owner_of, owning_run
 from elastic_train.orchestrator.run_folder import RunFolder, holds_run
 from elastic_train.orchestrator.store_runs import continuations
 from elastic_train.replica.checkpoint.storage import (
@@ -27,7 +26,8 @@ from elastic_train.replica.checkpoint.storage import (
     step_in_name,
     step_of,
 )
-from elastic_train.store_path import Location, StorePath, is_url, location
+from elastic_train.run_state.lineage import owner_of, owning_run
+from elastic_train.storage.store_path import Location, StorePath, is_url, location
 
 _LISTED = 20
 """How many steps a message lists."""

@@ -1,4 +1,4 @@
-"""Carries the ranks' compile caches to new hosts and to a resumed run, as archives (``replica/compile_archive.py``).
+"""Carries the ranks' compile caches to new hosts and to a resumed run, as archives (``replica/compilation/archive.py``).
 
 The controller fetches an archive when a rank announces a better one, and sends it to each host that needs it before
 the ranks build. It serves them from memory, and copies them to the run folder whenever that disk allows.
@@ -12,15 +12,15 @@ import contextlib
 import logging
 from pathlib import Path
 
-from elastic_train import lineage
-from elastic_train.atomic_file import write_atomically
 from elastic_train.events import EventLog, Record
 from elastic_train.futures import cancel_all, from_storage
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
 from elastic_train.orchestrator.run_folder import RunFolder
-from elastic_train.replica.compile_archive import Archive, DamagedArchive
-from elastic_train.replica.compile_folder import PIECE_BYTES
-from elastic_train.store_path import Location
+from elastic_train.replica.compilation.archive import Archive, DamagedArchive
+from elastic_train.replica.compilation.folder import PIECE_BYTES
+from elastic_train.run_state import lineage
+from elastic_train.storage.atomic_file import write_atomically
+from elastic_train.storage.store_path import Location
 
 logger = logging.getLogger(__name__)
 

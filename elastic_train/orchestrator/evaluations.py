@@ -1,6 +1,6 @@
 """Sees to it that a run's evaluations are made: of its starting weights, of its last state, and those that were lost.
 
-On the way the replicas take turns by themselves (``replica.evaluation_turns``). Only the log shows which evaluations
+On the way the replicas take turns by themselves (``replica.evaluation.turns``). Only the log shows which evaluations
 were made, so the controller asks for all others.
 """
 
@@ -17,7 +17,7 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventLog, Record
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.run_attempt import RunAttempt
-from elastic_train.replica.evaluation_turns import evaluating_slot
+from elastic_train.replica.evaluation.turns import evaluating_slot
 from elastic_train.replica.health.failure import ReplicaFailure
 
 logger = logging.getLogger(__name__)

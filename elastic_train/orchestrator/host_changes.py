@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from elastic_train.config import ConfigError, EnvironmentProblem
-from elastic_train.config.host_list import expand
+from elastic_train.config.scheduler.host_list import expand
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.control_socket import Reply, Request

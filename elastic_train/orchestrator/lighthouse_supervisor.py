@@ -22,13 +22,13 @@ from elastic_train.lighthouse.actor import LighthouseActor, Listening, Ports
 from elastic_train.lighthouse.gate import MOST_STRANGERS, gate_tls
 from elastic_train.lighthouse.liveness import is_responding
 from elastic_train.lighthouse.members import Membership
+from elastic_train.net.tls import tls_of
 from elastic_train.orchestrator.addresses import ReservedPort
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.scheduler import Host
 from elastic_train.orchestrator.scheduler.local import this_machine
 from elastic_train.orchestrator.serving_process import serving_command
-from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.replica.health.failure import EXIT_STATUS_TIMEOUT_S, ProcessEnd, end_from_report, end_from_status
 from elastic_train.replica.health.process_watch import ProcessWatch, kill_process, wait_for_exit
 

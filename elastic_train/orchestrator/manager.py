@@ -27,7 +27,7 @@ from elastic_train.orchestrator.run_start import log_start
 from elastic_train.orchestrator.scheduler.worker_command import unset_variables_note
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.orchestrator.wandb_run import WandbRun
-from elastic_train.run_state import RunState
+from elastic_train.run_state.state import RunState
 
 logger = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, MutableMapping
 
+from elastic_train.net.tls import Tls
 from elastic_train.orchestrator.addresses import bracketed
-from elastic_train.peer_ckpt.tls import Tls
 from elastic_train.process_setup import limit_dns_timeout
 
 POLL = "HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY"

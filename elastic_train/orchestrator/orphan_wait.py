@@ -12,9 +12,9 @@ from elastic_train.config import RunConfig
 from elastic_train.orchestrator.checkpoint_history import checkpoint_folder, resumed_run
 from elastic_train.replica.checkpoint.storage import checkpoints_in
 from elastic_train.replica.orphan_mark import NOTICE_S, POLL_S, watch_orphans
-from elastic_train.run_log import read_events_state
-from elastic_train.run_state import RunState
-from elastic_train.store_path import Location
+from elastic_train.run_state.run_log import read_events_state
+from elastic_train.run_state.state import RunState
+from elastic_train.storage.store_path import Location
 
 
 def await_orphans(

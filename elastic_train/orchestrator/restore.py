@@ -23,7 +23,7 @@ from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.replica.checkpoint.storage import Checkpoint, CorruptCheckpoint, check, step_folders
-from elastic_train.store_path import StoreRefused, location
+from elastic_train.storage.store_path import StoreRefused, location
 
 logger = logging.getLogger(__name__)
 

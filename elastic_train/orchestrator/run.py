@@ -16,21 +16,21 @@ from typing import Protocol
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.parallelism import machine_problem
-from elastic_train.data.corpus import tokenizer_folder
+from elastic_train.data.host_cache.corpus import tokenizer_folder
+from elastic_train.data.host_cache.preparation import mended_notes, prepare
 from elastic_train.data.input_checks import check_inputs, check_tokens
-from elastic_train.data.preparation import mended_notes, prepare
 from elastic_train.data.resumed_data import resume_data
 from elastic_train.data.run_data import DATA_FILE, RunData, data_notes, pin_data, to_json
-from elastic_train.data.tokenizer import FOLDER as TOKENIZER
-from elastic_train.data.tokenizer import copy_tokenizer, write_template
+from elastic_train.data.tokenization.tokenizer import FOLDER as TOKENIZER
+from elastic_train.data.tokenization.tokenizer import copy_tokenizer, write_template
 from elastic_train.events import EventLog, Record
 from elastic_train.futures import cancel_all
 from elastic_train.machine_limits import usable_cores
+from elastic_train.net.tls import Tls, TlsProblem
 from elastic_train.orchestrator import monarch_client, monarch_env, run_folder, visible_devices
 from elastic_train.orchestrator.addresses import await_lighthouse, own_hosts, try_addresses, with_addresses
 from elastic_train.orchestrator.certificates import secure_controller, tls_note
 from elastic_train.orchestrator.checkpoint_history import leading_to
-from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.orphan_wait import await_orphans
 from elastic_train.orchestrator.resume import (
     claim_checkpoint_folder,
@@ -43,16 +43,16 @@ from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, treat
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.storage_notes import StorageNotes, last_lines
 from elastic_train.orchestrator.store_runs import publish_run_files, require_store
-from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import bypass_proxy, choose_temporary_folder, relayed_console, stderr_to
-from elastic_train.relay import Relay, RelayedLines
 from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.storage import Checkpoint
-from elastic_train.replica.rank_proxy import server_socket
 from elastic_train.replica.segments import keep_segments
-from elastic_train.replica.warm_start import serving_if_slow
+from elastic_train.replica.startup.fork_supervisor import ForkSupervisor
+from elastic_train.replica.startup.rank_proxy import server_socket
+from elastic_train.replica.startup.warm_start import serving_if_slow
 from elastic_train.replica.weights.initial import find_initial_weights
-from elastic_train.store_path import Location
+from elastic_train.storage.relay import Relay, RelayedLines
+from elastic_train.storage.store_path import Location
 from elastic_train.system_calls import refused_call
 
 logger = logging.getLogger(__name__)

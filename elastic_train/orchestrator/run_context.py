@@ -13,8 +13,8 @@ from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
 from elastic_train.events import EventLog, Record
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.line_file import Lines
 from elastic_train.machine_limits import usable_cores
+from elastic_train.net.tls import tls_of
 from elastic_train.orchestrator.compile_store import CompileStore
 from elastic_train.orchestrator.evaluations import Evaluations
 from elastic_train.orchestrator.restart_policy import Failure, is_deadly
@@ -22,8 +22,8 @@ from elastic_train.orchestrator.run_attempt import RunAttempt
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler import Scheduler
 from elastic_train.orchestrator.standbys import StandbyGate
-from elastic_train.peer_ckpt.tls import tls_of
-from elastic_train.store_path import Location
+from elastic_train.storage.line_file import Lines
+from elastic_train.storage.store_path import Location
 
 
 @dataclass(kw_only=True)

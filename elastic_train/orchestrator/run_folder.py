@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from socket import gethostname
 
-from elastic_train.atomic_file import write_atomically
 from elastic_train.config import EnvironmentProblem, RunConfig, to_toml
+from elastic_train.storage.atomic_file import write_atomically
 
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9_.-]+")
 

@@ -8,15 +8,15 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from elastic_train import lineage
 from elastic_train.config import RunConfig, digest
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.data.run_data import RunData
 from elastic_train.futures import from_storage
-from elastic_train.learning import LearningHistory, Subject
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import Checkpoint
-from elastic_train.run_state import RunState
+from elastic_train.run_state import lineage
+from elastic_train.run_state.learning import LearningHistory, Subject
+from elastic_train.run_state.state import RunState
 
 logger = logging.getLogger(__name__)
 

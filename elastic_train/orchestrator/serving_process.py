@@ -16,8 +16,8 @@ import threading
 from typing import Any, NoReturn
 
 from elastic_train.replica.health.failure import EXIT_STATUS_TIMEOUT_S
-from elastic_train.replica.rank_proxy import end_with
-from elastic_train.replica.warm_start import bootstrap_command
+from elastic_train.replica.startup.rank_proxy import end_with
+from elastic_train.replica.startup.warm_start import bootstrap_command
 from elastic_train.system_calls import kernel_keeps_exit_status
 
 

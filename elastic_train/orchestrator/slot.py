@@ -33,7 +33,7 @@ from elastic_train.orchestrator.slot_hosts import SlotHosts
 from elastic_train.orchestrator.standbys import StandbyKeeper
 from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.replica.health.failure import ASKED_TO_LEAVE, PREEMPTED, ReplicaFailure
-from elastic_train.replica.incarnation_spec import Incarnation, TrainEnd, TrainResult
+from elastic_train.replica.incarnation import Incarnation, TrainEnd, TrainResult
 
 logger = logging.getLogger(__name__)
 

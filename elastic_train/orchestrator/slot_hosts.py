@@ -19,7 +19,7 @@ from elastic_train.orchestrator.visible_devices import find
 from elastic_train.replica.actor import SegmentPart
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, end_all, is_alive
-from elastic_train.replica.incarnation_spec import Incarnation
+from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.segments import Offsets
 
 logger = logging.getLogger(__name__)

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from elastic_train.clock import Clock
-from elastic_train.relay import RelayedLines
 from elastic_train.replica.checkpoint.disk_space import free_bytes
-from elastic_train.storage_watch import StorageWatch, probe_write
+from elastic_train.storage.relay import RelayedLines
+from elastic_train.storage.watch import StorageWatch, probe_write
 
 STALL_S = 5.0
 """A busy file system may take some seconds."""

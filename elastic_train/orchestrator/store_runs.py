@@ -17,8 +17,7 @@ from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.path_keys import store_schemes
 from elastic_train.data.run_data import DATA_FILE
-from elastic_train.data.tokenizer import FOLDER as TOKENIZER
-from elastic_train.lineage import FolderOwner, owner_of, take_folder
+from elastic_train.data.tokenization.tokenizer import FOLDER as TOKENIZER
 from elastic_train.replica.checkpoint.job_record import JOB_FILE
 from elastic_train.replica.checkpoint.storage import (
     CONFIG_FILE,
@@ -28,7 +27,8 @@ from elastic_train.replica.checkpoint.storage import (
     step_folders,
     step_in_name,
 )
-from elastic_train.store_path import CLIENT_VARIABLES, Location, StorePath, location
+from elastic_train.run_state.lineage import FolderOwner, owner_of, take_folder
+from elastic_train.storage.store_path import CLIENT_VARIABLES, Location, StorePath, location
 
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]")
 _LIKE_A_STEP = re.compile(r"^(?=step(-|$))")

@@ -20,16 +20,16 @@ from pathlib import Path
 from subprocess import PIPE
 from typing import Any
 
-from elastic_train.atomic_file import write_atomically
 from elastic_train.events import Record
 from elastic_train.futures import cancel_all
-from elastic_train.learning import LossPoint
-from elastic_train.line_file import to_json_value
 from elastic_train.orchestrator import wandb_sender
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import WANDB_FILE, run_files
-from elastic_train.run_state import RunState
-from elastic_train.store_path import Location, StorePath
+from elastic_train.run_state.learning import LossPoint
+from elastic_train.run_state.state import RunState
+from elastic_train.storage.atomic_file import write_atomically
+from elastic_train.storage.line_file import to_json_value
+from elastic_train.storage.store_path import Location, StorePath
 
 logger = logging.getLogger(__name__)
 

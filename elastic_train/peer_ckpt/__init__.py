@@ -10,10 +10,4 @@
 - ``shards``: exports, loads and hashes a rank's tensors
 - ``tensor_hash``: a hash that every device computes alike
 - ``shared_memory``: keeps a snapshot in memory across a restart
-- ``http_server``: HTTP server that requires the run's token
-- ``http_client``: HTTP client with deadlines
-- ``http_connection``: the socket below server and client
-- ``bounded_json``: parses JSON from other processes, with limited nesting
-- ``tls``: mutual TLS
-- ``torchft_transport``: the torchft engine's transport
 """

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 import torch
 import xxhash
 
-from elastic_train.peer_ckpt.bounded_json import parse_json
+from elastic_train.net.bounded_json import parse_json
+from elastic_train.net.http_client import Connection, HttpResponse
 from elastic_train.peer_ckpt.channel import CHECKSUMS, JOINER, Channel, ChannelBroken, Invitation, library_of, pieces
-from elastic_train.peer_ckpt.http_client import Connection, HttpResponse
 from elastic_train.peer_ckpt.layout import CHECKSUM_BYTES, Chunk, LayoutError, views
 from elastic_train.peer_ckpt.shared_memory import prefault
 

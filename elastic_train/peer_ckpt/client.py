@@ -9,8 +9,8 @@ from urllib.parse import urlencode
 
 import torch
 
-from elastic_train.peer_ckpt.http_client import Connection, RequestFailed, request_json
-from elastic_train.peer_ckpt.tls import Tls
+from elastic_train.net.http_client import Connection, RequestFailed, request_json
+from elastic_train.net.tls import Tls
 from elastic_train.peer_ckpt.transfer import (
     Destination,
     Donor,

@@ -19,8 +19,8 @@ from typing import Any
 import torch
 import xxhash
 
-from elastic_train.peer_ckpt.bounded_json import parse_json
-from elastic_train.peer_ckpt.http_client import HttpResponse
+from elastic_train.net.bounded_json import parse_json
+from elastic_train.net.http_client import HttpResponse
 from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.snapshot import Snapshot
 

@@ -13,8 +13,9 @@ from typing import Any
 import torch
 import xxhash
 
+from elastic_train.net.http_server import BadRequest, HttpRequest, TokenServer
+from elastic_train.net.tls import Tls
 from elastic_train.peer_ckpt.channel import CHECKSUMS, SHORTEST_S, Channel, ChannelBroken, Channels, pieces
-from elastic_train.peer_ckpt.http_server import BadRequest, HttpRequest, TokenServer
 from elastic_train.peer_ckpt.layout import (
     CHECKSUM_BYTES,
     PART_BYTES,
@@ -27,7 +28,6 @@ from elastic_train.peer_ckpt.layout import (
 from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Retired, Snapshot
-from elastic_train.peer_ckpt.tls import Tls
 
 Status = Callable[[str, frozenset[int]], Mapping[str, Any]]
 """Returns this rank's status, given an attempt ("" for none) and the slots known to be dead in it."""

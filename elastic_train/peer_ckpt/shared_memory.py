@@ -34,7 +34,7 @@ import torch
 import xxhash
 
 from elastic_train.device import current_accelerator, host_memory, page_lock
-from elastic_train.peer_ckpt.bounded_json import parse_json
+from elastic_train.net.bounded_json import parse_json
 from elastic_train.peer_ckpt.layout import DTYPE_NAMES, TensorSpec
 from elastic_train.peer_ckpt.snapshot import Snapshot
 

@@ -21,8 +21,8 @@ from urllib.parse import urlencode
 
 import torch
 
+from elastic_train.net.http_client import Connection, RequestFailed
 from elastic_train.peer_ckpt.chunk_stream import ChunkStream
-from elastic_train.peer_ckpt.http_client import Connection, RequestFailed
 from elastic_train.peer_ckpt.layout import Chunk, Layout, LayoutError, TensorSpec, read_manifest
 from elastic_train.peer_ckpt.snapshot import Snapshot
 

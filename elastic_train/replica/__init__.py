@@ -1,21 +1,15 @@
 """One replica: the processes that hold one copy of the model, and their data. No other package imports torchtitan.
 
-- ``incarnation_spec``: the settings and file paths of one start of a replica
+- ``incarnation``: the settings and file paths of one start of a replica
 - ``actor``: the ReplicaActor, which runs the ranks of one host for the controller
 - ``rank_supervisor``: starts, watches and stops those ranks
-- ``procs``: the rank processes and their standbys
 - ``trainer_actor``: the actors inside a rank process
 - ``trainer``: the training loop
 - ``rank_setup``: the environment before torchtitan builds a rank, and the checks and notes after it
-- ``trainer_state``: the trainer's interface, and the state that a joiner loads from its donor
-- ``engines``: builds the outer sync engine and adapts the trainer to it
-- ``torchft_manager``: quorum membership through torchft's Manager
+- ``training_state``: the trainer's interface, and the state that a joiner loads from its donor
 - ``sync_events``: logs quorums, syncs and heals
 - ``segments``: carries events and metrics to the controller, through memory
 - ``resource_use``: measures the memory, load and disk of a host
-- ``evaluation``: the held-out loss
-- ``held_out``: the batches of an evaluation
-- ``evaluation_turns``: which replica evaluates a commit
 - ``drain_request``: a request to leave the run, with its deadline
 - ``fault_injection``: injects faults into a rank
 - ``health``: detects failures and finds their causes
@@ -24,19 +18,13 @@
 - ``orphan_mark``: how the next controller sees that it must wait for that
 - ``checkpoint``: writes and reads checkpoints
 - ``memory_files``: shared memory that outlives a rank
-- ``prefetch_process``: the process that fetches a joiner's state into it, beside the build
-- ``compile_cache``: what a rank has compiled, for its successors
-- ``compile_archive``: the file in which that cache travels
-- ``compile_folder``: the caches and archives on one host
-- ``compiler_fixes``: adapts torch's compiler to the model and its layout
 - ``data_events``: logs the tokens and epochs of each source
 - ``data_gate``: a barrier after each batch from a data hub
 - ``titan``: config, models and metrics for torchtitan
 - ``weights``: initial weights, export and text generation
 - ``accelerator_checks``: a rank's checks of its accelerator
-- ``rank_process``: the main program of a rank
-- ``warm_start``: starts Monarch's processes where Python starts slowly
-- ``fork_server``: imports libraries once per host and forks the ranks
-- ``rank_parent``: reports how a rank ended, and ends it after its proxy
-- ``rank_proxy``: represents a forked rank to Monarch
+- ``startup``: TODO
+- ``compilation``: TODO
+- ``evaluation``: TODO
+- ``engines``: TODO
 """

@@ -24,18 +24,18 @@ from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.data.run_data import RunData
 from elastic_train.futures import T, cancel_all, from_storage, result
 from elastic_train.process_setup import redirect_output
-from elastic_train.replica.compile_folder import HostArchives, compile_folder
+from elastic_train.replica.compilation.folder import HostArchives, compile_folder
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, is_alive
-from elastic_train.replica.incarnation_spec import (
+from elastic_train.replica.incarnation import (
     Incarnation,
     TrainEnd,
     supervisor_log_path,
 )
 from elastic_train.replica.lease import Fence, kill_host_processes
-from elastic_train.replica.procs import Procs
 from elastic_train.replica.rank_supervisor import RankSupervisor
 from elastic_train.replica.segments import Offsets, Segment, SegmentPart
+from elastic_train.replica.startup.procs import Procs
 from elastic_train.replica.trainer_actor import concurrent_endpoint
 
 __all__ = ["ReplicaActor", "SegmentPart"]

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from elastic_train.data.documents import held_out_of
-from elastic_train.data.epochs import epochs_note, names_of, tokens_to_come
+from elastic_train.data.holdout import holdout_note
 from elastic_train.data.loader import ElasticDataLoader
-from elastic_train.data.sequences import holdout_note
+from elastic_train.data.mixing import epochs_note, names_of, tokens_to_come
+from elastic_train.data.shards.opening import held_out_of
 from elastic_train.events import EventWriter
-from elastic_train.replica.trainer_state import RankTrainer
+from elastic_train.replica.training_state import RankTrainer
 
 
 class DataEvents:

@@ -12,7 +12,7 @@ from typing import TypeVar
 import torch.distributed as dist
 
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
-from elastic_train.replica.incarnation_spec import Incarnation
+from elastic_train.replica.incarnation import Incarnation
 
 T = TypeVar("T")
 

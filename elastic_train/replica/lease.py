@@ -17,8 +17,8 @@ from contextlib import suppress
 
 import psutil
 
-from elastic_train import relay_process
-from elastic_train.replica import rank_parent, warm_start
+from elastic_train.replica.startup import rank_parent, warm_start
+from elastic_train.storage import relay_process
 from elastic_train.system_calls import kernel_keeps_exit_status
 
 logger = logging.getLogger(__name__)

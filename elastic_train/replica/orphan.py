@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, NoReturn
 from elastic_train.clock import SystemClock
 from elastic_train.device import side_stream
 from elastic_train.futures import in_daemon_thread
-from elastic_train.replica import rank_parent
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint, read_manifest
 from elastic_train.replica.checkpoint.storage import NotWritten, checkpoints_in
 from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts, hang_reason
 from elastic_train.replica.orphan_mark import POLL_S, PulseWatch, orphan_mark, watch_writes
-from elastic_train.store_path import StoreRefused, location
+from elastic_train.replica.startup import rank_parent
+from elastic_train.storage.store_path import StoreRefused, location
 
 if TYPE_CHECKING:
     from elastic_train.replica.trainer import ElasticTrainer

@@ -11,7 +11,7 @@ from functools import partial
 from elastic_train.clock import Clock
 from elastic_train.replica.checkpoint.storage import writes_under_way
 from elastic_train.replica.checkpoint.unfinished import EXCUSED_READS, PULSE_S, Pulse
-from elastic_train.store_path import Location, StoreRefused
+from elastic_train.storage.store_path import Location, StoreRefused
 
 POLL_S = 0.5
 NOTICE_S = 3.0

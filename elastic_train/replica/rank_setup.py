@@ -8,9 +8,9 @@ from elastic_train import titan_fixes
 from elastic_train.config import ConfigError
 from elastic_train.process_setup import raise_open_file_limit
 from elastic_train.replica.checkpoint.writer import warn_of_little_room
-from elastic_train.replica.compile_cache import compiles
-from elastic_train.replica.incarnation_spec import Incarnation
-from elastic_train.replica.trainer_state import RankTrainer
+from elastic_train.replica.compilation.cache import compiles
+from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.training_state import RankTrainer
 
 _ON_CPU = (
     "on a CPU the model trains in float32 and attends across the borders of packed documents: "

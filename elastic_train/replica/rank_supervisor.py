@@ -12,17 +12,17 @@ from functools import partial
 from typing import Any
 
 from elastic_train.clock import SystemClock
-from elastic_train.data.data_process import DataNotReady, prepare_in_subprocess
+from elastic_train.data.host_cache.preparation_process import DataNotReady, prepare_in_subprocess
 from elastic_train.data.run_data import RunData
 from elastic_train.event_types import IMPORT_WAIT
 from elastic_train.events import EventWriter
 from elastic_train.futures import T, cancel_all, first_of, result
 from elastic_train.lighthouse.gate import gate_tls
-from elastic_train.lighthouse.mirror import RegistryMirror
 from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.lighthouse.registry_mirror import RegistryMirror
 from elastic_train.lighthouse.tunnel import Tunnel
-from elastic_train.peer_ckpt.tls import tls_of
-from elastic_train.replica.compile_folder import compile_folder
+from elastic_train.net.tls import tls_of
+from elastic_train.replica.compilation.folder import compile_folder
 from elastic_train.replica.health.error_text import first_line, one_line
 from elastic_train.replica.health.failure import PREEMPTED, ReplicaFailure
 from elastic_train.replica.health.failure_detector import FailureDetector
@@ -30,15 +30,15 @@ from elastic_train.replica.health.input_watch import InputWatch, input_folders
 from elastic_train.replica.health.process_watch import ProcessId, end_all
 from elastic_train.replica.health.stacks import RankProcess, needs_stack_dump, write_stacks
 from elastic_train.replica.health.wait_log import WaitLog
-from elastic_train.replica.incarnation_spec import (
+from elastic_train.replica.incarnation import (
     Incarnation,
     TrainEnd,
     stacks_folder,
 )
 from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
-from elastic_train.replica.procs import Procs, Standby, StandbyState, take_furthest
-from elastic_train.replica.rank_proxy import is_importing
 from elastic_train.replica.segments import Segment, SegmentEvents, shared
+from elastic_train.replica.startup.procs import Procs, Standby, StandbyState, take_furthest
+from elastic_train.replica.startup.rank_proxy import is_importing
 from elastic_train.replica.trainer_actor import TrainerActor
 
 logger = logging.getLogger(__name__)

@@ -19,11 +19,11 @@ from typing import Any
 
 from elastic_train.clock import SystemClock
 from elastic_train.events import EventWriter, Record, read_records
-from elastic_train.line_file import encode_line
-from elastic_train.relay import Relay, write_all
 from elastic_train.replica.health.process_watch import ProcessId, is_alive
-from elastic_train.replica.incarnation_spec import SegmentPaths
+from elastic_train.replica.incarnation import SegmentPaths
 from elastic_train.replica.memory_files import MemoryFiles
+from elastic_train.storage.line_file import encode_line
+from elastic_train.storage.relay import Relay, write_all
 
 Offsets = tuple[int, ...]
 """Bytes read of the events and of the metrics."""

@@ -28,34 +28,34 @@ from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventWriter
-from elastic_train.line_file import LineFile
-from elastic_train.relay import RelayedLines
-from elastic_train.replica import rank_parent
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
 from elastic_train.replica.checkpoint.content import OuterContent, read
 from elastic_train.replica.checkpoint.writer import make_writer, save_checkpoint, save_if_due
 from elastic_train.replica.data_events import DataEvents
 from elastic_train.replica.data_gate import behind_gate
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
-from elastic_train.replica.engines import largest_lr, make_engine, make_peer_group, make_store
-from elastic_train.replica.evaluation import Evaluation
-from elastic_train.replica.evaluation_turns import MAKE_UP
+from elastic_train.replica.engines.elastic.prefetch_process import start_prefetch
+from elastic_train.replica.engines.factory import largest_lr, make_engine, make_peer_group, make_store
+from elastic_train.replica.evaluation.evaluator import Evaluation
+from elastic_train.replica.evaluation.turns import MAKE_UP
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.error_text import one_line
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
-from elastic_train.replica.incarnation_spec import GaveUp, Incarnation, TrainEnd, TrainResult
-from elastic_train.replica.prefetch_process import start_prefetch
+from elastic_train.replica.incarnation import GaveUp, Incarnation, TrainEnd, TrainResult
 from elastic_train.replica.rank_setup import check_vocabulary, note_start, set_environment
+from elastic_train.replica.startup import rank_parent
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import defer_traces_folder
 from elastic_train.replica.titan.garbage import GarbageCollector
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.steps import builds_slowly, lr_step, set_lr_step, throw_away_step
 from elastic_train.replica.titan.translate import translate
-from elastic_train.replica.trainer_state import anchor_hash
+from elastic_train.replica.training_state import anchor_hash
 from elastic_train.replica.weights.loading import load_weights
-from elastic_train.store_path import Location, location
+from elastic_train.storage.line_file import LineFile
+from elastic_train.storage.relay import RelayedLines
+from elastic_train.storage.store_path import Location, location
 
 logger = logging.getLogger(__name__)
 

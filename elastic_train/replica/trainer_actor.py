@@ -28,24 +28,24 @@ from elastic_train.config.keys import keys
 from elastic_train.config.load import VARIABLES
 from elastic_train.data import read_monitor
 from elastic_train.futures import Endpoint, P, T
-from elastic_train.line_file import LineFile
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica import drain_request, fault_injection
 from elastic_train.replica.checkpoint.storage import NotWritten
-from elastic_train.replica.evaluation_turns import MAKE_UP
+from elastic_train.replica.evaluation.turns import MAKE_UP
 from elastic_train.replica.health.error_text import one_line
 from elastic_train.replica.health.heartbeat import Heartbeat
 from elastic_train.replica.health.process_watch import ProcessId
 from elastic_train.replica.health.stacks import register_stack_dump
 from elastic_train.replica.health.wait_log import RankMonitor
-from elastic_train.replica.incarnation_spec import (
+from elastic_train.replica.incarnation import (
     Incarnation,
     SegmentPaths,
     TrainEnd,
     rank_log_path,
 )
-from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE
 from elastic_train.replica.segments import SegmentEvents
+from elastic_train.replica.startup.rank_proxy import NOT_FORKED_VARIABLE
+from elastic_train.storage.line_file import LineFile
 
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
@@ -158,7 +158,7 @@ class TrainerActor(Actor):
 
         import elastic_train.replica.trainer  # noqa: F401
         from elastic_train.exchange.store import open_store
-        from elastic_train.replica.compile_cache import archive_name, compiles, has_own_cache
+        from elastic_train.replica.compilation.cache import archive_name, compiles, has_own_cache
 
         use_agent_store()
         if incarnation.compile_folder is not None and compiles(incarnation.config) and not has_own_cache():
@@ -197,8 +197,8 @@ class TrainerActor(Actor):
             RankMonitor(heartbeat, events, SystemClock(), incarnation.skipped_records, incarnation.suspect_records)
         )
 
-        from elastic_train.replica.compile_cache import CompileCache, compiles
-        from elastic_train.replica.compiler_fixes import adapt_compiler
+        from elastic_train.replica.compilation.cache import CompileCache, compiles
+        from elastic_train.replica.compilation.compiler_fixes import adapt_compiler
         from elastic_train.replica.trainer import ElasticTrainer
 
         cache = CompileCache(events)

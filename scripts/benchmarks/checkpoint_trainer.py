@@ -25,8 +25,8 @@ from torchtitan.trainer import Trainer
 
 from elastic_train.config import RunConfig
 from elastic_train.data.loader import ElasticDataLoader
-from elastic_train.line_file import LineFile
 from elastic_train.replica.titan.translate import translate
+from elastic_train.storage.line_file import LineFile
 from scripts.benchmarks.checkpoint_progress import RESUMED, SAVED, TRAINED, progress_path
 from scripts.faults.faulted_run import make_target
 from scripts.testbed.command_line import CONTEXT

@@ -21,12 +21,12 @@ from torchtitan.components.tokenizer import HuggingFaceTokenizer
 from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
 
 from elastic_train.config import ModelConfig, OrchestratorConfig, RunConfig, TrainingConfig
-from elastic_train.data.corpus import ensure_corpus
-from elastic_train.data.encoding import Encoder
+from elastic_train.data.host_cache.corpus import ensure_corpus
+from elastic_train.data.host_cache.preparation import ensure_tokenizer, prepare
+from elastic_train.data.host_cache.stored_texts import open_parts
 from elastic_train.data.loader import training_loader
-from elastic_train.data.preparation import ensure_tokenizer, prepare
 from elastic_train.data.run_data import pin_data
-from elastic_train.data.stored_texts import open_parts
+from elastic_train.data.tokenization.encoder import Encoder
 
 _SEQ_LEN, _BATCH = 2048, 8
 _STEP_S = 0.5

@@ -12,7 +12,7 @@ from torch.nn import functional
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from elastic_train.config import RunConfig
-from elastic_train.data.corpus import ensure_corpus
+from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.data.sources import source_of

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from elastic_train.events import Record
-from elastic_train.recovery_times import Recovery
-from elastic_train.run_state import RunState
+from elastic_train.run_state.records import Recovery
+from elastic_train.run_state.state import RunState
 
 _DIED = "steps that died"
 _DETECTION = "detection"

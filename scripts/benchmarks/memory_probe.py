@@ -28,7 +28,7 @@ ENVIRONMENT = {"PYTHONMALLOC": "malloc", "GLIBC_TUNABLES": "glibc.malloc.tcache_
 
 _ANSWER_S = 60.0
 _SMALL = {
-    "elastic_train.outer_steps": {"ROOM": 64, "RECENT": 16, "_CELLS": 8},
+    "elastic_train.run_state.outer_steps": {"ROOM": 64, "RECENT": 16, "_CELLS": 8},
     "elastic_train.replica.titan.garbage": {"_FULL_EVERY": 1},
 }
 """Bounds of stores and of garbage, shrunk so that the warm-up reaches them. The real ones allow a few megabytes."""

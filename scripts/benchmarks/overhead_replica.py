@@ -149,14 +149,14 @@ class _Stage:
         from elastic_train import titan_fixes
         from elastic_train.clock import SystemClock
         from elastic_train.events import EventWriter
-        from elastic_train.line_file import LineFile
         from elastic_train.replica.drain_request import DrainRequest
-        from elastic_train.replica.engines import make_torchft_engine
+        from elastic_train.replica.engines.factory import make_torchft_engine
+        from elastic_train.replica.engines.manager import make_group
         from elastic_train.replica.fault_injection import FaultPlan
         from elastic_train.replica.health.heartbeat import Heartbeat
-        from elastic_train.replica.incarnation_spec import Incarnation, SegmentPaths, heartbeat_path
-        from elastic_train.replica.torchft_manager import make_group
+        from elastic_train.replica.incarnation import Incarnation, SegmentPaths, heartbeat_path
         from elastic_train.replica.trainer import ElasticTrainer
+        from elastic_train.storage.line_file import LineFile
 
         torch.set_num_threads(1)
         incarnation = Incarnation(

@@ -12,10 +12,10 @@ from typing import Any
 
 from elastic_train.config import digest, load_config
 from elastic_train.config.derived import tokens_of_step
-from elastic_train.data.corpus import ensure_corpus
-from elastic_train.data.stored_texts import open_parts
+from elastic_train.data.host_cache.corpus import ensure_corpus
+from elastic_train.data.host_cache.stored_texts import open_parts
 from elastic_train.events import read_all
-from elastic_train.run_state import RunState
+from elastic_train.run_state.state import RunState
 from scripts.testbed.launched_run import LaunchedRun, config_path
 
 DATA_PARALLEL, ALONE, AVERAGING, TORCHFT, OURS = "data_parallel", "alone", "averaging", "torchft", "ours"

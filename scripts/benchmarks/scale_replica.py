@@ -24,13 +24,13 @@ from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import EventWriter
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.store import open_store
-from elastic_train.line_file import LineFile
 from elastic_train.machine_limits import usable_cores
 from elastic_train.peer_ckpt.shards import load_optimizer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica.sync_events import SyncEvents
+from elastic_train.storage.line_file import LineFile
 from scripts.faults.sync.rank import make_quorum_request
 from scripts.faults.sync.spec import HOST, RankSpec, WorldSpec
 

@@ -1,7 +1,7 @@
 """Stand-ins of replicas against the real registry, gate and Lighthouse, over TLS.
 
 A stand-in does not train. It has a replica's link and its connection to the Lighthouse, and sends what a replica sends,
-as often. Its ranks appear only as addresses: they reach the registry over the same link (``lighthouse/mirror.py``).
+as often. Its ranks appear only as addresses: they reach the registry over the same link (``lighthouse/registry_mirror.py``).
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ import psutil
 
 from elastic_train.config import DilocoConfig, LighthouseConfig, OrchestratorConfig, RunConfig
 from elastic_train.lighthouse.actor import LighthouseServices, Listening, Ports, load_native
-from elastic_train.lighthouse.forwarding import LOOPBACK
-from elastic_train.lighthouse.link import LINK_ROUTE, PING, LinkEnd, encode
 from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT, MANAGER_HEARTBEATS_PER_TIMEOUT, is_responding
 from elastic_train.lighthouse.members import Membership
+from elastic_train.lighthouse.registry_link import LINK_ROUTE, PING, LinkEnd, encode
 from elastic_train.lighthouse.tunnel import Tunnel
+from elastic_train.net.forwarding import LOOPBACK
+from elastic_train.net.http_client import Connection as HttpClient
+from elastic_train.net.tls import Tls, set_host_tls
 from elastic_train.orchestrator.certificates import Authority, HostKey
-from elastic_train.peer_ckpt.http_client import Connection as HttpClient
-from elastic_train.peer_ckpt.tls import Tls, set_host_tls
 from elastic_train.process_setup import redirect_output
 
 T = TypeVar("T")

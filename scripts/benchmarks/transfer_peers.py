@@ -33,7 +33,7 @@ from elastic_train.peer_ckpt.client import Donor, PeerClient
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import combine, hash_tensors, raw_bytes
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from elastic_train.peer_ckpt.torchft_transport import MeteredHTTPTransport
+from elastic_train.replica.engines.torchft.transport import MeteredHTTPTransport
 from scripts.testbed import children
 from scripts.testbed.namespaces import enter
 

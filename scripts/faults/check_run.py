@@ -10,8 +10,8 @@ from statistics import median
 
 from elastic_train.config import FaultSpec
 from elastic_train.events import Record
-from elastic_train.recovery_times import Recovery
-from elastic_train.run_state import RunState
+from elastic_train.run_state.records import Recovery
+from elastic_train.run_state.state import RunState
 from scripts.faults.fault_plan import FaultPlan, Outage
 from scripts.faults.lives import broken_invariants, resume_phases
 from scripts.faults.outages import CONTROLLER, STALL

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.events import Record, read_all
-from elastic_train.line_file import LineFile
+from elastic_train.storage.line_file import LineFile
 from scripts.benchmarks.recovery_figures import by_kind
 from scripts.faults.check_run import Strike
 from scripts.faults.faulted_run import Outcome

@@ -139,8 +139,8 @@ class KubernetesTestbed:
         Args:
             restricted: the namespace enforces Pod Security ``restricted``. Pods get claims, and do not run as root.
         """
-        from elastic_train.data.cache import CACHE_VARIABLE, cache_folder
-        from elastic_train.data.corpus import ensure_corpus
+        from elastic_train.data.host_cache.corpus import ensure_corpus
+        from elastic_train.data.host_cache.folder import CACHE_VARIABLE, cache_folder
 
         ensure_corpus()
         self.make_namespace(namespace)

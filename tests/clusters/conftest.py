@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from elastic_train import store_path
+from elastic_train.storage import store_path
 from scripts.testbed.kubernetes import KubernetesTestbed
 from scripts.testbed.kubernetes_programs import NoCluster
 from scripts.testbed.object_store import ObjectStore

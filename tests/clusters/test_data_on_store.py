@@ -14,16 +14,17 @@ import pyarrow.parquet as pq
 import pytest
 import s3fs
 
-from elastic_train import store_path
 from elastic_train.cli import main
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, TrainingConfig
-from elastic_train.data import conversion, converted, size_estimate, token_copies
+from elastic_train.data import size_estimate
+from elastic_train.data.host_cache import arrow_conversion, conversion_worker, token_copies
+from elastic_train.data.host_cache.preparation import ensure_token_list, prepare
 from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.loader import training_loader
-from elastic_train.data.preparation import ensure_token_list, prepare
 from elastic_train.data.resumed_data import resume_data
 from elastic_train.data.run_data import DATA_FILE, pin_data, to_json
 from elastic_train.data.sources import find_source
+from elastic_train.storage import store_path
 from elastic_train.tools.doctor.paths import judge_data
 from elastic_train.tools.planning.input_notes import input_notes
 from scripts.testbed.launched_run import LaunchedRun
@@ -217,7 +218,7 @@ def test_a_changed_file_is_named_and_never_kept(write, name, named, copies, toke
 
     with monkeypatch.context() as patch:
         # After the first check.
-        for module, function in ((conversion, "convert"), (token_copies, "_download")):
+        for module, function in ((conversion_worker, "convert"), (token_copies, "_download")):
             real = getattr(module, function)
             patch.setattr(module, function, lambda *words, real=real: (copies.edit(name), real(*words))[1])
         with pytest.raises(EnvironmentProblem, match=words):
@@ -232,7 +233,7 @@ def test_a_changed_file_is_named_and_never_kept(write, name, named, copies, toke
 
 def content_in_cache(source):
     if source.kind != "tokens":
-        return [part.read_bytes() for part in converted.ensure_prepared(source, print).parts]
+        return [part.read_bytes() for part in arrow_conversion.ensure_prepared(source, print).parts]
     files = ensure_token_list(source, print)
     paths = [*(file.path for file in files), files[0].path.replace(".bin", ".idx")]
     return [Path(path).read_bytes() for path in paths]
@@ -303,8 +304,8 @@ def test_a_store_that_is_away_is_waited_for_and_not_needed_later(copies, tokeniz
 
 def test_workers_convert_objects(copies, tokenizer, monkeypatch):
     copies.fill(json_files)
-    monkeypatch.setattr(converted, "_SMALL_PART_BYTES", 1000)
-    monkeypatch.setattr(converted, "usable_cores", lambda: 2)
+    monkeypatch.setattr(arrow_conversion, "_SMALL_PART_BYTES", 1000)
+    monkeypatch.setattr(arrow_conversion, "usable_cores", lambda: 2)
     here, there = (config_of(tokenizer, dataset=str(place)) for place in (copies.folder, copies.url))
 
     assert samples(loaders_of(there)) == samples(loaders_of(here))

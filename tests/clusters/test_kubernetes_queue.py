@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.config.kubernetes_schema import KubernetesConfig
-from elastic_train.orchestrator.scheduler.kubernetes import POD_NAME_VARIABLE, POD_UID_VARIABLE, KubernetesQueue
+from elastic_train.config.scheduler.kubernetes_schema import KubernetesConfig
+from elastic_train.orchestrator.scheduler.kubernetes.queue import POD_NAME_VARIABLE, POD_UID_VARIABLE, KubernetesQueue
 from elastic_train.orchestrator.scheduler.queue import JobLook, JobPhase, JobRefused, JobRequest, QueueUnreachable
 from scripts.testbed.kubernetes import KubernetesTestbed, kubernetes_cluster
 from scripts.testbed.kubernetes_machine import kubeconfig, wait_for

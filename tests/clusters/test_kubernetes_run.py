@@ -11,7 +11,7 @@ import pytest
 
 from elastic_train.events import read_all
 from elastic_train.observe.invariants import violations
-from elastic_train.orchestrator.manifests import INSTANCE_LABEL
+from elastic_train.orchestrator.scheduler.kubernetes.manifests import INSTANCE_LABEL
 from scripts.testbed.kubernetes import CHECKOUT, KubernetesTestbed, kubernetes_cluster
 from scripts.testbed.kubernetes_machine import wait_for
 from scripts.testbed.kubernetes_programs import ClusterFailed

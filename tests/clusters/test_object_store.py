@@ -13,27 +13,27 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
-from elastic_train import store_path
 from elastic_train.config import CheckpointConfig, RunConfig, load_config
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.observe.invariants import violations
 from elastic_train.orchestrator.checkpoint_history import history
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import claim_checkpoint_folder
+from elastic_train.orchestrator.scheduler.slurm.controller_job import next_job_run
 from elastic_train.orchestrator.store_runs import publish_run_files
-from elastic_train.orchestrator.submit import next_job_run
 from elastic_train.replica.checkpoint import storage, tensor_files
 from elastic_train.replica.checkpoint.content import fill
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, check, step_folders, writes_under_way
 from elastic_train.replica.checkpoint.writer import CheckpointWriter
-from elastic_train.store_path import StoreRefused, location
+from elastic_train.storage import store_path
+from elastic_train.storage.store_path import StoreRefused, location
 from elastic_train.tools.doctor.diagnosis import checks_of, run_checks
 from scripts.testbed.launched_run import LaunchedRun, config_path, process_of_rank
 from scripts.testbed.object_store import BUCKET
 from scripts.testbed.process_tree import MarkedProcess
 from tests.process.logs import newest_commit
-from tests.support.groups import group_of_one
+from tests.support.replica_groups import group_of_one
 from tests.support.ssh import SEPARATE_HOST
 from tests.support.waiting import wait_until
 

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from elastic_train.config import load_config
-from elastic_train.config.model_schema import shape_of
+from elastic_train.config.model.schema import shape_of
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights.export import export
 from elastic_train.replica.weights.loading import load_weights

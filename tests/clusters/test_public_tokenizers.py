@@ -8,10 +8,9 @@ from huggingface_hub import constants, snapshot_download
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 from transformers import AutoTokenizer
 
-from elastic_train.data.encoding import Encoder, chat_template_of
-from elastic_train.data.preparation import ensure_tokenizer
-from elastic_train.data.tokenizer import Tokenizer, copy_tokenizer
-from elastic_train.data.tokenizer_trial import export_tokenizer
+from elastic_train.data.host_cache.preparation import ensure_tokenizer
+from elastic_train.data.tokenization.encoder import Encoder, chat_template_of
+from elastic_train.data.tokenization.tokenizer import Tokenizer, copy_tokenizer, export_tokenizer
 from tests.support.chat_templates import CONVERSATIONS, chat, expected
 
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -11,11 +11,10 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import load_config
-from elastic_train.config.skypilot_schema import SkypilotConfig
+from elastic_train.config.scheduler.skypilot_schema import SkypilotConfig
 from elastic_train.observe.invariants import violations
 from elastic_train.orchestrator.scheduler.queue import JobRefused, JobRequest
-from elastic_train.orchestrator.scheduler.skypilot import SkypilotQueue
-from elastic_train.orchestrator.scheduler.skypilot_task import task_of
+from elastic_train.orchestrator.scheduler.skypilot.queue import SkypilotQueue, task_of
 from scripts.testbed.launched_run import ROOT, LaunchedRun
 from scripts.testbed.skypilot import INFRA, SkypilotTestbed
 from scripts.testbed.slurm import TestbedFailed

@@ -21,11 +21,11 @@ import psutil
 import pytest
 
 from elastic_train.config import RunConfig, SchedulerConfig
-from elastic_train.config.slurm_schema import SlurmConfig
+from elastic_train.config.scheduler.slurm_schema import SlurmConfig
 from elastic_train.events import Record, read_all
 from elastic_train.observe.invariants import violations
 from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, JobRequest
-from elastic_train.orchestrator.scheduler.slurm import SlurmQueue
+from elastic_train.orchestrator.scheduler.slurm.queue import SlurmQueue
 from scripts.testbed import slurm_programs
 from scripts.testbed.kubernetes_programs import ClusterFailed
 from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path, merged_flags

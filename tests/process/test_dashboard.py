@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from playwright.sync_api import Page, expect
 
-from elastic_train.line_file import LineFile
-from elastic_train.observe.dashboard.beside_run import WithDashboard
+from elastic_train.observe.dashboard.child_process import WithDashboard
 from elastic_train.observe.palette import INKS
 from elastic_train.observe.vocabulary import ACTIVITIES
 from elastic_train.orchestrator.run_folder import RunFolder
+from elastic_train.storage.line_file import LineFile
 from scripts.screenshot import dashboard
 from scripts.testbed.chromium import NoChromium, chromium
 from tests.support import walkthrough

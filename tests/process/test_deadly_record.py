@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import load_config
-from elastic_train.data.corpus import ensure_corpus
-from elastic_train.data.tokenizer_trial import load_tokenizer
+from elastic_train.data.host_cache.corpus import ensure_corpus
+from elastic_train.data.tokenization.tokenizer import load_tokenizer
 from scripts.testbed.launched_run import config_path
 from tests.process.conftest import Launch
 from tests.support.loaders import inputs_of, loaders_of, take
@@ -28,7 +28,7 @@ from importlib.util import find_spec
 
 class Finder:
     def find_spec(self, name, path=None, target=None):
-        if name != "elastic_train.data.encoding":
+        if name != "elastic_train.data.tokenization.encoder":
             return None
         sys.meta_path.remove(self)
         spec = find_spec(name)

@@ -10,11 +10,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from elastic_train.diloco.publisher import INNER, OUTER
+from elastic_train.diloco.snapshot_publisher import INNER, OUTER
 from elastic_train.events import Record
 from elastic_train.orchestrator.control_socket import send_request
 from elastic_train.peer_ckpt.shared_memory import HEAD_BYTES, Index, IndexDamaged, read_index, write_index
-from elastic_train.replica.prefetch_process import NAME
+from elastic_train.replica.engines.elastic.prefetch_process import NAME
 from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.process.conftest import Launch

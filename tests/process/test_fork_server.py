@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.orchestrator.fork_supervisor import RANK_MODULES, ForkSupervisor
+from elastic_train.replica.startup.fork_supervisor import RANK_MODULES, ForkSupervisor
 
 START_S = 120
 # A driver that remembers which processes have asked it.
@@ -52,7 +52,7 @@ def test_a_rank_with_an_accelerator_is_forked_and_asks_for_it_itself(
     monkeypatch.setenv("OMP_NUM_THREADS", "2")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     with ForkSupervisor({}, accelerators=True, modules=["made_up_driver", *RANK_MODULES, "made_up_rank"]):
-        command = [sys.executable, "-P", "-m", "elastic_train.replica.rank_process"]
+        command = [sys.executable, "-P", "-m", "elastic_train.replica.startup.rank_process"]
         proxy = subprocess.run(command, capture_output=True, text=True, timeout=START_S, env=os.environ, check=False)
     assert proxy.returncode == 0, proxy.stderr
     pid, asked, *device, total = json.loads(proxy.stdout)
@@ -63,7 +63,7 @@ def test_a_rank_with_an_accelerator_is_forked_and_asks_for_it_itself(
 
 def test_triton_can_be_loaded_ahead_of_its_import() -> None:
     program = (
-        "from elastic_train.replica.fork_server import bind_triton_to_its_llvm; bind_triton_to_its_llvm()\n"
+        "from elastic_train.replica.startup.fork_server import bind_triton_to_its_llvm; bind_triton_to_its_llvm()\n"
         "assert 'libtriton.so' in open('/proc/self/maps').read()\n"
         "import triton"
     )

@@ -11,7 +11,7 @@ from elastic_train.events import read_all
 from elastic_train.observe.invariants import violations
 from elastic_train.observe.status import read_run_state
 from elastic_train.replica.checkpoint.storage import check, step_folders
-from elastic_train.replica.rank_proxy import SERVER_VARIABLE
+from elastic_train.replica.startup.rank_proxy import SERVER_VARIABLE
 from scripts.testbed.process_tree import MarkedProcess
 from tests.process.conftest import Launch
 from tests.process.test_resume import named

@@ -9,7 +9,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from elastic_train.data import holdout_files
+from elastic_train.data.host_cache import holdout_files
 from elastic_train.data.run_data import data_of
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch

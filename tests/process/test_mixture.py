@@ -8,8 +8,8 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from elastic_train.data.corpus import ensure_corpus
-from elastic_train.data.encoding import Encoder
+from elastic_train.data.host_cache.corpus import ensure_corpus
+from elastic_train.data.tokenization.encoder import Encoder
 from scripts.check_samples import differences, faults, read_run
 from tests.process.logs import check_the_states, named
 from tests.support.loaders import write_records

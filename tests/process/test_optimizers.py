@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from elastic_train.data.corpus import ensure_corpus
+from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.observe.invariants import violations
 
 END_S = 240

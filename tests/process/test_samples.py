@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.run_state import RunState
+from elastic_train.run_state.state import RunState
 from scripts.testbed.launched_run import ROOT, LaunchedRun
 from tests.process.conftest import Launch
 

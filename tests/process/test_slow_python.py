@@ -11,7 +11,7 @@ END_S = 200
 # The fork server starts as usual: it is waited for in any case, and would only add to the time.
 LATE = """
 import os, sys, threading
-if not sys.orig_argv[3:4] == ["elastic_train.replica.fork_server"] and "data_process" not in " ".join(sys.orig_argv):
+if not sys.orig_argv[3:4] == ["elastic_train.replica.startup.fork_server"] and "data_process" not in " ".join(sys.orig_argv):
     threading.Event().wait(40)
 """
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import psutil
 
 from elastic_train.replica.health.process_watch import kill_process
-from elastic_train.replica.rank_proxy import SERVER_VARIABLE
+from elastic_train.replica.startup.rank_proxy import SERVER_VARIABLE
 from scripts.testbed.launched_run import LaunchedRun, process_of_rank
 from tests.support.disks import disk_or_skip
 from tests.support.token_files import random_documents, write_megatron

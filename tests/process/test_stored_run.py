@@ -10,7 +10,7 @@ import pytest
 
 from elastic_train.events import Record, read_all
 from elastic_train.observe.invariants import violations
-from elastic_train.run_state import RunState
+from elastic_train.run_state.state import RunState
 from tests.process.conftest import Launch
 from tests.support.releases import SECOND, unpack_run
 

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from elastic_train.config import DilocoConfig
-from tests.support.outer import OUTER, lighthouse
-from tests.support.outer_process import SHAPES, Arrays, Moment, ReplicaProcess, replicas
+from tests.support.torchft_replica_process import SHAPES, Arrays, Moment, ReplicaProcess, replicas
+from tests.support.torchft_replicas import OUTER, lighthouse
 
 TOLERANCE = 1e-5
 

@@ -152,7 +152,7 @@ def test_a_sharded_replica_is_preempted_and_later_loses_a_rank(launch: Launch) -
     ranks = [pid for slot in (0, 1) for pid in named(run.events(), "procs_started", replica=slot)[0]["pids"]]
     # Not the one that speaks for its replica; and the ReplicaActors and the Lighthouse, which leave it alone.
     # The proxies of the other ranks would pass it on.
-    others = [each for each in run.processes() if "elastic_train.replica.rank_process" not in each.cmdline()]
+    others = [each for each in run.processes() if "elastic_train.replica.startup.rank_process" not in each.cmdline()]
     told = [ranks[1], *(each.pid for each in others if each.pid not in (*ranks, run.process.pid))]
     assert len(told) >= 4
     for pid in told:

@@ -8,11 +8,11 @@ from typing import Any
 from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig
 from elastic_train.events import EventLog
-from elastic_train.line_file import LineFile
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler.local import LocalScheduler
+from elastic_train.storage.line_file import LineFile
 
 
 def context_in(folder: Path, **given: Any) -> RunContext:

@@ -80,7 +80,7 @@ def peak_of_a_step(config: RunConfig) -> int:
     from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (before the rest of torchtitan)
     from torchtitan.trainer import Trainer
 
-    from elastic_train.replica.compiler_fixes import adapt_compiler
+    from elastic_train.replica.compilation.compiler_fixes import adapt_compiler
     from elastic_train.replica.titan.steps import throw_away_step
     from elastic_train.replica.titan.translate import translate
 

@@ -1,7 +1,7 @@
 """TLS identities of hosts, as a run's authority issues them."""
 
+from elastic_train.net.tls import Tls
 from elastic_train.orchestrator.certificates import Authority, HostKey
-from elastic_train.peer_ckpt.tls import Tls
 
 
 def identity(authority: Authority, trusts: Authority | None = None) -> Tls:

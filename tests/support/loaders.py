@@ -13,8 +13,8 @@ from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from elastic_train.config import ModelConfig, OrchestratorConfig, RunConfig, TrainingConfig, ValidationConfig
+from elastic_train.data.host_cache.preparation import ensure_tokenizer, prepare
 from elastic_train.data.loader import Batch, ElasticDataLoader, training_loader
-from elastic_train.data.preparation import ensure_tokenizer, prepare
 from elastic_train.data.run_data import RunData, pin_data
 
 END = 0

@@ -1,15 +1,33 @@
-"""Control groups without process groups: of one rank, and of ranks that are threads of one process."""
+"""Control groups without process groups: of one rank, and of ranks that are threads of one process.
+
+Process groups of a single process, for tests of what a rank does with its peers.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from typing import TypeVar
 
 import torch
+import torch.distributed as dist
 
 from elastic_train.diloco.replica_group import Broadcast, ReplicaGroup
+
+
+@contextlib.contextmanager
+def group_of_one() -> Iterator[None]:
+    """The default group of this process alone, over gloo."""
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
+    dist.init_process_group("gloo", store=store, rank=0, world_size=1)
+    try:
+        yield
+    finally:
+        dist.destroy_process_group()
+
 
 TIMEOUT_S = 30.0
 

@@ -5,9 +5,9 @@ import os
 from pathlib import Path
 
 from elastic_train.clock import ManualClock
-from elastic_train.line_file import LineFile
 from elastic_train.observe.dashboard.page_state import PageState
 from elastic_train.observe.dashboard.prometheus import registry_of
+from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
 
 RESOURCES = {

@@ -21,10 +21,10 @@ from datetime import timedelta
 from http import HTTPStatus
 
 from elastic_train.lighthouse.actor import load_native
+from elastic_train.net.tls import Tls
 from elastic_train.orchestrator.certificates import Authority, HostKey
 from elastic_train.orchestrator.monarch_env import use_tls
 from elastic_train.orchestrator.scheduler.controller_link import CALL, from_word
-from elastic_train.peer_ckpt.tls import Tls
 
 OPEN = "open"
 

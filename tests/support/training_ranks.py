@@ -29,11 +29,11 @@ from torchtitan.trainer import Trainer
 
 from elastic_train.config import load_config
 from elastic_train.peer_ckpt.shards import local
-from elastic_train.replica.compiler_fixes import adapt_compiler
+from elastic_train.replica.compilation.compiler_fixes import adapt_compiler
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.steps import throw_away_step
 from elastic_train.replica.titan.translate import translate
-from elastic_train.replica.trainer_state import load_moments, moments
+from elastic_train.replica.training_state import load_moments, moments
 
 CONFIG = Path(__file__).parents[2] / "configs" / "llama3_tiny.toml"
 STEPS = 3

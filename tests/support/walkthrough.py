@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.events import Record
-from elastic_train.line_file import LineFile
+from elastic_train.storage.line_file import LineFile
 
 START = 1000.0
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from elastic_train.clock import ManualClock
 from elastic_train.event_types import CAUSES, EVENTS
 from elastic_train.events import EventLog, EventWriter, Record, read_all, read_records
-from elastic_train.line_file import LineFile
+from elastic_train.storage.line_file import LineFile
 from tests.support.waiting import wait_until
 
 
@@ -205,7 +205,7 @@ def test_the_backlog_keeps_the_newest_records(path: Path, caplog: pytest.LogCapt
 def test_subscribers_get_events_at_once_and_the_file_when_there_is_room(
     path: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("elastic_train.line_file._RETRY_S", 0.01)
+    monkeypatch.setattr("elastic_train.storage.line_file._RETRY_S", 0.01)
     log, told = EventLog(path, clock), list[Record]()
     log.subscribe(told.append)
     with disk_of(10):

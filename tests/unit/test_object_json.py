@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.object_json import from_json, to_json
-from elastic_train.run_records import Waited
-from elastic_train.timeline import Stretch
+from elastic_train.run_state.log_cache import from_json, to_json
+from elastic_train.run_state.records import Waited
+from elastic_train.run_state.timeline import Stretch
 from tests.support.mutations import fuzz
 
 CLASSES = (ReplicaState, Stretch, Waited)

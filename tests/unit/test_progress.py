@@ -1,4 +1,4 @@
-from elastic_train.timeline import Progress
+from elastic_train.run_state.timeline import Progress
 
 
 def reached(*steps: tuple[float, int]) -> Progress:

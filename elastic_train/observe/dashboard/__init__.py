@@ -6,5 +6,5 @@
 - ``series``: downsampling of curves and lanes
 - ``next_quorum``: what the next quorum waits for
 - ``prometheus``: the metrics at /metrics
-- ``beside_run``: the dashboard as a child process of a run
+- ``child_process``: the dashboard as a child process of a run
 """

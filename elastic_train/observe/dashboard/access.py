@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from socket import getfqdn, gethostname
 
-from elastic_train.atomic_file import write_atomically
+from elastic_train.storage.atomic_file import write_atomically
 
 FILE = "dashboard.json"
 """The file in the run folder with the page's address and the token. Only the owner can read it."""

@@ -10,7 +10,7 @@ from elastic_train.config import RunConfig
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.observe import messages
 from elastic_train.observe.history import RunHistory
-from elastic_train.run_records import ReplicaView
+from elastic_train.run_state.records import ReplicaView
 
 Part = Literal["there", "trains", "joins", "missed", "away", "ended"]
 

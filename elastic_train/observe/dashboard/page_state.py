@@ -11,9 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from elastic_train import lineage
 from elastic_train.clock import Clock
-from elastic_train.line_file import to_json_value
 from elastic_train.observe import data_use, headline, messages
 from elastic_train.observe.commits import Commit
 from elastic_train.observe.dashboard.next_quorum import next_quorum
@@ -21,7 +19,9 @@ from elastic_train.observe.dashboard.series import LANE_ACTIVITIES, LaneNews, La
 from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.logged_steps import FIGURES, LoggedStep
 from elastic_train.observe.status import Controller, as_dict, lasts_until, past, present, read_controller
-from elastic_train.timeline import BUCKETS, EVALUATE, bucket_of
+from elastic_train.run_state import lineage
+from elastic_train.run_state.timeline import BUCKETS, EVALUATE, bucket_of
+from elastic_train.storage.line_file import to_json_value
 
 Message = dict[str, Any]
 Timed = TypeVar("Timed", LoggedStep, Commit)

@@ -18,8 +18,8 @@ from elastic_train.observe.commits import SYNC_BOUNDS_S, Durations
 from elastic_train.observe.dashboard.page_state import PageState
 from elastic_train.observe.data_use import source_fields
 from elastic_train.observe.headline import held_out_fields
-from elastic_train.run_records import ReplicaView
-from elastic_train.timeline import EVALUATE
+from elastic_train.run_state.records import ReplicaView
+from elastic_train.run_state.timeline import EVALUATE
 
 _RECOVERY_S = (1.0, 2.5, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 _WITHOUT_RANKS = (ReplicaState.PENDING, ReplicaState.BACKOFF)

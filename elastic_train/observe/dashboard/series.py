@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from elastic_train.timeline import AWAY, BUCKETS, EVALUATE, Stretch
+from elastic_train.run_state.timeline import AWAY, BUCKETS, EVALUATE, Stretch
 
 CELLS = 500
 """Maximum number of cells, of up to two rows each. A line on a screen cannot show more."""

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from elastic_train.observe.data_use import source_fields
 from elastic_train.observe.headline import held_out_fields
 from elastic_train.observe.history import RunHistory, active
-from elastic_train.timeline import BUCKETS, EVALUATE, in_buckets
+from elastic_train.run_state.timeline import BUCKETS, EVALUATE, in_buckets
 
 
 @dataclass(frozen=True, kw_only=True)

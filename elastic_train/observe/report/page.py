@@ -15,12 +15,11 @@ import click
 from jinja2 import Environment, StrictUndefined
 
 from elastic_train import __version__
-from elastic_train.atomic_file import write_atomically
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.keys import without_values
-from elastic_train.line_file import to_json_value
-from elastic_train.observe import data_use, headline, messages, palette, places, vocabulary
+from elastic_train.observe import data_use, headline, messages, palette, vocabulary
+from elastic_train.observe import vocabulary as places
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.figures import Figures, Spread
 from elastic_train.observe.report.pictures import slowest
@@ -28,7 +27,9 @@ from elastic_train.observe.report.reported_run import Run, with_distinct_labels
 from elastic_train.observe.report.style import Picture
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, RATE
-from elastic_train.recovery_times import Recovery
+from elastic_train.run_state.records import Recovery
+from elastic_train.storage.atomic_file import write_atomically
+from elastic_train.storage.line_file import to_json_value
 
 # Sections that do not define the training: output paths, injected faults and monitoring.
 _NO_TRAINING = ("job", "faults", "metrics", "checkpoint", "dashboard")

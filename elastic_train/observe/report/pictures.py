@@ -17,7 +17,6 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
-from elastic_train.learning import LossPoint
 from elastic_train.observe import messages
 from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.palette import CURVES
@@ -25,8 +24,9 @@ from elastic_train.observe.report.figures import training_span
 from elastic_train.observe.report.reported_run import Run
 from elastic_train.observe.report.style import Picture, TimeUnit, add_panels, is_narrow, legend, light, render_picture
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, RATE
-from elastic_train.recovery_times import Recovery
-from elastic_train.timeline import AWAY, Stretch
+from elastic_train.run_state.learning import LossPoint
+from elastic_train.run_state.records import Recovery
+from elastic_train.run_state.timeline import AWAY, Stretch
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
 
-from elastic_train import lineage
 from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.observe import messages, vocabulary
@@ -16,7 +15,8 @@ from elastic_train.observe.history import RunHistory
 from elastic_train.observe.report.figures import Figures, figures_of
 from elastic_train.observe.status import Controller, find_run, is_abandoned, lasts_until, read_controller, whether_alive
 from elastic_train.observe.terminal import printable
-from elastic_train.run_state import RunState
+from elastic_train.run_state import lineage
+from elastic_train.run_state.state import RunState
 
 
 @dataclass(frozen=True, kw_only=True)

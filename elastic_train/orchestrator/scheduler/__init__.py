@@ -12,20 +12,9 @@ To add a batch system, implement ``BatchQueue``, add its ``scheduler.kind`` to t
 - ``ssh``: the "ssh" and "process" schedulers
 - ``queue``: ``BatchQueue``, the interface to a batch system
 - ``batch``: the scheduler for any ``BatchQueue``
-- ``slurm``: SLURM's queue and job scripts
-- ``slurm_commands``: runs SLURM's commands and parses their output
-- ``slurm_containers``: wraps a worker in Pyxis or Apptainer
-- ``slurm_jobs``: reads a job's status from scontrol
-- ``slurm_site``: keeps a site's variables and defaults out of jobs
-- ``kubernetes``: Kubernetes' queue
-- ``kubernetes_objects``: the pods, Secret and MonarchMesh of a job
-- ``kubernetes_merge``: merges a pod over the user's template
-- ``kubernetes_api``: requests to the API server
-- ``kubernetes_answers``: checks that server's answers
-- ``kubernetes_yaml``: objects as YAML
-- ``skypilot``: SkyPilot's queue
-- ``skypilot_task``: the SkyPilot task of a job
-- ``skypilot_sdk``: calls SkyPilot in its own interpreter
+- ``slurm``: TODO
+- ``kubernetes``: TODO
+- ``skypilot``: TODO
 """
 
 from __future__ import annotations
@@ -38,10 +27,10 @@ from pathlib import Path
 from elastic_train.config import RunConfig
 from elastic_train.config.accelerator_limits import check_shared_torch
 from elastic_train.config.derived import save_s
-from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.interface import Allocation, Host, Scheduler
 from elastic_train.orchestrator.scheduler.queue import BatchQueue
-from elastic_train.orchestrator.scheduler.slurm import SlurmQueue
+from elastic_train.orchestrator.scheduler.slurm import commands
+from elastic_train.orchestrator.scheduler.slurm.queue import SlurmQueue
 
 __all__ = ["Allocation", "Host", "Scheduler", "check_scheduler", "make_queue", "make_scheduler"]
 
@@ -79,14 +68,14 @@ def check_scheduler(config: RunConfig) -> None:
     """
     match config.scheduler.kind:
         case "slurm":
-            slurm_commands.check()
+            commands.check()
             check_shared_torch(config, version("torch"), requires("torch") or ())
         case "kubernetes":
-            from elastic_train.orchestrator.scheduler.kubernetes import KubernetesQueue
+            from elastic_train.orchestrator.scheduler.kubernetes.queue import KubernetesQueue
 
             KubernetesQueue(config.scheduler.kubernetes, run="check").check()
         case "skypilot":
-            from elastic_train.orchestrator.scheduler.skypilot import SkypilotQueue
+            from elastic_train.orchestrator.scheduler.skypilot.queue import SkypilotQueue
 
             SkypilotQueue(config.scheduler.skypilot).check()
 
@@ -101,14 +90,14 @@ def make_queue(config: RunConfig, logs: Path) -> BatchQueue:
         case "slurm":
             return SlurmQueue(config, logs)
         case "kubernetes":
-            from elastic_train.orchestrator.scheduler.kubernetes import KubernetesQueue
+            from elastic_train.orchestrator.scheduler.kubernetes.queue import KubernetesQueue
 
             settings = config.scheduler.kubernetes
             settings = replace(settings, termination_grace_s=settings.termination_grace_s + save_s(config))
             # The run is named after its folder, two levels above the hosts' logs.
             return KubernetesQueue(settings, run=logs.parents[1].name, logs=logs)
         case "skypilot":
-            from elastic_train.orchestrator.scheduler.skypilot import SkypilotQueue
+            from elastic_train.orchestrator.scheduler.skypilot.queue import SkypilotQueue
 
             return SkypilotQueue(config.scheduler.skypilot)
         case kind:

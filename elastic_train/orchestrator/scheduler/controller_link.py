@@ -16,7 +16,7 @@ import threading
 import time
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.peer_ckpt.tls import Tls
+from elastic_train.net.tls import Tls
 
 CALL = "call"
 """Prefix of a connecting worker's first line: token, job, host index, address, host name."""

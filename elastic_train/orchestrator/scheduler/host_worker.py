@@ -24,9 +24,9 @@ import psutil
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.machine_limits import usable_cores
+from elastic_train.net.tls import Tls, TlsProblem
 from elastic_train.orchestrator.addresses import ReservedPort
 from elastic_train.orchestrator.certificates import HostKey, adopt
-from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.monarch_env import configure, monarch_address, trainer_environment
 from elastic_train.orchestrator.scheduler.controller_link import (
     ENDED,
@@ -40,13 +40,13 @@ from elastic_train.orchestrator.scheduler.controller_link import (
     call,
 )
 from elastic_train.orchestrator.visible_devices import find
-from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import choose_temporary_folder
 from elastic_train.replica.health.process_watch import ProcessWatch
 from elastic_train.replica.lease import descendants_but_ranks, is_relay, rank_parents
-from elastic_train.replica.rank_proxy import end_with, readable
 from elastic_train.replica.segments import keep_segments
-from elastic_train.replica.warm_start import is_serving, serving_if_slow
+from elastic_train.replica.startup.fork_supervisor import ForkSupervisor
+from elastic_train.replica.startup.rank_proxy import end_with, readable
+from elastic_train.replica.startup.warm_start import is_serving, serving_if_slow
 from elastic_train.system_calls import pidfd_open, refused_call
 
 logger = logging.getLogger(__name__)

@@ -33,7 +33,7 @@ class Host:
     place: str = ""
     """Name for its files, unique across all allocations; empty: this machine."""
     starts_warm: bool = False
-    """Whether Python starts so slowly there that processes are forked (``replica/warm_start.py``)."""
+    """Whether Python starts so slowly there that processes are forked (``replica/startup/warm_start.py``)."""
 
     @property
     def is_here(self) -> bool:

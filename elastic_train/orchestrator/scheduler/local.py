@@ -5,7 +5,7 @@ from __future__ import annotations
 from monarch.actor import this_host
 
 from elastic_train.orchestrator.scheduler.interface import Allocation, Host, Scheduler
-from elastic_train.replica.warm_start import is_serving
+from elastic_train.replica.startup.warm_start import is_serving
 
 
 def this_machine(address: str) -> Host:

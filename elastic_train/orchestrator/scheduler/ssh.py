@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.config.host_list import MAX_HOSTS
+from elastic_train.config.scheduler.host_list import MAX_HOSTS
 from elastic_train.orchestrator.addresses import host_address, host_addresses, require_way_back
 from elastic_train.orchestrator.remote_shell import RemoteShell
 from elastic_train.orchestrator.scheduler.interface import Allocation, HostFailed

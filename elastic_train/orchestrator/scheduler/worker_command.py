@@ -8,12 +8,12 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from elastic_train.config import RunConfig
+from elastic_train.net.tls import Tls
 from elastic_train.orchestrator.certificates import authority_of
 from elastic_train.orchestrator.monarch_env import SETTINGS
 from elastic_train.orchestrator.remote_shell import RemoteShell
 from elastic_train.orchestrator.scheduler.controller_link import AUTHORITY_VARIABLE, TOKEN_VARIABLE, as_word
 from elastic_train.orchestrator.scheduler.queue import BatchQueue, JobRequest
-from elastic_train.peer_ckpt.tls import Tls
 from elastic_train.process_setup import current_folder
 
 _READ_VARIABLES = 'IFS= read -r line && eval "export $(printf %b "$line")" && exec "$@"'

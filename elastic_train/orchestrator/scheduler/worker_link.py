@@ -22,6 +22,7 @@ from typing import Any
 
 from monarch.actor import attach_to_workers
 
+from elastic_train.net.tls import host_tls
 from elastic_train.orchestrator.addresses import bracketed
 from elastic_train.orchestrator.certificates import Authority
 from elastic_train.orchestrator.monarch_env import monarch_address
@@ -41,7 +42,6 @@ from elastic_train.orchestrator.scheduler.controller_link import (
     as_word,
     from_word,
 )
-from elastic_train.peer_ckpt.tls import host_tls
 from elastic_train.replica.health.process_watch import ProcessId
 
 logger = logging.getLogger(__name__)

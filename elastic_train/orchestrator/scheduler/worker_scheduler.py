@@ -27,9 +27,9 @@ from elastic_train.orchestrator.scheduler.interface import (
     retry_until_cancelled,
 )
 from elastic_train.orchestrator.scheduler.worker_link import WorkerLink
-from elastic_train.relay import Relay
 from elastic_train.replica.health.error_text import last_words
 from elastic_train.replica.health.process_watch import ProcessId
+from elastic_train.storage.relay import Relay
 
 _LOG_TAIL_BYTES = 4000
 """Bytes at the end of the program's log that may explain its exit."""

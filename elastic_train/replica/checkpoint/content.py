@@ -30,18 +30,18 @@ from elastic_train.config import ConfigError
 from elastic_train.data.position import POSITIONS, PositionTable
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.diloco.outer_state import split
-from elastic_train.diloco.publisher import OUTER
 from elastic_train.diloco.recent_syncs import RecentSyncs
+from elastic_train.diloco.snapshot_publisher import OUTER
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.titan.steps import set_lr_step
-from elastic_train.store_path import Location
+from elastic_train.storage.store_path import Location
 
 if TYPE_CHECKING:
-    from elastic_train.replica.trainer_state import RankTrainer
+    from elastic_train.replica.training_state import RankTrainer
 
 Flat = Mapping[str, torch.Tensor]
 """A float32 tensor for each fragment, by its number (``OuterSync.anchor``)."""

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from elastic_train.diloco.publisher import INNER
+from elastic_train.diloco.snapshot_publisher import INNER
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.peer_ckpt.snapshot import Loan
 

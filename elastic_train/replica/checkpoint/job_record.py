@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from elastic_train.atomic_file import write_atomically
-from elastic_train.lineage import owner_of
-from elastic_train.store_path import Location, StorePath, location
+from elastic_train.run_state.lineage import owner_of
+from elastic_train.storage.atomic_file import write_atomically
+from elastic_train.storage.store_path import Location, StorePath, location
 
 JOB_FILE = "job.json"
 

@@ -14,7 +14,7 @@ from typing import Any
 import xxhash
 
 from elastic_train.futures import in_daemon_thread
-from elastic_train.store_path import Location, StorePath
+from elastic_train.storage.store_path import Location, StorePath
 
 MANIFEST = "MANIFEST.json"
 MANIFEST_LIMIT = 8 << 20

@@ -18,10 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from elastic_train.atomic_file import flush, write_atomically
 from elastic_train.config import RunConfig
 from elastic_train.config.keys import value_of
-from elastic_train.config.model_schema import SIZE_KEYS, shape_in, shape_of
+from elastic_train.config.model.schema import SIZE_KEYS, shape_in, shape_of
 from elastic_train.config.optimizer_checks import optimizer_identity
 from elastic_train.config.path_keys import is_same_value
 from elastic_train.replica.checkpoint.manifest_file import (
@@ -37,7 +36,8 @@ from elastic_train.replica.checkpoint.manifest_file import (
     require_sizes,
 )
 from elastic_train.replica.checkpoint.unfinished import clear_stagings, pulses, remove_folder, staging_folder
-from elastic_train.store_path import Location, StorePath, StoreRefused, is_same_location, location
+from elastic_train.storage.atomic_file import flush, write_atomically
+from elastic_train.storage.store_path import Location, StorePath, StoreRefused, is_same_location, location
 
 __all__ = [
     "CONFIG_FILE",

@@ -30,7 +30,7 @@ from elastic_train.replica.checkpoint.manifest_file import (
 )
 from elastic_train.replica.checkpoint.unfinished import Staging
 from elastic_train.replica.checkpoint.write_progress import WriteProgress
-from elastic_train.store_path import Location, StorePath
+from elastic_train.storage.store_path import Location, StorePath
 
 T = TypeVar("T")
 

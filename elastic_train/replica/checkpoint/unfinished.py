@@ -21,7 +21,7 @@ from functools import cache
 from pathlib import Path
 
 from elastic_train.replica.checkpoint.manifest_file import MANIFEST, CorruptCheckpoint, read_manifest
-from elastic_train.store_path import Location, StorePath, StoreRefused
+from elastic_train.storage.store_path import Location, StorePath, StoreRefused
 
 logger = logging.getLogger(__name__)
 

@@ -53,8 +53,8 @@ from elastic_train.replica.checkpoint.unfinished import (
 )
 from elastic_train.replica.checkpoint.write_progress import ReplicaWrite, WriteProgress
 from elastic_train.replica.health.heartbeat import Phase
-from elastic_train.replica.trainer_state import RankTrainer, anchor_hash
-from elastic_train.store_path import Location, StoreRefused, location
+from elastic_train.replica.training_state import RankTrainer, anchor_hash
+from elastic_train.storage.store_path import Location, StoreRefused, location
 
 __all__ = ["CheckpointWriter", "NotWritten", "make_writer", "save_checkpoint", "save_if_due", "warn_of_little_room"]
 

@@ -21,7 +21,7 @@ from elastic_train.replica.health.failure import (
 )
 from elastic_train.replica.health.heartbeat import HeartbeatReader, PhaseTimeouts, hang_reason
 from elastic_train.replica.health.process_watch import OomWatch, ProcessWatch, wait_for_exit
-from elastic_train.replica.incarnation_spec import Incarnation
+from elastic_train.replica.incarnation import Incarnation
 
 _CAUSE_POLL_S = 0.01
 _HANG_POLL_S = 0.5

@@ -9,10 +9,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from elastic_train.clock import Clock
-from elastic_train.data.cache import cache_folder
+from elastic_train.data.host_cache.folder import cache_folder
 from elastic_train.data.run_data import RunData
 from elastic_train.events import EventWriter
-from elastic_train.storage_watch import StorageWatch, probe_read
+from elastic_train.storage.watch import StorageWatch, probe_read
 
 _STALL_S = 1.0
 """Well below any hang timeout."""

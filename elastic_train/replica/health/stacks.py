@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-from elastic_train.relay import Relay
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, is_alive
+from elastic_train.storage.relay import Relay
 
 STACK_SIGNAL = signal.SIGRTMIN + 2
 """A real-time signal: torch and many tools use SIGUSR1 or SIGUSR2, and schedulers send them."""

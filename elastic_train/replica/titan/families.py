@@ -24,7 +24,7 @@ from torchtitan.models.common.param_init import skip_param_init
 from torchtitan.models.gpt_oss.moe import ScaleBiasForward
 from torchtitan.protocols.model_spec import ModelSpec
 
-from elastic_train.config.flavors import FLAVORS, Family, Shape
+from elastic_train.config.model.flavors import FLAVORS, Family, Shape
 
 Initialisers = dict[str, Callable[..., Any]]
 

@@ -32,7 +32,7 @@ from torchtitan.models.common.param_init import skip_param_init
 from torchtitan.protocols.model_spec import ModelSpec
 from torchtitan.protocols.module import Module
 
-from elastic_train.config.flavors import Shape
+from elastic_train.config.model.flavors import Shape
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.titan.cpu_kernels import use_cpu_kernels
 from elastic_train.replica.titan.families import family_spec

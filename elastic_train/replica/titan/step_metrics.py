@@ -26,8 +26,8 @@ from torchtitan.distributed import ParallelDims
 from elastic_train.clock import SystemClock
 from elastic_train.config.parallelism import SCHEDULES
 from elastic_train.device import detect
-from elastic_train.line_file import to_json_value
 from elastic_train.replica.resource_use import ResourceMeter
+from elastic_train.storage.line_file import to_json_value
 
 logger = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from torchtitan.components.optimizer import LRSchedulersContainer
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import RunConfig
-from elastic_train.config.model_schema import shape_of
-from elastic_train.config.parameter_count import total
+from elastic_train.config.model.parameter_count import total
+from elastic_train.config.model.schema import shape_of
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.titan.models import routing_evenly
 

@@ -22,12 +22,12 @@ from torchtitan.trainer import Trainer
 
 from elastic_train.config import ActivationCheckpointConfig, ConfigError, RunConfig
 from elastic_train.config.derived import init_timeout_s, loss_chunks
-from elastic_train.config.model_schema import shape_of
+from elastic_train.config.model.schema import shape_of
 from elastic_train.config.optimizer_checks import rounds_stochastically
 from elastic_train.config.parallelism import machine_problem, schedule_name, stages
-from elastic_train.data.corpus import tokenizer_folder
+from elastic_train.data.host_cache.corpus import tokenizer_folder
+from elastic_train.data.host_cache.preparation import ensure_tokenizer
 from elastic_train.data.loader import held_out_loader, training_loader
-from elastic_train.data.preparation import ensure_tokenizer
 from elastic_train.data.run_data import RunData
 from elastic_train.replica.titan.lr_schedule import LRSchedule
 from elastic_train.replica.titan.models import model_spec

@@ -28,10 +28,9 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torchtitan.config import TORCH_DTYPE_MAP
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.config.hf_config import config_of, model_type_of
-from elastic_train.config.model_schema import shape_in
-from elastic_train.data.tokenizer import FOLDER
-from elastic_train.data.tokenizer_trial import export_tokenizer, token_ids
+from elastic_train.config.model.hf_config import config_of, model_type_of
+from elastic_train.config.model.schema import shape_in
+from elastic_train.data.tokenization.tokenizer import FOLDER, export_tokenizer, token_ids
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR, fill, has_section
 from elastic_train.replica.checkpoint.storage import (
@@ -45,7 +44,7 @@ from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights.initial import CONFIG, INDEX
 from elastic_train.replica.weights.translation import BALANCE, HF_BALANCE, Translation
-from elastic_train.store_path import Location, StorePath, location
+from elastic_train.storage.store_path import Location, StorePath, location
 
 Tensors = Mapping[str, torch.Tensor]
 

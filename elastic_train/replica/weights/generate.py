@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.chat_template import ChatTemplate
-from elastic_train.data.tokenizer import stored_template
+from elastic_train.data.tokenization.chat_template import ChatTemplate
+from elastic_train.data.tokenization.tokenizer import stored_template
 from elastic_train.device import detect
 
 _ANSWER = "Zebras"

@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.config.flavors import Shape
-from elastic_train.config.hf_config import contradictions, minor_differences
-from elastic_train.config.model_schema import SIZE_KEYS, shape_in, shape_of
-from elastic_train.data.corpus import tokenizer_folder
-from elastic_train.data.tokenizer import cleaned_text
+from elastic_train.config.model.flavors import Shape
+from elastic_train.config.model.hf_config import contradictions, minor_differences
+from elastic_train.config.model.schema import SIZE_KEYS, shape_in, shape_of
+from elastic_train.data.host_cache.corpus import tokenizer_folder
+from elastic_train.data.tokenization.tokenizer import cleaned_text
 from elastic_train.replica.checkpoint.manifest_file import TORCH_INDEX
 from elastic_train.replica.checkpoint.storage import MANIFEST, CorruptCheckpoint, check
-from elastic_train.store_path import Location, StorePath, location
+from elastic_train.storage.store_path import Location, StorePath, location
 
 CONFIG = "config.json"
 INDEX = "model.safetensors.index.json"

@@ -27,7 +27,7 @@ from elastic_train.replica.checkpoint.content import (
 )
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.weights.translation import HF_BALANCE, Translation
-from elastic_train.store_path import Location
+from elastic_train.storage.store_path import Location
 
 
 @torch.no_grad()

@@ -16,7 +16,7 @@ from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import RunConfig
 from elastic_train.machine_limits import usable_memory
 from elastic_train.orchestrator import visible_devices
-from elastic_train.store_path import StoreRefused
+from elastic_train.storage.store_path import StoreRefused
 from elastic_train.tools.doctor import batch_system, hardware, machine, paths, versions
 from elastic_train.tools.doctor.finding import Finding, Level, error
 from elastic_train.tools.doctor.probe import Probe, ProbeFailed, run_probe

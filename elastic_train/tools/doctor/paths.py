@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.data.cache import CACHE_VARIABLE, cache_folder, write_failure
+from elastic_train.data.host_cache.folder import CACHE_VARIABLE, cache_folder, write_failure
 from elastic_train.data.input_checks import (
     check_tokenizer,
     check_tokens,
@@ -27,12 +27,12 @@ from elastic_train.data.sources import (
     check_source,
     source_of,
 )
+from elastic_train.net.tls import Tls, TlsProblem
 from elastic_train.observe import messages
 from elastic_train.orchestrator.certificates import tls_note
 from elastic_train.orchestrator.store_runs import credentials_note, require_store
-from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.replica.weights.initial import find_initial_weights
-from elastic_train.store_path import StoreRefused, is_url
+from elastic_train.storage.store_path import StoreRefused, is_url
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
 from elastic_train.tools.planning.memory import share_of

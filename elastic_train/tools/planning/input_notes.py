@@ -9,9 +9,7 @@ from typing import NamedTuple
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.mixture import source_names, training_sources
-from elastic_train.data.corpus import tokenizer_folder
-from elastic_train.data.encoding import Encoder, chat_template_of
-from elastic_train.data.epochs import epochs_note, tokens_to_come
+from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.input_checks import (
     check_tokenizer,
     check_tokens,
@@ -21,6 +19,7 @@ from elastic_train.data.input_checks import (
     trial_texts,
     validation_warnings,
 )
+from elastic_train.data.mixing import epochs_note, tokens_to_come
 from elastic_train.data.run_data import RunData, describe_source
 from elastic_train.data.selection import VALIDATION
 from elastic_train.data.sources import (
@@ -29,7 +28,8 @@ from elastic_train.data.sources import (
     check_source,
     source_of,
 )
-from elastic_train.store_path import is_url
+from elastic_train.data.tokenization.encoder import Encoder, chat_template_of
+from elastic_train.storage.store_path import is_url
 
 
 class Resumed(NamedTuple):

@@ -17,10 +17,10 @@ from importlib.metadata import version
 
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import loss_chunks
-from elastic_train.config.flavors import Shape
-from elastic_train.config.model_schema import shape_of
+from elastic_train.config.model.flavors import Shape
+from elastic_train.config.model.parameter_count import Weight, units_of
+from elastic_train.config.model.schema import shape_of
 from elastic_train.config.parallelism import expert_ranks, kept_microbatches, modules_of_ranks
-from elastic_train.config.parameter_count import Weight, units_of
 
 _BYTES = {"float32": 4, "bfloat16": 2}
 _OUTER_BYTES = 4
@@ -50,7 +50,7 @@ _RUNTIME_BYTES = 2_000_000_000
 _CONTEXT_BYTES = 560_000_000
 """Assumed: a bare context on an H100."""
 _PREPARED_GROUPS = 3
-"""At most, for the likely next quorums (``diloco/next_groups.py``)."""
+"""At most, for the likely next quorums (``diloco/group_planner.py``)."""
 _COMMUNICATOR_BYTES = 250_000_000
 """Assumed: the buffers of one such group inside the rank, before its first operation."""
 _LIBRARY_PROCESSES = 2

@@ -9,11 +9,11 @@ from functools import partial
 from elastic_train.config import RunConfig
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.config.derived import checkpoint_bytes, tokens_of_step
-from elastic_train.config.model_schema import model_title, shape_of
-from elastic_train.config.parameter_count import active, total
+from elastic_train.config.model.parameter_count import active, total
+from elastic_train.config.model.schema import model_title, shape_of
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.observe import messages
-from elastic_train.store_path import is_url
+from elastic_train.storage.store_path import is_url
 from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, share_of
 from elastic_train.tools.planning.traffic import (
     ACCELERATOR_TFLOPS,

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.config.derived import gloo_connections, tokens_of_step
-from elastic_train.config.model_schema import shape_of
-from elastic_train.config.parameter_count import active
+from elastic_train.config.model.parameter_count import active
+from elastic_train.config.model.schema import shape_of
 from elastic_train.tools.planning.memory import Share, share_of
 
 _ENCODED_BYTES = {"none": 4.0, "bf16": 2.0, "int8": 1 + 4 / 128, "int4": 1 / 2 + 4 / 128}

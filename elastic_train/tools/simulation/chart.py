@@ -11,8 +11,8 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
-from elastic_train.atomic_file import write_atomically
 from elastic_train.observe.report.style import TimeUnit, add_panels, legend, light, render_picture
+from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.tools.simulation.comparison import ELASTIC, LOCKSTEP, RELOAD, Comparison
 
 if TYPE_CHECKING:

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from elastic_train.events import Record
 from elastic_train.observe.status import find_run
-from elastic_train.recovery_times import Recovery
-from elastic_train.run_log import RunLog
-from elastic_train.run_state import RunState
+from elastic_train.run_state.records import Recovery
+from elastic_train.run_state.run_log import RunLog
+from elastic_train.run_state.state import RunState
 from elastic_train.tools.simulation.inputs import Duration
 
 _SYNC_EVENTS = 20_000

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from elastic_train.timeline import BUCKETS
+from elastic_train.run_state.timeline import BUCKETS
 
 
 class TimeAccount:
@@ -42,7 +42,7 @@ class Outcome:
     seconds: float
     """Duration of the run."""
     spent: Mapping[str, float]
-    """Seconds of all replicas together, by the buckets of elastic_train.timeline."""
+    """Seconds of all replicas together, by the buckets of elastic_train.run_state.timeline."""
     useful_s: float
     """Seconds of `train` that reached the final model: neither lost with a replica nor rolled back."""
     participants: Sequence[tuple[float, int]]

@@ -10,10 +10,10 @@ from typing import Any
 
 import click
 
-from elastic_train.atomic_file import write_atomically
 from elastic_train.config import ConfigError, RunConfig
-from elastic_train.line_file import to_json_value
 from elastic_train.observe import messages
+from elastic_train.storage.atomic_file import write_atomically
+from elastic_train.storage.line_file import to_json_value
 from elastic_train.tools.simulation.comparison import Comparison, Scenario, compare, sized
 from elastic_train.tools.simulation.failure_rates import FailureRates
 from elastic_train.tools.simulation.inputs import Inputs, assumed, given

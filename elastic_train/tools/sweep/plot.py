@@ -11,8 +11,8 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import EngFormatter, LogLocator, NullLocator
 
-from elastic_train.atomic_file import write_atomically
 from elastic_train.observe.report.style import add_panels, legend, light, render_picture
+from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.tools.sweep.recommendation import Recommendation, SweepSetting
 from elastic_train.tools.sweep.results import Trial, TrialFigures
 

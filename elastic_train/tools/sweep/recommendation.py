@@ -25,8 +25,8 @@ from elastic_train.config import RunConfig
 from elastic_train.config.keys import changed, sections, source_lines, value_of, value_text
 from elastic_train.config.mixture import SOURCES
 from elastic_train.config.outer_settings import OPEN_KEYS
-from elastic_train.line_file import to_json_value
 from elastic_train.observe import messages
+from elastic_train.storage.line_file import to_json_value
 from elastic_train.tools.sweep.grid import SEED, Grid, Point, label, short_names
 from elastic_train.tools.sweep.results import Trial, TrialFigures, figures_of, mean
 

@@ -26,13 +26,13 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout
 
-from elastic_train.atomic_file import write_atomically
 from elastic_train.config import EnvironmentProblem, to_toml
 from elastic_train.events import each_record
 from elastic_train.observe.history import RunHistory
 from elastic_train.orchestrator.run_folder import point_latest
-from elastic_train.run_log import RunLog
-from elastic_train.timeline import BUCKETS
+from elastic_train.run_state.run_log import RunLog
+from elastic_train.run_state.timeline import BUCKETS
+from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.tools.sweep.grid import Grid, Point
 
 LEAST_WINDOW = 0.1

@@ -12,14 +12,14 @@ import torch
 from elastic_train.config import FaultSpec
 from elastic_train.diloco.engine import StateSource
 from elastic_train.diloco.outer_state import FlatFragment
-from elastic_train.diloco.publisher import INNER
 from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.snapshot_publisher import INNER
 from elastic_train.diloco.votes_and_weights import Excess
-from elastic_train.line_file import LineFile
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.fault_injection import GARBAGE, FaultPlan
+from elastic_train.storage.line_file import LineFile
 from scripts.faults.sync.board import Board
 from scripts.faults.sync.model import Model, move, parameters, shard
 from scripts.faults.sync.positions import Positions

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 from urllib.parse import urlsplit
 
-from elastic_train.lighthouse.forwarding import LoopListener, Streams, closed_after, open_streams
+from elastic_train.net.forwarding import LoopListener, Streams, closed_after, open_streams
 from elastic_train.peer_ckpt.client import PeerClient, TransferFailed
 from scripts.faults.sync.spec import HOST
 

@@ -27,10 +27,10 @@ from elastic_train.exchange.group import Group
 from elastic_train.exchange.nccl import NcclCommunicator
 from elastic_train.exchange.session import Session
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.line_file import LineFile
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica.drain_request import DrainNow
-from elastic_train.replica.torchft_manager import ManagerAddress, RegistryHeartbeat, ended_among
+from elastic_train.replica.engines.manager import ManagerAddress, RegistryHeartbeat, ended_among
+from elastic_train.storage.line_file import LineFile
 from scripts.faults.sync.board import Board, Stage
 from scripts.faults.sync.hooks import ReplicaLog, WorldHooks, WorldListener
 from scripts.faults.sync.model import build

@@ -8,8 +8,8 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from elastic_train.cli import init_command
 from elastic_train.config import RunConfig, load_config
-from elastic_train.config.flavors import FLAVORS
-from elastic_train.config.model_schema import shape_of
+from elastic_train.config.model.flavors import FLAVORS
+from elastic_train.config.model.schema import shape_of
 from tests.support.token_files import write_flat
 
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train import store_path
 from elastic_train.config import load_config
+from elastic_train.storage import store_path
 from elastic_train.tools.doctor.diagnosis import checks_of, run_checks
 
 URL = "s3://bucket/run"

@@ -6,7 +6,7 @@ import pytest
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, load_config
 from elastic_train.config.accelerator_limits import check_shared_torch, refused_by_accelerators
-from elastic_train.config.flavors import FLAVORS
+from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.config.parallelism import machine_problem
 
 CONFIGS = Path(__file__).parents[3] / "configs"

@@ -3,7 +3,7 @@ import pytest
 from elastic_train.config import ConfigError, FaultSpec, Loaded, load_config
 from elastic_train.config.key_conditions import UNSUPPORTED, condition
 from elastic_train.config.keys import value_of, value_text
-from elastic_train.config.slurm_checks import time_limit_s
+from elastic_train.config.scheduler.slurm_checks import time_limit_s
 
 
 @pytest.fixture

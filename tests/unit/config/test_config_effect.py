@@ -16,7 +16,7 @@ from torchtitan.distributed.activation_checkpoint import MemoryBudgetAC
 from elastic_train.config import ConfigError, RunConfig, SourceConfig, key_conditions, load
 from elastic_train.config.checks import check
 from elastic_train.config.keys import keys, sections
-from elastic_train.config.model_schema import SIZE_KEYS
+from elastic_train.config.model.schema import SIZE_KEYS
 from elastic_train.device import Device
 from elastic_train.replica.titan.translate import translate
 from tests.support.config_readers import readers

@@ -1,6 +1,6 @@
 import typing
 
-from elastic_train.config.flavors import FLAVORS, Family, Flavor
+from elastic_train.config.model.flavors import FLAVORS, Family, Flavor
 
 
 def test_every_flavor_has_a_shape():

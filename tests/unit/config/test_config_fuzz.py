@@ -8,11 +8,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from elastic_train.config import ConfigError, FaultSpec, load_config, to_toml
-from elastic_train.config import kubernetes_forms as forms
-from elastic_train.config.host_list import MAX_HOSTS, expand
 from elastic_train.config.keys import keys, value_text
 from elastic_train.config.load import MAX_PROBLEMS, VARIABLES
-from elastic_train.config.slurm_checks import time_limit_s
+from elastic_train.config.scheduler import kubernetes_forms as forms
+from elastic_train.config.scheduler.host_list import MAX_HOSTS, expand
+from elastic_train.config.scheduler.slurm_checks import time_limit_s
 from elastic_train.config.torchtitan_names import REMOVED, RENAMED
 
 quick = settings(max_examples=80, derandomize=True, database=None)

@@ -3,7 +3,7 @@ import re
 import pytest
 
 from elastic_train.config import ConfigError, load_config, to_toml
-from elastic_train.config.host_list import expand
+from elastic_train.config.scheduler.host_list import expand
 
 
 @pytest.mark.parametrize(

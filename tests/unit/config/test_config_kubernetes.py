@@ -1,9 +1,9 @@
 import pytest
 
 from elastic_train.config import ConfigError, load_config
-from elastic_train.config.kubernetes_forms import Toleration, Volume, toleration, volume
-from elastic_train.config.kubernetes_schema import KubernetesConfig
-from elastic_train.config.kubernetes_template import TEMPLATE_LIMIT, parse_template, with_template_inside
+from elastic_train.config.scheduler.kubernetes_forms import Toleration, Volume, toleration, volume
+from elastic_train.config.scheduler.kubernetes_schema import KubernetesConfig
+from elastic_train.config.scheduler.kubernetes_template import TEMPLATE_LIMIT, parse_template, with_template_inside
 
 GOOD = {"scheduler.kind": "kubernetes", "scheduler.kubernetes.image": "image:1"}
 

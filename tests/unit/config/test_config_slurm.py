@@ -3,9 +3,9 @@ from typing import Any
 import pytest
 
 from elastic_train.config import RunConfig, SchedulerConfig
+from elastic_train.config.scheduler.slurm_checks import slurm, slurm_notes
+from elastic_train.config.scheduler.slurm_schema import SlurmConfig
 from elastic_train.config.schema import OrchestratorConfig
-from elastic_train.config.slurm_checks import slurm, slurm_notes
-from elastic_train.config.slurm_schema import SlurmConfig
 
 
 def config_of(settings: dict[str, Any]) -> RunConfig:

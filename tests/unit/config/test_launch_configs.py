@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import RunConfig, load_config
-from elastic_train.config.model_schema import shape_of
-from elastic_train.config.parameter_count import total
+from elastic_train.config.model.parameter_count import total
+from elastic_train.config.model.schema import shape_of
 from elastic_train.orchestrator.monarch_env import SETTINGS
 from elastic_train.tools.planning.job_requests import requests_of
 from elastic_train.tools.planning.plan import RunPlan, plan_lines, plan_of

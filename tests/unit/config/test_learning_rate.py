@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elastic_train.config import RunConfig, TrainingConfig
-from elastic_train.config.learning_rate import learning_rate
+from elastic_train.config.derived import learning_rate
 from elastic_train.config.torchtitan_schema import LRSchedulerConfig
 from elastic_train.replica.titan.lr_schedule import LRSchedule
 

@@ -8,11 +8,11 @@ import pytest
 
 from elastic_train.cli import main, train_commands
 from elastic_train.config import ConfigError, Loaded, ModelConfig, RunConfig, digest, load_config, to_toml
-from elastic_train.config.flavors import FLAVORS
-from elastic_train.config.hf_config import config_of
-from elastic_train.config.model_files import tokenizer_size
-from elastic_train.config.model_schema import shape_of
-from elastic_train.data.tokenizer import Tokenizer
+from elastic_train.config.model.files import tokenizer_size
+from elastic_train.config.model.flavors import FLAVORS
+from elastic_train.config.model.hf_config import config_of
+from elastic_train.config.model.schema import shape_of
+from elastic_train.data.tokenization.tokenizer import Tokenizer
 from elastic_train.replica.checkpoint.storage import differences, training_identity
 
 EVERY = [(name, flavor) for name, flavors in FLAVORS.items() for flavor in flavors]

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import ConfigError, ModelConfig, OrchestratorConfig, ParallelismConfig, RunConfig, load_config
-from elastic_train.config.model_layouts import unsupported_layout
+from elastic_train.config.model.checks import unsupported_layout
 
 
 @pytest.mark.parametrize(

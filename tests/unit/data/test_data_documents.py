@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.documents import open_documents
 from elastic_train.data.position import ShardPosition
+from elastic_train.data.shards.documents import Documents, Shard
+from elastic_train.data.shards.opening import open_documents
 from elastic_train.data.sources import DataError, find_source
-from elastic_train.data.virtual_shards import Documents, Shard
 
 TEXTS = ["one", "two\nlines", "three", "", "five"]
 
@@ -106,7 +106,7 @@ def test_changed_file_is_read_anew(tmp_path: Path) -> None:
 def test_unchanged_file_is_not_read_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = write_jsonl(tmp_path / "a.jsonl", TEXTS)
     open_at(path)
-    monkeypatch.setattr("elastic_train.data.conversion.convert", lambda *_: pytest.fail("read again"))
+    monkeypatch.setattr("elastic_train.data.host_cache.conversion_worker.convert", lambda *_: pytest.fail("read again"))
 
     assert all_texts(open_at(path)) == TEXTS
 
@@ -196,7 +196,7 @@ def test_shuffling_leaves_no_files(tmp_path: Path) -> None:
 def test_streamed_shards_share_the_files_out(
     tmp_path: Path, virtual_shards: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("elastic_train.data.virtual_shards._TABLE_ROWS", 2)
+    monkeypatch.setattr("elastic_train.data.shards.documents._TABLE_ROWS", 2)
     files = [[f"{name}{number}" for number in range(count)] for name, count in zip("abcd", (5, 1, 8, 4), strict=True)]
     documents = Documents(streamed(tmp_path, files), virtual_shards, name="the hub's")
     assert documents.count is None

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.data.folder_listing import list_folder, sampled, size_text
+from elastic_train.data.files.folder_listing import list_folder, sampled, size_text
 
 
 def make(folder: Path, *names: str) -> Path:

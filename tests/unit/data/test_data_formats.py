@@ -18,11 +18,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
-from elastic_train.data import converted
-from elastic_train.data.documents import open_documents
+from elastic_train.data.host_cache import arrow_conversion
 from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.selection import Selection
+from elastic_train.data.shards.opening import open_documents
 from elastic_train.data.sources import SUFFIXES, check_dataset, find_source, read_records
 
 TEXTS = ['grün, "so"; 中', "two\nlines"]
@@ -69,7 +69,7 @@ def saved(path: Path, content: bytes | str) -> Path:
 @pytest.mark.parametrize("how", SAVED)
 def test_every_text_format_as_it_is_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str) -> None:
     # Plain JSON Lines are then divided at offsets, and the others must not be.
-    monkeypatch.setattr(converted, "_PART_BYTES", 10)
+    monkeypatch.setattr(arrow_conversion, "_PART_BYTES", 10)
     suffix, save = SAVED[how]
     for name, (content, texts) in CLEAN.items():
         assert read(saved(tmp_path / f"{name}{suffix}", save(content))) == texts, name

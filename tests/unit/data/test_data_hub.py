@@ -15,8 +15,8 @@ from elastic_train.data import read_monitor
 from elastic_train.data.hub import patiently
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.run_data import settled
+from elastic_train.data.shards.documents import Documents
 from elastic_train.data.sources import DataError, Source
-from elastic_train.data.virtual_shards import Documents
 
 PAUSE_S = 0.001
 REVISION = "0123456789abcdef"
@@ -171,7 +171,7 @@ def test_a_file_that_is_gone_is_a_data_error(hub: Hub, waits: Waits, monkeypatch
 
 
 def test_a_read_goes_on_in_the_middle_of_a_file(waits: Waits, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("elastic_train.data.virtual_shards._TABLE_ROWS", 2)
+    monkeypatch.setattr("elastic_train.data.shards.documents._TABLE_ROWS", 2)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
     breaks = [3, 5, 5]
 

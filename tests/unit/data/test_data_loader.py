@@ -18,9 +18,9 @@ from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.documents import Documents
 from elastic_train.data.loader import ElasticDataLoader, PositionTable, ShardPosition
 from elastic_train.data.sample_log import SampleLog, sample_files, sample_hash
+from elastic_train.data.shards.opening import Documents
 from elastic_train.data.sources import find_source
 from elastic_train.events import read_all
 
@@ -50,7 +50,7 @@ def report_reading(texts: list[str]) -> Iterator[None]:
         return Documents(datasets.Dataset.from_dict({"text": texts}), virtual_shards)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("elastic_train.data.shard_samples.open_documents", open_documents)
+        patch.setattr("elastic_train.data.shards.opening.open_documents", open_documents)
         yield
 
 

@@ -8,8 +8,8 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-from elastic_train.data.corpus import tokenizer_folder
-from elastic_train.data.stream import PieceTokenizer, cut
+from elastic_train.data.host_cache.corpus import tokenizer_folder
+from elastic_train.data.shards.packing import PieceTokenizer, cut
 
 
 @given(text=st.text(alphabet="ab \n", max_size=80), limit=st.integers(1, 20))

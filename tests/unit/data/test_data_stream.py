@@ -17,9 +17,9 @@ from torchtitan.hf_datasets.text_datasets import DATASETS, HuggingFaceTextDatase
 
 from elastic_train.data import read_monitor
 from elastic_train.data.position import ShardPosition
+from elastic_train.data.shards.documents import Document, Documents, Shard
+from elastic_train.data.shards.packing import Sample, ShardStream
 from elastic_train.data.sources import DataError
-from elastic_train.data.stream import Sample, ShardStream
-from elastic_train.data.virtual_shards import Document, Documents, Shard
 
 BOS, EOS = 0, 1
 

@@ -14,17 +14,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elastic_train.config import DataLoaderConfig, EnvironmentProblem
-from elastic_train.data.balanced_shards import BalancedShards
-from elastic_train.data.encoding import Encoder
+from elastic_train.data.host_cache.stored_texts import StoredTexts, write_offsets
+from elastic_train.data.host_cache.token_counts import count_text
 from elastic_train.data.loader import held_out_loader
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.run_data import pin_data
+from elastic_train.data.shards.balanced import BalancedShards
+from elastic_train.data.shards.documents import Documents, _StreamedData
 from elastic_train.data.shuffle import permutation, shuffled
 from elastic_train.data.sources import DataError, Source
-from elastic_train.data.stored_texts import StoredTexts, write_offsets
-from elastic_train.data.token_counts import count_text
-from elastic_train.data.virtual_shards import Documents, _StreamedData
-from elastic_train.replica.held_out import HeldOutData
+from elastic_train.data.tokenization.encoder import Encoder
+from elastic_train.replica.evaluation.batches import HeldOutData
 from tests.support.loaders import (
     END,
     commit,
@@ -268,7 +268,7 @@ def stream_of(folder: Path, rows):
 
 @pytest.mark.parametrize("rows", [[90, 10], [24] * 4, [24] * 7], ids=["few files", "one each", "some left over"])
 def test_a_stream_is_shuffled_dealt_equally_and_can_begin_anywhere(tmp_path, monkeypatch, rows):
-    monkeypatch.setattr("elastic_train.data.virtual_shards._TABLE_ROWS", 16)
+    monkeypatch.setattr("elastic_train.data.shards.documents._TABLE_ROWS", 16)
     data = stream_of(tmp_path, rows)
 
     def epoch(number, seed=0):

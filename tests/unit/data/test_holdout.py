@@ -26,19 +26,20 @@ from elastic_train.config import (
     TrainingConfig,
     ValidationConfig,
 )
-from elastic_train.data import holdout, holdout_files
-from elastic_train.data.documents import held_out_of, open_documents, open_held_out
+from elastic_train.data import holdout
 from elastic_train.data.holdout import Holdout, choose, sample
+from elastic_train.data.host_cache import holdout_files
+from elastic_train.data.host_cache.holdout_search import search
+from elastic_train.data.host_cache.preparation import prepare
 from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.loader import held_out_loader, training_loader
 from elastic_train.data.position import ShardPosition
-from elastic_train.data.preparation import prepare
 from elastic_train.data.resumed_data import as_first_release, selection_changes
 from elastic_train.data.run_data import RunData, from_json, pin_data, to_json
+from elastic_train.data.shards.documents import Documents
+from elastic_train.data.shards.opening import held_out_of, open_documents, open_held_out
 from elastic_train.data.sources import Source, find_source
-from elastic_train.data.stream_search import search
-from elastic_train.data.virtual_shards import Documents
-from elastic_train.replica.held_out import HeldOutData
+from elastic_train.replica.evaluation.batches import HeldOutData
 from elastic_train.tools.doctor.paths import judge_data
 from elastic_train.tools.planning.input_notes import input_notes
 from tests.support.replica_groups import on_each_rank, together

@@ -12,14 +12,13 @@ from hypothesis import strategies as st
 
 from elastic_train.config import ConfigError, DataLoaderConfig, SourceConfig, load_config
 from elastic_train.data import read_monitor
-from elastic_train.data.epochs import names_of
 from elastic_train.data.input_checks import check_inputs, check_tokens
-from elastic_train.data.mixing import choose_source, steps_by_source
+from elastic_train.data.mixing import choose_source, names_of, steps_by_source
 from elastic_train.data.resumed_data import resume_data
 from elastic_train.data.run_data import DATA_FILE, pin_data, to_json
 from elastic_train.data.sample_log import sample_hash
 from elastic_train.data.sources import Source
-from elastic_train.data.tokenizer import stored_template, write_template
+from elastic_train.data.tokenization.tokenizer import stored_template, write_template
 from elastic_train.tools.planning.input_notes import input_notes
 from tests.support.loaders import END, commit, config_of, inputs_of, loaders_of, take, word_tokenizer, write_records
 from tests.support.token_files import WRITERS
@@ -109,7 +108,7 @@ def test_the_plan_follows_the_weights():
 def conversations(request, tmp_path, monkeypatch):
     """Few are packed in advance, and many by their shards."""
     if request.param == "many":
-        monkeypatch.setattr("elastic_train.data.packed_conversations.MOST_TOKENS", 0)
+        monkeypatch.setattr("elastic_train.data.host_cache.token_counts.MOST_TOKENS", 0)
         monkeypatch.setenv("ELASTIC_TRAIN_CACHE", str(tmp_path / "cache"))
 
 
@@ -127,7 +126,7 @@ def test_an_epoch_of_few_conversations_has_each_answer_once(place, readers):
 
 
 def test_an_epoch_of_many_conversations_has_nearly_each_answer_once(place, tmp_path, monkeypatch):
-    monkeypatch.setattr("elastic_train.data.packed_conversations.MOST_TOKENS", 0)
+    monkeypatch.setattr("elastic_train.data.host_cache.token_counts.MOST_TOKENS", 0)
     draw = Random(0)
     chats = [conversation(100 + number, 1, 1 + int(draw.expovariate(0.1))) for number in range(4000)]
     file = str(write_records(tmp_path / "a.jsonl", chats, "messages"))

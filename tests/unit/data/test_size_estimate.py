@@ -6,8 +6,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from elastic_train.data import size_estimate
-from elastic_train.data.encoding import Encoder
 from elastic_train.data.sources import find_source
+from elastic_train.data.tokenization.encoder import Encoder
 from tests.support.loaders import word_tokenizer, write_records
 
 

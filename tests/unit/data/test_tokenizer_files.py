@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.tokenizer import Tokenizer, copy_tokenizer
+from elastic_train.data.tokenization.tokenizer import Tokenizer, copy_tokenizer
 
 VOCABULARY = {"a": 0, "b": 1, "<s>": 2, "</s>": 3}
 FAST = {

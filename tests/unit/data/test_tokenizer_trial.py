@@ -12,10 +12,9 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from elastic_train.config import EnvironmentProblem, ModelConfig, RunConfig, TrainingConfig
+from elastic_train.data.host_cache.preparation import ensure_tokenizer
 from elastic_train.data.input_checks import check_inputs, check_tokenizer
-from elastic_train.data.preparation import ensure_tokenizer
-from elastic_train.data.tokenizer import Tokenizer
-from elastic_train.data.tokenizer_trial import token_ids
+from elastic_train.data.tokenization.tokenizer import Tokenizer, token_ids
 from elastic_train.tools.planning.input_notes import input_notes
 
 WORDS = {"a": 0, "b": 1, "<s>": 2, "</s>": 3, "?": 4}

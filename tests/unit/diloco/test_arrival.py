@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from elastic_train.clock import ManualClock
-from elastic_train.diloco.arrival import Arrival
 from elastic_train.diloco.interval import Interval, Trained
+from elastic_train.diloco.interval_length import Arrival
 from elastic_train.diloco.schedule import OuterSchedule
 from tests.support.replica_groups import Alone
 

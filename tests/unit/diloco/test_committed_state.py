@@ -9,9 +9,9 @@ from torch import nn
 
 from elastic_train.diloco.commit import CommittedState
 from elastic_train.diloco.outer_state import flatten
-from elastic_train.diloco.publisher import OUTER
 from elastic_train.diloco.quorum import Quorum
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.snapshot_publisher import OUTER
 from elastic_train.peer_ckpt.shards import StateMismatch, combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from tests.support.replica_groups import Alone, on_each_rank, together

@@ -23,17 +23,17 @@ import torch.distributed as dist
 from torch import nn
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco import fences
+from elastic_train.diloco import fencing
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import NonFinite, Outlier, Sync, SyncFailed, SyncKind
+from elastic_train.diloco.group_planner import planner_of
 from elastic_train.diloco.interval import Trained
-from elastic_train.diloco.next_groups import planner_of
 from elastic_train.diloco.outer_state import FlatFragment, flatten
 from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, TransferSettings
-from elastic_train.diloco.publisher import INNER
 from elastic_train.diloco.quorum import Quorum, QuorumRequest
 from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.snapshot_publisher import INNER
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.prepared import PreparedState
 from elastic_train.lighthouse.registry import RegistryServer
@@ -792,7 +792,7 @@ def test_a_joiner_whose_first_step_does_not_fit_brings_it_to_the_sync_after(over
 
 
 def test_a_joiner_is_no_member_before_its_group_is_connected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("elastic_train.diloco.next_groups._UNPLANNED_S", TIMEOUT_S)
+    monkeypatch.setattr("elastic_train.diloco.group_planner._UNPLANNED_S", TIMEOUT_S)
     with world(1) as run:
         run.interval()
         joiner, states = run.add(), []
@@ -980,7 +980,7 @@ def test_alone_a_large_update_that_repeats_is_averaged_and_garbage_is_not() -> N
 def test_one_that_is_sick_again_and_again_gives_up(
     forgiven_after: int, gives_up: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fences, "_FORGIVEN_AFTER", forgiven_after)
+    monkeypatch.setattr(fencing, "_FORGIVEN_AFTER", forgiven_after)
     with world(2) as run:
         sick, sound = run.replicas
 

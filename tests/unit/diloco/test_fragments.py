@@ -6,7 +6,7 @@ from torch import nn
 
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
-from elastic_train.config.flavors import FLAVORS
+from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.diloco.outer_state import split
 from elastic_train.replica.titan.models import model_spec
 

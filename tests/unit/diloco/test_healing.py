@@ -15,9 +15,9 @@ from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.outer_state import flatten
 from elastic_train.diloco.peers import DonorOffer
-from elastic_train.diloco.publisher import INNER, OUTER, SnapshotPublisher
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher
 from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, TransferFailed, Unwanted
 from elastic_train.peer_ckpt.layout import Layout

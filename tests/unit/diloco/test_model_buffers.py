@@ -17,9 +17,9 @@ from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment, flatten, split
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering
 from elastic_train.diloco.reduce import ErrorFeedback, Reducer
-from tests.support.outer import OUTER, lighthouse, member
 from tests.support.peer_groups import CPU, members
 from tests.support.reports import ROW
+from tests.support.torchft_replicas import OUTER, lighthouse, member
 
 
 class Layer(nn.Module):

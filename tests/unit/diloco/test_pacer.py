@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from elastic_train.clock import ManualClock
-from elastic_train.diloco import grace
-from elastic_train.diloco.grace import Pacer
+from elastic_train.diloco import interval_length
 from elastic_train.diloco.interval import Interval, Trained
+from elastic_train.diloco.interval_length import Pacer
 from elastic_train.diloco.schedule import OuterSchedule
 from tests.support.replica_groups import Alone
 
@@ -37,7 +37,7 @@ class Joiner:
 
 @pytest.fixture
 def joiner(monkeypatch: pytest.MonkeyPatch) -> Joiner:
-    monkeypatch.setattr(grace, "time", clock := ManualClock())
+    monkeypatch.setattr(interval_length, "time", clock := ManualClock())
     return Joiner(clock)
 
 

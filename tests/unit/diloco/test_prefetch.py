@@ -13,9 +13,9 @@ from hypothesis import given
 from elastic_train.diloco.engine import StateSource, Sync, SyncKind
 from elastic_train.diloco.peers import DonorOffer
 from elastic_train.diloco.prefetch import Prefetcher
-from elastic_train.diloco.publisher import INNER, OUTER
-from elastic_train.diloco.remains import Remains, StatePart
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.snapshot_publisher import INNER, OUTER
+from elastic_train.diloco.state_in_memory import Remains, StatePart
 from elastic_train.lighthouse.members import Member, ReplicaProgress
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, TransferFailed
 from elastic_train.peer_ckpt.shards import combine, tensor_bytes

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from elastic_train.diloco.engine import COLD_START_STEP
 from elastic_train.diloco.quorum import Quorum, QuorumFailed, QuorumNumbering, QuorumRequest, UniqueQuorumClient
 from elastic_train.exchange.group import Group
-from elastic_train.replica.torchft_manager import ManagerAddress, make_manager, slot_of
-from tests.support.outer import HOST, OUTER, lighthouse
+from elastic_train.replica.engines.manager import ManagerAddress, make_manager, slot_of
+from tests.support.torchft_replicas import HOST, OUTER, lighthouse
 
 PAIR = ("replica_0:a", "replica_1:b")
 REPLACED = ("replica_0:a", "replica_1:c")

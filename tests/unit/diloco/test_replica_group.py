@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
-from tests.support.groups import group_of_one
+from tests.support.replica_groups import group_of_one
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 from elastic_train.lighthouse.liveness import is_responding
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.peer_ckpt.torchft_transport import MeteredHTTPTransport
+from elastic_train.replica.engines.torchft.transport import MeteredHTTPTransport
 from tests.support.canned_server import CannedServer
 
 TIMEOUT = timedelta(seconds=60)

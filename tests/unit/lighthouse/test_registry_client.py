@@ -6,7 +6,7 @@ import pytest
 from elastic_train.lighthouse.members import DonorList, ListedDonor
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.peer_ckpt.http_client import RequestFailed, request_json
+from elastic_train.net.http_client import RequestFailed, request_json
 
 TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0

@@ -13,7 +13,7 @@ from elastic_train.event_types import REPLICA_LIMIT
 from elastic_train.lighthouse.liveness import is_responding
 from elastic_train.lighthouse.members import INT64, DonorList, Membership
 from elastic_train.lighthouse.registry import RegistryServer
-from elastic_train.peer_ckpt.http_client import RequestRefused, request_json
+from elastic_train.net.http_client import RequestRefused, request_json
 from tests.support.canned_server import CannedServer
 from tests.support.mutations import changed, damaged, fuzz
 

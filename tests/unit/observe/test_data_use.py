@@ -9,16 +9,16 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from elastic_train import lineage
 from elastic_train.config import load_config
 from elastic_train.events import Record, read_all
-from elastic_train.learning import CURVE_CELLS, Subject
 from elastic_train.observe import data_use, headline
 from elastic_train.observe.history import RunHistory
 from elastic_train.observe.live import LiveView
 from elastic_train.observe.report.page import differences
 from elastic_train.observe.report.reported_run import Run
-from elastic_train.run_state import RunState
+from elastic_train.run_state import lineage
+from elastic_train.run_state.learning import CURVE_CELLS, Subject
+from elastic_train.run_state.state import RunState
 from tests.support import walkthrough
 from tests.support.consoles import written_to
 from tests.support.scraped_run import scrape

@@ -14,13 +14,13 @@ from rich.console import Console
 
 from elastic_train.cli.run_list import show_runs
 from elastic_train.events import Record
-from elastic_train.learning import CURVE_CELLS, LossPoint, thin
 from elastic_train.observe import headline
 from elastic_train.observe.live import LiveView
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.reported_run import Run
 from elastic_train.observe.summary import summary_lines
-from elastic_train.run_state import RunState
+from elastic_train.run_state.learning import CURVE_CELLS, LossPoint, thin
+from elastic_train.run_state.state import RunState
 from tests.support.consoles import written_to
 from tests.support.scraped_run import scrape
 from tests.support.walkthrough import event, metrics, resumed_events

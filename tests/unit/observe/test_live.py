@@ -15,7 +15,7 @@ from elastic_train.events import Record
 from elastic_train.observe import messages, table
 from elastic_train.observe.live import LiveView, step_line
 from elastic_train.observe.summary import summary_lines
-from elastic_train.run_state import RunState
+from elastic_train.run_state.state import RunState
 from tests.support import walkthrough
 from tests.support.consoles import written_to
 from tests.support.walkthrough import START, event, events, metrics, metrics_records, states

@@ -22,10 +22,8 @@ import pytest
 from prometheus_client import generate_latest
 from rich.console import Console
 
-from elastic_train import learning, log_cache, outer_steps, run_log
 from elastic_train.clock import ManualClock
 from elastic_train.events import Record, read_all
-from elastic_train.object_json import to_json
 from elastic_train.observe import cache_keeper, commits, history, status
 from elastic_train.observe.dashboard.page_state import PageState
 from elastic_train.observe.dashboard.prometheus import registry_of
@@ -33,8 +31,10 @@ from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.live import watch
 from elastic_train.observe.report import page
 from elastic_train.observe.report.figures import figures_of
-from elastic_train.run_log import RunLog, read_events_state
-from elastic_train.run_state import RunState
+from elastic_train.run_state import learning, log_cache, outer_steps, run_log
+from elastic_train.run_state.log_cache import to_json
+from elastic_train.run_state.run_log import RunLog, read_events_state
+from elastic_train.run_state.state import RunState
 from scripts.testbed.long_log import INTERVAL_S, SYNC_EVERY, LongLog
 from tests.support import walkthrough
 

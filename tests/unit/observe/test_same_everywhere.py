@@ -16,7 +16,6 @@ from rich.console import Console
 from elastic_train import observe
 from elastic_train.clock import ManualClock
 from elastic_train.events import Record
-from elastic_train.line_file import LineFile
 from elastic_train.observe import messages, palette, status, vocabulary
 from elastic_train.observe.dashboard.access import Access
 from elastic_train.observe.dashboard.app import make_app
@@ -26,8 +25,9 @@ from elastic_train.observe.report.page import render
 from elastic_train.observe.report.reported_run import Run
 from elastic_train.observe.report.style import Picture
 from elastic_train.observe.terminal import printable
-from elastic_train.run_state import RunState
-from elastic_train.timeline import BUCKETS, EVALUATE, SteadyTime
+from elastic_train.run_state.state import RunState
+from elastic_train.run_state.timeline import BUCKETS, EVALUATE, SteadyTime
+from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
 from tests.support.consoles import written_to
 from tests.support.walkthrough import START, event, states

@@ -13,7 +13,7 @@ from rich.console import Console
 from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.observe import status
-from elastic_train.run_state import RunState
+from elastic_train.run_state.state import RunState
 from tests.support import walkthrough
 from tests.support.consoles import written_to
 

@@ -4,7 +4,7 @@ import pytest
 
 from elastic_train.observe import messages
 from elastic_train.observe.summary import summary_lines
-from elastic_train.run_state import RunState
+from elastic_train.run_state.state import RunState
 from tests.support.walkthrough import START, event, events, metrics_records, states, sync
 
 NO_EVALUATION = "no held-out loss: a run with validation.holdout = 0.01 evaluates on that share of its data"

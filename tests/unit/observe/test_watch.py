@@ -10,8 +10,8 @@ from pathlib import Path
 from rich.console import Console
 
 from elastic_train.clock import ManualClock
-from elastic_train.line_file import LineFile
 from elastic_train.observe.live import watch
+from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
 from tests.support.consoles import written_to
 from tests.support.walkthrough import START

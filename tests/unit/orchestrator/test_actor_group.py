@@ -15,7 +15,7 @@ from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.replica.actor import ReplicaActor, SegmentPart
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
-from elastic_train.replica.incarnation_spec import Incarnation, TrainResult
+from elastic_train.replica.incarnation import Incarnation, TrainResult
 
 END_S = 60
 PORT = 4711

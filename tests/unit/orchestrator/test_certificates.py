@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import OrchestratorConfig, PeerCkptConfig, RunConfig, SchedulerConfig
+from elastic_train.net.tls import Tls, TlsProblem, host_tls
 from elastic_train.orchestrator import certificates
 from elastic_train.orchestrator.certificates import Authority, HostKey, adopt, authority_of
 from elastic_train.orchestrator.scheduler.controller_link import AUTHORITY_VARIABLE, TOKEN_VARIABLE, as_word
 from elastic_train.orchestrator.scheduler.worker_link import WorkerRendezvous
-from elastic_train.peer_ckpt.tls import Tls, TlsProblem, host_tls
 from tests.support.waiting import wait_until
 
 HOST = "127.0.0.1"

@@ -16,8 +16,8 @@ from elastic_train.orchestrator import compile_store
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.compile_store import CompileStore
 from elastic_train.orchestrator.run_folder import RunFolder
-from elastic_train.replica.compile_archive import Archive
-from elastic_train.replica.compile_folder import PIECE_BYTES, HostArchives
+from elastic_train.replica.compilation.archive import Archive
+from elastic_train.replica.compilation.folder import PIECE_BYTES, HostArchives
 
 A, B = "rank_0.a", "rank_1.a"
 

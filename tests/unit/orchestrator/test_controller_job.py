@@ -12,11 +12,11 @@ import pytest
 from elastic_train import cli
 from elastic_train.cli import train_commands
 from elastic_train.config import CheckpointConfig, RunConfig, SchedulerConfig, to_toml
-from elastic_train.config.slurm_schema import SlurmConfig
+from elastic_train.config.scheduler.slurm_schema import SlurmConfig
 from elastic_train.orchestrator.resume import claim_checkpoint_folder
-from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
-from elastic_train.orchestrator.submit import TimeLimit, next_job_run, requeue
+from elastic_train.orchestrator.scheduler.slurm import commands
+from elastic_train.orchestrator.scheduler.slurm.controller_job import TimeLimit, next_job_run, requeue
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish, staging_folder, step_folders, step_in_name
 
@@ -236,14 +236,14 @@ def test_a_job_that_makes_room_for_another_comes_again(monkeypatch) -> None:
             raise answer
         return answer
 
-    monkeypatch.setattr(slurm_commands, "is_preempted", is_preempted)
+    monkeypatch.setattr(commands, "is_preempted", is_preempted)
     assert [TimeLimit().is_over() for _ in range(3)] == [True, False, False]
 
 
 def test_it_is_queued_again_only_if_it_can_go_on(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("SLURM_JOB_ID", "5")
     queued: list[str] = []
-    monkeypatch.setattr(slurm_commands, "requeue", queued.append)
+    monkeypatch.setattr(commands, "requeue", queued.append)
     once = RunConfig(scheduler=SchedulerConfig(kind="slurm", slurm=SlurmConfig(controller_requeue=False)))
     life = next_job_run(tmp_path / "run", None, "checkpoint")
     lived(life.run_dir)
@@ -258,7 +258,7 @@ def test_it_is_queued_again_only_if_it_can_go_on(tmp_path: Path, monkeypatch) ->
     def refuse(job: str) -> None:
         raise JobRefused("Requested operation is presently disabled")
 
-    monkeypatch.setattr(slurm_commands, "requeue", refuse)
+    monkeypatch.setattr(commands, "requeue", refuse)
     assert requeue(RunConfig(), life) == "the job is not queued again: Requested operation is presently disabled"
 
 

@@ -19,7 +19,7 @@ from elastic_train.data.position import PositionTable
 from elastic_train.orchestrator.checkpoint_history import leading_to, listed, resumed_run
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import claim_checkpoint_folder, find_checkpoint, resumption
-from elastic_train.orchestrator.scheduler import slurm_commands
+from elastic_train.orchestrator.scheduler.slurm import commands
 from elastic_train.replica.checkpoint.storage import (
     CheckpointInfo,
     check,
@@ -280,8 +280,8 @@ def test_the_history_goes_back_through_runs_with_an_absolute_folder(ran, config,
 def test_a_job_evaluates_as_the_run_that_only_its_controller_sees(
     ran, call, file, config, tmp_path, monkeypatch, named, earlier, holdout, evaluates
 ):
-    monkeypatch.setattr(slurm_commands, "check", lambda: None)
-    monkeypatch.setattr(slurm_commands, "sbatch", lambda script, environment: "5")
+    monkeypatch.setattr(commands, "check", lambda: None)
+    monkeypatch.setattr(commands, "sbatch", lambda script, environment: "5")
     file.write_text(f"{TEXT}[validation]\nholdout = 0.01\nfreq = 50\n{named}")
     folders = ("--resume", tmp_path / "unseen", "--run_dir", tmp_path / "job")
 
@@ -327,8 +327,8 @@ def test_submit_names_the_checkpoint_by_its_folder(ran, call):
 
 
 def test_submit_leaves_the_outer_settings_to_a_run_that_has_not_begun_yet(call, file, tmp_path, monkeypatch):
-    monkeypatch.setattr(slurm_commands, "check", lambda: None)
-    monkeypatch.setattr(slurm_commands, "sbatch", lambda script, environment: "5")
+    monkeypatch.setattr(commands, "check", lambda: None)
+    monkeypatch.setattr(commands, "sbatch", lambda script, environment: "5")
     folders = ("--resume", tmp_path / "queued", "--run_dir", tmp_path / "job")
 
     assert call("submit", file, "--scheduler.kind", "slurm", "--diloco.outer_warmup", 3, *folders)[0] == 0

@@ -23,15 +23,15 @@ from elastic_train.config import (
 )
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.events import read_all
-from elastic_train.learning import CURVE_CELLS
-from elastic_train.line_file import LineFile
 from elastic_train.observe import headline, messages
 from elastic_train.observe.status import read_run_state
 from elastic_train.orchestrator.resume import claim_checkpoint_folder
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.run_start import beginning, log_start
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, check
-from elastic_train.run_state import RunState
+from elastic_train.run_state.learning import CURVE_CELLS
+from elastic_train.run_state.state import RunState
+from elastic_train.storage.line_file import LineFile
 from tests.support.contexts import context_in
 from tests.support.walkthrough import event
 
@@ -229,7 +229,7 @@ def test_the_logs_of_the_second_release_are_followed_from_folder_to_folder(tmp_p
 def test_the_earlier_log_is_read_in_a_thread_that_nothing_else_waits_for(tmp_path: Path, monkeypatch) -> None:
     threads = []
     monkeypatch.setattr(
-        "elastic_train.lineage.read_state_beside", lambda *_: threads.append(threading.current_thread())
+        "elastic_train.run_state.lineage.read_state_beside", lambda *_: threads.append(threading.current_thread())
     )
 
     train(tmp_path / "b", config_of(20), resume=(tmp_path / "a", 10))

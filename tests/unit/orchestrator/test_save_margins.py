@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import load_config
-from elastic_train.orchestrator import submit
-from elastic_train.orchestrator.manifests import manifests
 from elastic_train.orchestrator.scheduler import make_queue
+from elastic_train.orchestrator.scheduler.kubernetes.manifests import manifests
+from elastic_train.orchestrator.scheduler.slurm import controller_job
 from elastic_train.orchestrator.scheduler.worker_command import job_request
 
 CONFIGS = Path(__file__).parents[3] / "configs"
@@ -28,7 +28,7 @@ def replica_job(config, tmp_path: Path) -> str:
 def test_slurm_signals_so_much_earlier(tmp_path: Path, rate: str, seconds: int) -> None:
     config = loaded("llama3_8b_slurm_h100.toml", **{"recovery.save_mb_per_s": rate}).config
     assert f"--signal=TERM@{30 + seconds}\n" in replica_job(config, tmp_path)
-    script = submit.describe(config, name="run", run_dir=tmp_path, resume=None)
+    script = controller_job.describe(config, name="run", run_dir=tmp_path, resume=None)
     assert f"--signal=B:USR1@{int(config.orchestrator.drain_timeout_s) + 60 + seconds}\n" in script
 
 

@@ -24,7 +24,7 @@ from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.replica.actor import SegmentPart
 from elastic_train.replica.checkpoint.storage import CheckpointInfo
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
-from elastic_train.replica.incarnation_spec import GaveUp, Incarnation, TrainResult
+from elastic_train.replica.incarnation import GaveUp, Incarnation, TrainResult
 from tests.support.contexts import context_in
 
 END_S = 60

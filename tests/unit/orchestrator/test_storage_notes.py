@@ -6,7 +6,7 @@ import pytest
 from elastic_train.clock import ManualClock
 from elastic_train.events import read_all
 from elastic_train.orchestrator.storage_notes import StorageNotes, last_lines
-from elastic_train.relay import RelayedLines
+from elastic_train.storage.relay import RelayedLines
 from tests.support.disks import disk_or_skip
 
 

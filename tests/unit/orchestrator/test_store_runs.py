@@ -5,14 +5,14 @@ import re
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from elastic_train import store_path
 from elastic_train.cli.model_commands import _run_and_step
 from elastic_train.config import CheckpointConfig, EnvironmentProblem, RunConfig, TrainingConfig, to_toml
 from elastic_train.orchestrator import resume
 from elastic_train.orchestrator.checkpoint_history import resumed_run
-from elastic_train.orchestrator.submit import _resolve_resume, next_job_run
+from elastic_train.orchestrator.scheduler.slurm.controller_job import _resolve_resume, next_job_run
 from elastic_train.replica.checkpoint.storage import RUN_FILES, CheckpointInfo, finish
-from elastic_train.store_path import StorePath, location
+from elastic_train.storage import store_path
+from elastic_train.storage.store_path import StorePath, location
 
 URL = StorePath("s3", "bucket/llama")
 CONFIG = RunConfig(checkpoint=CheckpointConfig(folder=str(URL)), training=TrainingConfig(steps=10_000))

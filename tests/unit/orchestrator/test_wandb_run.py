@@ -16,7 +16,7 @@ from elastic_train.orchestrator import wandb_sender
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.wandb_run import WandbRun, init_settings, run_identity
 from elastic_train.replica.checkpoint.storage import WANDB_FILE, Checkpoint, CheckpointInfo
-from elastic_train.run_state import RunState
+from elastic_train.run_state.state import RunState
 from tests.support.contexts import context_in
 from tests.support.walkthrough import data_read, event, validated
 

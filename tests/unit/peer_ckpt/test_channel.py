@@ -11,8 +11,10 @@ from typing import Any
 import pytest
 import torch
 
+from elastic_train.net import http_server
+from elastic_train.net.http_client import Connection, RequestFailed
+from elastic_train.net.tls import Tls
 from elastic_train.orchestrator.certificates import Authority
-from elastic_train.peer_ckpt import http_server
 from elastic_train.peer_ckpt.channel import (
     JOINER,
     PIECE_BYTES,
@@ -25,12 +27,10 @@ from elastic_train.peer_ckpt.channel import (
 )
 from elastic_train.peer_ckpt.chunk_stream import ChunkStream
 from elastic_train.peer_ckpt.client import Donor, Fetched, PeerClient, TransferFailed
-from elastic_train.peer_ckpt.http_client import Connection, RequestFailed
 from elastic_train.peer_ckpt.layout import Chunk
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import hash_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from elastic_train.peer_ckpt.tls import Tls
 from scripts.testbed.fault_proxy import FaultProxy, NetworkFault
 from tests.support.identities import identity
 from tests.support.programs import running

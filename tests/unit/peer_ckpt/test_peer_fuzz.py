@@ -15,11 +15,11 @@ import torch
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from elastic_train.peer_ckpt.bounded_json import DEPTH_LIMIT, parse_json
+from elastic_train.net.bounded_json import DEPTH_LIMIT, parse_json
+from elastic_train.net.http_client import RequestFailed, request_json
+from elastic_train.net.http_connection import HEAD_LIMIT, BadHead, HttpConnection
 from elastic_train.peer_ckpt.channel import Invitation
 from elastic_train.peer_ckpt.client import PeerClient
-from elastic_train.peer_ckpt.http_client import RequestFailed, request_json
-from elastic_train.peer_ckpt.http_connection import HEAD_LIMIT, BadHead, HttpConnection
 from elastic_train.peer_ckpt.layout import CHUNK_LIMIT, SECTION_LIMIT, STATE_LIMIT, Layout, LayoutError
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shared_memory import HEAD_BYTES, Index, IndexDamaged

@@ -14,16 +14,16 @@ from pathlib import Path
 import pytest
 import torch
 import xxhash
+from tests.unit.peer_ckpt.test_tls import make_authority, make_member
 
+from elastic_train.net.http_connection import HttpConnection
 from elastic_train.peer_ckpt.client import Donor, PeerClient
-from elastic_train.peer_ckpt.http_connection import HttpConnection
 from elastic_train.peer_ckpt.layout import CHECKSUM_BYTES
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.system_calls import memfd_create
 from tests.support.waiting import wait_until
-from tests.unit.peer_ckpt.test_tls import make_authority, make_member
 
 TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0

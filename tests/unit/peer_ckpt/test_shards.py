@@ -23,7 +23,7 @@ from elastic_train.peer_ckpt.shards import (
     local,
     tensor_bytes,
 )
-from tests.support.groups import group_of_one
+from tests.support.replica_groups import group_of_one
 
 OPTIMIZERS = {
     "AdamW": lambda parameters: torch.optim.AdamW(parameters, lr=0.01),

@@ -14,7 +14,7 @@ from elastic_train.data.sources import Source
 from elastic_train.exchange.store import open_store
 from elastic_train.replica.data_gate import DataGate, behind_gate
 from elastic_train.replica.health.heartbeat import Heartbeat, HeartbeatReader, Phase
-from elastic_train.replica.incarnation_spec import Incarnation
+from elastic_train.replica.incarnation import Incarnation
 from tests.support.waiting import wait_until
 
 

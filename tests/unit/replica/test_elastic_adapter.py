@@ -18,7 +18,7 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, finish, step_folders
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
-from elastic_train.replica.engines import ElasticAdapter, largest_lr
+from elastic_train.replica.engines.factory import ElasticAdapter, largest_lr
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.trainer import ElasticTrainer
 from tests.support.replica_groups import Alone

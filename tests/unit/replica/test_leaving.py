@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from elastic_train.diloco.engine import NoPeerState, Sync, SyncKind
-from elastic_train.replica import rank_parent
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
+from elastic_train.replica.startup import rank_parent
 from elastic_train.replica.trainer import ElasticTrainer
 from tests.support.replica_groups import Alone
 

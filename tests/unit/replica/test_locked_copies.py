@@ -13,17 +13,16 @@ from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.outer_state import flatten
 from elastic_train.diloco.peers import DonorOffer
-from elastic_train.diloco.publisher import INNER, OUTER, SnapshotPublisher
+from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.checkpoint.content import copy_full_state, read
 from elastic_train.replica.checkpoint.host_copies import HostCopies
-from elastic_train.replica.trainer_state import load_moments, moments
+from elastic_train.replica.training_state import load_moments, moments
 from elastic_train.system_calls import memfd_create
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from scripts.testbed.simulated_device.runtime import copied_bytes
-from tests.support.groups import group_of_one
-from tests.support.replica_groups import Alone
+from tests.support.replica_groups import Alone, group_of_one
 from tests.unit.diloco.test_healing import DONOR, SCHEDULE, TIMEOUT_S, FakePeers, RecordedEvents
 from tests.unit.replica.checkpoint.test_writer import Told, make
 

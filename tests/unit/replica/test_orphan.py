@@ -10,7 +10,7 @@ import pytest
 from elastic_train.config import RunConfig
 from elastic_train.replica import orphan
 from elastic_train.replica.checkpoint.storage import MANIFEST, CheckpointInfo, NotWritten, finish
-from elastic_train.store_path import StoreRefused
+from elastic_train.storage.store_path import StoreRefused
 from tests.support.replica_groups import together
 
 END_S = 20

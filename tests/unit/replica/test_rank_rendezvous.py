@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import OrchestratorConfig, RunConfig
-from elastic_train.replica.incarnation_spec import Incarnation
+from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.trainer_actor import set_torchrun_env
 
 PROGRAM = """

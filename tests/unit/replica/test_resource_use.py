@@ -12,7 +12,7 @@ from elastic_train.clock import ManualClock
 from elastic_train.events import FIELD_CHECKS
 from elastic_train.replica import resource_use
 from elastic_train.replica.resource_use import EVERY_S, ResourceMeter
-from elastic_train.run_records import ResourceUse
+from elastic_train.run_state.records import ResourceUse
 
 
 @pytest.fixture(autouse=True)

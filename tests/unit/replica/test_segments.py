@@ -9,9 +9,9 @@ import psutil
 import pytest
 
 from elastic_train.events import read_all
-from elastic_train.line_file import LineFile
-from elastic_train.replica.incarnation_spec import SegmentPaths
+from elastic_train.replica.incarnation import SegmentPaths
 from elastic_train.replica.segments import Offsets, Segment, SegmentEvents, keep_segments
+from elastic_train.storage.line_file import LineFile
 from tests.support.disks import disk_or_skip
 from tests.support.waiting import wait_until
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from elastic_train.replica import procs as module
-from elastic_train.replica.procs import Procs, Standby, StandbyState, take_furthest
+from elastic_train.replica.startup import procs as module
+from elastic_train.replica.startup.procs import Procs, Standby, StandbyState, take_furthest
 
 LONG_S = 3600.0
 """Nothing in these tests takes so long."""

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from elastic_train.events import Record
-from elastic_train.line_file import encode_line
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish
+from elastic_train.storage.line_file import encode_line
 from scripts.benchmarks.goodput import goodput, goodput_of_whole_intervals
 from scripts.faults.lives import full_restarts, missing_from_storage, whole_log
 from scripts.faults.run_storage import run_storage, why_no_stalls

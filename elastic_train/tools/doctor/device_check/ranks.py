@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from elastic_train.atomic_file import write_atomically
 from elastic_train.machine_limits import usable_cores
 from elastic_train.replica.health.error_text import one_line
+from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, DeviceTrial, Figures, exit_text
 
 if TYPE_CHECKING:

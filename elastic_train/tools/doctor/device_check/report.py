@@ -15,10 +15,10 @@ from typing import Any
 from packaging.utils import canonicalize_name
 
 from elastic_train import __version__
-from elastic_train.atomic_file import write_atomically
-from elastic_train.line_file import to_json_value
 from elastic_train.machine_limits import usable_cores, usable_memory
-from elastic_train.store_path import without_secrets
+from elastic_train.storage.atomic_file import write_atomically
+from elastic_train.storage.line_file import to_json_value
+from elastic_train.storage.store_path import without_secrets
 from elastic_train.tools.doctor import versions
 from elastic_train.tools.doctor.device_check.trial import Figures
 from elastic_train.tools.doctor.probe import Probe

@@ -11,15 +11,15 @@ from typing import Literal
 from elastic_train.config import RunConfig, to_toml
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.config.keys import changed, setting_text
-from elastic_train.config.model_schema import shape_of
+from elastic_train.config.model.schema import shape_of
 from elastic_train.events import Record
 from elastic_train.machine_limits import usable_memory
 from elastic_train.observe.messages import size
 from elastic_train.orchestrator.control_socket import send_request
 from elastic_train.orchestrator.visible_devices import Accelerators
 from elastic_train.replica.health.error_text import last_words
-from elastic_train.run_log import RunLog
-from elastic_train.run_state import RunState
+from elastic_train.run_state.run_log import RunLog
+from elastic_train.run_state.state import RunState
 from elastic_train.tools.doctor.device_check.process_tree import ProcessTree
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, DeviceTrial, Figures, exit_text
 from elastic_train.tools.doctor.device_check.trial_configs import (

@@ -23,8 +23,8 @@ from elastic_train.config import (
     ValidationConfig,
 )
 from elastic_train.config.checks import check
-from elastic_train.config.flavors import EMBEDDED_VOCABULARY
-from elastic_train.config.model_schema import shape_of
+from elastic_train.config.model.flavors import EMBEDDED_VOCABULARY
+from elastic_train.config.model.schema import shape_of
 from elastic_train.tools.doctor.device_check.trial import CheckSkipped
 
 SURVIVAL_REPLICAS = 3

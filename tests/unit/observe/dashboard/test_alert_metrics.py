@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.events import Record
-from elastic_train.line_file import LineFile
+from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
 from tests.support.scraped_run import RESOURCES, live_run, scrape
 

@@ -16,7 +16,6 @@ from prometheus_client.parser import text_string_to_metric_families
 from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.event_types import CAUSES
-from elastic_train.line_file import LineFile
 from elastic_train.observe.dashboard import app as app_module
 from elastic_train.observe.dashboard.access import FILE, Access
 from elastic_train.observe.dashboard.app import make_app
@@ -24,7 +23,8 @@ from elastic_train.observe.dashboard.page_state import COMMIT_COLUMNS, PageState
 from elastic_train.observe.history import RunHistory
 from elastic_train.observe.logged_steps import FIGURES
 from elastic_train.observe.status import as_dict, read_run_state
-from elastic_train.timeline import BUCKETS
+from elastic_train.run_state.timeline import BUCKETS
+from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
 from tests.support.walkthrough import START
 

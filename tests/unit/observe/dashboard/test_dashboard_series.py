@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.observe.dashboard.series import Lanes, Series
-from elastic_train.timeline import BUCKETS, Stretch
+from elastic_train.run_state.timeline import BUCKETS, Stretch
 
 POINTS = st.lists(st.tuples(st.floats(0, 1e5), st.integers(-9999, 9999)), min_size=1, max_size=200)
 

@@ -12,12 +12,12 @@ from matplotlib.image import imread
 from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import Record
-from elastic_train.line_file import LineFile
 from elastic_train.observe.palette import INKS
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.page import Written, as_dict, report, write
 from elastic_train.observe.report.reported_run import Run, with_distinct_labels
 from elastic_train.observe.report.style import render_picture
+from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
 from tests.support.walkthrough import START
 

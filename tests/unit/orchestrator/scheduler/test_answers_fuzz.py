@@ -13,15 +13,16 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from elastic_train.config.kubernetes_schema import KubernetesConfig
-from elastic_train.config.skypilot_schema import SkypilotConfig
+from elastic_train.config.scheduler.kubernetes_schema import KubernetesConfig
+from elastic_train.config.scheduler.skypilot_schema import SkypilotConfig
 from elastic_train.orchestrator.certificates import Authority, HostKey
-from elastic_train.orchestrator.scheduler import kubernetes_api, slurm_commands
 from elastic_train.orchestrator.scheduler.controller_link import LINE_BYTES, as_word, whole_lines
-from elastic_train.orchestrator.scheduler.kubernetes import KubernetesQueue
-from elastic_train.orchestrator.scheduler.kubernetes_objects import PARTS_LABEL
+from elastic_train.orchestrator.scheduler.kubernetes import api as kubernetes_api
+from elastic_train.orchestrator.scheduler.kubernetes.objects import PARTS_LABEL
+from elastic_train.orchestrator.scheduler.kubernetes.queue import KubernetesQueue
 from elastic_train.orchestrator.scheduler.queue import JobLook, JobRefused, QueueUnreachable
-from elastic_train.orchestrator.scheduler.skypilot import SkypilotQueue
+from elastic_train.orchestrator.scheduler.skypilot.queue import SkypilotQueue
+from elastic_train.orchestrator.scheduler.slurm import commands
 from elastic_train.orchestrator.scheduler.worker_link import WorkerLink, WorkerRendezvous
 from tests.support.mutations import DEEP, damaged, fuzz, json_like
 
@@ -57,7 +58,7 @@ SHOWN = [
 @example(b"JobId=3 JobState=RUNNING NodeList=n[1\0]")
 def test_scontrols_output_is_a_status_or_no_answer(output: bytes) -> None:
     with printing(output), contextlib.suppress(QueueUnreachable):
-        if shown := slurm_commands.show_job("3"):
+        if shown := commands.show_job("3"):
             # It becomes an argument of scontrol.
             assert "\0" not in shown.nodes
             assert not shown.nodes.startswith("-")
@@ -73,12 +74,12 @@ def test_scontrols_output_is_a_status_or_no_answer(output: bytes) -> None:
 def test_the_output_of_slurms_other_commands_is_a_value_or_an_error(stdout: bytes, code: int, stderr: bytes) -> None:
     with printing(stdout, code, stderr):
         with contextlib.suppress(QueueUnreachable, JobRefused):
-            assert set(slurm_commands.sbatch("", {})) <= set("0123456789")
-        for call in (slurm_commands.draining, slurm_commands.is_preempted, slurm_commands.scancel):
+            assert set(commands.sbatch("", {})) <= set("0123456789")
+        for call in (commands.draining, commands.is_preempted, commands.scancel):
             with contextlib.suppress(QueueUnreachable, JobRefused):
                 call("3")
         with contextlib.suppress(QueueUnreachable):
-            assert all(slurm_commands.names("n[1-2]"))
+            assert all(commands.names("n[1-2]"))
 
 
 # SkyPilot

@@ -1,9 +1,9 @@
 import shlex
 from pathlib import Path
 
-from elastic_train.config.slurm_schema import SlurmConfig
+from elastic_train.config.scheduler.slurm_schema import SlurmConfig
 from elastic_train.orchestrator.scheduler.queue import JobRequest
-from elastic_train.orchestrator.scheduler.slurm import controller_script, hosts_script
+from elastic_train.orchestrator.scheduler.slurm.queue import controller_script, hosts_script
 
 SECRET = "d41d8cd98f00b204"
 COMMAND = ("/opt/env/bin/python", "-m", "worker", "--folder", "/data/a b")

@@ -3,7 +3,7 @@
 import pytest
 
 from elastic_train.orchestrator.scheduler.queue import JobPhase, QueueUnreachable
-from elastic_train.orchestrator.scheduler.slurm_jobs import ShownJob, read_job
+from elastic_train.orchestrator.scheduler.slurm.commands import ShownJob, read_job
 
 PENDING, RUNNING, ENDED = JobPhase.PENDING, JobPhase.RUNNING, JobPhase.ENDED
 

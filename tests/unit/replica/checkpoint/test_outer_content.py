@@ -10,7 +10,7 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 
 from elastic_train.diloco.outer_state import flatten, split
 from elastic_train.replica.checkpoint.content import OuterContent, by_parameter, into_flat, like_parameters
-from elastic_train.replica.engines import _fill
+from elastic_train.replica.engines.factory import _fill
 
 
 class Model(nn.Module):

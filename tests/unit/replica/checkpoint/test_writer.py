@@ -38,7 +38,7 @@ from elastic_train.replica.checkpoint.writer import CheckpointWriter, NotWritten
 from elastic_train.replica.titan.optimizers import InnerOptimizers
 from elastic_train.replica.titan.steps import lr_step
 from elastic_train.replica.trainer import ElasticTrainer
-from tests.support.groups import group_of_one
+from tests.support.replica_groups import group_of_one
 from tests.support.waiting import wait_until
 
 SHARDS = 3

@@ -15,8 +15,8 @@ from elastic_train.replica.health import failure_detector as module
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.failure_detector import FailureDetector
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
-from elastic_train.replica.incarnation_spec import Incarnation, heartbeat_path
-from elastic_train.run_state import RunState
+from elastic_train.replica.incarnation import Incarnation, heartbeat_path
+from elastic_train.run_state.state import RunState
 
 TIMEOUT_S = 60.0
 

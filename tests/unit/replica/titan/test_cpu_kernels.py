@@ -9,7 +9,7 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 import pytest
 import torch
 
-from elastic_train.config.flavors import FLAVORS
+from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.replica.titan.families import family_spec
 from elastic_train.replica.titan.models import model_spec
 

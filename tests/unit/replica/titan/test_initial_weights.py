@@ -30,8 +30,8 @@ from elastic_train.config import (
     RunConfig,
     TrainingConfig,
 )
-from elastic_train.config.flavors import FLAVORS
-from elastic_train.config.model_layouts import unsupported_layout
+from elastic_train.config.model.checks import unsupported_layout
+from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.replica.titan.models import Normal, draw_by_position, model_spec, normal_part
 from elastic_train.replica.titan.translate import translate
 

@@ -13,7 +13,7 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
 
 from elastic_train.config import LRSchedulerConfig, OptimizerConfig, RunConfig, TrainingConfig
-from elastic_train.config.model_schema import ModelConfig
+from elastic_train.config.model.schema import ModelConfig
 from elastic_train.replica.titan.steps import lr_step, set_lr_step
 from elastic_train.replica.titan.translate import translate
 

@@ -11,7 +11,7 @@ from torchtitan.models import deepseek_v3, gpt_oss, llama3, qwen3
 from transformers import Qwen3Config
 from transformers.models.qwen3.modeling_qwen3 import Qwen3RotaryEmbedding
 
-from elastic_train.config.flavors import FLAVORS, Shape
+from elastic_train.config.model.flavors import FLAVORS, Shape
 from elastic_train.device import Device
 from elastic_train.replica.titan.families import family_spec
 from elastic_train.replica.titan.models import draw_by_position, model_spec

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from elastic_train.config import OptimizerConfig, OrchestratorConfig, RunConfig, TrainingConfig
-from elastic_train.config.flavors import FLAVORS
-from elastic_train.config.model_schema import ModelConfig
+from elastic_train.config.model.flavors import FLAVORS
+from elastic_train.config.model.schema import ModelConfig
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.titan.optimizers import InnerOptimizers

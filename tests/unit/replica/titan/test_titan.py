@@ -32,7 +32,7 @@ from elastic_train.config import (
     ValidationConfig,
 )
 from elastic_train.config.key_conditions import NEVER, TABLE, UNSUPPORTED
-from elastic_train.data.corpus import ensure_corpus
+from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.device import Device
 from elastic_train.replica.titan.translate import translate
 

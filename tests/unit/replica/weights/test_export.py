@@ -18,11 +18,11 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from elastic_train.cli.model_commands import write_weights
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
-from elastic_train.config.flavors import FLAVORS
-from elastic_train.config.hf_config import config_of, keys_of
-from elastic_train.config.model_schema import ModelConfig, shape_of
-from elastic_train.data.corpus import BOS, ensure_corpus
-from elastic_train.data.tokenizer import copy_tokenizer
+from elastic_train.config.model.flavors import FLAVORS
+from elastic_train.config.model.hf_config import config_of, keys_of
+from elastic_train.config.model.schema import ModelConfig, shape_of
+from elastic_train.data.host_cache.corpus import BOS, ensure_corpus
+from elastic_train.data.tokenization.tokenizer import copy_tokenizer
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from elastic_train.config import CheckpointConfig, EnvironmentProblem, RunConfig
-from elastic_train.config.flavors import FLAVORS
-from elastic_train.config.hf_config import config_of
-from elastic_train.config.model_schema import ModelConfig
+from elastic_train.config.model.flavors import FLAVORS
+from elastic_train.config.model.hf_config import config_of
+from elastic_train.config.model.schema import ModelConfig
 from elastic_train.replica.weights.initial import IncompatibleWeights, check_folder, find_initial_weights
 
 LLAMAS = FLAVORS["llama3"]

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from elastic_train.cli import cli
 from elastic_train.config import RunConfig, load_config, to_toml
 from elastic_train.config.derived import tokens_of_step
-from elastic_train.config.model_schema import shape_of
+from elastic_train.config.model.schema import shape_of
 from elastic_train.tools.doctor.device_check import runs, stages
 from elastic_train.tools.doctor.device_check.report import HIDDEN, DeviceReport, is_replaceable
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import RunConfig
-from elastic_train.data.cache import CACHE_VARIABLE
+from elastic_train.data.host_cache.folder import CACHE_VARIABLE
 from elastic_train.tools.doctor.diagnosis import checks_of
 from elastic_train.tools.doctor.finding import Finding, Level
 

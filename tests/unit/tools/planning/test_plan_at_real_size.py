@@ -3,9 +3,9 @@
 import pytest
 
 from elastic_train.config import load_config
-from elastic_train.config.flavors import FLAVORS
-from elastic_train.config.model_schema import shape_of
-from elastic_train.config.parameter_count import total
+from elastic_train.config.model.flavors import FLAVORS
+from elastic_train.config.model.parameter_count import total
+from elastic_train.config.model.schema import shape_of
 from scripts.testbed.launched_run import ROOT
 from tests.support.fake_step import counted_bytes, peak_of_a_step
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from elastic_train.config import ActivationCheckpointConfig, ModelConfig, OrchestratorConfig, RunConfig, TrainingConfig
-from elastic_train.config.flavors import FLAVORS
+from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.tools.planning.memory import activations_per_token, memory_of, share_of
 
 TOKENS = 1024

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from elastic_train.config import ModelConfig, OrchestratorConfig, ParallelismConfig, RunConfig
-from elastic_train.config.flavors import FLAVORS, FOR_ANY_TOKENIZER, Flavor
-from elastic_train.config.parameter_count import Weight, active, layer, total
+from elastic_train.config.model.flavors import FLAVORS, FOR_ANY_TOKENIZER, Flavor
+from elastic_train.config.model.parameter_count import Weight, active, layer, total
 from elastic_train.tools.planning.memory import share_of
 
 LLAMA_8B = FLAVORS["llama3"]["8B"]

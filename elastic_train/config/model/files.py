@@ -1,0 +1,159 @@
+"""Settles the keys of [model] that follow from files: sizes from the initial weights, vocabulary from the tokenizer.
+
+Files that are missing or unreadable settle nothing. They may be on other hosts, and the checks at the start of a run
+name what is wrong with them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+
+from elastic_train.config.keys import Problem, setting_text
+from elastic_train.config.model.flavors import EMBEDDED_VOCABULARY, FLAVORS, FOR_ANY_TOKENIZER
+from elastic_train.config.model.hf_config import keys_of
+from elastic_train.config.model.schema import ModelConfig, has_own_sizes, shape_of
+from elastic_train.config.schema import RunConfig
+
+_MULTIPLE = 128
+"""Of a vocabulary: matrix kernels and tensor parallelism want round sizes."""
+_MAX_BYTES = 256 << 20
+_VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt")
+_SPECIAL = ("bos_token", "eos_token", "pad_token", "unk_token", "sep_token", "cls_token", "mask_token")
+_UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError)
+_VOCAB_SIZE = "model.vocab_size"
+
+
+@dataclass(frozen=True)
+class SettledModel:
+    """New values by key, with notes and problems for the user."""
+
+    values: dict[str, Any] = field(default_factory=dict)
+    notes: tuple[str, ...] = ()
+    problems: tuple[Problem, ...] = ()
+
+
+def sizes_from_weights(config: RunConfig, chosen: Collection[str]) -> SettledModel:
+    """Return the keys that describe the initial weights, unless a flavor is among the ``chosen`` keys."""
+    if "model.flavor" in chosen or (file := _weights_config(config)) is None:
+        return SettledModel()
+    try:
+        content = _json(file)
+    except _UNREADABLE:
+        return SettledModel()
+    blamed = ("checkpoint.initial_load_in_hf",)
+    try:
+        found = _as_flavor(keys_of(content))
+    except ValidationError as error:
+        wrong = error.errors()[0]
+        text = f"model.{wrong['loc'][0]} would be {wrong['input']} by {file}: use the model's own config.json"
+        return SettledModel(problems=(Problem(blamed, text),))
+    except ValueError as error:
+        return SettledModel(problems=(Problem(blamed, f"{file}: {error}"),))
+    if "model.name" in chosen and config.model.name != found["name"]:
+        text = f"{setting_text(config, 'model.name')}, but {file} is of {found['name']}: leave model.name out"
+        return SettledModel(problems=(Problem(("model.name",), text),))
+    values = {f"model.{key}": value for key, value in found.items() if f"model.{key}" not in chosen}
+    shape = shape_of(ModelConfig(**found))
+    return SettledModel(values, (f"the model is that of {file}: {shape.family}, {shape.summary}",))
+
+
+def vocabulary_from_tokenizer(config: RunConfig) -> SettledModel:
+    """Return model.vocab_size if it follows from the tokenizer. The config's flavor must be of its family."""
+    model = config.model
+    room, tokens = shape_of(model).vocabulary, tokenizer_size(model.hf_assets_path)
+    follows = has_own_sizes(model) or model.flavor in FOR_ANY_TOKENIZER
+    if tokens is None:
+        note = f"{_VOCAB_SIZE} is taken as {room}, since no tokenizer can be read here: set it if that is wrong"
+        return SettledModel(notes=(note,) if follows and model.vocab_size is None else ())
+    if model.vocab_size is not None:
+        text = f"{_VOCAB_SIZE} = {room} is too small for the tokenizer's {tokens} tokens: raise it, or leave it out"
+        return SettledModel(problems=(Problem((_VOCAB_SIZE, "model.hf_assets_path"), text),) * (tokens > room))
+    if tokens <= room and not follows:
+        return SettledModel()
+    rows = _rows_of_weights(config)
+    size = rows if rows >= tokens else -(-tokens // _MULTIPLE) * _MULTIPLE
+    note = f"{_VOCAB_SIZE} = {size}, and not {room} as in {model.flavor}: the tokenizer has {tokens} tokens"
+    return SettledModel({_VOCAB_SIZE: size}, () if follows else (note,))
+
+
+def tokenizer_size(hf_assets_path: str) -> int | None:
+    """Return how many embeddings a tokenizer needs; None if it cannot be read. Empty: the embedded one."""
+    if not hf_assets_path:
+        return EMBEDDED_VOCABULARY
+    folder = Path(os.path.expanduser(hf_assets_path))
+    file = next((folder / name for name in _VOCABULARIES if os.path.isfile(folder / name)), None)
+    if file is None:
+        return None
+    try:
+        status = file.stat()
+        ids = _token_ids(file.absolute(), status.st_mtime_ns, status.st_size)
+        settings = _json(folder / "tokenizer_config.json")
+        named = _json(folder / "special_tokens_map.json")
+        added = [
+            *settings.get("added_tokens_decoder", {}).values(),
+            *(settings.get(key) for key in _SPECIAL),
+            *(named.get(key) for key in ("bos_token", "eos_token") if key not in settings),
+        ]
+        # Loading adds the special tokens that the vocabulary lacks, and ids may have gaps.
+        contents = {token["content"] if isinstance(token, dict) else token for token in added if token}
+        return max(len(ids) + sum(token not in ids for token in contents), max(ids.values()) + 1)
+    except _UNREADABLE:
+        return None
+
+
+@lru_cache(maxsize=1)
+def _token_ids(file: Path, mtime_ns: int, size: int) -> dict[str, int]:
+    """Cached by the file's time and size, since a sweep loads many configs."""
+    if file.suffix == ".txt":
+        return {line.strip(): number for number, line in enumerate(_text(file).split("\n")) if line.strip()}
+    content = _json(file)
+    if file.name == "tokenizer.json":
+        vocabulary = content["model"]["vocab"]
+        if isinstance(vocabulary, list):
+            vocabulary = {entry[0]: number for number, entry in enumerate(vocabulary)}
+        content = vocabulary | {token["content"]: token["id"] for token in content.get("added_tokens") or ()}
+    return {token: int(number) for token, number in content.items()}
+
+
+def _as_flavor(keys: dict[str, Any]) -> dict[str, Any]:
+    """Return the keys, or the name of a flavor that has just these sizes."""
+    model = ModelConfig(**keys)
+    shape = shape_of(model)
+    for name, flavor in FLAVORS[model.name].items():
+        if flavor == shape and name not in FOR_ANY_TOKENIZER:
+            return {"name": model.name, "flavor": name}
+    return {"flavor": model.flavor, **keys}
+
+
+def _rows_of_weights(config: RunConfig) -> int:
+    """Return the vocabulary of the initial weights, which are often padded in another way; 0: unknown."""
+    file = _weights_config(config)
+    try:
+        return int(_json(file)["vocab_size"]) if file else 0
+    except (*_UNREADABLE, OverflowError):
+        return 0
+
+
+def _weights_config(config: RunConfig) -> Path | None:
+    folder = config.checkpoint.initial_load_path or config.model.hf_assets_path
+    file = Path(os.path.expanduser(folder), "config.json")
+    return file if config.checkpoint.initial_load_in_hf and folder and os.path.isfile(file) else None
+
+
+def _json(file: Path) -> dict[str, Any]:
+    return dict(json.loads(_text(file))) if file.is_file() else {}
+
+
+def _text(file: Path) -> str:
+    if file.stat().st_size > _MAX_BYTES:
+        raise ValueError(f"{file} is too large")
+    content = file.read_bytes()
+    return content.decode(json.detect_encoding(content))

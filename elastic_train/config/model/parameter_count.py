@@ -1,0 +1,131 @@
+"""The parameters of a model, counted from its shape without building it.
+
+Shapes follow ``torchtitan.models``, with one fused projection to queries, keys and values.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import prod
+
+from elastic_train.config.model.flavors import Shape
+
+
+@dataclass(frozen=True, kw_only=True)
+class Weight:
+    """One parameter."""
+
+    shape: tuple[int, ...]
+    split: int | None = 0
+    """The dimension that tensor parallelism divides; None: every rank of it has the whole."""
+    is_routed: bool = False
+    """Its first dimension counts experts."""
+
+    @property
+    def is_matrix(self) -> bool:
+        """Whether it is a matrix, or one for each expert."""
+        return len(self.shape) - self.is_routed == 2
+
+    @property
+    def numel(self) -> int:
+        return prod(self.shape)
+
+    def gathered(self, tensor_parallel: int) -> int:
+        """Return the elements on one rank while FSDP has the parameter gathered."""
+        return self.numel if self.split is None else self.numel // tensor_parallel
+
+    def shard(self, tensor_parallel: int, shards: int) -> int:
+        """Return the elements of the largest shard."""
+        rows, rest = self.shape[0], prod(self.shape[1:])
+        if self.split == 0:
+            rows //= tensor_parallel
+        elif self.split is not None:
+            rest //= tensor_parallel
+        if self.is_routed and shards > rows:
+            # With more ranks than experts, FSDP splits each expert.
+            return rows * -(-rest // shards)
+        return -(-rows // shards) * rest
+
+
+def layer(shape: Shape, number: int = 0) -> list[Weight]:
+    """The parameters of one layer, counted from 0."""
+    attention = _latent_attention(shape) if shape.family == "deepseek_v3" else _attention(shape)
+    feed_forward = _experts(shape) if shape.has_experts(number) else _feed_forward(shape.dim, shape.hidden)
+    return [*attention, *feed_forward, _whole(shape.dim), _whole(shape.dim)]
+
+
+def _whole(*shape: int) -> Weight:
+    return Weight(shape=shape, split=None)
+
+
+def _attention(shape: Shape) -> list[Weight]:
+    queries = shape.heads * shape.head_dim
+    fused = queries + 2 * shape.kv_dim
+    weights = [Weight(shape=(fused, shape.dim)), Weight(shape=(shape.dim, queries), split=1)]
+    if shape.family == "qwen3":
+        # The norms of queries and keys.
+        weights += [_whole(shape.head_dim)] * 2
+    if shape.family == "gpt_oss":
+        # The biases of both projections, and each head's sink.
+        weights += [Weight(shape=(fused,)), _whole(shape.dim), Weight(shape=(shape.heads,))]
+    return weights
+
+
+def _latent_attention(shape: Shape) -> list[Weight]:
+    q_rank, kv_rank = shape.q_lora_rank, shape.kv_lora_rank
+    return [
+        *([_whole(q_rank, shape.dim), _whole(q_rank)] if q_rank else []),
+        Weight(shape=(shape.heads * (shape.head_dim + shape.rope_head_dim), q_rank or shape.dim)),
+        _whole(kv_rank + shape.rope_head_dim, shape.dim),
+        _whole(kv_rank),
+        Weight(shape=(shape.heads * (shape.head_dim + shape.v_head_dim), kv_rank)),
+        Weight(shape=(shape.dim, shape.heads * shape.v_head_dim), split=1),
+    ]
+
+
+def _feed_forward(dim: int, hidden: int) -> list[Weight]:
+    return [Weight(shape=(hidden, dim)), Weight(shape=(dim, hidden), split=1), Weight(shape=(hidden, dim))]
+
+
+def _experts(shape: Shape) -> list[Weight]:
+    count, dim, hidden = shape.experts, shape.dim, shape.expert_hidden
+
+    def routed(*sizes: int, split: int | None) -> Weight:
+        return Weight(shape=(count, *sizes), split=split, is_routed=True)
+
+    router, down = _whole(count, dim), routed(dim, hidden, split=2)
+    if shape.family == "gpt_oss":
+        biases = [_whole(count), routed(2 * hidden, split=1), routed(dim, split=None)]
+        return [router, routed(2 * hidden, dim, split=1), down, *biases]
+    shared = _feed_forward(dim, hidden * shape.shared_experts) if shape.shared_experts else []
+    return [router, routed(hidden, dim, split=1), routed(hidden, dim, split=1), down, *shared]
+
+
+def embedding(shape: Shape) -> list[Weight]:
+    return [Weight(shape=(shape.vocabulary, shape.dim))]
+
+
+def head(shape: Shape) -> list[Weight]:
+    """Return the final norm, and the output layer unless it is tied to the embedding."""
+    norm = Weight(shape=(shape.dim,), split=None)
+    return [norm] if shape.is_tied else [norm, *embedding(shape)]
+
+
+def total(shape: Shape) -> int:
+    """Parameters of the whole model."""
+    return sum(weight.numel for unit in units_of(shape).values() for weight in unit)
+
+
+def active(shape: Shape) -> int:
+    """Parameters that one token passes: of the routed experts, only its own."""
+    return sum(
+        weight.numel * shape.top_k // shape.experts if weight.is_routed else weight.numel
+        for unit in units_of(shape).values()
+        for weight in unit
+    )
+
+
+def units_of(shape: Shape) -> dict[str, list[Weight]]:
+    """Return the FSDP units by module. The last norm is counted with the output layer."""
+    layers = {f"layers.{number}": layer(shape, number) for number in range(shape.layers)}
+    return {"tok_embeddings": embedding(shape), **layers, "lm_head": head(shape)}

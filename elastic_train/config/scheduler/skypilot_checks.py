@@ -1,0 +1,89 @@
+"""Checks of [scheduler.skypilot]."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from elastic_train.config.keys import Problem, setting_text
+from elastic_train.config.scheduler.skypilot_schema import mount_of
+from elastic_train.config.schema import RunConfig
+
+_SKYPILOT = "scheduler.skypilot"
+_AT_LEAST = r"[0-9]+(?:\.[0-9]+)?\+?"
+_ACCELERATORS = re.compile(r"[A-Za-z0-9._-]+(?::(?P<number>[0-9]+(?:\.[0-9]+)?))?")
+_URL = r"[a-z0-9]+://.+"
+_MOUNTS = {
+    "file_mounts": (rf"~?/.*|{_URL}", '"~/data=/home/me/data" or "/data=s3://bucket/data"'),
+    "buckets": (_URL, '"/shared=s3://bucket"'),
+    "volumes": (r"[A-Za-z0-9._-]+", '"/shared=name"'),
+}
+"""For each key, the pattern of a source and an example."""
+
+
+def skypilot(config: RunConfig) -> Iterator[Problem]:
+    """Yield the problems of [scheduler.skypilot]. SkyPilot itself checks later what each cloud offers."""
+    settings = config.scheduler.skypilot
+    for name, value in (("cpus", settings.cpus), ("memory", settings.memory)):
+        if value and not re.fullmatch(_AT_LEAST, value):
+            key = f"{_SKYPILOT}.{name}"
+            yield Problem((key,), f'{setting_text(config, key)} is not an amount: write "16", or "16+" for at least 16')
+    if settings.accelerators and not _ACCELERATORS.fullmatch(settings.accelerators):
+        key = f"{_SKYPILOT}.accelerators"
+        yield Problem((key,), f'{setting_text(config, key)} is not understood: write name:number, as "H100:8"')
+    if settings.image_id and not config.scheduler.python:
+        yield Problem(
+            ("scheduler.python", f"{_SKYPILOT}.image_id"),
+            f"{setting_text(config, f'{_SKYPILOT}.image_id')} needs scheduler.python, the interpreter in that image",
+        )
+    if config.scheduler.python.startswith(("~", "$")):
+        yield Problem(
+            ("scheduler.python", "scheduler.kind"),
+            f"{setting_text(config, 'scheduler.python')} is not expanded on the machines: write an absolute path, as "
+            '"/var/tmp/venv/bin/python"',
+        )
+    yield from _fallbacks(config)
+    yield from _mounts(config)
+
+
+def _fallbacks(config: RunConfig) -> Iterator[Problem]:
+    settings = config.scheduler.skypilot
+    for name, first, others in (
+        ("infra", settings.infra, settings.fallback_infra),
+        ("accelerators", settings.accelerators, settings.fallback_accelerators),
+    ):
+        key = f"{_SKYPILOT}.fallback_{name}"
+        if others and not first:
+            said = f"{setting_text(config, key)} needs a first choice: set {_SKYPILOT}.{name}"
+            yield Problem((key, f"{_SKYPILOT}.{name}"), said)
+        if not all(other.strip() for other in others):
+            yield Problem((key,), f"{setting_text(config, key)} has an empty entry: remove it")
+    key, wanted = f"{_SKYPILOT}.fallback_accelerators", _number(settings.accelerators)
+    for other in filter(str.strip, settings.fallback_accelerators):
+        if (number := _number(other)) is None:
+            yield Problem((key,), f'{key} has {other!r}, which is not understood: write name:number, as "H100:8"')
+        elif wanted not in (None, number):
+            said = f"{key} has {other!r}, but each machine needs {wanted:g}, as in {_SKYPILOT}.accelerators"
+            yield Problem((key, f"{_SKYPILOT}.accelerators"), said)
+    if settings.fallback_accelerators and settings.instance_type:
+        fixed = f"{_SKYPILOT}.instance_type"
+        yield Problem((key, fixed), f"{setting_text(config, fixed)} fixes the accelerators: remove it, or {key}")
+
+
+def _number(accelerators: str) -> float | None:
+    found = _ACCELERATORS.fullmatch(accelerators)
+    return float(found["number"] or 1) if found else None
+
+
+def _mounts(config: RunConfig) -> Iterator[Problem]:
+    taken = set()
+    for name, (pattern, example) in _MOUNTS.items():
+        key = f"{_SKYPILOT}.{name}"
+        for entry in getattr(config.scheduler.skypilot, name):
+            place, source = mount_of(entry)
+            if not (place.startswith(("/", "~/")) and re.fullmatch(pattern, source)):
+                said = f"{key} has {entry!r}: write PLACE=SOURCE, as {example}; paths start with / or ~/"
+                yield Problem((key,), said)
+            elif place in taken:
+                yield Problem((key,), f"{key} has {entry!r}, but {place!r} has a source already: choose another place")
+            taken.add(place)

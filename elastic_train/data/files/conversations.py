@@ -1,0 +1,175 @@
+"""Recognizes conversations, and writes each as one JSON text that is the same whatever format it came from.
+
+A hash of that text decides what is held out, so the form must not change.
+
+Finds out whether a column of JSON, CSV, Parquet or Arrow files holds conversations, and reads them.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Any
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.data.files.formats import TABLES
+from elastic_train.data.files.text_readers import Cell, Record, json_cells, read_csv
+from elastic_train.data.selection import TEXT_COLUMN, Selection
+from elastic_train.storage.store_path import Location
+
+_ROWS = 256
+"""Of a table, at a time."""
+_PEEKED_RECORDS = 16
+_NOTHING: tuple[object, ...] = (None, "", [], "[]")
+
+
+def holds_conversations(paths: Sequence[Location], kind: str, selection: Selection) -> bool | None:
+    """Return whether the first value of the selected column is a conversation; None if the column cannot be read."""
+    try:
+        for path in paths:
+            for _, _, value in islice(_cells(path, kind, selection), _PEEKED_RECORDS):
+                if value not in _NOTHING:
+                    # A string in the column "text" is a text, whatever it quotes.
+                    is_text = selection.column == TEXT_COLUMN and isinstance(value, str)
+                    return not is_text and is_conversation(value, selection.column)
+    except (EnvironmentProblem, OSError):
+        # The check of the first records reports the cause.
+        return None
+    return False
+
+
+def read_conversations(path: Location, kind: str, selection: Selection) -> Iterator[Record]:
+    """Yield the conversations of a file in their stored form. Raises as ``conversations_in`` does."""
+    return conversations_in(path, _cells(path, kind, selection))
+
+
+def conversations_in(path: Location, cells: Iterable[Cell]) -> Iterator[Record]:
+    """Yield the conversations in some records of a file. Records without messages are skipped.
+
+    Raises:
+        EnvironmentProblem: a record holds something else; the message names it.
+    """
+    for unit, number, value in cells:
+        if value not in _NOTHING:
+            try:
+                yield number, conversation_text(value)
+            except ValueError as error:
+                raise EnvironmentProblem(f"{path}, {unit} {number}: {error}") from error
+
+
+def _cells(path: Location, kind: str, selection: Selection) -> Iterator[Cell]:
+    if kind in TABLES:
+        # The import takes a quarter of a second, so do it only for tables.
+        from elastic_train.data.files.table_readers import table_values
+
+        values = table_values(path, kind, selection, _ROWS)
+        return (("record", number, value) for number, value in enumerate(values, start=1))
+    if kind == "csv":
+        return (("line", number, text) for number, text in read_csv(path, selection))
+    return json_cells(path, selection)
+
+
+CHAT_COLUMN = "messages"
+
+_FORM = 'write a list of objects with "role" and "content"'
+ROLES = frozenset({"system", "developer", "user", "assistant", "tool"})
+_ROLES = {role: role for role in ROLES}
+_ROLES |= {"human": "user", "gpt": "assistant", "observation": "tool"}
+"""With ShareGPT's names. An answer under another spelling would silently not count in the loss."""
+_BEGINS = re.compile(r"""\s*\[\s*\{.*?["'](?:role|from)["']\s*:""", re.DOTALL)
+"""Also matches what Python prints for such a list, so that its refusal names the cause."""
+
+
+def is_conversation(value: Any, column: str) -> bool:
+    """Return whether the value of a column is meant as a conversation. It may still be a faulty one."""
+    if isinstance(value, str):
+        return _BEGINS.match(value) is not None
+    return isinstance(value, list) and (column == CHAT_COLUMN or any(isinstance(item, dict) for item in value))
+
+
+def conversation_text(value: Any) -> str:
+    """Return the stored form of a conversation: a list of messages, or the JSON of one.
+
+    A message begins with ``role`` and ``content``, which is a text. Its other fields follow by name. Within them the
+    order of keys stays, as chat templates print it. Fields that are null are dropped at any depth, because a table
+    gives each object the fields of all others.
+
+    Raises:
+        ValueError: it is no conversation; the message says why, and what to do.
+    """
+    try:
+        messages = _parsed(value) if isinstance(value, str) else value
+        if not isinstance(messages, list):
+            raise ValueError(f"the conversation is not a list but {_type_of(messages)}: {_FORM}")
+        if not messages:
+            raise ValueError("the conversation has no messages: remove it")
+        stored = [_message(message, f"message {number}") for number, message in enumerate(messages, start=1)]
+        return json.dumps(stored, ensure_ascii=False, separators=(",", ":"))
+    except RecursionError as error:
+        raise ValueError("the conversation is nested too deeply: remove it") from error
+
+
+def messages_of(stored: str) -> list[dict[str, Any]]:
+    """Return the messages in a result of ``conversation_text``."""
+    messages: list[dict[str, Any]] = json.loads(stored)
+    return messages
+
+
+def _parsed(text: str) -> Any:
+    try:
+        return json.loads(text)
+    except ValueError as error:
+        reason = getattr(error, "msg", "a number is too long")
+        raise ValueError(f"the conversation is a text, but not JSON ({reason}): write it with json.dumps") from error
+
+
+def _message(value: Any, name: str) -> dict[str, Any]:
+    # datasets stores messages with fields of varying types as JSON.
+    fields = _plain(_parsed(value) if isinstance(value, str) and value.startswith("{") else value)
+    if not isinstance(fields, dict):
+        raise ValueError(f"{name} is not an object but {_type_of(fields)}: {_FORM}")
+    if "role" not in fields and isinstance(fields.get("from"), str):
+        fields["role"] = fields.pop("from")
+        if "value" in fields:
+            fields["content"] = fields.pop("value")
+    role = fields.pop("role", None)
+    if not isinstance(role, str) or not role:
+        raise ValueError(f'{name} has no "role": give it one, such as "user" or "assistant"')
+    role = _ROLES.get(role.strip().lower(), role)
+    # A call of a tool needs no words, and most templates fail on a message without any content.
+    content = fields.pop("content", "" if fields.get("tool_calls") else None)
+    if content is None:
+        raise ValueError(f'{name} has no "content": put its text there')
+    return {"role": role, "content": _text(content, name), **dict(sorted(fields.items()))}
+
+
+def _text(content: Any, name: str) -> str:
+    """Return a content as one text. OpenAI's format may divide it into parts."""
+    if isinstance(content, str):
+        return content
+    if not isinstance(content, list):
+        raise ValueError(f'the "content" of {name} is not text but {_type_of(content)}: write it as a string')
+    texts = [part.get("text") if isinstance(part, dict) else part for part in content]
+    if not all(isinstance(text, str) for text in texts):
+        raise ValueError(f'the "content" of {name} has a part that is not text, such as an image: remove that part')
+    return "".join(map(str, texts))
+
+
+def _plain(value: Any) -> Any:
+    """Return a value in JSON's types, without fields that are null."""
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if isinstance(value, dict):
+        return {str(key): _plain(item) for key, item in value.items() if item is not None}
+    if isinstance(value, list):
+        # pyarrow returns a map as a list of pairs.
+        is_map = bool(value) and isinstance(value[0], tuple)
+        return _plain(dict(value)) if is_map else [_plain(item) for item in value]
+    # Tables also have bytes, dates and decimals.
+    return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
+
+
+def _type_of(value: Any) -> str:
+    return "null" if value is None else type(value).__name__

@@ -1,0 +1,451 @@
+"""Chooses the files to read from a folder's listing: one subset, one split and one format.
+
+The conventions are those of the Hugging Face hub. ``datasets`` has them too, but takes seconds to import and drops
+files without a word. Here every file that is left out has a reason.
+
+Tells from the names in a folder which split each file belongs to.
+
+"test", "dev" and "evaluation" are also topics, as in ``blood-test-results.txt``. So such a word in a longer name gives
+a split only if the name's form, or another file, shows that it is meant as one.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Any
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.data.files.folder_listing import DataFile, is_token_file, size_text
+from elastic_train.data.files.formats import COMPRESSED, SUFFIXES, FileKind, format_suffix, is_binary, kind_of
+from elastic_train.data.files.ranges import is_there, place_of
+from elastic_train.data.files.token_formats import SUFFIXES as TOKEN_SUFFIXES
+from elastic_train.data.files.token_formats import describe, is_companion
+from elastic_train.data.selection import VALIDATION, Selection, listed
+from elastic_train.storage.store_path import Location
+
+SPLITS = {
+    **dict.fromkeys(("train", "training"), "train"),
+    **dict.fromkeys(("validation", "valid", "val", "dev"), "validation"),
+    **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
+}
+"""The split that a word stands for."""
+
+_WORD = re.compile(r"[^-._/ \d()]+")
+_FILLERS = {"data", "dataset", "set", "split", "part", "shard", "chunk", "of"} | {
+    suffix[1:] for suffix in (*SUFFIXES, *COMPRESSED, *TOKEN_SUFFIXES)
+}
+"""Words that say nothing about the content."""
+_TOPICS = ("training", "testing", "evaluation")
+"""These also end many ordinary names."""
+_SHARD = re.compile(r"(.+)-\d{5}-of-\d{5}")
+_NO_SPLITS = (".py", ".md")
+"""In source code and manuals, even a folder "test" or "dev" is a topic."""
+
+_Frame = tuple[tuple[str, ...], tuple[str, ...]]
+"""The words before and after the one that names a split."""
+
+
+def splits_by_name(kinds: Mapping[str, FileKind | None]) -> dict[str, str]:
+    """Return the split of each file; empty if it has none.
+
+    Args:
+        kinds: how each file is read, by its path in the folder.
+    """
+    named = {name: found for name in kinds if format_suffix(name) not in _NO_SPLITS and (found := [*_found(name)])}
+    trained = [
+        (kinds[name], word, frame)
+        for name, found in named.items()
+        for word, frame in found
+        if kinds[name] and SPLITS[word] == "train"
+    ]
+    # training-guide.txt does not make a split of dev-guide.txt.
+    frames = {frame for kind, word, frame in trained if word == "train" or kind != "text" or not frame[1]}
+    is_divided = any(kind != "text" and (word == "train" or not any(frame)) for kind, word, frame in trained)
+
+    def is_meant(name: str, word: str, frame: _Frame) -> bool:
+        if frame in frames or _stands_alone(word, name) or _SHARD.match(os.path.basename(name)):
+            return True
+        # Records and tokens were prepared for training, so there the word more often names a split.
+        kind = kinds[name]
+        return kind is None or (kind != "text" and (is_divided or not (frame[1] or word in _TOPICS)))
+
+    splits = dict.fromkeys(kinds, "")
+    for name, found in named.items():
+        # A folder that is named just like a split decides. Otherwise the last such word in the path does.
+        words = [*(word for word, frame in found if is_meant(name, word, frame)), *name.lower().split("/")[:-1]]
+        splits[name] = next((SPLITS[word] for word in reversed(words) if word in SPLITS), "")
+    shards = {name: shard[1] for name in splits if (shard := _SHARD.match(os.path.basename(name)))}
+    if "train" in shards.values():
+        # Beside train-00000-of-00002, unsupervised-00000-of-00001 is a split too.
+        splits |= {name: split for name, split in shards.items() if not splits[name]}
+    return splits
+
+
+def _words(text: str) -> tuple[str, ...]:
+    return tuple(word for word in _WORD.findall(text.lower()) if word not in _FILLERS)
+
+
+def _found(name: str) -> Iterator[tuple[str, _Frame]]:
+    """Yield each word of a path that may name a split, with the other words of its folder's or file's name."""
+    for words in map(_words, name.split("/")):
+        yield from ((word, (words[:at], words[at + 1 :])) for at, word in enumerate(words) if word in SPLITS)
+
+
+def _stands_alone(word: str, name: str) -> bool:
+    """Return whether the word is a whole name or a part between dots, as in ``test_data/`` and ``wiki.test.raw``."""
+    return any(_words(part) == (word,) for part in re.split(r"[/.]", name))
+
+
+_ALL = "all"
+_HELD_OUT = ("validation", "test")
+_METADATA = re.compile(
+    r"(dataset_infos?|dataset_dict|state|meta|metadata|manifest|config|stats)\.(json|jsonl|csv)"
+    r"|cache-[0-9a-f]{16}.*\.arrow|licen[cs]e(\.md|\.txt)?"
+)
+_FIRST_SUFFIXES = (".txt", ".md", ".py", ".jsonl", ".json", ".parquet")
+_STRAY_SHARE = 0.1
+"""Files of other formats are left out up to this share of the bytes. Above it, the user must choose."""
+_EXAMPLES = 3
+_OTHER_FORMAT = "of another format"
+_SCRIPTS = (".py", ".md")
+"""The program that made token files, and its manual, often lie beside them."""
+_MEGATRON_INDEX = b"MMIDIDX"
+"""How such a file begins. LaTeX, Git and FAISS use its suffix too."""
+
+_Card = Mapping[str, Mapping[str, list[str]]]
+"""The file patterns of each split of each subset. The default subset also has the name ""."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ChosenFiles:
+    """The files of a folder that a run reads."""
+
+    kind: FileKind
+    files: tuple[DataFile, ...]
+    split: str
+    """Empty if the files are not of one split."""
+    left_out: str
+    """The other files, by reason; empty if there are none."""
+
+
+def choose_files(path: Location, name: str, files: Sequence[DataFile], selection: Selection) -> ChosenFiles:
+    """Choose among the files of the folder at ``path``, which the config calls ``name``.
+
+    Raises:
+        EnvironmentProblem: no file is left, the choice is ambiguous, or most of the data has an unknown format.
+    """
+    subject = f'{selection.key} "{name}"'
+    choice = _Choice(subject, files, selection)
+    if selection.as_first_release:
+        choice.keep(lambda file: os.path.splitext(file.name)[1].lower() in _FIRST_SUFFIXES, _OTHER_FORMAT)
+        return choice.result(choice.by_format(), "")
+    if not any(_may_be_document(file) and _matches(file.name, [selection.files or "*"]) for file in files):
+        # Otherwise the error would be that there are no documents.
+        _refuse_lone_indexes(path, files, subject, selection.files)
+    choice.by_pattern()
+    if choice.is_mostly_tokens(path):
+        _refuse_lone_indexes(path, files, subject, selection.files)
+        choice.as_tokens()
+    elif selection.files:
+        choice.with_named_text(path)
+    return choice.finish(path)
+
+
+def refuse_lone_index(index: Location, subject: str) -> None:
+    """Raise ``EnvironmentProblem`` if ``index`` describes a token file that is missing."""
+    name = _token_file_of(index.name)
+    if not name or is_there(tokens := index.parent / name) or not index.is_file():
+        return
+    if index.suffix == ".idx":
+        with index.open("rb") as file:
+            if file.read(len(_MEGATRON_INDEX)) != _MEGATRON_INDEX:
+                return
+    raise EnvironmentProblem(
+        f"{subject}: {tokens} is missing, and {index.name} only describes its tokens: download or copy it too"
+    )
+
+
+def _refuse_lone_indexes(path: Location, files: Sequence[DataFile], subject: str, pattern: str) -> None:
+    """An index is never named as left out, so the run would lack its tokens without a word."""
+    names = {file.name for file in files}
+    for file in files:
+        if (tokens := _token_file_of(file.name)) and tokens not in names and _matches(tokens, [pattern or "*"]):
+            refuse_lone_index(path / file.name, subject)
+
+
+def _token_file_of(name: str) -> str:
+    """Return the token file that an index or metadata of this name belongs to; empty for another name."""
+    stem, suffix = os.path.splitext(name)
+    if suffix == ".idx":
+        return f"{stem}.bin"
+    return stem if name.endswith((".ds.index", ".ds.metadata")) else ""
+
+
+class _Choice:
+    """Narrows a list of files step by step, and records why each file went."""
+
+    def __init__(self, subject: str, files: Sequence[DataFile], selection: Selection) -> None:
+        self.files = list(files)
+        self._subject = subject
+        self._selection = selection
+        self._reasons: defaultdict[str, list[DataFile]] = defaultdict(list)
+        self._remedies: list[str] = []
+        self._kinds = {file.name: kind_of(file.name) for file in files}
+
+    def keep(self, wanted: Callable[[DataFile], object], reason: str) -> None:
+        kept: list[DataFile] = []
+        for file in self.files:
+            (kept if wanted(file) else self._reasons[reason]).append(file)
+        self.files = kept
+
+    def finish(self, path: Location) -> ChosenFiles:
+        """Keep one subset, split and format."""
+        if any(_is_data(file) and self._kinds[file.name] for file in self.files):
+            self.keep(_is_data, "of metadata")
+        split = self.by_split(self.by_subset(_card(path)))
+        kind = self.by_format()
+        if kind != "tokens":
+            self._offer_tokens(path)
+        return self.result(kind, split)
+
+    def _offer_tokens(self, path: Location) -> None:
+        """Say how to read the token files that lie beside the documents, as in a folder of nanoGPT."""
+        found = [file for file in self._reasons.get(_OTHER_FORMAT, ()) if is_token_file(file.name)]
+        if not found:
+            return
+        largest = max(found, key=lambda file: file.size)
+        try:
+            describe([place_of(largest.place(path))])
+        except EnvironmentProblem:
+            # Weights and embeddings have these suffixes too.
+            return
+        pattern = f"*{os.path.splitext(largest.name)[1]}"
+        self._remedies.append(f'{self._selection.key}_files = "{pattern}" reads the token files instead')
+
+    def result(self, kind: FileKind, split: str) -> ChosenFiles:
+        left_out = [*(_described(files, reason) for reason, files in self._reasons.items()), *self._remedies]
+        return ChosenFiles(kind=kind, files=tuple(self.files), split=split, left_out="; ".join(left_out))
+
+    def by_pattern(self) -> None:
+        pattern, key = self._selection.files, f"{self._selection.key}_files"
+        if not pattern:
+            return
+        names = [file.name for file in self.files]
+        self.keep(lambda file: _matches(file.name, [pattern]), f"outside {key}")
+        if not self.files:
+            raise EnvironmentProblem(
+                f'{self._subject} has no file that matches {key} = "{pattern}": it has {listed(names, 5) or "none"}'
+            )
+
+    def is_mostly_tokens(self, path: Location) -> bool:
+        """Return whether the token files are the data. Documents that can be read without them come first."""
+        names, is_named = {file.name for file in self.files}, bool(self._selection.files)
+        tokens = _size(file for file in self.files if is_token_file(file.name))
+        rest = [file for file in self.files if not is_token_file(file.name) and not is_companion(file.name, names)]
+        if not rest:
+            # Even if they are empty, so that the error is about them.
+            return any(map(is_token_file, names))
+        if tokens <= _size(file for file in rest if is_named or self._kinds[file.name]):
+            return False
+        try:
+            documents = _Choice(self._subject, self.files, self._selection).finish(path).files
+        except EnvironmentProblem:
+            return True
+        return _size(documents) < _STRAY_SHARE * tokens and all(
+            format_suffix(file.name) in _SCRIPTS or not _is_data(file) or is_companion(file.name, names)
+            for file in documents
+        )
+
+    def as_tokens(self) -> None:
+        """Read the token files. Their indexes belong to them, and so are not left out."""
+        names = set(self._kinds)
+        self._kinds = {name: "tokens" if is_token_file(name) else None for name in names}
+        self.files = [file for file in self.files if not is_companion(file.name, names)]
+        for reason, files in list(self._reasons.items()):
+            files[:] = [file for file in files if not is_companion(file.name, names)]
+            if not files:
+                del self._reasons[reason]
+
+    def with_named_text(self, path: Location) -> None:
+        """Take the files of unknown formats that the pattern names as text, unless it names mostly records."""
+        sizes = self._sizes(filter(_is_data, self.files))
+        if sizes and sizes.most_common(1)[0][0] != "text":
+            return
+        unknown = [file for file in self.files if not self._kinds[file.name]]
+        self._kinds |= {file.name: "text" for file in unknown if _is_text(place_of(file.place(path)))}
+        if not self._sizes(self.files):
+            raise EnvironmentProblem(
+                f'{self._subject}: {self._selection.key}_files = "{self._selection.files}" matches only files that '
+                f"are binary or cannot be read ({listed((file.name for file in unknown), _EXAMPLES)}): convert them "
+                "to UTF-8 text"
+            )
+
+    def by_subset(self, card: _Card) -> Mapping[str, list[str]]:
+        """Keep one subset, and return the patterns of its splits if the card has them."""
+        wanted, key = self._selection.subset, f"{self._selection.key}_subset"
+        if self._selection.files and not wanted:
+            return {}
+        patterns = {subset: [each for split in splits.values() for each in split] for subset, splits in card.items()}
+        # A download may have only some of the subsets.
+        present = [subset for subset in card if any(_matches(file.name, patterns[subset]) for file in self.files)]
+        if not wanted and len(present) > 1 and "" not in present:
+            raise EnvironmentProblem(f"{self._subject} has the subsets {listed(present)}: set {key} to one")
+        if present and (wanted in present or not wanted):
+            subset = wanted if wanted in present else present[0]
+            self.keep(lambda file: _matches(file.name, patterns[subset]), "outside the subset")
+            return card[subset]
+        if wanted:
+            folders = {file.name.removeprefix("data/").rpartition("/")[0].partition("/")[0] for file in self.files}
+            self.keep(lambda file: f"/{wanted.strip('/')}/" in f"/{file.name}", "outside the subset")
+            if not self.files:
+                others = listed(sorted({*(present or folders)} - {""}))
+                remedy = f" but {others}: set {key} to one" if others else f": remove {key}"
+                raise EnvironmentProblem(f'{self._subject} has no subset "{wanted}"{remedy}')
+        return {}
+
+    def by_split(self, declared: Mapping[str, list[str]]) -> str:
+        """Keep one split, and return its name. Without a key, training also keeps the files of no split."""
+        asked, key = self._selection.split, f"{self._selection.key}_split"
+        if asked == _ALL:
+            return ""
+        splits = splits_by_name({file.name: self._kinds[file.name] for file in self.files})
+        for split, patterns in declared.items():
+            if split:
+                splits |= {name: SPLITS.get(split, split) for name in splits if _matches(name, patterns)}
+        present = sorted({splits[file.name] for file in self.files if self._kinds[file.name]})
+        wanted = asked if asked in present else SPLITS.get(asked.lower(), asked)
+        if asked and wanted not in present:
+            # A name of the user's own, or one of several like train_sft and train_gen.
+            named = re.compile(rf"(^|[-._/ ]){re.escape(asked)}[-._/ \d]")
+            self.keep(lambda file: named.search(file.name), "of other splits")
+            if not self.files:
+                others = listed(filter(None, present))
+                remedy = f" but {others}: set {key} to one" if others else f": remove {key}"
+                raise EnvironmentProblem(f'{self._subject} has no split "{asked}"{remedy}')
+            return asked
+        if asked or len(present) < 2:
+            kept = {wanted} if asked else {*present, ""}
+        elif self._selection.section != VALIDATION:
+            kept = {"train", ""}
+        else:
+            kept = {next((split for split in _HELD_OUT if split in present), "")}
+        if present and kept.isdisjoint(present):
+            raise EnvironmentProblem(f'{self._subject} has the splits {listed(present)}: set {key} to one, or "{_ALL}"')
+        self.keep(lambda file: self._kinds[file.name] or splits[file.name] in kept, _OTHER_FORMAT)
+        if not asked and self._selection.section != VALIDATION and not kept.issuperset(present):
+            self._remedies.append(f'{key} = "{_ALL}" reads every split')
+        for split in sorted({*present} - kept):
+            staying = {name for name, its in splits.items() if its != split}
+            self.keep(_named(staying), f"of the split {split}" if split else "of no split")
+        read = kept.intersection(present)
+        return read.pop() if len(read) == 1 else ""
+
+    def by_format(self) -> FileKind:
+        """Keep the one format that the folder is made of."""
+        key = f"{self._selection.key}_files"
+        if not (sizes := self._sizes(self.files)):
+            # Those with the name of a split have gone already.
+            others = [*self.files, *self._reasons.get(_OTHER_FORMAT, ())]
+            unread = f" (not read: {_described(others, _OTHER_FORMAT)})" if others else ""
+            named = f', or set {key} = "*" to read those as plain text' if others else ""
+            raise EnvironmentProblem(
+                f"{self._subject} is a folder without documents{unread}: put files in {', '.join(SUFFIXES)} "
+                f"there{named}"
+            )
+        ((kind, size),) = sizes.most_common(1)
+        example = next(os.path.basename(file.name) for file in self.files if self._kinds[file.name] == kind)
+        suffix = example[example.lower().rindex(format_suffix(example)) :]
+        remedy = f'set {key} to a pattern such as "*{suffix}"'
+        if sizes.total() - size > _STRAY_SHARE * sizes.total():
+            raise EnvironmentProblem(f"{self._subject} holds {listed(sizes)} files: {remedy}, or keep one kind there")
+        others = [file for file in self.files if self._kinds[file.name] != kind]
+        self.keep(lambda file: self._kinds[file.name] == kind, _OTHER_FORMAT)
+        if _size(others) > size and not self._selection.files and not self._selection.as_first_release:
+            named = ', or to "*" to read those as plain text too' if kind == "text" else ""
+            raise EnvironmentProblem(
+                f"{self._subject} has {size_text(size)} that can be read, and {size_text(_size(others))} in "
+                f"{_described(others, _OTHER_FORMAT)}: convert those, or {remedy} to go without them{named}"
+            )
+        return kind
+
+    def _sizes(self, files: Iterable[DataFile]) -> Counter[FileKind]:
+        sizes: Counter[FileKind] = Counter()
+        for file in files:
+            if kind := self._kinds[file.name]:
+                sizes[kind] += file.size
+        return sizes
+
+
+def _named(names: set[str]) -> Callable[[DataFile], bool]:
+    return lambda file: file.name in names
+
+
+def _described(files: Sequence[DataFile], reason: str) -> str:
+    return f"{len(files)} file{'s' * (len(files) > 1)} {reason} ({listed((file.name for file in files), _EXAMPLES)})"
+
+
+def _matches(name: str, patterns: Iterable[str]) -> bool:
+    # A star also matches slashes.
+    return any(fnmatchcase(name, pattern.removeprefix("./").replace("**/", "*")) for pattern in patterns)
+
+
+def _is_data(file: DataFile) -> bool:
+    return not _METADATA.fullmatch(os.path.basename(file.name).lower())
+
+
+def _may_be_document(file: DataFile) -> bool:
+    return _is_data(file) and not is_companion(file.name)
+
+
+def _size(files: Iterable[DataFile]) -> int:
+    return sum(file.size for file in files)
+
+
+def _is_text(path: Location) -> bool:
+    try:
+        return not is_binary(path)
+    except (EnvironmentProblem, OSError):
+        # Such a file may only lie beside the texts.
+        return False
+
+
+def _card(folder: Location) -> _Card:
+    """Return the subsets that the header of the folder's README.md declares."""
+    readme = folder / "README.md"
+    try:
+        with io.TextIOWrapper(readme.open("rb"), "utf-8-sig", errors="replace") as file:
+            if file.readline(16).strip() != "---":
+                return {}
+            header = file.read(1 << 22).partition("\n---")[0]
+    except OSError:
+        return {}
+    if not re.search("^configs:", header, re.MULTILINE):
+        return {}
+    import yaml
+
+    try:
+        configs = yaml.safe_load(header)["configs"]
+        card = {str(config["config_name"]): _declared_splits(config) for config in configs if isinstance(config, dict)}
+        defaults = [str(config["config_name"]) for config in configs if config.get("default")]
+    except (yaml.YAMLError, KeyError, TypeError, RecursionError) as error:
+        raise EnvironmentProblem(
+            f'the "configs" in the header of {readme} cannot be read: repair them, or remove that file'
+        ) from error
+    default = next((name for name in (*defaults, "default") if name in card), None)
+    return card if default is None else {"": card[default], **card}
+
+
+def _declared_splits(config: Mapping[str, Any]) -> dict[str, list[str]]:
+    prefix = f"{config['data_dir']}/" if config.get("data_dir") else ""
+    entries = config.get("data_files") or "*"
+    splits: defaultdict[str, list[str]] = defaultdict(list)
+    for entry in [entries] if isinstance(entries, str) else entries:
+        split, paths = ("", entry) if isinstance(entry, str) else (str(entry["split"]), entry["path"])
+        splits[split] += [prefix + path for path in ([paths] if isinstance(paths, str) else paths)]
+    return splits

@@ -1,0 +1,324 @@
+"""Reads documents out of text and JSON files, one at a time, with errors that name the file and the record.
+
+``datasets`` has readers of its own, but its text reader knows only lines, paragraphs or whole files, and its
+JSON reader fails on records that do not all have the same fields.
+
+Reads one column of CSV and TSV files, as programs and spreadsheets write them.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import re
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import chain, islice
+from typing import Any
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.data.files.formats import UTF8, format_suffix, open_bytes, open_text, undecodable, without_nul
+from elastic_train.data.selection import EVERYTHING, Selection
+from elastic_train.storage.store_path import Location
+
+_DELIMITERS = ",;\t|"
+_ONE_COLUMN = "\x1f"
+"""The delimiter of a table with one column, whose commas belong to the text."""
+_DECLARED = re.compile(r'"?sep=([^"\n])"?[,;\t ]*\n?', re.IGNORECASE)
+"""Excel's first line."""
+_HEADER_LINES = 20
+"""The header is one of these first lines. Titles and comments may come before it."""
+_QUOTE_LINES = 1000
+_FIELD_CHARS = (1 << 31) - 1
+
+
+def read_csv(path: Location, selection: Selection = EVERYTHING) -> Iterator[Record]:
+    """Yield the selected column of each row, with the number of the row's first line. Blank rows are skipped."""
+    csv.field_size_limit(_FIELD_CHARS)
+    with open_text(path) as file:
+        lines = (without_nul(path, line) for line in file)
+        head = list(islice(lines, _HEADER_LINES))
+        if not any(map(str.strip, head)):
+            return
+        above, delimiter, names = _header(path, head, selection)
+        column = _place(path, names, selection)
+        body = head[above:]
+        is_quoted = True
+        if delimiter == "\t":
+            body += islice(lines, _QUOTE_LINES)
+            is_quoted = _has_quoting(body)
+        rows = csv.reader(
+            chain(body, lines),
+            delimiter=delimiter,
+            quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE,
+            # In "id, text" the blank belongs to the delimiter.
+            skipinitialspace=len(names) > 1 and all(name.startswith(" ") for name in names[1:]),
+            strict=True,
+        )
+        line = above + 1
+        try:
+            for row in rows:
+                if any(map(str.strip, row)) and row != names:
+                    if len(row) <= column or any(map(str.strip, row[len(names) :])):
+                        raise csv.Error(f"the row has {len(row)} fields, and the header {len(names)}")
+                    yield line, row[column]
+                line = above + rows.line_num + 1
+        except csv.Error as error:
+            raise EnvironmentProblem(
+                f"{path}, line {line}: not CSV ({error}): put a text with delimiters, quotes or line breaks in "
+                "double quotes, and double the quotes in it"
+            ) from error
+
+
+def _header(path: Location, head: list[str], selection: Selection) -> tuple[int, str, list[str]]:
+    """Find the first line that names the column. Return its number, its delimiter and its names."""
+    declared = _DECLARED.fullmatch(head[0])
+    usual = "\t" if format_suffix(path.name) == ".tsv" else ","
+    delimiters = declared[1] if declared else usual + _DELIMITERS
+    seen: list[str] = []
+    for number, line in enumerate(head, start=1):
+        if declared and number == 1:
+            continue
+        splits = {delimiter: next(csv.reader([line], delimiter=delimiter), []) for delimiter in delimiters}
+        for delimiter, names in splits.items():
+            if _folded(selection.column) in map(_folded, names):
+                return number, delimiter if len(names) > 1 or declared or usual == "\t" else _ONE_COLUMN, names
+        if len(seen) < 2:
+            seen = max(seen, *([name.strip() for name in names if name.strip()] for names in splits.values()), key=len)
+    raise EnvironmentProblem(f"{path} has {selection.lacks_column('column', seen)}; a header row must name it")
+
+
+def _place(path: Location, names: list[str], selection: Selection) -> int:
+    """Return the index of the column. Its exact name wins over one in another case."""
+    exact = [place for place, name in enumerate(names) if name == selection.column]
+    places = exact or [place for place, name in enumerate(names) if _folded(name) == _folded(selection.column)]
+    if len(places) > 1:
+        raise EnvironmentProblem(f'{path} has {len(places)} columns "{selection.column}": rename all but one')
+    return places[0]
+
+
+def _has_quoting(lines: list[str]) -> bool:
+    """Return whether a TSV file follows CSV's rules for quotes. Many do not, and their quotes are text."""
+    try:
+        for _ in csv.reader(lines, delimiter="\t", strict=True):
+            continue
+    except csv.Error as error:
+        # The lines may end within a quoted field.
+        return "end of data" in str(error)
+    return True
+
+
+def _folded(name: str) -> str:
+    return name.strip().strip('"\ufeff').casefold()
+
+
+# Long texts are cut, so that one large file reaches every virtual shard and a restart re-tokenizes little.
+DOCUMENT_CHARS = 32_768
+
+Record = tuple[int, str]
+"""A document's number in its file, from 1, and its text."""
+Cell = tuple[str, int, Any]
+"""What a file's records are called in an error, a record's number, and its value in the selected column."""
+
+_ARRAY_CHARS = 1 << 20
+"""Characters read at a time from a JSON array."""
+_TOKEN_CHARS = 16
+"""Longer than any keyword, start of a number or escape sequence that the end of the buffer may cut."""
+_OPENS = re.compile(r"\[|\{[ \t]*(?:\n|\"[^\n]*[,\[{][ \t]*\n)")
+"""Begins an array, or an object that goes on in the next line."""
+_LIST_FORMS = "write one object a line, or one array of objects"
+
+
+def cut(lines: Iterable[str], limit: int = DOCUMENT_CHARS) -> Iterator[str]:
+    """Join lines into documents of at most ``limit`` characters, cut at the ends of lines.
+
+    A single line that is longer than that is cut where it reaches the limit. Nothing is lost or added.
+    """
+    held: list[str] = []
+    size = 0
+    for line in lines:
+        if held and size + len(line) > limit:
+            yield "".join(held)
+            held, size = [], 0
+        start = 0
+        while len(line) - start > limit:
+            yield line[start : start + limit]
+            start += limit
+        if rest := line[start:]:
+            held.append(rest)
+            size += len(rest)
+    if held:
+        yield "".join(held)
+
+
+def read_text(path: Location, limit: int = DOCUMENT_CHARS) -> Iterator[Record]:
+    """Yield the documents of a text file: the whole file, cut if it is long."""
+    with open_text(path) as file:
+        # A line is read in pieces as well. Multiples of the limit are cut where the whole line would be.
+        for number, text in enumerate(cut(iter(partial(file.readline, 32 * limit), ""), limit), start=1):
+            yield number, without_nul(path, text)
+
+
+def read_json(path: Location, selection: Selection = EVERYTHING) -> Iterator[Record]:
+    """Yield the texts of a JSON file: one object a line, one array of objects, or indented objects in a row.
+
+    A record's number is that of its line, or else its place in the file. A text that is null is empty. Memory is
+    bounded by the longest record.
+    """
+    return texts_of_cells(path, json_cells(path, selection), selection)
+
+
+def texts_of_cells(path: Location, cells: Iterable[Cell], selection: Selection) -> Iterator[Record]:
+    """Yield the texts in some records of a JSON file."""
+    for unit, number, value in cells:
+        if value is not None and not isinstance(value, str):
+            raise EnvironmentProblem(
+                f'{path}, {unit} {number}: "{selection.column}" is not a string but {type(value).__name__}: set '
+                f"{selection.key}_column to a field with text"
+            )
+        yield number, value or ""
+
+
+def json_cells(path: Location, selection: Selection) -> Iterator[Cell]:
+    """Yield the selected field of each record of a JSON file, whatever its type."""
+    return _read_values(path, selection) if spans_lines(path) else json_line_cells(path, selection)
+
+
+def json_line_cells(
+    path: Location, selection: Selection, start: int = 0, stop: int | None = None, lines_before: int = 0
+) -> Iterator[Cell]:
+    """Yield the selected field of the lines between two offsets. These are beginnings of lines in a plain file."""
+    for number, line in _lines(path, start, stop, lines_before):
+        # Old line ends (a carriage return alone) are no ends of lines to the file, but separate records too.
+        for part in io.StringIO(line, newline=None) if "\r" in line else (line,):
+            # Files that were concatenated have a byte-order mark each.
+            content = part.lstrip("\ufeff")
+            if content and not content.isspace():
+                try:
+                    record = json.loads(content)
+                except (ValueError, RecursionError) as error:
+                    without_nul(path, content)
+                    raise _no_json(f"{path}, line {number}", _reason(error)) from error
+                yield _cell(path, "line", number, record, selection)
+
+
+def spans_lines(path: Location) -> bool:
+    """Return whether the first value of a JSON file is an array, or an object of several lines."""
+    # The reader reports bad bytes, with their line.
+    with open_bytes(path) as (file, encoding), io.TextIOWrapper(file, encoding, errors="replace") as text:
+        while start := text.read(4096):
+            if filled := start.lstrip():
+                return _OPENS.match(filled + text.read(64)) is not None
+    return False
+
+
+def _lines(path: Location, start: int, stop: int | None, lines_before: int) -> Iterator[tuple[int, str]]:
+    with open_bytes(path) as (file, encoding):
+        if encoding != UTF8:
+            with io.TextIOWrapper(file, encoding, errors="surrogatepass") as text:
+                yield from enumerate(text, start=1)
+            return
+        if start:
+            file.seek(start)
+        position = start
+        for number, content in enumerate(file, start=lines_before + 1):
+            try:
+                yield number, content.decode("utf-8", "surrogatepass")
+            except UnicodeDecodeError as error:
+                raise undecodable(f"{path}, line {number}", error) from error
+            position += len(content)
+            if stop is not None and position >= stop:
+                return
+
+
+def _read_values(path: Location, selection: Selection) -> Iterator[Cell]:
+    with open_text(path) as file:
+        text = _ArrayText(file)
+        is_array = text.following() == "["
+        if is_array:
+            text.take()
+        end = "]" if is_array else ""
+        number, following = 0, text.following()
+        while following != end:
+            number += 1
+            try:
+                record = text.value()
+            except UnicodeDecodeError:
+                raise
+            except (ValueError, RecursionError) as error:
+                without_nul(path, getattr(error, "doc", ""))
+                raise _no_json(f"{path}, record {number}", _reason(error)) from error
+            yield _cell(path, "record", number, record, selection)
+            following = text.following()
+            if following == ",":
+                text.take()
+            elif is_array and following != end:
+                raise _no_json(f"{path}, record {number}", "neither a comma nor the end of the array comes after it")
+        text.take()
+        if text.following():
+            raise _no_json(str(path), "there is more after the array")
+
+
+class _ArrayText:
+    """Parses a JSON array incrementally, without holding all of it."""
+
+    def __init__(self, file: io.TextIOWrapper) -> None:
+        self._file = file
+        self._decoder = json.JSONDecoder()
+        self._held = ""
+        self._at = 0
+
+    def following(self) -> str:
+        """Return the next character that is not blank; empty at the end of the file."""
+        while True:
+            while self._at < len(self._held) and self._held[self._at] in " \t\r\n":
+                self._at += 1
+            if self._at < len(self._held):
+                return self._held[self._at]
+            if not self._read_on():
+                return ""
+
+    def take(self) -> None:
+        """Consume the next character that is not blank."""
+        self.following()
+        self._at += 1
+
+    def value(self) -> Any:
+        """Consume and return the next value. Raises json.JSONDecodeError."""
+        self.following()
+        while True:
+            try:
+                value, self._at = self._decoder.raw_decode(self._held, self._at)
+                return value
+            except json.JSONDecodeError as error:
+                # The value may only be cut off here.
+                is_cut = error.msg.startswith("Unterminated") or error.pos > len(self._held) - _TOKEN_CHARS
+                if not is_cut or not self._read_on():
+                    raise
+
+    def _read_on(self) -> bool:
+        rest = self._held[self._at :]
+        # Double the buffer, so that a long value is not parsed too often.
+        more = self._file.read(max(_ARRAY_CHARS, len(rest)))
+        self._held, self._at = rest + more, 0
+        return bool(more)
+
+
+def _no_json(place: str, reason: str) -> EnvironmentProblem:
+    return EnvironmentProblem(f"{place}: not JSON ({reason}); {_LIST_FORMS}")
+
+
+def _reason(error: Exception) -> str:
+    return error.msg if isinstance(error, json.JSONDecodeError) else "a value is too long or nested too deeply"
+
+
+def _cell(path: Location, unit: str, number: int, record: Any, selection: Selection) -> Cell:
+    column = selection.column
+    if not isinstance(record, dict):
+        fault = f'no "{column}" field, since it is no object; {_LIST_FORMS}'
+    elif column not in record:
+        fault = selection.lacks_column("field", record)
+    else:
+        return unit, number, record[column]
+    raise EnvironmentProblem(f"{path}, {unit} {number}: {fault}")

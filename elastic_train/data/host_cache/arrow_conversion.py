@@ -1,0 +1,400 @@
+"""Converts a dataset's files to Arrow on a host, which any process then opens instantly.
+
+Each dataset has a folder in the cache, named by its content. The folder appears by a rename once it is complete. An
+interrupted preparation keeps its finished parts, and the next one resumes from them. Files on an object
+store are converted as they are read, without a copy.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Generator, Iterator
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
+from dataclasses import asdict, dataclass, replace
+from itertools import compress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.data import read_monitor
+from elastic_train.data.files.folder_listing import DataFile, place_in, sampled, single_file, size_text
+from elastic_train.data.files.formats import is_plain
+from elastic_train.data.files.ranges import in_parallel, place_of, reporting_waits
+from elastic_train.data.files.text_readers import spans_lines
+from elastic_train.data.host_cache.folder import Progress, cache_folder, cache_problems, locked
+from elastic_train.data.run_data import settled
+from elastic_train.data.sources import Source, find_files, find_source, name_bad_encodings
+from elastic_train.machine_limits import usable_cores
+from elastic_train.storage.atomic_file import flush, write_atomically
+from elastic_train.storage.store_path import StoreRefused
+
+if TYPE_CHECKING:
+    from elastic_train.data.host_cache.conversion_worker import ConversionPart
+
+# Part of the folders' names. Raise it when the written files change.
+FORMAT_VERSION = 2
+
+_PART_BYTES = 1 << 28
+"""Most source bytes per part. An interruption loses one part per core. Opening a part takes half a millisecond."""
+_SMALL_PART_BYTES = 1 << 25
+_PARTS = 64
+"""Smaller data has smaller parts, so that every core has some and progress shows."""
+_PROGRESS_EVERY_S = 1.0
+_INDEX = "index.json"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Prepared:
+    """A dataset that is ready on this host."""
+
+    parts: tuple[Path, ...]
+    """Arrow streams with the columns of ``conversion.SCHEMA``, in the order of the documents."""
+    files: tuple[str, ...]
+    """The files that the column ``file`` counts."""
+    documents: int
+    mended: int
+    """Characters that UTF-8 cannot hold and that were replaced."""
+
+
+def ensure_prepared(source: Source, progress: Progress) -> Prepared:
+    """Return a settled dataset of local files, converted if this host does not have it yet.
+
+    Raises:
+        EnvironmentProblem: a file has changed since the run began, or cannot be read; or the cache cannot be written.
+    """
+    home = _home(source)
+    if not os.path.isdir(home):
+        with cache_problems(home.parent):
+            home.parent.mkdir(parents=True, exist_ok=True)
+            with locked(home, progress):
+                if not os.path.isdir(home):
+                    with reading(source, progress) as whole:
+                        _Preparation(whole, home, progress).run()
+    index = json.loads((home / _INDEX).read_text(encoding="utf-8"))
+    return Prepared(
+        parts=tuple(home / name for name in index["parts"]),
+        files=tuple(place_in(source.path, name) for name in index["files"]),
+        documents=index["documents"],
+        mended=index["mended"],
+    )
+
+
+class _Preparation:
+    """Converts one dataset; its caller holds the lock."""
+
+    def __init__(self, source: Source, home: Path, progress: Progress) -> None:
+        self._source = source
+        self._home = home
+        self._work = home.with_name(f"{home.name}.unfinished")
+        self._report = progress
+        self._progress = ThrottledProgress(progress)
+        self._total = sum(file.size for file in source.files)
+        self._part_size = min(_PART_BYTES, max(_SMALL_PART_BYTES, self._total // _PARTS))
+
+    def run(self) -> None:
+        check_files(self._source)
+        self._work.mkdir(exist_ok=True)
+        parts = self._plan()
+        results = [self._result_of(number) for number in range(len(parts))]
+        open_parts = [number for number, result in enumerate(results) if result is None]
+        done = self._total - sum(parts[number].size for number in open_parts)
+        conversion = _converted({number: (parts[number], self._target(number)) for number in open_parts}, self._report)
+        with name_bad_encodings(self._source), contextlib.closing(conversion):
+            for number, result in conversion:
+                if self._source.is_on_store:
+                    # Before the part counts: the file may be put back before the next attempt.
+                    first, count = parts[number].first, len(parts[number].paths)
+                    check_files(replace(self._source, files=self._source.files[first : first + count]))
+                write_atomically(self._target(number).with_suffix(".json"), json.dumps(result).encode())
+                results[number] = result
+                done += parts[number].size
+                self._progress.report(
+                    f"data: {size_text(done)} of {size_text(self._total)} in {self._source.name} converted"
+                )
+        if not self._source.is_on_store:
+            # The files may have changed during the conversion.
+            check_files(self._source)
+        finished = [result for result in results if result is not None]
+        documents = sum(result["documents"] for result in finished)
+        if not documents:
+            raise EnvironmentProblem(f"no documents in {self._source.path}: add some")
+        if not any(result["text_bytes"] for result in finished):
+            selection = self._source.selection
+            raise EnvironmentProblem(
+                f'{self._source.subject} has an empty "{selection.column}" in every record: set {selection.key}_column '
+                "to the one with the text"
+            )
+        index = {
+            "files": [file.name for file in self._source.files],
+            "parts": [self._target(number).name for number, result in enumerate(finished) if result["documents"]],
+            "documents": documents,
+            "mended": sum(result["mended"] for result in finished),
+        }
+        write_atomically(self._work / _INDEX, json.dumps(index).encode())
+        flush(self._work / _INDEX)
+        self._work.rename(self._home)
+        for file in self._home.glob("*.json"):
+            if file.name != _INDEX:
+                file.unlink()
+
+    def _plan(self) -> list[ConversionPart]:
+        """Divide the files into parts. Reuse a stored plan, since finding line boundaries takes time too."""
+        from elastic_train.data.host_cache.conversion_worker import ConversionPart
+
+        stored = self._work / "plan.json"
+        if not stored.exists():
+            write_atomically(stored, json.dumps([asdict(part) for part in self._parts()]).encode())
+            flush(stored)
+        # The data may have moved since, with its times.
+        paths = [file.place(self._source.path) for file in self._source.files]
+        plan = [ConversionPart(**part) for part in json.loads(stored.read_text(encoding="utf-8"))]
+        selection = self._source.selection
+        settings: dict[str, Any] = {
+            "column": selection.column,
+            "section": selection.section,
+            "is_chat": self._source.is_chat,
+        }
+        return [
+            replace(part, paths=tuple(paths[part.first : part.first + len(part.paths)]), **settings) for part in plan
+        ]
+
+    def _parts(self) -> Iterator[ConversionPart]:
+        from elastic_train.data.host_cache.conversion_worker import ConversionPart
+
+        kind, small, first, size = self._source.kind, list[str](), 0, 0
+        for number, file in enumerate(self._source.files):
+            path = file.place(self._source.path)
+            # To find the lines of an object, one core would have to fetch all of it.
+            is_divided = (
+                kind == "json"
+                and not self._source.is_on_store
+                and file.size > self._part_size
+                and _has_lines(Path(path))
+            )
+            if small and (is_divided or size + file.size > self._part_size):
+                yield ConversionPart(kind=kind, first=first, paths=tuple(small), size=size)
+                small, size = [], 0
+            if is_divided:
+                yield from self._lines_of(number, Path(path), file.size)
+                continue
+            if not small:
+                first = number
+            small.append(path)
+            size += file.size
+        if small:
+            yield ConversionPart(kind=kind, first=first, paths=tuple(small), size=size)
+
+    def _lines_of(self, number: int, path: Path, size: int) -> Iterator[ConversionPart]:
+        from elastic_train.data.host_cache.conversion_worker import ConversionPart
+
+        with path.open("rb") as file:
+            start = lines = 0
+            while start < size:
+                counted = 0
+                file.seek(start)
+                while file.tell() - start < self._part_size and (piece := file.read(1 << 22)):
+                    counted += piece.count(b"\n")
+                    self._progress.report(f"data: looking for the lines of {path}")
+                # To the end of the line that the part's end lies in.
+                counted += file.readline().endswith(b"\n")
+                stop = file.tell()
+                if stop == start:
+                    # The file has shrunk. The next check_files reports it.
+                    return
+                yield ConversionPart(
+                    kind=self._source.kind,
+                    first=number,
+                    paths=(str(path),),
+                    size=stop - start,
+                    start=start,
+                    stop=stop,
+                    lines_before=lines,
+                )
+                start, lines = stop, lines + counted
+
+    def _target(self, number: int) -> Path:
+        return self._work / f"{number:06}.arrow"
+
+    def _result_of(self, number: int) -> dict[str, int] | None:
+        """Return the stored result of a finished part, or None."""
+        try:
+            return dict(json.loads(self._target(number).with_suffix(".json").read_text(encoding="utf-8")))
+        except (FileNotFoundError, ValueError):
+            # A machine that lost power may have left it empty.
+            return None
+
+
+def check_files(source: Source) -> None:
+    """Compare the files of a dataset with its list.
+
+    Raises:
+        EnvironmentProblem: a file is not the one that the run began with.
+    """
+    folder = source.path
+
+    def is_doubtful(file: DataFile) -> bool:
+        try:
+            found = single_file(place_of(file.place(folder)))
+        except OSError as error:
+            raise _changed(file.place(folder), error.strerror or str(error)) from error
+        if found.size != file.size:
+            raise _changed(file.place(folder), f"it has {found.size} bytes, and had {file.size}")
+        if found.modified_ns != file.modified_ns and source.is_on_store:
+            raise _changed(file.place(folder), f"it{', or its index,' * (source.kind == 'tokens')} was written again")
+        # Another host's copy, or written again.
+        return found.modified_ns != file.modified_ns
+
+    doubtful = list(compress(source.files, in_parallel(is_doubtful, source.files, on_store=source.is_on_store)))
+    for file, again in zip(doubtful, sampled(Path(folder), doubtful), strict=True):
+        if not file.is_like(again):
+            raise _changed(file.place(folder), "its content differs")
+
+
+class ThrottledProgress:
+    """Rate-limits progress messages."""
+
+    def __init__(self, progress: Progress) -> None:
+        self._progress = progress
+        self._next = time.monotonic() + _PROGRESS_EVERY_S
+
+    def report(self, text: str) -> None:
+        if time.monotonic() >= self._next:
+            self._next = time.monotonic() + _PROGRESS_EVERY_S
+            self._progress(text)
+
+
+def _converted(
+    parts: dict[int, tuple[ConversionPart, Path]], progress: Progress
+) -> Generator[tuple[int, dict[str, Any]]]:
+    """Convert parts in worker processes on all cores, and yield the results as they complete.
+
+    Raises:
+        EnvironmentProblem: a record cannot be read.
+        OSError: a file cannot be read or written.
+    """
+    from elastic_train.data.host_cache.conversion_worker import convert
+
+    count = min(len(parts), usable_cores())
+    if count <= 1:
+        for number, (part, target) in parts.items():
+            yield number, asdict(convert(part, target))
+        return
+    with _Workers(progress) as workers, ThreadPoolExecutor(count) as pool:
+        waiting = {pool.submit(workers.convert, part, target): number for number, (part, target) in parts.items()}
+        try:
+            while waiting:
+                ended, _ = wait(waiting, return_when=FIRST_COMPLETED)
+                for future in ended:
+                    yield waiting.pop(future), future.result()
+        finally:
+            # Cancel the remaining parts after an error or an interruption.
+            pool.shutdown(wait=False, cancel_futures=True)
+            workers.close()
+
+
+class _Workers:
+    """One conversion worker process for each calling thread."""
+
+    def __init__(self, progress: Progress) -> None:
+        self._progress = progress
+        self._local = threading.local()
+        self._started: list[subprocess.Popen[str]] = []
+
+    def __enter__(self) -> _Workers:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def convert(self, part: ConversionPart, target: Path) -> dict[str, Any]:
+        """Let this thread's process convert a part."""
+        process = getattr(self._local, "process", None)
+        if process is None:
+            command = [sys.executable, "-P", "-m", "elastic_train.data.host_cache.conversion_worker"]
+            # The worker has its own process group. Ctrl-C reaches only the parent, which then kills it.
+            process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, encoding="utf-8", process_group=0
+            )
+            self._local.process = process
+            self._started.append(process)
+        assert process.stdin is not None
+        assert process.stdout is not None
+        with contextlib.suppress(BrokenPipeError):
+            process.stdin.write(json.dumps({"part": asdict(part), "target": str(target)}) + "\n")
+            process.stdin.flush()
+        while (answer := process.stdout.readline()).startswith('{"progress"'):
+            self._progress(json.loads(answer)["progress"])
+        if not answer:
+            raise EnvironmentProblem(
+                f"the process that converts {part.paths[0]} ended with code {process.wait()}: it may lack memory"
+            )
+        result: dict[str, Any] = json.loads(answer)
+        if "problem" in result:
+            raise EnvironmentProblem(result["problem"])
+        if "errno" in result:
+            raise OSError(result["errno"], result["strerror"], result["filename"])
+        return result
+
+    def close(self) -> None:
+        """End all processes."""
+        while self._started:
+            process = self._started.pop()
+            process.kill()
+            process.wait()
+
+
+def _has_lines(path: Path) -> bool:
+    """Return whether a JSON file can be divided at any line."""
+    return is_plain(path) and not spans_lines(path)
+
+
+def _home(source: Source) -> Path:
+    return cache_folder() / "data" / f"{source.key}-{FORMAT_VERSION}"
+
+
+@contextlib.contextmanager
+def reading(source: Source, progress: Progress) -> Iterator[Source]:
+    """Yield a dataset with its file list, to fill the cache from it. A rank that does so may wait for a store."""
+    if not source.is_on_store:
+        yield _with_its_files(source)
+        return
+    try:
+        with read_monitor.current().wait_for_remote(source.name), reporting_waits(progress):
+            whole = _with_its_files(source)
+            try:
+                yield whole
+            except (EnvironmentProblem, StoreRefused, FileNotFoundError):
+                # An object that is replaced while it is read looks damaged.
+                check_files(whole)
+                raise
+    except StoreRefused as refusal:
+        raise EnvironmentProblem(f"{source.selection.key}: {refusal}") from None
+
+
+def _with_its_files(source: Source) -> Source:
+    """Return a dataset with its file list. Ranks do not get the list, so rebuild it and check that it matches."""
+    if source.files:
+        return source
+    if source.is_on_store:
+        found = find_files(source.name, place_of(source.path), source.selection)
+    else:
+        found = find_source(source.path, "", source.selection)
+    again = settled(replace(source, files=found.files))
+    # The hosts' copies on disks have times of their own.
+    if again.key != source.key and (source.is_on_store or again.key.partition("-")[0] != source.key.partition("-")[0]):
+        raise EnvironmentProblem(
+            f"the files in {source.path} are not those that the run began with: put them back, or begin a new run"
+        )
+    return again
+
+
+def _changed(path: str, how: str) -> EnvironmentProblem:
+    return EnvironmentProblem(
+        f"{path} is not what it was when the run began ({how}): put it back, or begin a new run without --resume"
+    )

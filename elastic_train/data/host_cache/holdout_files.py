@@ -1,0 +1,120 @@
+"""A host's record of what ``validation.holdout`` holds out of a dataset, with the documents to evaluate on.
+
+Finding one held-out document means reading many others. So a host searches once, before its replicas start, and an
+evaluation then reads a small local file, also of a stream.
+"""
+
+from __future__ import annotations
+
+import json
+import pickle
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import asdict
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import xxhash
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.data.holdout import STORED_BUDGET, Holdout, choose, sample
+from elastic_train.data.host_cache.corpus import write_documents
+from elastic_train.data.host_cache.folder import cache_folder
+from elastic_train.data.selection import TEXT_COLUMN
+from elastic_train.data.sources import Source
+from elastic_train.storage.atomic_file import flush
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+# Part of the folders' names. Raise it when the written files change.
+_FORMAT_VERSION = 1
+_RULE = "holdout.json"
+_SAMPLE = "documents.arrow"
+_STORED_PLACES = 256
+_BATCH_ROWS = 64
+
+
+class HeldOut(NamedTuple):
+    """What a host has stored about a dataset."""
+
+    holdout: Holdout
+    documents: Path
+    """The documents to evaluate on: an Arrow stream with the column "text"."""
+
+
+def home_of(source: Source) -> Path:
+    """Return the folder of a settled dataset's record in this host's cache."""
+    place = [] if source.is_local else [source.name, source.path, source.selection.settings()]
+    name = xxhash.xxh3_128_hexdigest(json.dumps([source.kind, source.key, *place, source.holdout]).encode())
+    return cache_folder() / "holdout" / f"{name}-{_FORMAT_VERSION}"
+
+
+def read(folder: Path) -> HeldOut:
+    """Return what ``write`` has stored."""
+    stored = json.loads((folder / _RULE).read_text(encoding="utf-8"))
+    holdout = Holdout(**stored | {"hashes": frozenset(stored["hashes"]), "rows": tuple(stored["rows"])})
+    return HeldOut(holdout, folder / _SAMPLE)
+
+
+def write(
+    folder: Path, source: Source, whole: Callable[[], Iterable[str]], places: Sequence[Iterable[str]], budget: int
+) -> None:
+    """Decide what is held out of a dataset, and store it.
+
+    Args:
+        whole: returns all its texts in order.
+        places, budget: as for ``holdout.sample``.
+
+    Raises:
+        EnvironmentProblem: the dataset cannot spare a document, or none was found.
+    """
+    key = source.selection.key
+    holdout = choose(whole(), source.holdout, budget, key=key)
+    write_documents(
+        sample(places if holdout.documents is None else [whole()], holdout, budget, key=key), folder / _SAMPLE
+    )
+    (folder / _RULE).write_text(json.dumps(asdict(holdout) | {"hashes": sorted(holdout.hashes)}), encoding="utf-8")
+    for name in (_SAMPLE, _RULE):
+        flush(folder / name)
+
+
+def write_stored(folder: Path, source: Source, parts: Sequence[Path]) -> None:
+    """As ``write``, for a dataset in Arrow streams on this host."""
+    from elastic_train.data.host_cache.stored_texts import open_parts
+
+    texts = open_parts(parts).select([TEXT_COLUMN])
+    borders = [len(texts) * number // _STORED_PLACES for number in range(_STORED_PLACES + 1)]
+    places = [_texts(texts.slice(start, stop - start)) for start, stop in pairwise(borders)]
+    write(folder, source, lambda: _texts(texts), places, STORED_BUDGET)
+
+
+def write_streamed(folder: Path, source: Source, progress: Callable[[str], None]) -> None:
+    """As ``write``, for a streamed dataset. Another process reads it, as its libraries are heavy and leave threads."""
+    progress(f"data: searching {source.name} for held-out documents, once on this host")
+    command = [sys.executable, "-P", "-m", "elastic_train.data.host_cache.holdout_search"]
+    problem = ""
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0) as process:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        try:
+            pickle.dump((folder, source), process.stdin)
+            process.stdin.flush()
+            for reply in map(json.loads, process.stdout):
+                problem = reply.get("problem", problem)
+                if "progress" in reply:
+                    progress(reply["progress"])
+            code = process.wait()
+        finally:
+            process.kill()
+    if problem or code:
+        raise EnvironmentProblem(
+            problem or f"the process that searches {source.name} ended with code {code}: see its output above"
+        )
+
+
+def _texts(table: pa.Table) -> Iterator[str]:
+    for batch in table.to_batches(_BATCH_ROWS):
+        yield from (text or "" for text in batch.column(0).to_pylist())

@@ -1,0 +1,222 @@
+"""Fills a host's cache with what its replicas need to open a run's data at once."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import xxhash
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.data.files.folder_listing import place_in
+from elastic_train.data.files.token_formats import TokenFile, describe
+from elastic_train.data.holdout import split_sequences
+from elastic_train.data.host_cache import holdout_files
+from elastic_train.data.host_cache.arrow_conversion import ThrottledProgress, check_files, ensure_prepared, reading
+from elastic_train.data.host_cache.corpus import ensure_corpus, tokenizer_folder
+from elastic_train.data.host_cache.folder import Progress, cache_folder, made_once
+from elastic_train.data.host_cache.token_copies import copies_folder, ensure_copies
+from elastic_train.data.run_data import RunData, settled
+from elastic_train.data.sources import Source
+from elastic_train.data.tokenization.encoder import Encoder
+from elastic_train.data.tokenization.tokenizer import Tokenizer, copy_tokenizer, ensure_single_file
+from elastic_train.storage.atomic_file import flush
+
+if TYPE_CHECKING:
+    from elastic_train.data.host_cache.stored_texts import StoredTexts
+    from elastic_train.data.host_cache.token_counts import TokenCounts
+    from elastic_train.data.shuffle import Indices
+
+# Part of the folders' names. Raise it when the written files change.
+_FORMAT_VERSION = 1
+_OFFSETS, _COUNTS, _STARTS, _FILES = "offsets", "counts", "starts", "files.json"
+
+
+class Counted(NamedTuple):
+    """A dataset whose tokens were counted on this host."""
+
+    texts: StoredTexts
+    counts: TokenCounts
+    starts: Indices | None
+    """Of few conversations: where their sequences begin (``packed_conversations.pack``)."""
+
+
+def prepare(data: RunData, progress: Progress) -> None:
+    """Put the run's data into this host's cache. Of concurrent callers one works and the others wait.
+
+    Args:
+        progress: called with a line from time to time, if it takes long.
+
+    Raises:
+        EnvironmentProblem: a file has changed since the run began, or cannot be read; or the cache cannot be written.
+    """
+    folder = None if data.tokenizer is None else ensure_tokenizer(data.tokenizer)
+    for source in data.sources:
+        if source.kind == "tokens":
+            if not source.is_on_store:
+                # They are read in place, so the cache cannot vouch for them.
+                check_files(source)
+            split_sequences(source, sum(file.tokens for file in ensure_token_list(source, progress)), data.seq_len)
+            continue
+        if source.kind == "stdlib":
+            ensure_corpus()
+            _check_corpus(source)
+        elif source.is_local:
+            ensure_prepared(source, progress)
+        if source.holdout:
+            ensure_holdout(source, progress)
+        if source.seed is not None and not source.is_streamed:
+            assert folder is not None, "a run that has a seed of its data has settled on its tokenizer"
+            load = partial(Encoder.load, folder, source.chat_template)
+            ensure_counted(source, load, tokenizer=folder.name, seq_len=data.seq_len, progress=progress)
+
+
+def ensure_counted(
+    source: Source, load: Callable[[], Encoder], *, tokenizer: str, seq_len: int, progress: Progress
+) -> Counted:
+    """Return the documents of a settled dataset on this host, and their tokens. Count those, if no one has yet.
+
+    Args:
+        load: returns the run's encoder.
+        tokenizer: its digest.
+
+    Raises:
+        EnvironmentProblem: as for ``prepare``; or it has no token to train on.
+    """
+    import numpy as np
+
+    from elastic_train.data.host_cache import stored_texts, token_counts
+    from elastic_train.data.host_cache import token_counts as packed_conversations
+
+    parts, files = _stored(source, progress)
+    table = stored_texts.open_parts(parts)
+    is_held_out = ensure_holdout(source, progress).holdout.holds if source.holdout else None
+
+    def texts_in(folder: Path) -> StoredTexts:
+        return stored_texts.StoredTexts(
+            table, folder / _OFFSETS, name=source.name, files=files, is_held_out=is_held_out
+        )
+
+    def count(folder: Path) -> None:
+        folder.mkdir()
+        stored_texts.write_offsets(table, folder / _OFFSETS)
+        texts, encoder, throttled = texts_in(folder), load(), ThrottledProgress(progress)
+
+        def report(share: float) -> None:
+            throttled.report(f"data: counting the tokens of {source.name}, {share:.0%}")
+
+        if source.is_chat:
+            counts = token_counts.count_conversations(
+                texts, encoder, shards=source.shards, seq_len=seq_len, progress=report
+            )
+        else:
+            counts = token_counts.count_text(
+                texts, encoder, shards=source.shards, holdout=source.holdout, progress=report
+            )
+        if not counts.total:
+            what = "no message of an assistant" if source.is_chat else "no text that the tokenizer makes tokens of"
+            raise EnvironmentProblem(f"{source.subject} has {what}: give it other data")
+        counts.write(folder / _COUNTS)
+        if source.is_chat and counts.total <= packed_conversations.MOST_TOKENS:
+            packed_conversations.pack(texts, encoder, seq_len, report).tofile(folder / _STARTS)
+        for file in folder.iterdir():
+            flush(file)
+
+    chat = [source.chat_template, seq_len] if source.is_chat else []
+    identity = xxhash.xxh3_128_hexdigest(
+        json.dumps([source.key, tokenizer, source.holdout, source.shards, *chat]).encode()
+    )
+    home = made_once(cache_folder() / "counts" / f"{identity}-{_FORMAT_VERSION}", count, progress)
+    starts = np.fromfile(home / _STARTS, "<i8").reshape(-1, 2) if (home / _STARTS).exists() else None
+    return Counted(texts_in(home), token_counts.TokenCounts.read(home / _COUNTS), starts)
+
+
+def ensure_token_list(source: Source, progress: Progress) -> list[TokenFile]:
+    """Return the layout of each file of a settled dataset of tokens. Raises as ``prepare`` does."""
+    base = str(copies_folder()) if source.is_on_store else source.path
+
+    def write(folder: Path) -> None:
+        with reading(source, progress) as whole:
+            names = ensure_copies(whole, progress) if source.is_on_store else [file.name for file in whole.files]
+        # By their names, since the data may move.
+        layouts = describe([Path(place_in(base, name)) for name in names])
+        listed = [layout._replace(path=name) for layout, name in zip(layouts, names, strict=True)]
+        folder.mkdir()
+        (folder / _FILES).write_text(json.dumps(listed), encoding="utf-8")
+        flush(folder / _FILES)
+
+    home = made_once(cache_folder() / "tokens" / f"{source.key}-{_FORMAT_VERSION}", write, progress)
+    stored = [TokenFile(*file) for file in json.loads((home / _FILES).read_text(encoding="utf-8"))]
+    return [file._replace(path=place_in(base, file.path)) for file in stored]
+
+
+def ensure_holdout(source: Source, progress: Progress) -> holdout_files.HeldOut:
+    """Return what is held out of a settled dataset. Search it, if this host has not yet.
+
+    Raises:
+        EnvironmentProblem: as for ``prepare``; or nothing can be held out.
+    """
+
+    def search(folder: Path) -> None:
+        folder.mkdir()
+        if source.is_streamed:
+            holdout_files.write_streamed(folder, source, progress)
+        else:
+            holdout_files.write_stored(folder, source, _stored(source, progress)[0])
+
+    return holdout_files.read(made_once(holdout_files.home_of(source), search, progress))
+
+
+def ensure_tokenizer(tokenizer: Tokenizer) -> Path:
+    """Return this host's copy of a run's tokenizer, which names the tokens that begin and end a document.
+
+    Raises:
+        EnvironmentProblem: the tokenizer is not the one that the run began with; or the cache cannot be written.
+    """
+    home = cache_folder() / "tokenizers" / tokenizer.digest
+    if os.path.isdir(home):
+        return home
+    folder = tokenizer_folder(tokenizer.folder)
+    if Tokenizer.read(folder).digest != tokenizer.digest:
+        remedy = "put that one there" if tokenizer.folder else "use the same version of Python on all hosts"
+        raise EnvironmentProblem(f"the tokenizer in {folder} is not the one that the run began with: {remedy}")
+
+    def copy(target: Path) -> None:
+        copy_tokenizer(folder, target, chat_template=False)
+        ensure_single_file(target)
+
+    return made_once(home, copy, lambda _: None)
+
+
+def mended_notes(data: RunData) -> list[str]:
+    """Return a line for each dataset on this host in which characters were replaced."""
+    counts = [
+        (source.name, ensure_prepared(source, lambda _: None).mended)
+        for source in data.sources
+        if source.is_local and source.kind != "tokens"
+    ]
+    return [
+        f"{name}: {count} characters that UTF-8 cannot hold (halves of surrogate pairs) were replaced by U+FFFD"
+        for name, count in counts
+        if count
+    ]
+
+
+def _stored(source: Source, progress: Progress) -> tuple[Sequence[Path], Sequence[str]]:
+    """Return the Arrow streams of a dataset on this host, and the files that its documents are of."""
+    if source.kind == "stdlib":
+        return [ensure_corpus().documents], ()
+    prepared = ensure_prepared(source, progress)
+    return prepared.parts, prepared.files
+
+
+def _check_corpus(source: Source) -> None:
+    here = settled(source).key
+    if source.key not in ("", here):
+        raise EnvironmentProblem(
+            f"the run reads the embedded corpus {source.key}, and the Python of this host has {here}: use one version"
+        )

@@ -1,0 +1,284 @@
+"""Tokenizes one virtual shard and packs it into samples as torchtitan does, starting at any position.
+
+Documents are concatenated, and a sample is ``seq_len`` tokens of them. Unlike torchtitan's dataset, the state is a
+position without buffers: resuming tokenizes the current piece of the document again. Long documents are tokenized in
+pieces, so that this takes little time and memory.
+
+A conversation that does not fit the rest of a sample begins the next one, so that each answer has its question.
+"""
+
+from __future__ import annotations
+
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from itertools import takewhile, zip_longest
+
+import numpy as np
+import torch
+from torchtitan.components.loss import IGNORE_INDEX
+from torchtitan.components.tokenizer import BaseTokenizer
+
+from elastic_train.data import read_monitor
+from elastic_train.data.host_cache.token_counts import windows
+from elastic_train.data.position import ShardPosition
+from elastic_train.data.shards.documents import Document, Shard
+from elastic_train.data.sources import DataError
+from elastic_train.data.tokenization.encoder import Encoder
+
+# Stored positions count pieces, so changing this size moves them within long documents.
+PIECE_CHARS = 65_536
+
+# Where byte-level tokenizers start a new word whatever comes before: behind a line's end or before a single space.
+_BETWEEN_WORDS = re.compile(r".*\S(?:\n(?=\S)|(?= \S))", re.DOTALL)
+_BEHIND_SPACE = re.compile(r".*\s", re.DOTALL)
+
+Sample = tuple[dict[str, torch.Tensor], torch.Tensor]
+
+
+def cut(text: str, limit: int) -> Iterator[str]:
+    """Cut a text into pieces of at most ``limit`` characters: between words, else behind white space, else anywhere."""
+    start = 0
+    while len(text) - start > limit:
+        window = (text, start, start + limit)
+        found = _BETWEEN_WORDS.match(*window) or _BEHIND_SPACE.match(*window)
+        stop = found.end() if found else start + limit
+        yield text[start:stop]
+        start = stop
+    yield text[start:]
+
+
+class PieceTokenizer:
+    """Encodes the pieces of a document so that together they are the tokens of the whole."""
+
+    def __init__(self, tokenizer: BaseTokenizer | Encoder, piece_chars: int = PIECE_CHARS) -> None:
+        self._tokenizer = tokenizer
+        self._piece_chars = piece_chars
+        self._frame: tuple[int, int] | None = None
+        if isinstance(tokenizer, Encoder):
+            self._frame = len(tokenizer.encode("", add_bos=True, add_eos=False)), 1
+
+    def encode(
+        self, text: str, first: int = 0, *, opens: bool = True, following: str = ""
+    ) -> Iterator[tuple[int, list[int]]]:
+        """Yield number and tokens of each piece that has any, from piece ``first`` on.
+
+        The document's begin token is part of its first piece, the end token of its last.
+
+        Args:
+            opens, following: as in ``TextPart``. The first token of ``following`` stands for the end token.
+        """
+        read = 0
+        for number, piece in enumerate(cut(text, self._piece_chars)):
+            read += len(piece)
+            if number < first:
+                continue
+            tokens: list[int] = self._tokenizer.encode(piece, add_bos=True, add_eos=True)
+            if number > 0 or not opens:
+                tokens = tokens[self._added()[0] :]
+            if read < len(text) or following:
+                tokens = tokens[: len(tokens) - self._added()[1]]
+            if read == len(text) and following:
+                tokens += self._tokenizer.encode(following, add_bos=False, add_eos=False)[:1]
+            if tokens:
+                yield number, tokens
+
+    def _added(self) -> tuple[int, int]:
+        """Return how many tokens the tokenizer adds before and after a text. Some add them regardless of flags."""
+        if self._frame is None:
+            alone, around = (self._tokenizer.encode(text, add_bos=True, add_eos=True) for text in ("", "a"))
+            before = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(alone, around, strict=False)))
+            self._frame = before, len(alone) - before
+        return self._frame
+
+
+@dataclass(frozen=True, slots=True)
+class _Run:
+    """Tokens of a document in a row: each but the last is an input, each but the first the label of the one before."""
+
+    tokens: list[int]
+    document: ShardPosition
+    """Where the document begins."""
+    piece: int
+    following: int | None
+    """The document's next piece with tokens; None: it ends here."""
+    opens: bool
+    """Whether the document begins here."""
+    counts: list[bool] | None = None
+    """Of a conversation: for each input, whether its label counts. Such a run is not divided between samples."""
+
+    @property
+    def length(self) -> int:
+        return len(self.tokens) - 1
+
+    def labels(self, start: int, stop: int) -> list[int]:
+        """Return the labels of these inputs."""
+        labels = self.tokens[start + 1 : stop + 1]
+        if self.counts is None:
+            return labels
+        return [
+            label if counts else IGNORE_INDEX for label, counts in zip(labels, self.counts[start:stop], strict=True)
+        ]
+
+    def position(self, behind: int) -> ShardPosition:
+        """Return the position after ``behind`` inputs are consumed."""
+        if behind < self.length:
+            return replace(self.document, piece=self.piece, offset=behind)
+        if self.following is not None:
+            return replace(self.document, piece=self.following)
+        return replace(self.document, document=self.document.document + 1)
+
+
+class ShardStream:
+    """Reads a shard sample by sample, and tracks the position."""
+
+    def __init__(
+        self,
+        shard: Shard,
+        tokenizer: BaseTokenizer | Encoder,
+        *,
+        seq_len: int,
+        is_chat: bool = False,
+        infinite: bool = True,
+        start: ShardPosition = ShardPosition(),  # noqa: B008 - frozen
+        piece_chars: int = PIECE_CHARS,
+    ) -> None:
+        """Nothing is read before the first ``draw``."""
+        self._shard = shard
+        self._tokenizer = tokenizer
+        self._pieces = PieceTokenizer(tokenizer, piece_chars)
+        self._runs_of = self._runs_of_conversation if is_chat else self._runs_of_text
+        self._seq_len = seq_len
+        self._infinite = infinite
+        self._position = start
+        self._runs = self._read(start)
+        self._run: _Run | None = None
+        self._at = 0
+
+    @property
+    def position(self) -> ShardPosition:
+        """The position of the next sample."""
+        return self._position
+
+    def draw(self) -> Sample | None:
+        """The next sample: ``{"input": int64 [seq_len], "positions": int64 [seq_len]}`` and its labels.
+
+        Samples of conversations, and the last one of finite data, are filled up with labels that the loss ignores.
+
+        Returns:
+            None when nothing is left: a finite stream is at its end, or no document has any token.
+
+        Raises:
+            DataError: a document cannot be read, or the shard is not the one that the position was taken in.
+        """
+        inputs: list[int] = []
+        labels: list[int] = []
+        positions: list[int] = []
+        while len(inputs) < self._seq_len and (run := self._current_run()) is not None:
+            if run.counts is not None and len(inputs) + run.length > self._seq_len:
+                break
+            stop = min(self._at + self._seq_len - len(inputs), run.length)
+            inputs += run.tokens[self._at : stop]
+            labels += run.labels(self._at, stop)
+            # Positions count from the document's beginning, or from the sample's if that comes later.
+            first = 0 if not positions or (run.opens and self._at == 0) else positions[-1] + 1
+            positions += range(first, first + stop - self._at)
+            self._at = stop
+            last = run
+        read_monitor.current().report_reading("")
+        if not inputs:
+            return None
+        self._position = replace(last.position(stop), samples=self._position.samples + 1)
+        return _filled_up(inputs, labels, positions, self._seq_len)
+
+    def _current_run(self) -> _Run | None:
+        """The run with the next input; None at the end of the stream."""
+        while self._run is None or self._at == self._run.length:
+            following = next(self._runs, None)
+            if following is None:
+                return None
+            self._run, self._at = following
+        return self._run
+
+    def _read(self, start: ShardPosition) -> Iterator[tuple[_Run, int]]:
+        """Yield the runs from a position on, each with its number of consumed inputs."""
+        begin, empty = start, 0
+        # A shard that gave samples has tokens.
+        has_tokens = start.samples > 0
+        while True:
+            for document in self._shard.documents(begin):
+                for run, behind in self._read_document(document, begin.piece, begin.offset):
+                    has_tokens = has_tokens or run.length > 0
+                    yield run, behind
+                begin = ShardPosition(begin.epoch)
+            if begin.piece or begin.offset:
+                raise _changed(begin, "after the last document")
+            empty = 0 if has_tokens else empty + 1
+            if not self._infinite or empty > self._shard.empty_epochs:
+                # An endless stream over nothing would look for a token for ever.
+                return
+            begin, has_tokens = ShardPosition(begin.epoch + 1), False
+
+    def _read_document(self, document: Document, piece: int, offset: int) -> Iterator[tuple[_Run, int]]:
+        """As ``_read``, within a document."""
+        if document.text is None:
+            return
+        behind, found = offset, False
+        for run in self._runs_of(document, document.text, piece):
+            if behind and behind >= run.length:
+                behind -= run.length
+                continue
+            yield run, behind
+            behind, found = 0, True
+        if not found and (piece or offset):
+            # Skipping the record would hide that the data has changed.
+            read_monitor.current().report_reading("")
+            raise _changed(replace(document.at, piece=piece, offset=offset), f"in {document.name}, which is shorter")
+
+    def _runs_of_text(self, document: Document, text: str, piece: int) -> Iterator[_Run]:
+        held: tuple[int, list[int]] | None = None
+        opens = True
+        for number, tokens in self._pieces.encode(text, piece, opens=document.opens, following=document.following):
+            if held is not None:
+                yield _Run([*held[1], tokens[0]], document.at, held[0], number, opens)
+                opens = False
+                # A sample may have ended in between.
+                read_monitor.current().report_reading(document.name)
+            held = number, tokens
+        if held is not None:
+            yield _Run(held[1], document.at, held[0], None, opens)
+
+    def _runs_of_conversation(self, document: Document, text: str, piece: int) -> Iterator[_Run]:
+        try:
+            ids, mask = self._tokenizer.conversation(text)
+        except ValueError as error:
+            raise DataError(f"{document.name}: {error}") from error
+        parts = windows(ids, mask, self._seq_len)
+        for (number, tokens, counts), after in zip_longest(parts, parts[1:]):
+            if number >= piece:
+                yield _Run(tokens, document.at, number, after and after[0], opens=True, counts=counts)
+
+
+def empty_sample(seq_len: int) -> Sample:
+    """Return a padding sample, which the loss ignores."""
+    return _filled_up([], [], [], seq_len)
+
+
+def _filled_up(inputs: list[int], labels: list[int], positions: list[int], seq_len: int) -> Sample:
+    """Return a sample of these tokens, padded with one more document without labels."""
+    missing = seq_len - len(inputs)
+    inputs += [0] * missing
+    labels += [IGNORE_INDEX] * missing
+    positions += range(missing)
+    # numpy converts a list several times as fast as torch.
+    rows = torch.from_numpy(np.array([inputs, positions, labels], np.int64))
+    return {"input": rows[0], "positions": rows[1]}, rows[2]
+
+
+def _changed(position: ShardPosition, where: str) -> DataError:
+    return DataError(
+        f"the data position is token {position.offset} of piece {position.piece} {where}: "
+        "the dataset or the tokenizer is not the one that the run began with"
+    )

@@ -1,0 +1,6 @@
+"""TODO.
+
+- ``tokenizer``: reads, identifies and copies a tokenizer's files
+- ``encoder``: turns texts and conversations into token ids
+- ``chat_template``: renders a conversation, and finds the assistant's part of it
+"""

@@ -1,0 +1,154 @@
+"""Finds donors and fetches from them, with all ranks of a replica in step.
+
+Each rank fetches its shard from the same rank of the donors. Either all ranks get the result or none does.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Sequence
+
+from elastic_train.diloco.engine import SyncListener
+from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.snapshot_publisher import INNER, OUTER
+from elastic_train.lighthouse.members import Member
+from elastic_train.peer_ckpt.client import Destination, Fetched, TransferFailed, Unwanted
+from elastic_train.peer_ckpt.shards import combine
+from elastic_train.peer_ckpt.snapshot import Snapshot
+
+logger = logging.getLogger(__name__)
+
+_POLL_S = 0.2
+
+
+class Fetcher:
+    """One rank's part of a search and a transfer. All ranks of a replica call each method together."""
+
+    def __init__(
+        self,
+        replica_group: ReplicaGroup,
+        peers: Peers,
+        sync_events: SyncListener,
+        *,
+        alive: Callable[[], None],
+        timeout_s: float,
+        hurry: threading.Event | None = None,
+    ) -> None:
+        """
+        Args:
+            alive: called several times a second, and during a transfer for up to ``timeout_s``.
+            hurry: once it is set, a search in vain does not pause.
+        """
+        self._replica_group = replica_group
+        self._peers = peers
+        self._sync_events = sync_events
+        self._alive = alive
+        self._timeout_s = timeout_s
+        self._hurry = hurry or threading.Event()
+        self._failed: set[Member] = set()
+        """Donors that have failed in the current search."""
+
+    def begin_search(self) -> None:
+        """Forget which donors have failed."""
+        self._failed.clear()
+
+    def find_donors(self, at_least: int, among: Sequence[int] | None) -> DonorOffer | None:
+        """Return rank 0's offer of the newest state from outer step ``at_least`` on. Without one, pause briefly.
+
+        Failed donors are retried only after all others.
+        """
+        self._alive()
+        row = NO_OFFER
+        if self._replica_group.rank == 0:
+            found = self._peers.offer(at_least, among, self._failed)
+            if found is not None:
+                row = found.to_ints()
+            else:
+                self._failed.clear()
+                self._hurry.wait(_POLL_S)
+        return DonorOffer.from_ints(self._replica_group.broadcast(row).wait())
+
+    def fetch(
+        self,
+        offer: DonorOffer,
+        sections: Sequence[str],
+        into: Destination,
+        *,
+        rank_hash: Callable[[Snapshot], int],
+        is_wanted: Callable[[], bool] = lambda: True,
+    ) -> Fetched | None:
+        """Fetch this rank's shard of the offer. All ranks must get their moments from one donor.
+
+        Args:
+            rank_hash: returns the hash of the outer state that arrived. Those of all ranks must give the offer's.
+            is_wanted: polled in another thread. Once it is false, the transfer is given up.
+
+        Returns:
+            None if the transfer failed on any rank.
+        """
+
+        def go_on() -> None:
+            if not is_wanted():
+                raise Unwanted("its donors have committed again", offer.outer_step + 1)
+
+        self._sync_events.on_transfer_started()
+        transfer = _Transfer(
+            lambda: self._peers.fetch(
+                offer, sections, [OUTER], alive=go_on, on_progress=self._sync_events.on_transfer_progress, into=into
+            )
+        )
+        # A rank that has finished waits for the others, and reports progress until their timeout.
+        end = time.monotonic() + self._timeout_s
+        self._alive()
+        while not self._replica_group.all(transfer.ended(_POLL_S)):
+            if time.monotonic() < end:
+                self._alive()
+        fetched, own_hash, primary, moved_on = None, 0, (-1, -1), False
+        try:
+            fetched = transfer.result()
+            own_hash = rank_hash(fetched.snapshot)
+            primary = (fetched.primary.slot, fetched.primary.incarnation) if INNER in sections else primary
+        except (TransferFailed, KeyError, RuntimeError, ValueError, OSError) as error:
+            moved_on = isinstance(error, Unwanted)
+            logger.info("the state of outer step %d could not be fetched: %s", offer.outer_step, error)
+        rows = self._replica_group.gather([int(fetched is not None), int(moved_on), own_hash, *primary])
+        if all(row[0] for row in rows) and combine([row[2] for row in rows]) == offer.state_hash:
+            if len({tuple(row[3:]) for row in rows}) == 1:
+                return fetched
+            logger.info("the ranks have moments of different replicas, and fetch them again")
+        elif not any(row[1] for row in rows):
+            self._failed.update(offer.donors)
+        return None
+
+
+class _Transfer:
+    """A fetch in a thread of its own."""
+
+    def __init__(self, fetch: Callable[[], Fetched]) -> None:
+        self._fetch = fetch
+        self._fetched: Fetched | None = None
+        self._error: Exception | None = None
+        self._ended = threading.Event()
+        threading.Thread(target=self._run, name="transfer", daemon=True).start()
+
+    def ended(self, timeout_s: float) -> bool:
+        """Wait up to ``timeout_s``, and return whether the fetch has finished or failed."""
+        return self._ended.wait(timeout_s)
+
+    def result(self) -> Fetched:
+        """Return the result of the ended fetch, or raise its error."""
+        if self._error is not None:
+            raise self._error
+        assert self._fetched is not None
+        return self._fetched
+
+    def _run(self) -> None:
+        try:
+            self._fetched = self._fetch()
+        except Exception as error:
+            self._error = error
+        finally:
+            self._ended.set()

@@ -1,0 +1,182 @@
+"""The server's side of all links (``link``): one thread answers their calls and pushes a bulletin's changes."""
+
+from __future__ import annotations
+
+import logging
+import selectors
+import socket
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from queue import SimpleQueue
+from typing import Any
+
+from elastic_train.lighthouse.registry_link import PING, LinkEnd, encode
+from elastic_train.lighthouse.versioned_state import VersionedState
+from elastic_train.net.http_client import RequestRefused
+from elastic_train.net.http_server import BODY_LIMIT
+
+logger = logging.getLogger(__name__)
+
+_MEMBERSHIP_PACE_S = 0.0002
+_PROGRESS_PACE_S = 0.002
+"""Least seconds between two pushes, for each link. So pushes take the same share of a core with any number of links."""
+_REPORTS = ("/progress", "/readiness", "/heartbeat", "/held", "/taken")
+"""Frequent calls, whose answers bring no changes. So clients stay at one version, and share its encoding."""
+_SWEEP_S = 30.0
+"""Interval of the check for vanished clients."""
+
+
+@dataclass(eq=False)
+class _Client:
+    end: LinkEnd
+    version: int | None = None
+    """Of the bulletin, as far as it was sent. None: the client has not spoken yet."""
+    is_watched_for_room: bool = False
+
+
+class LinkServer:
+    """Serves the connections that it is given, until ``close``."""
+
+    def __init__(self, bulletin: VersionedState, answer: Callable[[str, Any], Future[Any]]) -> None:
+        """
+        Args:
+            answer: gets a call's target and body, and must not block. Its future may fail with RequestRefused.
+        """
+        self._bulletin = bulletin
+        self._answer = answer
+        self._clients: set[_Client] = set()
+        self._tasks: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self._selector = selectors.DefaultSelector()
+        self._bell, self._ringer = socket.socketpair()
+        self._ringer.setblocking(False)
+        self._selector.register(self._bell, selectors.EVENT_READ)
+        self._encoded: dict[int, tuple[int, bytes]] = {}
+        """The last changes that were encoded, by the version that they begin after."""
+        self._pushed, self._pushed_at = bulletin.version, 0.0
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._run, name="links", daemon=True)
+        bulletin.on_change = self._ring
+        self._thread.start()
+
+    def adopt(self, connection: socket.socket) -> None:
+        """Serve an authenticated connection, and close it in the end."""
+        self._soon(partial(self._add, connection))
+
+    def close(self) -> None:
+        """End all links. Idempotent."""
+        self._is_closed = True
+        self._ring()
+        self._thread.join()
+
+    def _soon(self, task: Callable[[], None]) -> None:
+        self._tasks.put(task)
+        self._ring()
+
+    def _ring(self) -> None:
+        if threading.current_thread() is not self._thread:
+            # It is full of rings already, or closed.
+            with suppress(OSError):
+                self._ringer.send(b".")
+
+    def _run(self) -> None:
+        sweep_at = time.monotonic() + _SWEEP_S
+        with self._selector, self._bell, self._ringer:
+            while not self._is_closed:
+                for key, events in self._selector.select(min(self._push_at(), sweep_at) - time.monotonic()):
+                    if key.data is None:
+                        self._bell.recv(4096)
+                    else:
+                        self._serve(key.data, events)
+                self._run_tasks()
+                if (now := time.monotonic()) >= self._push_at():
+                    self._pushed, self._pushed_at = self._bulletin.version, now
+                    for client in self._clients:
+                        self._push(client)
+                if now >= sweep_at:
+                    sweep_at = now + _SWEEP_S
+                    # A client that only listens sends nothing. But the kernel ends a connection that takes no bytes.
+                    for client in self._clients:
+                        self._push(client, PING)
+            self._run_tasks()
+            for client in self._clients:
+                client.end.close()
+
+    def _run_tasks(self) -> None:
+        while not self._tasks.empty():
+            self._tasks.get()()
+
+    def _push_at(self) -> float:
+        if self._bulletin.version == self._pushed:
+            return float("inf")
+        pace_s = _MEMBERSHIP_PACE_S if self._bulletin.membership_version > self._pushed else _PROGRESS_PACE_S
+        return self._pushed_at + pace_s * len(self._clients)
+
+    def _add(self, connection: socket.socket) -> None:
+        client = _Client(LinkEnd(connection, BODY_LIMIT))
+        self._clients.add(client)
+        self._selector.register(client.end.descriptor, selectors.EVENT_READ, client)
+
+    def _serve(self, client: _Client, events: int) -> None:
+        if events & selectors.EVENT_WRITE:
+            self._send(client, b"")
+            self._push(client)
+        try:
+            messages = client.end.receive() if events & selectors.EVENT_READ else []
+        except (OSError, ValueError) as error:
+            logger.debug("a link has ended: %s", error)
+            self._clients.remove(client)
+            self._selector.unregister(client.end.descriptor)
+            client.end.close()
+            return
+        for message in messages:
+            if not isinstance(target := message.get("target"), str):
+                self._send(client, self._news(client) + PING)
+                continue
+            reply = partial(self._reply, client, message.get("id"), target)
+            if (future := self._answer(target, message.get("body"))).done():
+                reply(future)
+            else:
+                future.add_done_callback(partial(self._reply_soon, reply))
+
+    def _reply_soon(self, reply: Callable[[Future[Any]], None], future: Future[Any]) -> None:
+        self._soon(partial(reply, future))
+
+    def _reply(self, client: _Client, number: Any, target: str, future: Future[Any]) -> None:
+        if (error := future.exception()) is None:
+            result = {"answer": future.result()}
+        else:
+            result = {"refused" if isinstance(error, RequestRefused) else "failed": str(error)}
+        if client in self._clients:
+            news = b"" if target in _REPORTS else self._news(client)
+            self._send(client, news + encode({"id": number, **result}))
+
+    def _push(self, client: _Client, more: bytes = b"") -> None:
+        # A client that does not read costs no memory: it gets all that it has missed at once, later.
+        if client.version is not None and not client.end.is_clogged and (lines := self._news(client) + more):
+            self._send(client, lines)
+
+    def _news(self, client: _Client) -> bytes:
+        """Return the line with the changes that the client lacks, which then count as sent."""
+        current, since = self._bulletin.version, client.version or 0
+        if client.version == current:
+            return b""
+        if self._encoded and next(iter(self._encoded.values()))[0] != current:
+            self._encoded.clear()
+        if since not in self._encoded:
+            version, changes = self._bulletin.since(since)
+            self._encoded[since] = version, encode({"changes": changes.to_json()})
+        client.version, line = self._encoded[since]
+        return line
+
+    def _send(self, client: _Client, lines: bytes) -> None:
+        client.end.send(lines)
+        if client.end.is_clogged != client.is_watched_for_room:
+            client.is_watched_for_room = client.end.is_clogged
+            # Its calls wait until it has read the last answers.
+            events = selectors.EVENT_WRITE if client.is_watched_for_room else selectors.EVENT_READ
+            self._selector.modify(client.end.descriptor, events, client)

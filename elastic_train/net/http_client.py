@@ -1,0 +1,251 @@
+"""HTTP client for the run's servers, with a deadline for each whole request. It never uses a proxy."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http import HTTPStatus
+from typing import Any, Self
+from urllib.parse import urlsplit
+
+from elastic_train.net.bounded_json import parse_json
+from elastic_train.net.http_connection import BadHead, Headers, HttpConnection
+from elastic_train.net.tls import Tls
+
+_SILENCE_S = 10.0
+"""Idle timeout, independent of the request's deadline."""
+_JSON_LIMIT = 16 << 20
+_REASON_LIMIT = 300
+_STATUS_LINE = re.compile(r"(HTTP/1\.[01]) ([0-9]{3})(?: .*)?")
+_CLOSED_MEANWHILE = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
+
+
+class RequestFailed(Exception):
+    """A request got no valid response. The message names the server and the cause."""
+
+
+class RequestRefused(RequestFailed):
+    """The server responded with an error status."""
+
+
+class HttpResponse:
+    """A response whose body is read as it arrives."""
+
+    def __init__(self, head: Headers, wire: HttpConnection, deadline: float, idle_s: float) -> None:
+        """
+        Raises:
+            BadHead: the status line is invalid.
+        """
+        if (line := _STATUS_LINE.fullmatch(head.start)) is None:
+            raise BadHead(f"{head.start[:80]!r} is not an HTTP status line")
+        self._wire = wire
+        self._deadline = deadline
+        self._idle_s = idle_s
+        self.status = int(line[2])
+        self._is_last = line[1] == "HTTP/1.0" or head.is_last or "content-length" not in head.fields
+        self.kind = head.fields.get("content-type", "")
+        """The content type."""
+        self.length = head.length
+        """Bytes that are still to be read."""
+
+    @property
+    def leaves_open(self) -> bool:
+        """Whether it was read to its end and another request may follow on its connection."""
+        return not self.length and not self._is_last
+
+    def end_connection(self) -> None:
+        """Prevent reuse of the connection."""
+        self._is_last = True
+
+    def read(self, size: int) -> bytes:
+        """Read exactly ``size`` bytes. Raises OSError."""
+        content = bytearray(size)
+        self.read_into(memoryview(content))
+        return bytes(content)
+
+    def read_into(self, target: memoryview) -> None:
+        """Fill the byte view ``target``.
+
+        Raises:
+            OSError: timeout, or the response is too short.
+        """
+        there = target[: self.length]
+        self._wire.read_into(there, self._deadline, self._idle_s)
+        self.length -= len(there)
+        if len(there) < len(target):
+            raise ConnectionError("the answer ends too early")
+
+
+class Connection:
+    """A keep-alive connection to one server. One thread sends requests at a time; any thread may close it."""
+
+    def __init__(self, address: str, token: str, *, idle_s: float = _SILENCE_S, tls: Tls | None = None) -> None:
+        """Connects with the first request.
+
+        Args:
+            address: ``http://host:port``, or ``https://host:port``, for which ``tls`` is needed.
+            idle_s: idle timeout during a request.
+        """
+        self._address = address
+        self._token = token
+        self._idle_s = idle_s
+        self._tls = tls
+        self._wire: HttpConnection | None = None
+        self._in_request = False
+        self._closed = False
+        self._guard = threading.Lock()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close permanently. A request in another thread fails at once. Idempotent."""
+        with self._guard:
+            self._closed = True
+            if self._wire is None:
+                return
+            self._wire.cut_off()
+            if not self._in_request:
+                self._wire.close()
+                self._wire = None
+
+    @contextmanager
+    def request(self, target: str, *, deadline: float, body: object = None) -> Iterator[HttpResponse]:
+        """Request ``target``. Reconnect and retry if the server has closed the connection since the last request.
+
+        An answer that is not read to its end closes the connection, and the next request makes a new one.
+
+        Args:
+            deadline: on ``time.monotonic()``, from connecting to the last byte of the response.
+            body: sent along as JSON, by POST; None: a GET.
+
+        Raises:
+            RequestRefused: the answer is an error.
+            RequestFailed: no connection, no response, or a timeout. Also wraps an OSError or ValueError from the
+                ``with`` block.
+        """
+        with self._guard:
+            self._in_request = True
+        response = None
+        try:
+            response = self._send(self._message(target, body), deadline)
+            if response.status != HTTPStatus.OK:
+                reason = response.read(min(response.length, _REASON_LIMIT)).decode(errors="replace")
+                raise RequestRefused(f"{self._address}{target} is refused: {response.status} {reason}")
+            yield response
+        except (OSError, ValueError) as error:
+            raise RequestFailed(f"{self._address}{target}: {str(error) or type(error).__name__}") from error
+        finally:
+            with self._guard:
+                self._in_request = False
+                if self._wire is not None and (self._closed or response is None or not response.leaves_open):
+                    self._wire.close()
+                    self._wire = None
+
+    def upgrade(self, target: str, *, deadline: float) -> socket.socket:
+        """Request ``target``, and take the connection over for another protocol. Errors as for ``request``."""
+        with self.request(target, deadline=deadline) as response:
+            response.read(min(response.length, _REASON_LIMIT))
+            response.end_connection()
+            assert self._wire is not None, "it is kept during a request"
+            return self._wire.detach()
+
+    def _message(self, target: str, body: object) -> bytes:
+        place = urlsplit(self._address).netloc
+        head = f"Host: {place}\r\nAuthorization: Bearer {self._token}\r\n"
+        if body is None:
+            return f"GET {target} HTTP/1.1\r\n{head}\r\n".encode("iso-8859-1")
+        content = json.dumps(body).encode()
+        head += f"Content-Type: application/json\r\nContent-Length: {len(content)}\r\n"
+        return f"POST {target} HTTP/1.1\r\n{head}\r\n".encode("iso-8859-1") + content
+
+    def _send(self, message: bytes, deadline: float) -> HttpResponse:
+        if self._wire is not None:
+            try:
+                return self._round_trip(self._wire, message, deadline)
+            except _CLOSED_MEANWHILE:
+                # A server may close an idle connection while a request is on its way.
+                self._drop()
+        wire = self._connect(deadline)
+        wire.shake_hands(deadline, self._idle_s)
+        return self._round_trip(wire, message, deadline)
+
+    def _round_trip(self, wire: HttpConnection, message: bytes, deadline: float) -> HttpResponse:
+        wire.send(message, deadline, self._idle_s)
+        return HttpResponse(wire.read_head(deadline, self._idle_s), wire, deadline, self._idle_s)
+
+    def _connect(self, deadline: float) -> HttpConnection:
+        parts = urlsplit(self._address)
+        scheme = "http" if self._tls is None else "https"
+        if parts.scheme != scheme or not parts.hostname or not parts.port:
+            raise ValueError(f"expected an address of the form {scheme}://host:port")
+        context = None if self._tls is None else self._tls.client_context()
+        failure = OSError("the host has no address")
+        for family, kind, protocol, _, place in socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM):
+            connection = socket.socket(family, kind, protocol)
+            if context is not None:
+                connection = context.wrap_socket(connection, do_handshake_on_connect=False)
+            wire = self._hold(HttpConnection(connection))
+            try:
+                wire.connect(place, deadline, self._idle_s)
+            except OSError as error:
+                self._drop()
+                failure = error
+                continue
+            return wire
+        raise failure
+
+    def _hold(self, wire: HttpConnection) -> HttpConnection:
+        with self._guard:
+            if self._closed:
+                wire.close()
+                raise ConnectionAbortedError("this side has closed it")
+            self._wire = wire
+            return wire
+
+    def _drop(self) -> None:
+        with self._guard:
+            if self._wire is not None:
+                self._wire.close()
+                self._wire = None
+
+
+@contextmanager
+def request(
+    address: str, target: str, token: str, *, timeout_s: float, body: object = None, tls: Tls | None = None
+) -> Iterator[HttpResponse]:
+    """Send a single request to ``address`` (``http://host:port``; with ``tls``: ``https://host:port``).
+
+    Args:
+        timeout_s: from connecting to the last byte of the response. The idle timeout is ten seconds.
+        body: sent along as JSON, by POST; None: a GET.
+
+    Raises:
+        RequestFailed: no connection, no response, an error status, or a timeout. Also wraps an OSError or ValueError
+            from the ``with`` block.
+    """
+    deadline = time.monotonic() + timeout_s
+    with (
+        Connection(address, token, tls=tls) as connection,
+        connection.request(target, deadline=deadline, body=body) as response,
+    ):
+        yield response
+
+
+def request_json(
+    address: str, target: str, token: str, *, timeout_s: float, body: object = None, tls: Tls | None = None
+) -> Any:
+    """Return the JSON response; arguments and errors as for ``request``."""
+    with request(address, target, token, timeout_s=timeout_s, body=body, tls=tls) as response:
+        if response.length > _JSON_LIMIT:
+            raise ValueError(f"an answer of {response.length} bytes, above the limit of {_JSON_LIMIT}")
+        return parse_json(response.read(response.length))

@@ -1,0 +1,432 @@
+"""An HTTP server that requires the run's token. The peer servers and the registry use it.
+
+It runs inside training processes, and untrusted clients can reach it. So unauthenticated connections are limited in
+number (a new one evicts the oldest), time and size. Together they cause at most one log line a second.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import logging
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Any, Protocol
+from urllib.parse import parse_qsl
+
+from elastic_train.net.bounded_json import parse_json
+from elastic_train.net.http_connection import BadHead, Headers, HttpConnection
+from elastic_train.net.tls import Tls
+
+logger = logging.getLogger(__name__)
+
+_UNPROVEN = 64
+"""Maximum of unauthenticated connections, each with its thread."""
+_HEAD_S = 5.0
+"""How long the head of a request may take, with TLS's handshake if there is one."""
+_SILENCE_S = 30.0
+"""How long the other side may take for the body of its request, or for a piece of the answer."""
+_IDLE_S = 30.0
+"""How long a connection is kept for the next request."""
+BODY_LIMIT = 1 << 20
+# Large enough for a burst of peers, or for a peer behind many unauthenticated clients.
+_BACKLOG = 1024
+_POLL_S = 0.05
+_LEAVE_S = 1.0
+_QUIET_S = 1.0
+
+
+class BadRequest(ValueError):
+    """A request is malformed."""
+
+
+class Closeable(Protocol):
+    """An object with ``close``."""
+
+    def close(self) -> None: ...
+
+
+class HttpRequest:
+    """One authenticated request, with the methods to respond."""
+
+    def __init__(
+        self, wire: HttpConnection, peer: str, head: Headers, connection_state: dict[str, Closeable] | None = None
+    ) -> None:
+        """
+        Args:
+            peer: the client's address, for the log.
+            connection_state: state shared by the requests of this connection.
+
+        Raises:
+            BadRequest: the request line is invalid.
+        """
+        match head.start.split(" "):
+            case ["GET" | "POST" as command, path, "HTTP/1.0" | "HTTP/1.1" as version]:
+                pass
+            case _:
+                raise BadRequest("expected a GET or POST of HTTP/1.1")
+        self.command = command
+        self.path = path
+        self.connection_state = {} if connection_state is None else connection_state
+        """Objects kept for later requests on this connection; closed with the connection."""
+        self._wire = wire
+        self._peer = peer
+        self._unread = head.length
+        self._owed: int | None = None
+        self._is_last = version == "HTTP/1.0" or head.is_last
+
+    @property
+    def place(self) -> str:
+        """The path without the query, such as ``/status``."""
+        return self.path.partition("?")[0]
+
+    @property
+    def arguments(self) -> dict[str, str]:
+        """The query parameters."""
+        return dict(parse_qsl(self.path.partition("?")[2], keep_blank_values=True))
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether an answer was begun."""
+        return self._owed is not None
+
+    @property
+    def leaves_open(self) -> bool:
+        """Whether all was read and answered, and another request may follow."""
+        return self._owed == 0 and not self._is_last
+
+    def read_json(self) -> Any:
+        """Read the JSON body. Raises BadRequest."""
+        if self._unread > BODY_LIMIT:
+            raise BadRequest(f"a body of {self._unread} bytes, above the limit of {BODY_LIMIT}")
+        body = bytearray(self._unread)
+        self._wire.read_into(memoryview(body), time.monotonic() + _SILENCE_S, _SILENCE_S)
+        self._unread = 0
+        try:
+            return parse_json(body)
+        except ValueError as error:
+            raise BadRequest(f"the body is not JSON: {error}") from error
+
+    def answer(self, value: object) -> None:
+        """Answer with JSON."""
+        self._send_response(HTTPStatus.OK, "application/json", json.dumps(value).encode())
+
+    def refuse(self, status: HTTPStatus, text: str) -> None:
+        """Respond with an error status and a message."""
+        self._send_response(status, "text/plain; charset=utf-8", text.encode())
+
+    def upgrade(self) -> socket.socket:
+        """Answer, and take the connection over for a protocol in which the client speaks first."""
+        self.answer({})
+        self._is_last = True
+        return self._wire.detach()
+
+    def begin(self, length: int, kind: str, status: HTTPStatus = HTTPStatus.OK) -> None:
+        """Begin a response of ``length`` bytes, to be sent with ``send``. A short body ends the connection.
+
+        Raises:
+            OSError: as for ``send``.
+        """
+        self._transmit(self._opened(length, kind, status))
+
+    def send(self, content: memoryview) -> None:
+        """Send bytes of the response without a copy.
+
+        Raises:
+            OSError: the connection is closed or timed out.
+        """
+        self._transmit(content)
+        self._owed = (self._owed or 0) - len(content)
+
+    @property
+    def takes_files(self) -> bool:
+        """Whether ``send_file`` saves anything. Raises OSError."""
+        return self._wire.takes_files
+
+    def send_file(self, file: int, start: int, size: int) -> None:
+        """Send bytes of a file in the response, without a copy.
+
+        They can change until received, so a checksum must follow (``HttpConnection.send_file``).
+
+        Args:
+            file: descriptor.
+
+        Raises:
+            OSError: as for ``send``.
+        """
+        self._wire.send_file(file, start, size, float("inf"), _SILENCE_S)
+        self._owed = (self._owed or 0) - size
+
+    def cut_off(self) -> None:
+        """End the connection from another thread.
+
+        Later writes to memory are never sent, except in file pages that are already in transit.
+        """
+        self._wire.cut_off()
+
+    def _send_response(self, status: HTTPStatus, kind: str, body: bytes) -> None:
+        self._transmit(self._opened(len(body), kind, status) + body)
+        self._owed = 0
+
+    def _opened(self, length: int, kind: str, status: HTTPStatus) -> bytes:
+        logger.debug("%s: %s %s: %d", self._peer, self.command, self.path, status)
+        # An unread body would be parsed as the next request.
+        self._is_last = self._is_last or self._unread > 0
+        self._owed = length
+        return _response_head(status, kind, length, self._is_last)
+
+    def _transmit(self, content: bytes | memoryview) -> None:
+        self._wire.send(content, float("inf"), _SILENCE_S)
+
+
+class TokenServer:
+    """Listens from construction until ``close``, with one thread per connection."""
+
+    def __init__(
+        self, host: str, port: int, token: str, respond: Callable[[HttpRequest], None], *, tls: Tls | None = None
+    ) -> None:
+        """
+        Args:
+            host: name or address to listen at, and under which others connect.
+            port: 0: any that is free.
+            respond: called in the connection's thread; must answer or refuse the request.
+            tls: None: plain text, for private networks.
+
+        Raises:
+            OSError: it cannot listen there.
+            ValueError: the token is empty, or the TLS files are invalid.
+        """
+        if not token:
+            raise ValueError("a server needs a token, or it would accept any client")
+        self._token = f"Bearer {token}".encode()
+        self._respond = respond
+        self._context = None if tls is None else tls.server_context()
+        self._connections = _Connections()
+        self._rejections = _RejectionLog()
+        self._closing = threading.Event()
+        family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
+        self._listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
+        # ``close`` interrupts ``accept`` by a shutdown. This is for kernels that ignore it.
+        self._listener.settimeout(_LEAVE_S)
+        name = f"[{host}]" if ":" in host else host
+        scheme = "http" if tls is None else "https"
+        self.address = f"{scheme}://{name}:{self._listener.getsockname()[1]}"
+        self._thread = threading.Thread(target=self._listen, name=f"serves {self.address}", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop listening and cut off every connection. Idempotent."""
+        self._closing.set()
+        self._connections.cut_off_all()
+        with suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
+        self._thread.join()
+        self._listener.close()
+        # A handler may stay busy for longer: do not wait for it.
+        self._connections.wait_until_gone(_LEAVE_S)
+        self._rejections.flush()
+
+    def _listen(self) -> None:
+        while not self._closing.is_set():
+            try:
+                connection, place = self._listener.accept()
+            except TimeoutError:
+                continue
+            except OSError as error:
+                if self._closing.is_set():
+                    return
+                # Usually a temporary lack of file descriptors. Free an unauthenticated connection's first.
+                self._rejections.note(f"a connection could not be accepted: {error}")
+                self._connections.cut_off_oldest()
+                self._closing.wait(_POLL_S)
+                continue
+            self._accept(connection, str(place[0]))
+
+    def _accept(self, connection: socket.socket, peer: str) -> None:
+        try:
+            if self._context is not None:
+                connection = self._context.wrap_socket(connection, server_side=True, do_handshake_on_connect=False)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        except OSError as error:
+            connection.close()
+            self._rejections.note(f"a connection of {peer} ended at once: {error}")
+            return
+        wire = HttpConnection(connection)
+        if not self._connections.admit(wire):
+            wire.close()
+            return
+        thread = threading.Thread(target=self._run_connection, args=(wire, peer), name=f"answers {peer}", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError as error:
+            self._rejections.note(f"a connection of {peer} gets no thread: {error}")
+            self._connections.remove(wire)
+
+    def _run_connection(self, wire: HttpConnection, peer: str) -> None:
+        try:
+            self._serve_connection(wire, peer)
+        except OSError as error:
+            if self._connections.is_proven(wire):
+                logger.info("a connection of %s broke: %r", peer, error)
+            else:
+                self._rejections.note(f"{peer} did not show the token of the run: {error}")
+        finally:
+            self._connections.remove(wire)
+
+    def _serve_connection(self, wire: HttpConnection, peer: str) -> None:
+        connection_state: dict[str, Closeable] = {}
+        try:
+            self._answer_requests(wire, peer, connection_state)
+        finally:
+            for resource in connection_state.values():
+                resource.close()
+
+    def _answer_requests(self, wire: HttpConnection, peer: str, connection_state: dict[str, Closeable]) -> None:
+        deadline = time.monotonic() + _HEAD_S
+        wire.shake_hands(deadline, _HEAD_S)
+        while True:
+            try:
+                head = wire.read_head(deadline, _HEAD_S)
+                if not self._has_token(head):
+                    self._rejections.note(f"{peer} does not have the token of the run")
+                    _reject(wire, HTTPStatus.UNAUTHORIZED, "this needs the token of the run")
+                    return
+                request = HttpRequest(wire, peer, head, connection_state)
+            except (BadHead, BadRequest) as error:
+                self._rejections.note(f"{peer} sent an invalid request")
+                _reject(wire, HTTPStatus.BAD_REQUEST, str(error))
+                return
+            self._connections.prove(wire)
+            self._serve(request)
+            if not request.leaves_open or not wire.wait(_IDLE_S):
+                return
+            deadline = time.monotonic() + _HEAD_S
+
+    def _has_token(self, head: Headers) -> bool:
+        given = head.fields.get("authorization", "").encode("iso-8859-1")
+        return hmac.compare_digest(given, self._token)
+
+    def _serve(self, request: HttpRequest) -> None:
+        try:
+            self._respond(request)
+        except BadRequest as error:
+            request.refuse(HTTPStatus.BAD_REQUEST, str(error))
+        except OSError:
+            raise
+        except Exception:
+            logger.exception("%s could not be answered", request.place)
+        if not request.has_begun:
+            request.refuse(HTTPStatus.INTERNAL_SERVER_ERROR, "this could not be answered")
+
+
+class _Connections:
+    """The open connections, and the unauthenticated ones in order of arrival."""
+
+    def __init__(self) -> None:
+        self._open: set[HttpConnection] = set()
+        self._unproven: dict[HttpConnection, None] = {}
+        self._is_closed = False
+        self._changed = threading.Condition()
+
+    def admit(self, wire: HttpConnection) -> bool:
+        """Add a connection. Return False if the server is closed.
+
+        At the limit, evict the oldest unauthenticated connection and wait for its thread. A peer sends the token in its
+        first bytes, so it is rarely the oldest.
+        """
+        with self._changed:
+            while len(self._unproven) >= _UNPROVEN and not self._is_closed:
+                self._cut_off_oldest()
+                self._changed.wait()
+            if not self._is_closed:
+                self._open.add(wire)
+                self._unproven[wire] = None
+            return not self._is_closed
+
+    def prove(self, wire: HttpConnection) -> None:
+        """Mark a connection as authenticated."""
+        with self._changed:
+            self._unproven.pop(wire, None)
+            self._changed.notify_all()
+
+    def is_proven(self, wire: HttpConnection) -> bool:
+        with self._changed:
+            return wire not in self._unproven
+
+    def remove(self, wire: HttpConnection) -> None:
+        """Close and remove a connection."""
+        with self._changed:
+            # Under the lock, so that no thread shuts down a descriptor that has been reused.
+            wire.close()
+            self._open.discard(wire)
+            self._unproven.pop(wire, None)
+            self._changed.notify_all()
+
+    def cut_off_oldest(self) -> None:
+        """Evict the oldest unauthenticated connection, if any."""
+        with self._changed:
+            self._cut_off_oldest()
+
+    def cut_off_all(self) -> None:
+        """Shut down all connections, and reject new ones."""
+        with self._changed:
+            self._is_closed = True
+            for wire in self._open:
+                wire.cut_off()
+            self._changed.notify_all()
+
+    def wait_until_gone(self, timeout_s: float) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: not self._open, timeout_s)
+
+    def _cut_off_oldest(self) -> None:
+        for wire in self._unproven:
+            wire.cut_off()
+            return
+
+
+class _RejectionLog:
+    """Logs rejected connections, at most one line a second."""
+
+    def __init__(self) -> None:
+        self._quiet_until = 0.0
+        self._suppressed = 0
+        self._guard = threading.Lock()
+
+    def note(self, text: str) -> None:
+        """Log this, or count it."""
+        with self._guard:
+            now = time.monotonic()
+            if now < self._quiet_until:
+                self._suppressed += 1
+                return
+            self._quiet_until = now + _QUIET_S
+            suppressed, self._suppressed = self._suppressed, 0
+        logger.info("%s%s", text, f"; {suppressed} like that before" if suppressed else "")
+
+    def flush(self) -> None:
+        """Log how many were only counted since the last line."""
+        with self._guard:
+            suppressed, self._suppressed = self._suppressed, 0
+        if suppressed:
+            logger.info("%d more clients did not show the token of the run", suppressed)
+
+
+def _reject(wire: HttpConnection, status: HTTPStatus, text: str) -> None:
+    body = text.encode()
+    opening = _response_head(status, "text/plain; charset=utf-8", len(body), is_last=True)
+    wire.send(opening + body, float("inf"), _HEAD_S)
+
+
+def _response_head(status: HTTPStatus, kind: str, length: int, is_last: bool) -> bytes:
+    """Return the status line and headers of a response."""
+    lines = [f"HTTP/1.1 {status.value} {status.phrase}", f"Content-Type: {kind}", f"Content-Length: {length}"]
+    if status is HTTPStatus.UNAUTHORIZED:
+        lines.append("WWW-Authenticate: Bearer")
+    if is_last:
+        lines.append("Connection: close")
+    return "".join(f"{line}\r\n" for line in [*lines, ""]).encode()

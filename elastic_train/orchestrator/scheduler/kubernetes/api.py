@@ -1,0 +1,344 @@
+"""Requests to a Kubernetes API server, through the official client, with the credentials of one run.
+
+The client's global state is not touched. Objects are plain dictionaries in the server's format.
+
+Checks the answers of a Kubernetes API server, so that the scheduler can rely on the fields that it reads.
+
+A proxy or an admission webhook may answer in the server's place. A field that is null counts as missing.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated, Any
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic.alias_generators import to_camel
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.config.scheduler.kubernetes_schema import KubernetesConfig
+from elastic_train.config.scheduler.kubernetes_template import WORKER
+from elastic_train.net.bounded_json import parse_json
+from elastic_train.orchestrator.scheduler.kubernetes.objects import MESH_GROUP, MESH_PLURAL, MESH_VERSION, Object
+
+
+class _Part(BaseModel):
+    model_config = ConfigDict(alias_generator=to_camel, extra="allow", strict=True, defer_build=True)
+
+
+class _Metadata(_Part):
+    name: Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9.-]*$", max_length=253)]
+    """It becomes the name of a log file."""
+    uid: str
+    labels: dict[str, str] | None = None
+
+
+class _Explained(_Part):
+    reason: str | None = None
+    message: str | None = None
+
+
+class _ContainerState(_Part):
+    waiting: _Explained | None = None
+    terminated: _Explained | None = None
+
+
+class _Container(_Part):
+    state: _ContainerState | None = None
+    last_state: _ContainerState | None = None
+
+
+class _PodStatus(_Explained):
+    phase: str | None = None
+    conditions: list[_Explained] | None = None
+    init_container_statuses: list[_Container] | None = None
+    container_statuses: list[_Container] | None = None
+
+
+class _PodSpec(_Part):
+    node_name: str | None = None
+
+
+class _Stored(_Part):
+    metadata: _Metadata
+
+
+class _Pod(_Stored):
+    spec: _PodSpec | None = None
+    status: _PodStatus | None = None
+
+
+class _PodList(_Part):
+    items: list[_Pod] | None
+
+
+class _MeshSpec(_Part):
+    replicas: Annotated[int, Field(ge=0, lt=1 << 31)]
+
+
+class _Mesh(_Stored):
+    spec: _MeshSpec
+
+
+def checked_pods(answer: object) -> list[Object]:
+    """Return the pods of a list. Raises ValueError."""
+    return list(_checked(_PodList, answer).get("items", ()))
+
+
+def checked_object(answer: object) -> Object:
+    """Return an object that the server has created. Raises ValueError."""
+    return _checked(_Stored, answer)
+
+
+def checked_mesh(answer: object) -> Object:
+    """Return a MonarchMesh. Raises ValueError."""
+    return _checked(_Mesh, answer)
+
+
+def _checked(model: type[_Part], answer: object) -> Object:
+    try:
+        return model.model_validate(answer).model_dump(by_alias=True, exclude_none=True)
+    except ValidationError as error:
+        first = error.errors()[0]
+        # Not chained: pydantic's message quotes the input, which may be a Secret.
+        raise ValueError(f"{'.'.join(map(str, first['loc'])) or 'its body'}: {first['msg']}") from None
+
+
+MISSING = (
+    'scheduler.kind = "kubernetes" needs the Kubernetes client, which is not installed: '
+    "pip install 'kubernetes>=37,<38'"
+)
+
+_TIMEOUT_S = (4.0, 10.0)
+"""To connect, and for each piece of an answer."""
+_LOG_TIMEOUT_S = (4.0, 4.0)
+_LOG_LINES = 5000
+_LOG_BYTES = 8 << 20
+_ALL = "All"
+"""The only value of dryRun."""
+ANSWER_LIMIT = 64 << 20
+"""Bytes of an object, or of the list of a run's pods."""
+
+
+class ApiFailed(Exception):
+    """A request was refused or got no response."""
+
+    def __init__(self, status: int, reason: str, text: str) -> None:
+        """
+        Args:
+            status: HTTP's; 0: there was no answer.
+            reason: the API server's reason, such as AlreadyExists.
+        """
+        super().__init__(text)
+        self.status = status
+        self.reason = reason
+
+
+class KubernetesApi:
+    """One namespace of a cluster."""
+
+    def __init__(self, settings: KubernetesConfig, environ: Mapping[str, str] = os.environ) -> None:
+        """Read the credentials; send no request yet.
+
+        Raises:
+            EnvironmentProblem: there is no client, or there are no credentials.
+        """
+        try:
+            from kubernetes import client
+        except ImportError as error:
+            raise EnvironmentProblem(MISSING) from error
+        self._namespace = settings.namespace
+        self._client: Any = client.ApiClient(_configuration(settings, environ))
+        # Objects are dictionaries here, which the client takes as well as its own types, but does not declare.
+        self._core: Any = client.CoreV1Api(self._client)
+        self._custom: Any = client.CustomObjectsApi(self._client)
+        self._is_dry = False
+
+    def dry(self) -> KubernetesApi:
+        """Return a view whose changes the server checks, but does not store."""
+        view = copy.copy(self)
+        view._is_dry = True
+        return view
+
+    @property
+    def server(self) -> str:
+        """The API server's URL."""
+        return str(self._client.configuration.host)
+
+    def pods(self, selector: str) -> list[Object]:
+        """List matching pods, uncached. A cached list could miss a new pod."""
+        with _answers():
+            answer = self._core.list_namespaced_pod(self._namespace, label_selector=selector, **_raw())
+            return checked_pods(_object(answer))
+
+    def create_pod(self, pod: Object) -> Object:
+        """Create a pod and return it."""
+        from kubernetes.client.exceptions import ApiException
+
+        with _answers():
+            # Not create_namespaced_pod: the server must judge the template's fields, which may be newer than the
+            # client. Without Strict it would drop a misspelled one.
+            request = self._client.param_serialize(
+                "POST",
+                f"/api/v1/namespaces/{self._namespace}/pods",
+                query_params=[("fieldValidation", "Strict"), *([("dryRun", _ALL)] if self._is_dry else [])],
+                header_params={"Accept": "application/json", "Content-Type": "application/json"},
+                body=pod,
+                auth_settings=["BearerToken"],
+            )
+            answer = self._client.call_api(*request, _request_timeout=_TIMEOUT_S)
+            if not 200 <= answer.status < 300:
+                answer.read()
+                raise ApiException(http_resp=answer)
+            return checked_object(_object(answer.response))
+
+    def create_secret(self, secret: Object) -> Object:
+        """Create a Secret and return it."""
+        with _answers():
+            answer = self._core.create_namespaced_secret(self._namespace, secret, **self._changing())
+            return checked_object(_object(answer))
+
+    def patch_secret(self, name: str, change: Object) -> None:
+        """Apply a merge patch, which replaces lists as a whole."""
+        with _answers():
+            answer = self._core.patch_namespaced_secret(
+                name, self._namespace, change, _content_type="application/merge-patch+json", **self._changing()
+            )
+            _object(answer)
+
+    def delete_pods(self, selector: str, grace_s: int) -> None:
+        """Delete matching pods, if any."""
+        with _answers():
+            answer = self._core.delete_collection_namespaced_pod(
+                self._namespace, label_selector=selector, grace_period_seconds=grace_s, **self._changing()
+            )
+            _object(answer)
+
+    def delete_secrets(self, selector: str) -> None:
+        """Delete matching Secrets, if any."""
+        with _answers():
+            answer = self._core.delete_collection_namespaced_secret(
+                self._namespace, label_selector=selector, **self._changing()
+            )
+            _object(answer)
+
+    def log_of(self, pod: str) -> str:
+        """Return the tail of a pod's log."""
+        with _answers():
+            answer = self._core.read_namespaced_pod_log(
+                pod,
+                self._namespace,
+                container=WORKER,
+                tail_lines=_LOG_LINES,
+                limit_bytes=_LOG_BYTES,
+                **_raw(_LOG_TIMEOUT_S),
+            )
+            return str(answer.data.decode(errors="replace"))
+
+    def mesh(self, name: str) -> Object:
+        """Read a MonarchMesh."""
+        with _answers():
+            return checked_mesh(_object(self._custom.get_namespaced_custom_object(*self._mesh_path, name, **_raw())))
+
+    def create_mesh(self, mesh: Object) -> Object:
+        """Create a MonarchMesh and return it."""
+        with _answers():
+            # Otherwise the server drops unknown fields, such as a podTemplate of another form.
+            answer = self._custom.create_namespaced_custom_object(
+                *self._mesh_path, mesh, field_validation="Strict", **self._changing()
+            )
+            return checked_object(_object(answer))
+
+    def delete_mesh(self, name: str) -> None:
+        """Delete a MonarchMesh and its pods."""
+        with _answers():
+            _object(self._custom.delete_namespaced_custom_object(*self._mesh_path, name, **self._changing()))
+
+    def _changing(self) -> dict[str, Any]:
+        """Return the options of a request that changes something."""
+        return _raw() | ({"dry_run": _ALL} if self._is_dry else {})
+
+    @property
+    def _mesh_path(self) -> tuple[str, str, str, str]:
+        return MESH_GROUP, MESH_VERSION, self._namespace, MESH_PLURAL
+
+
+def _configuration(settings: KubernetesConfig, environ: Mapping[str, str]) -> Any:
+    """
+    Raises:
+        EnvironmentProblem: there are no credentials, or they cannot be read.
+    """
+    from kubernetes import client
+    from kubernetes import config as kubernetes_config
+
+    config: Any = kubernetes_config
+    configuration = client.Configuration()
+    file = settings.kubeconfig or environ.get("KUBECONFIG", "")
+    try:
+        if not (settings.kubeconfig or settings.context) and "KUBERNETES_SERVICE_HOST" in environ:
+            config.load_incluster_config(configuration)
+        else:
+            config.load_kube_config(
+                config_file=str(Path(file).expanduser()) if file else None,
+                context=settings.context or None,
+                client_configuration=configuration,
+            )
+    except (config.ConfigException, OSError, ValueError, KeyError, TypeError) as error:
+        raise EnvironmentProblem(
+            f"the cluster's credentials cannot be read ({error}): set scheduler.kubernetes.kubeconfig and .context, "
+            "or run in a pod with a service account"
+        ) from error
+    # The caller handles timeouts and retries.
+    configuration.retries = False
+    return configuration
+
+
+def _raw(timeout_s: tuple[float, float] = _TIMEOUT_S) -> dict[str, Any]:
+    return {"_preload_content": False, "_request_timeout": timeout_s}
+
+
+def _object(answer: Any) -> Object:
+    """Read a response. Raises ValueError."""
+    with answer:
+        body = answer.read(ANSWER_LIMIT + 1)
+    if len(body) > ANSWER_LIMIT:
+        raise ValueError(f"it has more than {ANSWER_LIMIT} bytes")
+    if not isinstance(found := parse_json(body), dict):
+        raise ValueError("it is not a JSON object")
+    return found
+
+
+@contextmanager
+def _answers() -> Iterator[None]:
+    """
+    Raises:
+        ApiFailed: the request or its response failed in any way.
+    """
+    from kubernetes.client.exceptions import ApiException
+    from kubernetes.config import ConfigException
+    from urllib3.exceptions import HTTPError
+
+    try:
+        yield
+    except ApiException as error:
+        reason, message = _status_of(error)
+        raise ApiFailed(error.status or 0, reason, f"the API server says {error.status} {reason}: {message}") from error
+    except (HTTPError, OSError) as error:
+        raise ApiFailed(0, "", f"the API server does not answer: {error}") from error
+    except ConfigException as error:
+        raise ApiFailed(0, "", f"the credentials could not be renewed: {error}") from error
+    except (ValueError, LookupError, TypeError) as error:
+        raise ApiFailed(0, "", f"the response is not from an API server: {error}") from error
+
+
+def _status_of(error: Any) -> tuple[str, str]:
+    """Return the reason and message of a refusal, which may come from a proxy."""
+    try:
+        status = parse_json(error.body)
+        return str(status["reason"]), str(status["message"])
+    except (ValueError, KeyError, TypeError):
+        return str(error.reason or ""), " ".join(str(error.body or "").split())[:200]

@@ -1,0 +1,412 @@
+"""Kubernetes as a batch system: a job is a Secret with its variables, plus pods or a MonarchMesh.
+
+Monarch's own job class for a MonarchMesh is not used. It overrides the process's transport and the client's global
+configuration. It also takes over an object of the same name, and sets no owner on its objects.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from elastic_train.config import ConfigError, EnvironmentProblem
+from elastic_train.config.scheduler.kubernetes_schema import KubernetesConfig
+from elastic_train.config.scheduler.kubernetes_template import WORKER, with_template_inside
+from elastic_train.orchestrator.scheduler.kubernetes import objects
+from elastic_train.orchestrator.scheduler.kubernetes.api import ApiFailed, KubernetesApi
+from elastic_train.orchestrator.scheduler.kubernetes.objects import PARTS_LABEL, Object, Owner, to_yaml
+from elastic_train.orchestrator.scheduler.queue import (
+    BatchQueue,
+    JobLook,
+    JobPhase,
+    JobRefused,
+    JobRequest,
+    QueueUnreachable,
+)
+from elastic_train.storage.relay import Relay
+
+logger = logging.getLogger(__name__)
+
+_LOG_WAIT_S = 2.0
+"""A stalled disk gets a pod's log later: the next pod must not wait for it."""
+
+Pod = Mapping[str, Any]
+
+POD_NAME_VARIABLE = "ELASTIC_TRAIN_POD_NAME"
+POD_UID_VARIABLE = "ELASTIC_TRAIN_POD_UID"
+"""Set in the controller's pod. The run's objects are deleted with that pod."""
+
+_CANCEL_GRACE_S = 5
+"""Short, because a released host has no work left."""
+_REFUSALS = (400, 401, 403, 404, 405, 409, 413, 422)
+"""HTTP statuses of requests that the server rejects."""
+_TAKEN = "AlreadyExists"
+"""The name belongs to a foreign object, which must not be deleted."""
+_CONFLICT = "Conflict"
+"""A concurrent update, such as of a quota's count. A retry may succeed."""
+_QUOTA_WAITS = ("exceeded quota", "status unknown for quota")
+"""The server's words for a quota that is full, or not counted yet. Its status is 403, as for a missing right."""
+_NO_OPERATOR = (
+    "the cluster does not know the kind MonarchMesh: install Monarch's operator, or set "
+    'scheduler.kubernetes.provision = "pods"'
+)
+_HIDDEN = "(secret)"
+
+
+class QuotaFull(QueueUnreachable):
+    """A ResourceQuota has no room for the job now."""
+
+
+class KubernetesQueue(BatchQueue):
+    """Pods of one namespace."""
+
+    part_variable = objects.PART_VARIABLE
+    host_variable = objects.NODE_VARIABLE
+    avoids_softly = True
+
+    def __init__(
+        self,
+        settings: KubernetesConfig,
+        *,
+        run: str,
+        logs: Path | None = None,
+        environ: Mapping[str, str] = os.environ,
+    ) -> None:
+        """
+        Args:
+            run: name of the run, which all its objects carry as a label.
+            logs: folder in which to save the pods' logs before deletion; None: discard them.
+
+        Raises:
+            EnvironmentProblem: the pod template is unusable. It is read once, so that all pods of a run are alike.
+        """
+        try:
+            self._settings = with_template_inside(settings)
+        except ConfigError as error:
+            raise EnvironmentProblem(str(error)) from error
+        self._run = objects.label_of(run)
+        self._logs = logs
+        self._environ = environ
+        self._owner = _owner(environ)
+
+    @cached_property
+    def _api(self) -> KubernetesApi:
+        """Created on first use, so that ``describe`` works without a cluster.
+
+        Raises:
+            EnvironmentProblem: there is no client, or there are no credentials.
+        """
+        return KubernetesApi(self._settings, self._environ)
+
+    def check(self) -> None:
+        """Rehearse a job. A full quota passes, because a run waits for it.
+
+        Raises:
+            EnvironmentProblem: the cluster is unreachable, or refuses a request that a run needs.
+        """
+        request = JobRequest(name="check", hosts=1, command=("python3",), environment={"CHECK": "1"})
+        try:
+            self.rehearse(request)
+        except QuotaFull as full:
+            logger.info("%s", full)
+        except (JobRefused, QueueUnreachable) as error:
+            raise EnvironmentProblem(
+                f"the cluster at {self._api.server} cannot start pods in namespace {self._settings.namespace}: {error}"
+            ) from error
+
+    def rehearse(self, request: JobRequest) -> None:
+        """Send the requests of a job's whole life with ``dryRun=All``."""
+        # No stored object has this name, so the job cannot clash with a real one.
+        job = f"check-{secrets.token_hex(6)}"
+        api = self._api.dry()
+        try:
+            api.pods(self._selector(job))
+            if self._is_mesh:
+                self._ignore_missing(lambda: api.mesh(objects.mesh_name(job)))
+            self._delete(api, job)
+            if self._hands_over_secret:
+                self._ignore_missing(lambda: api.patch_secret(job, {"metadata": {"ownerReferences": []}}))
+            # Last, so that a full quota hides no missing right.
+            self._create(api, replace(request, name=job, hosts=1))
+        except ApiFailed as error:
+            raise self._failure(error) from error
+
+    def submit(self, request: JobRequest) -> str:
+        job = request.name
+        try:
+            made = self._create(self._api, request)
+            if self._hands_over_secret:
+                self._api.patch_secret(job, {"metadata": {"ownerReferences": [owner.reference() for owner in made]}})
+        except ApiFailed as error:
+            if error.reason != _TAKEN:
+                self._undo(job)
+            raise self._failure(error) from error
+        return job
+
+    def look(self, job: str) -> JobLook:
+        try:
+            if not self._is_mesh:
+                pods = self._api.pods(_of_job(job))
+                return (
+                    look_at(pods, parts_of(pods)) if pods else JobLook(phase=JobPhase.ENDED, reason="its pods are gone")
+                )
+            name = objects.mesh_name(job)
+            replicas = int(self._api.mesh(name)["spec"]["replicas"])
+            return look_at(self._api.pods(self._selector(job)), replicas, made_by="Monarch's operator")
+        except ApiFailed as error:
+            if error.status == 404 and error.reason == "NotFound":
+                return JobLook(phase=JobPhase.ENDED, reason=f"the MonarchMesh {objects.mesh_name(job)} is gone")
+            raise QueueUnreachable(str(error)) from error
+
+    def cancel(self, job: str) -> None:
+        self._keep_logs(job)
+        try:
+            self._delete(self._api, job)
+        except ApiFailed as error:
+            # Not 401: credentials that have expired are renewed.
+            if error.status == 403 and error.reason == "Forbidden":
+                raise JobRefused(str(error)) from error
+            raise QueueUnreachable(str(error)) from error
+
+    def describe(self, request: JobRequest) -> str:
+        secret = objects.secret(request, self._run, self._owner)
+        hidden = secret | {"stringData": dict.fromkeys(secret["stringData"], _HIDDEN)}
+        made = (
+            [objects.mesh(self._settings, request, self._run, self._owner)]
+            if self._is_mesh
+            else objects.pods(self._settings, request, self._run, None)
+        )
+        return to_yaml([hidden, *made])
+
+    @property
+    def _is_mesh(self) -> bool:
+        return self._settings.provision == "monarchmesh"
+
+    @property
+    def _hands_over_secret(self) -> bool:
+        """Whether a job's pods or mesh become the owners of its Secret, so that it is deleted with them.
+
+        Pods and Secret then own each other, and would outlive a controller's pod.
+        """
+        return self._is_mesh or self._owner is None
+
+    def _selector(self, job: str) -> str:
+        return f"{objects.MESH_LABEL}={objects.mesh_name(job)}" if self._is_mesh else _of_job(job)
+
+    def _failure(self, error: ApiFailed) -> JobRefused | QueueUnreachable:
+        """Classify a failed submission, and add the remedy where the server's message does not imply it."""
+        said = str(error)
+        if error.status == 403 and any(words in said for words in _QUOTA_WAITS):
+            return QuotaFull(f"waiting for quota: {said}")
+        if error.status not in _REFUSALS or error.reason == _CONFLICT:
+            return QueueUnreachable(said)
+        if "violates PodSecurity" in said and self._settings.pod_security == "none":
+            said += ': set scheduler.kubernetes.pod_security = "restricted"'
+        elif f'namespaces "{self._settings.namespace}" not found' in said:
+            said += ": create it, or change scheduler.kubernetes.namespace"
+        elif error.status == 403 and " in API group " in said:
+            said += ": ask for the rights of the Role that `elastic-train manifests` prints"
+        return JobRefused(said)
+
+    def _create(self, api: KubernetesApi, request: JobRequest) -> list[Owner]:
+        """Create a job's objects, and return its pods or its mesh."""
+        # First, so that no pod holds a node while it waits for the Secret.
+        secret = api.create_secret(objects.secret(request, self._run, self._owner))
+        if self._is_mesh:
+            return [self._create_mesh(api, request)]
+        # The Secret controls the pods, so they have a controller also if ours is outside the cluster. With the
+        # controller's pod in that place, Kueue would take them for parts of its Job, and admit them without quota.
+        pods = objects.pods(self._settings, request, self._run, Owner.of(secret, kind="Secret"))
+        return [Owner.of(api.create_pod(pod)) for pod in pods]
+
+    def _create_mesh(self, api: KubernetesApi, request: JobRequest) -> Owner:
+        def make(*, bare: bool) -> Object:
+            mesh = objects.mesh(self._settings, request, self._run, self._owner, bare=bare)
+            return api.create_mesh(mesh)
+
+        try:
+            made = make(bare=False)
+        except ApiFailed as error:
+            if error.status == 404:
+                raise ApiFailed(error.status, error.reason, f"{_NO_OPERATOR} ({error})") from error
+            # Monarch and its operator do not agree on the form in every version.
+            if error.status not in (400, 422) or "podTemplate" not in str(error):
+                raise
+            made = make(bare=True)
+        return Owner.of(made, api_version=f"{objects.MESH_GROUP}/{objects.MESH_VERSION}", kind="MonarchMesh")
+
+    def _delete(self, api: KubernetesApi, job: str) -> None:
+        try:
+            if self._is_mesh:
+                self._ignore_missing(lambda: api.delete_mesh(objects.mesh_name(job)))
+            else:
+                api.delete_pods(_of_job(job), _CANCEL_GRACE_S)
+        except ApiFailed as error:
+            if error.status == 403:
+                # The Secret has the run's token, and takes its pods with it.
+                api.delete_secrets(_of_job(job))
+            raise
+        api.delete_secrets(_of_job(job))
+
+    def _undo(self, job: str) -> None:
+        """Delete a partly created job. Leftover pods end by themselves, because the controller rejects them."""
+        try:
+            self._delete(self._api, job)
+        except ApiFailed as error:
+            logger.warning("the objects of job %s could not be deleted: %s", job, error)
+
+    def _ignore_missing(self, send: Callable[[], object]) -> None:
+        try:
+            send()
+        except ApiFailed as error:
+            if error.status != 404:
+                raise
+
+    def _keep_logs(self, job: str) -> None:
+        if self._logs is None:
+            return
+        try:
+            for pod in self._api.pods(self._selector(job)):
+                self._keep_log(pod["metadata"]["name"], self._logs)
+        except ApiFailed as error:
+            logger.info("cannot save the pod logs of job %s: %s", job, error)
+
+    def _keep_log(self, pod: str, folder: Path) -> None:
+        try:
+            printed = self._api.log_of(pod)
+            with closing(Relay(folder / f"{pod}.log", "new text")) as log:
+                log.write(printed.encode())
+            log.wait(_LOG_WAIT_S)
+        except (ApiFailed, OSError) as error:
+            # The pod has not started, or its node is gone. Delete it anyway.
+            logger.info("cannot save the log of pod %s: %s", pod, error)
+
+
+def _of_job(job: str) -> str:
+    return f"{objects.JOB_LABEL}={job}"
+
+
+def _owner(environ: Mapping[str, str]) -> Owner | None:
+    name, uid = environ.get(POD_NAME_VARIABLE, ""), environ.get(POD_UID_VARIABLE, "")
+    return Owner(api_version="v1", kind="Pod", name=name, uid=uid) if name and uid else None
+
+
+def look_at(pods: Sequence[Pod], parts: int, *, made_by: str = "") -> JobLook:
+    """Derive a job's status from its pods.
+
+    Args:
+        parts: the job's number of pods.
+        made_by: the operator that creates the pods later; empty: all were created at submission.
+    """
+    hosts = tuple(node for pod in pods if (node := pod.get("spec", {}).get("nodeName")))
+    for pod in pods:
+        if reason := _end_of(pod):
+            return JobLook(phase=JobPhase.ENDED, reason=reason, hosts=hosts)
+    if missing := parts - len(pods):
+        if made_by:
+            waits = f"{made_by} has made {len(pods)} of {parts} pods"
+            return JobLook(phase=JobPhase.PENDING, reason=waits, hosts=hosts)
+        return JobLook(phase=JobPhase.ENDED, reason=f"{missing} of its {parts} pods gone", hosts=hosts)
+    for pod in pods:
+        if reason := _wait_of(pod):
+            return JobLook(phase=JobPhase.PENDING, reason=reason, hosts=hosts)
+    warnings = [warning for pod in pods if (warning := _warning_of(pod))]
+    return JobLook(phase=JobPhase.RUNNING, reason=warnings[0] if warnings else "", hosts=hosts)
+
+
+def parts_of(pods: Sequence[Pod]) -> int:
+    """Return a job's number of pods, from their label; 0 if there are none. Raises QueueUnreachable."""
+    if not pods:
+        return 0
+    metadata = pods[0]["metadata"]
+    parts = metadata.get("labels", {}).get(PARTS_LABEL, "")
+    if not parts.isdecimal() or len(parts) > 9:
+        raise QueueUnreachable(f"pod {metadata['name']} has {parts[:80]!r} as its label {PARTS_LABEL}, not a count")
+    return int(parts)
+
+
+def _end_of(pod: Pod) -> str:
+    """How a pod has ended or is about to; empty: it has not."""
+    name, status = pod["metadata"]["name"], pod.get("status", {})
+    # A sidecar may end or restart while the worker runs.
+    workers = (container for container in _containers(status) if container.get("name", WORKER) == WORKER)
+    ended = [state for container in workers if (state := _terminated(container)) is not None]
+    is_over = status.get("phase") in ("Failed", "Succeeded")
+    is_taken = "deletionTimestamp" in pod["metadata"]
+    # A restarted container counts as ended: the controller does not expect its new worker.
+    if not (is_over or is_taken or ended):
+        return ""
+    causes = [
+        _joined(status.get("reason"), status.get("message")),
+        *(_joined(condition.get("reason"), condition.get("message")) for condition in _disrupted(status)),
+        *(_exit(state) for state in ended),
+        *_failed_inits(status),
+    ]
+    what = "is being deleted" if is_taken else "has ended"
+    return _joined(f"pod {name} {what}", "; ".join(cause for cause in causes if cause))
+
+
+def _wait_of(pod: Pod) -> str:
+    """Why a pod does not run yet; empty: it runs."""
+    name, status = pod["metadata"]["name"], pod.get("status", {})
+    if status.get("phase", "Pending") != "Pending":
+        return ""
+    for condition in status.get("conditions") or ():
+        if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
+            return _joined(f"pod {name}", _joined(condition.get("reason"), condition.get("message")))
+    for container in (*status.get("initContainerStatuses", ()), *_containers(status)):
+        if waiting := container.get("state", {}).get("waiting"):
+            return _joined(f"pod {name}", _joined(waiting.get("reason"), waiting.get("message")))
+    return (
+        f"pod {name}: not scheduled yet" if "nodeName" not in pod.get("spec", {}) else f"pod {name}: its node starts it"
+    )
+
+
+def _warning_of(pod: Pod) -> str:
+    """Return why a running pod may be unhealthy, or ""."""
+    name, status = pod["metadata"]["name"], pod.get("status", {})
+    node = pod.get("spec", {}).get("nodeName", "its node")
+    if status.get("phase") == "Unknown":
+        return f"pod {name}: {node} does not answer"
+    for condition in status.get("conditions") or ():
+        # Our containers have no probes, so that a pod which runs is ready for as long as its node is.
+        if condition.get("type") == "Ready" and condition.get("status") != "True":
+            why = _joined(condition.get("reason"), condition.get("message"))
+            return _joined(f"pod {name} is not ready, so {node} may not be either", why)
+    return ""
+
+
+def _containers(status: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    yield from status.get("containerStatuses") or ()
+
+
+def _failed_inits(status: Mapping[str, Any]) -> Iterator[str]:
+    for container in status.get("initContainerStatuses", ()):
+        if (state := _terminated(container)) and state.get("exitCode"):
+            yield f"init container {container.get('name')}: {_exit(state)}"
+
+
+def _terminated(container: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    now, before = container.get("state") or {}, container.get("lastState") or {}
+    return now.get("terminated") or before.get("terminated")
+
+
+def _disrupted(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    conditions = status.get("conditions") or ()
+    return [each for each in conditions if each.get("type") == "DisruptionTarget" and each.get("status") == "True"]
+
+
+def _exit(state: Mapping[str, Any]) -> str:
+    code = f"exit code {state['exitCode']}" if "exitCode" in state else ""
+    return ", ".join(part for part in (state.get("reason", ""), code, state.get("message", "")) if part)
+
+
+def _joined(head: str | None, tail: str | None) -> str:
+    return ": ".join(part.strip() for part in (head, tail) if part)

@@ -1,0 +1,5 @@
+"""TODO.
+
+- ``queue``: SkyPilot's queue
+- ``sdk``: calls SkyPilot in its own interpreter
+"""

@@ -1,0 +1,261 @@
+"""Submits the controller itself as a SLURM job, and requeues it.
+
+Each execution of the job is a run with its own folder. It resumes from the checkpoint of an earlier one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import logging
+import os
+import re
+import secrets
+import signal
+import sys
+from collections.abc import Collection
+from dataclasses import dataclass
+from pathlib import Path
+
+from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
+from elastic_train.config.scheduler.slurm_checks import save_margin_s
+from elastic_train.orchestrator import run_folder
+from elastic_train.orchestrator.checkpoint_history import checkpoint_folder, resumed_run
+from elastic_train.orchestrator.resume import (
+    names_checkpoint,
+    refuse_step_without_run,
+    resumption,
+    toml_without,
+    without_load_step,
+)
+from elastic_train.orchestrator.scheduler import check_scheduler
+from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
+from elastic_train.orchestrator.scheduler.slurm import commands
+from elastic_train.orchestrator.scheduler.slurm.queue import TIME_IS_UP, controller_script
+from elastic_train.orchestrator.scheduler.slurm.site_defaults import job_environment, without_gpus
+from elastic_train.orchestrator.store_runs import job_on_store, refuse_ambiguous, require_store
+from elastic_train.replica.checkpoint.job_record import JobRecord, job_of
+from elastic_train.replica.checkpoint.storage import RUN_FILES, has_resumable
+from elastic_train.run_state.lineage import owner_of
+from elastic_train.storage.store_path import Location, StorePath
+
+logger = logging.getLogger(__name__)
+
+_LOG = "controller-job.log"
+_SCRIPT = "submit.sh"
+_NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9-]+")
+_MARGIN_S = 60.0
+"""Time beyond the drain and the last checkpoint, to release the hosts."""
+
+_NUMBER = "SLURM_JOB_ID"
+
+
+def describe(config: RunConfig, *, name: str, run_dir: Path | None, resume: Location | None) -> str:
+    """Return the script that :func:`submit` would submit. Nothing is written.
+
+    Raises:
+        ConfigError: the scheduler is not SLURM, or the named checkpoint does not match the config.
+        EnvironmentProblem: the named checkpoint cannot be resumed.
+    """
+    _require_slurm(config)
+    config, resume = _resolve_resume(config, resume)
+    return _script(config, name, run_folder.proposed(config, name, run_dir), resume)
+
+
+def submit(
+    config: RunConfig, *, name: str, run_dir: Path | None, resume: Location | None, left_open: Collection[str] = ()
+) -> tuple[str, Path]:
+    """Submit the controller. Return its job id and its run folder.
+
+    The folder gets the config as it is now, without the keys ``left_open``, and the script.
+
+    Raises:
+        ConfigError: the scheduler is not SLURM, or the named checkpoint does not match the config.
+        EnvironmentProblem: the named checkpoint cannot be resumed, the folder not be written, or the job is not taken.
+    """
+    _require_slurm(config)
+    require_store(config, writes=True)
+    config, resume = _resolve_resume(config, resume)
+    check_scheduler(config)
+    folder = run_folder.reserve(config, name, run_dir)
+    script = _script(config, name, folder, resume)
+    try:
+        with (folder / _SCRIPT).open("x", encoding="utf-8", errors="surrogateescape") as file:
+            file.write(script)
+    except FileExistsError as error:
+        raise EnvironmentProblem(
+            f"{folder} is the folder of a run that was submitted already: choose another --run_dir"
+        ) from error
+    _config_file(folder, name).write_text(toml_without(config, left_open), encoding="utf-8")
+    try:
+        return commands.sbatch(script, without_gpus(job_environment(os.environ, {}))), folder
+    except (JobRefused, commands.SubmitLimitReached) as refusal:
+        _forget(folder, name)
+        raise EnvironmentProblem(f"SLURM does not take the controller's job: {refusal}") from refusal
+    except QueueUnreachable as error:
+        raise EnvironmentProblem(
+            f"it is unknown whether SLURM has taken the controller's job: {error}; look with squeue, and if not, "
+            f"submit again with another --run_dir than {folder}"
+        ) from error
+
+
+def _resolve_resume(config: RunConfig, resume: Location | None) -> tuple[RunConfig, Location | None]:
+    """Check a named checkpoint before the job waits in the queue, and name it by its folder alone.
+
+    The newest checkpoint of a run is found when the job starts: that run may still be training now.
+    """
+    if resume is None:
+        refuse_step_without_run(config)
+    elif names_checkpoint(config, resume):
+        resume = resumption(config, resume)[1].path
+    elif isinstance(resume, StorePath):
+        refuse_ambiguous(resume)
+    return without_load_step(config), resume
+
+
+def _forget(folder: Path, name: str) -> None:
+    """Remove the files of a refused job. Other files in the folder stay."""
+    (folder / _SCRIPT).unlink()
+    _config_file(folder, name).unlink()
+    with contextlib.suppress(OSError):
+        (folder / "logs").rmdir()
+        folder.rmdir()
+
+
+def _script(config: RunConfig, name: str, folder: Path, resume: Location | None) -> str:
+    # The controller needs SLURM's commands, so it runs outside the container that has scheduler.python.
+    python = "" if config.scheduler.slurm.container_image else config.scheduler.python
+    command = [
+        *(python or sys.executable, "-P", "-m", "elastic_train", "controller-job"),
+        str(_config_file(folder, name)),
+        *("--run_dir", str(folder)),
+        *(("--resume", str(resume.resolve())) if resume else ()),
+    ]
+    return controller_script(
+        f"elastic-train-{_NOT_IN_A_NAME.sub('-', name)}",
+        command,
+        config.scheduler.slurm,
+        output=folder / "logs" / _LOG,
+        drain_s=config.orchestrator.drain_timeout_s
+        + _MARGIN_S
+        + save_margin_s(config, config.scheduler.slurm.controller_time_limit),
+    )
+
+
+def _config_file(folder: Path, name: str) -> Path:
+    """Return the config's path. The run takes its name from this file."""
+    return folder / f"{name}.toml"
+
+
+def _require_slurm(config: RunConfig) -> None:
+    if config.scheduler.kind != "slurm":
+        raise ConfigError(
+            f'elastic-train submit needs scheduler.kind = "slurm", not "{config.scheduler.kind}": use elastic-train run'
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobRun:
+    """One run of the job."""
+
+    run_dir: Path
+    resume: Location | None
+    """The run or checkpoint that it resumes."""
+    resumes_own: bool
+    """Whether that is a run of this job."""
+    job: JobRecord
+    previous: Location | None
+    """Folder of the job's latest run before it."""
+
+
+def next_job_run(run_dir: Path, resume: Location | None, folder_name: str) -> JobRun:
+    """Return the job's next run.
+
+    Args:
+        run_dir: folder of the first run; later ones append a number to its name. Other runs' folders are skipped.
+        resume: what to resume if no run of this job has left a checkpoint.
+        folder_name: ``checkpoint.folder``.
+    """
+    job_id, earlier = _runs_of_job(run_dir, resume)
+    numbers = itertools.count(max(earlier, default=0) + 1)
+    upcoming = next(path for number in numbers if not run_folder.holds_run(path := _numbered(run_dir, number)))
+    runs = [earlier[number] for number in sorted(earlier, reverse=True)]
+    folders: dict[Location, Location] = {run: checkpoint_folder(run, folder_name) for run in runs}
+    if (stored := job_on_store(folder_name, run_dir)) is not None and (not earlier or stored[0] == job_id):
+        # The run folders may have gone with their machines.
+        job_id, folders = stored[0], {folder / RUN_FILES: folder for folder in stored[1]}
+    # The user may have deleted a folder, and another run have taken its path.
+    folders = {run: path for run, path in folders.items() if (owner := owner_of(path)) is None or owner.job == job_id}
+    to_prune = {
+        run.name if isinstance(run, Path) else run.parent.key: str(folder).removeprefix(f"{run}/")
+        for run, folder in folders.items()
+        if folder.is_dir() and any(folder.iterdir())
+    }
+    own = next((run for run, folder in folders.items() if has_resumable(folder)), None)
+    return JobRun(
+        run_dir=upcoming,
+        resume=own or resume,
+        resumes_own=own is not None,
+        job=JobRecord(id=job_id, earlier=to_prune, first=str(run_dir.resolve())),
+        previous=runs[0] if runs else next(iter(folders), None),
+    )
+
+
+def _runs_of_job(first: Path, resume: Location | None) -> tuple[str, dict[int, Path]]:
+    """Return the job's id, and the folders of its runs by their numbers. The user may have deleted some."""
+    if not run_folder.holds_run(first):
+        return secrets.token_hex(8), {}
+    numbered = re.compile(rf"{re.escape(first.name)}-([2-9]|[1-9][0-9]+)")
+    folders = {int(match[1]): path for path in first.parent.iterdir() if (match := numbered.fullmatch(path.name))}
+    records = {number: job_of(path) for number, path in (folders | {1: first}).items() if run_folder.holds_run(path)}
+    job_id = first.name if records[1] is None else records[1].id
+    given = None if resume is None else resumed_run(resume)
+
+    def belongs(path: Path, record: JobRecord | None) -> bool:
+        # A job that began with an earlier release has no records. Its runs are resumed, but never pruned.
+        return record.id == job_id if record is not None else records[1] is None and path.resolve() != given
+
+    return job_id, {n: _numbered(first, n) for n, record in records.items() if belongs(_numbered(first, n), record)}
+
+
+def _numbered(first: Path, number: int) -> Path:
+    return first if number == 1 else first.with_name(f"{first.name}-{number}")
+
+
+class TimeLimit:
+    """Drains the run when the job reaches its time limit."""
+
+    def __init__(self) -> None:
+        self._is_over = False
+
+    def listen(self) -> None:
+        """Handle the signal that announces the time limit. Call it in the main thread."""
+        signal.signal(signal.Signals[f"SIG{TIME_IS_UP}"], self._on_signal)
+
+    def is_over(self) -> bool:
+        """Return whether the time is up, or the job is being preempted."""
+        if self._is_over or _NUMBER not in os.environ:
+            return self._is_over
+        try:
+            return commands.is_preempted(os.environ[_NUMBER])
+        except QueueUnreachable as error:
+            logger.warning("whether this job was preempted is not known: %s", error)
+            return False
+
+    def _on_signal(self, number: int, frame: object) -> None:
+        self._is_over = True
+        # The run treats it like any other shutdown request.
+        signal.raise_signal(signal.SIGTERM)
+
+
+def requeue(config: RunConfig, job_run: JobRun) -> str:
+    """Requeue the job if there is a checkpoint to resume. Return the outcome as text for the user."""
+    if not config.scheduler.slurm.controller_requeue:
+        return "the job is not queued again: scheduler.slurm.controller_requeue = false"
+    if job_run.resume is None and not has_resumable(checkpoint_folder(job_run.run_dir, config.checkpoint.folder)):
+        return "the job is not queued again: there is no checkpoint to go on from"
+    try:
+        commands.requeue(os.environ[_NUMBER])
+    except (JobRefused, QueueUnreachable) as error:
+        return f"the job is not queued again: {error}"
+    return "the job is queued again, and goes on from its newest checkpoint"

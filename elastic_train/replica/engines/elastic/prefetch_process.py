@@ -1,0 +1,167 @@
+"""The process in which a joiner's rank fetches its state, while the rank itself builds the model.
+
+A thread would not do. Building and compiling hold the GIL, which a transfer under TLS needs for every 16 kB. The
+process is a fork of the rank, and hands its result over in the rank's memory file. It never uses an accelerator. The
+rank needs nothing from it: whatever it has not delivered, the heal fetches.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import signal
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import NoReturn
+
+import torch
+import torch.distributed as dist
+
+from elastic_train import titan_fixes
+from elastic_train.config import RunConfig
+from elastic_train.config.derived import init_timeout_s
+from elastic_train.device import numa_node_of
+from elastic_train.diloco.peers import Peers, TransferSettings
+from elastic_train.diloco.prefetch import Prefetcher
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.events import EventWriter
+from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.net.tls import tls_of
+from elastic_train.peer_ckpt.client import PeerClient
+from elastic_train.peer_ckpt.shared_memory import SharedMemory
+from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.memory_files import keeps_memory
+from elastic_train.replica.startup.rank_proxy import end_with
+from elastic_train.replica.sync_events import SyncEvents
+from elastic_train.replica.titan.steps import builds_slowly
+
+logger = logging.getLogger(__name__)
+
+NAME = "prefetch"
+"""The process name, as ``ps`` shows it."""
+
+_MOMENT_INTERVALS = 4
+"""How long moments stay usable. They outlast the outer states that a prefetch brings, so it fetches them once."""
+
+Work = Callable[[threading.Event, Callable[[], None]], None]
+"""Runs in the process. Its event is set once the rank waits, and its function tells the rank that it makes progress."""
+
+
+class PrefetchProcess:
+    """A fork of this rank, which ends with it at the latest."""
+
+    def __init__(self, work: Work) -> None:
+        """Raises OSError if the process cannot be made."""
+        self._link, theirs = socket.socketpair()
+        with theirs:
+            rank = os.getpid()
+            self.pid = os.fork()
+            if self.pid == 0:
+                _run(work, theirs, rank)
+
+    def finish(self, silence_s: float, alive: Callable[[], None]) -> None:
+        """Let the process complete its transfer, and wait for its end. Kill it once it shows no progress.
+
+        Args:
+            alive: called whenever the process shows progress.
+        """
+        with self._link:
+            self._link.settimeout(silence_s)
+            try:
+                self._link.shutdown(socket.SHUT_WR)
+                while self._link.recv(1 << 12):
+                    alive()
+            except OSError as error:
+                logger.warning("the prefetch is given up: %s", error)
+        # The memory file must have no other writer from here on.
+        os.kill(self.pid, signal.SIGKILL)
+        os.waitpid(self.pid, 0)
+
+
+def prefetches(config: RunConfig) -> bool:
+    """Return whether a joiner of this run fetches while it builds."""
+    # The channels of NCCL need the accelerator.
+    return builds_slowly(config) and keeps_memory(config) and config.peer_ckpt.transport != "process_group"
+
+
+def start_prefetch(incarnation: Incarnation, events: EventWriter) -> PrefetchProcess | None:
+    """Start this rank's prefetch, if it has one. Call this under torchrun's variables, before any process group."""
+    if not (incarnation.joining and incarnation.memory and prefetches(incarnation.config)):
+        return None
+    place = int(os.environ["LOCAL_RANK"])
+    node = numa_node_of(torch.device(titan_fixes.DEVICE.type, place))
+    try:
+        return PrefetchProcess(partial(_prefetch, incarnation, events, incarnation.memory[place], node))
+    except OSError as error:
+        logger.warning("the state is fetched after the build, as no process could be made for it: %s", error)
+        return None
+
+
+def _run(work: Work, link: socket.socket, rank: int) -> NoReturn:
+    built = threading.Event()
+
+    def listen() -> None:
+        link.recv(1)
+        built.set()
+
+    def alive() -> None:
+        if built.is_set():
+            with suppress(OSError):
+                link.send(b".", socket.MSG_DONTWAIT)
+
+    try:
+        end_with(rank)
+        # The rank's objects belong to threads that a fork lacks, so none of them may be finalized here.
+        gc.freeze()
+        with suppress(OSError):
+            Path("/proc/self/comm").write_text(NAME, encoding="utf-8")
+        threading.Thread(target=listen, name="rank", daemon=True).start()
+        work(built, alive)
+    except BaseException:
+        logger.exception("the prefetch failed, so the state is fetched after the build")
+    finally:
+        os._exit(0)
+
+
+def _prefetch(
+    incarnation: Incarnation,
+    events: EventWriter,
+    path: str,
+    node: int | None,
+    built: threading.Event,
+    alive: Callable[[], None],
+) -> None:
+    config, rank = incarnation.config, int(os.environ["RANK"])
+    timeout = timedelta(seconds=init_timeout_s(config, accelerated=titan_fixes.DEVICE.kind != "cpu"))
+    store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), timeout=timeout)
+    ranks = config.orchestrator.procs_per_replica
+    dist.init_process_group(
+        "gloo", store=dist.PrefixStore("prefetch", store), rank=rank, world_size=ranks, timeout=timeout
+    )
+    replica_group, tls = ReplicaGroup(timeout.total_seconds()), tls_of(config.peer_ckpt)
+    peers = Peers(
+        incarnation.slot,
+        rank,
+        RegistryClient(incarnation.registry, incarnation.token, tls=tls),
+        PeerClient(incarnation.token, tls=tls),
+        transfers=TransferSettings.of(config.peer_ckpt),
+        incarnation=incarnation.number,
+        host=incarnation.host,
+    )
+    Prefetcher(
+        SharedMemory(path, node=node),
+        replica_group=replica_group,
+        peers=peers,
+        sync_events=SyncEvents(events, replica_group),
+        built=built,
+        alive=alive,
+        moment_lifetime=_MOMENT_INTERVALS * config.diloco.fragments,
+        has_second_state=config.diloco.anchor_device != "device" or config.peer_ckpt.snapshots > 1,
+        timeout_s=config.peer_ckpt.timeout_s,
+    ).run()

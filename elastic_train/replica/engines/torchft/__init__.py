@@ -1,0 +1,5 @@
+"""TODO.
+
+- ``engine``: the other engine, torchft's own DiLoCo
+- ``transport``: the torchft engine's transport
+"""

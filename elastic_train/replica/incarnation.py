@@ -1,0 +1,182 @@
+"""An incarnation of a replica: the settings sent to its ranks, its result, and the paths of its files."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import Enum
+from pathlib import Path
+
+from elastic_train.config import RunConfig
+from elastic_train.data.run_data import RunData
+from elastic_train.replica.checkpoint.storage import Checkpoint
+from elastic_train.replica.health.failure import ReplicaFailure
+from elastic_train.storage.store_path import Location
+
+
+@dataclass(frozen=True, kw_only=True)
+class Incarnation:
+    """One start of a replica. Each restart is a new incarnation."""
+
+    config: RunConfig
+    run_dir: Path
+    slot: int
+    number: int
+    """0 for the first start."""
+    joining: bool
+    """Whether it starts after the start barrier opened. Then only a donor can provide its state."""
+    lighthouse: str
+    """Address, ``http://host:port``. If it has a gate, the ranks get that of their ReplicaActor's tunnel."""
+    gate: str = ""
+    """The address that the tunnel leads to; empty: there is none."""
+    hosts: tuple[str, ...]
+    """Names under which peers reach the replica's hosts. The ranks are spread evenly, in this order."""
+    host_names: tuple[str, ...] = ()
+    """Names of these hosts in the log; empty: the same as ``hosts``."""
+    data: RunData | None = None
+    """The run's data, resolved at its start; None: each rank resolves the names in the config."""
+    skipped_records: frozenset[str] = frozenset()
+    """Data records to skip, because two earlier incarnations died at them."""
+    suspect_records: frozenset[str] = frozenset()
+    """Data records that were being read at a failure."""
+    host_index: int = 0
+    """Index of this host in ``hosts``."""
+    fired_faults: frozenset[str]
+    """Faults that have already fired in this run, in the config's notation."""
+    registry: str = ""
+    """Address of the registry, ``http://host:port``. The ranks get that of their ReplicaActor's mirror."""
+    token: str = field(default="", repr=False)
+    """The run's secret, required in requests to the registry and to peers. Never write it to a log or file."""
+    resume: Checkpoint | None = None
+    """The checkpoint that the run starts from, if any. A joiner still gets its state from a donor."""
+    earlier_checkpoints: tuple[tuple[int, Location], ...] = ()
+    """Steps and folders of the checkpoint that ``--resume`` found and of those that led to it, newest first."""
+    restores: int = 0
+    """How often this run was restored from a checkpoint."""
+    quorums_before: int = 0
+    """The highest quorum number logged before the last restore."""
+    environment: tuple[tuple[str, str], ...] = ()
+    """Variables that its processes are started with."""
+    supervisor_pid: int = 0
+    """Process of the ReplicaActor."""
+    memory: tuple[str, ...] = ()
+    """Shared memory files that keep host copies beyond a rank's death, one per local rank; empty: none."""
+    heartbeats: tuple[str, ...] = ()
+    """Heartbeat files in memory, one per local rank; empty: they are in the run folder."""
+    stack_answers: tuple[str, ...] = ()
+    """Likewise, the files to which they dump their stacks."""
+    memory_needs: tuple[str, ...] = ()
+    """Likewise, the files in which they record the device memory that they take."""
+    segment: SegmentPaths | None = None
+    """Where the ranks write events and metrics (``segments``); None: in the run folder."""
+    events_copy: str = ""
+    """The pipe of the relay that copies the events to the run folder; empty: none."""
+    compile_folder: Path | None = None
+    """Where its ranks compile and leave their archives (``compile_folder``); None: torch chooses, and none travels."""
+    allocation_name: str = ""
+    """Unique name of its allocation on a remote host; empty on the controller's host."""
+
+    @property
+    def host(self) -> str:
+        """Name under which peers reach the ranks on this host."""
+        return self.hosts[self.host_index]
+
+    @property
+    def host_name(self) -> str:
+        """Name of this host in the log."""
+        return (self.host_names or self.hosts)[self.host_index]
+
+    @property
+    def ranks(self) -> range:
+        """The replica's ranks on this host."""
+        count = self.config.orchestrator.procs_per_replica // len(self.hosts)
+        return range(self.host_index * count, (self.host_index + 1) * count)
+
+    def heartbeat_file(self, rank: int) -> Path:
+        """Return the heartbeat file of a rank on this host."""
+        if self.heartbeats:
+            return Path(self.heartbeats[rank - self.ranks.start])
+        return heartbeat_path(self.run_dir, self.slot, self.number, rank)
+
+    def stack_answer_file(self, rank: int) -> Path:
+        """Return the file to which a rank on this host dumps its stacks on request."""
+        if self.stack_answers:
+            return Path(self.stack_answers[rank - self.ranks.start])
+        return self.run_dir / "segments" / f"replica_{self.slot}.{self.number}.rank_{rank}.stacks"
+
+    def memory_need_file(self, rank: int) -> Path:
+        """Return the file that tells the next incarnation of a rank on this host how much device memory it needs."""
+        if self.memory_needs:
+            return Path(self.memory_needs[rank - self.ranks.start])
+        return rank_log_path(self.run_dir, self.slot, rank).with_suffix(".device_memory")
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether all of the replica is on this host."""
+        return len(self.hosts) == 1
+
+
+class TrainResult(Enum):
+    """How training ended without a failure. The slot acts on it, so it is returned and not inferred from the log."""
+
+    FINISHED = "finished"
+    """It trained to the end of the run."""
+    LEFT = "left"
+    """It was drained, and holds the state of its last commit."""
+
+
+@dataclass(frozen=True)
+class GaveUp:
+    """The replica's syncs have failed for good. Unlike after any other failure, it still holds its last commit."""
+
+    failure: ReplicaFailure
+
+
+TrainEnd = TrainResult | GaveUp
+
+
+@dataclass(frozen=True, kw_only=True)
+class SegmentPaths:
+    """The files that the processes of one replica write on their own host, until the controller merges them.
+
+    Hosts may share a file system, so each allocation on a remote host has its own folder.
+    """
+
+    events: Path
+    metrics: Path
+
+    @classmethod
+    def of(cls, run_dir: Path, slot: int, allocation_name: str = "") -> SegmentPaths:
+        folder = run_dir / "segments" / allocation_name
+        return cls(events=folder / f"replica_{slot}.events.jsonl", metrics=folder / f"replica_{slot}.metrics.jsonl")
+
+    @property
+    def sizes(self) -> tuple[int, int]:
+        """The sizes of both files in bytes."""
+        return _size(self.events), _size(self.metrics)
+
+
+def heartbeat_path(run_dir: Path, slot: int, number: int, rank: int) -> Path:
+    """Return the heartbeat file of one rank of one incarnation, on a host that cannot share files in memory."""
+    return run_dir / "segments" / f"replica_{slot}.{number}.rank_{rank}.beacon"
+
+
+def stacks_folder(run_dir: Path, slot: int, number: int) -> Path:
+    """Return the folder with the stack dumps of a failed incarnation, one file per rank."""
+    return run_dir / "stacks" / f"replica_{slot}.{number}"
+
+
+def supervisor_log_path(run_dir: Path, slot: int) -> Path:
+    """Return the log of a slot's ReplicaActors."""
+    return run_dir / "logs" / f"replica_{slot}" / "supervisor.log"
+
+
+def rank_log_path(run_dir: Path, slot: int, rank: int) -> Path:
+    """Return a rank's log, which all incarnations share."""
+    return run_dir / "logs" / f"replica_{slot}" / f"rank_{rank}.log"
+
+
+def _size(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except FileNotFoundError:
+        return 0

@@ -1,0 +1,128 @@
+"""Keeps this host's fork server running, from which ranks are forked (``replica/startup/fork_server.py``).
+
+It belongs to the process below which the ranks run: the controller, or on another host its worker.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+from elastic_train.replica.startup.rank_proxy import GIVEN_UP, SERVER_VARIABLE
+
+logger = logging.getLogger(__name__)
+
+_TRIES = 3
+_GONE_S = 10.0
+RANK_MODULES = (
+    "elastic_train.replica.trainer",
+    "elastic_train.replica.orphan",
+    "elastic_train.replica.compilation.cache",
+    "elastic_train.replica.health.causes",
+    "elastic_train.replica.health.wait_log",
+    "elastic_train.replica.health.stacks",
+    "elastic_train.exchange.store",
+)
+"""Modules that every rank needs. None may import Monarch, whose threads would be missing in a fork."""
+
+
+class ForkSupervisor:
+    """Starts a fork server, and another one when it has died; leaving the context ends it. Ranks outlive it."""
+
+    def __init__(
+        self,
+        environment: Mapping[str, str],
+        *,
+        accelerators: bool,
+        output: int = 2,
+        modules: Sequence[str] = RANK_MODULES,
+    ) -> None:
+        """Let every process that is started from now on find the server.
+
+        Args:
+            environment: variables that ranks have besides those of this process.
+            accelerators: whether the ranks have any.
+            output: file descriptor that gets what the server prints.
+            modules: what it imports.
+        """
+        # A Unix socket's path may have about 100 characters; mkdtemp makes it private.
+        self._folder = Path(tempfile.mkdtemp(prefix="elastic_train-"))
+        self._socket = self._folder / "fork.sock"
+        self._environment = environment
+        self._accelerators = "yes" if accelerators else "no"
+        self._output = output
+        self._modules = modules
+        self._lock = threading.Lock()
+        self._closed = False
+        self._server: subprocess.Popen[bytes] | None = None
+        # The kernel ends the server with the thread that has started it.
+        self._thread = threading.Thread(target=self._keep, name="fork server", daemon=True)
+        os.environ[SERVER_VARIABLE] = str(self._socket)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """End the server."""
+        os.environ.pop(SERVER_VARIABLE, None)
+        with self._lock:
+            self._closed = True
+            if self._server is not None:
+                self._server.kill()
+        self._thread.join(_GONE_S)
+        shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _keep(self) -> None:
+        failures = 0
+        while failures < _TRIES and self._start():
+            assert self._server is not None
+            status = self._server.wait()
+            if self._closed:
+                break
+            # A server that never got ready will probably fail again, unless it was killed.
+            failures = 0 if self._socket.exists() else failures + 1
+            self._socket.unlink(missing_ok=True)
+            logger.warning("the fork server ended (%d); ranks live on", status)
+        if not self._closed:
+            logger.error("there is no fork server any more: each rank imports its libraries by itself")
+            # The folder stays, as ranks compile in it.
+            with suppress(OSError):
+                self._socket.with_name(GIVEN_UP).touch()
+
+    def _start(self) -> bool:
+        """Start the server. Return False if that fails, or after ``close``."""
+        # -P: no file in the current folder may take a library's place.
+        program = [sys.executable, "-P", "-m", "elastic_train.replica.startup.fork_server"]
+        with self._lock:
+            if self._closed:
+                return False
+            try:
+                self._server = subprocess.Popen(
+                    [*program, str(self._socket), str(os.getpid()), self._accelerators, *self._modules],
+                    stdin=subprocess.DEVNULL,
+                    stdout=self._output,
+                    stderr=self._output,
+                    # torchft reads its log level at its import, which here precedes ``monarch_env.configure``.
+                    env={"RUST_LOG": "warn", **os.environ, **self._environment},
+                    process_group=0,
+                )
+            except OSError as error:
+                logger.error("the fork server cannot be started: %s", error)
+                return False
+            return True

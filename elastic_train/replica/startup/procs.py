@@ -1,0 +1,299 @@
+"""The rank processes of one replica on this host: a Monarch proc mesh, and each process by pid.
+
+An incarnation has one set. A warm standby is another set, which waits to become the next incarnation.
+
+Importing torch, torchft and torchtitan is the slowest part of a restart. A standby does it in advance, and uses no
+accelerator memory while it waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from enum import StrEnum
+from typing import Any
+
+from monarch.actor import Channel, this_host
+
+from elastic_train.futures import result, within
+from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch, end_all, is_alive
+from elastic_train.replica.startup.rank_proxy import OWNER_VARIABLE, exit_file
+from elastic_train.replica.startup.warm_start import bootstrap_command, is_serving
+from elastic_train.replica.trainer_actor import DrainActor, PreloadActor, ProcessActor
+
+logger = logging.getLogger(__name__)
+
+_STOP_S = 30.0
+_IDENTITY_S = 90.0
+"""Without its pid, only this reveals a dead process. Monarch itself gives up on a start after 30 s."""
+_REPLY_POLL_S = 0.1
+
+_stopping: set[asyncio.Task[bool]] = set()
+"""Keeps these tasks from being garbage-collected."""
+
+_POLL_S = 0.5
+_ASK_EVERY_S = 5.0
+_FURTHER_S = 60.0
+"""A standby that needs longer to get ready is no faster than a cold start."""
+_WARMING_PATIENCE = 4
+"""As with a rank that builds (`health/heartbeat.py`): loading a large library holds the interpreter's lock for long."""
+
+
+class Procs:
+    """One process per rank."""
+
+    def __init__(self, name: str, ranks: int, environment: Mapping[str, str]) -> None:
+        """Start the processes, without waiting for them."""
+        command = bootstrap_command("elastic_train.replica.startup.rank_process", warm=is_serving())
+        command = command.with_env({**environment, OWNER_VARIABLE: str(os.getpid())})
+        self.mesh: Any = this_host().spawn_procs({"gpus": ranks}, name=name, bootstrap_command=command)
+        self.actor: ProcessActor = self.mesh.spawn("process", ProcessActor)
+        """Serves requests in each process, even while its trainer is busy."""
+        self.drain_actors: DrainActor = self.mesh.spawn("drain", DrainActor)
+        """Takes drain requests and reports preemption warnings in each process."""
+        self.identities: list[ProcessId] = []
+        """By rank; empty until they have started."""
+        self.watches: list[ProcessWatch] = []
+        self._stop: asyncio.Task[bool] | None = None
+        self._echo_port, self._echoes = Channel[int].open()
+        self._asked = 0
+        self._echo: asyncio.Task[int] | None = None
+        """Waits for the next reply. It is kept between questions: a cancelled one might still take a reply."""
+
+    async def started(self) -> None:
+        """Wait until all of them run. Raise RuntimeError if one does not."""
+        try:
+            answers = await asyncio.wait_for(result(self.actor.identity.call()), _IDENTITY_S)
+        except TimeoutError as error:
+            raise RuntimeError(f"a rank's process has not answered within {_IDENTITY_S:g} s of its start") from error
+        self.identities = [identity for _, identity in answers.items()]
+        self.watches = [ProcessWatch(identity, exit_file(identity[0])) for identity in self.identities]
+
+    @property
+    def all_alive(self) -> bool:
+        """Whether none of them has ended."""
+        return bool(self.identities) and all(is_alive(identity) for identity in self.identities)
+
+    def process_actor(self, index: int) -> ProcessActor:
+        """Return the actor in one process. ``index`` counts from this host's first rank."""
+        return self.actor.slice(gpus=index)
+
+    def drain_actor(self, index: int) -> DrainActor:
+        """As ``process_actor``."""
+        return self.drain_actors.slice(gpus=index)
+
+    async def drain(self, within_s: float) -> None:
+        """Send a drain request to the first process, which must be rank 0."""
+        await self.drain_actor(0).leave.call_one(within_s)
+
+    async def warm(self) -> None:
+        """Import the trainer in all processes. They stay responsive meanwhile."""
+        await result(self.mesh.spawn("warmer", PreloadActor).warm.call())
+
+    async def answer(self, timeout_s: float) -> bool:
+        """Return whether all processes reply within ``timeout_s``. Stopped and dead ones do not."""
+        self._asked += 1
+        number, missing, deadline = self._asked, len(self.identities), time.monotonic() + timeout_s
+        try:
+            if self.all_alive:
+                self.actor.echo.broadcast(self._echo_port, number)
+        except Exception as error:  # Monarch's errors, whatever they are
+            logger.warning("the processes cannot be asked: %s", error)
+            return False
+        while missing and self.all_alive and time.monotonic() < deadline:
+            echo = self._echo = self._echo or asyncio.ensure_future(result(self._echoes.recv()))
+            await asyncio.wait({echo}, timeout=_REPLY_POLL_S)
+            if echo.done():
+                self._echo = None
+                if not echo.cancelled() and echo.result() == number:
+                    missing -= 1
+        return not missing and bool(self.identities)
+
+    async def end(self) -> None:
+        """Kill all processes and wait until they are dead.
+
+        Raises:
+            RuntimeError: one survives SIGKILL.
+        """
+        if self._echo is not None:
+            self._echo.cancel()
+        if self._stop is None:
+            # Stopping a mesh with a dead or stopped process can take long; the kill below does not wait for it.
+            self._stop = asyncio.ensure_future(within(_STOP_S, self.mesh.stop("replaced"), "a mesh does not stop"))
+            _stopping.add(self._stop)
+            self._stop.add_done_callback(_stopping.discard)
+        if not self.identities:
+            # The pids are not known yet, so Monarch must stop the mesh.
+            await asyncio.wait({self._stop})
+        watches, self.watches = self.watches, []
+        for watch in watches:
+            watch.close()
+        await end_all(self.identities)
+
+
+class StandbyState(StrEnum):
+    """The state of a standby."""
+
+    NONE = "none"
+    WARMING = "warming"
+    READY = "ready"
+
+
+class StandbyLost(Exception):
+    """A standby's processes are unusable. The message gives the reason."""
+
+
+class Standby:
+    """At most one set of standby processes: started on request, killed when it becomes unusable."""
+
+    def __init__(self, *, silence_s: float, start_s: float) -> None:
+        """
+        Args:
+            silence_s: timeout for a reply; four times as long while it warms up.
+            start_s: how long it may take to get ready.
+        """
+        self._silence_s = silence_s
+        self._start_s = start_s
+        self._procs: Procs | None = None
+        self._warming: asyncio.Task[None] | None = None
+        self._watching: asyncio.Task[None] | None = None
+        self._outcome: asyncio.Future[bool] | None = None
+
+    @property
+    def state(self) -> StandbyState:
+        if self._procs is None:
+            return StandbyState.NONE
+        return StandbyState.WARMING if self._watching is None else StandbyState.READY
+
+    async def make(self, start: Callable[[], Procs], on_started: Callable[[Procs], None]) -> bool:
+        """Start and warm up the processes. Return False if that failed, or they were taken meanwhile.
+
+        Args:
+            start: makes the processes.
+            on_started: called once they run, before they import anything.
+        """
+        if self._procs is not None:
+            return self.state is StandbyState.READY
+        self._outcome = None
+        try:
+            procs = start()
+        except Exception as failure:  # Monarch's errors, whatever they are
+            logger.warning("the standby could not be started: %s", failure)
+            return False
+        self._procs = procs
+        self._outcome = asyncio.get_running_loop().create_future()
+        warming = self._warming = asyncio.ensure_future(self._warm(procs, on_started))
+        await asyncio.wait({warming})
+        if warming.cancelled():
+            return False
+        if error := warming.exception():
+            logger.warning("the standby could not be made: %s", error)
+            await self._give_up(procs)
+            return False
+        if self._procs is not procs:
+            return False
+        self._watching = asyncio.ensure_future(self._watch(procs))
+        return True
+
+    async def take(self) -> Procs | None:
+        """Hand over the processes to the next incarnation. Return None if there are none, or they do not reply.
+
+        Wait for a standby that is still importing, since it is ahead of a cold start.
+        """
+        procs, warming = self._procs, self._warming
+        if procs is None or warming is None:
+            return None
+        # From here on, only this method may kill it.
+        self._forget(taken=True)
+        fit = False
+        try:
+            await asyncio.wait_for(warming, _FURTHER_S)
+            fit = await procs.answer(self._silence_s)
+        except Exception as error:
+            logger.warning("the standby is of no use: %s", str(error) or type(error).__name__)
+        finally:
+            if not fit:
+                await _end(procs)
+        return procs if fit else None
+
+    async def gone(self) -> bool:
+        """Wait until the standby is gone. Return True if it was taken, False if it was lost."""
+        return self._outcome is not None and await asyncio.shield(self._outcome)
+
+    async def end(self) -> None:
+        """End its processes, if there are any."""
+        procs, warming = self._procs, self._warming
+        if procs is None or warming is None:
+            return
+        self._forget(taken=False)
+        warming.cancel()
+        await _end(procs)
+
+    async def _warm(self, procs: Procs, on_started: Callable[[Procs], None]) -> None:
+        patience_s = self._silence_s * _WARMING_PATIENCE
+        await _within(patience_s, procs.started(), "its processes do not start")
+        on_started(procs)
+        importing = asyncio.ensure_future(_within(self._start_s, procs.warm(), "it does not get ready"))
+        losing = asyncio.ensure_future(self._lost(procs, patience_s))
+        try:
+            await asyncio.wait({importing, losing}, return_when=asyncio.FIRST_COMPLETED)
+            if not importing.done():
+                raise StandbyLost(losing.result())
+            importing.result()
+        finally:
+            importing.cancel()
+            losing.cancel()
+
+    async def _watch(self, procs: Procs) -> None:
+        """Kill the standby when it is lost."""
+        logger.warning("the standby was lost: %s", await self._lost(procs, self._silence_s))
+        await self._give_up(procs)
+
+    async def _lost(self, procs: Procs, silence_s: float) -> str:
+        """Wait until a process ends or stops replying, and return the reason."""
+        polls = 0
+        while procs.all_alive:
+            await asyncio.sleep(_POLL_S)
+            polls += 1
+            if polls % round(_ASK_EVERY_S / _POLL_S) == 0 and not await procs.answer(silence_s):
+                break
+        return "it does not answer" if procs.all_alive else "one of its processes has ended"
+
+    async def _give_up(self, procs: Procs) -> None:
+        if self._procs is procs:
+            self._forget(taken=False)
+        await _end(procs)
+
+    def _forget(self, *, taken: bool) -> None:
+        """Forget the standby, without touching its processes."""
+        if self._watching is not None and self._watching is not asyncio.current_task():
+            self._watching.cancel()
+        self._procs = self._warming = self._watching = None
+        if self._outcome is not None and not self._outcome.done():
+            self._outcome.set_result(taken)
+
+
+async def take_furthest(standbys: Iterable[Standby]) -> Procs | None:
+    """Return the processes of a ready standby, else of a warming one; None if no standby is usable."""
+    for standby in sorted(standbys, key=lambda standby: standby.state is not StandbyState.READY):
+        if (procs := await standby.take()) is not None:
+            return procs
+    return None
+
+
+async def _within(seconds: float, work: Coroutine[Any, Any, None], complaint: str) -> None:
+    try:
+        await asyncio.wait_for(work, seconds)
+    except TimeoutError as error:
+        raise StandbyLost(f"{complaint} within {seconds:.0f} s") from error
+
+
+async def _end(procs: Procs) -> None:
+    """Kill a standby. A survivor cannot pass for an incarnation, so it is only logged."""
+    try:
+        await procs.end()
+    except RuntimeError as error:
+        logger.error("the standby: %s", error)

@@ -1,0 +1,56 @@
+"""The main program of a rank: installs a SIGTERM handler, which needs the main thread, then runs Monarch's.
+
+Schedulers and spot machines send SIGTERM before they reclaim a host. A rank that trains treats it as a drain request,
+and one that has left ignores it: it may have to write the last commit. Any other rank process exits as usual.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import signal
+import sys
+from types import FrameType
+
+from elastic_train.replica import drain_request
+from elastic_train.replica.startup.rank_parent import fork_rank
+from elastic_train.replica.startup.rank_proxy import (
+    NOT_FORKED_VARIABLE,
+    NotForked,
+    run_apart,
+    run_forked,
+    server_socket,
+)
+
+
+def main() -> None:
+    """Run the rank in a fork of this host's fork server; in a fork of this process if there is none."""
+    if server := server_socket():
+        try:
+            run_forked(server)
+        except NotForked as reason:
+            os.environ[NOT_FORKED_VARIABLE] = str(reason)
+            sys.stderr.write(f"a rank imports its libraries by itself, which takes longer: {reason}\n")
+    run_apart(fork_rank)
+    run_here()
+
+
+def run_here() -> None:
+    """Install the SIGTERM handler, then run Monarch's bootstrap."""
+    parent = os.getppid()
+
+    def on_sigterm(number: int, frame: FrameType | None) -> None:
+        # A process that has lost the controller gets SIGTERM too, and must exit.
+        if os.getppid() == parent and drain_request.current_request().warn():
+            return
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    signal.signal(signal.SIGTERM, on_sigterm)
+    # The worker on a remote host blocks SIGTERM, and its children inherit the mask.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+    runpy.run_module("monarch._src.actor.bootstrap_main", run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,154 @@
+"""Tokens, time and loss of the outer steps in a log, and which points of a long curve of losses are kept."""
+
+from __future__ import annotations
+
+import math
+from array import array
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from elastic_train.events import Record
+from elastic_train.run_state.records import SyncRecord, number
+
+RECENT = 512
+"""The latest points of a curve, which are never thinned."""
+ROOM = 2048
+"""The points at which a curve is thinned."""
+_CELLS = 400
+
+
+def height(loss: float) -> float:
+    """Order losses, with one that was not finite as the highest."""
+    return math.inf if math.isnan(loss) else loss
+
+
+def worth_keeping(curve: Mapping[int, tuple[int, float]]) -> set[int]:
+    """Return the outer steps of a curve's ends, and of the lowest and the highest loss of each stretch of steps.
+
+    Args:
+        curve: inner step and loss by outer step.
+    """
+    if not curve:
+        return set()
+    # A power of two, so that wider stretches hold whole ones, and thinning twice equals thinning once.
+    width = 1 << (max(step for step, _ in curve.values()) // _CELLS).bit_length()
+    cells: dict[int, dict[int, float]] = {}
+    for outer_step, (inner_step, loss) in sorted(curve.items()):
+        cells.setdefault(inner_step // width, {})[outer_step] = height(loss)
+    return {min(curve), max(curve), *(end(cell, key=cell.__getitem__) for cell in cells.values() for end in (min, max))}
+
+
+class OuterStepTotal(NamedTuple):
+    """An outer step, over the replicas that have logged it."""
+
+    inner_step: int = 0
+    tokens: int = 0
+    of_all: bool = False
+    """Whether an event gave the total; otherwise `tokens` sums the replicas' own counts."""
+    t: float | None = None
+    loss: float | None = None
+
+
+class OuterSteps:
+    """Tokens, time and loss of the outer steps in a log, without those that a restore superseded."""
+
+    def __init__(self) -> None:
+        self.tokens = 0
+        self.inner_step = 0
+        """Of the latest one, or of the checkpoint that the run went back to."""
+        self.latest: SyncRecord | None = None
+        """The newest commit since the run began or went back."""
+        self.by_number: dict[int, OuterStepTotal] = {}
+        """The recent ones, and those of the older ones that are `worth_keeping`."""
+        # Any older one may have a checkpoint, so each keeps its number and the tokens up to it: 16 bytes.
+        self._older = array("q")
+        self._older_tokens = array("d")
+
+    def __bool__(self) -> bool:
+        return bool(self.by_number)
+
+    def add(self, outer_step: int, tokens: int, of_all: int | None = None) -> None:
+        """Add one replica's tokens to an outer step, or set the total `of_all` if the event has it.
+
+        The total includes a replica that died before it logged its commit, or that learned of the commit later.
+        """
+        if self._is_older(outer_step):
+            return
+        before = self.by_number.get(outer_step, OuterStepTotal())
+        if of_all is not None:
+            now = before._replace(tokens=of_all, of_all=True)
+        else:
+            now = before if before.of_all else before._replace(tokens=before.tokens + tokens)
+        self.tokens += now.tokens - before.tokens
+        self.by_number[outer_step] = now
+        if len(self.by_number) > ROOM:
+            self._thin()
+
+    def commit(self, sync: SyncRecord, event: Record) -> None:
+        """Add a sync_committed event."""
+        self.add(sync.outer_step, sync.tokens, event.get("all_tokens"))
+        if self._is_older(sync.outer_step):
+            return
+        step = self.by_number[sync.outer_step]
+        loss = number(event, "loss") if step.loss is None else step.loss
+        self.by_number[sync.outer_step] = OuterStepTotal(sync.inner_step, step.tokens, step.of_all, sync.t, loss)
+        self.inner_step = max(self.inner_step, sync.inner_step)
+        if self.latest is None or sync.outer_step > self.latest.outer_step:
+            self.latest = sync
+
+    def rewind(self, outer_step: int, inner_step: int) -> None:
+        """Forget the outer steps after `outer_step`, which ended at `inner_step`."""
+        self.inner_step, self.latest = inner_step, None
+        self.tokens = self.tokens_until(outer_step)
+        self.by_number = {k: step for k, step in self.by_number.items() if k <= outer_step}
+        place = bisect_right(self._older, outer_step)
+        del self._older[place:], self._older_tokens[place:]
+
+    def tokens_of(self, outer_step: int) -> int:
+        if self._is_older(outer_step):
+            return self._older_until(outer_step) - self._older_until(outer_step - 1)
+        return self.by_number.get(outer_step, OuterStepTotal()).tokens
+
+    def tokens_until(self, outer_step: int) -> int:
+        recent = (step.tokens for k, step in self.by_number.items() if k <= outer_step and not self._is_older(k))
+        return self._older_until(outer_step) + (0 if self._is_older(outer_step) else sum(recent))
+
+    def running_totals(self, also: Iterable[int] = ()) -> Iterator[tuple[int, int]]:
+        """Yield outer steps with `tokens_until`, in order: those of `by_number`, and the older ones of `also`."""
+        tokens = 0
+        for k in sorted({*self.by_number, *filter(self._is_older, also)}):
+            if self._is_older(k):
+                yield k, self._older_until(k)
+            else:
+                tokens += self.by_number[k].tokens
+                yield k, tokens + self._older_until(k)
+
+    @property
+    def last_t(self) -> float | None:
+        """When the latest one was committed."""
+        return next((step.t for step in reversed(self.by_number.values()) if step.t is not None), None)
+
+    @property
+    def losses(self) -> tuple[float, float] | None:
+        """The mean loss of the first and of the latest interval; None if the log has none."""
+        first = next((step.loss for step in self.by_number.values() if step.loss is not None), None)
+        last = next((step.loss for step in reversed(self.by_number.values()) if step.loss is not None), None)
+        return None if first is None or last is None else (first, last)
+
+    def _is_older(self, outer_step: int) -> bool:
+        return bool(self._older) and outer_step <= self._older[-1]
+
+    def _older_until(self, outer_step: int) -> int:
+        place = bisect_right(self._older, outer_step)
+        return int(self._older_tokens[place - 1]) if place else 0
+
+    def _thin(self) -> None:
+        older = list(self.running_totals())[:-RECENT]
+        for k, tokens in older:
+            if not self._is_older(k):
+                self._older.append(k)
+                self._older_tokens.append(tokens)
+        curve = {k: (step.inner_step, step.loss) for k, _ in older if (step := self.by_number[k]).loss is not None}
+        kept = worth_keeping(curve) | {older[0][0]}
+        self.by_number = {k: step for k, step in self.by_number.items() if k in kept or not self._is_older(k)}

@@ -1,0 +1,601 @@
+"""The records that `RunState` is made of: syncs, quorums, faults, waits, and the state of each replica.
+
+Recoveries as the log records them: each failure, the time of each phase, and the cost to other replicas.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, Self
+
+from elastic_train.events import Record
+from elastic_train.lifecycle import ReplicaState
+from elastic_train.run_state.timeline import EVALUATE, Timeline
+
+# Outer steps whose waits are kept. A survivor's commit may be read shortly before the joiner's, never long before.
+_RECENT_SYNCS = 16
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recovery:
+    """One failure and the recovery from it. Times are unix seconds; None for a milestone that was not reached."""
+
+    replica: int
+    incarnation: int
+    """The new incarnation, which replaces the failed one."""
+    cause: str
+    detail: str
+    """The signal's name or the error's last line."""
+    rank: int | None = None
+    step: int | None = None
+    """The inner step at which it failed."""
+    host: str = ""
+    """Where it failed; empty: not known."""
+    record: str = ""
+    """The data record that it was reading, if it was."""
+    fault: str = ""
+    """The injected fault that caused it, if one did."""
+    stacks: str = ""
+    """The folder with its stack traces, relative to the run folder; empty if there are none."""
+    level: str = ""
+    """The escalation level that the restart policy chose."""
+    standby: bool = False
+    """Whether its processes were those of a warm standby."""
+    donors: tuple[int, ...] = ()
+    source: str = ""
+    """Where the state came from: the donors ("peers"), or "memory" of its host, which one of them confirmed."""
+    t_fault: float | None = None
+    t_detected: float
+    t_procs: float | None = None
+    t_ready: float | None = None
+    t_healed: float | None = None
+    t_joined: float | None = None
+    t_first_step: float | None = None
+    t_failed_again: float | None = None
+    bytes: int | None = None
+    heal_s: float | None = None
+    join_outer_step: int | None = None
+    """The outer step that it first took part in."""
+    survivor_wait_s: float | None = None
+    """The longest that another replica waited for the quorum of that outer step."""
+    outage_wait_s: float | None = None
+    """The longest that another replica waited for the quorum of an outer step without it."""
+
+    @property
+    def t_origin(self) -> float:
+        """The time of the failure: the injected fault, else the detector's estimate, else the detection."""
+        return self.t_detected if self.t_fault is None else self.t_fault
+
+    def phases(self) -> dict[str, float]:
+        """Return the seconds from the failure to each milestone that was reached, earliest first."""
+        reached = {
+            "detected": self.t_detected,
+            "processes up": self.t_procs,
+            "trainers built": self.t_ready,
+            "state received": self.t_healed,
+            "member of a quorum": self.t_joined,
+            "first step": self.t_first_step,
+        }
+        seconds = {name: max(0.0, t - self.t_origin) for name, t in reached.items() if t is not None}
+        return dict(sorted(seconds.items(), key=lambda item: item[1]))
+
+    @property
+    def recovered_s(self) -> float | None:
+        """Seconds from the failure to the end of the new incarnation's first inner step."""
+        return None if self.t_first_step is None else max(0.0, self.t_first_step - self.t_origin)
+
+
+class RecoveryTracker:
+    """The recoveries of a run, and how long other replicas waited because of them. `RunState` feeds it."""
+
+    def __init__(self) -> None:
+        self.by_key: dict[tuple[int, int], Recovery] = {}
+        """By replica and new incarnation, in the order of detection."""
+        self._absent: set[tuple[int, int]] = set()
+        self._waits: dict[int, dict[int, float]] = {}
+        self._joins: dict[int, list[tuple[int, int]]] = {}
+
+    def begin(
+        self, event: Record, failed_key: tuple[int, int], *, t: float, t_fault: float | None, fault: Fault | None
+    ) -> None:
+        """Open a recovery for a failure_detected event, unless that failure already has one."""
+        replica, failed = failed_key
+        if (replica, failed + 1) in self.by_key:
+            return
+        before = self.by_key.get((replica, failed))
+        if before is not None and before.t_first_step is None:
+            self.update((replica, failed), t_failed_again=t)
+        self._absent.discard((replica, failed))
+
+        self.by_key[replica, failed + 1] = Recovery(
+            replica=replica,
+            incarnation=failed + 1,
+            cause=event["cause"],
+            detail=_detail(event),
+            rank=event.get("rank"),
+            step=event.get("step"),
+            host=event.get("host", ""),
+            record=event.get("record", ""),
+            fault="" if fault is None else fault.name,
+            stacks=event.get("stacks", ""),
+            t_fault=t_fault,
+            t_detected=t,
+        )
+        self._absent.add((replica, failed + 1))
+
+    def reach(self, key: tuple[int, int], milestone: str, t: float) -> None:
+        """Record the first time that a recovery reached a milestone."""
+        recovery = self.by_key.get(key)
+        if recovery is not None and getattr(recovery, milestone) is None:
+            self.update(key, **{milestone: t})
+
+    def update(self, key: tuple[int, int], **changes: Any) -> None:
+        recovery = self.by_key.get(key)
+        if recovery is not None:
+            self.by_key[key] = replace(recovery, **changes)
+
+    def hand_over(self, replica: int, incarnation: int) -> None:
+        """Pass an unfinished recovery to `incarnation`, which replaces a recovering one that did not fail."""
+        before, after = (replica, incarnation - 1), (replica, incarnation)
+        recovery = self.by_key.get(before)
+        if recovery is None or recovery.t_first_step is not None or after in self.by_key:
+            return
+        del self.by_key[before]
+        self.by_key[after] = replace(recovery, incarnation=incarnation)
+        if before in self._absent:
+            self._absent.discard(before)
+            self._absent.add(after)
+
+    def retire(self, replica: int) -> None:
+        """Stop charging waits to a replica that was given up."""
+        self._absent = {key for key in self._absent if key[0] != replica}
+
+    def rewind(self, outer_step: int) -> None:
+        """Forget the waits after `outer_step`, which a restore has superseded."""
+        self._waits = {k: waits for k, waits in self._waits.items() if k <= outer_step}
+        self._joins = {k: joins for k, joins in self._joins.items() if k <= outer_step}
+
+    def charge_wait(self, view: ReplicaView, sync: SyncRecord, wait_s: float, latest_outer_step: int) -> None:
+        """Charge a replica's wait at an outer step to the recoveries in progress."""
+        key = (view.slot, view.incarnation)
+        if key in self._absent:
+            self._absent.discard(key)
+            self.update(key, join_outer_step=sync.outer_step)
+            self._joins.setdefault(sync.outer_step, []).append(key)
+        else:
+            for absent in self._absent:
+                recovery = self.by_key[absent]
+                longest_s = -1.0 if recovery.outage_wait_s is None else recovery.outage_wait_s
+                if absent[0] not in sync.participants and sync.t >= recovery.t_origin and wait_s > longest_s:
+                    self.update(absent, outage_wait_s=wait_s)
+        self._waits.setdefault(sync.outer_step, {})[view.slot] = wait_s
+        self._charge_joins(sync.outer_step)
+        for old in [k for k in self._waits if k < latest_outer_step - _RECENT_SYNCS]:
+            del self._waits[old]
+            self._joins.pop(old, None)
+
+    def _charge_joins(self, outer_step: int) -> None:
+        joins = self._joins.get(outer_step)
+        if not joins:
+            return
+        joiners = {replica for replica, _ in joins}
+        waits = [wait_s for slot, wait_s in self._waits[outer_step].items() if slot not in joiners]
+        for key in joins:
+            self.update(key, survivor_wait_s=max(waits, default=None))
+
+
+def distinct(donors: Iterable[int]) -> tuple[int, ...]:
+    """Drop duplicates: every rank of a joiner has a donor, usually the same one."""
+    return tuple(dict.fromkeys(donors))
+
+
+def _detail(failure: Record) -> str:
+    detail: str = failure.get("signal") or _last_line(failure.get("error", ""))
+    return f"{detail} (out of memory)" if failure.get("out_of_memory") else detail
+
+
+def _last_line(text: str) -> str:
+    lines = text.strip().splitlines()
+    return lines[-1].strip() if lines else ""
+
+
+_BUCKET_OF_STATE: Mapping[ReplicaState, str] = {
+    ReplicaState.PENDING: "down",
+    ReplicaState.STARTING: "down",
+    ReplicaState.JOINING: "wait",
+    ReplicaState.HEALING: "heal",
+    ReplicaState.RUNNING: "train",
+    ReplicaState.DRAINING: "train",
+    ReplicaState.BACKOFF: "down",
+    ReplicaState.SUCCEEDED: "wait",
+    ReplicaState.STOPPED: "down",
+    ReplicaState.FAILED: "down",
+}
+
+_WAIT_ECHO_S = 25.0
+"""Updates on a known wait count as echoes for this long after the last one that was shown."""
+
+
+def number(record: Record, name: str) -> float | None:
+    """Return a numeric field: None if it is missing, NaN if it was not finite (null in JSON)."""
+    if name not in record:
+        return None
+    value = record[name]
+    return math.nan if value is None else float(value)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SyncRecord:
+    """One replica's part in an outer step."""
+
+    outer_step: int
+    inner_step: int
+    t: float
+    participants: tuple[int, ...]
+    tokens: int
+    wait_s: float
+    reduce_s: float
+
+    @classmethod
+    def of(cls, t: float, event: Record) -> Self:
+        """Read a sync_committed event."""
+        return cls(
+            outer_step=event["outer_step"],
+            inner_step=event["inner_step"],
+            t=t,
+            participants=tuple(event["participants"]),
+            tokens=event.get("tokens", 0),
+            wait_s=event.get("wait_s", 0.0),
+            reduce_s=event.get("reduce_s", 0.0),
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class QuorumRecord:
+    """A quorum and its members."""
+
+    quorum_id: int
+    participants: tuple[int, ...]
+    t: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fault:
+    """A fault that was injected on purpose."""
+
+    t: float
+    replica: int | None
+    incarnation: int | None
+    rank: int | None
+    kind: str
+    point: str
+    spec: str
+
+    @classmethod
+    def of(cls, t: float, event: Record) -> Self:
+        """Read a fault_injected event."""
+        return cls(
+            t=t,
+            replica=event.get("replica"),
+            incarnation=event.get("incarnation"),
+            rank=event.get("rank"),
+            kind=event["kind"],
+            point=event.get("point", "step"),
+            spec=event.get("spec", ""),
+        )
+
+    @property
+    def name(self) -> str:
+        return self.spec or f"{self.replica}.{self.rank}/{self.point}:{self.kind}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointRecord:
+    """A saved checkpoint."""
+
+    t: float
+    outer_step: int
+    path: str
+    inner_step: int | None = None
+    resumable: bool | None = None
+    """None: the log does not say."""
+
+    @classmethod
+    def of(cls, t: float, event: Record) -> Self:
+        """Read a checkpoint_saved event, or one of a run that begins from a checkpoint."""
+        return cls(
+            t=t,
+            outer_step=event["outer_step"],
+            path=event.get("path", ""),
+            inner_step=event.get("inner_step"),
+            resumable=event.get("resumable") if event["event"] == "checkpoint_saved" else True,
+        )
+
+
+def by_source(record: Record) -> dict[str, Record]:
+    """Return the entries of the field `sources` by name, without the bytes of a file's name that are no text."""
+    return {each["name"].encode(errors="replace").decode(): each for each in record.get("sources", ())}
+
+
+@dataclass(frozen=True, kw_only=True)
+class SourceLoss:
+    """One source's part of an evaluation."""
+
+    name: str
+    loss: float
+    tokens: int | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Validation:
+    """The loss of the global model on held-out data after an outer step."""
+
+    t: float
+    outer_step: int
+    inner_step: int
+    loss: float
+    tokens: int | None = None
+    """Held-out ones."""
+    sources: tuple[SourceLoss, ...] = ()
+    """Of a mixture."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Wait:
+    """An ongoing wait of a replica for something external, such as a data hub."""
+
+    what: str
+    reason: str
+    """The cause or the progress; empty if neither is known."""
+    since: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class Waited:
+    """Totals of the finished waits for one thing, over all replicas."""
+
+    times: int = 0
+    seconds: float = 0.0
+    longest_s: float = 0.0
+
+    def plus(self, seconds: float) -> Waited:
+        """Return the totals with one more wait."""
+        return Waited(times=self.times + 1, seconds=self.seconds + seconds, longest_s=max(self.longest_s, seconds))
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResourceUse:
+    """A measurement by a replica's logging rank, with the names of metrics.jsonl. None: it was not measured."""
+
+    host: str
+    accelerator_memory_used_bytes: float | None
+    accelerator_memory_limit_bytes: float | None
+    host_memory_used_bytes: float | None
+    host_memory_limit_bytes: float | None
+    host_load_ratio: float | None
+    disk_free_bytes: float | None
+    disk_size_bytes: float | None
+
+    @classmethod
+    def of(cls, record: Record) -> Self:
+        """Read a record of metrics.jsonl that has a host."""
+        figures = {each.name: number(record, each.name) for each in fields(cls) if each.name != "host"}
+        return cls(host=record["host"], **figures)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplicaView:
+    """The current state of a replica. The training figures are those of its current incarnation."""
+
+    slot: int
+    state: ReplicaState = ReplicaState.PENDING
+    incarnation: int = 0
+    hosts: tuple[str, ...] = ()
+    """Of its latest allocation."""
+    pids: tuple[int, ...] = ()
+    step: int = 0
+    outer_step: int = 0
+    loss: float | None = None
+    grad_norm: float | None = None
+    lr: float | None = None
+    memory_bytes: float | None = None
+    resources: ResourceUse | None = None
+    """The latest measurement."""
+    tps: float | None = None
+    """Tokens per second of one rank."""
+    tokens_per_s: float | None = None
+    """Of all its ranks."""
+    tokens: int = 0
+    """Trained by this incarnation, committed or not."""
+    last_sync: SyncRecord | None = None
+    waits: tuple[Wait, ...] = ()
+    """Its ongoing waits for something external."""
+    finished: bool = False
+    """Whether it trained to the end. The state is also SUCCEEDED if the others finished without it."""
+
+    def after_step(self, record: Record, ranks: int) -> ReplicaView:
+        """Return the view with the figures of a record of metrics.jsonl."""
+        tps = number(record, "tps")
+        return replace(
+            self,
+            # The records may be read after the events, and the last step need not be a logged one.
+            step=self.step if self.finished else record["step"],
+            outer_step=max(record.get("outer_step", 0), self.outer_step),
+            loss=number(record, "loss"),
+            grad_norm=number(record, "grad_norm"),
+            lr=number(record, "lr"),
+            memory_bytes=number(record, "memory_bytes"),
+            resources=ResourceUse.of(record) if "host" in record else self.resources,
+            tps=tps,
+            tokens_per_s=None if tps is None else tps * ranks,
+            tokens=record.get("tokens", self.tokens),
+        )
+
+
+@dataclass
+class MeanAtStep:
+    """The mean of a value over the replicas at one step: the lowest or the highest that was seen."""
+
+    sign: int
+    step: int | None = None
+    total: float = 0.0
+    count: int = 0
+
+    def add(self, step: int, value: float) -> None:
+        if self.step is None or self.sign * (step - self.step) > 0:
+            self.step, self.total, self.count = step, 0.0, 0
+        if step == self.step:
+            self.total += value
+            self.count += 1
+
+    @property
+    def mean(self) -> float | None:
+        return self.total / self.count if self.count else None
+
+
+@dataclass
+class SlotRecord:
+    """The mutable bookkeeping of `RunState` for one replica."""
+
+    view: ReplicaView
+    timeline: Timeline
+    fault: Fault | None = None
+    """An injected fault whose consequence was not seen yet."""
+    retry_s: float = 0.0
+    """Spent in failed attempts of the outer sync that is still to be committed."""
+    trains: bool = False
+    """Whether the current incarnation has made a step. A joiner trains while it waits for its quorum."""
+    waiting: dict[str, list[int | None]] = field(default_factory=dict)
+    """The waiting ranks by what they wait for, in the order of their events."""
+    stopped_t: float | None = None
+    """Since when its state has been STOPPED."""
+    before_training: Mapping[str, float] = field(default_factory=dict)
+    """Its seconds by activity when the run's training began."""
+
+    @property
+    def bucket(self) -> str:
+        """The bucket that its time currently goes into."""
+        if self.view.state is ReplicaState.SUCCEEDED and not self.view.finished and self.timeline.is_in("down"):
+            return "down"
+        joining_in_training = self.trains and self.view.state is ReplicaState.JOINING
+        bucket = "train" if joining_in_training else _BUCKET_OF_STATE[self.view.state]
+        return "wait" if bucket == "train" and self.waiting else bucket
+
+    def activities(self, now: float) -> dict[str, float]:
+        """Return its seconds by bucket, with the first start ("start") and a stop ("stop") apart from downtime."""
+        buckets, starting_s = self.timeline.totals(now), self.timeline.starting_s(now)
+        down_s = max(0.0, buckets["down"] - starting_s)
+        stopped_s = 0.0 if self.stopped_t is None else min(down_s, max(0.0, now - self.stopped_t))
+        return {"start": starting_s, **buckets, "down": down_s - stopped_s, "stop": stopped_s}
+
+    def renew(self, incarnation: int) -> None:
+        """Forget the figures of the incarnation before."""
+        view = self.view
+        self.view = ReplicaView(
+            slot=view.slot, incarnation=incarnation, state=view.state, hosts=view.hosts, last_sync=view.last_sync
+        )
+        self.retry_s = 0.0
+        self.trains = False
+
+    def committed(self, sync: SyncRecord) -> None:
+        """Take in a commit of the current incarnation."""
+        last_sync = self.view.last_sync
+        if self.fault is not None and last_sync is not None and last_sync.t > self.fault.t:
+            # Two commits later, the incarnation has survived the fault. A later failure has another cause.
+            self.fault = None
+        self.view = replace(self.view, outer_step=sync.outer_step, step=sync.inner_step, last_sync=sync)
+        if self.timeline.is_in("train"):
+            # Backwards from the commit: the reduction came last.
+            self.timeline.move(sync.t, sync.reduce_s, "sync")
+            self.timeline.move(sync.t, sync.wait_s, "wait")
+
+    def retried(self, t: float, lost_s: float) -> None:
+        """Take in a failed attempt at a sync."""
+        if self.timeline.is_in("train"):
+            self.timeline.move(t, lost_s, "wait")
+            self.retry_s += lost_s
+
+    def finished(self, event: Record) -> None:
+        """Take in a replica_finished event. A replica that caught up with its peers has no commit of the last step."""
+        step, outer_step = event.get("inner_step", self.view.step), event.get("outer_step", self.view.outer_step)
+        self.view = replace(self.view, finished=True, step=step, outer_step=outer_step)
+
+    def evaluated(self, t: float, seconds: float) -> None:
+        """Take in an evaluation. That of the starting weights may come before the replica counts as training."""
+        if self.timeline.is_in("train") or self.timeline.is_in("wait"):
+            self.timeline.move(t, seconds, EVALUATE)
+
+    def failed(self, t: float, t_fault: float | None) -> None:
+        """Take in the failure of the current incarnation, which was detected at `t`."""
+        self.timeline.move(t, 0.0 if t_fault is None else t - t_fault, "down")
+        self.timeline.switch(t, "down")
+        self.timeline.end_start(t)
+        self.retry_s = 0.0
+
+
+def shares_of(slots: Iterable[SlotRecord], now: float) -> dict[str, float]:
+    """Return each activity's share of the replicas' time since training began; empty if none has passed."""
+    spent: dict[str, float] = {}
+    for slot in slots:
+        for name, seconds in slot.activities(now).items():
+            spent[name] = spent.get(name, 0.0) + max(0.0, seconds - slot.before_training.get(name, 0.0))
+    total = sum(spent.values())
+    return {name: seconds / total for name, seconds in spent.items()} if total else {}
+
+
+class WaitTracker:
+    """The replicas' waits for something external. `RunState` feeds it."""
+
+    def __init__(self) -> None:
+        self.waited: dict[str, Waited] = {}
+        """Finished waits, by what was waited for."""
+        self._shown: dict[str, float] = {}
+
+    def start(self, slot: SlotRecord, t: float, event: Record, *, has_failed: bool) -> bool:
+        """Apply a wait_started event of the current incarnation. Return whether it is only an echo."""
+        what, rank = event["what"], event.get("rank")
+        ranks = slot.waiting.get(what, [])
+        # The event may arrive after the failure. If several ranks wait for one thing, only the first counts.
+        if has_failed or (ranks and ranks[0] != rank):
+            if ranks and rank not in ranks:
+                ranks.append(rank)
+            return True
+        # While a data hub is down, every replica repeats this event.
+        is_echo = bool(ranks) and t - self._shown.get(what, t) < _WAIT_ECHO_S
+        if not is_echo:
+            self._shown[what] = t
+        slot.waiting[what] = ranks or [rank]
+        others = tuple(wait for wait in slot.view.waits if wait.what != what)
+        since = next((wait.since for wait in slot.view.waits if wait.what == what), t)
+        wait = Wait(what=what, reason=event.get("reason", ""), since=since)
+        slot.view = replace(slot.view, waits=(*others, wait))
+        if slot.timeline.is_in("train"):
+            slot.timeline.move(t, event.get("waited_s", 0.0), "wait")
+        slot.timeline.switch(t, slot.bucket)
+        return is_echo
+
+    def end(self, slot: SlotRecord, t: float, event: Record) -> bool:
+        """Apply a wait_ended event of the current incarnation. Return whether it is only an echo."""
+        what, rank = event["what"], event.get("rank")
+        ranks = slot.waiting.get(what, [])
+        if rank in ranks:
+            ranks.remove(rank)
+        if ranks or what not in slot.waiting:
+            return True
+        del slot.waiting[what]
+        slot.view = replace(slot.view, waits=tuple(wait for wait in slot.view.waits if wait.what != what))
+        self._count(what, event.get("duration_s", 0.0))
+        slot.timeline.switch(t, slot.bucket)
+        return False
+
+    def end_all(self, slot: SlotRecord, t: float) -> None:
+        """Count and close the waits of a replica that has ended or failed."""
+        for wait in slot.view.waits:
+            self._count(wait.what, max(0.0, t - wait.since))
+        slot.waiting.clear()
+        slot.view = replace(slot.view, waits=())
+
+    def _count(self, what: str, seconds: float) -> None:
+        self.waited[what] = self.waited.get(what, Waited()).plus(seconds)

@@ -1,0 +1,501 @@
+"""The state of a run, computed from its log: replica states, recoveries, and where the time went.
+
+Live view, status and summary all show this state. So they cannot disagree, and all of it can be recomputed from the run
+folder. The log is merged from several processes, so events of different replicas arrive slightly out of order. The last
+event of a dead incarnation may arrive after its successor's first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Self
+
+from elastic_train.events import Record
+from elastic_train.lifecycle import ReplicaState
+from elastic_train.run_state.learning import Learning, LearningHistory, Subject
+from elastic_train.run_state.outer_steps import OuterSteps
+from elastic_train.run_state.records import (
+    CheckpointRecord,
+    Fault,
+    MeanAtStep,
+    QuorumRecord,
+    Recovery,
+    RecoveryTracker,
+    ReplicaView,
+    SlotRecord,
+    SyncRecord,
+    Validation,
+    Waited,
+    WaitTracker,
+    distinct,
+    number,
+    shares_of,
+)
+from elastic_train.run_state.timeline import Progress, Stretch, Timeline, bucket_of, in_buckets
+
+
+class RunState:
+    """The state of a run after the events and metrics records applied so far.
+
+    The cost of an event does not grow with the run. Returned views and recoveries are immutable.
+    """
+
+    def __init__(self, *, keep_stretches: bool = False) -> None:
+        """`keep_stretches` enables `lane` and `stretches`, whose memory grows until `thin_lanes` is called."""
+        self.status = "starting"
+        """starting, running, then the status of run_finished: succeeded, failed or interrupted."""
+        self.cause = ""
+        """The cause in run_finished, if any."""
+        self.name = ""
+        self.run_dir = ""
+        """The run folder as the log names it."""
+        self.read_from = ""
+        """The folder that the log was read from, if the reader has set it."""
+        self.steps: int | None = None
+        """The planned inner steps of the run."""
+        self.procs_per_replica = 1
+        self.inner_step = 0
+        self.outer_step = 0
+        self.quorum: QuorumRecord | None = None
+        self.faults: list[Fault] = []
+        self.retired: dict[int, str] = {}
+        self.checkpoint: CheckpointRecord | None = None
+        self.sync_retries = 0
+        self.is_echo = False
+        """Whether the last event only repeated an event of another rank or replica."""
+        self.tokens_before: int | None = 0
+        """Tokens in the model before the run was resumed; None if unknown."""
+        self.tokens_planned: int | None = None
+        """Tokens of all replicas from step 0 to the last if none fails; None if unknown."""
+        self.started_t: float | None = None
+        self.training_t: float | None = None
+        """When the first replica began to train."""
+        self.ended_t: float | None = None
+        self.resumed_from: CheckpointRecord | None = None
+        self.first_step = 0
+        """The inner step from which this log goes on: above 0 in a resumed run."""
+        self.clock_offset_s = 0.0
+        """By how much the latest event was shifted, because the clock was set back (`SteadyTime`)."""
+
+        self._keep_stretches = keep_stretches
+        self._last_t = 0.0
+        self._progress = Progress()
+        self._slots: dict[int, SlotRecord] = {}
+        self._recoveries = RecoveryTracker()
+        self._waits = WaitTracker()
+        self.outer_steps = OuterSteps()
+        self.learning = Learning(self.outer_steps)
+        self._step_tokens: int | None = None
+        self._first_loss = MeanAtStep(sign=-1)
+        self._last_loss = MeanAtStep(sign=+1)
+        self._final_loss: float | None = None
+
+    @property
+    def replicas(self) -> dict[int, ReplicaView]:
+        """By slot, in the order of the slots."""
+        return {slot: self._slots[slot].view for slot in sorted(self._slots)}
+
+    @property
+    def recoveries(self) -> list[Recovery]:
+        """One for every failure, in the order in which they were detected."""
+        return list(self._recoveries.by_key.values())
+
+    @property
+    def first_loss(self) -> float | None:
+        """The mean over the replicas at the first logged step."""
+        return self._first_loss.mean
+
+    @property
+    def last_loss(self) -> float | None:
+        """The loss in run_finished; until then the mean over the replicas at the last logged step."""
+        return self._last_loss.mean if self._final_loss is None else self._final_loss
+
+    @property
+    def losses(self) -> tuple[float, float] | None:
+        """The mean loss of the first and the latest interval. Until a sync reports one, that of single steps."""
+        first, last = self.first_loss, self.last_loss
+        return self.outer_steps.losses or (None if first is None or last is None else (first, last))
+
+    @property
+    def waited(self) -> dict[str, Waited]:
+        """Finished external waits, by what was waited for."""
+        return self._waits.waited
+
+    @property
+    def tokens_committed(self) -> int:
+        """Tokens of all replicas in this log's outer steps, without those that a restore superseded."""
+        return self.outer_steps.tokens
+
+    @property
+    def tokens_per_s(self) -> float | None:
+        """The committed tokens per second, from the beginning of training to the latest sync."""
+        began, synced = self.training_t, self.outer_steps.last_t
+        return None if began is None or synced is None or synced <= began else self.tokens_committed / (synced - began)
+
+    @property
+    def validations(self) -> list[Validation]:
+        """The evaluations of the global model in this log that no restore superseded, in order; thinned if many."""
+        return [each for _, each in sorted(self.learning.validations.items())]
+
+    @property
+    def validation(self) -> Validation | None:
+        """The last of `validations`."""
+        return self.learning.validations.get(max(self.learning.validations, default=0))
+
+    @property
+    def tokens_in_model(self) -> int:
+        """All tokens that the model was trained on, according to the log."""
+        return (self.tokens_before or 0) + self.tokens_committed
+
+    @property
+    def committed_step(self) -> int:
+        """The inner step of the latest outer step."""
+        return self.outer_steps.inner_step
+
+    def tokens_planned_until(self, step: int) -> int | None:
+        """Return the part of `tokens_planned` up to a step of this log; None if unknown."""
+        if self.tokens_planned is None or self._step_tokens is None or self.steps is None:
+            return None
+        return self.tokens_planned - self._step_tokens * (self.steps - step)
+
+    def tokens_of(self, outer_step: int) -> int:
+        """Return the tokens that all replicas trained for that outer step."""
+        return self.outer_steps.tokens_of(outer_step)
+
+    def tokens_until(self, outer_step: int) -> int:
+        """Return the part of `tokens_committed` up to an outer step."""
+        return self.outer_steps.tokens_until(outer_step)
+
+    def recovery(self, replica: int, incarnation: int) -> Recovery | None:
+        """Return the recovery in which `incarnation` of `replica` replaced a failed one, if any."""
+        return self._recoveries.by_key.get((replica, incarnation))
+
+    def wall_s(self, now: float | None = None) -> float:
+        """Return the seconds from the first event to the run's end, else to the later of `now` and the last event."""
+        return 0.0 if self.started_t is None else self._until(now) - self.started_t
+
+    def buckets(self, replica: int, now: float | None = None) -> dict[str, float]:
+        """Return one replica's seconds by bucket; they add up to `wall_s(now)`."""
+        return in_buckets(self._slots[replica].timeline.totals(self._until(now)))
+
+    def activities(self, replica: int, now: float | None = None) -> dict[str, float]:
+        """Return `buckets`, with its first start and a stop apart from downtime, and evaluations apart from waits."""
+        return self._slots[replica].activities(self._until(now))
+
+    def is_starting(self, replica: int) -> bool:
+        """Return whether the replica is still in its first start, and has not failed."""
+        return self._slots[replica].timeline.is_starting
+
+    def shares(self, now: float | None = None) -> dict[str, float]:
+        """Return each activity's share of all replicas' time since training began; empty before that."""
+        return {} if self.training_t is None else shares_of(self._slots.values(), self._until(now))
+
+    def lane(self, replica: int, now: float | None = None) -> list[Stretch]:
+        """Return one replica's timeline, with evaluations apart from waits."""
+        return self._slots[replica].timeline.stretches(self._until(now))
+
+    def stretches(self, replica: int, now: float | None = None) -> list[Stretch]:
+        """Return `lane` by buckets; the lengths add up to `buckets(replica, now)`."""
+        return [each._replace(bucket=bucket_of(each.bucket)) for each in self.lane(replica, now)]
+
+    def efficiency(self, now: float | None = None) -> float | None:
+        """Return the share of all replicas' time spent in inner steps, with the start; None if no time has passed."""
+        totals = [self.buckets(replica, now) for replica in self._slots]
+        spent = sum(sum(total.values()) for total in totals)
+        return sum(total["train"] for total in totals) / spent if spent > 0 else None
+
+    def time_left_s(self, now: float | None = None) -> float | None:
+        """Estimate the remaining time; None if the run has ended or there is no estimate yet."""
+        if self.ended_t is not None or not self.steps:
+            return None
+        return self._progress.seconds_left(self.steps, self._until(now))
+
+    @classmethod
+    def of(cls, events: Iterable[Record]) -> Self:
+        """Return the state after a whole log, without metrics."""
+        run_state = cls()
+        for event in events:
+            run_state.apply(event)
+        return run_state
+
+    def apply(self, event: Record) -> None:
+        """Apply one event. An event without a handler only advances the time."""
+        t = self._observe(event["t"])
+        self.clock_offset_s = event["t"] - event.get("clock_t", event["t"])
+        self.is_echo = False
+        handler = getattr(self, f"_on_{event['event']}", None)
+        if handler is not None:
+            handler(t, event)
+            self._note_progress(t)
+
+    def apply_metrics(self, record: Record) -> None:
+        """Apply one record of metrics.jsonl."""
+        self._observe(record["t"])
+        slot, current = self._slot_of(record)
+        step = record["step"]
+        self.inner_step = max(self.inner_step, step)
+        loss = number(record, "loss")
+        if loss is not None:
+            self._first_loss.add(step, loss)
+            self._last_loss.add(step, loss)
+        if current:
+            slot.view = slot.view.after_step(record, self.procs_per_replica)
+        self._note_progress(record["t"])
+
+    def thin_lanes(self, room: int) -> None:
+        """Keep about `room` stretches of each lane (`Timeline.thin`)."""
+        for slot in self._slots.values():
+            slot.timeline.thin(room)
+
+    def _on_run_started(self, t: float, event: Record) -> None:
+        self.status = "running"
+        self.name = event.get("name", "")
+        self.run_dir = event.get("run_dir", "")
+        self.steps = event.get("steps")
+        self.procs_per_replica = event.get("procs_per_replica", 1)
+        self.tokens_planned = event.get("tokens")
+        self.tokens_before = event.get("tokens_before", 0)
+        # Older logs lack the field. Its value follows from the plan, unless the run was resumed.
+        is_even = self.tokens_planned and self.steps and "tokens_before" not in event
+        self._step_tokens = event.get("step_tokens", event["tokens"] // event["steps"] if is_even else None)
+        self.learning.subject = Subject.of(event)
+        for replica in range(event["replicas"]):
+            self._slot(replica)
+
+    def _on_run_resumed(self, t: float, event: Record) -> None:
+        self.learning.go_on_from(LearningHistory.of(event))
+        self._on_run_restored(t, event)
+
+    def _on_run_restored(self, t: float, event: Record) -> None:
+        self.outer_step = event["outer_step"]
+        self.inner_step = event.get("inner_step", self.inner_step)
+        self._progress = Progress()
+        if self._last_loss.step is not None and self._last_loss.step > self.inner_step:
+            self._last_loss = MeanAtStep(sign=+1)
+        if self.outer_step and not self.outer_steps:
+            self.tokens_before = self.tokens_before or None
+            self.first_step = self.inner_step
+            self.resumed_from = CheckpointRecord.of(t, event)
+        self.outer_steps.rewind(self.outer_step, self.inner_step)
+        if self.checkpoint is not None:
+            self.checkpoint = CheckpointRecord.of(t, event)
+        self.learning.rewind(self.outer_step)
+        self._recoveries.rewind(self.outer_step)
+
+    def _on_run_finished(self, t: float, event: Record) -> None:
+        self.status = event["status"]
+        self.cause = event.get("cause", "")
+        self.inner_step = event.get("inner_step", self.inner_step)
+        self.outer_step = event.get("outer_step", self.outer_step)
+        self._final_loss = number(event, "loss")
+        for slot in self._slots.values():
+            self._waits.end_all(slot, t)
+        self.ended_t = self._last_t
+
+    def _on_replica_state(self, t: float, event: Record) -> None:
+        slot, current = self._slot_of(event)
+        if current:
+            state = ReplicaState(event["to"])
+            slot.view = replace(slot.view, state=state)
+            slot.stopped_t = t if state is ReplicaState.STOPPED else None
+            if state.is_end:
+                slot.timeline.end_start(t)
+                self._waits.end_all(slot, t)
+            self._switch(slot, t)
+
+    def _on_allocation_granted(self, t: float, event: Record) -> None:
+        slot = self._slot(event["replica"])
+        slot.view = replace(slot.view, hosts=tuple(map(str, event.get("hosts", ()))))
+
+    def _on_replica_finished(self, t: float, event: Record) -> None:
+        slot, current = self._slot_of(event)
+        if current:
+            slot.finished(event)
+
+    def _on_procs_started(self, t: float, event: Record) -> None:
+        slot, current = self._slot_of(event)
+        if current:
+            # Each host of the replica writes one such event.
+            slot.view = replace(slot.view, pids=(*slot.view.pids, *event.get("pids", ())))
+        self._recoveries.update(self._key(event), standby=bool(event.get("standby")))
+        self._recoveries.reach(self._key(event), "t_procs", t)
+
+    def _on_replica_ready(self, t: float, event: Record) -> None:
+        self._recoveries.reach(self._key(event), "t_ready", t)
+
+    def _on_quorum_changed(self, t: float, event: Record) -> None:
+        # Every member reports it.
+        self.is_echo = self.quorum is not None and event["quorum_id"] <= self.quorum.quorum_id
+        if not self.is_echo:
+            self.quorum = QuorumRecord(quorum_id=event["quorum_id"], participants=tuple(event["participants"]), t=t)
+
+    def _on_sync_committed(self, t: float, event: Record) -> None:
+        slot, current = self._slot_of(event)
+        sync = SyncRecord.of(t, event)
+        self.outer_step = max(self.outer_step, sync.outer_step)
+        self.inner_step = max(self.inner_step, sync.inner_step)
+        self.outer_steps.commit(sync, event)
+        if not current:
+            return
+        slot.committed(sync)
+        self._recoveries.charge_wait(slot.view, sync, sync.wait_s + slot.retry_s, self.outer_step)
+        slot.retry_s = 0.0
+
+    def _on_sync_retried(self, t: float, event: Record) -> None:
+        self.sync_retries += 1
+        slot, current = self._slot_of(event)
+        if current:
+            slot.retried(t, event.get("duration_s", 0.0))
+
+    def _on_wait_started(self, t: float, event: Record) -> None:
+        slot, current = self._slot_of(event)
+        has_failed = (slot.view.slot, slot.view.incarnation + 1) in self._recoveries.by_key
+        self.is_echo = not current or self._waits.start(slot, t, event, has_failed=has_failed)
+
+    def _on_wait_ended(self, t: float, event: Record) -> None:
+        slot, current = self._slot_of(event)
+        self.is_echo = not current or self._waits.end(slot, t, event)
+
+    def _on_caught_up(self, t: float, event: Record) -> None:
+        slot, current = self._slot_of(event)
+        self.outer_steps.add(event["outer_step"], event.get("tokens", 0))
+        if current:
+            slot.view = replace(slot.view, outer_step=event["outer_step"])
+
+    def _on_fault_injected(self, t: float, event: Record) -> None:
+        fault = Fault.of(t, event)
+        self.faults.append(fault)
+        if fault.replica is None:
+            return
+        replica, incarnation = self._key(event)
+        recovery = self._recoveries.by_key.get((replica, incarnation + 1))
+        if recovery is None:
+            self._slot(replica).fault = replace(fault, incarnation=incarnation)
+        elif not recovery.fault and t <= recovery.t_detected:
+            self._recoveries.update((replica, incarnation + 1), t_fault=t, fault=fault.name)
+
+    def _on_failure_detected(self, t: float, event: Record) -> None:
+        slot, current = self._slot_of(event)
+        failed = event.get("incarnation", slot.view.incarnation)
+        fault = slot.fault if slot.fault is not None and slot.fault.incarnation == failed else None
+        if fault is not None:
+            slot.fault = None
+        t_fault = fault.t if fault is not None else t - event["detect_s"] if "detect_s" in event else None
+        if current:
+            self._waits.end_all(slot, t)
+            slot.failed(t, t_fault)
+        self._recoveries.begin(event, (slot.view.slot, failed), t=t, t_fault=t_fault, fault=fault)
+
+    def _on_restart_scheduled(self, t: float, event: Record) -> None:
+        # The event names the next incarnation, which becomes current only when it starts.
+        replica, incarnation = event["replica"], event.get("incarnation", 0)
+        if event["level"] == "restore":
+            self._recoveries.hand_over(replica, incarnation)
+        self._recoveries.update((replica, incarnation), level=event["level"])
+
+    def _on_replica_retired(self, t: float, event: Record) -> None:
+        self.retired[event["replica"]] = event.get("cause", "")
+        self._recoveries.retire(event["replica"])
+
+    def _on_donor_selected(self, t: float, event: Record) -> None:
+        self._recoveries.update(self._key(event), donors=distinct(event["donors"]))
+
+    def _on_heal_finished(self, t: float, event: Record) -> None:
+        slot, current = self._slot_of(event)
+        if current:
+            slot.view = replace(slot.view, outer_step=event["outer_step"])
+        self._recoveries.update(
+            self._key(event),
+            donors=distinct(event["donors"]),
+            source=event.get("source", ""),
+            bytes=event.get("bytes"),
+            heal_s=event.get("duration_s"),
+        )
+        self._recoveries.reach(self._key(event), "t_healed", t)
+
+    def _on_joined(self, t: float, event: Record) -> None:
+        self._advance_step(event)
+        self._recoveries.reach(self._key(event), "t_joined", t)
+
+    def _on_first_step(self, t: float, event: Record) -> None:
+        slot, current = self._advance_step(event)
+        if current:
+            slot.trains = True
+            self._switch(slot, t)
+        self._recoveries.reach(self._key(event), "t_first_step", t)
+
+    def _on_checkpoint_saved(self, t: float, event: Record) -> None:
+        self.checkpoint = CheckpointRecord.of(t, event)
+
+    def _on_validated(self, t: float, event: Record) -> None:
+        self.learning.evaluated(t, event)
+        slot, current = self._slot_of(event)
+        if current:
+            slot.evaluated(t, event.get("duration_s", 0.0))
+
+    def _on_data_read(self, t: float, event: Record) -> None:
+        self.learning.read(event)
+
+    def _on_data_repeats(self, t: float, event: Record) -> None:
+        self.is_echo = self.learning.repeats(event["source"])
+
+    def _on_fenced(self, t: float, event: Record) -> None:
+        self.learning.fenced(t, event)
+
+    def _on_loss_spiked(self, t: float, event: Record) -> None:
+        self.is_echo = self.learning.spiked(t, event)
+
+    def _observe(self, t: float) -> float:
+        """Advance the time. Return `t`, or the run's end if that is earlier."""
+        if self.started_t is None:
+            self.started_t = self._last_t = t
+        if self.ended_t is not None:
+            return min(t, self.ended_t)
+        self._last_t = max(self._last_t, t)
+        return t
+
+    def _switch(self, slot: SlotRecord, t: float) -> None:
+        slot.timeline.switch(t, slot.bucket)
+        if self.training_t is None and (slot.trains or slot.bucket == "train"):
+            self.training_t = t
+            for each in self._slots.values():
+                each.before_training = each.activities(t)
+
+    def _note_progress(self, t: float) -> None:
+        if self.inner_step:
+            self._progress.reach(t, self.inner_step)
+
+    def _until(self, now: float | None) -> float:
+        if self.ended_t is not None:
+            return self.ended_t
+        return self._last_t if now is None else max(self._last_t, now)
+
+    def _slot(self, replica: int) -> SlotRecord:
+        if replica not in self._slots:
+            start = self._last_t if self.started_t is None else self.started_t
+            self._slots[replica] = SlotRecord(ReplicaView(slot=replica), Timeline(start, keep=self._keep_stretches))
+        return self._slots[replica]
+
+    def _slot_of(self, record: Record) -> tuple[SlotRecord, bool]:
+        """Return the record's slot, and whether the record is from the newest known incarnation."""
+        slot = self._slot(record["replica"])
+        known = slot.view.incarnation
+        incarnation = record.get("incarnation", known)
+        if incarnation > known:
+            self._waits.end_all(slot, self._last_t)
+            slot.renew(incarnation)
+        return slot, incarnation >= known
+
+    def _advance_step(self, event: Record) -> tuple[SlotRecord, bool]:
+        slot, current = self._slot_of(event)
+        step = event["inner_step"]
+        self.inner_step = max(self.inner_step, step)
+        if current:
+            slot.view = replace(slot.view, step=max(slot.view.step, step))
+        return slot, current
+
+    def _key(self, event: Record) -> tuple[int, int]:
+        """Return the replica and the incarnation of an event."""
+        slot, _ = self._slot_of(event)
+        return slot.view.slot, event.get("incarnation", slot.view.incarnation)

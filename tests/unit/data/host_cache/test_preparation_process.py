@@ -1,0 +1,61 @@
+"""The run's data is prepared in a process that can be ended at any moment."""
+
+import asyncio
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import filelock
+import psutil
+import pytest
+
+from elastic_train.config import RunConfig
+from elastic_train.data.host_cache.arrow_conversion import _home, ensure_prepared
+from elastic_train.data.host_cache.preparation_process import DataNotReady, prepare_in_subprocess
+from elastic_train.data.run_data import RunData, pin_data
+
+END_S = 60
+
+
+@pytest.fixture
+def data(tmp_path: Path) -> RunData:
+    path = tmp_path / "texts.jsonl"
+    path.write_text("".join(json.dumps({"text": f"document {number}"}) + "\n" for number in range(3)))
+    config = RunConfig()
+    return pin_data(replace(config, training=replace(config.training, dataset=str(path))))
+
+
+def test_what_it_has_prepared_is_in_the_cache_of_the_host(data: RunData, monkeypatch: pytest.MonkeyPatch) -> None:
+    asyncio.run(asyncio.wait_for(prepare_in_subprocess(data, print), END_S))
+    monkeypatch.setattr("elastic_train.data.host_cache.arrow_conversion._Preparation.run", None)
+    assert ensure_prepared(data.training[0], print).documents == 3
+
+
+def test_what_is_wrong_with_the_data_is_told(data: RunData) -> None:
+    path = Path(data.training[0].path, data.training[0].files[0].name)
+    path.write_text("changed")
+    with pytest.raises(DataNotReady, match=r"texts.jsonl is not what it was when the run began"):
+        asyncio.run(asyncio.wait_for(prepare_in_subprocess(data, print), END_S))
+
+
+def test_it_ends_when_it_is_not_waited_for_any_more(data: RunData) -> None:
+    home = _home(data.training[0])
+    home.parent.mkdir(parents=True, exist_ok=True)
+    lock = home.with_name(f"{home.name}.lock")
+
+    async def play() -> psutil.Process:
+        # Earlier tests may have left multiprocessing's fork server.
+        others = set(psutil.Process().children())
+        preparing = asyncio.ensure_future(prepare_in_subprocess(data, print))
+        # The second thread waits for the end of its input.
+        while not (found := [child for child in {*psutil.Process().children()} - others if child.num_threads() > 1]):
+            assert not preparing.done()
+            await asyncio.sleep(0.01)
+        preparing.cancel()
+        await asyncio.wait({preparing})
+        return found[0]
+
+    # Another process seems to be at it, so this one waits.
+    with filelock.FileLock(lock):
+        process = asyncio.run(asyncio.wait_for(play(), END_S))
+        assert not process.is_running()

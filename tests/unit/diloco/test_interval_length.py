@@ -1,0 +1,168 @@
+"""The decisions of ``diloco.grace_s``: when the window ends, which quorum may commit, and a slow replica's steps."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from elastic_train.config import DilocoConfig, LighthouseConfig, RunConfig, digest
+from elastic_train.config.key_conditions import misplaced
+from elastic_train.diloco.attempt import LiveMemberMissing
+from elastic_train.diloco.commit import MajorityGuard, MemberGuard
+from elastic_train.diloco.interval_length import has_majority, steps_in_time
+from elastic_train.diloco.peers import Peers
+from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
+from elastic_train.lighthouse.grace_window import GraceWindow
+from elastic_train.lighthouse.members import Membership, PeerEntry, ReplicaProgress
+
+ROW = MemberReport.from_ints([0] * len(MemberReport.__dataclass_fields__))
+
+
+def row(slot: int, **values: Any) -> MemberReport:
+    return replace(ROW, **{"slot": slot, "finite": True, "is_voter": True, **values})
+
+
+def progress(at_sync: bool, outer_step: int = 5, voters: int = 4) -> ReplicaProgress:
+    return ReplicaProgress(0, outer_step, at_sync, False, voters)
+
+
+def test_the_window_runs_from_the_arrival_of_the_majority() -> None:
+    window, here, away = GraceWindow(2.0), progress(True), progress(False)
+    assert not window.is_over([here, here, away, away], 0.0)
+    assert not window.is_over([here, here, here, away], 100.0)
+    assert not window.is_over([here, here, here, away], 101.9)
+    assert window.is_over([here, here, here, away], 102.0)
+    # The next sync has a window of its own, even if no look fell between the two.
+    assert not window.is_over([progress(True, 6, 3)] * 2 + [progress(False, 6, 3), away], 103.0)
+
+
+@pytest.mark.parametrize("other", [progress(True, voters=0), progress(True, 4), progress(True)._replace(left=True)])
+def test_joiners_and_replicas_that_are_behind_or_have_left_open_no_window(other: ReplicaProgress) -> None:
+    assert not GraceWindow(0.0).is_over([progress(True), progress(True), other, other, progress(False)], 0.0)
+
+
+def test_a_replica_that_is_behind_is_awaited_only_at_the_sync() -> None:
+    # Its request may be pending while it catches up, and the Lighthouse would put it into the next quorum.
+    reports = {0: progress(False), 1: progress(True), 2: progress(False, 4), 3: progress(True, 4)}
+    assert GraceWindow(2.0).awaited(range(5), reports, 0.0) == [0, 1, 3, 4]
+
+
+def test_after_the_window_only_replicas_at_the_sync_are_awaited() -> None:
+    reports = {0: progress(True), 1: progress(True), 2: progress(True), 3: progress(False)}
+    assert GraceWindow(0.0).awaited(range(5), reports, 0.0) == [0, 1, 2]
+
+
+def test_the_state_of_the_voters_wins_against_one_that_was_fetched_from_a_replica_that_died() -> None:
+    fetched = [row(slot, is_voter=False, state_hash=1) for slot in range(3)]
+    rows = [*fetched, row(3, state_hash=2), row(4, state_hash=2)]
+    assert classify(rows) == [MemberStatus.DIVERGED] * 3 + [MemberStatus.OK] * 2
+
+
+def test_only_participants_that_made_the_last_commit_are_its_majority() -> None:
+    assert has_majority([row(0), row(1), row(2)], 4)
+    assert not has_majority([row(0)], 2)
+    assert not has_majority([row(0), row(1), row(2, is_voter=False)], 4)
+    assert not has_majority([row(0), row(1), row(2, finite=False)], 4)
+    assert not has_majority([row(0), row(1), row(2)], 0)
+
+
+@pytest.mark.parametrize(
+    ("step_s", "overlap", "steps"),
+    [
+        ((1, 1, 1, 5), 0, 4),
+        ((1, 1, 1, 5), 2, 3),
+        ((1, 1, 1, 30), 0, 0),
+        ((1, 1, 1, 1.04), 0, None),
+        ((1, 1, 5, 5), 0, None),
+        ((1, 5), 0, None),
+        ((1, 1, 1, 0), 0, None),
+        ((0, 1, 1, 5), 0, 4),
+    ],
+)
+def test_a_slow_member_trains_what_fits(step_s: tuple[float, ...], overlap: int, steps: int | None) -> None:
+    assert steps_in_time(step_s, [20] * len(step_s), len(step_s) - 1, overlap=overlap, grace_s=2.0) == steps
+
+
+def test_the_window_is_agreed_on_and_needs_the_elastic_engine_and_an_own_lighthouse() -> None:
+    config = RunConfig(diloco=DilocoConfig(grace_s=5.0))
+    assert digest(config) != digest(RunConfig())
+    assert not list(misplaced(config))
+    assert list(misplaced(replace(config, diloco=DilocoConfig(grace_s=5.0, engine="torchft"))))
+    assert list(misplaced(replace(config, lighthouse=LighthouseConfig(address="http://127.0.0.1:1"))))
+
+
+# -- any quorum, at any time, with any peer silent ---------------------------------------------------------------------
+
+
+@dataclass
+class Replica:
+    slot: int
+    incarnation: int = 0
+    history: tuple[int, ...] = ()
+    """The commits in its model."""
+    members: list[tuple[int, int]] = field(default_factory=list)
+    is_voter: bool = False
+
+    def load(self, donor: Replica) -> None:
+        self.history, self.members, self.is_voter = donor.history, donor.members, False
+
+
+def passes(
+    guard: type[MemberGuard], me: Replica, rows: list[MemberReport], run: list[Replica], heard: set[int]
+) -> bool:
+    """Run the real guard. Only the slots ``heard`` answer."""
+    roll = Membership(peers={r.slot: PeerEntry(incarnation=r.incarnation, addresses=(str(r.slot),)) for r in run})
+
+    def status(address: str, timeout_s: float) -> dict[str, Any] | None:
+        peer = run[int(address)]
+        answer = {"incarnation": peer.incarnation, "outer_step": len(peer.history), "left": False}
+        return answer if peer.slot in heard else None
+
+    registry: Any = SimpleNamespace(membership=roll, fetch_membership=lambda: roll, fetch_peers=lambda: roll.peers)
+    client: Any = SimpleNamespace(replica_status=status)
+    state: Any = me
+    try:
+        guard(state, Peers(me.slot, 0, registry, client), 0).check(rows, len(me.history))
+    except LiveMemberMissing:
+        return False
+    return True
+
+
+def splits(guard: type[MemberGuard], seed: int) -> bool:
+    """Return whether two living replicas ever have different commits for one outer step."""
+    chance = random.Random(seed)
+    run = [Replica(slot) for slot in range(chance.randint(2, 5))]
+    for commit in range(60):
+        one, donor = chance.sample(run, 2)
+        if chance.random() < 0.15:
+            one.incarnation += 1
+            one.load(donor)
+        elif chance.random() < 0.5 and len(donor.history) > len(one.history):
+            one.load(donor)
+        quorum = chance.sample(run, chance.randint(1, len(run)))
+        rows = [
+            row(r.slot, outer_step=len(r.history), is_voter=r.is_voter, finite=chance.random() > 0.2) for r in quorum
+        ]
+        counted = [r for r, status in zip(quorum, classify(rows), strict=True) if status is MemberStatus.OK]
+        heard = {r.slot for r in run if chance.random() < 0.5}
+        if all(passes(guard, r, rows, run, heard) for r in quorum):
+            for r in counted:
+                r.history, r.members = (*r.history, commit), [(each.slot, each.incarnation) for each in counted]
+            for r in quorum:
+                r.is_voter = r in counted
+        longest = max((r.history for r in run), key=len)
+        if any(r.history != longest[: len(r.history)] for r in run):
+            return True
+    return False
+
+
+def test_no_order_of_quorums_silences_deaths_and_catch_ups_gives_two_models() -> None:
+    assert [seed for seed in range(200) if splits(MajorityGuard, seed)] == []
+
+
+def test_a_guard_that_passes_over_silent_members_would_not_do_if_any_quorum_can_form() -> None:
+    assert any(splits(MemberGuard, seed) for seed in range(200))

@@ -1,0 +1,24 @@
+import logging
+
+import pytest
+
+from elastic_train.clock import ManualClock
+from elastic_train.net.outage import OutageLogger
+
+
+def test_a_line_at_first_then_one_a_minute_and_one_at_the_end(caplog: pytest.LogCaptureFixture) -> None:
+    clock = ManualClock()
+    outage = OutageLogger("it", logging.getLogger("outage"), clock)
+    caplog.set_level(logging.INFO)
+    outage.record_success()
+    for _ in range(700):
+        outage.record_failure("refused")
+        clock.advance(0.2)
+    outage.record_success()
+    outage.record_success()
+    assert caplog.messages == [
+        "it does not answer; retrying: refused",
+        "it has not answered for 60 s: refused",
+        "it has not answered for 120 s: refused",
+        "it answers again, after 140.0 s",
+    ]

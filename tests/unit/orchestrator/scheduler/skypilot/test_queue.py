@@ -1,0 +1,273 @@
+"""Jobs of SkyPilot: what it is asked, by the program that asks it, and what is made of its answers."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from elastic_train.config import ConfigError, EnvironmentProblem, load_config
+from elastic_train.config.scheduler.skypilot_schema import SkypilotConfig
+from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, JobRequest, QueueUnreachable
+from elastic_train.orchestrator.scheduler.skypilot import queue as skypilot
+from elastic_train.orchestrator.scheduler.skypilot.queue import SkypilotQueue, task_of
+
+FAKE = Path(__file__).parents[3] / "fake_sky"
+JOB = "replica-0-abc123-1"
+
+
+class Cloud:
+    """What the fake SkyPilot goes by, and was asked."""
+
+    def __init__(self, folder: Path) -> None:
+        self.file = folder / "sky.json"
+        self.file.write_text("{}")
+        self.python = folder / "python"
+        self.python.write_text(f'#!/bin/sh\nPYTHONPATH="{FAKE}" FAKE_SKY="{self.file}" exec "{sys.executable}" "$@"\n')
+        self.python.chmod(0o755)
+
+    def set(self, **state: Any) -> None:
+        self.file.write_text(json.dumps(json.loads(self.file.read_text()) | state))
+
+    def cluster(self, launch: str = "SUCCEEDED", **cluster: Any) -> None:
+        self.set(clusters={JOB: cluster}, requests={"launch-1": {"status": launch, "status_msg": None}})
+
+    def calls(self, name: str) -> list[dict[str, Any]]:
+        return [given for called, given in json.loads(self.file.read_text()).get("calls", []) if called == name]
+
+
+@pytest.fixture
+def cloud(tmp_path: Path) -> Cloud:
+    return Cloud(tmp_path)
+
+
+@pytest.fixture
+def make(cloud: Cloud) -> Callable[..., SkypilotQueue]:
+    return lambda **settings: SkypilotQueue(SkypilotConfig(**({"sdk_python": str(cloud.python)} | settings)))
+
+
+def asked() -> JobRequest:
+    return JobRequest(name=JOB, hosts=2, command=("python3", "-c", "print('a b')"), environment={"TOKEN": "s3cret"})
+
+
+def test_what_is_asked_for_is_what_the_config_says(cloud, make):
+    queue = make(
+        infra="aws/us-east-1",
+        accelerators="H100:8",
+        cpus="16+",
+        use_spot=True,
+        disk_size=500,
+        setup=("cd /opt", "pip install x"),
+        idle_minutes=3,
+        notice_s=0,
+    )
+    assert queue.submit(asked()) == JOB
+    (launched,) = cloud.calls("launch")
+    assert launched == {
+        "task": {
+            "name": JOB,
+            "setup": "cd /opt\npip install x",
+            "run": """python3 -c 'print('"'"'a b'"'"')'""",
+            "secrets": {"TOKEN": "s3cret"},
+            "num_nodes": 2,
+            "resources": {
+                "infra": "aws/us-east-1",
+                "accelerators": "H100:8",
+                "cpus": "16+",
+                "use_spot": True,
+                "disk_size": 500,
+                "autostop": {"idle_minutes": 3, "down": True},
+            },
+        },
+        "cluster_name": JOB,
+    }
+    described = json.loads(queue.describe(asked()))
+    assert described["secrets"] == {"TOKEN": "(secret)"}
+    assert described["resources"] == launched["task"]["resources"]
+
+
+def test_every_place_is_tried_before_other_accelerators():
+    settings = SkypilotConfig(infra="a", fallback_infra=("b",), accelerators="X:8", fallback_accelerators=("Y:8",))
+    tried = [(each["infra"], each["accelerators"]) for each in task_of(settings, asked())["resources"]["ordered"]]
+    assert tried == [("a", "X:8"), ("b", "X:8"), ("a", "Y:8"), ("b", "Y:8")]
+
+
+def test_files_are_copied_and_storage_is_mounted():
+    settings = SkypilotConfig(file_mounts=("~/d/ = /e=1",), buckets=("/b=s3://b",), volumes=("/v=name",))
+    task = task_of(settings, asked())
+    assert task["file_mounts"] == {"~/d": "/e=1", "/b": {"source": "s3://b", "mode": "MOUNT"}}
+    assert task["volumes"] == {"/v": "name"}
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        ({"python": "~/venv/bin/python"}, "write an absolute path"),
+        ({"skypilot.accelerators": "H100:8", "skypilot.fallback_accelerators": '["A100"]'}, "each machine needs 8"),
+        ({"skypilot.instance_type": "p5", "skypilot.fallback_accelerators": '["A100"]'}, "fixes the accelerators"),
+    ],
+)
+def test_keys_that_do_not_fit_together(tmp_path, given, said):
+    (tmp_path / "run.toml").write_text("")
+    flags = {f"scheduler.{key}": text for key, text in {"kind": "skypilot", **given}.items()}
+    with pytest.raises(ConfigError, match=said):
+        load_config(tmp_path / "run.toml", flags, {})
+
+
+def test_the_notice_warns_the_processes_of_its_job_and_waits_for_the_worker():
+    name = f"job-{os.getpid()}"
+    program = "import subprocess as s; child = s.Popen('cat'); print(flush=True); raise SystemExit(-child.wait())"
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    request = JobRequest(name=name, hosts=1, command=(sys.executable, "-c", program, "--job", name), environment={})
+    (hook,) = task_of(SkypilotConfig(), request)["config"]["hooks"]
+    with (
+        subprocess.Popen(request.command, **pipes) as worker,
+        subprocess.Popen((*request.command[:-1], f"{name}0"), **pipes) as neighbour,
+    ):
+        worker.stdout.readline()
+        neighbour.stdout.readline()
+        with subprocess.Popen(["sh", "-c", hook["run"]]) as notice:
+            assert worker.wait() == signal.SIGTERM
+            assert notice.wait() == 0
+    assert neighbour.returncode == 0
+
+
+def test_a_rehearsal_launches_nothing(cloud, make):
+    make().rehearse(asked())
+    cloud.set(raises={"optimize": ["ResourcesUnavailableError", "\x1b[33mno such\x1b[0m machine"]})
+    with pytest.raises(JobRefused, match=": no such machine"):
+        make().rehearse(asked())
+    assert not cloud.calls("launch")
+
+
+def test_a_job_from_its_request_to_its_end(cloud, make):
+    queue = make()
+    job = queue.submit(asked())
+    assert queue.look(job).reason == "looking for machines"
+    assert queue.look(job).phase is JobPhase.PENDING
+    cloud.cluster(launch="RUNNING", status="INIT", reason="waiting for ssh")
+    assert (queue.look(job).phase, queue.look(job).reason) == (JobPhase.PENDING, "waiting for ssh")
+    cloud.cluster(status="UP", nodes="m1, m2", job="SETTING_UP")
+    assert queue.look(job).phase is JobPhase.PENDING
+    cloud.cluster(status="UP", nodes="m1, m2", job="RUNNING")
+    look = queue.look(job)
+    assert (look.phase, look.reason, look.hosts) == (JobPhase.RUNNING, "", ("m1", "m2"))
+    assert {"refresh": "AUTO"} in cloud.calls("status")
+    queue.cancel(job)
+    assert cloud.calls("down") == [{"cluster_name": JOB}]
+    assert cloud.calls("api_cancel") == [{"request_ids": ["launch-1"]}]
+    assert queue.look(job).phase is JobPhase.ENDED
+    queue.cancel(job)
+    assert len(cloud.calls("down")) == 1
+
+
+def test_a_launch_that_is_cancelled_before_there_are_machines_takes_nothing_down(cloud, make):
+    queue = make()
+    queue.cancel(queue.submit(asked()))
+    assert len(cloud.calls("api_cancel")) == 1
+    assert not cloud.calls("down")
+
+
+ENDS: dict[str, tuple[dict[str, Any], str]] = {
+    "spot machines taken away": ({"status": "INIT", "reason": "node terminated"}, "node terminated"),
+    "stopped": ({"status": "STOPPED"}, "the cluster is STOPPED"),
+    "takes itself down": ({"status": "AUTOSTOPPING"}, "the cluster is AUTOSTOPPING"),
+    "setup failed": ({"status": "UP", "job": "FAILED_SETUP"}, "the command is FAILED_SETUP: see `sky logs`"),
+    "gone": ({"status": None}, "its machines are gone"),
+}
+
+
+@pytest.mark.parametrize("name", ENDS)
+def test_a_job_that_has_ended(cloud, make, name):
+    queue = make()
+    job = queue.submit(asked())
+    cluster, reason = ENDS[name]
+    cloud.cluster(**cluster)
+    look = queue.look(job)
+    assert (look.phase, look.reason) == (JobPhase.ENDED, reason)
+
+
+def test_a_launch_that_finds_no_machines_says_so(cloud, make):
+    queue = make()
+    job = queue.submit(asked())
+    failed = {"status": "FAILED", "status_msg": None, "error": "no H100:8\n in any zone"}
+    cloud.set(requests={"launch-1": failed}, clusters={})
+    look = queue.look(job)
+    assert (look.phase, look.reason) == (JobPhase.ENDED, "ResourcesUnavailableError: no H100:8 in any zone")
+
+
+@pytest.mark.parametrize("kind", ["NoCloudAccessError", "ResourcesMismatchError", "ValueError", "NotSupportedError"])
+def test_a_refusal(cloud, make, kind):
+    cloud.set(raises={"launch": [kind, "not like this"]})
+    with pytest.raises(JobRefused, match="not like this"):
+        make().submit(asked())
+
+
+@pytest.mark.parametrize("question", ["launch", "api_status", "status", "get"])
+def test_a_server_that_does_not_answer_is_unreachable(cloud, make, question):
+    queue = make()
+    if question != "launch":
+        job = queue.submit(asked())
+    cloud.set(raises={question: ["ApiServerConnectionError", "refused"]})
+    with pytest.raises(QueueUnreachable, match="ApiServerConnectionError: refused"):
+        queue.submit(asked()) if question == "launch" else queue.look(job)
+
+
+def test_a_refusal_of_a_look_says_nothing_of_the_job(cloud, make):
+    queue = make()
+    job = queue.submit(asked())
+    cloud.set(raises={"status": ["PermissionDeniedError", "no"]})
+    with pytest.raises(QueueUnreachable):
+        queue.look(job)
+
+
+def test_a_program_that_hangs_or_breaks_is_unreachable(cloud, make, monkeypatch):
+    queue = make()
+    cloud.python.write_text("#!/bin/sh\necho broken >&2; exit 3\n")
+    with pytest.raises(QueueUnreachable, match="ended with 3: broken"):
+        queue.look(JOB)
+    monkeypatch.setattr(SkypilotQueue._ask, "__kwdefaults__", {"timeout_s": 0.1})
+    cloud.python.write_text(f'#!/bin/sh\nexec "{shutil.which("sleep")}" 60\n')
+    with pytest.raises(QueueUnreachable, match="did not answer within"):
+        queue.look(JOB)
+
+
+def test_the_check_says_what_to_install(cloud, make, monkeypatch):
+    make().check()
+    monkeypatch.setattr(skypilot, "_CHECK_TIMEOUT_S", 60.0)
+    with pytest.raises(EnvironmentProblem, match=r"pip install skypilot .*scheduler\.skypilot\.sdk_python"):
+        make(sdk_python="/nowhere/python").check()
+    cloud.python.write_text(f'#!/bin/sh\nexec "{sys.executable}" -S "$@"\n')
+    with pytest.raises(EnvironmentProblem, match="has no skypilot"):
+        make().check()
+    assert make(sdk_python="").describe(asked())
+
+
+@pytest.mark.parametrize(
+    ("key", "text", "said"),
+    [
+        ("cpus", "many", 'scheduler.skypilot.cpus = "many" is not an amount'),
+        ("memory", "64GB", 'scheduler.skypilot.memory = "64GB" is not an amount'),
+        ("accelerators", "8 H100", 'scheduler.skypilot.accelerators = "8 H100" is not understood'),
+        ("fallback_infra", '["aws"]', "needs a first choice: set scheduler.skypilot.infra"),
+        ("fallback_infra", '[" "]', "has an empty entry"),
+        ("fallback_accelerators", '["8 H100"]', "has '8 H100', which is not understood"),
+        ("file_mounts", '["~/dist=dist"]', "paths start with / or ~/"),
+        ("file_mounts", '["/a=/b", "/a/=/c"]', "'/a' has a source already"),
+        ("buckets", '["s3://bucket"]', "write PLACE=SOURCE"),
+        ("volumes", '["/a="]', "write PLACE=SOURCE"),
+        ("image_id", "docker:a/b:c", "needs scheduler.python, the interpreter in that image"),
+    ],
+)
+def test_a_wrong_key_is_one_line(tmp_path, key, text, said):
+    file = tmp_path / "run.toml"
+    file.write_text("")
+    with pytest.raises(ConfigError) as refused:
+        load_config(file, {"scheduler.kind": "skypilot", f"scheduler.skypilot.{key}": text}, {})
+    assert said in str(refused.value)

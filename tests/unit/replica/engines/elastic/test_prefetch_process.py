@@ -1,0 +1,67 @@
+"""The process beside a joiner's build: when there is one, and that the rank never waits for it in vain."""
+
+import os
+import signal
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import psutil
+import pytest
+
+from elastic_train.config import RunConfig
+from elastic_train.replica.engines.elastic.prefetch_process import PrefetchProcess, prefetches
+
+TIMEOUT_S = 30.0
+
+
+def test_the_rank_waits_for_the_work_and_hears_of_its_progress() -> None:
+    (heard_in, heard_out), (done_in, done_out) = os.pipe(), os.pipe()
+
+    def work(built: threading.Event, alive: Callable[[], None]) -> None:
+        built.wait()
+        alive()
+        os.write(done_out, os.read(heard_in, 1))
+
+    process = PrefetchProcess(work)
+    os.close(done_out)
+    process.finish(TIMEOUT_S, lambda: os.write(heard_out, b"x"))
+
+    assert os.read(done_in, 2) == b"x"
+    assert not psutil.pid_exists(process.pid)
+    for descriptor in (heard_in, heard_out, done_in):
+        os.close(descriptor)
+
+
+@pytest.mark.parametrize("end", ["raises", "is killed", "stops"])
+def test_a_process_that_fails_is_no_progress_and_no_failure_of_the_rank(
+    end: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def work(built: threading.Event, alive: Callable[[], None]) -> None:
+        if end == "raises":
+            raise OSError("no store")
+        os.kill(os.getpid(), signal.SIGKILL if end == "is killed" else signal.SIGSTOP)
+
+    process = PrefetchProcess(work)
+    process.finish(0.1 if end == "stops" else TIMEOUT_S, lambda: pytest.fail("it showed no progress"))
+
+    assert not psutil.pid_exists(process.pid)
+    assert ("given up" in caplog.text) == (end == "stops")
+
+
+@pytest.mark.parametrize(
+    ("flavor", "section", "change", "expected"),
+    [
+        ("tiny", "compile", {}, False),
+        ("tiny", "compile", {"enable": True}, True),
+        ("8B", "compile", {}, True),
+        ("8B", "peer_ckpt", {"shared_memory": False}, False),
+        ("8B", "peer_ckpt", {"transport": "process_group"}, False),
+    ],
+)
+def test_which_joiners_prefetch(flavor: str, section: str, change: dict[str, Any], expected: bool) -> None:
+    config = RunConfig()
+    config = replace(config, model=replace(config.model, flavor=flavor))
+
+    assert prefetches(replace(config, **{section: replace(getattr(config, section), **change)})) == expected

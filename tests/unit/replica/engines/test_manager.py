@@ -1,0 +1,223 @@
+import contextlib
+import uuid
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+import torch.distributed as dist
+import torchft.manager
+from torchft.manager import REPLICA_ID_KEY, Manager
+
+from elastic_train.config import DilocoConfig, RunConfig
+from elastic_train.device import Device
+from elastic_train.diloco.quorum import Quorum, QuorumRequest, StrangerInQuorum
+from elastic_train.exchange.group import Group
+from elastic_train.replica.engines.manager import ManagerAddress, make_group, make_manager, slot_of
+from elastic_train.replica.incarnation import Incarnation
+from tests.support.programs import running
+from tests.support.torchft_replicas import HOST, OUTER, lighthouse
+
+
+@pytest.mark.parametrize(("replica_id", "slot"), [("replica_0:6f1c", 0), ("replica_12:a:b", 12), ("replica_3", 3)])
+def test_the_slot_in_a_replica_id(replica_id: str, slot: int) -> None:
+    assert slot_of(replica_id) == slot
+
+
+@pytest.mark.parametrize("replica_id", ["", "train_ddp_0:6f1c", "7", "replica_-1:a", "replica_:a"])
+def test_an_id_of_another_form_is_named(replica_id: str) -> None:
+    with pytest.raises(StrangerInQuorum, match=f"includes '{replica_id}', which this run did not start"):
+        slot_of(replica_id)
+
+
+@pytest.mark.parametrize("kind", ["cpu", "cuda", "rocm"])
+@pytest.mark.parametrize("backend", ["auto", "gloo"])
+def test_auto_is_gloo_through_the_host_on_every_device(backend, kind):
+    assert make_group(DilocoConfig(backend=backend), Device(kind), torch.device("cuda", 1)).device.type == "cpu"
+
+
+def test_nccl_takes_its_tensors_from_the_accelerator(monkeypatch):
+    monkeypatch.setattr("elastic_train.exchange.nccl.can_reconfigure", lambda: True)
+    place = torch.device("cuda", 1)
+    assert make_group(DilocoConfig(backend="nccl"), Device("cuda"), place).device == place
+
+
+# -- addresses ---------------------------------------------------------------------------------------------------------
+
+
+def test_a_manager_listens_at_its_hosts_address_alone() -> None:
+    with lighthouse() as address, managed(seat(address, 0)) as manager:
+        assert manager._manager is not None
+        port = int(manager._manager.address().rpartition(":")[2])
+        listening = [c.laddr for c in psutil.Process().net_connections() if c.status == psutil.CONN_LISTEN]
+        assert [where.ip for where in listening if where.port == port] == [HOST]
+
+
+# -- ids ---------------------------------------------------------------------------------------------------------------
+
+
+def seat(address: str, slot: int, run: str = "run") -> ManagerAddress:
+    return ManagerAddress(slot=slot, rank=0, ranks=1, lighthouse=address, host=HOST, run=run)
+
+
+@contextlib.contextmanager
+def managed(where: ManagerAddress) -> Iterator[Manager]:
+    """A Manager, until the end of the context."""
+    store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
+    group = Group(connect_s=OUTER.connect_timeout_s, timeout_s=OUTER.timeout_s)
+    manager = make_manager(where, config=OUTER, min_replicas=1, store=store, group=group)
+    try:
+        yield manager
+    finally:
+        manager.shutdown(wait=False)
+        group.abort()
+
+
+def id_of(where: ManagerAddress) -> str:
+    with managed(where) as manager:
+        return str(manager._store.get(REPLICA_ID_KEY), "utf-8")
+
+
+def test_a_slot_keeps_its_id_over_incarnations_and_shares_it_with_no_other() -> None:
+    with lighthouse() as address:
+        first, again = id_of(seat(address, 3)), id_of(seat(address, 3))
+        other_slot, other_run = id_of(seat(address, 4)), id_of(seat(address, 3, "another"))
+
+    assert first == again
+    assert len({first, other_slot, other_run}) == 3
+    assert [slot_of(i) for i in (first, other_slot, other_run)] == [3, 4, 3]
+
+
+def test_the_runs_token_makes_the_difference_and_does_not_show(tmp_path: Path) -> None:
+    one, two = (
+        ManagerAddress.of(
+            Incarnation(
+                config=RunConfig(),
+                run_dir=tmp_path,
+                slot=0,
+                number=number,
+                joining=False,
+                lighthouse="http://nowhere",
+                hosts=(HOST,),
+                fired_faults=frozenset(),
+                token=token,
+            ),
+            rank=0,
+            ranks=1,
+        )
+        for number, token in ((0, "secret"), (1, "another"))
+    )
+    assert one.run != two.run
+    assert "secret" not in one.run
+
+
+def test_a_new_run_attempt_shares_no_id_with_the_previous_one(tmp_path: Path) -> None:
+    incarnation = Incarnation(
+        config=RunConfig(),
+        run_dir=tmp_path,
+        slot=0,
+        number=1,
+        joining=False,
+        lighthouse="http://nowhere",
+        hosts=(HOST,),
+        fired_faults=frozenset(),
+        token="secret",
+    )
+    before, after = (ManagerAddress.of(replace(incarnation, restores=number), rank=0, ranks=1) for number in (0, 1))
+    assert before.run != after.run
+
+
+def test_torchft_gives_other_managers_ids_as_before() -> None:
+    with lighthouse() as address, managed(seat(address, 0)):
+        assert torchft.manager.uuid is uuid
+
+
+def quorum_of(*seats: QuorumRequest) -> list[Quorum]:
+    """The next quorum, as each of them sees it."""
+    for each in seats:
+        each.send(0)
+    return [taken(each) for each in seats]
+
+
+def taken(seat: QuorumRequest) -> Quorum:
+    assert seat.wait(30), "no quorum"
+    return seat.take()
+
+
+def settled(*seats: QuorumRequest) -> list[Quorum]:
+    """A quorum of these that is not their first, so that no member requests new groups any more."""
+    quorum_of(*seats)
+    for each in seats:
+        each.rebuild_group(broken=False)
+    return quorum_of(*seats)
+
+
+def test_a_joiner_under_an_old_id_makes_a_new_quorum_for_all() -> None:
+    with lighthouse(min_replicas=2) as address, managed(seat(address, 0)) as manager:
+        survivor = QuorumRequest(manager)
+        with managed(seat(address, 1)) as old:
+            before = settled(survivor, QuorumRequest(old))
+        with managed(seat(address, 1)) as new:
+            after = quorum_of(survivor, QuorumRequest(new))
+
+    assert {formed.replica_ids for formed in before} == {formed.replica_ids for formed in after}
+    assert len({formed.number for formed in after}) == len({formed.key for formed in after}) == 1
+    assert after[0].number > before[0].number
+    assert after[0].key != before[0].key
+
+
+_MEMBER = """
+import sys
+from datetime import timedelta
+import torch.distributed as dist
+from elastic_train.device import Device
+from elastic_train.diloco.quorum import QuorumRequest
+from elastic_train.replica.engines.manager import ManagerAddress, make_manager
+from elastic_train.exchange.group import Group
+from tests.support.torchft_replicas import HOST, OUTER
+
+store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
+where = ManagerAddress(slot=1, rank=0, ranks=1, lighthouse=sys.argv[1], host=HOST, run="run")
+group = Group(connect_s=OUTER.connect_timeout_s, timeout_s=OUTER.timeout_s)
+member = QuorumRequest(make_manager(where, config=OUTER, min_replicas=1, store=store, group=group))
+member.send(0)
+assert member.wait(60)
+member.take()
+print("in", flush=True)
+input()
+"""
+
+
+def test_a_replica_that_is_back_under_its_old_id_is_what_the_others_wait_for() -> None:
+    """With heartbeats that count for a minute, the Lighthouse takes the killed member for one that is late."""
+    with (
+        lighthouse(min_replicas=2, heartbeat_timeout_ms=60_000) as address,
+        contextlib.ExitStack() as stack,
+        running(_MEMBER, address) as member,
+    ):
+        survivor = QuorumRequest(stack.enter_context(managed(seat(address, 0))))
+        survivor.send(0)
+        assert member.stdout is not None
+        assert member.stdout.readline() == "in\n"
+        before = taken(survivor)
+        member.kill()
+        member.wait()
+
+        # One with another id does not take its place.
+        stranger = QuorumRequest(stack.enter_context(managed(seat(address, 2))))
+        survivor.send(0)
+        stranger.send(0)
+        assert not survivor.wait(1)
+        assert not stranger.is_answered
+
+        back = QuorumRequest(stack.enter_context(managed(seat(address, 1))))
+        back.send(0)
+        after = [taken(each) for each in (survivor, back, stranger)]
+
+    assert [slot_of(i) for i in before.replica_ids] == [0, 1]
+    assert {formed.replica_ids[:2] for formed in after} == {before.replica_ids}
+    assert len({formed.key for formed in after}) == 1
+    assert after[0].number > before.number

@@ -1,0 +1,11 @@
+"""What the fork server imports."""
+
+import subprocess
+import sys
+
+from elastic_train.replica.startup.fork_supervisor import RANK_MODULES
+
+
+def test_the_preloaded_modules_do_not_import_monarch() -> None:
+    program = f"import sys, {', '.join(RANK_MODULES)}; assert 'monarch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -1,0 +1,42 @@
+from pathlib import Path
+
+from elastic_train.config import OrchestratorConfig, RunConfig
+from elastic_train.replica.incarnation import Incarnation
+
+
+def test_an_incarnation_can_be_logged_without_its_token() -> None:
+    incarnation = Incarnation(
+        config=RunConfig(),
+        run_dir=Path("run"),
+        slot=0,
+        number=0,
+        joining=False,
+        lighthouse="http://127.0.0.1:1",
+        hosts=("127.0.0.1",),
+        fired_faults=frozenset(),
+        registry="http://127.0.0.1:2",
+        token="0123456789abcdef",
+    )
+    assert "http://127.0.0.1:2" in repr(incarnation)
+    assert incarnation.token not in repr(incarnation)
+
+
+def test_ranks_are_spread_over_the_hosts_in_their_order() -> None:
+    config = RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=6, hosts_per_replica=3))
+    parts = [
+        Incarnation(
+            config=config,
+            run_dir=Path("run"),
+            slot=0,
+            number=0,
+            joining=False,
+            lighthouse="http://127.0.0.1:1",
+            hosts=("a", "b", "c"),
+            host_index=part,
+            fired_faults=frozenset(),
+        )
+        for part in range(3)
+    ]
+    assert [part.host for part in parts] == ["a", "b", "c"]
+    assert [list(part.ranks) for part in parts] == [[0, 1], [2, 3], [4, 5]]
+    assert not any(part.is_whole for part in parts)

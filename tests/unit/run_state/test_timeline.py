@@ -1,0 +1,61 @@
+"""Seconds are moved between buckets, and none is lost or counted twice."""
+
+from itertools import pairwise
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from elastic_train.run_state.timeline import BUCKETS, EVALUATE, Stretch, Timeline
+
+
+def test_what_a_sync_took_is_cut_out_of_the_end_of_the_training_before_it() -> None:
+    line = Timeline(100.0, keep=True)
+    line.switch(110.0, "train")
+    line.move(130.0, 1.0, "sync")
+    line.move(130.0, 4.0, "wait")
+    assert line.stretches(140.0) == [
+        Stretch("down", 100.0, 110.0),
+        Stretch("train", 110.0, 125.0),
+        Stretch("wait", 125.0, 129.0),
+        Stretch("sync", 129.0, 130.0),
+        Stretch("train", 130.0, 140.0),
+    ]
+
+
+def test_no_more_is_moved_than_was_spent_since_the_last_switch() -> None:
+    line = Timeline(0.0, keep=True)
+    line.switch(10.0, "train")
+    line.move(12.0, 5.0, "wait")
+    assert line.stretches(12.0) == [Stretch("down", 0.0, 10.0), Stretch("wait", 10.0, 12.0)]
+
+
+def test_stretches_that_were_not_kept_are_not_made_up() -> None:
+    with pytest.raises(ValueError, match="only the sums were kept"):
+        Timeline(0.0).stretches(1.0)
+
+
+_CHANGES = st.lists(
+    st.tuples(st.booleans(), st.integers(-2, 20), st.integers(0, 15), st.sampled_from((*BUCKETS, EVALUATE))),
+    max_size=30,
+)
+
+
+@given(_CHANGES)
+def test_stretches_follow_each_other_and_add_up_to_the_sums(changes: list[tuple[bool, int, int, str]]) -> None:
+    line, t = Timeline(0.0, keep=True), 0
+    for is_switch, later, seconds, bucket in changes:
+        # Events of different processes arrive slightly out of order.
+        t += later
+        if is_switch:
+            line.switch(t, bucket)
+        else:
+            line.move(t, seconds, bucket)
+    end = max(0, t) + 5
+    stretches = line.stretches(end)
+    assert stretches[0].start == 0
+    assert all(before.end == after.start and before.bucket != after.bucket for before, after in pairwise(stretches))
+    sums = dict.fromkeys((*BUCKETS, EVALUATE), 0.0)
+    for stretch in stretches:
+        sums[stretch.bucket] += stretch.seconds
+    assert sums == pytest.approx(line.totals(end))

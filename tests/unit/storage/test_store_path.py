@@ -1,0 +1,180 @@
+"""URLs of object stores, and what needs no server. tests/clusters/test_object_store.py has a real one."""
+
+import errno
+import os
+import pickle
+import re
+import subprocess
+import sys
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import aiohttp
+import pytest
+from botocore import exceptions as boto
+from gcsfs.retry import HttpError
+from hypothesis import given
+from hypothesis import strategies as st
+from s3fs.errors import translate_boto_error
+
+from elastic_train.cli import main
+from elastic_train.config import ConfigError, load_config
+from elastic_train.storage import store_path
+from elastic_train.storage.store_path import StorePath, StoreRefused, location, parse_url, without_secrets
+from scripts.docs_site import ROOT
+
+TINY = ROOT / "configs" / "llama3_tiny.toml"
+
+
+@given(st.sampled_from(["s3://", "gs://", "s3:/", "x://"]), st.text("ab./@?:#*\\ é\n", max_size=12))
+def test_a_url_is_refused_or_names_one_place(scheme, rest):
+    try:
+        path = parse_url(scheme + rest)
+    except ValueError:
+        return
+    assert str(path) == (scheme + rest).rstrip("/") == without_secrets(str(path))
+    assert location(str(path), Path("/run")) == pickle.loads(pickle.dumps(path)) == (path / "step-1").parent
+
+
+@pytest.mark.parametrize("key", ["checkpoint.folder", "checkpoint.initial_load_path"])
+def test_a_config_keeps_a_url_and_loads_no_client(key):
+    program = (
+        "import pathlib, sys, elastic_train.cli; from elastic_train.config import load_config;"
+        f"config = load_config(pathlib.Path({str(TINY)!r}), {{{key!r}: 'gs://bucket/run/'}}, {{}}).config;"
+        f"print(config.{key}, 'fsspec' in sys.modules)"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "gs://bucket/run False\n"
+
+
+@pytest.mark.parametrize("url", ["s3://KEY:hun/ter2@bucket/run", "s3://bucket/run?secret=hunter2", "gs://hunter2@b"])
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("run", "llama3_tiny", "--checkpoint.folder"),
+        ("run", "llama3_tiny", "--checkpoint.initial_load_path"),
+        ("run", "--resume"),
+        ("manifests", "--resume"),
+        ("export", "--out", "hf"),
+    ],
+)
+def test_credentials_in_a_url_are_refused_and_not_shown(words, url, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        main([*words, url])
+
+    shown = "".join(capsys.readouterr())
+    assert ("has credentials" in shown, "ter2" in shown) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("flags", "words"),
+    [
+        ({"checkpoint.folder": "az://bucket/run"}, "only s3:// and gs://"),
+        ({"checkpoint.folder": "s3:///run"}, "names no bucket"),
+        ({"checkpoint.folder": "s3:/bucket/run"}, "write s3://BUCKET/FOLDER"),
+        ({"checkpoint.folder": "GS:bucket/run"}, "write gs://BUCKET/FOLDER"),
+        ({"training.dataset": "s3:/bucket/data"}, "write s3://BUCKET/FOLDER"),
+        ({"checkpoint.folder": " s3://bucket/run"}, "no space"),
+        ({"checkpoint.initial_load_path": "s3://b/hf", "checkpoint.initial_load_in_hf": "true"}, "folders only"),
+        ({"checkpoint.folder": "s3://b", "scheduler.environment": '["AWS_SESSION_TOKEN=hunter2"]'}, "export the"),
+    ],
+)
+def test_what_cannot_work_on_a_store_is_refused(flags, words):
+    with pytest.raises(ConfigError, match=words) as refused:
+        load_config(TINY, {"scheduler.kind": "process", **flags}, {})
+    assert "hunter2" not in str(refused.value)
+
+
+def test_a_missing_client_is_named_with_its_extra(monkeypatch):
+    def missing(*args, **kwargs):
+        raise ImportError("Please install gcsfs")
+
+    monkeypatch.setattr("fsspec.filesystem", missing)
+    with pytest.raises(StoreRefused, match=r"needs the extra gcs"):
+        StorePath("gs", "bucket").require()
+
+
+def answer(status, code):
+    response = {"Error": {"Code": code}, "ResponseMetadata": {"HTTPStatusCode": status}}
+    return translate_boto_error(boto.ClientError(response, "GetObject"))
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome"),
+    [
+        (answer(503, "SlowDown"), b"later"),
+        (answer(500, "InternalError"), b"later"),
+        (answer(404, "NoSuchUpload"), b"later"),
+        (boto.EndpointConnectionError(endpoint_url="http://user:hunter2@store"), b"later"),
+        (boto.ReadTimeoutError(endpoint_url="http://store"), b"later"),
+        (aiohttp.ServerDisconnectedError(), b"later"),
+        (HttpError({"code": 429, "message": "too many"}), b"later"),
+        (answer(404, "NoSuchKey"), FileNotFoundError),
+        (answer(404, "NoSuchBucket"), StoreRefused),
+        (answer(400, "ExpiredToken"), StoreRefused),
+        (answer(403, "AccessDenied"), StoreRefused),
+        (boto.NoCredentialsError(), StoreRefused),
+        (OSError(errno.EIO, "Forbidden"), StoreRefused),
+    ],
+)
+def test_only_a_missing_object_is_missing(error, outcome, monkeypatch, caplog):
+    errors = [error, error]
+
+    class Client:
+        def cat_file(self, key, start, end):
+            if errors:
+                raise errors.pop()
+            return b"later"
+
+    monkeypatch.setattr(store_path, "_client", lambda scheme: Client())
+    monkeypatch.setattr(store_path, "_PAUSE_S", 0.0)
+    try:
+        found = StorePath("s3", "bucket/key").read_bytes()
+    except Exception as raised:
+        found = type(raised)
+
+    assert (found, "hunter2" in caplog.text) == (outcome, False)
+
+
+class OneKey(BaseHTTPRequestHandler):
+    """An S3 server that accepts what is signed with its current key."""
+
+    def do_PUT(self):
+        self.rfile.read(int(self.headers["Content-Length"]))
+        is_valid = re.search(r"Credential=(\w+)", self.headers["Authorization"])[1] == self.server.key
+        body = b"" if is_valid else b"<Error><Code>ExpiredToken</Code><Message>expired</Message></Error>"
+        self.send_response(200 if is_valid else 400)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    protocol_version = "HTTP/1.1"
+
+
+def test_renewed_credentials_are_read(tmp_path, monkeypatch):
+    server, file = ThreadingHTTPServer(("127.0.0.1", 0), OneKey), tmp_path / "credentials"
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_"))]:
+        monkeypatch.delenv(name)
+    for name, value in {
+        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{server.server_port}",
+        "AWS_SHARED_CREDENTIALS_FILE": str(file),
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "AWS_DEFAULT_REGION": "us-east-1",
+        "AWS_CONFIG_FILE": os.devnull,
+        "BOTO_CONFIG": os.devnull,
+        "no_proxy": "127.0.0.1",
+    }.items():
+        monkeypatch.setenv(name, value)
+    store_path._client_of.cache_clear()
+    try:
+        for server.key in ("FIRST", "SECOND"):
+            file.write_text(f"[default]\naws_access_key_id={server.key}\naws_secret_access_key=x\n")
+            StorePath("s3", "bucket/key").write_bytes(b"x")
+        server.key = "THIRD"
+        with pytest.raises(StoreRefused, match="ExpiredToken"):
+            StorePath("s3", "bucket/key").write_bytes(b"x")
+    finally:
+        store_path._client_of.cache_clear()
+        server.shutdown()
+        server.server_close()
