@@ -195,7 +195,7 @@ def _train(
         exported = _write_hf(Path(view.run_state.run_dir))
     lines = [*summary_lines(view.run_state), *exported]
     has_checkpoint = view.run_state.checkpoint is not None or view.run_state.resumed_from is not None
-    if end.status != "succeeded" and has_checkpoint and loaded.config.diloco.engine == "elastic":
+    if end.status != "succeeded" and has_checkpoint and loaded.config.diloco.traits.is_resumable:
         lines.append(f"to go on: {command_line('run', '--resume', view.run_state.run_dir)}")
     view.conclude(lines)
     if end.status == "failed":

@@ -4,6 +4,7 @@ This package does not import torch, so that config errors appear at once.
 
 - ``schema``: ``RunConfig`` and elastic_train's own sections
 - ``diloco_schema``: the [diloco] section
+- ``engines``: what each engine of the outer sync can do
 - ``torchtitan_schema``: torchtitan's sections
 - ``source_schema``: [[training.sources]], one dataset of a mixture
 - ``legacy_schema``: sections that exist only so that torchtitan's files load

@@ -11,6 +11,7 @@ from functools import partial
 from urllib.parse import urlsplit
 
 from elastic_train.config.accelerator_limits import asks_for_accelerators, refused_by_accelerators
+from elastic_train.config.engines import engines_text
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.fault_spec import FaultSpec, check_kind
 from elastic_train.config.key_conditions import misplaced, unsupported
@@ -24,15 +25,6 @@ from elastic_train.config.schema import RunConfig
 from elastic_train.config.timeouts import timeouts
 from elastic_train.config.validation_checks import validation_problems
 from elastic_train.event_types import REPLICA_LIMIT
-
-# Keys that the torchft engine supports with one value only: key, value, reason.
-_FIXED_IN_TORCHFT: tuple[tuple[str, str, str], ...] = (
-    ("diloco.weighting", "uniform", "weighs all replicas alike"),
-    ("diloco.interval", "steps", "counts inner steps alone"),
-    ("diloco.compression", "none", "does not compress"),
-    ("diloco.anchor_device", "host", "keeps its anchor on the host"),
-    ("peer_ckpt.transport", "http", "takes a state inside the quorum, by torchft's own transport"),
-)
 
 _ITS_OWN_HOST = "would end this machine, the controller with it: it takes a scheduler.kind that gives other hosts"
 
@@ -96,14 +88,13 @@ def _outer_sync(config: RunConfig) -> Iterator[Problem]:
             ("diloco.outer_nesterov", "diloco.outer_momentum"),
             "diloco.outer_nesterov = true has no meaning with diloco.outer_momentum = 0.0",
         )
-    if diloco.engine == "torchft":
-        for key, only, what in _FIXED_IN_TORCHFT:
-            if value_of(config, key) != only:
-                yield Problem(
-                    (key, "diloco.engine"),
-                    f'{setting(key)} is not supported by diloco.engine = "torchft", which {what}: '
-                    f"set it to {value_text(only)}",
-                )
+    for fixed in diloco.traits.fixed_keys:
+        if value_of(config, fixed.key) != fixed.value:
+            yield Problem(
+                (fixed.key, "diloco.engine"),
+                f"{setting(fixed.key)} is not supported by {setting('diloco.engine')}, which {fixed.reason}: "
+                f"set it to {value_text(fixed.value)}",
+            )
 
 
 def _peer_ckpt(config: RunConfig) -> Iterator[Problem]:
@@ -111,10 +102,11 @@ def _peer_ckpt(config: RunConfig) -> Iterator[Problem]:
     for key, most in _AT_MOST:
         if value_of(config, key) > most:
             yield Problem((key,), f"{setting(key)} is too large: set it to {most} at most")
-    if config.diloco.engine == "elastic" and config.peer_ckpt.transport == "http":
+    if not config.diloco.traits.heals_in_quorum and config.peer_ckpt.transport == "http":
+        engines = engines_text(lambda traits: traits.heals_in_quorum)
         yield Problem(
             ("peer_ckpt.transport", "diloco.engine"),
-            f'{setting("peer_ckpt.transport")} is torchft\'s transport, which takes diloco.engine = "torchft": '
+            f"{setting('peer_ckpt.transport')} is torchft's transport, which takes diloco.engine = {engines}: "
             'set peer_ckpt.transport = "tcp"',
         )
     if config.peer_ckpt.transport == "process_group" and config.peer_ckpt.tls_certificate:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterator
 
+from elastic_train.config.keys import value_of
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.timeouts import Adapted, adapted_timeouts
 
@@ -30,9 +31,9 @@ def _implied(config: RunConfig) -> Iterator[Adapted]:
         yield Adapted("diloco.outer_nesterov", False, "diloco.outer_momentum is 0")
     if config.validation.holdout:
         yield Adapted("validation.enable", True, "")
-    if config.diloco.engine == "torchft":
-        yield Adapted("diloco.weighting", "uniform", "the torchft engine has no other")
-        yield Adapted("peer_ckpt.transport", "http", "the torchft engine has no other")
+    for fixed in config.diloco.traits.fixed_keys:
+        if value_of(config, fixed.key) != fixed.value:
+            yield Adapted(fixed.key, fixed.value, f"the {config.diloco.engine} engine has no other")
     if recovery.backoff_initial_s > recovery.backoff_max_s:
         reason = "the first backoff must not be longer than the longest"
         yield Adapted("recovery.backoff_initial_s", recovery.backoff_max_s, reason)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from elastic_train.config.engines import ENGINES, EngineTraits
 from elastic_train.config.section import Count, Decay, Fraction, NonNegative, Port, Positive, PositiveInt, section
 
 
@@ -94,3 +95,8 @@ class DilocoConfig:
 
     max_retries: Count = 10
     """Consecutive failed syncs that a replica tolerates before it restarts."""
+
+    @property
+    def traits(self) -> EngineTraits:
+        """What the chosen engine can do."""
+        return ENGINES[self.engine]

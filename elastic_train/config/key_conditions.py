@@ -14,6 +14,7 @@ from operator import and_
 from types import MappingProxyType
 from typing import Any
 
+from elastic_train.config.engines import EngineTraits, engines_text
 from elastic_train.config.keys import Problem, changed, keys, setting_text, value_of, value_text
 from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.config.model.schema import shape_of
@@ -62,6 +63,12 @@ def equals(key: str, *values: Any) -> Condition:
     *others, last = map(value_text, values)
     either = f"{', '.join(others)} or {last}" if others else last
     return Condition(f"{key} = {either}", (key,), lambda config, on_cpu: value_of(config, key) in values)
+
+
+def engine_has(has_trait: Callable[[EngineTraits], bool]) -> Condition:
+    """The engine has a trait."""
+    text = f"diloco.engine = {engines_text(has_trait)}"
+    return Condition(text, ("diloco.engine",), lambda config, on_cpu: has_trait(config.diloco.traits))
 
 
 def above(key: str, bound: int) -> Condition:
@@ -115,8 +122,9 @@ _COMPILES = equals("compile.enable", True)
 _PIPELINE = above("parallelism.pipeline_parallel_degree", 1)
 _RECOMPUTES = partial(equals, "activation_checkpoint.mode")
 _OWN_LIGHTHOUSE = equals("lighthouse.address", "")
-_ELASTIC = equals("diloco.engine", "elastic")
-_TORCHFT = equals("diloco.engine", "torchft")
+_REGISTERS = engine_has(lambda traits: traits.uses_registry)
+_SERVES_SNAPSHOTS = engine_has(lambda traits: traits.serves_snapshots)
+_HEALS_IN_QUORUM = engine_has(lambda traits: traits.heals_in_quorum)
 _RANDOM_FAULTS = above("faults.every_s", 0)
 _SCHEDULER = partial(equals, "scheduler.kind")
 _BATCH_SYSTEMS = ("slurm", "kubernetes", "skypilot")
@@ -234,20 +242,20 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "lighthouse.join_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
         "lighthouse.heartbeat_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
         "lighthouse.quorum_tick_ms": KeyRule(when=_OWN_LIGHTHOUSE),
-        "diloco.grace_s": KeyRule(when=_ELASTIC & _OWN_LIGHTHOUSE, is_error=True),
+        "diloco.grace_s": KeyRule(when=_REGISTERS & _OWN_LIGHTHOUSE, is_error=True),
         "diloco.outer_warmup": KeyRule(when=above("diloco.outer_momentum", 0)),
         "diloco.merge_alpha": KeyRule(when=above("diloco.overlap_steps", 0), is_error=True),
-        "diloco.bucket_mb": KeyRule(when=_ELASTIC),
-        "diloco.prepare_groups": KeyRule(when=_ELASTIC),
+        "diloco.bucket_mb": KeyRule(when=engine_has(lambda traits: traits.syncs_in_buckets)),
+        "diloco.prepare_groups": KeyRule(when=_REGISTERS),
         "diloco.anchor_device": KeyRule(when=ACCELERATOR),
-        "diloco.quorum_retries": KeyRule(when=_TORCHFT),
-        "peer_ckpt.idle_timeout_s": KeyRule(when=_ELASTIC),
-        "peer_ckpt.donors": KeyRule(when=_ELASTIC),
-        "peer_ckpt.streams": KeyRule(when=_ELASTIC),
-        "peer_ckpt.snapshots": KeyRule(when=_ELASTIC),
-        "peer_ckpt.shared_memory": KeyRule(when=_ELASTIC),
-        "peer_ckpt.http_chunks": KeyRule(when=_TORCHFT),
-        "recovery.restores": KeyRule(when=_ELASTIC),
+        "diloco.quorum_retries": KeyRule(when=_HEALS_IN_QUORUM),
+        "peer_ckpt.idle_timeout_s": KeyRule(when=_SERVES_SNAPSHOTS),
+        "peer_ckpt.donors": KeyRule(when=_SERVES_SNAPSHOTS),
+        "peer_ckpt.streams": KeyRule(when=_SERVES_SNAPSHOTS),
+        "peer_ckpt.snapshots": KeyRule(when=_SERVES_SNAPSHOTS),
+        "peer_ckpt.shared_memory": KeyRule(when=_SERVES_SNAPSHOTS),
+        "peer_ckpt.http_chunks": KeyRule(when=_HEALS_IN_QUORUM),
+        "recovery.restores": KeyRule(when=engine_has(lambda traits: traits.is_resumable)),
         "recovery.standbys": KeyRule(when=equals("recovery.standby", True)),
         "recovery.evaluate_hang_timeout_s": KeyRule(when=_EVALUATES),
         "orchestrator.tls": KeyRule(when=_SCHEDULER("ssh", *_BATCH_SYSTEMS)),

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from elastic_train.config.derived import learning_rate
+from elastic_train.config.engines import OuterStateKind, engines_text
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.keys import setting_text, value_of
 from elastic_train.config.schema import RunConfig
@@ -23,10 +24,11 @@ def optimizer_notes(config: RunConfig) -> Iterator[str]:
             f"{setting_text(config, 'lr_scheduler.total_steps')} is below {setting_text(config, 'training.steps')}: "
             f"the learning rate stays at {final:g} after step {length}; leave it out for a schedule of the whole run"
         )
-    if config.training.dtype == "bfloat16" and config.diloco.engine == "torchft":
+    if config.training.dtype == "bfloat16" and config.diloco.traits.outer_state is OuterStateKind.LIKE_PARAMETERS:
+        in_float32 = engines_text(lambda traits: traits.outer_state is OuterStateKind.FLAT)
         yield (
-            'diloco.engine = "torchft" takes its outer step in training.dtype = "bfloat16", which rounds small '
-            'updates away: use "elastic", or "float32"'
+            f'diloco.engine = "{config.diloco.engine}" takes its outer step in training.dtype = "bfloat16", which '
+            f'rounds small updates away: use {in_float32}, or "float32"'
         )
 
 

@@ -384,7 +384,7 @@ class RunConfig:
     def known_death_ms(self) -> int:
         """How long a quorum still waits for a replica whose processes were seen to end (``lighthouse/actor.py``)."""
         timeout_ms = self.lighthouse.heartbeat_timeout_ms
-        is_relayed = self.diloco.engine == "elastic" and not self.lighthouse.address
+        is_relayed = self.diloco.traits.uses_registry and not self.lighthouse.address
         scaled_ms = _KNOWN_DEATH_PER_REPLICA_MS * self.orchestrator.replicas
         # A relay delays the verdict on a silent replica by this time too. From half of the timeout on it gains nothing.
         if not is_relayed or scaled_ms > max(_KNOWN_DEATH_MS, timeout_ms // 2):

@@ -55,7 +55,7 @@ class Drain:
             return
         if last <= run_attempt.began_at:
             self._note("nothing was committed since the run began, so there is nothing to write")
-        elif run.config.diloco.engine != "elastic":
+        elif not run.config.diloco.traits.is_resumable:
             self._note(f'with diloco.engine = "{run.config.diloco.engine}" there is no state to go on from')
         elif last > self._stored_step:
             self._note("the last committed state could not be written; logs/ says why")
@@ -131,7 +131,7 @@ class Drain:
         await wait_for_joiners(self._run, self._slots, self._merge_all, is_settled)
 
     async def _write_newest(self, training: asyncio.Future[RunResult]) -> None:
-        while (newest := await self._newest_holders(training)) and self._run.config.diloco.engine == "elastic":
+        while (newest := await self._newest_holders(training)) and self._run.config.diloco.traits.is_resumable:
             await self._write(newest)
 
     async def _newest_holders(self, training: asyncio.Future[RunResult]) -> list[ReplicaSlot]:

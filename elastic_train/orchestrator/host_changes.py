@@ -78,7 +78,7 @@ class HostChanges:
         if any(other.slot in holders and other.state is ReplicaState.RUNNING for other in others):
             return True
         config = self._run.config
-        if config.diloco.engine != "elastic" or not config.recovery.restores:
+        if not config.diloco.traits.is_resumable or not config.recovery.restores:
             # The run could not go on from a checkpoint.
             return False
         return not (others and (self._ssh is None or self._ssh.serves_a_second_replica))

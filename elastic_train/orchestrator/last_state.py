@@ -44,7 +44,7 @@ async def save_unless_safe(run: RunContext, run_attempt: RunAttempt, holder: Sta
 
     def wanted() -> bool:
         # The run's drain takes over, and so does a joiner that has got the state meanwhile.
-        return run.config.diloco.engine == "elastic" and not (run.draining or run_attempt.is_safe(holder.outer_step))
+        return run.config.diloco.traits.is_resumable and not (run.draining or run_attempt.is_safe(holder.outer_step))
 
     async def save() -> None:
         for _ in range(round(_PEERS_S / _POLL_S)):
@@ -108,7 +108,7 @@ async def wait_for_cut_off(run: RunContext, run_attempt: RunAttempt) -> None:
     info = await from_storage(_newest_in, folder)
     if info is not None and info.restores == run_attempt.number:
         run_attempt.found = info
-        if info.full and run.config.diloco.engine == "elastic":
+        if info.full and run.config.diloco.traits.is_resumable:
             run_attempt.saved_step = max(run_attempt.saved_step, info.outer_step)
 
 

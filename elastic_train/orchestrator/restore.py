@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
+from elastic_train.config.engines import resumable_engines_text
 from elastic_train.futures import cancel_all, from_storage
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.drain import leave_at_once, wait_for_joiners
@@ -130,7 +131,7 @@ class Restorer:
 
     async def _save_last_commit(self, run_attempt: RunAttempt) -> None:
         """Wait until the replicas that still hold the state have left, and one of them has written it."""
-        if self._run.config.diloco.engine != "elastic":
+        if not self._run.config.diloco.traits.is_resumable:
             return
         while run_attempt.holders and not self._is_ending():
             # A joiner may become a holder meanwhile.
@@ -208,8 +209,8 @@ def last_checkpoint(config: RunConfig, run_dir: Path, first: Checkpoint | None) 
 
 def _advice(config: RunConfig) -> str:
     settings = config.checkpoint
-    if config.diloco.engine != "elastic":
-        return f'diloco.engine = "{config.diloco.engine}" writes none, only "elastic" does'
+    if not config.diloco.traits.is_resumable:
+        return f'diloco.engine = "{config.diloco.engine}" writes none, only {resumable_engines_text()} does'
     if not settings.enable:
         return "set checkpoint.enable = true"
     return (

@@ -15,6 +15,7 @@ from shlex import quote
 from elastic_train.clock import SystemClock
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
 from elastic_train.config.derived import learning_rate
+from elastic_train.config.engines import ENGINES, resumable_engines_text
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.optimizer_checks import resumed_optimizer
 from elastic_train.data.run_data import DATA_FILE
@@ -149,8 +150,8 @@ def find_checkpoint(config: RunConfig, resume: Location) -> tuple[Checkpoint, li
     """
     if not resume.is_dir() and not (is_checkpoint(resume) and resume.parent.is_dir()):
         raise EnvironmentProblem(f"{resume}: there is no such run folder or checkpoint to resume from")
-    if config.diloco.engine != "elastic":
-        raise ConfigError(f'--resume needs diloco.engine = "elastic", not "{config.diloco.engine}"')
+    if not config.diloco.traits.is_resumable:
+        raise ConfigError(f'--resume needs diloco.engine = {resumable_engines_text()}, not "{config.diloco.engine}"')
     if isinstance(resume, StorePath) and not is_checkpoint(resume):
         refuse_ambiguous(resume)
     if not names_checkpoint(config, resume):
@@ -302,10 +303,12 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
         ConfigError: the checkpoint was written with an incompatible config, or no step is left to train.
     """
     origin = checkpoint.info.origin
-    if origin.get("diloco.engine") != "elastic":
+    traits = ENGINES.get(str(origin.get("diloco.engine")))
+    if traits is None or not traits.is_resumable:
         raise ConfigError(
             f'the checkpoint {checkpoint.path} was written with diloco.engine = "{origin.get("diloco.engine")}": it '
-            'lacks the outer momentum, so no run can go on from it; use diloco.engine = "elastic" from the start'
+            "lacks the outer momentum, so no run can go on from it; "
+            f"use diloco.engine = {resumable_engines_text()} from the start"
         )
     differing = min(
         (differences(origin, one, by_content=(checkpoint.path / DATA_FILE).is_file()) for one in _by_source(config)),

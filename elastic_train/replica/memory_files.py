@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 def keeps_memory(config: RunConfig) -> bool:
     """Return whether the ranks use such files. The torchft engine keeps no snapshot on the host."""
-    return config.peer_ckpt.shared_memory and config.diloco.engine == "elastic"
+    return config.peer_ckpt.shared_memory and config.diloco.traits.serves_snapshots
 
 
 class MemoryFiles:

@@ -65,7 +65,7 @@ class OrphanGuard:
         try:
             trainer.isolate()
             # torchft's DiLoCo leaves nothing to resume from, only its final parameters.
-            if trainer.has_stopped or (trainer.has_state and trainer.run_config.diloco.engine == "elastic"):
+            if trainer.has_stopped or (trainer.has_state and trainer.run_config.diloco.traits.is_resumable):
                 self._keep_last_commit()
         except Exception:
             logger.exception("the last commit could not be written")

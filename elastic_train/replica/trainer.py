@@ -230,7 +230,7 @@ class ElasticTrainer(Trainer):
             self.heartbeat.record_progress(Phase.IDLE)
             return gave_up or TrainResult.LEFT
         # The torchft engine discards tokens when a sync fails.
-        exact = self.run_config.diloco.engine == "elastic"
+        exact = self.run_config.diloco.traits.retries_syncs
         self.sync_events.finished(self.step, self.outer_step, self._tokens_trained if exact else None)
         self.heartbeat.record_progress(Phase.IDLE)
         return TrainResult.FINISHED
@@ -307,7 +307,7 @@ class ElasticTrainer(Trainer):
             pass
         except (SyncFailed, ReplicaBroken) as error:
             # An orphan may be left in doubt, as its peers end too.
-            if self.run_config.diloco.engine != "elastic" or not (isinstance(error, SyncFailed) or self.is_orphan):
+            if not self.run_config.diloco.traits.retries_syncs or not (isinstance(error, SyncFailed) or self.is_orphan):
                 raise
             logger.exception("this replica gives up")
             text, trace = one_line(error), traceback.format_exc()

@@ -14,7 +14,12 @@ from elastic_train.config.keys import sections
 PACKAGE = Path(elastic_train.__file__).parent
 # These judge, plan, show or translate a config, and run nothing by it. What the schema derives is used elsewhere.
 NOT_READERS = ("tools/", "observe/", "replica/titan/translate.py", "config/")
-READS_FOR_OTHERS = ("config/schema.py", "config/derived.py", "config/scheduler/kubernetes_template.py")
+READS_FOR_OTHERS = (
+    "config/schema.py",
+    "config/diloco_schema.py",
+    "config/derived.py",
+    "config/scheduler/kubernetes_template.py",
+)
 # People read it in the run's folder.
 RECORDED = {"job.description": frozenset({"config.toml"})}
 

@@ -40,8 +40,6 @@ def test_one_module_opens_stores_and_one_ties_a_process_to_its_parent():
         assert [path.stem for path in MODULES if text in path.read_text()] == [module]
 
 
-
-
 def test_no_two_public_classes_have_one_name():
     nodes = (node for path in MODULES for node in ast.parse(path.read_text()).body)
 

@@ -27,6 +27,7 @@ from torchtitan.components.checkpoint import DATALOADER, LR_SCHEDULER, OPTIMIZER
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from elastic_train.config import ConfigError
+from elastic_train.config.engines import OuterStateKind
 from elastic_train.data.position import POSITIONS, PositionTable
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.diloco.outer_state import split
@@ -71,7 +72,7 @@ def copy_full_state(trainer: RankTrainer, copies: HostCopies | None = None) -> d
     """
     diloco, parts, copies = trainer.run_config.diloco, trainer.model_parts, copies or HostCopies()
     state: dict[str, Any] = {}
-    if diloco.engine == "elastic":
+    if diloco.traits.outer_state is OuterStateKind.FLAT:
         engine = trainer.engine
         _find_in_snapshot(trainer, copies)
         state[OUTER_MOMENTUM] = by_parameter(parts, diloco.fragments, engine.momentum(), copies)
@@ -106,7 +107,9 @@ def estimated_bytes(trainer: RankTrainer, dtype: torch.dtype | None = None) -> i
         size = count * dtype.itemsize
     else:
         # Parameters and Adam's two moments, and the outer state in float32.
-        outer = 1 + _has_own_anchor(trainer) if trainer.run_config.diloco.engine == "elastic" else 0
+        outer = (
+            1 + _has_own_anchor(trainer) if trainer.run_config.diloco.traits.outer_state is OuterStateKind.FLAT else 0
+        )
         size = 3 * sum(parameter.numel() * parameter.element_size() for parameter in held) + 4 * outer * count
         # Muon has one moment only.
         groups = [group for each in trainer.optimizers if isinstance(each, Muon) for group in each.param_groups]

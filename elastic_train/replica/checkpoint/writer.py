@@ -290,7 +290,7 @@ def make_writer(trainer: RankTrainer) -> CheckpointWriter:
             outer_step=checkpoint.info.outer_step,
             inner_step=checkpoint.info.step,
             path=str(checkpoint.path),
-            resumable=checkpoint.info.full and trainer.run_config.diloco.engine == "elastic",
+            resumable=checkpoint.info.full and trainer.run_config.diloco.traits.is_resumable,
             duration_s=round(duration_s, 3),
         )
 

@@ -91,7 +91,7 @@ def make_peer_group(trainer: RankTrainer) -> Group:
     if config.diloco.engine == "torchft":
         # This engine's replicas do not register, so the registry cannot see that one has returned.
         return make_group(config.diloco, titan_fixes.DEVICE, trainer.device)
-    group = make_group(config.diloco, titan_fixes.DEVICE, trainer.device, _registry_of(trainer).vacant)
+    group = make_group(config.diloco, titan_fixes.DEVICE, trainer.device, _registry_of(trainer).fetch_vacant_slots)
     if trainer.incarnation.joining:
         # Its group then connects beside the throw-away step and the transfer.
         _group_planner_of(trainer, group).enter(JoinStage.BUILDING)

@@ -147,7 +147,7 @@ def make_group(config: DilocoConfig, device: Device, place: torch.device, ended:
         ConfigError: ``diloco.backend`` cannot be used here.
     """
     # Under torchft's engine no rendezvous comes before the set-up, so members may reach it late.
-    connect_s = config.connect_timeout_s if config.engine == "elastic" else config.timeout_s
+    connect_s = config.connect_timeout_s if not config.traits.heals_in_quorum else config.timeout_s
     group = partial(Group, connect_s=connect_s, timeout_s=config.timeout_s, ended=ended)
     if config.backend != "nccl":
         return group()

@@ -93,7 +93,7 @@ class PhaseTimeouts:
         """Return the timeouts of a config."""
         recovery, diloco = config.recovery, config.diloco
         quorum_s = recovery.hang_timeout_s
-        if diloco.engine == "torchft":
+        if diloco.traits.heals_in_quorum:
             # torchft waits and heals in one blocking call. The elastic engine polls several times a second.
             quorum_s += diloco.quorum_timeout_s + max(diloco.timeout_s, config.peer_ckpt.timeout_s)
         return cls(

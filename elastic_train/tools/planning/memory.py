@@ -17,6 +17,7 @@ from importlib.metadata import version
 
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import loss_chunks
+from elastic_train.config.engines import OuterStateKind
 from elastic_train.config.model.flavors import Shape
 from elastic_train.config.model.parameter_count import Weight, units_of
 from elastic_train.config.model.schema import shape_of
@@ -271,25 +272,25 @@ def _tokens(config: RunConfig, sequences: int) -> int:
 def _outer_state(config: RunConfig, share: Share, location: str) -> Iterator[Item]:
     """Yield the state that persists between syncs in ``location``."""
     diloco, moments = config.diloco, _moments(config, share)
+    is_flat = diloco.traits.outer_state is OuterStateKind.FLAT
     pair = 2 * _OUTER_BYTES * share.numel
-    if diloco.engine == "torchft":
+    if diloco.traits.outer_state is OuterStateKind.LIKE_PARAMETERS:
         if location == "host":
             yield Item(name="parameters of the last sync", size=_BYTES[config.training.dtype] * share.numel)
         else:
             yield Item(name="outer momentum", size=_BYTES[config.training.dtype] * share.numel)
-        return
-    if location == diloco.anchor_device:
+    if is_flat and location == diloco.anchor_device:
         yield Item(name="anchor and outer momentum", size=pair)
         yield Item(name="candidate for both", size=pair)
-    if location == "host":
-        shown = moments + (pair if diloco.anchor_device == "device" else 0)
+    if diloco.traits.serves_snapshots and location == "host":
+        shown = moments + (pair if is_flat and diloco.anchor_device == "device" else 0)
         yield Item(name="snapshots for peers", size=shown * config.peer_ckpt.snapshots)
 
 
 def _outer_sync(config: RunConfig, share: Share, accelerated: bool) -> Iterator[Item]:
     """Yield the exchange's buffers, which live on the process group's device."""
     diloco, replicas = config.diloco, config.orchestrator.replicas
-    if diloco.engine == "torchft":
+    if not diloco.traits.syncs_in_buckets:
         yield Item(name="averaged pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
         return
     yield Item(name="buckets of the outer sync", size=_WIRE_BUCKETS * _bucket(config, share))
@@ -307,7 +308,7 @@ def _outer_sync(config: RunConfig, share: Share, accelerated: bool) -> Iterator[
 def _sync_on_device(config: RunConfig, share: Share) -> Iterator[Item]:
     """Yield what a sync needs on an accelerator, with any backend."""
     diloco = config.diloco
-    if diloco.engine == "torchft":
+    if not diloco.traits.syncs_in_buckets:
         # With NCCL the pseudo-gradient is averaged in place, and counted as that.
         copies = 1 if diloco.backend == "nccl" else 2
         size = copies * _BYTES[config.training.dtype] * share.numel // diloco.fragments
@@ -335,7 +336,7 @@ def beside_the_rank(config: RunConfig, location: str) -> Iterator[Item]:
     """Yield what other processes take in ``location`` because of ``backend = "nccl"`` (``exchange/libraries.py``)."""
     if config.diloco.backend != "nccl":
         return
-    prepared = _PREPARED_GROUPS if config.diloco.prepare_groups and config.diloco.engine == "elastic" else 0
+    prepared = _PREPARED_GROUPS if config.diloco.prepare_groups and config.diloco.traits.uses_registry else 0
     if has_library_processes(config):
         size = (_LIBRARY_PROCESSES + prepared) * _LIBRARY_PROCESS_BYTES
         yield Item(name="processes of NCCL or RCCL (assumed)", size=size)
@@ -353,7 +354,7 @@ def _ranks_on_host(config: RunConfig) -> int:
 
 def _spare(config: RunConfig, share: Share) -> int:
     """Return the extra bytes for a slow peer. An anchor on the accelerator needs none: it is published as a copy."""
-    keeps = config.diloco.engine == "elastic" and config.peer_ckpt.snapshots > 1
+    keeps = config.diloco.traits.outer_state is OuterStateKind.FLAT and config.peer_ckpt.snapshots > 1
     return 2 * _OUTER_BYTES * share.numel if keeps and config.diloco.anchor_device == "host" else 0
 
 

@@ -229,8 +229,9 @@ def _traffic(config: RunConfig, plan: RunPlan) -> Iterator[str]:
     )
     if traffic.sync_host:
         yield f"  the host of one replica needs {_times(traffic.sync_host)}"
-    if config.diloco.engine == "elastic":
+    if config.diloco.traits.is_modelled:
         yield from _sync_times(config, plan)
+    if config.diloco.traits.serves_snapshots:
         yield (
             f"a replica that comes back takes {messages.size(traffic.state_replica)} from its peers, "
             "beside their training"

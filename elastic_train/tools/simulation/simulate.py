@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from elastic_train.config import ConfigError, RunConfig
+from elastic_train.config.engines import engines_text
 from elastic_train.observe import messages
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.storage.line_file import to_json_value
@@ -224,5 +225,6 @@ def _left_out(config: RunConfig) -> Iterator[str]:
     """Yield a note for each setting that the simulation ignores."""
     if config.faults.at:
         yield "faults.at is left out; faults.every_s is not"
-    if config.diloco.engine != "elastic":
-        yield f'diloco.engine = "{config.diloco.engine}" is simulated as "elastic"'
+    if not config.diloco.traits.is_modelled:
+        modelled = engines_text(lambda traits: traits.is_modelled)
+        yield f'diloco.engine = "{config.diloco.engine}" is simulated as {modelled}'
