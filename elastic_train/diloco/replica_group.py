@@ -64,20 +64,24 @@ class ReplicaGroup:
             dist.all_gather(rows, mine, group=self._group)
         return [row.tolist() for row in rows]
 
+    def gather_int(self, value: int) -> list[int]:
+        """Return every rank's ``value``, an int64, in rank order."""
+        return [value for (value,) in self.gather([value])]
+
     def gather_texts(self, text: str) -> list[str]:
         """Return every rank's text, in rank order."""
         mine = text.encode()
-        longest = max(row[0] for row in self.gather([len(mine)]))
+        longest = max(self.gather_int(len(mine)))
         rows = self.gather([*mine, *[_FILL] * (longest - len(mine))])
         return [bytes(code for code in row if code != _FILL).decode() for row in rows]
 
     def all(self, holds: bool) -> bool:
         """Return whether ``holds`` is true on every rank."""
-        return all(row[0] for row in self.gather([int(holds)]))
+        return all(self.gather_int(int(holds)))
 
     def any(self, holds: bool) -> bool:
         """Return whether ``holds`` is true on any rank."""
-        return any(row[0] for row in self.gather([int(holds)]))
+        return any(self.gather_int(int(holds)))
 
     def broadcast(self, row: Sequence[int]) -> Broadcast:
         """Start broadcasting rank 0's ``row`` of int64. On other ranks, ``row`` gives only the length."""
@@ -87,6 +91,14 @@ class ReplicaGroup:
             return Broadcast(tensor, None)
         with _broken_if_it_fails():
             return Broadcast(tensor, dist.broadcast(tensor, src=0, group=self._group, async_op=True))
+
+    def broadcast_int(self, value: int) -> int:
+        """Return rank 0's ``value``, an int64."""
+        return self.broadcast([value]).wait()[0]
+
+    def broadcast_bool(self, value: bool) -> bool:
+        """Return rank 0's ``value``."""
+        return bool(self.broadcast_int(int(value)))
 
     def sum(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return the elementwise sum over the ranks, as a new host tensor."""

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
-from tests.support.replica_groups import group_of_one
+from tests.support.replica_groups import group_of_one, on_each_rank, together
 
 
 @pytest.fixture
@@ -18,6 +18,14 @@ def test_a_rank_alone_hears_itself(replica_group: ReplicaGroup) -> None:
     assert replica_group.gather([2**63 - 1, -(2**63), 0]) == [[2**63 - 1, -(2**63), 0]]
     assert replica_group.broadcast([-(2**63), 7]).wait() == [-(2**63), 7]
     replica_group.barrier()
+
+
+def test_single_values_are_broadcast_from_rank_0_and_gathered_in_rank_order() -> None:
+    groups = together(2)
+
+    assert on_each_rank(2, lambda rank: groups[rank].broadcast_int(7 + rank)) == [7, 7]
+    assert on_each_rank(2, lambda rank: groups[rank].broadcast_bool(rank == 1)) == [False, False]
+    assert on_each_rank(2, lambda rank: groups[rank].gather_int(7 + rank)) == [[7, 8]] * 2
 
 
 def test_a_sum_is_a_new_tensor(replica_group: ReplicaGroup) -> None:
