@@ -112,14 +112,14 @@ def _submit(
     """
     loaded, name = load_named(config, resume, flags)
 
-    from elastic_train.orchestrator.scheduler.slurm import controller_job as submit
+    from elastic_train.orchestrator.scheduler.slurm import controller_job
 
     if only_print:
-        click.echo(submit.describe(loaded.config, name=name, run_dir=run_dir, resume=resume), nl=False)
+        click.echo(controller_job.describe(loaded.config, name=name, run_dir=run_dir, resume=resume), nl=False)
         return 0
     ignore_write_errors()
     left_open = () if resume is None else inherited_keys(loaded)
-    job, folder = submit.submit(loaded.config, name=name, run_dir=run_dir, resume=resume, left_open=left_open)
+    job, folder = controller_job.submit(loaded.config, name=name, run_dir=run_dir, resume=resume, left_open=left_open)
     for note in loaded.notes:
         click.echo(note)
     click.echo(f"job {job}: the run's folder is {folder}")
@@ -130,7 +130,7 @@ def _submit(
 @click.argument("config", type=CONFIG)
 @click.option("--run_dir", type=FOLDER, required=True)
 @click.option("--resume", type=FOLDER_OR_URL)
-def controller_job(config: Path, run_dir: Path, resume: Location | None) -> int:
+def run_controller_job(config: Path, run_dir: Path, resume: Location | None) -> int:
     """Train inside the job of `submit` or `manifests`, again after each requeue or eviction."""
     # The first process of a container ignores signals for which it has no handler.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -314,5 +314,5 @@ COMMANDS = (
             click.Option(["--print", "only_print"], is_flag=True, help="Print the job's script, and submit nothing."),
         ],
     ),
-    controller_job,
+    run_controller_job,
 )

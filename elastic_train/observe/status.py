@@ -17,7 +17,6 @@ from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import last_events
 from elastic_train.observe import data_use, headline, messages, table, vocabulary
-from elastic_train.observe import vocabulary as places
 from elastic_train.observe.summary import INCIDENTS_SHOWN, checkpoint_line, recovery_lines, summary_lines
 from elastic_train.observe.terminal import Output, printable
 from elastic_train.run_state import lineage
@@ -169,7 +168,7 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
             "condition": vocabulary.run_condition(run_state, is_abandoned=is_gone),
             "name": run_state.name,
             "run_dir": run_state.run_dir,
-            "folder": places.folder(run_state),
+            "folder": vocabulary.folder(run_state),
             "subject": dataclasses.asdict(learning.subject),
             "sources": data_use.source_fields(run_state),
             "earlier": None if learning.earlier is None else learning.earlier.counts(),
@@ -211,7 +210,7 @@ def _replica(view: ReplicaView, run_state: RunState, now: float | None, is_gone:
     spent = run_state.activities(view.slot, now)
     return dataclasses.asdict(view) | {
         "condition": vocabulary.condition(view, run_state, is_abandoned=is_gone)._asdict(),
-        "log": places.log_of(view),
+        "log": vocabulary.log_of(view),
         "seconds": run_state.buckets(view.slot, now),
         "starting_s": spent["start"],
         "stopped_s": spent["stop"],

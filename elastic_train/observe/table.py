@@ -10,7 +10,6 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_train.observe import data_use, headline, messages, vocabulary
-from elastic_train.observe import vocabulary as places
 from elastic_train.observe.palette import TERMINAL
 from elastic_train.observe.terminal import printable
 from elastic_train.run_state.records import ReplicaView
@@ -97,11 +96,11 @@ def replicas(
 
 def whereabouts(run_state: RunState) -> list[str]:
     """Name the hosts, the processes and the log of each replica."""
-    folder = Path(places.folder(run_state))
+    folder = Path(vocabulary.folder(run_state))
     return [
         printable(
-            f"replica {slot}: host {places.listed(view.hosts)}, pid {places.listed(view.pids)}, "
-            f"log {folder / places.log_of(view)}"
+            f"replica {slot}: host {vocabulary.listed(view.hosts)}, pid {vocabulary.listed(view.pids)}, "
+            f"log {folder / vocabulary.log_of(view)}"
         )
         for slot, view in run_state.replicas.items()
     ]
@@ -126,8 +125,8 @@ def _cells(view: ReplicaView, condition: vocabulary.ReplicaCondition, now: float
         "step": str(view.step or "-"),
         "loss": "-" if view.loss is None else f"{view.loss:.4f}",
         vocabulary.RATE: "-" if view.tokens_per_s is None or condition.ink == "down" else f"{view.tokens_per_s:,.0f}",
-        "host": printable(places.listed(view.hosts, 1)),
-        "pid": places.listed(view.pids, 1),
+        "host": printable(vocabulary.listed(view.hosts, 1)),
+        "pid": vocabulary.listed(view.pids, 1),
     }
     if now is not None:
         cells["last sync"] = "-" if sync is None else f"{messages.seconds(now - sync.t)} ago"

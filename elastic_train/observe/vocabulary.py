@@ -1,6 +1,6 @@
-"""The words of the dashboard, the report and the console. Logs and JSON keep the names that programs rely on.
+"""How dashboard, report and console name activities, conditions, files and hosts.
 
-Where a run's files and processes are now. The log names the folder as it was, which may have been moved since.
+Logs and JSON keep the names that programs rely on.
 """
 
 from __future__ import annotations
@@ -12,38 +12,6 @@ from typing import NamedTuple
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.run_state.records import ReplicaView
 from elastic_train.run_state.state import RunState
-
-_LISTED = 4
-
-
-def folder(run_state: RunState) -> str:
-    """Return the run folder; empty if it is unknown."""
-    return run_state.read_from or run_state.run_dir
-
-
-def located(path: str, run_state: RunState) -> str:
-    """Return the present place of a path that the log names."""
-    if run_state.read_from and run_state.run_dir and Path(path).is_relative_to(run_state.run_dir):
-        return str(run_state.read_from / Path(path).relative_to(run_state.run_dir))
-    return path
-
-
-def inside(path: str, run_state: RunState) -> str:
-    """Return a path that the log names, relative to the run folder if it lies there."""
-    is_inside = run_state.run_dir and Path(path).is_relative_to(run_state.run_dir)
-    return str(Path(path).relative_to(run_state.run_dir)) if is_inside else path
-
-
-def log_of(view: ReplicaView) -> str:
-    """Return the log of the replica's first rank, relative to the run folder. Those of other ranks lie beside it."""
-    return f"logs/replica_{view.slot}/rank_0.log"
-
-
-def listed(values: tuple[object, ...], most: int = _LISTED) -> str:
-    """List hosts or pids: `a b c d +4`, or `-` if there are none."""
-    more = f" +{len(values) - most}" if len(values) > most else ""
-    return " ".join(map(str, values[:most])) + more or "-"
-
 
 RATE = "tokens/s"
 """The unit of throughput."""
@@ -69,6 +37,8 @@ PHASES: Mapping[str, str] = {
     "member of a quorum": "averaging again",
 }
 """The milestones of a recovery in their usual order, which also assigns their colours."""
+
+_LISTED = 4
 
 
 class ReplicaCondition(NamedTuple):
@@ -151,3 +121,32 @@ def members_now(run_state: RunState) -> list[int]:
         and run_state.recovery(slot, view.incarnation + 1) is None
         and not _is_left_out(view, run_state)
     ]
+
+
+def folder(run_state: RunState) -> str:
+    """Return the run folder; empty if it is unknown."""
+    return run_state.read_from or run_state.run_dir
+
+
+def located(path: str, run_state: RunState) -> str:
+    """Return the present place of a path that the log names. The run folder may have been moved since."""
+    if run_state.read_from and run_state.run_dir and Path(path).is_relative_to(run_state.run_dir):
+        return str(run_state.read_from / Path(path).relative_to(run_state.run_dir))
+    return path
+
+
+def inside(path: str, run_state: RunState) -> str:
+    """Return a path that the log names, relative to the run folder if it lies there."""
+    is_inside = run_state.run_dir and Path(path).is_relative_to(run_state.run_dir)
+    return str(Path(path).relative_to(run_state.run_dir)) if is_inside else path
+
+
+def log_of(view: ReplicaView) -> str:
+    """Return the log of the replica's first rank, relative to the run folder. Those of other ranks lie beside it."""
+    return f"logs/replica_{view.slot}/rank_0.log"
+
+
+def listed(values: tuple[object, ...], most: int = _LISTED) -> str:
+    """List hosts or pids: `a b c d +4`, or `-` if there are none."""
+    more = f" +{len(values) - most}" if len(values) > most else ""
+    return " ".join(map(str, values[:most])) + more or "-"

@@ -1,10 +1,10 @@
-"""TODO.
+"""The state of a run, computed from its log. Every view shows it, and a resume reads it.
 
-- ``state``: the state of a run, computed from its log
-- ``records``: the parts of that state: replicas, syncs, quorums, waits
+- ``state``: `RunState`, which applies events and metrics records
+- ``records``: the parts of that state: replicas, syncs, quorums, waits, and recoveries with their phases
 - ``timeline``: where a replica's time goes, and the time left
 - ``learning``: the held-out loss from the start on, fences, and spikes of the loss
-- ``outer_steps``: its tokens and losses by outer step, thinned in a long run
+- ``outer_steps``: tokens and losses by outer step, thinned in a long run
 - ``run_log``: reading a run folder's log, from a saved state on
 - ``log_cache``: the files of those saved states
 - ``lineage``: the run that owns a checkpoint folder, and the runs that led to a checkpoint

@@ -2,10 +2,8 @@
 
 It is only a cache. A file that is missing, damaged, of another version or of another log counts as none.
 
-Objects as JSON values and back, without code for each class.
-
-Unlike pickle, reading calls nothing that the data names: it fills the attributes of classes from a given list.
-A value that is no scalar becomes a list that begins with the name of its type.
+A state is stored as JSON. Unlike pickle, reading calls nothing that the file names: it fills the attributes of
+known classes. A value that is no scalar becomes a list that begins with the name of its type.
 """
 
 from __future__ import annotations
@@ -29,8 +27,104 @@ from typing import Any, TypeVar
 from elastic_train.run_state.timeline import SteadyTime
 from elastic_train.storage.atomic_file import write_atomically
 
+logger = logging.getLogger(__name__)
+
+State = TypeVar("State")
+
+FOLDER = "cache"
+LOG_FILES = ("events.jsonl", "metrics.jsonl")
+
+_MODULES = (
+    "events",
+    "lifecycle",
+    "run_state.learning",
+    "run_state.log_cache",
+    "run_state.outer_steps",
+    "run_state.records",
+    "run_state.run_log",
+    "run_state.state",
+    "run_state.timeline",
+    "observe.commits",
+    "observe.history",
+    "observe.logged_steps",
+    "observe.messages",
+)
+"""The code that computes a saved state. Only its classes are stored, and any change to it is a new version."""
+
+_SAMPLE_BYTES = 4096
+_LARGEST_BYTES = 1 << 28
+"""The size limit of a file after decompression."""
 _SCALARS = frozenset({type(None), bool, int, float, str})
 _COLLECTIONS = {"list": list, "tuple": tuple, "set": set}
+
+
+@dataclass
+class Bookmark:
+    """How far a log has been read."""
+
+    offsets: list[int] = field(default_factory=lambda: [0, 0])
+    """The bytes read of each of `LOG_FILES`."""
+    time: SteadyTime = field(default_factory=SteadyTime)
+
+
+def load(run_dir: Path, kind: type[State]) -> tuple[State, Bookmark] | None:
+    """Return the saved state of that class and its place in the log; None if there is no usable one."""
+    path = _path(run_dir, kind)
+    try:
+        with gzip.open(path) as file:
+            version, log, state, bookmark = from_json(json.loads(file.read(_LARGEST_BYTES)), _classes())
+        if (version, type(state), log) == (_version(), kind, _identity(run_dir, bookmark.offsets)):
+            return state, bookmark
+    except (OSError, EOFError, zlib.error, ValueError, TypeError, AttributeError, RecursionError) as error:
+        logger.debug("%s is not used: %r", path, error)
+    return None
+
+
+def save(run_dir: Path, state: object, bookmark: Bookmark) -> None:
+    """Save a state, unless the folder cannot be written."""
+    path = _path(run_dir, type(state))
+    try:
+        path.parent.mkdir(exist_ok=True)
+        content = to_json((_version(), _identity(run_dir, bookmark.offsets), state, bookmark), _classes())
+        write_atomically(path, gzip.compress(json.dumps(content, separators=(",", ":")).encode(), compresslevel=1))
+    except OSError as error:
+        logger.debug("%s is not saved: %r", path, error)
+    except (TypeError, ValueError) as error:
+        # A reader works without it.
+        logger.warning("%s is not saved: %r", path, error)
+
+
+def _path(run_dir: Path, kind: type) -> Path:
+    # With one name, a run and a reader of another version would keep replacing each other's file.
+    return run_dir / FOLDER / f"{kind.__name__}-{_version()}.json.gz"
+
+
+@functools.cache
+def _version() -> str:
+    sources = (Path(__file__).parents[1] / f"{name.replace('.', '/')}.py" for name in _MODULES)
+    return hashlib.sha256(b"".join([sys.byteorder.encode(), *map(Path.read_bytes, sources)])).hexdigest()[:12]
+
+
+def _classes() -> list[type]:
+    modules = filter(None, (sys.modules.get(f"elastic_train.{name}") for name in _MODULES))
+    return [
+        kind
+        for module in modules
+        for kind in vars(module).values()
+        if isinstance(kind, type) and kind.__module__ == module.__name__
+    ]
+
+
+def _identity(run_dir: Path, offsets: Sequence[int]) -> str:
+    """Return a digest of the first and the last bytes before each offset. It survives a copy of the folder."""
+    digest = hashlib.sha256()
+    for name, offset in zip(LOG_FILES, offsets, strict=True):
+        if length := min(offset, _SAMPLE_BYTES):
+            with (run_dir / name).open("rb") as file:
+                digest.update(file.read(length))
+                file.seek(offset - length)
+                digest.update(file.read(length))
+    return digest.hexdigest()
 
 
 def to_json(root: object, classes: Iterable[type]) -> Any:
@@ -103,91 +197,3 @@ def from_json(root: Any, classes: Iterable[type]) -> Any:
         return each([root])[0]
     except (LookupError, TypeError, OverflowError, RecursionError) as error:
         raise ValueError(f"it is no stored object: {error!r}") from error
-
-
-logger = logging.getLogger(__name__)
-
-State = TypeVar("State")
-
-FOLDER = "cache"
-LOG_FILES = ("events.jsonl", "metrics.jsonl")
-
-_MODULES = (
-    *("events", "lifecycle", "run_state.learning", "run_state.log_cache", "run_state.outer_steps"),
-    *("run_state.records", "run_state.run_log", "run_state.state", "run_state.timeline"),
-    *("observe.commits", "observe.history", "observe.logged_steps", "observe.messages"),
-)
-"""The code that computes a saved state. Only its classes are stored, and any change to it is a new version."""
-
-_SAMPLE_BYTES = 4096
-_LARGEST_BYTES = 1 << 28
-"""Of a file after decompression."""
-
-
-@dataclass
-class Bookmark:
-    """How far a log has been read."""
-
-    offsets: list[int] = field(default_factory=lambda: [0, 0])
-    """In `LOG_FILES`."""
-    time: SteadyTime = field(default_factory=SteadyTime)
-
-
-def load(run_dir: Path, kind: type[State]) -> tuple[State, Bookmark] | None:
-    """Return the saved state of that class and its place in the log; None if there is no usable one."""
-    path = _path(run_dir, kind)
-    try:
-        with gzip.open(path) as file:
-            version, log, state, bookmark = from_json(json.loads(file.read(_LARGEST_BYTES)), _classes())
-        if (version, type(state), log) == (_version(), kind, _identity(run_dir, bookmark.offsets)):
-            return state, bookmark
-    except (OSError, EOFError, zlib.error, ValueError, TypeError, AttributeError, RecursionError) as error:
-        logger.debug("%s is not used: %r", path, error)
-    return None
-
-
-def save(run_dir: Path, state: object, bookmark: Bookmark) -> None:
-    """Save a state, unless the folder cannot be written."""
-    path = _path(run_dir, type(state))
-    try:
-        path.parent.mkdir(exist_ok=True)
-        content = to_json((_version(), _identity(run_dir, bookmark.offsets), state, bookmark), _classes())
-        write_atomically(path, gzip.compress(json.dumps(content, separators=(",", ":")).encode(), compresslevel=1))
-    except OSError as error:
-        logger.debug("%s is not saved: %r", path, error)
-    except (TypeError, ValueError) as error:
-        # A reader works without it.
-        logger.warning("%s is not saved: %r", path, error)
-
-
-def _path(run_dir: Path, kind: type) -> Path:
-    # With one name, a run and a reader of another version would keep replacing each other's file.
-    return run_dir / FOLDER / f"{kind.__name__}-{_version()}.json.gz"
-
-
-@functools.cache
-def _version() -> str:
-    sources = (Path(__file__).parents[1] / f"{name.replace('.', '/')}.py" for name in _MODULES)
-    return hashlib.sha256(b"".join([sys.byteorder.encode(), *map(Path.read_bytes, sources)])).hexdigest()[:12]
-
-
-def _classes() -> list[type]:
-    modules = filter(None, (sys.modules.get(f"elastic_train.{name}") for name in _MODULES))
-    return [
-        kind
-        for module in modules
-        for kind in vars(module).values()
-        if isinstance(kind, type) and kind.__module__ == module.__name__
-    ]
-
-
-def _identity(run_dir: Path, offsets: Sequence[int]) -> str:
-    """Return a digest of the first and the last bytes before each offset. It survives a copy of the folder."""
-    digest = hashlib.sha256()
-    for name, offset in zip(LOG_FILES, offsets, strict=True):
-        if length := min(offset, _SAMPLE_BYTES):
-            with (run_dir / name).open("rb") as file:
-                digest.update(file.read(length))
-                file.seek(offset - length)
-                digest.update(file.read(length))
-    return digest.hexdigest()

@@ -19,7 +19,6 @@ from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.keys import without_values
 from elastic_train.observe import data_use, headline, messages, palette, vocabulary
-from elastic_train.observe import vocabulary as places
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.figures import Figures, Spread
 from elastic_train.observe.report.pictures import slowest
@@ -127,7 +126,7 @@ def facts(run: Run) -> str:
     run_state = run.history.run_state
     parts = [f"Started {messages.date_and_time(run.start)}"]
     if hosts := tuple(dict.fromkeys(host for view in run_state.replicas.values() for host in view.hosts)):
-        parts[0] += f" on {places.listed(hosts)}"
+        parts[0] += f" on {vocabulary.listed(hosts)}"
     if run_state.training_t is not None:
         parts.append(f"training began after {messages.seconds(run_state.training_t - run.start)}")
     parts += [messages.tokens_in_model(run_state), data_use.epochs(run_state)]
@@ -296,9 +295,9 @@ def _replica(slot: int, run: Run) -> dict[str, object]:
         "slot": slot,
         "condition": vocabulary.condition(view, run_state, is_abandoned=run.is_abandoned),
         "restarts": view.incarnation,
-        "hosts": places.listed(view.hosts),
-        "pids": places.listed(view.pids),
-        "log": places.log_of(view),
+        "hosts": vocabulary.listed(view.hosts),
+        "pids": vocabulary.listed(view.pids),
+        "log": vocabulary.log_of(view),
     }
 
 
