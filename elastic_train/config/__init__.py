@@ -4,19 +4,21 @@ This package does not import torch, so that config errors appear at once.
 
 - ``schema``: ``RunConfig`` and elastic_train's own sections
 - ``diloco_schema``: the [diloco] section
-- ``engines``: what each engine of the outer sync can do
+- ``engines``: what each engine can do
+- ``model/``: the [model] section, flavors and shapes
+- ``scheduler/``: the [scheduler] section, with those of the batch systems
 - ``torchtitan_schema``: torchtitan's sections
 - ``source_schema``: [[training.sources]], one dataset of a mixture
 - ``legacy_schema``: sections that exist only so that torchtitan's files load
 - ``section``: the decorator and the value types that declare a section
 - ``keys``: every key by its dotted name; values as TOML text
 - ``load``: from file, flags and environment to a checked config
-- ``layers``: reads ``training.sources``; chooses between it and ``training.dataset``
 - ``toml_text``: reads TOML as editors save it; names the cause of a syntax error
+- ``layers``: values with their origins; reads ``training.sources``
+- ``torchtitan_names``: keys that other torchtitan releases renamed or removed
 - ``defaults``: defaults that give way to the user's values
 - ``outer_settings``: chooses the outer optimizer's settings
-- ``path_keys``: settles the keys that are paths
-- ``torchtitan_names``: keys that other torchtitan releases renamed or removed
+- ``path_keys``: resolves the keys that are paths
 - ``errors``: the exceptions that become exit code 2; "did you mean"
 - ``checks``: runs all checks between keys
 - ``key_conditions``: when a key is in force, and which values are unsupported
@@ -25,12 +27,10 @@ This package does not import torch, so that config errors appear at once.
 - ``accelerator_limits``: what only an accelerator refuses
 - ``optimizer_checks``: checks of [optimizer] and [lr_scheduler]
 - ``validation_checks``: checks of [validation], and which data it evaluates
+- ``mixture``: the sources of the training data, their names and checks
 - ``fault_spec``: parses an injected fault
-- ``mixture``: the sources of the training data, and their names
-- ``derived``: the digest of a config, and its tokens per step
+- ``derived``: a config's digest, tokens per step and learning rate
 - ``reference``: generates the reference of keys and events
-- ``model``: TODO
-- ``scheduler``: TODO
 """
 
 from elastic_train.config.derived import digest

@@ -1,7 +1,4 @@
-"""Values derived from a config: the digest that replicas compare, the tokens per step, the time for a checkpoint.
-
-The inner learning rate of any step, computed without torch, for notes before a run starts.
-"""
+"""Values derived from a config without torch: its digest, tokens per step, learning rate, time for a checkpoint."""
 
 from __future__ import annotations
 
@@ -15,22 +12,6 @@ from elastic_train.config.keys import keys, value_of
 from elastic_train.config.model.parameter_count import total
 from elastic_train.config.model.schema import SIZE_KEYS, shape_of
 from elastic_train.config.schema import RunConfig
-
-
-def learning_rate(config: RunConfig, step: int) -> float:
-    """Return the rate of an inner step, counted from 1, as torchtitan's schedule has it."""
-    schedule, peak = config.lr_scheduler, config.optimizer.lr
-    length = schedule.total_steps or config.training.steps
-    warmup = min(schedule.warmup_steps, length)
-    if step <= warmup:
-        return peak * step / warmup
-    decay = length - warmup
-    if schedule.decay_ratio is not None:
-        decay = min(decay, round(length * schedule.decay_ratio))
-    progress = min(1.0, max(0.0, (step - 1 - length + decay) / decay)) if decay else 0.0
-    shapes = {"linear": progress, "sqrt": math.sqrt(progress), "cosine": (1 - math.cos(math.pi * progress)) / 2}
-    return peak * (1 - (1 - schedule.min_lr_factor) * shapes[schedule.decay_type])
-
 
 _LONGEST_SAVE_S = 12 * 3600
 """SLURM signals a job at most 65,535 s before its time limit."""
@@ -157,3 +138,18 @@ def gloo_connections(replicas: int, cores: int) -> int:
     One thread copies all of a connection's bytes, and TCP limits those in flight.
     """
     return max(1, min(cores // 2, _MOST_CONNECTIONS, _MOST_SOCKETS // replicas))
+
+
+def learning_rate(config: RunConfig, step: int) -> float:
+    """Return the rate of an inner step, counted from 1, as torchtitan's schedule has it."""
+    schedule, peak = config.lr_scheduler, config.optimizer.lr
+    length = schedule.total_steps or config.training.steps
+    warmup = min(schedule.warmup_steps, length)
+    if step <= warmup:
+        return peak * step / warmup
+    decay = length - warmup
+    if schedule.decay_ratio is not None:
+        decay = min(decay, round(length * schedule.decay_ratio))
+    progress = min(1.0, max(0.0, (step - 1 - length + decay) / decay)) if decay else 0.0
+    shapes = {"linear": progress, "sqrt": math.sqrt(progress), "cosine": (1 - math.cos(math.pi * progress)) / 2}
+    return peak * (1 - (1 - schedule.min_lr_factor) * shapes[schedule.decay_type])

@@ -1,6 +1,7 @@
-"""Reads ``training.sources`` from a file or a flag, and chooses between a mixture and the dataset of [training].
+"""Layers of settings: the values of a file, of the flags or of the environment, each with its origin.
 
-Values as the user gave them, each with the file and line, flag or variable that it came from.
+``training.sources`` needs more than other keys. Its tables are read one by one, and a mixture in one layer replaces the
+single dataset of another, or the reverse.
 """
 
 from __future__ import annotations
@@ -16,6 +17,17 @@ from elastic_train.config.errors import nearest
 from elastic_train.config.keys import keys, source_keys, value_text
 from elastic_train.config.mixture import SOURCES
 from elastic_train.config.source_schema import DATASET_FIELDS, MAX_SOURCES, SourceConfig
+
+_DATASET = "training.dataset"
+_ONE_DATASET = tuple(f"training.{name}" for name in DATASET_FIELDS)
+_IN_A_FILE = f"write a table [[{SOURCES}]] for each source, with double brackets"
+_IN_A_FLAG = """write TOML in single quotes, such as '[{dataset = "web/", weight = 7}, {dataset = "code/"}]'"""
+# What other trainers call these keys.
+_OTHER_NAMES = {
+    **dict.fromkeys(("path", "name", "data", "source", "file", "folder"), "dataset"),
+    **dict.fromkeys(("ratio", "share", "prob", "probability", "proportion", "fraction"), "weight"),
+    **{name.removeprefix("dataset_"): name for name in DATASET_FIELDS if name not in ("dataset", "dataset_path")},
+}
 
 
 @dataclass(frozen=True)
@@ -53,18 +65,6 @@ def described(value: Any) -> str:
     if any(quote in text for quote in toml_text.CURLY_QUOTES):
         kind += ", with curly quotes in place of straight ones"
     return f"{text[:60]}{'...' if len(text) > 60 else ''} ({kind})"
-
-
-_DATASET = "training.dataset"
-_ONE_DATASET = tuple(f"training.{name}" for name in DATASET_FIELDS)
-_IN_A_FILE = f"write a table [[{SOURCES}]] for each source, with double brackets"
-_IN_A_FLAG = """write TOML in single quotes, such as '[{dataset = "web/", weight = 7}, {dataset = "code/"}]'"""
-# What other trainers call these keys.
-_OTHER_NAMES = {
-    **dict.fromkeys(("path", "name", "data", "source", "file", "folder"), "dataset"),
-    **dict.fromkeys(("ratio", "share", "prob", "probability", "proportion", "fraction"), "weight"),
-    **{name.removeprefix("dataset_"): name for name in DATASET_FIELDS if name not in ("dataset", "dataset_path")},
-}
 
 
 def read_sources(whole: Setting, places: Mapping[str, str]) -> Layer:

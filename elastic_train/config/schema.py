@@ -11,6 +11,7 @@ from elastic_train.config.legacy_schema import (
     MemoryEstimationConfig,
     QuantizeConfig,
 )
+from elastic_train.config.model.schema import ModelConfig
 from elastic_train.config.scheduler.schema import SchedulerConfig
 from elastic_train.config.section import (
     Count,
@@ -32,7 +33,6 @@ from elastic_train.config.torchtitan_schema import (
     JobConfig,
     LRSchedulerConfig,
     MetricsConfig,
-    ModelConfig,
     OptimizerConfig,
     ParallelismConfig,
     ProfilingConfig,

@@ -1,9 +1,9 @@
 """Which training documents ``validation.holdout`` keeps out of training, and which of them are evaluated.
 
 A hash of its text decides about a document. So neither seed, readers nor order matter, identical copies stay together,
-and a stream needs no list. This module only decides: it reads nothing, and imports nothing heavy.
+and a stream needs no list. Of token files, a share of the sequences is held out.
 
-The sequences of token files: how many there are, and how many of them are held out.
+This module only decides: it reads nothing, and imports nothing heavy.
 """
 
 from __future__ import annotations
@@ -17,33 +17,6 @@ import xxhash
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.sources import Source
-
-
-def sequences_in(tokens: int, seq_len: int) -> int:
-    """Return the sequences in which each token but the first is a label."""
-    return max(1, -(-(tokens - 1) // seq_len))
-
-
-def split_sequences(source: Source, tokens: int, seq_len: int) -> tuple[range, range]:
-    """Return the held-out sequences and the others, by their places in a fixed shuffled order.
-
-    Raises:
-        TooFewDocuments: none would be left to train on.
-    """
-    count = sequences_in(tokens, seq_len)
-    held = max(1, round(source.holdout * count)) if source.holdout else 0
-    if held >= count:
-        raise TooFewDocuments(
-            f"{KEY} = {source.holdout:g} leaves none of the {tokens:,} tokens of {source.subject} to train on, in "
-            f"sequences of {seq_len:,}: add data, or set {KEY} = 0"
-        )
-    return range(held), range(held, count)
-
-
-def holdout_note(source: Source) -> str:
-    """Tell the user what is held out of token files."""
-    return f"{KEY} keeps {100 * source.holdout:g} % of the sequences of {source.selection.key} out of training"
-
 
 KEY = "validation.holdout"
 _DATASET = "training.dataset"
@@ -183,3 +156,29 @@ def sample(places: Sequence[Iterable[str]], holdout: Holdout, budget: int, key: 
 
 def _hash(text: str) -> int:
     return xxhash.xxh3_64_intdigest(text.strip().encode(errors="surrogatepass"))
+
+
+def sequences_in(tokens: int, seq_len: int) -> int:
+    """Return the sequences in which each token but the first is a label."""
+    return max(1, -(-(tokens - 1) // seq_len))
+
+
+def split_sequences(source: Source, tokens: int, seq_len: int) -> tuple[range, range]:
+    """Return the held-out sequences and the others, by their places in a fixed shuffled order.
+
+    Raises:
+        TooFewDocuments: none would be left to train on.
+    """
+    count = sequences_in(tokens, seq_len)
+    held = max(1, round(source.holdout * count)) if source.holdout else 0
+    if held >= count:
+        raise TooFewDocuments(
+            f"{KEY} = {source.holdout:g} leaves none of the {tokens:,} tokens of {source.subject} to train on, in "
+            f"sequences of {seq_len:,}: add data, or set {KEY} = 0"
+        )
+    return range(held), range(held, count)
+
+
+def holdout_note(source: Source) -> str:
+    """Tell the user what is held out of token files."""
+    return f"{KEY} keeps {100 * source.holdout:g} % of the sequences of {source.selection.key} out of training"

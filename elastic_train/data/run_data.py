@@ -28,7 +28,7 @@ DATA_FILE = "data.json"
 
 @dataclass(frozen=True, kw_only=True)
 class RunData:
-    """A run's datasets and tokenizer. Every host gets them; ranks get them without the file lists (``without_files``)."""
+    """A run's datasets and tokenizer. Every host gets them; ranks get them ``without_files``."""
 
     training: tuple[Source, ...]
     """In the order of their shards in the table of positions. A resume adds sources at the end."""

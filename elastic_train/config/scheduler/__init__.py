@@ -1,14 +1,14 @@
-"""TODO.
+"""The section [scheduler], with a subsection for each batch system.
 
-- ``schema``: the [scheduler] section
-- ``checks``: checks of [scheduler]
+- ``schema``: the keys of [scheduler]
+- ``checks``: their checks
 - ``host_list``: parses and expands ``scheduler.hosts``
-- ``slurm_schema``: [scheduler.slurm]
-- ``slurm_checks``: checks of [scheduler.slurm]
-- ``skypilot_schema``: [scheduler.skypilot]
-- ``skypilot_checks``: checks of [scheduler.skypilot]
-- ``kubernetes_schema``: [scheduler.kubernetes]
-- ``kubernetes_checks``: checks of [scheduler.kubernetes]
+- ``slurm_schema``: the keys of [scheduler.slurm]
+- ``slurm_checks``: their checks
+- ``kubernetes_schema``: the keys of [scheduler.kubernetes]
+- ``kubernetes_checks``: their checks
 - ``kubernetes_forms``: parses resources, labels, taints and volumes
 - ``kubernetes_template``: reads a user's pod template
+- ``skypilot_schema``: the keys of [scheduler.skypilot]
+- ``skypilot_checks``: their checks
 """

@@ -1,12 +1,12 @@
-"""TODO.
+"""The user's data files, on a disk or an object store: which are read, and how.
 
-- ``text_readers``: reads text and JSON files
-- ``formats``: suffixes, compression and encodings
-- ``ranges``: reads parts of files, on a disk or on an object store
 - ``folder_listing``: lists a folder's files once each
 - ``folder_layout``: chooses a folder's subset, split and format
-- ``table_readers``: reads Parquet and Arrow files
-- ``conversations``: recognizes conversations, and gives each one stored form
-- ``token_formats``: finds the ids in such files, by header, index or metadata
-- ``token_files``: reads tokens that were made beforehand, by memory map
+- ``formats``: suffixes, compression and encodings
+- ``ranges``: reads byte ranges of files, and many files in parallel
+- ``text_readers``: reads text, JSON and CSV files
+- ``table_readers``: reads Parquet and Arrow files; apart, since pyarrow is slow to import
+- ``conversations``: reads conversations, and gives each one stored form
+- ``token_formats``: finds the ids in files of tokens, by header, index, metadata or content
+- ``token_files``: reads those ids, by memory map
 """

@@ -1,8 +1,7 @@
-"""Recognizes conversations, and writes each as one JSON text that is the same whatever format it came from.
+"""Finds and reads the conversations in JSON, CSV, Parquet and Arrow files.
 
-A hash of that text decides what is held out, so the form must not change.
-
-Finds out whether a column of JSON, CSV, Parquet or Arrow files holds conversations, and reads them.
+Each becomes one JSON text that is the same whatever format it came from. A hash of that text decides what is held out,
+so the form must not change.
 """
 
 from __future__ import annotations
@@ -19,58 +18,6 @@ from elastic_train.data.files.text_readers import Cell, Record, json_cells, read
 from elastic_train.data.selection import TEXT_COLUMN, Selection
 from elastic_train.storage.store_path import Location
 
-_ROWS = 256
-"""Of a table, at a time."""
-_PEEKED_RECORDS = 16
-_NOTHING: tuple[object, ...] = (None, "", [], "[]")
-
-
-def holds_conversations(paths: Sequence[Location], kind: str, selection: Selection) -> bool | None:
-    """Return whether the first value of the selected column is a conversation; None if the column cannot be read."""
-    try:
-        for path in paths:
-            for _, _, value in islice(_cells(path, kind, selection), _PEEKED_RECORDS):
-                if value not in _NOTHING:
-                    # A string in the column "text" is a text, whatever it quotes.
-                    is_text = selection.column == TEXT_COLUMN and isinstance(value, str)
-                    return not is_text and is_conversation(value, selection.column)
-    except (EnvironmentProblem, OSError):
-        # The check of the first records reports the cause.
-        return None
-    return False
-
-
-def read_conversations(path: Location, kind: str, selection: Selection) -> Iterator[Record]:
-    """Yield the conversations of a file in their stored form. Raises as ``conversations_in`` does."""
-    return conversations_in(path, _cells(path, kind, selection))
-
-
-def conversations_in(path: Location, cells: Iterable[Cell]) -> Iterator[Record]:
-    """Yield the conversations in some records of a file. Records without messages are skipped.
-
-    Raises:
-        EnvironmentProblem: a record holds something else; the message names it.
-    """
-    for unit, number, value in cells:
-        if value not in _NOTHING:
-            try:
-                yield number, conversation_text(value)
-            except ValueError as error:
-                raise EnvironmentProblem(f"{path}, {unit} {number}: {error}") from error
-
-
-def _cells(path: Location, kind: str, selection: Selection) -> Iterator[Cell]:
-    if kind in TABLES:
-        # The import takes a quarter of a second, so do it only for tables.
-        from elastic_train.data.files.table_readers import table_values
-
-        values = table_values(path, kind, selection, _ROWS)
-        return (("record", number, value) for number, value in enumerate(values, start=1))
-    if kind == "csv":
-        return (("line", number, text) for number, text in read_csv(path, selection))
-    return json_cells(path, selection)
-
-
 CHAT_COLUMN = "messages"
 
 _FORM = 'write a list of objects with "role" and "content"'
@@ -80,6 +27,11 @@ _ROLES |= {"human": "user", "gpt": "assistant", "observation": "tool"}
 """With ShareGPT's names. An answer under another spelling would silently not count in the loss."""
 _BEGINS = re.compile(r"""\s*\[\s*\{.*?["'](?:role|from)["']\s*:""", re.DOTALL)
 """Also matches what Python prints for such a list, so that its refusal names the cause."""
+
+_ROWS = 256
+"""Of a table, at a time."""
+_PEEKED_RECORDS = 16
+_NOTHING: tuple[object, ...] = (None, "", [], "[]")
 
 
 def is_conversation(value: Any, column: str) -> bool:
@@ -173,3 +125,49 @@ def _plain(value: Any) -> Any:
 
 def _type_of(value: Any) -> str:
     return "null" if value is None else type(value).__name__
+
+
+def holds_conversations(paths: Sequence[Location], kind: str, selection: Selection) -> bool | None:
+    """Return whether the first value of the selected column is a conversation; None if the column cannot be read."""
+    try:
+        for path in paths:
+            for _, _, value in islice(_cells(path, kind, selection), _PEEKED_RECORDS):
+                if value not in _NOTHING:
+                    # A string in the column "text" is a text, whatever it quotes.
+                    is_text = selection.column == TEXT_COLUMN and isinstance(value, str)
+                    return not is_text and is_conversation(value, selection.column)
+    except (EnvironmentProblem, OSError):
+        # The check of the first records reports the cause.
+        return None
+    return False
+
+
+def read_conversations(path: Location, kind: str, selection: Selection) -> Iterator[Record]:
+    """Yield the conversations of a file in their stored form. Raises as ``conversations_in`` does."""
+    return conversations_in(path, _cells(path, kind, selection))
+
+
+def conversations_in(path: Location, cells: Iterable[Cell]) -> Iterator[Record]:
+    """Yield the conversations in some records of a file. Records without messages are skipped.
+
+    Raises:
+        EnvironmentProblem: a record holds something else; the message names it.
+    """
+    for unit, number, value in cells:
+        if value not in _NOTHING:
+            try:
+                yield number, conversation_text(value)
+            except ValueError as error:
+                raise EnvironmentProblem(f"{path}, {unit} {number}: {error}") from error
+
+
+def _cells(path: Location, kind: str, selection: Selection) -> Iterator[Cell]:
+    if kind in TABLES:
+        # The import takes a quarter of a second, so do it only for tables.
+        from elastic_train.data.files.table_readers import table_values
+
+        values = table_values(path, kind, selection, _ROWS)
+        return (("record", number, value) for number, value in enumerate(values, start=1))
+    if kind == "csv":
+        return (("line", number, text) for number, text in read_csv(path, selection))
+    return json_cells(path, selection)

@@ -2,11 +2,6 @@
 
 The conventions are those of the Hugging Face hub. ``datasets`` has them too, but takes seconds to import and drops
 files without a word. Here every file that is left out has a reason.
-
-Tells from the names in a folder which split each file belongs to.
-
-"test", "dev" and "evaluation" are also topics, as in ``blood-test-results.txt``. So such a word in a longer name gives
-a split only if the name's form, or another file, shows that it is meant as one.
 """
 
 from __future__ import annotations
@@ -29,6 +24,25 @@ from elastic_train.data.files.token_formats import describe, is_companion
 from elastic_train.data.selection import VALIDATION, Selection, listed
 from elastic_train.storage.store_path import Location
 
+_ALL = "all"
+_HELD_OUT = ("validation", "test")
+_METADATA = re.compile(
+    r"(dataset_infos?|dataset_dict|state|meta|metadata|manifest|config|stats)\.(json|jsonl|csv)"
+    r"|cache-[0-9a-f]{16}.*\.arrow|licen[cs]e(\.md|\.txt)?"
+)
+_FIRST_SUFFIXES = (".txt", ".md", ".py", ".jsonl", ".json", ".parquet")
+_STRAY_SHARE = 0.1
+"""Files of other formats are left out up to this share of the bytes. Above it, the user must choose."""
+_EXAMPLES = 3
+_OTHER_FORMAT = "of another format"
+_SCRIPTS = (".py", ".md")
+"""The program that made token files, and its manual, often lie beside them."""
+_MEGATRON_INDEX = b"MMIDIDX"
+"""How such a file begins. LaTeX, Git and FAISS use its suffix too."""
+
+_Card = Mapping[str, Mapping[str, list[str]]]
+"""The file patterns of each split of each subset. The default subset also has the name ""."""
+
 SPLITS = {
     **dict.fromkeys(("train", "training"), "train"),
     **dict.fromkeys(("validation", "valid", "val", "dev"), "validation"),
@@ -49,77 +63,6 @@ _NO_SPLITS = (".py", ".md")
 
 _Frame = tuple[tuple[str, ...], tuple[str, ...]]
 """The words before and after the one that names a split."""
-
-
-def splits_by_name(kinds: Mapping[str, FileKind | None]) -> dict[str, str]:
-    """Return the split of each file; empty if it has none.
-
-    Args:
-        kinds: how each file is read, by its path in the folder.
-    """
-    named = {name: found for name in kinds if format_suffix(name) not in _NO_SPLITS and (found := [*_found(name)])}
-    trained = [
-        (kinds[name], word, frame)
-        for name, found in named.items()
-        for word, frame in found
-        if kinds[name] and SPLITS[word] == "train"
-    ]
-    # training-guide.txt does not make a split of dev-guide.txt.
-    frames = {frame for kind, word, frame in trained if word == "train" or kind != "text" or not frame[1]}
-    is_divided = any(kind != "text" and (word == "train" or not any(frame)) for kind, word, frame in trained)
-
-    def is_meant(name: str, word: str, frame: _Frame) -> bool:
-        if frame in frames or _stands_alone(word, name) or _SHARD.match(os.path.basename(name)):
-            return True
-        # Records and tokens were prepared for training, so there the word more often names a split.
-        kind = kinds[name]
-        return kind is None or (kind != "text" and (is_divided or not (frame[1] or word in _TOPICS)))
-
-    splits = dict.fromkeys(kinds, "")
-    for name, found in named.items():
-        # A folder that is named just like a split decides. Otherwise the last such word in the path does.
-        words = [*(word for word, frame in found if is_meant(name, word, frame)), *name.lower().split("/")[:-1]]
-        splits[name] = next((SPLITS[word] for word in reversed(words) if word in SPLITS), "")
-    shards = {name: shard[1] for name in splits if (shard := _SHARD.match(os.path.basename(name)))}
-    if "train" in shards.values():
-        # Beside train-00000-of-00002, unsupervised-00000-of-00001 is a split too.
-        splits |= {name: split for name, split in shards.items() if not splits[name]}
-    return splits
-
-
-def _words(text: str) -> tuple[str, ...]:
-    return tuple(word for word in _WORD.findall(text.lower()) if word not in _FILLERS)
-
-
-def _found(name: str) -> Iterator[tuple[str, _Frame]]:
-    """Yield each word of a path that may name a split, with the other words of its folder's or file's name."""
-    for words in map(_words, name.split("/")):
-        yield from ((word, (words[:at], words[at + 1 :])) for at, word in enumerate(words) if word in SPLITS)
-
-
-def _stands_alone(word: str, name: str) -> bool:
-    """Return whether the word is a whole name or a part between dots, as in ``test_data/`` and ``wiki.test.raw``."""
-    return any(_words(part) == (word,) for part in re.split(r"[/.]", name))
-
-
-_ALL = "all"
-_HELD_OUT = ("validation", "test")
-_METADATA = re.compile(
-    r"(dataset_infos?|dataset_dict|state|meta|metadata|manifest|config|stats)\.(json|jsonl|csv)"
-    r"|cache-[0-9a-f]{16}.*\.arrow|licen[cs]e(\.md|\.txt)?"
-)
-_FIRST_SUFFIXES = (".txt", ".md", ".py", ".jsonl", ".json", ".parquet")
-_STRAY_SHARE = 0.1
-"""Files of other formats are left out up to this share of the bytes. Above it, the user must choose."""
-_EXAMPLES = 3
-_OTHER_FORMAT = "of another format"
-_SCRIPTS = (".py", ".md")
-"""The program that made token files, and its manual, often lie beside them."""
-_MEGATRON_INDEX = b"MMIDIDX"
-"""How such a file begins. LaTeX, Git and FAISS use its suffix too."""
-
-_Card = Mapping[str, Mapping[str, list[str]]]
-"""The file patterns of each split of each subset. The default subset also has the name ""."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -449,3 +392,57 @@ def _declared_splits(config: Mapping[str, Any]) -> dict[str, list[str]]:
         split, paths = ("", entry) if isinstance(entry, str) else (str(entry["split"]), entry["path"])
         splits[split] += [prefix + path for path in ([paths] if isinstance(paths, str) else paths)]
     return splits
+
+
+def splits_by_name(kinds: Mapping[str, FileKind | None]) -> dict[str, str]:
+    """Return the split of each file; empty if it has none.
+
+    "test", "dev" and "evaluation" are also topics, as in ``blood-test-results.txt``. So such a word in a longer name
+    gives a split only if the name's form, or another file, shows that it is meant as one.
+
+    Args:
+        kinds: how each file is read, by its path in the folder.
+    """
+    named = {name: found for name in kinds if format_suffix(name) not in _NO_SPLITS and (found := [*_found(name)])}
+    trained = [
+        (kinds[name], word, frame)
+        for name, found in named.items()
+        for word, frame in found
+        if kinds[name] and SPLITS[word] == "train"
+    ]
+    # training-guide.txt does not make a split of dev-guide.txt.
+    frames = {frame for kind, word, frame in trained if word == "train" or kind != "text" or not frame[1]}
+    is_divided = any(kind != "text" and (word == "train" or not any(frame)) for kind, word, frame in trained)
+
+    def is_meant(name: str, word: str, frame: _Frame) -> bool:
+        if frame in frames or _stands_alone(word, name) or _SHARD.match(os.path.basename(name)):
+            return True
+        # Records and tokens were prepared for training, so there the word more often names a split.
+        kind = kinds[name]
+        return kind is None or (kind != "text" and (is_divided or not (frame[1] or word in _TOPICS)))
+
+    splits = dict.fromkeys(kinds, "")
+    for name, found in named.items():
+        # A folder that is named just like a split decides. Otherwise the last such word in the path does.
+        words = [*(word for word, frame in found if is_meant(name, word, frame)), *name.lower().split("/")[:-1]]
+        splits[name] = next((SPLITS[word] for word in reversed(words) if word in SPLITS), "")
+    shards = {name: shard[1] for name in splits if (shard := _SHARD.match(os.path.basename(name)))}
+    if "train" in shards.values():
+        # Beside train-00000-of-00002, unsupervised-00000-of-00001 is a split too.
+        splits |= {name: split for name, split in shards.items() if not splits[name]}
+    return splits
+
+
+def _words(text: str) -> tuple[str, ...]:
+    return tuple(word for word in _WORD.findall(text.lower()) if word not in _FILLERS)
+
+
+def _found(name: str) -> Iterator[tuple[str, _Frame]]:
+    """Yield each word of a path that may name a split, with the other words of its folder's or file's name."""
+    for words in map(_words, name.split("/")):
+        yield from ((word, (words[:at], words[at + 1 :])) for at, word in enumerate(words) if word in SPLITS)
+
+
+def _stands_alone(word: str, name: str) -> bool:
+    """Return whether the word is a whole name or a part between dots, as in ``test_data/`` and ``wiki.test.raw``."""
+    return any(_words(part) == (word,) for part in re.split(r"[/.]", name))

@@ -1,14 +1,14 @@
-"""TODO.
+"""What a host prepares once, so that its ranks open the data at once.
 
-- ``folder``: a host's cache folder
-- ``preparation``: fills a host's cache with the run's data
-- ``preparation_process``: prepares data on a remote host
-- ``arrow_conversion``: divides a dataset's conversion into parts, and finds the result
-- ``conversion_worker``: converts files to Arrow, in worker processes
-- ``corpus``: the embedded corpus and its tokenizer
-- ``holdout_files``: a host's record of them, with the documents to evaluate on
-- ``holdout_search``: the program that finds them in a stream
-- ``token_copies``: copies those of an object store into the cache
-- ``token_counts``: counts their tokens, by samples
+- ``folder``: where the cache is, and how one process creates an entry
+- ``preparation``: fills the cache with all that a run's data needs
+- ``preparation_process``: does so in a separate process, on a remote host
+- ``arrow_conversion``: divides a dataset's conversion to Arrow into parts, and finds the result
+- ``conversion_worker``: the program that converts one part after the other
 - ``stored_texts``: reads any part of converted documents
+- ``token_counts``: counts their tokens, and packs a small dataset of conversations
+- ``token_copies``: copies the token files of an object store
+- ``holdout_files``: the record of held-out documents, with those to evaluate on
+- ``holdout_search``: the program that finds them in a streamed dataset
+- ``corpus``: the embedded corpus and its tokenizer
 """

@@ -42,7 +42,7 @@ class Counted(NamedTuple):
     texts: StoredTexts
     counts: TokenCounts
     starts: Indices | None
-    """Of few conversations: where their sequences begin (``packed_conversations.pack``)."""
+    """Of few conversations: where their sequences begin (``token_counts.pack``)."""
 
 
 def prepare(data: RunData, progress: Progress) -> None:
@@ -90,7 +90,6 @@ def ensure_counted(
     import numpy as np
 
     from elastic_train.data.host_cache import stored_texts, token_counts
-    from elastic_train.data.host_cache import token_counts as packed_conversations
 
     parts, files = _stored(source, progress)
     table = stored_texts.open_parts(parts)
@@ -121,8 +120,8 @@ def ensure_counted(
             what = "no message of an assistant" if source.is_chat else "no text that the tokenizer makes tokens of"
             raise EnvironmentProblem(f"{source.subject} has {what}: give it other data")
         counts.write(folder / _COUNTS)
-        if source.is_chat and counts.total <= packed_conversations.MOST_TOKENS:
-            packed_conversations.pack(texts, encoder, seq_len, report).tofile(folder / _STARTS)
+        if source.is_chat and counts.total <= token_counts.MOST_TOKENS:
+            token_counts.pack(texts, encoder, seq_len, report).tofile(folder / _STARTS)
         for file in folder.iterdir():
             flush(file)
 

@@ -4,10 +4,8 @@ Tokenizing everything would take days for a large dataset, and bytes are no meas
 many tokens in a byte as another. So the dataset is cut into cells of equal bytes, and samples of each are tokenized.
 Small data is counted whole. Stored positions rely on these counts: never change the rules.
 
-Packs a small dataset of conversations once, so that its sequences can be dealt out like those of token files.
-
-A conversation cannot be divided. With few of them, shards that each pack their own would end an epoch far apart.
-Stored positions rely on these rules.
+A conversation cannot be divided. With few of them, shards that each pack their own would end an epoch far apart. So a
+small dataset of conversations is packed once, and its sequences are dealt out like those of token files.
 """
 
 from __future__ import annotations
@@ -25,32 +23,6 @@ from elastic_train.data.host_cache.stored_texts import StoredTexts, TextPart
 from elastic_train.data.shuffle import Indices, permutation, shuffle_key, shuffled
 from elastic_train.data.tokenization.encoder import Encoder
 
-MOST_TOKENS = 1 << 24
-"""Of such a dataset. Tokenizing them takes about half a minute."""
-
-
-def rows_in_order(texts: StoredTexts, start: int = 0) -> Iterator[int]:
-    """Yield the conversations in the order in which they are packed, from the ``start``-th on."""
-    return shuffled(len(texts.offsets) - 1, shuffle_key("packing"), start)
-
-
-def pack(texts: StoredTexts, encoder: Encoder, seq_len: int, progress: Callable[[float], None]) -> Indices:
-    """Return where each sequence begins, int64 ``[sequences, 2]``: a place in ``rows_in_order``, and a window there.
-
-    Raises:
-        EnvironmentProblem: the chat template fails on a conversation.
-    """
-    starts, room = list[tuple[int, int]](), 0
-    for number, row in enumerate(rows_in_order(texts)):
-        for window, length in window_lengths(texts, row, encoder, seq_len).items():
-            if length > room:
-                starts.append((number, window))
-                room = seq_len
-            room -= length
-        progress((number + 1) / (len(texts.offsets) - 1))
-    return np.array(starts, "<i8")
-
-
 if TYPE_CHECKING:
     from elastic_train.data.tokenization.encoder import Encoder
 
@@ -64,6 +36,9 @@ _SAMPLE_BYTES = 128
 _CHAT_CELLS_OF_A_SHARD = 32
 """Fewer, since a conversation is tokenized whole."""
 _MANY_DOCUMENTS = 16
+
+MOST_TOKENS = 1 << 24
+"""Of such a dataset. Tokenizing them takes about half a minute."""
 
 
 @dataclass(frozen=True)
@@ -219,3 +194,25 @@ def _inputs(part: TextPart, encoder: Encoder) -> int:
     except BaseException:  # A panic of the tokenizer is no Exception.
         # The reader that meets this record names it, and the run skips it.
         return 0
+
+
+def rows_in_order(texts: StoredTexts, start: int = 0) -> Iterator[int]:
+    """Yield the conversations in the order in which they are packed, from the ``start``-th on."""
+    return shuffled(len(texts.offsets) - 1, shuffle_key("packing"), start)
+
+
+def pack(texts: StoredTexts, encoder: Encoder, seq_len: int, progress: Callable[[float], None]) -> Indices:
+    """Return where each sequence begins, int64 ``[sequences, 2]``: a place in ``rows_in_order``, and a window there.
+
+    Raises:
+        EnvironmentProblem: the chat template fails on a conversation.
+    """
+    starts, room = list[tuple[int, int]](), 0
+    for number, row in enumerate(rows_in_order(texts)):
+        for window, length in window_lengths(texts, row, encoder, seq_len).items():
+            if length > room:
+                starts.append((number, window))
+                room = seq_len
+            room -= length
+        progress((number + 1) / (len(texts.offsets) - 1))
+    return np.array(starts, "<i8")

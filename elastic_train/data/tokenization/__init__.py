@@ -1,6 +1,6 @@
-"""TODO.
+"""From texts and conversations to token ids.
 
-- ``tokenizer``: reads, identifies and copies a tokenizer's files
+- ``tokenizer``: reads, checks, copies, loads and exports a tokenizer's files
 - ``encoder``: turns texts and conversations into token ids
 - ``chat_template``: renders a conversation, and finds the assistant's part of it
 """

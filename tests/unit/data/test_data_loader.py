@@ -43,7 +43,7 @@ class CharTokenizer(BaseTokenizer):
 
 
 @contextmanager
-def report_reading(texts: list[str]) -> Iterator[None]:
+def reading(texts: list[str]) -> Iterator[None]:
     """Every loader that is made meanwhile reads these documents."""
 
     def open_documents(_: object, virtual_shards: int, **__: object) -> Documents:

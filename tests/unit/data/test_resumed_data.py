@@ -17,8 +17,10 @@ from elastic_train.data.resumed_data import as_first_release, selection_changes
 from elastic_train.data.run_data import (
     DATA_FILE,
     RunData,
+    data_notes,
     data_of,
     from_json,
+    pin_data,
     to_json,
 )
 from elastic_train.data.selection import Selection
