@@ -7,12 +7,13 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import hypothesis
 import psutil
 import pytest
 
+from elastic_train.cli import main
 from elastic_train.process_setup import limit_dns_timeout
 from scripts.testbed.namespaces import HostNetwork, NoNamespaces, host_network
 from scripts.testbed.simulated_device.machine import NoSimulatedDevice, SimulatedMachine, has_cpu_build
@@ -106,6 +107,31 @@ def cache_dir(no_leftovers: None, monkeypatch: pytest.MonkeyPatch, tmp_path_fact
 def run_dir(tmp_path: Path) -> Path:
     """Where this test's run may write; not made yet."""
     return tmp_path / "run"
+
+
+@pytest.fixture
+def in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes the test's own folder the working directory."""
+    monkeypatch.chdir(tmp_path)
+
+
+class CommandResult(NamedTuple):
+    code: int
+    out: str
+    err: str
+
+
+@pytest.fixture
+def call(capsys: pytest.CaptureFixture[str]) -> Callable[..., CommandResult]:
+    """Runs the command line in this process."""
+
+    def call(*arguments: object) -> CommandResult:
+        with pytest.raises(SystemExit) as caught:
+            main([str(argument) for argument in arguments])
+        assert isinstance(caught.value.code, int)
+        return CommandResult(caught.value.code, *capsys.readouterr())
+
+    return call
 
 
 @pytest.fixture

@@ -26,3 +26,9 @@ def run_program(
     command = [sys.executable, "-c", program, *map(str, arguments)]
     variables = {**os.environ, **(environ or {})}
     return subprocess.run(command, capture_output=True, text=True, check=False, env=variables)
+
+
+def dead_pid() -> int:
+    """Return the pid of a process that has ended."""
+    with subprocess.Popen(["true"]) as process:
+        return process.pid
