@@ -1,11 +1,13 @@
 """What every test gets: folders and an environment of its own, and proof that it left no process behind."""
 
 import contextlib
+import gc
 import os
+import signal
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,6 +31,9 @@ collect_ignore = ["clusters"]
 
 limit_dns_timeout()
 
+# torch's idle threads would spin on the cores that the other tests need. It reads this when it is imported.
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+
 # Every process of this session carries it, also one whose parent died and that is now an orphan.
 MARK = "ELASTIC_TRAIN_TEST_SESSION"
 SESSION = uuid.uuid4().hex
@@ -36,12 +41,43 @@ SESSION = uuid.uuid4().hex
 # How long a process that was told to end may take to leave the process table.
 LEAVE_S = 5.0
 
+# `nohup` ignores SIGHUP, and a script's background job ignores the other two. Every program that a test starts would
+# inherit that. No program inherits a handler, so with this one for SIGHUP pytest still outlives its terminal.
+INSTEAD_OF_IGNORING = {
+    signal.SIGHUP: lambda number, frame: None,
+    signal.SIGINT: signal.default_int_handler,
+    signal.SIGQUIT: signal.SIG_DFL,
+}
+
 # A deadline would measure the machine; in CI the examples are the same in every run.
 hypothesis.settings.register_profile("local", deadline=None)
 hypothesis.settings.register_profile("ci", deadline=None, derandomize=True, database=None)
 _EXAMPLES = int(os.environ.get(EXAMPLES_VARIABLE, "0"))
 hypothesis.settings.register_profile("long", deadline=None, max_examples=_EXAMPLES or 1)
 hypothesis.settings.load_profile("long" if _EXAMPLES else "ci" if os.environ.get("CI") else "local")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keeps the imported libraries from the garbage collector, which needs half a second for each pass over them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol() -> Generator[None, object, object]:
+    """Lets signals reach a test and its fixtures as in a terminal, however pytest was started."""
+    with contextlib.ExitStack() as stack:
+        for number, handler in INSTEAD_OF_IGNORING.items():
+            if signal.getsignal(number) is signal.SIG_IGN:
+                signal.signal(number, handler)
+                stack.callback(signal.signal, number, signal.SIG_IGN)
+        return (yield)
 
 
 def pytest_sessionfinish() -> None:
