@@ -188,10 +188,10 @@ def _put_caches_under(folder: Path, patch: pytest.MonkeyPatch) -> None:
 
 def _started_here() -> list[psutil.Process]:
     """Living processes that carry this session's mark, and all descendants of the test process."""
-    found = {process.pid: process for process in psutil.process_iter() if _is_marked(process)}
-    found |= {process.pid: process for process in psutil.Process().children(recursive=True)}
-    found.pop(os.getpid(), None)
-    return [process for process in found.values() if not _is_over(process) and not _is_python_helper(process)]
+    processes = {process.pid: process for process in psutil.process_iter() if _is_marked(process)}
+    processes |= {process.pid: process for process in psutil.Process().children(recursive=True)}
+    processes.pop(os.getpid(), None)
+    return [process for process in processes.values() if not _is_over(process) and not _is_python_helper(process)]
 
 
 def _is_marked(process: psutil.Process) -> bool:
@@ -231,8 +231,8 @@ def _describe(process: psutil.Process) -> str:
 def network(request: pytest.FixtureRequest) -> Iterator[HostNetwork]:
     """Two hosts that are network namespaces, or as many as the test asks for, and one between them."""
     try:
-        with host_network(getattr(request, "param", 2)) as made:
-            yield made
+        with host_network(getattr(request, "param", 2)) as hosts:
+            yield hosts
     except NoNamespaces as reason:
         skip_outside_ci(f"hosts are network namespaces here: {reason}")
 

@@ -74,10 +74,10 @@ class LaunchedRun(MarkedProcess):
             TimeoutError: none came in time.
         """
 
-        def found() -> bool:
+        def is_logged_or_ended() -> bool:
             return self.process.poll() is not None or any(where(e) for e in self.events() if e["event"] == name)
 
-        self.wait_until(found, timeout_s)
+        self.wait_until(is_logged_or_ended, timeout_s)
         match = next((e for e in self.events() if e["event"] == name and where(e)), None)
         if match is None:
             raise TimeoutError(f"the run ended without the event {name}:\n{self.tail()}")
@@ -104,12 +104,12 @@ class LaunchedRun(MarkedProcess):
 
 def process_of_rank(events: Iterable[Record], replica: int, rank: int) -> tuple[int, float] | None:
     """Pid and creation time (unix seconds) of the newest process of a rank; None: it has had none yet."""
-    found = None
+    process = None
     for event in events:
         if event["event"] != "procs_started" or event["replica"] != replica:
             continue
         # Each of the replica's hosts reports its own ranks.
-        place = rank - (event.get("first_rank") or 0)
-        if 0 <= place < len(event["pids"]):
-            found = (event["pids"][place], event["created"][place])
-    return found
+        local_rank = rank - (event.get("first_rank") or 0)
+        if 0 <= local_rank < len(event["pids"]):
+            process = (event["pids"][local_rank], event["created"][local_rank])
+    return process

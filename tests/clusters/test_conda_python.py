@@ -15,6 +15,7 @@ import pytest
 
 from scripts.testbed.kubernetes_programs import CACHE, run
 from scripts.testbed.launched_run import LaunchedRun, process_of_rank
+from tests.support.event_logs import named
 from tests.support.skipping import skip_outside_ci
 
 WAIT_S = 300.0
@@ -47,15 +48,17 @@ def python(tmp_path: Path) -> Path:
 
 
 def interpreters(launched: LaunchedRun) -> dict[int, Path]:
-    found = {}
+    programs = {}
     for process in launched.processes():
         with suppress(psutil.NoSuchProcess):
             if "python" in (program := Path(process.exe())).name:
-                found[process.pid] = program
-    return found
+                programs[process.pid] = program
+    return programs
 
 
-def test_a_run_recovers_from_a_kill(python: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_on_condas_python_recovers_from_a_kill(
+    python: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert subprocess.check_output([python, "-c", HAS_CALLS], text=True) == "[]\n", "name a release without the calls"
     monkeypatch.setattr(sys, "executable", str(python))
     # Hosts add their workers and certificates to what a local run uses.
@@ -75,11 +78,11 @@ def test_a_run_recovers_from_a_kill(python: Path, tmp_path: Path, monkeypatch: p
         assert launched.end() == []
 
     events = launched.events()
-    ranks = {pid for event in events if event["event"] == "procs_started" for pid in event["pids"]}
-    lighthouses = {event["pid"] for event in events if event["event"] == "lighthouse_started"}
+    ranks = {pid for event in named(events, "procs_started") for pid in event["pids"]}
+    lighthouses = {event["pid"] for event in named(events, "lighthouse_started")}
     assert set(used) > {launched.process.pid, *ranks, *lighthouses}
     assert set(used.values()) == {python.resolve()}
-    assert [(e["replica"], e["cause"]) for e in events if e["event"] == "failure_detected"] == [(1, "signal")]
+    assert [(e["replica"], e["cause"]) for e in named(events, "failure_detected")] == [(1, "signal")]
     # A run without forks or shared memory goes on, and only says so.
-    assert not [event for event in events if event["event"] == "note" and "fork" in event["text"]]
+    assert not [event for event in named(events, "note") if "fork" in event["text"]]
     assert not [log for log in launched.run_dir.rglob("*.log") if b"no shared memory" in log.read_bytes()]

@@ -32,6 +32,7 @@ from scripts.testbed.object_store import BUCKET
 from tests.support.loaders import END, config_of, loaders_of, settings_of, take, word_tokenizer, write_records
 from tests.support.ssh import SEPARATE_HOST
 from tests.support.token_files import random_documents, write_datatrove, write_flat, write_megatron, write_numpy
+from tests.support.whole_runs import as_flags
 
 END_S = 200
 WORDS = 1000
@@ -49,7 +50,7 @@ def texts(seed, count=60):
     return [" ".join(f"w{token}" for token in [seed + 1, *document[:-1]]) for document in ids(seed, count)]
 
 
-def text_files(folder):
+def write_text_files(folder):
     # A store sorts these otherwise than a walk through folders does.
     for seed, name in enumerate(["z.txt", "a/b/c.txt", "a/d.txt", "a-b/e [1]#?@.txt", "_old/f.txt", "README.md"]):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -57,31 +58,31 @@ def text_files(folder):
     (folder / "empty.txt").touch()
 
 
-def json_files(folder):
+def write_json_files(folder):
     write_records(folder / "train-0.jsonl", texts(0, 400))
     write_records(folder / "test.jsonl", texts(1))
-    (folder / "train-1.json.gz").write_bytes(gzip.compress(json.dumps([{"text": each} for each in texts(2)]).encode()))
+    (folder / "train-1.json.gz").write_bytes(gzip.compress(json.dumps([{"text": text} for text in texts(2)]).encode()))
 
 
-def csv_file(folder):
+def write_csv_file(folder):
     (folder / "rows.csv").write_text("\n".join(["text", *texts(0)]))
 
 
-def parquet_files(folder):
+def write_parquet_files(folder):
     subsets = "".join(f"- {{config_name: {name}, data_files: {name}.*}}\n" for name in ("default", "other"))
     (folder / "README.md").write_text(f"---\nconfigs:\n{subsets}---\n")
     for seed, name in enumerate(["default", "other"]):
         pq.write_table(pa.table({"text": texts(seed)}), folder / f"{name}.parquet", row_group_size=20)
 
 
-def arrow_files(folder):
+def write_arrow_files(folder):
     for seed, writer in enumerate([pa.ipc.new_stream, pa.ipc.new_file]):
         table = pa.table({"text": texts(seed, 400)})
         with writer(str(folder / f"{seed}.arrow"), table.schema) as file:
             file.write_table(table, max_chunksize=50)
 
 
-def conversations(folder):
+def write_conversations(folder):
     pairs = [
         [{"role": role, "content": text[:40].rpartition(" ")[0] or "w1"} for role in ("user", "assistant")]
         for text in texts(0)
@@ -89,7 +90,7 @@ def conversations(folder):
     write_records(folder / "chat.jsonl", pairs, "messages")
 
 
-def token_files(folder):
+def write_token_files(folder):
     for seed, write in enumerate([write_megatron, write_datatrove, write_numpy, write_flat]):
         # Without end tokens, so that only an index shows the documents.
         write(folder / f"part{seed}", [[*document[:-1], 1] for document in ids(seed, 400)])
@@ -141,35 +142,37 @@ def copies(store, tmp_path, monkeypatch):
 
 def samples(loaders):
     batches = [batch for loader in loaders for batch in take(loader, 40)]
-    return [({name: each.tolist() for name, each in inputs.items()}, labels.tolist()) for inputs, labels in batches]
+    return [({name: tensor.tolist() for name, tensor in inputs.items()}, labels.tolist()) for inputs, labels in batches]
 
 
 @pytest.mark.parametrize(
     ("write", "name", "keys"),
     [
-        (text_files, "", {}),
-        (json_files, "/", {"holdout": 0.05}),
-        (json_files, "", {"dataset_files": "*.gz"}),
-        (csv_file, "/rows.csv", {}),
-        (parquet_files, "", {}),
-        (arrow_files, "", {}),
-        (conversations, "", {}),
-        (token_files, "", {"holdout": 0.05}),
-        (token_files, "/part0", {}),
+        (write_text_files, "", {}),
+        (write_json_files, "/", {"holdout": 0.05}),
+        (write_json_files, "", {"dataset_files": "*.gz"}),
+        (write_csv_file, "/rows.csv", {}),
+        (write_parquet_files, "", {}),
+        (write_arrow_files, "", {}),
+        (write_conversations, "", {}),
+        (write_token_files, "", {"holdout": 0.05}),
+        (write_token_files, "/part0", {}),
     ],
 )
 def test_a_url_gives_the_samples_and_the_notes_of_a_copy(write, name, keys, copies, tokenizer):
     copies.fill(write)
-    here, there = (config_of(tokenizer, 2, dataset=f"{place}{name}", **keys) for place in (copies.folder, copies.url))
-    notes = [note.replace(copies.url, str(copies.folder)) for note in (*check_inputs(there), *input_notes(there))]
-    expected = [*check_inputs(here), *input_notes(here)]
+    on_disk, on_store = (
+        config_of(tokenizer, 2, dataset=f"{dataset}{name}", **keys) for dataset in (copies.folder, copies.url)
+    )
+    notes = [note.replace(copies.url, str(copies.folder)) for note in (*check_inputs(on_store), *input_notes(on_store))]
+    expected = [*check_inputs(on_disk), *input_notes(on_disk)]
 
     assert [note.replace(copies.url.rpartition("/")[2], "copy") for note in notes] == expected
-    assert samples(loaders_of(there, pin_data(there))) == samples(loaders_of(here))
+    assert samples(loaders_of(on_store, pin_data(on_store))) == samples(loaders_of(on_disk))
 
 
 def test_init_and_doctor_take_a_url(copies, tmp_path, capfd):
-    copies.fill(json_files)
+    copies.fill(write_json_files)
     with pytest.raises(SystemExit) as end:
         main(["init", str(tmp_path / "run.toml"), "--data", copies.url])
 
@@ -179,37 +182,38 @@ def test_init_and_doctor_take_a_url(copies, tmp_path, capfd):
     assert f"{copies.url} (2 files of the split train" in str(finding)
 
 
-def test_the_place_of_c4_is_read_as_a_folder(copies):
-    copies.fill(lambda folder: [json_files(folder / language) for language in ("de", "en")])
+def test_a_url_of_c4_is_read_as_a_folder_of_its_english_files(copies):
+    copies.fill(lambda folder: [write_json_files(folder / language) for language in ("de", "en")])
 
     assert [file.name for file in find_source("c4", copies.url).files] == ["en/train-0.jsonl", "en/train-1.json.gz"]
 
 
-@pytest.mark.parametrize("write", [arrow_files, parquet_files, json_files])
+@pytest.mark.parametrize("write", [write_arrow_files, write_parquet_files, write_json_files])
 def test_the_dry_run_estimates_large_files_from_their_beginnings(write, copies, tokenizer, monkeypatch):
     copies.fill(write)
     monkeypatch.setattr(size_estimate, "_READ_BYTES", 15_000)
     encoder = size_estimate.Encoder.load(tokenizer)
-    here, there = (
-        size_estimate.estimated_tokens(find_source(str(each), ""), encoder, 32) for each in (copies.folder, copies.url)
+    on_disk, on_store = (
+        size_estimate.estimated_tokens(find_source(str(dataset), ""), encoder, 32)
+        for dataset in (copies.folder, copies.url)
     )
 
-    assert there == pytest.approx(here, rel=0.2)
+    assert on_store == pytest.approx(on_disk, rel=0.2)
 
 
 @pytest.mark.parametrize(
-    ("write", "name", "named"),
+    ("write", "name", "reported"),
     [
-        (json_files, "train-0.jsonl", "train-0.jsonl"),
-        (token_files, "part3.bin", "part3.bin"),
-        (token_files, "part0.idx", "part0.bin"),
+        (write_json_files, "train-0.jsonl", "train-0.jsonl"),
+        (write_token_files, "part3.bin", "part3.bin"),
+        (write_token_files, "part0.idx", "part0.bin"),
     ],
 )
-def test_a_changed_file_is_named_and_never_kept(write, name, named, copies, tokenizer, monkeypatch):
+def test_a_changed_file_is_named_and_never_kept(write, name, reported, copies, tokenizer, monkeypatch):
     copies.fill(write)
     config = config_of(tokenizer, dataset=copies.url)
-    data, words = pin_data(config), f"{copies.url}/{named} is not what it was when the run began"
-    copies.put("added.jsonl" if write is json_files else "added.bin", b"not listed")
+    data, words = pin_data(config), f"{copies.url}/{reported} is not what it was when the run began"
+    copies.put("added.jsonl" if write is write_json_files else "added.bin", b"not listed")
     for change in (copies.delete, copies.edit):
         change(name)
         with pytest.raises(EnvironmentProblem, match=words):
@@ -240,29 +244,29 @@ def content_in_cache(source):
 
 
 def test_a_resume_compares_content_wherever_it_lies(copies, tokenizer, tmp_path):
-    copies.fill(json_files)
-    here, there = (config_of(tokenizer, dataset=str(place)) for place in (copies.folder, copies.url))
+    copies.fill(write_json_files)
+    on_disk, on_store = (config_of(tokenizer, dataset=str(dataset)) for dataset in (copies.folder, copies.url))
 
     def resumed(config):
         return resume_data(config, pin_data(config), tmp_path, {})
 
-    for before, now in ((there, here), (here, there), (there, there)):
+    for before, now in ((on_store, on_disk), (on_disk, on_store), (on_store, on_store)):
         (tmp_path / DATA_FILE).write_text(to_json(pin_data(before)))
         assert resumed(now) == (pin_data(now), [])
     copies.put("train-2.jsonl", b'{"text": "w1"}')
     copies.edit("train-0.jsonl")
-    data, (rewritten, added) = resumed(there)
+    data, (rewritten, added) = resumed(on_store)
     assert (len(data.training[0].files), "train-2.jsonl" in added) == (2, True)
     assert rewritten.startswith(f"written again since the run began: {copies.url}/train-0.jsonl.")
     copies.put("train-0.jsonl", b'{"text": "w1"}')
     with pytest.raises(ConfigError, match=r"train-0\.jsonl had \d+ bytes and has 14"):
-        resumed(there)
+        resumed(on_store)
 
 
 def test_a_store_that_is_away_is_waited_for_and_not_needed_later(copies, tokenizer, monkeypatch):
-    copies.fill(lambda folder: (json_files(folder), token_files(folder)))
+    copies.fill(lambda folder: (write_json_files(folder), write_token_files(folder)))
     configs = [config_of(tokenizer, dataset=copies.url, dataset_files=files) for files in ("*.json*", "*.bin")]
-    settled, waits, done = [pin_data(config) for config in configs], threading.Semaphore(0), []
+    run_data, waits, prepared = [pin_data(config) for config in configs], threading.Semaphore(0), []
     monkeypatch.setattr(store_path, "_PAUSE_S", 0.1)
 
     def host(data):
@@ -273,11 +277,11 @@ def test_a_store_that_is_away_is_waited_for_and_not_needed_later(copies, tokeniz
                 seen.set()
                 waits.release()
 
-        done.append(prepare(data, progress))
+        prepared.append(prepare(data, progress))
 
     # The second lacks the list of files, as a rank does whose cache was deleted.
     hosts = [
-        threading.Thread(target=host, args=[data], daemon=True) for data in (settled[0], settled[1].without_files())
+        threading.Thread(target=host, args=[data], daemon=True) for data in (run_data[0], run_data[1].without_files())
     ]
     # To a client, this is the server that is down. Its restart would take a quarter of a minute.
     with socket.socket() as closed, monkeypatch.context() as patch:
@@ -289,13 +293,13 @@ def test_a_store_that_is_away_is_waited_for_and_not_needed_later(copies, tokeniz
         for thread in hosts:
             thread.start()
             assert waits.acquire(timeout=END_S)
-        assert not done
+        assert not prepared
     for thread in hosts:
         thread.join(END_S)
-    assert len(done) == 2
+    assert len(prepared) == 2
 
     monkeypatch.setattr(store_path, "_client", lambda scheme: pytest.fail("a prepared host asks the store"))
-    for config, data in zip(configs, settled, strict=True):
+    for config, data in zip(configs, run_data, strict=True):
         prepare(data, print)
         loader = training_loader(config, data.without_files(), slot=0).build(**settings_of(config, data))
         local = replace(config, training=replace(config.training, dataset=str(copies.folder)))
@@ -303,12 +307,12 @@ def test_a_store_that_is_away_is_waited_for_and_not_needed_later(copies, tokeniz
 
 
 def test_workers_convert_objects(copies, tokenizer, monkeypatch):
-    copies.fill(json_files)
+    copies.fill(write_json_files)
     monkeypatch.setattr(arrow_conversion, "_SMALL_PART_BYTES", 1000)
     monkeypatch.setattr(arrow_conversion, "usable_cores", lambda: 2)
-    here, there = (config_of(tokenizer, dataset=str(place)) for place in (copies.folder, copies.url))
+    on_disk, on_store = (config_of(tokenizer, dataset=str(dataset)) for dataset in (copies.folder, copies.url))
 
-    assert samples(loaders_of(there)) == samples(loaders_of(here))
+    assert samples(loaders_of(on_store)) == samples(loaders_of(on_disk))
 
 
 @pytest.mark.parametrize(
@@ -329,16 +333,16 @@ def test_data_that_cannot_be_used_is_named_at_once(url, secret, words, copies, t
         for line in (["init", "--data", url], ["run", "llama3_tiny", "--dry_run", "--training.dataset", url]):
             with pytest.raises(SystemExit) as end:
                 main(line)
-            code, said = end.value.code, " ".join("".join(capfd.readouterr()).split())
+            code, output = end.value.code, " ".join("".join(capfd.readouterr()).split())
             # A plan often precedes the upload.
-            assert code == (0 if "--dry_run" in line and words == "does not exist" else 2), said
-            assert (words in said, "not-the-secret" in said) == (True, False), said
+            assert code == (0 if "--dry_run" in line and words == "does not exist" else 2), output
+            assert (words in output, "not-the-secret" in output) == (True, False), output
     finally:
         store_path._client_of.cache_clear()
 
 
 def test_a_host_that_shares_no_folder_trains_on_a_mixture_and_evaluates(copies, store, tmp_path):
-    copies.fill(lambda folder: (json_files(folder), token_files(folder)))
+    copies.fill(lambda folder: (write_json_files(folder), write_token_files(folder)))
     shutil.rmtree(copies.folder)
     runs, shell = tmp_path / "runs", tmp_path / "shell"
     runs.mkdir()
@@ -359,7 +363,7 @@ def test_a_host_that_shares_no_folder_trains_on_a_mixture_and_evaluates(copies, 
         "scheduler.ssh_command": shell,
         "scheduler.environment": json.dumps([*store.environment, f"ELASTIC_TRAIN_CACHE={runs / 'cache'}"]),
     }
-    with LaunchedRun("llama3_tiny.toml", runs / "run", [f"--{key}={value}" for key, value in flags.items()]) as run:
+    with LaunchedRun("llama3_tiny.toml", runs / "run", as_flags(flags)) as run:
         assert run.wait(END_S) == 0, run.tail()
         run.wait_for_event("validated", END_S)
 

@@ -24,7 +24,7 @@ LARGE = 12 << 20
 """Bytes of an upload in several parts."""
 
 
-def installed() -> Path:
+def install_emulator() -> Path:
     venv = CACHE / f"{EMULATOR.replace('==', '-')}-{sys.implementation.cache_tag}"
     CACHE.mkdir(parents=True, exist_ok=True)
     with filelock.FileLock(f"{venv}.lock"):
@@ -40,7 +40,7 @@ def bucket(tmp_path, monkeypatch):
     with contextlib.ExitStack() as stack:
         port = stack.enter_context(contextlib.closing(ReservedPort("127.0.0.1", 0))).number
         flags = ("--host=127.0.0.1", f"--port={port}", "--in-memory", "--default-bucket=training", "--quiet")
-        server = stack.enter_context(subprocess.Popen([installed(), "start", *flags], cwd=tmp_path))
+        server = stack.enter_context(subprocess.Popen([install_emulator(), "start", *flags], cwd=tmp_path))
         stack.callback(server.kill)
         monkeypatch.setenv("STORAGE_EMULATOR_HOST", f"http://127.0.0.1:{port}")
         monkeypatch.setenv("no_proxy", "127.0.0.1")

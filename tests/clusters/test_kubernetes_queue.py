@@ -51,21 +51,21 @@ def make(cluster, namespace):
         yield lambda **settings: queue_of(cluster, namespace, **settings)
 
 
-def asked(name: str, hosts: int = 1, avoid: tuple[str, ...] = ()) -> JobRequest:
+def job_request(name: str, hosts: int = 1, avoid: tuple[str, ...] = ()) -> JobRequest:
     return JobRequest(name=name, hosts=hosts, command=SLEEP, environment={"A": "b"}, avoid=avoid)
 
 
-def reaches(queue: KubernetesQueue, job: str, phase: JobPhase) -> JobLook:
+def wait_for_phase(queue: KubernetesQueue, job: str, phase: JobPhase) -> JobLook:
     wait_for(lambda: queue.look(job).phase is phase, f"{job} is not {phase}", 60)
     return queue.look(job)
 
 
-def started(queue: KubernetesQueue, name: str, **request: Any) -> tuple[str, ...]:
+def start_job(queue: KubernetesQueue, name: str, **request: Any) -> tuple[str, ...]:
     """Start a job, and return its nodes."""
-    return reaches(queue, queue.submit(asked(name, **request)), JobPhase.RUNNING).hosts
+    return wait_for_phase(queue, queue.submit(job_request(name, **request)), JobPhase.RUNNING).hosts
 
 
-def left(cluster: KubernetesTestbed, namespace: str) -> list[str]:
+def remaining_objects(cluster: KubernetesTestbed, namespace: str) -> list[str]:
     return cluster.kubectl("get", "-n", namespace, "pods,secrets", "--output=name").split()
 
 
@@ -92,10 +92,10 @@ def test_a_restricted_namespace_takes_pods_with_a_template(cluster, namespace, m
     }
     queue = make(pod_security="restricted", run_as_user=1234, pod_template_text=json.dumps({"spec": spec}))
     queue.check()
-    assert not left(cluster, namespace)
-    says = ("/busybox", "sh", "-c", "echo $A $GREETING $(/busybox id -u) /shared/*")
-    job = queue.submit(JobRequest(name="job", hosts=1, command=says, environment={"A": "b"}))
-    assert "exit code 0" in reaches(queue, job, JobPhase.ENDED).reason
+    assert not remaining_objects(cluster, namespace)
+    command = ("/busybox", "sh", "-c", "echo $A $GREETING $(/busybox id -u) /shared/*")
+    job = queue.submit(JobRequest(name="job", hosts=1, command=command, environment={"A": "b"}))
+    assert "exit code 0" in wait_for_phase(queue, job, JobPhase.ENDED).reason
     queue.cancel(job)
     assert (cluster.log / "job-0.log").read_text(encoding="utf-8") == "b hello 1234 /shared/x\n"
 
@@ -103,7 +103,7 @@ def test_a_restricted_namespace_takes_pods_with_a_template(cluster, namespace, m
 def test_a_failed_init_container_is_the_reason(make):
     fails = {"name": "fetch", "image": IMAGE, "command": ["/busybox", "sh", "-c", "exit 3"]}
     queue = make(pod_template_text=json.dumps({"spec": {"initContainers": [fails]}}))
-    look = reaches(queue, queue.submit(asked("job")), JobPhase.ENDED)
+    look = wait_for_phase(queue, queue.submit(job_request("job")), JobPhase.ENDED)
     assert "init container fetch: Error, exit code 3" in look.reason
 
 
@@ -113,14 +113,14 @@ def test_a_full_quota_is_a_reason_to_wait(cluster, namespace, make):
     queue = make()
     queue.check()
     with pytest.raises(QueueUnreachable, match=r"waiting for quota: .*exceeded quota: few"):
-        queue.submit(asked("job"))
-    assert not left(cluster, namespace)
+        queue.submit(job_request("job"))
+    assert not remaining_objects(cluster, namespace)
     cluster.kubectl("delete", "-n", namespace, "quota/few")
-    assert started(queue, "job")
+    assert start_job(queue, "job")
 
 
 def test_the_check_names_each_missing_right(cluster, namespace, make, tmp_path):
-    def user(name: str, without: tuple[str, str] | None) -> KubernetesQueue:
+    def add_user(name: str, without: tuple[str, str] | None) -> KubernetesQueue:
         rbac, metadata = "rbac.authorization.k8s.io", {"name": name, "namespace": namespace}
         rules = [
             {"apiGroups": [""], "resources": [resource], "verbs": [v for v in verbs if (resource, v) != without]}
@@ -140,19 +140,19 @@ def test_the_check_names_each_missing_right(cluster, namespace, make, tmp_path):
         return make(kubeconfig=str(tmp_path / name))
 
     users = {
-        (resource, verb): user(f"{resource}-{verb}", (resource, verb))
+        (resource, verb): add_user(f"{resource}-{verb}", (resource, verb))
         for resource, verbs in RIGHTS.items()
         for verb in verbs
     }
-    whole = user("whole", None)
-    wait_for(lambda: not refusal(whole), "all rights do not suffice", 30)
+    authorized = add_user("whole", None)
+    wait_for(lambda: not refusal(authorized), "all rights do not suffice", 30)
     for (resource, verb), queue in users.items():
         assert f'cannot {verb} resource "{resource}"' in refusal(queue)
-    assert not left(cluster, namespace)
-    job = whole.submit(asked("job"))
+    assert not remaining_objects(cluster, namespace)
+    job = authorized.submit(job_request("job"))
     with pytest.raises(JobRefused, match="cannot deletecollection"):
         users["pods", "deletecollection"].cancel(job)
-    wait_for(lambda: not left(cluster, namespace), "the pod does not go with its Secret", 60)
+    wait_for(lambda: not remaining_objects(cluster, namespace), "the pod does not go with its Secret", 60)
 
 
 def test_the_check_finds_what_only_the_server_knows(cluster, namespace, make):
@@ -160,40 +160,40 @@ def test_the_check_finds_what_only_the_server_knows(cluster, namespace, make):
     assert 'unknown field "spec.runtimeClass"' in refusal(make(pod_template_text="spec: {runtimeClass: nvidia}"))
     assert "install Monarch's operator" in refusal(make(provision="monarchmesh"))
     assert "create it, or change scheduler.kubernetes.namespace" in refusal(queue_of(cluster, "absent"))
-    assert not left(cluster, namespace)
+    assert not remaining_objects(cluster, namespace)
 
 
 def test_pods_spread_avoid_a_failed_node_and_can_be_drained(cluster, namespace, make):
     queue = make()
-    assert Counter(started(queue, "spread", hosts=4)) == {"n1": 2, "n2": 2}
+    assert Counter(start_job(queue, "spread", hosts=4)) == {"n1": 2, "n2": 2}
     # The avoided node is the emptier one.
-    assert started(queue, "avoids", hosts=3, avoid=("n1",)) == ("n2",) * 3
+    assert start_job(queue, "avoids", hosts=3, avoid=("n1",)) == ("n2",) * 3
     try:
         cluster.kubectl("drain", "n2", "--pod-selector=elastic-train/run=run", "--timeout=60s")
         assert queue.look("avoids").phase is JobPhase.ENDED
-        assert started(queue, "no-choice", avoid=("n1",)) == ("n1",)
+        assert start_job(queue, "no-choice", avoid=("n1",)) == ("n1",)
     finally:
         cluster.kubectl("uncordon", "n2")
-    wait_for(lambda: "secret/avoids" not in left(cluster, namespace), "the Secret outlives its pods", 60)
+    wait_for(lambda: "secret/avoids" not in remaining_objects(cluster, namespace), "the Secret outlives its pods", 60)
 
 
 def test_all_objects_go_with_the_controllers_pod(cluster, namespace, make):
     cluster.kubectl("run", "-n", namespace, "controller", f"--image={IMAGE}", "--command", "--", *SLEEP)
     uid = cluster.get("-n", namespace, "pod/controller")["metadata"]["uid"]
-    started(make(environ={POD_NAME_VARIABLE: "controller", POD_UID_VARIABLE: uid}), "job", hosts=2)
+    start_job(make(environ={POD_NAME_VARIABLE: "controller", POD_UID_VARIABLE: uid}), "job", hosts=2)
     cluster.kubectl("delete", "-n", namespace, "pod/controller", "--now")
-    wait_for(lambda: not left(cluster, namespace), "objects outlive the controller", 60)
+    wait_for(lambda: not remaining_objects(cluster, namespace), "objects outlive the controller", 60)
 
 
 @pytest.mark.usefixtures("cluster")
 def test_a_job_on_a_dead_node_is_cancelled_and_its_successor_runs_elsewhere(tmp_path):
     with kubernetes_cluster(tmp_path) as own, in_network_of(own):
         queue = queue_of(own, "default")
-        (node,) = started(queue, "lost")
+        (node,) = start_job(queue, "lost")
         own.power_off(node)
         queue.cancel("lost")
         assert queue.look("lost").phase is JobPhase.ENDED
         # Kubernetes still takes the node for ready.
-        assert node not in started(queue, "successor", avoid=(node,))
+        assert node not in start_job(queue, "successor", avoid=(node,))
         own.power_on(node)
         wait_for(lambda: queue.look("lost").reason == "its pods are gone", "the lost pod stays", 60)

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from elastic_train.events import read_all
-from elastic_train.observe.invariants import violations
 from elastic_train.orchestrator.scheduler.kubernetes.manifests import INSTANCE_LABEL
 from scripts.testbed.kubernetes import CHECKOUT, KubernetesTestbed, kubernetes_cluster
 from scripts.testbed.kubernetes_machine import wait_for
 from scripts.testbed.kubernetes_programs import ClusterFailed
 from tests.support.controller_jobs import kill_controller, last_commit
+from tests.support.event_logs import check_invariants
 from tests.support.probe_pods import Port, reached, start_probes
 
 RUN = "elastic-train-llama3-tiny"
@@ -58,7 +58,7 @@ class AppliedRun:
             if next(polls) % 25:
                 return False
             status = self.cluster.get("-n", self.namespace, f"job/{RUN}")["status"]
-            return any(each["type"] == "Failed" for each in status.get("conditions", ()))
+            return any(entry["type"] == "Failed" for entry in status.get("conditions", ()))
 
         wait_for(lambda: condition() or job_has_failed(), failure, TRAIN_S)
         assert condition(), self.kubectl("logs", f"job/{RUN}")
@@ -73,7 +73,7 @@ def listening(cluster: KubernetesTestbed, namespace: str, pod: dict) -> set[Port
         # The kernel prints words of four bytes in its own order; the last word holds a mapped IPv4 address.
         last = ipaddress.IPv4Address(int(address[-8:], 16).to_bytes(4, sys.byteorder))
         if not last.is_loopback and last != ipaddress.IPv4Address("0.0.0.1"):
-            ports.add((pod["status"]["podIP"], int(port, 16)))
+            ports.add(Port(pod["status"]["podIP"], int(port, 16)))
     return ports
 
 
@@ -81,7 +81,7 @@ def assert_only_the_run_and_its_monitoring_reach_it(run: AppliedRun) -> None:
     cluster, namespace = run.cluster, run.namespace
     (controller,) = run.pods("controller")
     annotations = controller["metadata"]["annotations"]
-    metrics = (controller["status"]["podIP"], int(annotations["prometheus.io/port"]))
+    metrics = Port(controller["status"]["podIP"], int(annotations["prometheus.io/port"]))
     run.wait(lambda: metrics in listening(cluster, namespace, controller), "the dashboard does not listen")
     ports_by_pod = [listening(cluster, namespace, pod) for pod in (controller, *run.pods("worker"))]
     assert len(ports_by_pod) == 3
@@ -106,7 +106,7 @@ def assert_only_the_run_and_its_monitoring_reach_it(run: AppliedRun) -> None:
         assert reached(cluster, stranger, ports) == set()
     for scraper in scrapers:
         wait_for(lambda pod=scraper: reached(cluster, pod, ports) == {metrics}, f"{scraper} reaches other ports", 30)
-    url = f"http://{metrics[0]}:{metrics[1]}{annotations['prometheus.io/path']}"
+    url = f"http://{metrics.host}:{metrics.number}{annotations['prometheus.io/path']}"
     scraped = cluster.kubectl("exec", "-n", "monitoring", scrapers[0].name, "--", "/busybox", "wget", "-qO-", url)
     assert re.search(r"^elastic_train_\w*outer_step\S* [1-9]", scraped, re.MULTILINE), scraped
 
@@ -141,7 +141,7 @@ def test_a_run_is_closed_to_strangers_is_scraped_and_survives_a_drained_worker_a
         cluster.kubectl("uncordon", drained)
     assert [pod["spec"]["nodeName"] for pod in run.pods("worker")] == [kept, kept]
 
-    assert not any(violations(run.events()).values())
+    check_invariants(run.events())
 
     # The next controller goes on from the last commit, although checkpoint.enable is off.
     assert not run.events("checkpoint_saved")
@@ -156,7 +156,7 @@ def test_a_run_is_closed_to_strangers_is_scraped_and_survives_a_drained_worker_a
     run.kubectl("delete", f"job/{RUN}")
     wait_for(lambda: run.events("run_finished", 2), "the run has not ended", TRAIN_S)
     assert run.events(number=2)[-1]["status"] == "interrupted"
-    assert not any(violations(run.events(number=2)).values())
+    check_invariants(run.events(number=2))
     left = ("-n", namespace, "pods,secrets", "--selector=elastic-train/run")
     wait_for(lambda: not cluster.get(*left)["items"], "the run's pods and Secrets are still there", 60)
     assert len(run.folders()) == 2
@@ -180,9 +180,9 @@ def test_the_controller_resumes_after_a_drain_a_suspension_and_the_death_of_its_
         def resumed_step(number: int) -> int:
             run.wait(lambda: run.events("run_started", number), f"controller {number} has not started")
             notes = "\n".join(event["text"] for event in run.events("note", number))
-            found = re.search(r"goes on from \S+ \(step (\d+) of 100000\)", notes)
-            assert found, notes
-            return int(found[1])
+            match = re.search(r"goes on from \S+ \(step (\d+) of 100000\)", notes)
+            assert match, notes
+            return int(match[1])
 
         run.wait(lambda: run.events("checkpoint_saved"), "there is no checkpoint")
         # The next controller must not read this config either: its notes name the old number of steps.

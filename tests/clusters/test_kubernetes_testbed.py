@@ -7,7 +7,7 @@ import pytest
 
 from scripts.testbed.kubernetes import kubernetes_cluster
 from scripts.testbed.kubernetes_machine import wait_for
-from tests.support.probe_pods import PROBE_PORTS, reached, start_probes
+from tests.support.probe_pods import PROBE_PORTS, Port, reached, start_probes
 
 FIRST, SECOND = PROBE_PORTS
 CLIENTS = {"matchLabels": {"role": "client"}}
@@ -26,29 +26,29 @@ MEANINGS = [
 ]
 
 
-def test_policies_have_their_meaning(cluster, namespace):
+def test_the_testbed_enforces_each_kind_of_network_policy(cluster, namespace):
     servers = start_probes(cluster, namespace, "server", {"role": "server"})
     client, _ = start_probes(cluster, namespace, "client", {"role": "client"})
-    ports = {(server.address, port) for server in servers for port in PROBE_PORTS}
+    ports = {Port(server.address, port) for server in servers for port in PROBE_PORTS}
     wait_for(lambda: reached(cluster, client, ports) == ports, "pods without a policy are cut off", 30)
     policy = {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy"}
     for spec, allowed in MEANINGS:
         cluster.apply(policy | {"metadata": {"name": "it", "namespace": namespace}, "spec": {"podSelector": {}} | spec})
-        expected = {port for port in ports if port[1] in allowed}
-        wait_for(lambda them=expected: reached(cluster, client, ports) == them, f"{spec} is not in force", 30)
+        expected = {port for port in ports if port.number in allowed}
+        wait_for(lambda expected=expected: reached(cluster, client, ports) == expected, f"{spec} is not in force", 30)
 
 
 @pytest.mark.usefixtures("cluster")
 def test_a_second_cluster_loses_a_node_gets_it_back_and_leaves_nothing(tmp_path):
-    def of_the_machine() -> tuple[object, ...]:
+    def machine_state() -> tuple[object, ...]:
         cgroups = {path.name for path in Path("/sys/fs/cgroup/memory").glob("elastic-train-*")}
         mounts = Path("/proc/mounts").read_text(encoding="utf-8")
         return cgroups, str(tmp_path) in mounts, {"br0", "n1", "n2"} & set(psutil.net_if_addrs())
 
-    before, others = of_the_machine(), set(psutil.Process().children(recursive=True))
+    before, others = machine_state(), set(psutil.Process().children(recursive=True))
     with kubernetes_cluster(tmp_path) as second:
         first_node, second_node = start_probes(second, "default", "probe", {})
-        port = {(second_node.address, FIRST)}
+        port = {Port(second_node.address, FIRST)}
         wait_for(lambda: reached(second, first_node, port), "the second node is not reached", 30)
         tops = set(psutil.Process().children()) - others
         started = [process for top in tops for process in (top, *top.children(recursive=True))]
@@ -56,7 +56,7 @@ def test_a_second_cluster_loses_a_node_gets_it_back_and_leaves_nothing(tmp_path)
         assert not reached(second, first_node, port)
         second.power_on("n2")
         _, new = start_probes(second, "default", "new", {})
-        wait_for(lambda: reached(second, first_node, {(new.address, FIRST)}), "the second node is not back", 30)
+        wait_for(lambda: reached(second, first_node, {Port(new.address, FIRST)}), "the second node is not back", 30)
     assert started
     assert not [process for process in started if process.is_running()]
-    assert of_the_machine() == before
+    assert machine_state() == before

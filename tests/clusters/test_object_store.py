@@ -15,7 +15,6 @@ import torch.distributed.checkpoint as dcp
 
 from elastic_train.config import CheckpointConfig, RunConfig, load_config
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.observe.invariants import violations
 from elastic_train.orchestrator.checkpoint_history import history
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import claim_checkpoint_folder
@@ -32,10 +31,11 @@ from elastic_train.tools.doctor.diagnosis import checks_of, run_checks
 from scripts.testbed.launched_run import LaunchedRun, config_path, process_of_rank
 from scripts.testbed.object_store import BUCKET
 from scripts.testbed.process_tree import MarkedProcess
-from tests.process.logs import newest_commit
+from tests.support.event_logs import check_invariants, newest_commit
 from tests.support.replica_groups import group_of_one
 from tests.support.ssh import SEPARATE_HOST
 from tests.support.waiting import wait_until
+from tests.support.whole_runs import as_flags
 
 END_S = 200
 OUTAGE_S = float(os.environ.get("OUTAGE_S", "0"))
@@ -120,7 +120,7 @@ def test_retention_keeps_the_newest_and_the_one_before_a_spike(folder, store):
     assert {key.split("/")[0] for key in store.keys(folder.name)} == {"before_spike.json", "step-1", "step-4", "step-5"}
 
 
-def test_of_replicas_that_write_one_step_at_a_time_one_counts(folder, store, tmp_path, monkeypatch):
+def test_exactly_one_of_several_concurrent_writes_of_a_step_counts(folder, store, tmp_path, monkeypatch):
     together, commit = threading.Barrier(3), storage._commit_by_manifest
     monkeypatch.setattr(storage, "_commit_by_manifest", lambda *words: (together.wait(END_S), commit(*words)))
     for writer in [Writer(folder, slot).begin(7, value=slot) for slot in range(3)]:
@@ -141,8 +141,11 @@ def test_a_damaged_checkpoint_is_passed_over_and_then_replaced(folder):
     writer.write(1, 2)
     file = folder / "step-2" / "__0_0.distcp.replica_0-0-2"
     file.write_bytes(file.read_bytes()[::-1])
-    found, passed = storage.newest_valid(folder)
-    assert (found.info.step, passed) == (1, [f"the checkpoint step-2 was passed over: {file} has a wrong checksum"])
+    checkpoint, passed = storage.newest_valid(folder)
+    assert (checkpoint.info.step, passed) == (
+        1,
+        [f"the checkpoint step-2 was passed over: {file} has a wrong checksum"],
+    )
 
     writer.begin(2, value=5).wait()
 
@@ -228,15 +231,15 @@ def test_a_job_goes_on_and_prunes_although_each_run_folder_is_lost(folder, tmp_p
         Writer(files.parent, keep=2, earlier=lambda: earlier_checkpoint_folders(run_dir, files)).write(*steps)
         return checkpoint and checkpoint.info.step
 
-    def requeued(*steps):
+    def requeue(*steps):
         job_run = next_job_run(run_dir, None, str(folder))
         return run(job_run.run_dir.name, *steps, resume=job_run.resume, job=job_run.job)
 
-    assert [requeued(1, 2), requeued(), requeued(3)] == [None, 2, 2]
+    assert [requeue(1, 2), requeue(), requeue(3)] == [None, 2, 2]
     assert [run("stranger", 50), run("branch", 40, resume=folder)] == [None, 3]
-    assert requeued(4) == 3
+    assert requeue(4) == 3
     assert [step for step, _ in history(folder, "")] == [4, 3]
-    assert [steps_in(each) for each in (folder, folder / "stranger", folder / "branch")] == [[], [50], [40]]
+    assert [steps_in(path) for path in (folder, folder / "stranger", folder / "branch")] == [[], [50], [40]]
 
 
 @pytest.mark.parametrize(
@@ -254,14 +257,16 @@ def test_a_store_that_cannot_be_used_is_named_before_anything_starts(change, buc
         if change is None:
             change = {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{closed.getsockname()[1]}", "AWS_MAX_ATTEMPTS": "1"}
         flags = ("--run_dir", tmp_path / "run", "--checkpoint.folder", f"s3://{bucket}/run")
-        done = command("run", "llama3_tiny", *flags, **change)
+        completed = run_command("run", "llama3_tiny", *flags, **change)
 
-    assert (done.returncode, len(done.stderr.splitlines()), list(tmp_path.iterdir())) == (2, 1, []), done.stderr
-    assert words in done.stderr
-    assert "not-the-secret" not in done.stderr
+    assert (completed.returncode, len(completed.stderr.splitlines()), list(tmp_path.iterdir())) == (2, 1, []), (
+        completed.stderr
+    )
+    assert words in completed.stderr
+    assert "not-the-secret" not in completed.stderr
 
 
-def command(*words, **variables):
+def run_command(*words, **variables):
     words = [sys.executable, "-P", "-m", "elastic_train", *map(str, words)]
     return subprocess.run(words, env=os.environ | variables, capture_output=True, text=True, timeout=END_S, check=False)
 
@@ -287,7 +292,7 @@ def test_hosts_that_share_no_folder_train_restore_resume_and_export(folder, stor
         "scheduler.ssh_command": shell,
         "scheduler.environment": json.dumps(list(store.environment)),
     }
-    with LaunchedRun("llama3_tiny.toml", runs / "first", [f"--{key}={value}" for key, value in flags.items()]) as first:
+    with LaunchedRun("llama3_tiny.toml", runs / "first", as_flags(flags)) as first:
         first.wait_for_event("checkpoint_saved", END_S)
         store.down()
         try:
@@ -300,13 +305,13 @@ def test_hosts_that_share_no_folder_train_restore_resume_and_export(folder, stor
         first.wait_for_event("checkpoint_saved", END_S, lambda event: event["inner_step"] > restored["inner_step"] + 4)
         first.process.send_signal(signal.SIGINT)
         assert first.wait(END_S) == 130, first.tail()
-        assert not any(violations(first.events()).values())
+        check_invariants(first)
     last, _ = steps_in(folder)
     assert restored["path"].startswith(f"{folder}/step-")
     assert not list(runs.glob("first/logs/replica_*/rank_*")), "the hosts have folders of their own"
     for name in ("config.toml", "data.json"):
         assert (folder / f"step-{last}" / name).read_bytes() == (runs / "first" / name).read_bytes()
-    planned = command("run", "--resume", runs / "first", "--dry_run")
+    planned = run_command("run", "--resume", runs / "first", "--dry_run")
     assert f"goes on from {folder}/step-{last} " in planned.stdout, planned.stderr
     texts = [file.read_bytes() for file in runs.rglob("*") if file.is_file()]
     texts += [file.read_bytes() for file in folder.sizes()]
@@ -321,20 +326,20 @@ def test_hosts_that_share_no_folder_train_restore_resume_and_export(folder, stor
         assert f"goes on from {folder}/step-{last} " in " ".join((tmp_path / "console").read_text().split())
 
     shutil.rmtree(runs / "second")
-    exported = command("export", folder, "--out", tmp_path / "hf")
+    exported = run_command("export", folder, "--out", tmp_path / "hf")
     assert f"the model of step {last + 4}," in exported.stdout, exported.stderr
     assert (tmp_path / "hf" / "tokenizer.json").is_file()
 
     # The URL of one checkpoint.
-    one = str(folder / f"step-{last}")
-    generated = command("generate", one, "--prompt", "def ", "--max_new_tokens", 2)
+    url = str(folder / f"step-{last}")
+    generated = run_command("generate", url, "--prompt", "def ", "--max_new_tokens", 2)
     assert (generated.returncode, generated.stdout[:4]) == (0, "def "), generated.stderr
-    flags = {"checkpoint.initial_load_path": one, "checkpoint.folder": str(folder / "tuned")}
+    flags = {"checkpoint.initial_load_path": url, "checkpoint.folder": str(folder / "tuned")}
     config = load_config(config_path("llama3_tiny.toml"), flags, {}).config
-    found = run_checks([check for check in checks_of(config) if check.name in ("weights", "store")])
-    assert [each.finding.level for each in found] == ["ok", "ok"], found
+    results = run_checks([check for check in checks_of(config) if check.name in ("weights", "store")])
+    assert [result.finding.level for result in results] == ["ok", "ok"], results
     flags |= {"orchestrator.replicas": 1, "training.steps": 4, "diloco.sync_every": 4, "recovery.standby": "false"}
     flags |= {"checkpoint.folder": "checkpoint", "optimizer.lr": 0.0}
-    with LaunchedRun("llama3_tiny.toml", runs / "third", [f"--{key}={value}" for key, value in flags.items()]) as third:
+    with LaunchedRun("llama3_tiny.toml", runs / "third", as_flags(flags)) as third:
         assert third.wait(END_S) == 0, third.tail()
-    assert torch.equal(norm_in(location(one)), norm_in(runs / "third" / "checkpoint" / "step-4"))
+    assert torch.equal(norm_in(location(url)), norm_in(runs / "third" / "checkpoint" / "step-4"))

@@ -28,8 +28,8 @@ RULES = {
 }
 BOARD = json.loads((ROOT / "configs" / "grafana.json").read_text(encoding="utf-8"))
 QUERIES = [
-    each["expr"].replace("$instance", ".*").replace("$__rate_interval", "1m")
-    for each in (*BOARD["annotations"]["list"], *(target for panel in BOARD["panels"] for target in panel["targets"]))
+    query["expr"].replace("$instance", ".*").replace("$__rate_interval", "1m")
+    for query in (*BOARD["annotations"]["list"], *(target for panel in BOARD["panels"] for target in panel["targets"]))
 ]
 
 
@@ -112,16 +112,16 @@ SCENES = {
 
 
 def program(name: str) -> str:
-    found = shutil.which(name)
-    if found is None:
+    path = shutil.which(name)
+    if path is None:
         skip_outside_ci(f"{name} is missing: install the package prometheus")
-    return str(found)
+    return str(path)
 
 
 def promtool(*arguments: str | Path, text: str = "") -> None:
     command = [program("promtool"), *arguments]
-    done = subprocess.run(command, input=text, capture_output=True, encoding="utf-8", check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    completed = subprocess.run(command, input=text, capture_output=True, encoding="utf-8", check=False)
+    assert completed.returncode == 0, completed.stdout + completed.stderr
 
 
 def get(url: str) -> str:
@@ -209,8 +209,8 @@ def test_prometheus_scrapes_the_dashboard_and_answers_the_board(dashboard: str, 
     text = get(f"http://{dashboard}/metrics")
     promtool("check", "metrics", text=text)
     served = {sample.name for family in text_string_to_metric_families(text) for sample in family.samples}
-    asked = " ".join([*QUERIES, json.dumps(BOARD["templating"]), *(rule["expr"] for rule in RULES.values())])
-    assert set(re.findall(r"elastic_train_\w+", asked)) <= served
+    expressions = " ".join([*QUERIES, json.dumps(BOARD["templating"]), *(rule["expr"] for rule in RULES.values())])
+    assert set(re.findall(r"elastic_train_\w+", expressions)) <= served
 
     firing = wait_until(lambda: ask('ALERTS{alertstate="firing"}'))
     assert [alert["metric"]["alertname"] for alert in firing] == ["ElasticTrainNoProgress"]

@@ -44,7 +44,9 @@ def encoders(folder: Path, template: str = "") -> tuple[Encoder, Encoder]:
     return Encoder.load(folder, template), Encoder(loaded, copy, template)
 
 
-def test_conversations_of_smollm2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_conversations_of_smollm2_get_the_ids_and_masks_of_transformers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     public, out = prepare(SMOLLM2, tmp_path, monkeypatch)
     template = chat_template_of(public)
     assert TURN in template
@@ -52,12 +54,12 @@ def test_conversations_of_smollm2(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     usual = list(CONVERSATIONS.values())
 
     for folder, conversations in ((public, usual), (out, [*usual, chat("How?", INDENTED_DIGITS)])):
-        judge = AutoTokenizer.from_pretrained(folder)
+        reference = AutoTokenizer.from_pretrained(folder)
         for encoder in encoders(public, template):
             for messages in conversations:
                 ids, mask = encoder.conversation(json.dumps(messages))
-                assert ids == judge.apply_chat_template(messages)["input_ids"]
-                assert (ids, mask) == expected(judge, messages, tagged)
+                assert ids == reference.apply_chat_template(messages)["input_ids"]
+                assert (ids, mask) == expected(reference, messages, tagged)
 
 
 @pytest.mark.parametrize("model", [SMOLLM2, "openai-community/gpt2"])
@@ -65,11 +67,11 @@ def test_a_text_gets_no_begin_token_if_prompts_get_none(
     model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     public, out = prepare(model, tmp_path, monkeypatch)
-    judge = AutoTokenizer.from_pretrained(out)
-    prompt = judge.encode(INDENTED_DIGITS)
+    reference = AutoTokenizer.from_pretrained(out)
+    prompt = reference.encode(INDENTED_DIGITS)
 
-    assert judge.bos_token_id is not None
-    assert judge.bos_token_id not in prompt
+    assert reference.bos_token_id is not None
+    assert reference.bos_token_id not in prompt
     for encoder in encoders(public):
-        assert encoder.encode(INDENTED_DIGITS, add_bos=True, add_eos=True) == [*prompt, judge.eos_token_id]
-        assert encoder.size == len(judge)
+        assert encoder.encode(INDENTED_DIGITS, add_bos=True, add_eos=True) == [*prompt, reference.eos_token_id]
+        assert encoder.size == len(reference)

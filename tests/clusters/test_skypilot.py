@@ -12,14 +12,15 @@ import pytest
 
 from elastic_train.config import load_config
 from elastic_train.config.scheduler.skypilot_schema import SkypilotConfig
-from elastic_train.observe.invariants import violations
 from elastic_train.orchestrator.scheduler.queue import JobRefused, JobRequest
 from elastic_train.orchestrator.scheduler.skypilot.queue import SkypilotQueue, task_of
 from scripts.testbed.launched_run import ROOT, LaunchedRun
 from scripts.testbed.skypilot import INFRA, SkypilotTestbed
 from scripts.testbed.slurm import TestbedFailed
+from tests.support.event_logs import check_invariants, named
 from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
+from tests.support.whole_runs import as_flags
 
 WAIT_S = 300
 
@@ -51,10 +52,10 @@ def test_skypilot_has_what_the_fake_has_and_understands_the_config_of_the_docs(
     request = JobRequest(name="job", hosts=2, command=(scheduler.python, "-V"), environment={"TOKEN": "secret"})
     (tmp_path / "task.json").write_text(json.dumps(task_of(settings, request)), encoding="utf-8")
     command = (sky.python, ROOT / "scripts" / "check_skypilot.py", tmp_path / "task.json")
-    done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    task = json.loads(done.stdout.splitlines()[-2])
-    assert [(each["infra"], each["accelerators"]) for each in task["resources"]["ordered"]] == [
+    completed = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert completed.returncode == 0, completed.stdout + completed.stderr
+    task = json.loads(completed.stdout.splitlines()[-2])
+    assert [(resource["infra"], resource["accelerators"]) for resource in task["resources"]["ordered"]] == [
         (f"aws/{region}", {name: 8}) for name in ("H100", "H200") for region in ("us-east-1", "us-west-2")
     ]
     assert (task["file_mounts"]["~/dist"], task["file_mounts"]["/b"]["mode"]) == ("~/dist", "MOUNT")
@@ -73,8 +74,8 @@ def test_a_job_gets_a_fallback_and_its_files_and_an_impossible_one_is_refused(
         setup=("mv ~/file ~/installed",),
         notice_s=0,
     )
-    said = tmp_path / "said"
-    script = f"echo $(cat ~/installed) $TOKEN $SKYPILOT_NODE_RANK $SLURM_JOB_PARTITION > {said}; exec sleep 600"
+    output = tmp_path / "said"
+    script = f"echo $(cat ~/installed) $TOKEN $SKYPILOT_NODE_RANK $SLURM_JOB_PARTITION > {output}; exec sleep 600"
     request = JobRequest(name="job", hosts=1, command=("sh", "-c", script), environment={"TOKEN": "secret"})
     queue = SkypilotQueue(settings)
     queue.check()
@@ -83,8 +84,8 @@ def test_a_job_gets_a_fallback_and_its_files_and_an_impossible_one_is_refused(
 
     sky.inside(sky.slurm.slurm, "scontrol", "update", "partitionname=urgent", "state=inactive")
     job = queue.submit(request)
-    wait_until(lambda: said.exists() and said.stat().st_size, within_s=WAIT_S)
-    assert said.read_text(encoding="utf-8") == "copied secret 0 main\n"
+    wait_until(lambda: output.exists() and output.stat().st_size, within_s=WAIT_S)
+    assert output.read_text(encoding="utf-8") == "copied secret 0 main\n"
     queue.cancel(job)
     sky.inside(sky.slurm.wait_until_idle, WAIT_S)
 
@@ -105,11 +106,11 @@ def test_a_run_loses_a_host_gets_another_and_leaves_that_in_order(sky: SkypilotT
         "debug.min_step_s": "1",
         "recovery.standby": "false",
     }
-    flags = [word for key, value in settings.items() for word in (f"--{key}", value)]
+    flags = as_flags(settings)
     with LaunchedRun("llama3_tiny.toml", tmp_path / "run", flags, prefix=sky.prefix) as run:
 
         def hosts(replica: int) -> list[str]:
-            granted = (e for e in run.events() if e["event"] == "allocation_granted" and e["replica"] == replica)
+            granted = named(run, "allocation_granted", replica=replica)
             return [host for event in granted for host in event["hosts"]]
 
         run.wait_for_event("sync_committed", WAIT_S, lambda e: e["participants"] == [0, 1])
@@ -130,5 +131,5 @@ def test_a_run_loses_a_host_gets_another_and_leaves_that_in_order(sky: SkypilotT
 
         run.process.terminate()
         assert run.wait(WAIT_S) == 130, run.tail()
-        assert not any(violations(run.events()).values())
+        check_invariants(run)
     sky.inside(sky.slurm.wait_until_idle, WAIT_S)

@@ -23,18 +23,17 @@ import pytest
 from elastic_train.config import RunConfig, SchedulerConfig
 from elastic_train.config.scheduler.slurm_schema import SlurmConfig
 from elastic_train.events import Record, read_all
-from elastic_train.observe.invariants import violations
 from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, JobRequest
 from elastic_train.orchestrator.scheduler.slurm.queue import SlurmQueue
 from scripts.testbed import slurm_programs
 from scripts.testbed.kubernetes_programs import ClusterFailed
 from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path, merged_flags
 from scripts.testbed.slurm import NODES, SlurmTestbed, TestbedFailed
-from tests.process.conftest import LEISURELY
-from tests.process.logs import check_the_states, named
 from tests.support.controller_jobs import kill_controller, last_commit
+from tests.support.event_logs import check_invariants, named
 from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
+from tests.support.whole_runs import LEISURELY, inject, wait_for_joint_commit
 
 END_S = 300
 SLURM_S = 120
@@ -75,18 +74,18 @@ def slurm(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
         programs = slurm_programs.newer_slurm() if getattr(request, "param", "") == "newer" else None
     # Not below pytest's own folder, whose name is too long for a socket.
     folder = Path(tempfile.mkdtemp(prefix="slurm-"))
-    made = SlurmTestbed(folder, programs)
+    testbed = SlurmTestbed(folder, programs)
     try:
         with skipped_if_missing():
-            made.up()
-        for name, value in (made.environment | SITE).items():
+            testbed.up()
+        for name, value in (testbed.environment | SITE).items():
             monkeypatch.setenv(name, value)
-        yield made
-        made.slurm("scancel", "--user=root")
-        made.wait_until_idle(SLURM_S)
-        wait_until(lambda: not list(_strangers(made)), within_s=SLURM_S)
+        yield testbed
+        testbed.slurm("scancel", "--user=root")
+        testbed.wait_until_idle(SLURM_S)
+        wait_until(lambda: not list(_job_processes(testbed)), within_s=SLURM_S)
     finally:
-        made.down()
+        testbed.down()
         shutil.rmtree(folder)
 
 
@@ -99,7 +98,7 @@ def skipped_if_missing() -> Iterator[None]:
 
 
 @pytest.fixture
-def run_of(slurm: SlurmTestbed, tmp_path: Path) -> Iterator[Callable[..., LaunchedRun]]:
+def start_run(slurm: SlurmTestbed, tmp_path: Path) -> Iterator[Callable[..., LaunchedRun]]:
     """Starts a run, which may leave no process."""
     runs: list[LaunchedRun] = []
 
@@ -111,7 +110,7 @@ def run_of(slurm: SlurmTestbed, tmp_path: Path) -> Iterator[Callable[..., Launch
     assert not [process for run in runs for process in run.end()]
 
 
-def _strangers(slurm: SlurmTestbed) -> Iterator[psutil.Process]:
+def _job_processes(slurm: SlurmTestbed) -> Iterator[psutil.Process]:
     for node in NODES:
         for pid in slurm.pids(node):
             with contextlib.suppress(psutil.NoSuchProcess):
@@ -124,17 +123,17 @@ def queue_of(folder: Path, **settings: object) -> SlurmQueue:
     return SlurmQueue(RunConfig(scheduler=SchedulerConfig(kind="slurm", slurm=slurm)), folder)
 
 
-def asked(name: str, hosts: int = 1, *, avoid: tuple[str, ...] = ()) -> JobRequest:
+def job_request(name: str, hosts: int = 1, *, avoid: tuple[str, ...] = ()) -> JobRequest:
     return JobRequest(name=name, hosts=hosts, command=WAITS, environment={"TOKEN": "secret"}, avoid=avoid)
 
 
-def hosts_of(queue: SlurmQueue, job: str) -> tuple[str, ...]:
+def wait_for_hosts(queue: SlurmQueue, job: str) -> tuple[str, ...]:
     """Its nodes, once it runs."""
     wait_until(lambda: queue.look(job).phase is JobPhase.RUNNING, within_s=SLURM_S)
     return queue.look(job).hosts
 
 
-def end_of(queue: SlurmQueue, job: str) -> str:
+def wait_for_end(queue: SlurmQueue, job: str) -> str:
     """How it ended, once it has."""
     wait_until(lambda: queue.look(job).phase is JobPhase.ENDED, within_s=SLURM_S)
     return queue.look(job).reason
@@ -151,8 +150,8 @@ def test_a_job_waits_for_its_nodes_and_runs_once_on_each(
     queue = queue_of(
         logs, partition="main", gpus_per_node=1, cpus_per_task=2, mem="1G", time_limit="10", comment="run # 7"
     )
-    first = queue.submit(asked("first", 3))
-    assert hosts_of(queue, first) == NODES[:3]
+    first = queue.submit(job_request("first", 3))
+    assert wait_for_hosts(queue, first) == NODES[:3]
     granted = slurm.slurm("squeue", "--noheader", "--format=%j|%P|%l|%m|%k|%a")
     assert granted.strip() == "first|main|10:00|1G|run # 7|site"
 
@@ -161,21 +160,21 @@ def test_a_job_waits_for_its_nodes_and_runs_once_on_each(
     assert queue.leaving(NODES[:3]) == {"n3": "draining: bad | fan"}
     slurm.slurm("scontrol", "update", "NodeName=n[3-4]", "State=RESUME")
 
-    second = queue.submit(asked("second", 2))
+    second = queue.submit(job_request("second", 2))
     wait_until(lambda: queue.look(second).reason, within_s=SLURM_S)
     assert queue.look(second).phase is JobPhase.PENDING
     assert queue.look(second).reason.startswith("Resources (")
     queue.cancel(first)
-    assert end_of(queue, first).startswith(("CANCELLED", "COMPLETING"))
-    there = hosts_of(queue, second)
-    assert len(there) == 2
-    said = logs / "second.log"
-    expected = {f"{part}: {part} {node} secret" for part, node in enumerate(there)}
-    wait_until(lambda: said.exists() and expected <= set(said.read_text().splitlines()), within_s=SLURM_S)
+    assert wait_for_end(queue, first).startswith(("CANCELLED", "COMPLETING"))
+    nodes = wait_for_hosts(queue, second)
+    assert len(nodes) == 2
+    log = logs / "second.log"
+    expected = {f"{part}: {part} {node} secret" for part, node in enumerate(nodes)}
+    wait_until(lambda: log.exists() and expected <= set(log.read_text().splitlines()), within_s=SLURM_S)
 
     # From outside; and what is over can be cancelled.
     slurm.slurm("scancel", second)
-    assert end_of(queue, second).startswith(("CANCELLED", "COMPLETING"))
+    assert wait_for_end(queue, second).startswith(("CANCELLED", "COMPLETING"))
     queue.cancel(second)
     queue.cancel("9999")
     assert queue.look("9999").phase is JobPhase.ENDED
@@ -184,19 +183,19 @@ def test_a_job_waits_for_its_nodes_and_runs_once_on_each(
 @on_both
 def test_only_nodes_that_are_wanted_are_given(slurm: SlurmTestbed, tmp_path: Path) -> None:
     queue = queue_of(tmp_path, nodelist="n[2-4]", exclude="n2")
-    assert hosts_of(queue, queue.submit(asked("a", avoid=("n3",)))) == ("n4",)
+    assert wait_for_hosts(queue, queue.submit(job_request("a", avoid=("n3",)))) == ("n4",)
     with pytest.raises(JobRefused, match="Requested node configuration is not available"):
-        queue.submit(asked("b", 2, avoid=("n3",)))
+        queue.submit(job_request("b", 2, avoid=("n3",)))
     nowhere = queue_of(tmp_path, partition="nowhere")
     for ask in (nowhere.rehearse, nowhere.submit):
         with pytest.raises(JobRefused, match=r"[Ii]nvalid partition name specified"):
-            ask(asked("c"))
+            ask(job_request("c"))
     # It is asked about, and not submitted.
-    queue.rehearse(asked("d"))
+    queue.rehearse(job_request("d"))
     listed = slurm.slurm("squeue", "--noheader", "--format=%j")
     assert listed.split() == ["a"]
 
-    failing = queue.submit(replace(asked("e"), command=("sh", "-c", "exit 3")))
+    failing = queue.submit(replace(job_request("e"), command=("sh", "-c", "exit 3")))
     wait_until(lambda: queue.look(failing).reason == "FAILED NonZeroExitCode (exit code 3)", within_s=SLURM_S)
 
 
@@ -215,14 +214,14 @@ def test_a_users_defaults_change_no_job(slurm: SlurmTestbed, tmp_path: Path, mon
     lines = "account=mine\ntime=1\nnodes=1\nntasks=1\nexport=NONE\nsbatch:*:error=/dev/null\n"
     defaults.write_text(lines, encoding="utf-8")
     queue = queue_of(tmp_path, time_limit="10")
-    job = queue.submit(asked("a", 2))
-    said = tmp_path / "a.log"
-    wait_until(lambda: said.exists() and said.read_text(encoding="utf-8").count(" secret") == 2, within_s=SLURM_S)
+    job = queue.submit(job_request("a", 2))
+    log = tmp_path / "a.log"
+    wait_until(lambda: log.exists() and log.read_text(encoding="utf-8").count(" secret") == 2, within_s=SLURM_S)
     assert slurm.slurm("squeue", "--noheader", "--format=%a %l %D").split() == ["mine", "10:00", "2"]
     assert slurm.slurm("squeue", "--noheader", f"--steps={job}.0", "--format=%l").strip() == "UNLIMITED"
     defaults.write_text(f"{lines}array=1-3\n", encoding="utf-8")
     with pytest.raises(JobRefused, match=r"defaults:7 adds --array to every job"):
-        queue.submit(asked("b"))
+        queue.submit(job_request("b"))
 
 
 def job_of(slurm: SlurmTestbed, replica: int) -> str:
@@ -233,32 +232,22 @@ def job_of(slurm: SlurmTestbed, replica: int) -> str:
 
 
 def hosts_given(run: LaunchedRun, replica: int) -> list[list[str]]:
-    return [event["hosts"] for event in named(run, "allocation_granted") if event["replica"] == replica]
-
-
-def wait_for_both(run: LaunchedRun, after: int = 0) -> None:
-    """Until both replicas have committed a sync together."""
-    for slot in (0, 1):
-        run.wait_for_event(
-            "sync_committed",
-            END_S,
-            lambda e, slot=slot: e["replica"] == slot and e["participants"] == [0, 1] and e["seq"] > after,  # type: ignore[misc]
-        )
+    return [event["hosts"] for event in named(run, "allocation_granted", replica=replica)]
 
 
 @pytest.mark.timeout(3 * END_S)
 def test_replicas_of_two_nodes_wait_for_them_leave_a_drained_one_and_lose_another(
-    slurm: SlurmTestbed, run_of: Callable[..., LaunchedRun]
+    slurm: SlurmTestbed, start_run: Callable[..., LaunchedRun]
 ) -> None:
     block = slurm.slurm(
         *("sbatch", "--parsable", "--nodes=3", "--exclusive", "--output=/dev/null", "--wrap=sleep 600")
     ).strip()
     shape = ("--orchestrator.procs_per_replica", "2", "--orchestrator.hosts_per_replica", "2")
     soon = ("--recovery.host_timeout_s", "6", "--recovery.isolation_timeout_s", "13", "--scheduler.cool_down_s", "5")
-    run = run_of(*RUN, *shape, *soon)
+    run = start_run(*RUN, *shape, *soon)
     run.wait_for_event("note", END_S, lambda e: "waits for hosts: Resources (" in e["text"])
     slurm.slurm("scancel", block)
-    wait_for_both(run)
+    wait_for_joint_commit(run)
     assert sorted(host for replica in (0, 1) for host in hosts_given(run, replica)[0]) == sorted(NODES)
 
     # An operator empties one node of a replica. The replica leaves in order, and waits until the node is back.
@@ -270,16 +259,15 @@ def test_replicas_of_two_nodes_wait_for_them_leave_a_drained_one_and_lose_anothe
     back = run.wait_for_event("joined", END_S, lambda e: e["replica"] == 1)
     (taken,) = named(run, "failure_detected")
     assert (taken["replica"], taken["cause"]) == (1, "preempted")
-    wait_for_both(run, back["seq"])
+    wait_for_joint_commit(run, back["seq"])
 
     # On whichever of its nodes a rank dies, the replica fails once, with the cause that explains the rest.
-    reply = run.command("inject", "--replica", "1", "--rank", "1", "--kind", "kill")
-    assert reply.returncode == 0, reply.stdout + reply.stderr
+    inject(run, "kill", replica=1, rank=1)
     back = run.wait_for_event("joined", END_S, lambda e: e["replica"] == 1 and e["seq"] > back["seq"])
     killed = named(run, "failure_detected")[-1]
     assert (killed["replica"], killed["rank"], killed["signal"]) == (1, 1, "SIGKILL")
     assert len(hosts_given(run, 1)) == 2
-    wait_for_both(run, back["seq"])
+    wait_for_joint_commit(run, back["seq"])
 
     # There are too few nodes left for another job, so that waits until the node is back.
     ((_, lost),) = hosts_given(run, 0)
@@ -292,22 +280,22 @@ def test_replicas_of_two_nodes_wait_for_them_leave_a_drained_one_and_lose_anothe
     wait_until(lambda: slurm.node_state(lost).startswith("DOWN"), within_s=SLURM_S)
     slurm.start_node(lost)
     back = run.wait_for_event("joined", END_S, lambda e: e["replica"] == 0)
-    wait_for_both(run, back["seq"])
+    wait_for_joint_commit(run, back["seq"])
     assert len(named(run, "failure_detected")) == 3
     run.process.send_signal(signal.SIGTERM)
     assert run.wait(END_S) == 130, run.tail()
-    check_the_states(run)
+    check_invariants(run)
     assert slurm.slurm("squeue", "--noheader", "--states=PENDING,RUNNING").strip() == ""
 
 
-def event(run_dir: Path, name: str) -> Record:
+def wait_for_event(run_dir: Path, name: str) -> Record:
     """The first event of that name, once it is there."""
 
-    def found() -> Record | None:
+    def first_event() -> Record | None:
         path = run_dir / "events.jsonl"
         return next((e for e in read_all(path) if e["event"] == name), None) if path.exists() else None
 
-    return wait_until(found, within_s=END_S)
+    return wait_until(first_event, within_s=END_S)
 
 
 def in_apptainer(folder: Path) -> tuple[str, ...]:
@@ -346,38 +334,38 @@ def test_a_controller_whose_time_is_over_or_that_is_killed_is_queued_again_and_g
     submitted = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert submitted.returncode == 0, submitted.stderr
     job = submitted.stdout.splitlines()[-1].split()[1].rstrip(":")
-    event(run_dir, "sync_committed")
+    wait_for_event(run_dir, "sync_committed")
     # What --signal sends before the time limit, which would take minutes.
     slurm.slurm("scancel", "--batch", "--signal=USR1", job)
-    ended = event(run_dir, "run_finished")
+    ended = wait_for_event(run_dir, "run_finished")
     assert (ended["status"], ended["outer_step"] > 0) == ("interrupted", True)
-    saved = event(run_dir, "checkpoint_saved")
+    saved = wait_for_event(run_dir, "checkpoint_saved")
 
     second = tmp_path / "run-2"
-    restored = event(second, "run_restored")
+    restored = wait_for_event(second, "run_restored")
     assert restored["path"] == saved["path"]
-    commit = event(second, "sync_committed")
+    commit = wait_for_event(second, "sync_committed")
     assert commit["outer_step"] == restored["outer_step"] + 1
     # As SLURM does it for another job, or a person: the replica leaves before it must, from its container too.
     slurm.slurm("scancel", job_of(slurm, 1))
-    assert event(second, "replica_left")["replica"] == 1
-    taken = event(second, "failure_detected")
+    assert wait_for_event(second, "replica_left")["replica"] == 1
+    taken = wait_for_event(second, "failure_detected")
     assert (taken["replica"], taken["cause"]) == (1, "preempted")
 
     # The other one holds commits that no checkpoint has. SLURM requeues a killed job only when it is told to.
-    before = list(_strangers(slurm))
+    before = list(_job_processes(slurm))
     kill_controller(tmp_path)
     wait_until(lambda: not slurm.slurm("squeue", "--noheader", f"--jobs={job}").strip(), within_s=SLURM_S)
     slurm.slurm("scontrol", "requeue", job)
     third = tmp_path / "run-3"
-    restored = event(third, "run_restored")
+    restored = wait_for_event(third, "run_restored")
     assert (restored["outer_step"], Path(restored["path"]).parent) == (last_commit(second), second / "checkpoint")
-    wait_until(lambda: not set(before) & set(_strangers(slurm)), within_s=SLURM_S)
-    assert event(third, "sync_committed")["outer_step"] == restored["outer_step"] + 1
+    wait_until(lambda: not set(before) & set(_job_processes(slurm)), within_s=SLURM_S)
+    assert wait_for_event(third, "sync_committed")["outer_step"] == restored["outer_step"] + 1
 
     slurm.slurm("scancel", "--batch", "--signal=TERM", job)
-    assert event(third, "run_finished")["status"] == "interrupted"
+    assert wait_for_event(third, "run_finished")["status"] == "interrupted"
     wait_until(lambda: not slurm.slurm("squeue", "--noheader", "--states=PENDING,RUNNING").strip(), within_s=SLURM_S)
     assert not (tmp_path / "run-4").exists()
-    for life in (run_dir, second, third):
-        assert {name: found for name, found in violations(read_all(life / "events.jsonl")).items() if found} == {}
+    for folder in (run_dir, second, third):
+        check_invariants(folder)

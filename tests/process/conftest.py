@@ -14,13 +14,14 @@ from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.support.waiting import wait_until
 
-# So that an assertion there says as much as one in a test.
-pytest.register_assert_rewrite("tests.process.logs")
-
 Launch = Callable[..., LaunchedRun]
+CustomizePython = Callable[[str], None]
 
-LEISURELY = ("--diloco.sync_every", "3", "--debug.min_step_s", "0.4")
-"""For runs that train while a test waits for something else: frequent syncs, and little use of the cores."""
+
+def server_prefix(fork_server: psutil.Process) -> tuple[str, ...]:
+    """Return the words before a command that make its run use this fork server."""
+    socket = next(word for word in fork_server.cmdline() if word.endswith(".sock"))
+    return "env", f"{SERVER_VARIABLE}={socket}"
 
 
 @contextmanager
@@ -59,6 +60,18 @@ def fork_server(fork_servers: Callable[[None], psutil.Process]) -> psutil.Proces
 
 
 @pytest.fixture
+def customize_python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CustomizePython:
+    """Takes code that every later Python process of this test runs as it starts."""
+
+    def customize(code: str) -> None:
+        (site := tmp_path / "site").mkdir()
+        (site / "sitecustomize.py").write_text(code)
+        monkeypatch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
+
+    return customize
+
+
+@pytest.fixture
 def launch(
     tmp_path: Path, fork_server: psutil.Process, fork_servers: Callable[[SimulatedMachine | None], psutil.Process]
 ) -> Iterator[Launch]:
@@ -82,8 +95,7 @@ def launch(
         prefix = machine.prefix if machine else ()
         server = None if own_server else fork_servers(machine)
         if server:
-            socket = next(word for word in server.cmdline() if word.endswith(".sock"))
-            prefix += ("env", f"{SERVER_VARIABLE}={socket}")
+            prefix += server_prefix(server)
         run = LaunchedRun(
             config,
             tmp_path / name,

@@ -18,9 +18,10 @@ from elastic_train.replica.incarnation import rank_log_path
 from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.process.conftest import Launch
-from tests.process.logs import check_the_states, named
-from tests.process.test_parallelism import PIPELINE, trained
+from tests.process.test_parallelism import PIPELINE, train_layouts
+from tests.support.event_logs import check_invariants, named
 from tests.support.fake_step import counted_bytes
+from tests.support.whole_runs import as_flags
 
 Simulated = Callable[..., SimulatedMachine]
 
@@ -53,14 +54,14 @@ def estimate_of(settings: Mapping[str, Any]) -> int:
 def start(
     launch: Launch, machine: SimulatedMachine, settings: Mapping[str, Any], *flags: str, **options: Any
 ) -> LaunchedRun:
-    words = [word for key, value in flags_of(settings).items() for word in (f"--{key}", value)]
+    words = as_flags(flags_of(settings))
     return launch(CONFIG, *words, *flags, machine=machine, **options)
 
 
 def check_the_end(run: LaunchedRun, failures: int) -> None:
     """The run succeeded on accelerators, only the injected faults struck, and both replicas made the last commit."""
     assert run.wait(END_S) == 0, run.tail()
-    check_the_states(run)
+    check_invariants(run)
     assert not [note for note in named(run, "note") if "on a CPU" in note["text"]]
     assert len(named(run, "fault_injected")) == len(named(run, "failure_detected")) == failures, run.tail()
     assert len(named(run, "sync_committed")[-1]["participants"]) == 2
@@ -164,7 +165,9 @@ LAYOUTS = {
 def test_combined_layouts_train_as_one_rank_does(simulated: Simulated) -> None:
     common = {"training.seq_len": "256", "training.local_batch_size": "4", "training.mixed_precision_param": "float32"}
 
-    (expected, *others), output = trained([(ranks, common | flags) for ranks, flags in LAYOUTS.values()], simulated())
+    (expected, *others), output = train_layouts(
+        [(ranks, common | flags) for ranks, flags in LAYOUTS.values()], simulated()
+    )
 
     assert len(expected.get("losses", ())) == 3, output
     for name, logged in zip(list(LAYOUTS)[1:], others, strict=True):
@@ -180,7 +183,7 @@ def test_a_rank_with_half_of_the_estimate_runs_out_of_memory(launch: Launch, sim
     assert named(run, "failure_detected")[0]["error"].startswith("OutOfMemoryError: CUDA out of memory"), run.tail()
 
 
-def test_a_removed_wait_is_caught(
+def test_the_simulated_device_reports_a_race_when_a_wait_is_removed(
     launch: Launch, simulated: Simulated, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     package = shutil.copytree(ROOT / "elastic_train", tmp_path / "changed" / "elastic_train")

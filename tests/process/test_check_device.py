@@ -1,7 +1,6 @@
 """``elastic-train check-device``, on simulated accelerators and on the CPU."""
 
 import json
-import os
 import subprocess
 import sys
 import tempfile
@@ -14,6 +13,7 @@ import torch
 
 from elastic_train.tools.doctor.device_check import CHECKS
 from scripts.testbed.launched_run import ROOT
+from tests.process.conftest import CustomizePython
 
 EXPERTS = ("qwen3_tiny_moe", "--orchestrator.procs_per_replica", "2", "--parallelism.expert_parallel_degree", "2")
 # It strikes as Python starts, so these checks do not wait for torch.
@@ -27,15 +27,15 @@ if "stages.check_reduce_gloo" in sys.orig_argv:
 """
 
 
-def checked(
+def run_check(
     folder: Path, *words: str, prefix: Sequence[str] = (), program: Sequence[str] = ("elastic_train", "check-device")
 ) -> tuple[subprocess.CompletedProcess[str], dict[str, Any]]:
     """The ended command and its report."""
     file = folder / "report.json"
     command = [*prefix, sys.executable, "-m", *program, "--mib", "1", "--hold_s", "0", "--out", str(file), *words]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
-    assert file.exists(), done.stderr
-    return done, json.loads(file.read_text())
+    completed = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
+    assert file.exists(), completed.stderr
+    return completed, json.loads(file.read_text())
 
 
 def only(*names: str) -> list[str]:
@@ -53,10 +53,10 @@ def own_temporary_folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 def test_every_accelerator_syncs_and_trains_the_configs_model(tmp_path: Path, simulated, own_temporary_folder) -> None:
     flags = (*EXPERTS, "--diloco.backend", "nccl", *only(*CHECKS[:-1]))
 
-    done, report = checked(tmp_path, *flags, prefix=simulated(devices=2).prefix)
+    completed, report = run_check(tmp_path, *flags, prefix=simulated(devices=2).prefix)
 
-    assert done.returncode == 0, json.dumps(report["checks"], indent=1)
-    assert [each["architecture"] for each in report["accelerators"]] == ["sm_90", "sm_90"]
+    assert completed.returncode == 0, json.dumps(report["checks"], indent=1)
+    assert [accelerator["architecture"] for accelerator in report["accelerators"]] == ["sm_90", "sm_90"]
     assert list(report["checks"]) == ["machine", *CHECKS[:-1]]
     assert {len(report["checks"][name]["ranks"]) for name in CHECKS[:-2]} == {2}
     assert {rank["library"] for rank in report["checks"]["channel"]["ranks"]} == {"nccl"}
@@ -64,7 +64,7 @@ def test_every_accelerator_syncs_and_trains_the_configs_model(tmp_path: Path, si
     assert model["settings"]["parallelism.expert_parallel_degree"] == 2
     assert 0 < model["peak_bytes"] < model["estimate_bytes"]
     assert not model["warnings"]
-    assert "nothing was exchanged" in done.stdout
+    assert "nothing was exchanged" in completed.stdout
     assert report["environment"]["PYTORCH_ALLOC_CONF"] == "expandable_segments:True"
     assert not list(own_temporary_folder.glob("check-*"))
 
@@ -72,12 +72,12 @@ def test_every_accelerator_syncs_and_trains_the_configs_model(tmp_path: Path, si
 def test_a_model_that_does_not_fit_is_reported_with_its_log(tmp_path: Path, simulated) -> None:
     machine = simulated(devices=1, memory=8 << 20)
 
-    done, report = checked(
+    completed, report = run_check(
         tmp_path, "llama3_tiny", "--model.vocab_size", "65536", *only("model"), prefix=machine.prefix
     )
 
     model = report["checks"]["model"]
-    assert (done.returncode, report["failed"]) == (1, ["model"])
+    assert (completed.returncode, report["failed"]) == (1, ["model"])
     assert "out of memory" in model["error"]
     assert any("out of memory" in line for line in model["logs"]["run/logs/replica_0/rank_0.log"])
 
@@ -85,25 +85,28 @@ def test_a_model_that_does_not_fit_is_reported_with_its_log(tmp_path: Path, simu
 def test_the_survivors_of_three_kills_keep_their_processes(tmp_path: Path, simulated) -> None:
     prefix = simulated(devices=2).prefix
 
-    done, report = checked(tmp_path, *only("survival"), "--json", prefix=prefix, program=["scripts.check_device"])
+    completed, report = run_check(
+        tmp_path, *only("survival"), "--json", prefix=prefix, program=["scripts.check_device"]
+    )
 
-    assert (done.returncode, report["survivors_kept"]) == (0, True), json.dumps(report["checks"], indent=1)
+    assert (completed.returncode, report["survivors_kept"]) == (0, True), json.dumps(report["checks"], indent=1)
     assert min(report["sync_s"], report["recovery_s"]) > 0
     assert report["checks"]["survival"]["backend"] == "nccl"
-    assert json.loads(done.stdout) == report
+    assert json.loads(completed.stdout) == report
 
 
-def test_a_crash_and_a_hang_stop_no_other_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "sitecustomize.py").write_text(SABOTAGE)
-    monkeypatch.setenv("PYTHONPATH", f"{tmp_path}{os.pathsep}{os.environ.get('PYTHONPATH', ROOT)}")
+def test_a_crash_and_a_hang_stop_no_other_check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, customize_python: CustomizePython
+) -> None:
+    customize_python(SABOTAGE)
     monkeypatch.setenv("HF_TOKEN", "hf_not_for_others")
 
-    done, report = checked(
+    completed, report = run_check(
         tmp_path, "llama3_8b", "--model.flavor", "405B", "--timeout_s", "5", *only("codecs", "reduce_gloo", "model")
     )
 
     crashed, hung, last = (report["checks"][name] for name in ("codecs", "reduce_gloo", "model"))
-    assert (done.returncode, report["complete"]) == (1, True)
+    assert (completed.returncode, report["complete"]) == (1, True)
     assert crashed["error"] == "rank 0: it ended with signal 6 (Aborted)"
     assert crashed["logs"] == {"rank_0.log": ["the last words, with (hidden)"]}
     assert hung["error"] == "rank 0: it did not end within 5 s (2 of 2 ranks failed)"
@@ -114,6 +117,6 @@ def test_a_crash_and_a_hang_stop_no_other_check(tmp_path: Path, monkeypatch: pyt
 @pytest.mark.timeout(3600)
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no accelerator")
 def test_this_machines_accelerators_pass(tmp_path: Path) -> None:
-    done, _ = checked(tmp_path)
+    completed, _ = run_check(tmp_path)
 
-    assert done.returncode == 0, done.stdout
+    assert completed.returncode == 0, completed.stdout

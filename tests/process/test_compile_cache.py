@@ -5,10 +5,11 @@ import re
 import pytest
 
 from elastic_train.events import Record
-from elastic_train.observe.invariants import violations
 from scripts.testbed.launched_run import LaunchedRun
-from tests.process.conftest import LEISURELY, Launch
-from tests.process.test_parallelism import LAYOUTS, trained
+from tests.process.conftest import Launch
+from tests.process.test_parallelism import LAYOUTS, train_layouts
+from tests.support.event_logs import check_invariants, named
+from tests.support.whole_runs import LEISURELY, inject
 
 END_S = 240
 COMPILED = (
@@ -18,13 +19,13 @@ COMPILED = (
 )
 
 
-def compilations(run: LaunchedRun, incarnation: int) -> list[Record]:
+def stop_after_commit(run: LaunchedRun, incarnation: int) -> list[Record]:
     """Stop the run once such an incarnation has committed, and return the events of its compilations."""
     run.wait_for_event("sync_committed", END_S, lambda event: event["incarnation"] == incarnation)
     assert run.command("stop").returncode == 0
     run.process.wait(END_S)
-    assert not any(violations(run.events()).values())
-    return [event for event in run.events() if event["event"] == "compiled"]
+    check_invariants(run)
+    return named(run, "compiled")
 
 
 @pytest.mark.timeout(3 * END_S)
@@ -33,13 +34,13 @@ def test_a_resumed_run_and_its_joiner_compile_nothing_anew(launch: Launch, monke
     # Kernels for a CPU depend on the threads, of which one replica would get more than two.
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     first = launch("llama3_tiny.toml", *COMPILED, "--orchestrator.replicas", "1", name="first")
-    (cold,) = compilations(first, 0)
+    (cold,) = stop_after_commit(first, 0)
     # Its replicas have empty folders, as on new hosts.
     again = ("--resume", str(first.run_dir), "--orchestrator.replicas", "2")
     second = launch("llama3_tiny.toml", *COMPILED, *again, name="second", own_server=True)
     second.wait_for_event("sync_committed", END_S)
-    assert second.command("inject", "--replica", "1", "--rank", "0", "--kind", "kill").returncode == 0
-    warm = compilations(second, 1)
+    inject(second, "kill", replica=1)
+    warm = stop_after_commit(second, 1)
 
     assert not cold["cached"]
     assert re.search(
@@ -60,7 +61,7 @@ def test_layouts_that_need_a_fix_of_the_compiler_train_as_one_rank_does_uncompil
     traced = {"compile.enable": "true", "compile.backend": "aot_eager", "training.local_batch_size": "4"}
     tensor = {"parallelism.tensor_parallel_degree": "2", "activation_checkpoint.mode": "full"}
 
-    (expected, *others), output = trained(
+    (expected, *others), output = train_layouts(
         [LAYOUTS["one rank"], (2, traced | tensor), (2, traced | LAYOUTS["zero bubble"][1])]
     )
 

@@ -17,6 +17,7 @@ from elastic_train.orchestrator.control_socket import request_stop
 from scripts.testbed.launched_run import ROOT, LaunchedRun, process_of_rank
 from tests.process.conftest import Launch
 from tests.support.controller_jobs import last_commit
+from tests.support.event_logs import named
 
 START_S = 120
 GONE_S = 60
@@ -35,7 +36,7 @@ def test_a_controller_is_reached_from_no_other_machine_and_leaves_only_its_last_
     living = run.processes()
     assert len(living) >= 6
     listening = [c.laddr for p in living for c in p.net_connections(kind="inet") if c.status == psutil.CONN_LISTEN]
-    assert {where.ip for where in listening} == {"127.0.0.1"}, "a run on one machine is reached from no other"
+    assert {address.ip for address in listening} == {"127.0.0.1"}, "a run on one machine is reached from no other"
     (server,) = {word for process in living for word in process.cmdline() if word.endswith("fork.sock")}
     assert "importing PyTorch" in run.console.read_text()
     os.kill(run.process.pid, signal.SIGKILL)
@@ -50,13 +51,15 @@ def test_a_controller_is_reached_from_no_other_machine_and_leaves_only_its_last_
 
 
 @pytest.mark.timeout(3 * START_S)
-def test_a_run_outlives_its_place_and_saves_its_state_when_its_terminal_closes(launch: Launch, tmp_path: Path) -> None:
-    place, temporary, outputs = tmp_path / "place", tmp_path / ("long" * 25), tmp_path / "home" / "runs"
-    for folder in (place, temporary, outputs):
+def test_a_run_outlives_its_working_directory_and_saves_its_state_when_its_terminal_closes(
+    launch: Launch, tmp_path: Path
+) -> None:
+    working_dir, temporary, outputs = tmp_path / "place", tmp_path / ("long" * 25), tmp_path / "home" / "runs"
+    for folder in (working_dir, temporary, outputs):
         folder.mkdir(parents=True)
     terminal, line = os.openpty()
     shell = [
-        *("env", "-C", str(place), f"TMPDIR={temporary}", "LC_ALL=C", "PYTHONUTF8=0", "PYTHONCOERCECLOCALE=0"),
+        *("env", "-C", str(working_dir), f"TMPDIR={temporary}", "LC_ALL=C", "PYTHONUTF8=0", "PYTHONCOERCECLOCALE=0"),
         # The first terminal that a session's leader opens becomes its own.
         *("sh", "-c", f'exec "$@" <>{os.ttyname(line)} >&0 2>&0', "sh"),
     ]
@@ -74,7 +77,7 @@ def test_a_run_outlives_its_place_and_saves_its_state_when_its_terminal_closes(l
             return any(e["event"] == event and e.get("incarnation") == incarnation for e in run.events())
 
         run.wait_until(lambda: seen("sync_committed"), START_S)
-        place.rmdir()
+        working_dir.rmdir()
         os.kill(process_of_rank(run.events(), 0, 0)[0], signal.SIGKILL)
         run.wait_until(lambda: seen("first_step", 1), START_S)
         os.close(line)
@@ -84,7 +87,7 @@ def test_a_run_outlives_its_place_and_saves_its_state_when_its_terminal_closes(l
         request_stop(run.run_dir)
         assert run.wait(START_S) == 130
         assert run.end() == []
-    notes = [event["text"] for event in run.events() if event["event"] == "note"]
+    notes = [event["text"] for event in named(run, "note")]
     assert any("TMPDIR" in note for note in notes)
     assert not any("fork" in note for note in notes)
     (manifest,) = (outputs / "latest" / "checkpoint").glob("*/MANIFEST.json")
@@ -93,7 +96,7 @@ def test_a_run_outlives_its_place_and_saves_its_state_when_its_terminal_closes(l
     again = ("--resume", str(outputs / "latest"), "--training.steps", str(step + 1))
     second = launch(str(outputs / "latest" / "config.toml"), *again, name="home/runs/second")
     assert second.wait(START_S) == 0, second.tail()
-    assert {event["inner_step"] for event in second.events() if event["event"] == "first_step"} == {step + 1}
+    assert {event["inner_step"] for event in named(second, "first_step")} == {step + 1}
 
 
 def test_without_a_lighthouse_a_run_writes_its_last_commit_and_says_why_it_ends(
@@ -120,7 +123,7 @@ def test_without_a_lighthouse_a_run_writes_its_last_commit_and_says_why_it_ends(
         (["--job.dump_folder", "/dev/null/outputs"], ["job.dump_folder", "/dev/null/outputs"]),
     ],
 )
-def test_what_cannot_start_says_why_in_one_line(flags: list[str], words: list[str], tmp_path: Path) -> None:
+def test_a_run_that_cannot_start_says_why_in_one_line(flags: list[str], words: list[str], tmp_path: Path) -> None:
     check_refusal([*flags], words, tmp_path)
 
 
@@ -132,11 +135,11 @@ def test_a_port_in_use_is_named(tmp_path: Path) -> None:
 
 def check_refusal(flags: list[str], words: list[str], cwd: Path) -> None:
     config = ROOT / "configs" / "llama3_tiny.toml"
-    answer = subprocess.run(
+    completed = subprocess.run(
         [sys.executable, "-m", "elastic_train", "run", str(config), *flags],
         capture_output=True, text=True, timeout=60, cwd=cwd, check=False,
     )  # fmt: skip
-    assert answer.returncode == 2
-    assert answer.stdout == ""
-    assert len(answer.stderr.splitlines()) == 1
-    assert all(word in answer.stderr for word in words), answer.stderr
+    assert completed.returncode == 2
+    assert completed.stdout == ""
+    assert len(completed.stderr.splitlines()) == 1
+    assert all(word in completed.stderr for word in words), completed.stderr

@@ -35,12 +35,12 @@ class Run(Controller):
 @pytest.fixture
 def run(run_dir: Path) -> Iterator[Run]:
     walkthrough.write(run_dir, upto=12.0)
-    made = Run()
-    RunFolder(run_dir).announce_controller(made.server.socket)
+    controller = Run()
+    RunFolder(run_dir).announce_controller(controller.server.socket)
     try:
-        yield made
+        yield controller
     finally:
-        made.close()
+        controller.close()
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def page() -> Iterator[Page]:
         skip_outside_ci(str(reason))
 
 
-def test_it_shows_the_run_as_it_goes_on_and_acts(page: Page, run: Run, run_dir: Path) -> None:
+def test_the_page_follows_the_log_and_its_buttons_send_requests(page: Page, run: Run, run_dir: Path) -> None:
     expect.set_options(timeout=PATIENCE_MS)
     with dashboard(run_dir) as address:
         page.goto(address)
@@ -116,8 +116,8 @@ def test_a_mixture_has_a_table_that_follows_the_log(page: Page, run_dir: Path) -
         page.goto(address)
         expect(page.locator("#steps")).to_contain_text("; 0 of 2.3 epochs")
         expect(page.locator("#mixture")).to_be_hidden()
-        for seq, each in enumerate(later):
-            log.append(each | {"seq": seq})
+        for seq, event in enumerate(later):
+            log.append(event | {"seq": seq})
         log.close()
         cells = ["<b>code</b>", "240", "30.0%", "2.04 of 2.3", "9.0000 -> 4.0000"]
         expect(page.locator("#sources tr").last.locator("td")).to_have_text(cells)
@@ -128,8 +128,8 @@ def test_a_mixture_has_a_table_that_follows_the_log(page: Page, run_dir: Path) -
 def test_a_resumed_run_leads_with_its_held_out_loss_from_the_start(page: Page, run_dir: Path) -> None:
     expect.set_options(timeout=PATIENCE_MS)
     log = LineFile(run_dir / "events.jsonl")
-    for seq, each in enumerate(walkthrough.resumed_events()):
-        log.append(each | {"seq": seq})
+    for seq, event in enumerate(walkthrough.resumed_events()):
+        log.append(event | {"seq": seq})
     with dashboard(run_dir) as address:
         page.goto(address)
         expect(page.locator("#subject")).to_contain_text(
@@ -148,8 +148,8 @@ def test_a_resumed_run_leads_with_its_held_out_loss_from_the_start(page: Page, r
         later = [walkthrough.event(11.0, "transfer_progress", 1, bytes=k, total_bytes=4) for k in (1, 2, 3)]
         later.append(walkthrough.event(12.0, "loss_spiked", outer_step=4, inner_step=80, checkpoint="a/step-40"))
         later.append(walkthrough.event(12.0, "validated", 0, outer_step=4, inner_step=80, loss=9.0))
-        for seq, each in enumerate(later, 100):
-            log.append(each | {"seq": seq})
+        for seq, event in enumerate(later, 100):
+            log.append(event | {"seq": seq})
         log.close()
         expect(page.locator("#held-out")).to_contain_text("Held-out loss rose from 8.0000 at the start to 9.0000")
         expect(page.locator("#incidents li").first).to_contain_text(
@@ -169,27 +169,29 @@ def colours(page: Page, ink: str = "") -> int:
         return [...seen].filter(([pixel, count]) => count > 100 && (wanted ?? pixel) === pixel).length;
     }"""
     wanted = int.from_bytes(bytes.fromhex(f"{INKS[ink][0][1:]}ff"), "little") if ink else None
-    found = page.locator("#lanes").evaluate(script, wanted)
-    assert isinstance(found, int)
-    return found
+    count = page.locator("#lanes").evaluate(script, wanted)
+    assert isinstance(count, int)
+    return count
 
 
 @pytest.mark.parametrize("is_terminal", [True, False])
-def test_beside_a_run_it_says_where_it_is_and_ends_with_it(run_dir: Path, is_terminal: bool) -> None:
+def test_a_run_prints_its_dashboards_address_with_the_token_only_on_a_terminal(
+    run_dir: Path, is_terminal: bool
+) -> None:
     walkthrough.write(run_dir)
-    said: queue.Queue[str] = queue.Queue()
+    lines: queue.Queue[str] = queue.Queue()
 
     class Console(WithDashboard):
         def say(self, text: str) -> None:
-            said.put(text)
+            lines.put(text)
 
     view = Console(host="127.0.0.1", port=0)
     view.console.is_interactive = is_terminal
     view.on_event(walkthrough.events()[0] | {"run_dir": str(run_dir)})
-    told = said.get(timeout=PATIENCE_MS / 1000)
+    line = lines.get(timeout=PATIENCE_MS / 1000)
     address, _, token = json.loads((run_dir / "dashboard.json").read_text())["url"].partition("#")
     assert token
     # What others may read has no secret in it.
     more = f"#{token}" if is_terminal else " (to act, open the address in dashboard.json of the run folder)"
-    assert told == f"dashboard: {address}{more}"
+    assert line == f"dashboard: {address}{more}"
     view.stop()

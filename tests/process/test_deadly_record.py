@@ -1,7 +1,6 @@
 """A data record that kills each process that tokenizes it costs two incarnations, and then it is skipped."""
 
 import json
-import os
 import re
 from pathlib import Path
 
@@ -11,7 +10,8 @@ from elastic_train.config import load_config
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.data.tokenization.tokenizer import load_tokenizer
 from scripts.testbed.launched_run import config_path
-from tests.process.conftest import Launch
+from tests.process.conftest import CustomizePython, Launch
+from tests.support.event_logs import named
 from tests.support.loaders import inputs_of, loaders_of, take
 
 END_S = 300
@@ -62,26 +62,24 @@ def number_read_at(step: int, data: Path) -> int:
 
 @pytest.mark.timeout(2 * END_S)
 def test_a_record_that_kills_its_reader_twice_is_skipped(
-    launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, customize_python: CustomizePython
 ) -> None:
     texts = [f"document {number} " + "counts its own words " * 6 for number in range(1, 401)]
     data = tmp_path / "texts.jsonl"
     data.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
     deadly = number_read_at(15, data)
     monkeypatch.setenv("DEADLY", f"document {deadly} ")
-    (tmp_path / "site").mkdir()
-    (tmp_path / "site" / "sitecustomize.py").write_text(SITECUSTOMIZE)
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path / "site"), os.environ.get("PYTHONPATH", "")]))
+    customize_python(SITECUSTOMIZE)
 
     run = launch("llama3_tiny.toml", *FLAGS, "--training.dataset", str(data), own_server=True)
     assert run.wait(END_S) == 0, run.tail()
 
     record = f"{data}, record {deadly}"
-    failures = [event for event in run.events() if event["event"] == "failure_detected"]
+    failures = named(run, "failure_detected")
     assert [(event["signal"], event["record"], event["host"]) for event in failures] == [
         ("SIGKILL", record, "localhost")
     ] * 2
-    notes = [event["text"] for event in run.events() if event["event"] == "note" and record in event["text"]]
+    notes = [event["text"] for event in named(run, "note") if record in event["text"]]
     assert notes == [
         f"{record} is skipped from now on: two incarnations died while they read it (killed by SIGKILL)",
         f"skipped {record}: two incarnations died at it",

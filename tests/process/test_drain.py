@@ -7,12 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.events import Record
-from elastic_train.observe.invariants import violations
-from scripts.testbed.launched_run import LaunchedRun, process_of_rank
+from scripts.testbed.launched_run import process_of_rank
 from tests.process.conftest import Launch
-from tests.process.logs import newest_commit
 from tests.process.test_resume import samples_and_steps
+from tests.support.event_logs import check_invariants, named, newest_commit
 
 END_S = 200
 SYNC_EVERY = 10
@@ -21,10 +19,6 @@ FLAGS = [
     *("--orchestrator.replicas", "2", "--diloco.sync_every", str(SYNC_EVERY), "--debug.seed", "7"),
     *("--training.steps", "10000"),
 ]
-
-
-def named(run: LaunchedRun, event: str) -> list[Record]:
-    return [record for record in run.events() if record["event"] == event]
 
 
 def facts_of(checkpoint: Path) -> dict[str, object]:
@@ -53,7 +47,7 @@ def test_the_replicas_leave_at_their_next_sync_and_a_run_goes_on_from_there(laun
     assert named(run, "failure_detected") == []
     states = [(event["replica"], event["to"]) for event in named(run, "replica_state")]
     assert all(states.count((slot, state)) == 1 for slot in (0, 1) for state in ("DRAINING", "STOPPED"))
-    assert all(found == [] for found in violations(run.events()).values())
+    check_invariants(run)
     resume = f"--resume {run.run_dir}"
     assert f"to go on: elastic-train run {resume}" in run.tail()
 
@@ -105,11 +99,11 @@ def test_a_replica_that_joins_during_the_last_write_leaves_too(launch: Launch) -
     in_the_way.unlink()
     assert run.wait(END_S) == 130, run.tail()
 
-    assert [event["within_s"] for event in named(run, "drain_started") if event["replica"] == 1] == [0]
+    assert [event["within_s"] for event in named(run, "drain_started", replica=1)] == [0]
     (saved,) = named(run, "checkpoint_saved")
     assert saved["outer_step"] == newest_commit(run) >= left["outer_step"]
     assert len(named(run, "failure_detected")) == 1
-    assert all(found == [] for found in violations(run.events()).values())
+    check_invariants(run)
 
 
 def test_a_second_signal_ends_the_run_at_once(launch: Launch) -> None:

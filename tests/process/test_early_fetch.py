@@ -18,8 +18,8 @@ from elastic_train.replica.engines.elastic.prefetch_process import NAME
 from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.process.conftest import Launch
-from tests.process.logs import check_the_states, named
-from tests.process.test_samples import checked
+from tests.process.test_samples import check_samples
+from tests.support.event_logs import check_invariants, named
 
 END_S = 120
 FLAGS = (
@@ -29,21 +29,23 @@ FLAGS = (
 )  # fmt: skip
 
 
-def of(run: LaunchedRun, incarnation: int, *names: str) -> list[Record]:
+def joiner_events(run: LaunchedRun, incarnation: int, *names: str) -> list[Record]:
     return [event for event in named(run, *names) if (event["replica"], event["incarnation"]) == (1, incarnation)]
 
 
 @contextmanager
 def long_build(run: LaunchedRun, incarnation: int, fault: str = "") -> Iterator[psutil.Process]:
     """End replica 1 by a kill or a fault, and hold up rank 1 of that next incarnation. Yield the rank's prefetch."""
-    run.wait_until(lambda: all(of(run, incarnation - 1, name) for name in ("standby_ready", "sync_committed")), END_S)
-    rank = psutil.Process(of(run, incarnation - 1, "standby_started")[-1]["pids"][1])
+    run.wait_until(
+        lambda: all(joiner_events(run, incarnation - 1, name) for name in ("standby_ready", "sync_committed")), END_S
+    )
+    rank = psutil.Process(joiner_events(run, incarnation - 1, "standby_started")[-1]["pids"][1])
     if fault:
         assert send_request(run.run_dir, {"op": "inject", "replica": 1, "rank": 0, "kind": fault, "point": "step"})[
             "ok"
         ]
     else:
-        psutil.Process(of(run, incarnation - 1, "procs_started")[-1]["pids"][0]).kill()
+        psutil.Process(joiner_events(run, incarnation - 1, "procs_started")[-1]["pids"][0]).kill()
     prefetch, end = None, time.monotonic() + END_S
     while prefetch is None and time.monotonic() < end:
         with suppress(psutil.NoSuchProcess):
@@ -51,9 +53,9 @@ def long_build(run: LaunchedRun, incarnation: int, fault: str = "") -> Iterator[
     assert prefetch is not None
     rank.suspend()
     yield prefetch
-    assert not of(run, incarnation, "replica_ready")
+    assert not joiner_events(run, incarnation, "replica_ready")
     rank.resume()
-    run.wait_until(lambda: bool(of(run, incarnation, "sync_committed")), END_S)
+    run.wait_until(lambda: bool(joiner_events(run, incarnation, "sync_committed")), END_S)
 
 
 @pytest.mark.timeout(3 * END_S)
@@ -63,29 +65,29 @@ def test_a_joiner_follows_its_donor_while_it_builds_and_comes_back_without_that_
     run = launch("llama3_tiny.toml", *FLAGS, machine=simulated(), standby=True)
 
     with long_build(run, 1):
-        run.wait_until(lambda: len(of(run, 1, "prefetch_started")) >= 2, END_S)
+        run.wait_until(lambda: len(joiner_events(run, 1, "prefetch_started")) >= 2, END_S)
         # Its own moments last for four intervals, and its last commit may be missing in the log.
-        too_late = of(run, 0, "sync_committed")[-1]["outer_step"] + 6
+        too_late = joiner_events(run, 0, "sync_committed")[-1]["outer_step"] + 6
         run.wait_for_event("sync_committed", END_S, lambda event: event["outer_step"] > too_late)
     with long_build(run, 2) as prefetch:
-        run.wait_until(lambda: bool(of(run, 2, "prefetch_started")), END_S)
+        run.wait_until(lambda: bool(joiner_events(run, 2, "prefetch_started")), END_S)
         prefetch.kill()
     run.process.send_signal(signal.SIGINT)
     run.wait(END_S)
 
-    followed = [event["outer_step"] for event in of(run, 1, "prefetch_started")]
-    (heal,) = of(run, 1, "heal_finished")
+    followed = [event["outer_step"] for event in joiner_events(run, 1, "prefetch_started")]
+    (heal,) = joiner_events(run, 1, "heal_finished")
     assert followed == sorted(set(followed))
     assert heal["outer_step"] >= followed[-1]
     # Its own moments were too old by then, so each rank has loaded those of the donor's same rank.
     assert heal["rank_donors"] == [0, 0]
     assert set(heal["rank_hashes"]) <= {event["state_hash"] for event in named(run, "state_served")}
     for incarnation in (1, 2):
-        states = [event["to"] for event in of(run, incarnation, "replica_state")]
+        states = [event["to"] for event in joiner_events(run, incarnation, "replica_state")]
         assert states[:4] == ["JOINING", "HEALING", "JOINING", "RUNNING"]
     assert len(named(run, "failure_detected")) == 2
-    check_the_states(run)
-    assert checked(run)[1]["failed"] == []
+    check_invariants(run)
+    assert check_samples(run)[1]["failed"] == []
 
 
 def memory_file_of(process: psutil.Process) -> Path | None:
@@ -97,16 +99,16 @@ def memory_file_of(process: psutil.Process) -> Path | None:
 
 
 def next_index(run: LaunchedRun, file: int, where: Callable[[Index], bool]) -> Index:
-    found: list[Index] = []
+    indexes: list[Index] = []
 
     def is_there() -> bool:
         with suppress(IndexDamaged):
             if (index := read_index(file)) is not None and OUTER in index.sections and where(index):
-                found.append(index)
-        return bool(found)
+                indexes.append(index)
+        return bool(indexes)
 
     run.wait_until(is_there, END_S)
-    return found[0]
+    return indexes[0]
 
 
 def anchor_at(index: Index) -> int:
@@ -131,8 +133,8 @@ def test_a_joiner_loads_what_the_prefetch_brought_and_trains_in_that_memory(
         fetched.header["parts"][OUTER]["duration_s"] = 2000
         write_index(file, fetched)
     # The committed state and the candidate change places at each commit.
-    one = anchor_at(next_index(run, file, lambda index: "parts" not in index.header))
-    other = anchor_at(next_index(run, file, lambda index: anchor_at(index) != one))
+    first = anchor_at(next_index(run, file, lambda index: "parts" not in index.header))
+    second = anchor_at(next_index(run, file, lambda index: anchor_at(index) != first))
 
-    (heal,) = of(run, 1, "heal_finished")
-    assert (heal["source"], heal["duration_s"] // 1000, anchor_at(fetched) in (one, other)) == ("peers", 3, True)
+    (heal,) = joiner_events(run, 1, "heal_finished")
+    assert (heal["source"], heal["duration_s"] // 1000, anchor_at(fetched) in (first, second)) == ("peers", 3, True)

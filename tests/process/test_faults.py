@@ -1,15 +1,14 @@
 """One case of every kind of fault, in runs of three replicas that must not notice more than they have to."""
 
-import os
 import signal
-from pathlib import Path
 
 import pytest
 
 from elastic_train.events import Record
 from scripts.testbed.launched_run import LaunchedRun
-from tests.process.conftest import LEISURELY, Launch
-from tests.process.logs import check_the_states, named
+from tests.process.conftest import CustomizePython, Launch
+from tests.support.event_logs import check_invariants, named
+from tests.support.whole_runs import LEISURELY, inject
 
 END_S = 280
 
@@ -20,11 +19,10 @@ IN_TURN = (
 """Replicas, and what happens to them, each when all are back from the last."""
 
 
-def recovered(run: LaunchedRun, replica: int, kind: str) -> Record:
+def inject_and_recover(run: LaunchedRun, replica: int, kind: str) -> Record:
     """The failure that a fault has caused, after which the replica is a member again."""
     before = run.events()[-1]["seq"]
-    reply = run.command("inject", "--replica", str(replica), "--rank", "0", "--kind", kind)
-    assert reply.returncode == 0, reply.stdout + reply.stderr
+    inject(run, kind, replica=replica)
 
     def is_new(event: Record) -> bool:
         return bool(event["replica"] == replica and event["seq"] > before)
@@ -42,7 +40,7 @@ def stacks_of(run: LaunchedRun, failure: Record) -> str:
 
 
 @pytest.mark.timeout(3 * END_S)
-def test_whatever_happens_to_a_replica_it_comes_back_and_the_others_notice_nothing(launch: Launch) -> None:
+def test_a_replica_returns_from_each_kind_of_fault_and_no_other_fails(launch: Launch) -> None:
     run = launch(
         "llama3_tiny.toml", "--training.steps", "100000", *LEISURELY,
         "--recovery.silence_timeout_s", "5", "--recovery.forgive_after_s", "1",
@@ -50,13 +48,13 @@ def test_whatever_happens_to_a_replica_it_comes_back_and_the_others_notice_nothi
     for slot in range(3):
         run.wait_for_event("sync_committed", END_S, lambda event, slot=slot: event["replica"] == slot)  # type: ignore[misc]
     assert run.command("inject", "--replica", "7", "--rank", "0", "--kind", "kill").returncode != 0
-    failures = {kind: recovered(run, replica, kind) for replica, kind in IN_TURN}
+    failures = {kind: inject_and_recover(run, replica, kind) for replica, kind in IN_TURN}
     status = run.command("status").stdout
     assert "  training  " in status
     run.process.send_signal(signal.SIGTERM)
     assert run.wait(END_S) == 130, run.tail()
 
-    check_the_states(run)
+    check_invariants(run)
     assert [event["kind"] for event in named(run, "fault_injected")] == [kind for _, kind in IN_TURN]
     assert [event["replica"] for event in named(run, "failure_detected")] == [replica for replica, _ in IN_TURN]
     pids = {tuple(event["pids"]) for event in named(run, "procs_started")}
@@ -95,7 +93,7 @@ def test_peers_of_a_rank_that_stops_in_the_reduction_wait_for_one_operation_and_
     run.wait_for_event("joined", END_S)
     run.process.send_signal(signal.SIGTERM)
     assert run.wait(END_S) == 130, run.tail()
-    check_the_states(run)
+    check_invariants(run)
     (failure,) = named(run, "failure_detected")
     assert (failure["replica"], failure["cause"]) == (2, "hang")
     assert "state: T (stopped)" in stacks_of(run, failure)
@@ -123,11 +121,10 @@ os.uname = lambda: os.uname_result((*names[:2], "5.15.0", *names[3:]))
 """
 
 
-def test_causes_are_told_on_a_kernel_that_gives_no_exit_status(
-    launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_fatal_signals_are_reported_on_a_kernel_that_gives_no_exit_status(
+    launch: Launch, customize_python: CustomizePython
 ) -> None:
-    (tmp_path / "sitecustomize.py").write_text(OLD_KERNEL)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    customize_python(OLD_KERNEL)
     faults = ("--faults.at", '["0.0@2:segfault", "1.0@2:replica_actor", "2.0@2:lighthouse"]')
 
     run = launch("llama3_tiny.toml", "--training.steps", "100000", *LEISURELY, *faults)
@@ -138,10 +135,9 @@ def test_causes_are_told_on_a_kernel_that_gives_no_exit_status(
 
 
 def test_the_worker_of_another_host_reports_how_its_replica_actor_died(
-    launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    launch: Launch, customize_python: CustomizePython
 ) -> None:
-    (tmp_path / "sitecustomize.py").write_text(OLD_KERNEL)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    customize_python(OLD_KERNEL)
     hosts = ("--scheduler.kind", "process", "--orchestrator.replicas", "2", "--faults.at", '["1.0@2:replica_actor"]')
     run = launch("llama3_tiny.toml", "--training.steps", "100000", *LEISURELY, *hosts, own_server=True)
 

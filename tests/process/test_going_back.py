@@ -7,14 +7,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from elastic_train.events import read_all
-from elastic_train.observe.invariants import violations
 from elastic_train.observe.status import read_run_state
 from elastic_train.replica.checkpoint.storage import check, step_folders
-from elastic_train.replica.startup.rank_proxy import SERVER_VARIABLE
 from scripts.testbed.process_tree import MarkedProcess
-from tests.process.conftest import Launch
-from tests.process.test_resume import named
+from tests.process.conftest import Launch, server_prefix
+from tests.support.event_logs import check_invariants, named
 
 END_S = 200
 FLAGS = [
@@ -27,12 +24,10 @@ def steps_in(run: Path) -> list[int]:
     return sorted(check(path).info.step for path in step_folders(run / "checkpoint"))
 
 
-def events(run: Path, name: str) -> list[dict]:
-    return [event for event in read_all(run / "events.jsonl") if event["event"] == name]
-
-
 @pytest.mark.timeout(600)
-def test_back_to_an_earlier_step_and_on_as_a_job(launch: Launch, fork_server: psutil.Process, tmp_path: Path) -> None:
+def test_a_run_resumes_from_an_earlier_step_and_goes_on_as_a_requeued_job(
+    launch: Launch, fork_server: psutil.Process, tmp_path: Path
+) -> None:
     first = launch("llama3_tiny.toml", *FLAGS, "--checkpoint.enable", name="first")
     assert first.wait(END_S) == 0, first.tail()
     earliest, written = step_folders(first.run_dir / "checkpoint")[-1], steps_in(first.run_dir)
@@ -62,15 +57,12 @@ def test_back_to_an_earlier_step_and_on_as_a_job(launch: Launch, fork_server: ps
         assert old in stored
         stored = stored.replace(old, new)
     config.write_text(stored)
-    socket = next(word for word in fork_server.cmdline() if word.endswith(".sock"))
     command = [
-        *("env", f"{SERVER_VARIABLE}={socket}", sys.executable, "-P", "-m", "elastic_train", "controller-job"),
+        *(*server_prefix(fork_server), sys.executable, "-P", "-m", "elastic_train", "controller-job"),
         *(str(config), "--run_dir", str(job[0]), "--resume", str(second.run_dir)),
     ]
     with MarkedProcess(command, tmp_path / "job.console") as evicted:
-        evicted.wait_until(
-            lambda: bool(events(job[0], "checkpoint_saved")) or evicted.process.poll() is not None, END_S
-        )
+        evicted.wait_until(lambda: bool(named(job[0], "checkpoint_saved")) or evicted.process.poll() is not None, END_S)
         evicted.process.terminate()
         assert evicted.wait(END_S) == 130, evicted.tail()
     end = steps_in(job[0])[-1] + 8
@@ -78,15 +70,16 @@ def test_back_to_an_earlier_step_and_on_as_a_job(launch: Launch, fork_server: ps
     with MarkedProcess(command, tmp_path / "job-2.console") as requeued:
         assert requeued.wait(END_S) == 0, requeued.tail()
 
-    commits = {event["outer_step"]: event for run in job for event in events(run, "sync_committed")}
+    commits = {event["outer_step"]: event for run in job for event in named(run, "sync_committed")}
     assert [event["inner_step"] for event in commits.values()] == list(range(14, end + 1, 4))
     assert (steps_in(job[0]), steps_in(job[1])) == ([], [end - 4, end])
     assert (steps_in(first.run_dir), steps_in(second.run_dir)) == (written, [10])
-    assert all(found == [] for run in job for found in violations(read_all(run / "events.jsonl")).values())
+    for run in job:
+        check_invariants(run)
 
     trained = 10 * 2 * 64 + sum(event["all_tokens"] for event in commits.values())
     run_state = read_run_state(job[1])
     assert check(job[1] / "checkpoint" / f"step-{end}").info.tokens == run_state.tokens_in_model == trained
     assert run_state.tokens_planned == (10 * 2 + (end - 10) * 2 * 3) * 64
-    notes = [event["text"] for event in events(job[1], "note") if "keeps its checkpoints" in event["text"]]
+    notes = [event["text"] for event in named(job[1], "note") if "keeps its checkpoints" in event["text"]]
     assert [note.partition(" ")[0] for note in notes] == [str(run.run_dir / "checkpoint") for run in (second, first)]

@@ -13,7 +13,7 @@ from elastic_train.data.host_cache import holdout_files
 from elastic_train.data.run_data import data_of
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
-from tests.process.logs import check_the_states, named
+from tests.support.event_logs import check_invariants, named
 
 END_S = 200
 SEQ_LEN = 64
@@ -22,10 +22,10 @@ RUN = ("llama3_tiny.toml", "--orchestrator.replicas", "2", "--validation.holdout
 pytestmark = pytest.mark.timeout(2 * END_S + 60)
 
 
-def evaluated(run: LaunchedRun, code: int = 0) -> dict[int, int]:
+def wait_for_evaluators(run: LaunchedRun, code: int = 0) -> dict[int, int]:
     """By outer step, the replica that evaluated it."""
     assert run.wait(END_S) == code, run.tail()
-    check_the_states(run)
+    check_invariants(run)
     return {event["outer_step"]: event["replica"] for event in named(run, "validated")}
 
 
@@ -48,13 +48,13 @@ def test_first_and_last_loss_cost_no_step_and_are_those_of_transformers(launch: 
     # Whichever is ready first dies in the evaluation of the starting weights.
     faults = json.dumps([f"{replica}.0@0/evaluate:kill" for replica in range(2)])
     run = launch(*flags, "--validation.steps", "1000", "--validation.freq", "1000", "--faults.at", faults)
-    assert list(evaluated(run)) == [0, 2]
+    assert list(wait_for_evaluators(run)) == [0, 2]
     assert named(run, "failure_detected", "validated")[0]["event"] == "failure_detected"
     assert any("validation.holdout keeps" in event["text"] for event in named(run, "note"))
 
     plain = launch(*flags, "--validation.enable", "false", name="plain")
-    assert evaluated(plain) == {}
-    ours, theirs = ({event["anchor_hash"] for event in named(each, "sync_committed")} for each in (run, plain))
+    assert wait_for_evaluators(plain) == {}
+    ours, theirs = ({event["anchor_hash"] for event in named(launched, "sync_committed")} for launched in (run, plain))
     assert ours == theirs
 
     exported = run.command("export", "--out", str(tmp_path / "export"))
@@ -77,12 +77,12 @@ def test_another_replica_makes_an_evaluation_that_is_lost(launch: Launch, engine
         "--faults.at", '["1.0@40/evaluate:kill", "0.0@70/evaluate:kill"]',
     )  # fmt: skip
 
-    by = evaluated(run)
+    evaluators = wait_for_evaluators(run)
 
     assert len(named(run, "fault_injected")) == 2
     # A later outer step stands in if the survivor has gone on already.
-    assert list(by) in ([0, 4, 7], [0, 5, 7], [0, 6, 7])
-    assert by[7] == 1
+    assert list(evaluators) in ([0, 4, 7], [0, 5, 7], [0, 6, 7])
+    assert evaluators[7] == 1
     (tokens,) = {event["tokens"] for event in named(run, "validated")}
     assert tokens == pytest.approx(128 * SEQ_LEN, rel=0.3)
 
@@ -93,7 +93,7 @@ def test_a_run_that_is_stopped_evaluates_its_last_state(launch: Launch) -> None:
     run.wait_for_event("sync_committed", END_S)
     run.process.send_signal(signal.SIGINT)
 
-    assert list(evaluated(run, 130)) == [0, named(run, "checkpoint_saved")[-1]["outer_step"]]
+    assert list(wait_for_evaluators(run, 130)) == [0, named(run, "checkpoint_saved")[-1]["outer_step"]]
     assert named(run, "checkpoint_saved", "validated")[-1]["event"] == "validated"
 
     other = launch(*RUN, *flags, "--validation.holdout", "0.02", "--resume", str(run.run_dir), name="other")

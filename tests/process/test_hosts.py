@@ -18,11 +18,11 @@ from elastic_train.replica.health.process_watch import is_alive
 from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.namespaces import HostNetwork, command_in
 from scripts.testbed.process_tree import MarkedProcess
-from tests.process.conftest import LEISURELY
-from tests.process.logs import check_the_states, named, newest_commit
 from tests.support import ssh
+from tests.support.event_logs import check_invariants, named, newest_commit
 from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
+from tests.support.whole_runs import LEISURELY, inject, wait_for_joint_commit
 
 END_S = 300
 LEAVE_S = 30.0
@@ -94,30 +94,20 @@ def launch(network: HostNetwork, shells: list[MarkedProcess], tmp_path: Path) ->
     assert not left, f"processes were left on the hosts: {left}"
 
 
-def wait_for_both(run: LaunchedRun, after: int = 0) -> None:
-    """Until both replicas have committed a sync together."""
-    for slot in (0, 1):
-        run.wait_for_event(
-            "sync_committed",
-            END_S,
-            lambda e, slot=slot: e["replica"] == slot and e["participants"] == [0, 1] and e["seq"] > after,  # type: ignore[misc]
-        )
-
-
 def check_one_loss(run: LaunchedRun, replica: int) -> list[list[str]]:
     """One replica failed with its host, and came back when the old one could not count any more; its hosts in turn."""
     joined = run.wait_for_event("joined", END_S)
     assert (joined["replica"], joined["incarnation"]) == (replica, 1)
-    wait_for_both(run, joined["seq"])
+    wait_for_joint_commit(run, joined["seq"])
     (failure,) = named(run, "failure_detected")
     assert (failure["replica"], failure["cause"]) == (replica, "host_lost")
     (lost,) = named(run, "allocation_lost")
     assert lost["replica"] == replica
-    granted = [event["hosts"] for event in named(run, "allocation_granted") if event["replica"] == replica]
+    granted = [event["hosts"] for event in named(run, "allocation_granted", replica=replica)]
     assert len(granted) == 2
     assert granted[0] == lost["hosts"]
     assert not named(run, "fenced", "replica_retired")
-    check_the_states(run)
+    check_invariants(run)
     return granted
 
 
@@ -136,12 +126,12 @@ def check_the_move(run: LaunchedRun, old: str, new: str) -> None:
     before = run.events()[-1]["seq"]
     assert hosts_of(run, "--add", new, "--remove", old)[old] == ("leaving", [0, 1])
     last = run.wait_for_event("joined", END_S, lambda event: event["replica"] == 1 and event["seq"] > before)
-    wait_for_both(run, last["seq"])
+    wait_for_joint_commit(run, last["seq"])
     assert hosts_of(run) == {new: ("used", [0, 1])}
     moves = [(e["event"], e["replica"]) for e in named(run, "replica_left", "heal_finished") if e["seq"] > before]
     assert moves == [("replica_left", 0), ("heal_finished", 0), ("replica_left", 1), ("heal_finished", 1)]
     assert [e["cause"] for e in named(run, "failure_detected") if e["seq"] > before] == ["preempted"] * 2
-    check_the_states(run)
+    check_invariants(run)
 
 
 @pytest.mark.timeout(2 * END_S)
@@ -154,7 +144,7 @@ def test_hosts_die_are_added_and_removed_and_only_the_last_commit_outlives_the_c
     variables = ("--scheduler.environment", '["A_SECRET", "A_SETTING=a $b"]')
     # Each host has room for both.
     run = launch(*SOON, *variables, "--scheduler.replicas_per_host", "2", shell=shell, names=("one", "two"))
-    wait_for_both(run)
+    wait_for_joint_commit(run)
     for started in named(run, "procs_started"):
         rank = psutil.Process(started["pids"][0])
         assert (rank.environ()["A_SECRET"], rank.environ()["A_SETTING"]) == ("it's hidden", "a $b")
@@ -163,13 +153,12 @@ def test_hosts_die_are_added_and_removed_and_only_the_last_commit_outlives_the_c
     (lighthouse,) = named(run, "lighthouse_started")
     os.kill(lighthouse["pid"], signal.SIGKILL)
     again = run.wait_for_event("lighthouse_started", END_S, lambda event: event["restarts"] == 1)
-    wait_for_both(run, again["seq"])
+    wait_for_joint_commit(run, again["seq"])
     page = tmp_path / "run" / "lighthouse.json"
     assert json.loads(page.read_bytes())["address"] == again["address"] == lighthouse["address"]
     assert page.stat().st_mode & 0o777 == 0o600
 
-    reply = run.command("inject", "--replica", "1", "--rank", "0", "--kind", "host")
-    assert reply.returncode == 0, reply.stdout + reply.stderr
+    inject(run, "host", replica=1)
     first, second = check_one_loss(run, 1)
     assert first != second
     assert [event["kind"] for event in named(run, "fault_injected")] == ["host"]
@@ -191,12 +180,12 @@ def test_a_bad_link_costs_time_and_a_replica_that_is_cut_off_ends_itself_and_com
     run.wait_until(lambda: sum(event["replica"] == 0 for event in named(run, "sync_committed")) >= 3, END_S)
     assert named(run, "failure_detected", "allocation_lost", "fenced") == []
     for replica in (0, 1):
-        steps = [e["outer_step"] for e in named(run, "sync_committed") if e["replica"] == replica]
+        steps = [e["outer_step"] for e in named(run, "sync_committed", replica=replica)]
         assert steps == list(range(1, steps[-1] + 1))
 
     cut = 1
     (replica,) = [e["replica"] for e in named(run, "allocation_granted") if e["hosts"] == [network.hosts[cut].host]]
-    (before,) = [event for event in named(run, "procs_started") if event["replica"] == replica]
+    (before,) = named(run, "procs_started", replica=replica)
     network.cut(cut)
     run.wait_for_event("failure_detected", END_S, lambda event: event["cause"] == "host_lost")
     # It cannot be told to end, and ends all the same.
@@ -219,4 +208,4 @@ def test_a_bad_link_costs_time_and_a_replica_that_is_cut_off_ends_itself_and_com
     assert run.wait_for_event("run_restored", END_S)["outer_step"] >= last_commit
     run.process.send_signal(signal.SIGTERM)
     assert run.wait(END_S) == 130, run.tail()
-    check_the_states(run)
+    check_invariants(run)

@@ -8,10 +8,10 @@ import pytest
 
 from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.namespaces import HostNetwork, command_in
-from tests.process.conftest import LEISURELY
-from tests.process.logs import check_the_states, named
+from tests.support.event_logs import check_invariants, named
 from tests.support.kube_api import KubeApi, kube_api, wait_until
 from tests.support.kubelet import Kubelet
+from tests.support.whole_runs import LEISURELY, as_flags, wait_for_joint_commit
 
 END_S = 300
 
@@ -44,7 +44,7 @@ def run(api: KubeApi, kubelet: Kubelet, network: HostNetwork, tmp_path: Path) ->
         "training.steps": "100000",
         "recovery.standby": "false",
     }
-    words = [word for key, value in flags.items() for word in (f"--{key}", value)]
+    words = as_flags(flags)
     started = LaunchedRun(
         "llama3_tiny.toml", tmp_path / "run", [*words, *LEISURELY], prefix=command_in(network.middle.name)
     )
@@ -52,24 +52,15 @@ def run(api: KubeApi, kubelet: Kubelet, network: HostNetwork, tmp_path: Path) ->
     assert not started.end()
 
 
-def wait_for_both(run: LaunchedRun, after: int = 0) -> None:
-    for slot in (0, 1):
-        run.wait_for_event(
-            "sync_committed",
-            END_S,
-            lambda e, slot=slot: e["replica"] == slot and e["participants"] == [0, 1] and e["seq"] > after,  # type: ignore[misc]
-        )
-
-
 def test_a_pod_is_deleted_under_the_run_and_its_replica_comes_back(api, kubelet, run, network):
-    wait_for_both(run)
+    wait_for_joint_commit(run)
     assert sorted(api.names("secrets")) == sorted(pod.rsplit("-", 1)[0] for pod in api.names("pods"))
     (lost,) = (name for name in api.names("pods") if name.startswith("replica-1-"))
     api.delete_pod(lost)
     failure = run.wait_for_event("failure_detected", END_S)
     assert (failure["replica"], failure["cause"]) == (1, "preempted")
     joined = run.wait_for_event("joined", END_S, lambda event: event["replica"] == 1)
-    wait_for_both(run, joined["seq"])
+    wait_for_joint_commit(run, joined["seq"])
     granted = [event["hosts"] for event in named(run, "allocation_granted") if event.get("replica") == 1]
     assert {host for hosts in granted for host in hosts} <= {host.name for host in network.hosts}
     assert len(granted) == 2
@@ -77,4 +68,4 @@ def test_a_pod_is_deleted_under_the_run_and_its_replica_comes_back(api, kubelet,
     run.wait(END_S)
     wait_until(api, lambda: not api.objects)
     assert f"{lost}.log" in {file.name for file in (run.run_dir / "logs" / "hosts").iterdir()}
-    check_the_states(run)
+    check_invariants(run)

@@ -7,7 +7,8 @@ import pytest
 
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
-from tests.process.logs import check_the_states, named
+from tests.support.event_logs import check_invariants, named
+from tests.support.whole_runs import inject
 
 END_S = 280
 
@@ -21,13 +22,8 @@ def wait_for_commit(run: LaunchedRun, outer_step: int) -> None:
         )
 
 
-def strike(run: LaunchedRun, replica: int, kind: str) -> None:
-    reply = run.command("inject", "--replica", str(replica), "--rank", "0", "--kind", kind)
-    assert reply.returncode == 0, reply.stdout + reply.stderr
-
-
 @pytest.mark.timeout(2 * END_S)
-def test_one_that_is_killed_or_hangs_comes_back_also_while_a_replica_does(launch: Launch) -> None:
+def test_a_killed_or_hung_lighthouse_is_restarted_also_while_a_replica_recovers(launch: Launch) -> None:
     run = launch(
         "llama3_tiny.toml", "--orchestrator.replicas", "2", "--training.steps", "100000",
         "--lighthouse.silence_timeout_s", "3", "--diloco.sync_every", "5",
@@ -46,8 +42,8 @@ def test_one_that_is_killed_or_hangs_comes_back_also_while_a_replica_does(launch
     assert named(run, "failure_detected", "caught_up", "fenced") == []
     assert all(event["participants"] == [0, 1] for event in named(run, "sync_committed"))
 
-    strike(run, 1, "kill")
-    strike(run, 0, "lighthouse")
+    inject(run, "kill", replica=1)
+    inject(run, "lighthouse", replica=0)
     joined = run.wait_for_event("joined", END_S)
     run.wait_until(lambda: len(named(run, "lighthouse_started")) == 4, END_S)
     last = run.events()[-1]["seq"]
@@ -58,12 +54,12 @@ def test_one_that_is_killed_or_hangs_comes_back_also_while_a_replica_does(launch
 
     run.process.send_signal(signal.SIGTERM)
     assert run.wait(END_S) == 130, run.tail()
-    check_the_states(run)
+    check_invariants(run)
     assert [event["cause"] for event in named(run, "lighthouse_lost")] == ["signal", "hang", "signal"]
     started = named(run, "lighthouse_started")
     assert len({event["address"] for event in started}) == 1
     assert len({event["pid"] for event in started}) == len(started) == 4
     # Every sync was committed once by the replica that never failed.
-    steps = [e["outer_step"] for e in named(run, "sync_committed") if e["replica"] == 0]
-    (left,) = [e for e in named(run, "replica_left") if e["replica"] == 0]
+    steps = [e["outer_step"] for e in named(run, "sync_committed", replica=0)]
+    (left,) = named(run, "replica_left", replica=0)
     assert steps == list(range(1, left["outer_step"] + 1))

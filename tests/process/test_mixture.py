@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.data.tokenization.encoder import Encoder
 from scripts.check_samples import differences, faults, read_run
-from tests.process.logs import check_the_states, named
+from tests.support.event_logs import check_invariants, named
 from tests.support.loaders import write_records
 from tests.support.token_files import WRITERS
 
@@ -47,7 +47,7 @@ def source(path, weight, **keys):
     return {"dataset": json.dumps(str(path)), "weight": weight, **keys}
 
 
-def test_each_sample_once_and_each_source_by_its_weight(launch, tmp_path, tokenizer):
+def test_a_mixture_trains_each_sample_once_and_each_source_by_its_weight(launch, tmp_path, tokenizer):
     texts = [f"def f{number}(x):\n    return x + {number}\n" * 4 for number in range(400)]
     encoder = Encoder.load(tokenizer)
     web = source(write_records(tmp_path / "web.jsonl", texts), 2)
@@ -77,15 +77,17 @@ def test_each_sample_once_and_each_source_by_its_weight(launch, tmp_path, tokeni
     second = launch(*resume, name="second")
     assert second.wait(END_S) == 0, second.tail()
 
-    check_the_states(first)
+    check_invariants(first)
     assert named(first, "failure_detected")
     runs = [read_run(run.run_dir) for run in (first, second)]
     assert [*faults(runs[0]), *faults(runs[1]), *differences(*runs)] == []
-    before, after = ({each["name"]: each for each in named(run, "data_read")[-1]["sources"]} for run in (first, second))
-    total = sum(each["tokens"] for each in before.values())
+    before, after = (
+        {entry["name"]: entry for entry in named(run, "data_read")[-1]["sources"]} for run in (first, second)
+    )
+    total = sum(entry["tokens"] for entry in before.values())
     assert total == sum(runs[0].committed) * 64
-    assert [each["tokens"] / total for each in before.values()] == pytest.approx([0.5, 0.25, 0.25], abs=0.03)
-    added = [each["tokens"] - before.get(name, {"tokens": 0})["tokens"] for name, each in after.items()]
+    assert [entry["tokens"] / total for entry in before.values()] == pytest.approx([0.5, 0.25, 0.25], abs=0.03)
+    added = [entry["tokens"] - before.get(name, {"tokens": 0})["tokens"] for name, entry in after.items()]
     assert list(after) == ["web.jsonl", "code.bin", "c4_test", "chats.jsonl"]
     assert [tokens / 64 for tokens in added] == [pytest.approx(50, abs=2), 0, 0, pytest.approx(30, abs=2)]
     assert {event["source"] for event in named(first, "data_repeats")} == {"code.bin"}
@@ -93,13 +95,13 @@ def test_each_sample_once_and_each_source_by_its_weight(launch, tmp_path, tokeni
     assert "epochs of code.bin" in notes
     assert "so it repeats that data" in notes
     start, end = named(first, "validated")
-    assert [each["name"] for each in end["sources"]] == list(before)
+    assert [entry["name"] for entry in end["sources"]] == list(before)
     assert all(early["loss"] > late["loss"] for early, late in zip(start["sources"], end["sources"], strict=True))
     assert not named(second, "data_repeats")
     plan = launch(*resume, "--dry_run", name="plan")
     assert plan.wait(END_S) == 0, plan.tail()
-    told = re.search(r"epochs of web.jsonl .*, (.*) of them before", plan.tail())
-    assert float(told[1]) == pytest.approx(before["web.jsonl"]["epochs"], rel=0.1)
+    match = re.search(r"epochs of web.jsonl .*, (.*) of them before", plan.tail())
+    assert float(match[1]) == pytest.approx(before["web.jsonl"]["epochs"], rel=0.1)
     assert "chats.jsonl" in second.command("status").stdout
 
 
@@ -107,9 +109,12 @@ def test_the_loss_of_conversations_is_that_of_transformers_on_the_answers(launch
     # Two do not fit a sequence, so attention crosses no border on a CPU.
     chats = [[*chat(number), *chat(number * 7)] for number in range(100, 112)]
     file = str(write_records(tmp_path / "chats.jsonl", chats, "messages"))
-    judge = AutoTokenizer.from_pretrained(tokenizer)
-    encoded = [judge.apply_chat_template(each, return_dict=True, return_assistant_tokens_mask=True) for each in chats]
-    seq_len = max(len(each["input_ids"]) for each in encoded)
+    reference = AutoTokenizer.from_pretrained(tokenizer)
+    encoded = [
+        reference.apply_chat_template(conversation, return_dict=True, return_assistant_tokens_mask=True)
+        for conversation in chats
+    ]
+    seq_len = max(len(conversation["input_ids"]) for conversation in encoded)
 
     run = launch(
         "llama3_tiny.toml", "--model.hf_assets_path", str(tokenizer), "--training.dataset", file,
@@ -120,8 +125,8 @@ def test_the_loss_of_conversations_is_that_of_transformers_on_the_answers(launch
     assert run.wait(END_S) == 0, run.tail()
 
     model, total, count = AutoModelForCausalLM.from_pretrained(run.run_dir / "hf"), 0.0, 0
-    for each in encoded:
-        ids, mask = torch.tensor([each["input_ids"]]), torch.tensor([each["assistant_masks"]])
+    for conversation in encoded:
+        ids, mask = torch.tensor([conversation["input_ids"]]), torch.tensor([conversation["assistant_masks"]])
         with torch.no_grad():
             total += model(ids, labels=ids.where(mask.bool(), -100)).loss.item() * mask.sum().item()
         count += mask.sum().item()

@@ -7,10 +7,9 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
-from elastic_train.events import Record
-from elastic_train.observe.invariants import violations
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
+from tests.support.event_logs import check_invariants, named
 
 END_S = 200
 STEPS = 18
@@ -18,34 +17,30 @@ RUN = (
     "--diloco.sync_every", "6", "--debug.seed", "7", "--debug.min_step_s", "0", "--validation.enable", "true",
     "--validation.dataset", "stdlib", "--validation.steps", "1", "--validation.freq", "6",
 )  # fmt: skip
-WHOLE = ("--checkpoint.last_save_model_only", "false")
+FULL = ("--checkpoint.last_save_model_only", "false")
 BIAS = "layers.1.moe.expert_bias_E"
 
 pytestmark = [pytest.mark.timeout(2 * END_S + 60), pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
 
 
-def named(run: LaunchedRun, event: str) -> list[Record]:
-    return [record for record in run.events() if record["event"] == event]
-
-
-def losses(run: LaunchedRun) -> list[float]:
+def wait_for_losses(run: LaunchedRun) -> list[float]:
     """The evaluated losses of a run that succeeded, the oldest first."""
     assert run.wait(END_S) == 0, run.tail()
-    assert {name: found for name, found in violations(run.events()).items() if found} == {}
+    check_invariants(run)
     return [event["loss"] for event in sorted(named(run, "validated"), key=lambda event: event["outer_step"])]
 
 
-def through_a_death(launch: Launch, *flags: str) -> LaunchedRun:
+def train_through_a_kill(launch: Launch, *flags: str) -> LaunchedRun:
     # Both replicas are needed for a quorum, so the other one waits for the return.
     run = launch(
         "llama3_tiny.toml", *RUN, "--orchestrator.replicas", "2", "--lighthouse.min_replicas", "2",
         "--training.steps", str(STEPS), "--faults.at", '["1.0@10:kill"]', *flags,
     )  # fmt: skip
-    start, first, *_, last = losses(run)
+    start, first, *_, last = wait_for_losses(run)
     assert last < first < start
     assert [event["cause"] for event in named(run, "failure_detected")] == ["signal"]
     commits = named(run, "sync_committed")
-    final = [commit for commit in commits if commit["outer_step"] == max(each["outer_step"] for each in commits)]
+    final = [commit for commit in commits if commit["outer_step"] == max(other["outer_step"] for other in commits)]
     assert {(commit["replica"], commit["incarnation"]) for commit in final} == {(0, 0), (1, 1)}
     assert len({commit["anchor_hash"] for commit in final}) == 1
     return run
@@ -69,7 +64,7 @@ def is_balancing(bias: torch.Tensor) -> bool:
 
 
 def test_tied_weights_stay_one_parameter(launch: Launch) -> None:
-    state = saved(through_a_death(launch, "--model.name", "qwen3", "--diloco.fragments", "2", *WHOLE))
+    state = saved(train_through_a_kill(launch, "--model.name", "qwen3", "--diloco.fragments", "2", *FULL))
 
     assert torch.equal(state["lm_head.weight"], state["tok_embeddings.weight"])
     assert torch.equal(state["lm_head.weight"], state["outer_anchor.tok_embeddings.weight"])
@@ -77,8 +72,8 @@ def test_tied_weights_stay_one_parameter(launch: Launch) -> None:
 
 
 def test_experts_on_two_ranks_return_and_resume_on_one(launch: Launch) -> None:
-    model = ("--model.name", "qwen3", "--model.flavor", "tiny_moe", *WHOLE)
-    first = through_a_death(
+    model = ("--model.name", "qwen3", "--model.flavor", "tiny_moe", *FULL)
+    first = train_through_a_kill(
         launch, *model, "--orchestrator.procs_per_replica", "2", "--parallelism.expert_parallel_degree", "2",
         "--diloco.compression", "int8", "--peer_ckpt.shared_memory", "false",
     )  # fmt: skip
@@ -92,7 +87,7 @@ def test_experts_on_two_ranks_return_and_resume_on_one(launch: Launch) -> None:
         "--optimizer.lr", "0", "--diloco.outer_momentum", "0", "--diloco.outer_nesterov", "false",
         "--resume", str(first.run_dir), name="second",
     )  # fmt: skip
-    assert losses(second)
+    assert wait_for_losses(second)
     after = saved(second, STEPS + 1)
     experts = [name for name, tensor in before.items() if name.startswith("layers.") and tensor.dim() == 3]
     assert experts
@@ -100,10 +95,10 @@ def test_experts_on_two_ranks_return_and_resume_on_one(launch: Launch) -> None:
     assert (after[BIAS] - before[BIAS]).abs().max() < 0.002 < before[BIAS].abs().max()
 
 
-def test_deepseek_with_fragments_and_overlap(launch: Launch) -> None:
-    run = through_a_death(
+def test_deepseek_keeps_its_expert_bias_through_a_kill_with_fragments_and_overlap(launch: Launch) -> None:
+    run = train_through_a_kill(
         launch, "--model.name", "deepseek_v3", "--diloco.fragments", "2", "--diloco.overlap_steps", "1",
-        "--diloco.merge_alpha", "0.5", *WHOLE,
+        "--diloco.merge_alpha", "0.5", *FULL,
     )  # fmt: skip
 
     state = saved(run)
@@ -111,8 +106,8 @@ def test_deepseek_with_fragments_and_overlap(launch: Launch) -> None:
     assert torch.equal(state[BIAS], state[f"outer_anchor.{BIAS}"])
 
 
-def test_gpt_oss_with_the_torchft_engine(launch: Launch) -> None:
-    run = through_a_death(
+def test_gpt_oss_keeps_its_expert_bias_through_a_kill_with_the_torchft_engine(launch: Launch) -> None:
+    run = train_through_a_kill(
         launch, "--model.name", "gpt_oss", "--diloco.engine", "torchft", "--diloco.weighting", "uniform",
         "--peer_ckpt.transport", "http", "--checkpoint.export_dtype", "bfloat16",
     )  # fmt: skip

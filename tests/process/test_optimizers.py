@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 from elastic_train.data.host_cache.corpus import ensure_corpus
-from elastic_train.observe.invariants import violations
+from tests.support.event_logs import check_invariants, named
 
 END_S = 240
 LR, DECAY = 2e-3, 1.0
@@ -23,12 +23,12 @@ TEXT = (
 
 
 def test_every_sharding_steps_as_one_rank_does():
-    done = subprocess.run(
+    completed = subprocess.run(
         [sys.executable, "-m", "tests.support.sharded_optimizers"], capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stderr
+    assert completed.returncode == 0, completed.stderr
 
-    outcomes = json.loads(done.stdout)
+    outcomes = json.loads(completed.stdout)
     assert outcomes
     for name, outcome in outcomes.items():
         assert outcome["error"] < 0.02, name
@@ -60,7 +60,7 @@ class PlainReplica:
 
 def replay(run, first, tokens, ranks):
     """Take the steps that the run committed in a plain loop, and compare the losses. Return its replica 0."""
-    commits = [event for event in run.events() if event["event"] == "sync_committed"]
+    commits = named(run, "sync_committed")
     replicas, losses = {}, defaultdict(list)
     for outer_step in sorted({commit["outer_step"] for commit in commits}):
         steps = {
@@ -117,8 +117,8 @@ def test_muon_is_a_plain_loop_through_deaths_and_a_resume(launch, tmp_path):
     )  # fmt: skip
     assert alone.wait(END_S) == 0, alone.tail()
 
-    assert not any(violations(sharded.events()).values())
-    assert [event["source"] for event in sharded.events() if event["event"] == "heal_finished"] == ["memory", "peers"]
+    check_invariants(sharded)
+    assert [event["source"] for event in named(sharded, "heal_finished")] == ["memory", "peers"]
     plain = replay(sharded, PlainReplica(model), torch.tensor(tokens), ranks=2)
     plain = replay(alone, plain, torch.tensor(tokens), ranks=1)
     ours = load_file(alone.run_dir / "hf" / "model.safetensors")

@@ -10,7 +10,7 @@ from elastic_train.events import read_all
 from elastic_train.replica.fault_injection import GARBAGE
 from scripts.testbed.process_tree import MarkedProcess
 from tests.process.conftest import Launch
-from tests.process.logs import check_the_states, named
+from tests.support.event_logs import check_invariants, named
 
 
 def test_garbage_in_one_rank_is_fenced_and_its_replica_heals(launch: Launch) -> None:
@@ -20,7 +20,7 @@ def test_garbage_in_one_rank_is_fenced_and_its_replica_heals(launch: Launch) -> 
     )  # fmt: skip
     assert run.wait(280) == 0, run.tail()
 
-    check_the_states(run)
+    check_invariants(run)
     (fenced,) = named(run, "fenced", "failure_detected", "loss_spiked")
     assert (fenced["replica"], fenced["cause"], fenced["outer_step"]) == (0, "outlier", 1)
     assert fenced["usual_norm"] < 1 < 0.9 * GARBAGE < fenced["norm"]

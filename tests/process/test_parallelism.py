@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from elastic_train.observe.invariants import violations
 from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.process.conftest import Launch
+from tests.support.event_logs import check_invariants, named
 
 END_S = 240
 PIPELINE = {"parallelism.pipeline_parallel_degree": "2", "training.local_batch_size": "4"}
@@ -58,26 +58,28 @@ main()
 """
 
 
-def trained(
+def train_layouts(
     layouts: list[tuple[int, dict[str, str]]], machine: SimulatedMachine | None = None
 ) -> tuple[list[dict[str, Any]], str]:
     """What each layout logged, and the end of the ranks' output."""
-    done = subprocess.run(
+    completed = subprocess.run(
         [*(machine.prefix if machine else ()), sys.executable, "-c", RANKS.format(machine is not None)],
         input=json.dumps(layouts),
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    return [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")], done.stderr[-3000:]
+    assert completed.returncode == 0, completed.stderr
+    return [json.loads(line) for line in completed.stdout.splitlines() if line.startswith("{")], completed.stderr[
+        -3000:
+    ]
 
 
 @pytest.mark.parametrize(("family", "flavor"), MODELS)
 def test_every_layout_trains_as_one_rank_does(family: str, flavor: str) -> None:
     layouts, model = MODELS[family, flavor], {"model.name": family, "model.flavor": flavor}
 
-    (expected, *others), output = trained([(ranks, flags | model) for ranks, flags in layouts.values()])
+    (expected, *others), output = train_layouts([(ranks, flags | model) for ranks, flags in layouts.values()])
 
     assert (len(expected["losses"]), len(expected["evaluated"])) == (3, 1)
     for name, logged in zip(list(layouts)[1:], others, strict=True):
@@ -91,8 +93,8 @@ def test_a_throw_away_step_loads_experts_evenly_and_compiles_what_the_next_steps
     # Its attention and its length of sequences are those that only an accelerator has refused.
     compiled = {"model.name": "gpt_oss", "model.n_layers": "1", "training.seq_len": "60", "compile.enable": "true"}
 
-    (spread,), _ = trained([(2, routed | EXPERTS | {"training.seq_len": "512"})])
-    (traced,), output = trained([(1, compiled)], simulated(trace=True))
+    (spread,), _ = train_layouts([(2, routed | EXPERTS | {"training.seq_len": "512"})])
+    (traced,), output = train_layouts([(1, compiled)], simulated(trace=True))
 
     assert len(spread["expert_loads"]) == 2
     for loads in spread["expert_loads"]:
@@ -110,11 +112,11 @@ RUN = (
 )  # fmt: skip
 
 
-def finished(run: LaunchedRun) -> dict[int, float]:
+def wait_for_losses(run: LaunchedRun) -> dict[int, float]:
     """The evaluated loss after each inner step that has one, of a run that succeeded."""
     assert run.wait(END_S) == 0, run.tail()
-    assert {name: found for name, found in violations(run.events()).items() if found} == {}
-    return {event["inner_step"]: event["loss"] for event in run.events() if event["event"] == "validated"}
+    check_invariants(run)
+    return {event["inner_step"]: event["loss"] for event in named(run, "validated")}
 
 
 @pytest.mark.timeout(2 * END_S + 60)
@@ -128,8 +130,8 @@ def test_a_pipeline_returns_from_a_death_and_goes_on_in_another_layout(launch: L
         "--training.steps", "20", "--parallelism.pipeline_parallel_degree", "2", "--faults.at", '["1.1@15:kill"]',
         name="pipeline",
     )  # fmt: skip
-    before = finished(pipeline)
-    commits = [event for event in pipeline.events() if event["event"] == "sync_committed" and event["outer_step"] == 2]
+    before = wait_for_losses(pipeline)
+    commits = named(pipeline, "sync_committed", outer_step=2)
     assert {(commit["replica"], commit["incarnation"]) for commit in commits} == {(0, 0), (1, 1)}
     assert len({commit["anchor_hash"] for commit in commits}) == 1
 
@@ -137,4 +139,4 @@ def test_a_pipeline_returns_from_a_death_and_goes_on_in_another_layout(launch: L
         "llama3_tiny.toml", *RUN, str(held_out), "--orchestrator.replicas", "1", "--training.steps", "30",
         "--parallelism.tensor_parallel_degree", "2", "--resume", str(pipeline.run_dir), name="tensor",
     )  # fmt: skip
-    assert before[10] > before[20] > finished(tensor)[30]
+    assert before[10] > before[20] > wait_for_losses(tensor)[30]

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 import pytest
@@ -22,13 +23,13 @@ from elastic_train.orchestrator.scheduler.controller_link import AUTHORITY_VARIA
 from scripts.testbed.launched_run import ROOT, LaunchedRun
 from scripts.testbed.namespaces import HostNetwork, Node, command_in
 from scripts.testbed.process_tree import MarkedProcess
-from tests.process.conftest import LEISURELY
-from tests.process.logs import check_the_states, named
 from tests.support import ssh
+from tests.support.event_logs import check_invariants, named
 from tests.support.kube_api import kube_api
 from tests.support.kubelet import Kubelet
 from tests.support.listeners import Listener, listeners
 from tests.support.skipping import skip_outside_ci
+from tests.support.whole_runs import LEISURELY, as_flags
 
 pytestmark = pytest.mark.parametrize("network", [3], indirect=True, ids=["three hosts"])
 
@@ -55,10 +56,10 @@ THREADS = {"stores of torch.distributed": "pt_tcpstore_uv", "gloo": "gloo_tcp_lo
 
 
 @dataclass(frozen=True)
-class Row:
-    """Of the table of ports."""
+class DocumentedPort:
+    """A row of the table of ports."""
 
-    what: str
+    service: str
     process: str
     address: str
     port: str
@@ -67,15 +68,22 @@ class Row:
     encrypted: str
 
 
+class Outcome(NamedTuple):
+    """What a stranger gets at a port, in the words of the table."""
+
+    answer: str
+    encrypted: str
+
+
 def section(heading: str) -> str:
     return PAGE.split(f"\n## {heading}\n")[1].split("\n## ")[0]
 
 
-def table() -> list[Row]:
+def table() -> list[DocumentedPort]:
     """Without its markup."""
     lines = [line for line in section("Ports").splitlines() if line.startswith("|")][2:]
     plain = (re.sub(r"\[(.*?)\]\(.*?\)", r"\1", re.sub(r"[*`]", "", line)) for line in lines)
-    return [Row(*(cell.strip() for cell in line.strip("|").split("|"))) for line in plain]
+    return [DocumentedPort(*(cell.strip() for cell in line.strip("|").split("|"))) for line in plain]
 
 
 def process_of(run: LaunchedRun, listener: Listener) -> str:
@@ -91,28 +99,28 @@ def process_of(run: LaunchedRun, listener: Listener) -> str:
     return next((modules[last] for word in words if (last := word.rpartition(".")[2]) in modules), " ".join(words))
 
 
-def row_of(run: LaunchedRun, listener: Listener, rows: Sequence[Row]) -> Row:
+def row_of(run: LaunchedRun, listener: Listener, rows: Sequence[DocumentedPort]) -> DocumentedPort:
     process = process_of(run, listener)
     address = {LOOPBACK: "loopback", listener.node.host: "its machine's"}.get(listener.address)
     port = next((key for key, number in FIXED.items() if number == listener.port), "any")
-    library = next((what for what, thread in THREADS.items() if listener.is_served_by(thread)), None)
+    library = next((service for service, thread in THREADS.items() if listener.is_served_by(thread)), None)
     fitting = [
         row
         for row in rows
         if (row.process.removesuffix(" 0"), row.address, row.port, "tcp") == (process, address, port, listener.protocol)
-        and (row.what == library if library else row.what not in THREADS)
+        and (row.service == library if library else row.service not in THREADS)
     ]
     assert len(fitting) == 1, f"{listener} of {process} fits {len(fitting)} rows of docs/security.md"
     return fitting[0]
 
 
-def try_from(stranger: Node, ports: Sequence[tuple[str, str, int]], authority: str = "") -> list[tuple[str, str]]:
+def try_from(stranger: Node, ports: Sequence[tuple[str, str, int]], authority: str = "") -> list[Outcome]:
     """What the stranger gets with each client, host and port."""
     program = (sys.executable, "-m", "tests.support.stranger", stranger.host, authority)
     command = (*command_in(stranger.name), *program, *(f"{client},{host},{port}" for client, host, port in ports))
-    done = subprocess.run(command, capture_output=True, text=True, timeout=END_S, cwd=ROOT, check=False)
-    assert done.returncode == 0, done.stderr
-    return [(answer, encrypted) for answer, encrypted in json.loads(done.stdout.splitlines()[-1])]
+    completed = subprocess.run(command, capture_output=True, text=True, timeout=END_S, cwd=ROOT, check=False)
+    assert completed.returncode == 0, completed.stderr
+    return [Outcome(*outcome) for outcome in json.loads(completed.stdout.splitlines()[-1])]
 
 
 def check_that_both_train(run: LaunchedRun) -> None:
@@ -120,7 +128,7 @@ def check_that_both_train(run: LaunchedRun) -> None:
     now = max((event["seq"] for event in run.events()), default=0)
     run.wait_for_event("sync_committed", END_S, lambda event: event["participants"] == [0, 1] and event["seq"] > now)
     assert named(run, "failure_detected", "allocation_lost", "lighthouse_lost", "fenced") == []
-    check_the_states(run)
+    check_invariants(run)
 
 
 @contextlib.contextmanager
@@ -137,7 +145,7 @@ def run_in_pods(network: HostNetwork, folder: Path, *flags: str) -> Iterator[tup
             "orchestrator.advertise_host": network.middle.host,
             **FIXED,
         }
-        words = [*RUN, *(word for key, value in keys.items() for word in (f"--{key}", str(value))), *flags]
+        words = [*RUN, *as_flags(keys), *flags]
         with LaunchedRun("llama3_tiny.toml", folder / "run", words, prefix=command_in(network.middle.name)) as run:
             check_that_both_train(run)
             yield run, api.all_of("secrets")[0]["stringData"].get(AUTHORITY_VARIABLE, "")
@@ -152,19 +160,21 @@ def test_each_port_is_in_the_table_and_answers_a_stranger_as_it_says(
     rows = [row for row in table() if not row.when.endswith(" engine") or row.when == f"{engine} engine"]
     with run_in_pods(network, tmp_path, "--diloco.engine", engine, "--dashboard.enable", "true") as (run, authority):
         # The cluster's API server is in the tests' process.
-        found = [each for node in (network.middle, *hosts) for each in listeners(node, without={os.getpid()})]
-        ports = [(row_of(run, listener, rows), listener) for listener in found]
+        listening = [
+            listener for node in (network.middle, *hosts) for listener in listeners(node, without={os.getpid()})
+        ]
+        ports = [(row_of(run, listener, rows), listener) for listener in listening]
         assert {row for row, _ in ports} == set(rows)
-        counts = Counter((row.what, listener.pid) for row, listener in ports if row.what not in THREADS)
+        counts = Counter((row.service, listener.pid) for row, listener in ports if row.service not in THREADS)
         # A row lists the ports of one process with commas.
-        surplus = [(what, count) for (what, _), count in counts.items() if count > len(what.split(", "))]
+        surplus = [(service, count) for (service, _), count in counts.items() if count > len(service.split(", "))]
         assert not surplus, f"a process has a port more than docs/security.md says: {surplus}"
 
         # A port on loopback is tried at its machine's address.
-        attempts = [(CLIENTS.get(row.what, "tcp"), listener.node.host, listener.port) for row, listener in ports]
-        got = try_from(stranger, attempts, authority)
-        assert [(row.what, *outcome) for (row, _), outcome in zip(ports, got, strict=True)] == [
-            (row.what, row.answer, row.encrypted) for row, _ in ports
+        attempts = [(CLIENTS.get(row.service, "tcp"), listener.node.host, listener.port) for row, listener in ports]
+        outcomes = try_from(stranger, attempts, authority)
+        assert [(row.service, *outcome) for (row, _), outcome in zip(ports, outcomes, strict=True)] == [
+            (row.service, row.answer, row.encrypted) for row, _ in ports
         ]
         run.wait_for_event("note", END_S, lambda event: stranger.host in event["text"])
         check_that_both_train(run)
@@ -184,7 +194,9 @@ def wireguard(machines: Sequence[Node], folder: Path) -> Iterator[list[str]]:
         return [*command_in(machine.name), "unshare", "--mount", "sh", "-ec", f"{mounts}\n{script}", str(own)]
 
     keys = [subprocess.check_output(on(machine, draw_key), text=True, timeout=60) for machine in machines]
-    listed = "".join(f"{address} {each.host} {key}" for address, each, key in zip(inner, machines, keys, strict=True))
+    listed = "".join(
+        f"{address} {machine.host} {key}" for address, machine, key in zip(inner, machines, keys, strict=True)
+    )
     with contextlib.ExitStack() as stack:
         for machine in machines:
             (folder / machine.name / "machines").write_text(listed, encoding="utf-8")
@@ -202,9 +214,9 @@ def serve(stack: contextlib.ExitStack, command: Sequence[str], console: Path, re
 
 @pytest.mark.timeout(2 * END_S)
 def test_a_run_trains_over_wireguard_and_a_stranger_reaches_no_port(network: HostNetwork, tmp_path: Path) -> None:
-    way = f"{os.environ['PATH']}:/usr/sbin"
+    search_path = f"{os.environ['PATH']}:/usr/sbin"
     if missing := ssh.missing() + [
-        name for name in ("wg-quick", "wireguard-go", "nft") if not shutil.which(name, path=way)
+        name for name in ("wg-quick", "wireguard-go", "nft") if not shutil.which(name, path=search_path)
     ]:
         skip_outside_ci(
             f"install {', '.join(missing)} (Debian: openssh-server, wireguard-tools, wireguard-go, nftables)"
@@ -226,11 +238,11 @@ def test_a_run_trains_over_wireguard_and_a_stranger_reaches_no_port(network: Hos
 
         attempts = []
         for machine, address in zip(machines, inner, strict=True):
-            found = listeners(machine, without=others)
-            assert {listener.address for listener in found} == {address, LOOPBACK}
+            listening = listeners(machine, without=others)
+            assert {listener.address for listener in listening} == {address, LOOPBACK}
             # The stranger's route to the tunnel's addresses leads to the controller's machine, as a neighbor's can.
-            attempts += [("tcp", host, listener.port) for listener in found for host in (address, machine.host)]
-        *got, sshd = try_from(stranger, [*attempts, ("tcp", hosts[0].host, 22)])
-        assert sshd[0] == "open", "the stranger is on the hosts' network"
-        assert {answer for answer, _ in got} == {"unreachable"}
+            attempts += [("tcp", host, listener.port) for listener in listening for host in (address, machine.host)]
+        *outcomes, sshd = try_from(stranger, [*attempts, ("tcp", hosts[0].host, 22)])
+        assert sshd.answer == "open", "the stranger is on the hosts' network"
+        assert {answer for answer, _ in outcomes} == {"unreachable"}
         check_that_both_train(run)

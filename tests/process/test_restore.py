@@ -2,11 +2,9 @@
 
 import pytest
 
-from elastic_train.events import Record
-from elastic_train.observe.invariants import violations
 from scripts.check_samples import faults, read_run
-from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
+from tests.support.event_logs import check_invariants, named
 
 END_S = 250
 STEPS = 24
@@ -17,10 +15,6 @@ FLAGS = [
     *("--checkpoint.interval", str(SYNC_EVERY), "--checkpoint.last_save_model_only", "false"),
     *("--training.dataloader.log_samples", "true", "--debug.min_step_s", "0.2"),
 ]
-
-
-def named(run: LaunchedRun, event: str) -> list[Record]:
-    return [record for record in run.events() if record["event"] == event]
 
 
 @pytest.mark.timeout(2 * END_S)
@@ -49,7 +43,7 @@ def test_all_replicas_go_back_to_the_last_checkpoint_together(launch: Launch) ->
     assert sorted(lr_at) == list(range(1, STEPS + 1))
     assert all(len(rates) == 1 for rates in lr_at.values())
 
-    assert all(found == [] for found in violations(run.events()).values())
+    check_invariants(run)
     # What was drawn after the checkpoint was drawn again, and counts once.
     assert faults(read_run(run.run_dir)) == []
 
@@ -79,7 +73,7 @@ def test_a_healthy_replica_writes_its_last_commit_before_all_go_back(launch: Lau
     (restored,) = named(run, "run_restored")
     assert restored["outer_step"] == KILLED_AT // SYNC_EVERY
     assert [event["replica"] for event in named(run, "failure_detected")] == [1]
-    assert all(found == [] for found in violations(run.events()).values())
+    check_invariants(run)
     assert faults(read_run(run.run_dir)) == []
 
 
@@ -100,7 +94,7 @@ def test_the_ranks_of_a_dead_replica_actor_write_the_last_commit(launch: Launch,
     run.process.terminate()
     assert run.wait(END_S) == 130, run.tail()
 
-    lost = max(event["outer_step"] for event in named(run, "sync_committed") if event["incarnation"] == 0)
+    lost = max(event["outer_step"] for event in named(run, "sync_committed", incarnation=0))
     assert (restored["outer_step"], again["outer_step"]) == (lost, lost + 1)
-    assert all(found == [] for found in violations(run.events()).values())
+    check_invariants(run)
     assert faults(read_run(run.run_dir)) == []

@@ -5,10 +5,10 @@ from pathlib import Path
 import torch
 import torch.distributed.checkpoint as dcp
 
-from elastic_train.events import Record
-from elastic_train.observe.invariants import violations
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
+from tests.support.event_logs import check_invariants, named
+from tests.support.files import flip_a_bit
 from tests.support.programs import running
 
 END_S = 200
@@ -30,10 +30,6 @@ def samples_and_steps(checkpoint: Path) -> tuple[torch.Tensor, float]:
     return positions[:, 3], steps.item()
 
 
-def named(run: LaunchedRun, event: str) -> list[Record]:
-    return [record for record in run.events() if record["event"] == event]
-
-
 def checkpoints(run: LaunchedRun) -> list[Path]:
     """The oldest first."""
     folders = (run.run_dir / "checkpoint").glob("step-*")
@@ -44,17 +40,11 @@ def truncate(path: Path) -> None:
     path.write_bytes(path.read_bytes()[:-1])
 
 
-def flip(path: Path) -> None:
-    content = bytearray(path.read_bytes())
-    content[len(content) // 2] ^= 1
-    path.write_bytes(content)
-
-
 def test_a_run_goes_on_with_other_replicas_and_ranks(launch: Launch) -> None:
     first = launch("llama3_tiny.toml", *FLAGS, "--orchestrator.replicas", "2", name="first")
     assert first.wait(END_S) == 0, first.tail()
     *_, sound, flipped, truncated = checkpoints(first)
-    flip(flipped / "__0_0.distcp")
+    flip_a_bit(flipped / "__0_0.distcp")
     truncate(truncated / "__0_0.distcp")
     resumed_at = int(sound.name.removeprefix("step-"))
     assert (sound / "data.json").read_text() == (first.run_dir / "data.json").read_text()
@@ -82,7 +72,7 @@ def test_a_run_goes_on_with_other_replicas_and_ranks(launch: Launch) -> None:
     assert bool((at_end >= at_first).all())
     assert int((at_end - at_first).sum()) == (STEPS - resumed_at) * 2 * BATCH
     assert optimizer_steps == STEPS
-    assert all(found == [] for found in violations(second.events()).values())
+    check_invariants(second)
 
 
 RANK = """
@@ -97,10 +87,10 @@ from elastic_train.replica.checkpoint.storage import CheckpointInfo
 
 rank, folder = int(sys.argv[1]), Path(sys.argv[2])
 dist.init_process_group("gloo", store=dist.FileStore(str(folder / "store"), 2), rank=rank, world_size=2)
-told = []
+messages = []
 writer = writing.CheckpointWriter(
     folder / "ckpt", slot=0, incarnation=0, keep=0, device=torch.device("cpu"), control=ReplicaGroup(60.0),
-    on_saved=lambda checkpoint, duration_s: told.append(checkpoint.path.name), on_note=told.append,
+    on_saved=lambda checkpoint, duration_s: messages.append(checkpoint.path.name), on_note=messages.append,
 )
 
 def denied(*args, **kwargs):
@@ -108,23 +98,23 @@ def denied(*args, **kwargs):
 
 info = CheckpointInfo(step=1, outer_step=1, state_hash="", full=True, origin={})
 writes = [(writing.Staging, "prepare", 0), (writing.dcp.FileSystemWriter, "write_data", 1), (writing, "finish", 0)]
-for place, name, failing in writes:
-    sound = getattr(place, name)
+for owner, name, failing in writes:
+    sound = getattr(owner, name)
     if rank == failing:
-        setattr(place, name, denied)
+        setattr(owner, name, denied)
     writer.start({"numbers": torch.full((3,), float(rank))}, info)
     try:
         writer.wait()
     except writing.NotWritten as error:
         print(error, flush=True)
-    setattr(place, name, sound)
+    setattr(owner, name, sound)
 writer.start({"numbers": torch.full((3,), float(rank))}, info)
 writer.wait()
-print(told, flush=True)
+print(messages, flush=True)
 """
 
 
-def test_ranks_fail_together_and_write_the_next_one(tmp_path: Path) -> None:
+def test_ranks_fail_a_checkpoint_together_and_write_the_next_one(tmp_path: Path) -> None:
     with running(RANK, 0, tmp_path) as leader, running(RANK, 1, tmp_path) as other:
         led, followed = (process.communicate(timeout=END_S)[0].splitlines() for process in (leader, other))
 

@@ -8,17 +8,18 @@ import pytest
 from elastic_train.observe.status import read_run_state
 from elastic_train.observe.summary import summary_lines
 from tests.process.conftest import Launch
+from tests.support.event_logs import named
 
 SMALL = "--debug.min_step_s 0 --diloco.sync_every 4 --validation.holdout 0.01 --validation.freq 4"
 SAVING = "--checkpoint.enable true --checkpoint.interval 4"
 
 
 @pytest.mark.timeout(600)
-def test_they_count_from_step_0_without_the_earlier_folder(launch: Launch) -> None:
+def test_tokens_and_losses_of_a_resumed_run_count_from_step_0_without_the_earlier_folder(launch: Launch) -> None:
     flags = f"{SMALL} {SAVING} --training.steps 8 --orchestrator.replicas 2 --validation.steps 3".split()
     first = launch("llama3_tiny.toml", *flags, name="first")
     assert first.wait(240) == 0
-    before = {each["inner_step"]: each["loss"] for each in first.events() if each["event"] == "validated"}
+    before = {event["inner_step"]: event["loss"] for event in named(first, "validated")}
 
     # Alone, a replica leaves out no steps for its evaluations, so the tokens are exact.
     flags = f"{SMALL} --training.steps 12 --orchestrator.replicas 1 --training.local_batch_size 3".split()
@@ -26,7 +27,7 @@ def test_they_count_from_step_0_without_the_earlier_folder(launch: Launch) -> No
     flags += ["--validation.steps", "2"]
     second = launch("llama3_tiny.toml", *flags, "--resume", str(first.run_dir / "checkpoint" / "step-4"), name="second")
     assert second.wait(240) == 0
-    after = {each["inner_step"]: each["loss"] for each in second.events() if each["event"] == "validated"}
+    after = {event["inner_step"]: event["loss"] for event in named(second, "validated")}
     shutil.rmtree(first.run_dir)
 
     status, run_state = json.loads(second.command("status", "--json").stdout), read_run_state(second.run_dir)

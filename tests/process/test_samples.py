@@ -10,6 +10,7 @@ import pytest
 from elastic_train.run_state.state import RunState
 from scripts.testbed.launched_run import ROOT, LaunchedRun
 from tests.process.conftest import Launch
+from tests.support.whole_runs import inject
 
 END_S = 200
 SEQ_LEN = 64
@@ -19,11 +20,11 @@ FLAGS = [
 ]
 
 
-def checked(run: LaunchedRun) -> tuple[int, dict[str, Any]]:
+def check_samples(run: LaunchedRun) -> tuple[int, dict[str, Any]]:
     command = [sys.executable, "-m", "scripts.check_samples", str(run.run_dir)]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
-    assert done.stdout, done.stderr
-    return done.returncode, json.loads(done.stdout.splitlines()[-1])
+    completed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+    assert completed.stdout, completed.stderr
+    return completed.returncode, json.loads(completed.stdout.splitlines()[-1])
 
 
 @pytest.mark.timeout(2 * END_S)
@@ -31,14 +32,13 @@ def test_every_sample_counts_once_whichever_replica_is_killed(launch: Launch) ->
     run = launch("llama3_tiny.toml", *FLAGS, "--faults.at", '["0.0@8:kill", "1.0@12/commit:kill"]')
     # So that a replica has the state when the last one is killed.
     run.wait_for_event("joined", END_S, lambda event: event["replica"] == 0)
-    reply = run.command("inject", "--replica", "2", "--rank", "0", "--kind", "kill")
-    assert reply.returncode == 0, reply.stdout + reply.stderr
+    inject(run, "kill", replica=2)
     assert run.wait(END_S) == 0, run.tail()
     assert sum(event["event"] == "fault_injected" for event in run.events()) == 3
 
-    code, found = checked(run)
-    assert (code, found["failed"]) == (0, [])
-    (figures,) = found["runs"]
+    code, report = check_samples(run)
+    assert (code, report["failed"]) == (0, [])
+    (figures,) = report["runs"]
     assert figures["outer_step"] == 30
     assert figures["samples"] > 150
     # Progress in tokens counts the same, also those of a replica that died in its commit.
@@ -49,6 +49,6 @@ def test_every_sample_counts_once_whichever_replica_is_killed(launch: Launch) ->
     # The check sees it if one line is missing.
     log = run.run_dir / "samples" / "reader_0.jsonl"
     log.write_text("".join(log.read_text().splitlines(keepends=True)[1:]))
-    code, found = checked(run)
+    code, report = check_samples(run)
     assert code == 1
-    assert "shard 0: sample 0 is committed and was never drawn" in found["failed"][0]
+    assert "shard 0: sample 0 is committed and was never drawn" in report["failed"][0]

@@ -3,9 +3,9 @@
 import pytest
 
 from elastic_train.events import Record, read_all
-from elastic_train.observe.invariants import violations
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
+from tests.support.event_logs import check_invariants, named
 
 END_S = 240
 
@@ -16,19 +16,15 @@ PAIR = (
 )  # fmt: skip
 
 
-def named(events: list[Record], name: str, **fields: object) -> list[Record]:
-    return [e for e in events if e["event"] == name and all(e.get(key) == value for key, value in fields.items())]
-
-
-def ended(run: LaunchedRun) -> list[Record]:
+def wait_for_success(run: LaunchedRun) -> list[Record]:
     """The events of a run that succeeded and in which every state was accounted for."""
     assert run.wait(END_S) == 0, run.tail()
     events = read_all(run.run_dir / "events.jsonl")
-    assert {name: found for name, found in violations(events).items() if found} == {}
+    check_invariants(events)
     return events
 
 
-def check_it_came_back_whole(events: list[Record]) -> None:
+def check_replica_rejoined(events: list[Record]) -> None:
     """After its death at outer step 1 the replica took part in every later one, with the anchor of the other."""
     for outer_step in (2, 3):
         commits = named(events, "sync_committed", outer_step=outer_step)
@@ -37,8 +33,10 @@ def check_it_came_back_whole(events: list[Record]) -> None:
 
 
 @pytest.mark.timeout(END_S + 60)
-def test_a_killed_replica_finds_its_state_where_it_left_it(launch: Launch) -> None:
-    events = ended(launch("llama3_tiny.toml", *PAIR, '["0.1@25:kill"]', "--orchestrator.procs_per_replica", "2"))
+def test_a_killed_replica_heals_from_its_hosts_memory(launch: Launch) -> None:
+    events = wait_for_success(
+        launch("llama3_tiny.toml", *PAIR, '["0.1@25:kill"]', "--orchestrator.procs_per_replica", "2")
+    )
 
     (heal,) = named(events, "heal_finished")
     (commit,) = named(events, "sync_committed", replica=1, outer_step=1)
@@ -49,4 +47,4 @@ def test_a_killed_replica_finds_its_state_where_it_left_it(launch: Launch) -> No
     (first,) = named(events, "first_step", replica=0, incarnation=1)
     assert first["inner_step"] == 21
     assert commit["inner_step"] == 20
-    check_it_came_back_whole(events)
+    check_replica_rejoined(events)

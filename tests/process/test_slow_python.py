@@ -5,13 +5,15 @@ import signal
 import sys
 
 from scripts.testbed.launched_run import process_of_rank
-from tests.process.conftest import LEISURELY
+from tests.support.event_logs import named
+from tests.support.whole_runs import LEISURELY
 
 END_S = 200
 # The fork server starts as usual: it is waited for in any case, and would only add to the time.
 LATE = """
 import os, sys, threading
-if not sys.orig_argv[3:4] == ["elastic_train.replica.startup.fork_server"] and "data_process" not in " ".join(sys.orig_argv):
+is_fork_server = sys.orig_argv[3:4] == ["elastic_train.replica.startup.fork_server"]
+if not is_fork_server and "data_process" not in " ".join(sys.orig_argv):
     threading.Event().wait(40)
 """
 
@@ -30,4 +32,4 @@ def test_an_interpreter_that_starts_40_s_late_is_waited_for(launch, tmp_path):
     run.process.send_signal(signal.SIGTERM)
 
     assert run.wait(END_S) == 130, run.tail()
-    assert [(e["replica"], e["cause"]) for e in run.events() if e["event"] == "failure_detected"] == [(1, "signal")]
+    assert [(e["replica"], e["cause"]) for e in named(run, "failure_detected")] == [(1, "signal")]

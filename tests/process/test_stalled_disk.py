@@ -6,9 +6,10 @@ from pathlib import Path
 import psutil
 
 from elastic_train.replica.health.process_watch import kill_process
-from elastic_train.replica.startup.rank_proxy import SERVER_VARIABLE
 from scripts.testbed.launched_run import LaunchedRun, process_of_rank
+from tests.process.conftest import server_prefix
 from tests.support.disks import disk_or_skip
+from tests.support.event_logs import named
 from tests.support.token_files import random_documents, write_megatron
 
 LONG_S = 120.0
@@ -25,14 +26,14 @@ FLAGS = (
 def test_stalls_harm_no_replica_and_a_killed_one_comes_back_meanwhile(
     tmp_path: Path, fork_server: psutil.Process
 ) -> None:
-    shared = ("env", f"{SERVER_VARIABLE}={next(word for word in fork_server.cmdline() if word.endswith('.sock'))}")
+    shared = server_prefix(fork_server)
     console = tmp_path / "console"
     with disk_or_skip(tmp_path / "runs") as runs, disk_or_skip(tmp_path / "data", fuse=True) as data:
         tokens = write_megatron(data.path / "tokens", random_documents(3000, 2000, 1))
         flags = (*FLAGS, "--training.dataset", str(tokens))
         with LaunchedRun("llama3_tiny.toml", runs.path / "run", flags, prefix=shared, console=console) as run:
 
-            def shows(text: str) -> None:
+            def wait_for_console(text: str) -> None:
                 run.wait_until(lambda: text in console.read_text(), LONG_S)
 
             run.wait_for_event("sync_committed", LONG_S)
@@ -40,9 +41,9 @@ def test_stalls_harm_no_replica_and_a_killed_one_comes_back_meanwhile(
             assert rank is not None
             with runs.stalled():
                 kill_process(rank)
-                shows(f"the file system of {run.run_dir} does not answer")
-                shows("replica 1 is averaging again")
-            shows(f"the file system of {run.run_dir} answers again, after")
+                wait_for_console(f"the file system of {run.run_dir} does not answer")
+                wait_for_console("replica 1 is averaging again")
+            wait_for_console(f"the file system of {run.run_dir} answers again, after")
 
             with data.stalled():
                 run.wait_for_event("wait_started", LONG_S, lambda event: str(data.path) in event["what"])
@@ -56,9 +57,7 @@ def test_stalls_harm_no_replica_and_a_killed_one_comes_back_meanwhile(
             assert run.wait(LONG_S) == 130
             events = run.events()
 
-    assert [(each["replica"], each["cause"]) for each in events if each["event"] == "failure_detected"] == [
-        (1, "signal")
-    ]
-    assert [each["seq"] for each in events] == list(range(1, len(events) + 1))
+    assert [(event["replica"], event["cause"]) for event in named(events, "failure_detected")] == [(1, "signal")]
+    assert [event["seq"] for event in events] == list(range(1, len(events) + 1))
     assert events[-1]["event"] == "run_finished"
     assert console.read_text().count("does not answer") == 1

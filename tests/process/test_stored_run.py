@@ -9,25 +9,25 @@ from pathlib import Path
 import pytest
 
 from elastic_train.events import Record, read_all
-from elastic_train.observe.invariants import violations
 from elastic_train.run_state.state import RunState
 from tests.process.conftest import Launch
+from tests.support.event_logs import check_invariants, named
 from tests.support.releases import SECOND, unpack_run
 
 END_S = 200
 STORED_AT, SYNC_EVERY = 340, 20
 
 
-def always_there(records: Iterable[Record]) -> dict[str, set[str]]:
+def common_fields(records: Iterable[Record]) -> dict[str, set[str]]:
     """By name of the event, the fields that each such record has; records of metrics have no name."""
-    found: dict[str, set[str]] = defaultdict(set)
+    fields: dict[str, set[str]] = defaultdict(set)
     for record in records:
         name = record.get("event", "")
-        found[name] = found[name] & set(record) if name in found else set(record)
-    return found
+        fields[name] = fields[name] & set(record) if name in fields else set(record)
+    return fields
 
 
-def test_it_is_resumed_with_its_own_config(launch: Launch, stored_run: Path) -> None:
+def test_the_first_releases_run_resumes_with_its_own_config(launch: Launch, stored_run: Path) -> None:
     end = STORED_AT + SYNC_EVERY
     run = launch(
         str(stored_run / "config.toml"), "--resume", str(stored_run), "--training.steps", str(end),
@@ -36,13 +36,13 @@ def test_it_is_resumed_with_its_own_config(launch: Launch, stored_run: Path) -> 
     assert run.wait(END_S) == 0, run.tail()
 
     events, metrics = run.events(), run.metrics()
-    (restored,) = [event for event in events if event["event"] == "run_restored"]
+    (restored,) = named(events, "run_restored")
     assert (restored["inner_step"], restored["outer_step"]) == (STORED_AT, STORED_AT // SYNC_EVERY)
     assert [record["step"] for record in metrics] == list(range(STORED_AT + 1, end + 1))
     # It goes on from what was learned, not from the beginning.
     before = [record["loss"] for record in read_all(stored_run / "metrics.jsonl")]
     assert metrics[0]["loss"] < (before[0] + before[-1]) / 2
-    assert all(found == [] for found in violations(events).values())
+    check_invariants(events)
 
     # 63,488 tokens were trained before, by two replicas; now one trains 128 in each step.
     run_state = RunState.of(events)
@@ -53,12 +53,12 @@ def test_it_is_resumed_with_its_own_config(launch: Launch, stored_run: Path) -> 
         (read_all(stored_run / "events.jsonl"), events),
         (read_all(stored_run / "metrics.jsonl"), metrics),
     ]:
-        written = always_there(now)
-        gone = {name: fields - written[name] for name, fields in always_there(then).items() if name in written}
+        written = common_fields(now)
+        gone = {name: fields - written[name] for name, fields in common_fields(then).items() if name in written}
         assert not any(gone.values()), gone
 
 
-def test_it_goes_on_with_the_samples_and_losses_of_its_own_release(launch: Launch, tmp_path: Path) -> None:
+def test_the_second_releases_run_goes_on_with_that_releases_samples_and_losses(launch: Launch, tmp_path: Path) -> None:
     stored = unpack_run(SECOND, tmp_path / "stored")
     continued = json.loads((stored.parent / "continued.json").read_text())
     # As its user wrote it: without the outer optimizer's keys, for which a new run would get other values.
@@ -74,5 +74,5 @@ def test_it_goes_on_with_the_samples_and_losses_of_its_own_release(launch: Launc
     samples = [record for file in run.run_dir.glob("samples/*.jsonl") for record in read_all(file)]
     drawn = [[record["shard"], record["index"], record["hash"]] for record in samples if "hash" in record]
     assert sorted(drawn) == continued["samples"]
-    losses = {str(event["outer_step"]): event["loss"] for event in run.events() if event["event"] == "sync_committed"}
+    losses = {str(event["outer_step"]): event["loss"] for event in named(run, "sync_committed")}
     assert losses == pytest.approx(continued["losses"], rel=1e-4)

@@ -26,6 +26,6 @@ assert not any(process.is_alive() for process in processes)
 
 
 def test_replicas_compute_the_same_and_end_when_one_is_lost() -> None:
-    done = run_program(_PROGRAM)
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith("lost:")
+    completed = run_program(_PROGRAM)
+    assert completed.returncode == 0, completed.stderr
+    assert completed.stdout.startswith("lost:")

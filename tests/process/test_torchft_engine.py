@@ -32,7 +32,7 @@ class Oracle:
             self.momentum[name] = mu * self.momentum[name] + d
             self.anchor[name] = self.anchor[name] - lr * (d + mu * self.momentum[name])
 
-    def agrees_with(self, replica: ReplicaProcess) -> None:
+    def check(self, replica: ReplicaProcess) -> None:
         tensors = replica.ask("tensors")
         for name in SHAPES:
             np.testing.assert_allclose(tensors["anchor"][name], self.anchor[name], atol=TOLERANCE)
@@ -75,7 +75,7 @@ def train(generator: np.random.Generator, *trained: ReplicaProcess) -> list[Arra
     return moves
 
 
-def together(order: str, *asked: ReplicaProcess) -> list[Any]:
+def ask_all(order: str, *asked: ReplicaProcess) -> list[Any]:
     for replica in asked:
         replica.send(order)
     return [replica.answer() for replica in asked]
@@ -87,11 +87,11 @@ def test_anchors_are_the_same_bits_and_follow_nesterov(patient: str, generator: 
     with replicas(first, second):
         first.open()
         second.open()
-        together("enter", first, second)
+        ask_all("enter", first, second)
 
         for outer_step in (1, 2, 3):
             moves = train(generator, first, second)
-            outcomes = together("sync", first, second)
+            outcomes = ask_all("sync", first, second)
 
             oracle.step(moves)
             for outcome in outcomes:
@@ -100,7 +100,7 @@ def test_anchors_are_the_same_bits_and_follow_nesterov(patient: str, generator: 
                 assert outcome["progress"] == [[0, 10, 20, 30], [1, 11, 20, 30]]
                 assert outcome["bytes"] == 4 * (15 + 7)
             assert bits(first.ask("tensors")) == bits(second.ask("tensors"))
-            oracle.agrees_with(first)
+            oracle.check(first)
 
 
 @pytest.mark.parametrize("moment", ["formed", "vote"])
@@ -113,9 +113,9 @@ def test_the_survivor_goes_on_and_its_peer_comes_back(
     with replicas(survivor, victim, joiner):
         survivor.open()
         victim.open()
-        together("enter", survivor, victim)
+        ask_all("enter", survivor, victim)
         moves = train(generator, survivor, victim)
-        together("sync", survivor, victim)
+        ask_all("sync", survivor, victim)
         oracle.step(moves)
 
         moves = train(generator, survivor, victim)
@@ -130,7 +130,7 @@ def test_the_survivor_goes_on_and_its_peer_comes_back(
             assert lost["cause"]
             assert lost["outer_step"] == 1
         # Nothing of a reduction that failed is in the parameters.
-        oracle.agrees_with(survivor)
+        oracle.check(survivor)
         # The victim was gone before it could send anything.
         assert moment != "formed" or not lost["committed"]
 
@@ -139,7 +139,7 @@ def test_the_survivor_goes_on_and_its_peer_comes_back(
         oracle.step(moves)
         assert (alone["committed"], alone["participants"]) == (True, [0])
         assert alone["outer_step"] == lost["outer_step"] + 1
-        oracle.agrees_with(survivor)
+        oracle.check(survivor)
 
         joiner.open(joining=True)
         joiner.send("join")
@@ -149,7 +149,7 @@ def test_the_survivor_goes_on_and_its_peer_comes_back(
             met = survivor.ask("sync")
             # The joiner starts with the donor's parameters, so the mean is the donor's own pseudo-gradient.
             oracle.step(moves)
-            oracle.agrees_with(survivor)
+            oracle.check(survivor)
         joined = joiner.answer()
         assert (joined["committed"], joined["healed"], joined["donor"]) == (True, 1, 0)
         assert joined == {**met, "healed": 1, "donor": 0}
@@ -157,8 +157,8 @@ def test_the_survivor_goes_on_and_its_peer_comes_back(
         assert bits(joiner.ask("tensors")) == bits(survivor.ask("tensors"))
 
         moves = train(generator, survivor, joiner)
-        outcomes = together("sync", survivor, joiner)
+        outcomes = ask_all("sync", survivor, joiner)
         oracle.step(moves)
         assert [outcome["outer_step"] for outcome in outcomes] == [joined["outer_step"] + 1] * 2
-        oracle.agrees_with(survivor)
+        oracle.check(survivor)
         assert bits(joiner.ask("tensors")) == bits(survivor.ask("tensors"))

@@ -2,9 +2,10 @@
 
 import json
 
-from tests.process.logs import check_the_states, named
+from tests.support.event_logs import check_invariants, named
+from tests.support.whole_runs import as_flags
 
-MISSING = {"0": {}, "1": {"ATEN_CPU_CAPABILITY": "default"}}
+CPU_REPLICAS = {"0": {}, "1": {"ATEN_CPU_CAPABILITY": "default"}}
 """Replica 1's torch uses no vector instructions and no fused multiply-add. Only replica 2 has an accelerator."""
 
 
@@ -23,15 +24,15 @@ def test_unlike_replicas_commit_the_same_anchors_and_heal_each_other(launch, sim
         "debug.min_step_s": 0,
         "faults.at": kills,
     }
-    flags = [word for key, value in settings.items() for word in (f"--{key}", json.dumps(value))]
+    flags = as_flags({key: json.dumps(value) for key, value in settings.items()})
 
-    run = launch("llama3_tiny.toml", *flags, machine=simulated(devices=3, cpus=MISSING))
+    run = launch("llama3_tiny.toml", *flags, machine=simulated(devices=3, cpus=CPU_REPLICAS))
 
     assert run.wait(240) == 0, run.tail()
-    check_the_states(run)
+    check_invariants(run)
     logs = [(run.run_dir / "logs" / f"replica_{slot}" / "rank_0.log").read_text() for slot in range(3)]
     assert ["computes the outer step on cuda" in log for log in logs] == [False, False, True]
-    assert {(each["replica"], each["device"]) for each in named(run, "first_step")} == {
+    assert {(event["replica"], event["device"]) for event in named(run, "first_step")} == {
         (0, "cpu"),
         (1, "cpu"),
         (2, "cuda"),

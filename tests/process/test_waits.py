@@ -8,8 +8,9 @@ import pytest
 from torchft.coordination import LighthouseServer
 
 from scripts.testbed.launched_run import process_of_rank
-from tests.process.conftest import LEISURELY, Launch
-from tests.process.logs import check_the_states, named, newest_commit
+from tests.process.conftest import CustomizePython, Launch
+from tests.support.event_logs import check_invariants, named, newest_commit
+from tests.support.whole_runs import LEISURELY, inject
 
 END_S = 120
 ENDLESS = ("--training.steps", "100000", *LEISURELY)
@@ -34,8 +35,8 @@ def test_no_sync_waits_for_a_replica_that_is_known_to_be_dead(launch: Launch) ->
     faults = ("--faults.at", '["2.0@9:kill", "1.0@15/quorum:kill"]')
     run = launch("llama3_tiny.toml", "--training.steps", "20", "--diloco.sync_every", "5", *patient, *for_good, *faults)
     assert run.wait(END_S) == 0, run.tail()
-    check_the_states(run)
-    commits = [event["participants"] for event in named(run, "sync_committed") if event["replica"] == 0]
+    check_invariants(run)
+    commits = [event["participants"] for event in named(run, "sync_committed", replica=0)]
     assert commits == [[0, 1, 2], [0, 1], [0], [0]]
 
 
@@ -63,12 +64,10 @@ def test_a_slower_member_is_waited_for_quietly_beyond_the_join_timeout(
 
 @pytest.mark.parametrize("flags", [("--orchestrator.procs_per_replica", "2"), TORCHFT], ids=["elastic", "torchft"])
 def test_a_replica_that_is_late_at_the_start_goes_on_building_and_joins(
-    launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...]
+    launch: Launch, tmp_path: Path, customize_python: CustomizePython, flags: tuple[str, ...]
 ) -> None:
     os.mkfifo(gate := tmp_path / "gate")
-    (tmp_path / "site").mkdir()
-    (tmp_path / "site" / "sitecustomize.py").write_text(HELD_UP.format(gate=str(gate)))
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path / "site"), os.environ.get("PYTHONPATH", "")]))
+    customize_python(HELD_UP.format(gate=str(gate)))
     late = ("--orchestrator.replicas", "2", "--orchestrator.start_timeout_s", "30")
     run = launch("llama3_tiny.toml", *ENDLESS, *flags, *late, own_server=True)
     assert run.wait_for_event("sync_committed", END_S)["participants"] == [0]
@@ -76,7 +75,7 @@ def test_a_replica_that_is_late_at_the_start_goes_on_building_and_joins(
     joined = run.wait_for_event("sync_committed", END_S, lambda event: event["replica"] == 1)
     run.process.send_signal(signal.SIGTERM)
     assert run.wait(END_S) == 130, run.tail()
-    check_the_states(run)
+    check_invariants(run)
     assert (joined["incarnation"], joined["participants"]) == (0, [0, 1])
     assert [event["replica"] for event in named(run, "heal_finished")] == [1]
     assert named(run, "failure_detected") == []
@@ -96,7 +95,7 @@ def test_with_a_grace_window_the_others_go_on_without_a_stopped_replica_which_co
 
     commit_of([0, 1, 2], 0)
     # In an inner step: a replica that stops inside a sync holds that sync up.
-    assert run.command("inject", "--replica", "2", "--rank", "0", "--kind", "stop").returncode == 0
+    inject(run, "stop", replica=2)
     run.wait_for_event("fault_injected", END_S)
     stopped = newest_commit(run)
     without = commit_of([0, 1], stopped + 1)
@@ -105,7 +104,7 @@ def test_with_a_grace_window_the_others_go_on_without_a_stopped_replica_which_co
     run.process.terminate()
     assert run.wait(END_S) == 130, run.tail()
 
-    check_the_states(run)
+    check_invariants(run)
     assert named(run, "failure_detected") == []
     assert 2 in [event["replica"] for event in named(run, "caught_up", "heal_finished")]
     last = newest_commit(run)

@@ -12,9 +12,10 @@ from torch.distributed.checkpoint import FileSystemReader
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
 from elastic_train.events import Record, read_all
-from elastic_train.observe.invariants import violations
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
+from tests.support.event_logs import check_invariants, named
+from tests.support.whole_runs import inject
 
 END_S = 240
 # Two batches of two sequences of 64 tokens for each rank.
@@ -25,10 +26,6 @@ EVALUATED = (
 
 # It would be back within a second, but is killed once more on its way, and then stays down for a sync.
 KILLED = ("--faults.at", '["0.0@30:kill"]', "--recovery.backoff_initial_s", "8")
-
-
-def named(events: list[Record], name: str, **fields: object) -> list[Record]:
-    return [e for e in events if e["event"] == name and all(e.get(key) == value for key, value in fields.items())]
 
 
 def final_loss(run: LaunchedRun, replicas: int, last: int = 20) -> float:
@@ -52,7 +49,7 @@ def check_states_were_taken_over(events: list[Record]) -> None:
 
 def check_one_evaluated_for_all(run: LaunchedRun) -> None:
     """At the start and after every second of the ten syncs, and the global model learns."""
-    start, *evaluated = sorted(named(run.events(), "validated"), key=lambda event: int(event["outer_step"]))
+    start, *evaluated = sorted(named(run, "validated"), key=lambda event: int(event["outer_step"]))
     assert (start["outer_step"], start["inner_step"]) == (0, 0)
     assert [(event["outer_step"], event["inner_step"]) for event in evaluated] == [(k, 20 * k) for k in range(2, 11, 2)]
     assert len({event["replica"] for event in evaluated}) > 1
@@ -119,7 +116,7 @@ def test_four_replicas_lose_one_and_get_it_back(launch: Launch) -> None:
         by_step.setdefault(sync["outer_step"], set()).add(sync["anchor_hash"])
     assert sorted(by_step) == list(range(1, 11))
     assert all(len(hashes) == 1 for hashes in by_step.values())
-    assert {name: found for name, found in violations(events).items() if found} == {}
+    check_invariants(events)
 
     check_one_evaluated_for_all(run)
 
@@ -149,18 +146,19 @@ def test_a_sharded_replica_is_preempted_and_later_loses_a_rank(launch: Launch) -
         *EVALUATED, "10",
     )  # fmt: skip
     run.wait_for_event("first_step", END_S, lambda event: event["replica"] == 0)
-    ranks = [pid for slot in (0, 1) for pid in named(run.events(), "procs_started", replica=slot)[0]["pids"]]
+    ranks = [pid for slot in (0, 1) for pid in named(run, "procs_started", replica=slot)[0]["pids"]]
     # Not the one that speaks for its replica; and the ReplicaActors and the Lighthouse, which leave it alone.
     # The proxies of the other ranks would pass it on.
-    others = [each for each in run.processes() if "elastic_train.replica.startup.rank_process" not in each.cmdline()]
-    told = [ranks[1], *(each.pid for each in others if each.pid not in (*ranks, run.process.pid))]
-    assert len(told) >= 4
-    for pid in told:
+    others = [
+        process for process in run.processes() if "elastic_train.replica.startup.rank_process" not in process.cmdline()
+    ]
+    warned_pids = [ranks[1], *(process.pid for process in others if process.pid not in (*ranks, run.process.pid))]
+    assert len(warned_pids) >= 4
+    for pid in warned_pids:
         os.kill(pid, signal.SIGTERM)
     joined = run.wait_for_event("joined", END_S, lambda event: event["replica"] == 0)
 
-    reply = run.command("inject", "--replica", "0", "--rank", "1", "--kind", "kill")
-    assert reply.returncode == 0, reply.stdout + reply.stderr
+    inject(run, "kill", replica=0, rank=1)
     joined = run.wait_for_event("joined", END_S, lambda event: event["incarnation"] == joined["incarnation"] + 1)
     run.wait_for_event("sync_committed", END_S, lambda event: event["replica"] == 0 and event["seq"] > joined["seq"])
     run.process.send_signal(signal.SIGTERM)
@@ -187,7 +185,7 @@ def test_a_sharded_replica_is_preempted_and_later_loses_a_rank(launch: Launch) -
     check_states_were_taken_over(events)
     assert {event["tokens"] for event in named(events, "validated")} == {2 * 2 * 2 * 64}
     assert named(events, "lighthouse_lost") == []
-    assert {name: found for name, found in violations(events).items() if found} == {}
+    check_invariants(events)
     assert named(events, "sync_committed", replica=0, incarnation=2)[0]["participants"] == [0, 1]
     pids = [pid for event in named(events, "procs_started", replica=0) for pid in event["pids"]]
     assert len(set(pids)) == 6

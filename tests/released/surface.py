@@ -51,7 +51,7 @@ PYTHON = {
 }
 """Modules with the names that they offer; *: all that they export."""
 
-PLACES = {
+CLASSES = {
     "elastic_train.lighthouse.actor": ["LighthouseActor"],
     "elastic_train.orchestrator.manager": ["OrchestrationManager"],
     "elastic_train.replica.actor": ["ReplicaActor"],
@@ -89,15 +89,17 @@ def python() -> Iterator[tuple[str, str]]:
     for module_name, names in PYTHON.items():
         module = importlib.import_module(module_name)
         for name in module.__all__ if names == ["*"] else names:
-            thing, path = getattr(module, name), f"{module_name}.{name}"
+            offered, path = getattr(module, name), f"{module_name}.{name}"
             # The fields of the config's classes are its keys.
-            yield path, "" if thing in of_the_config else arguments(thing)
-            if inspect.isclass(thing) and thing not in of_the_config:
-                fields = [field.name for field in dataclasses.fields(thing)] if dataclasses.is_dataclass(thing) else []
-                members = {name for name in dir(thing) if not name.startswith("_") and not hasattr(Exception, name)}
+            yield path, "" if offered in of_the_config else arguments(offered)
+            if inspect.isclass(offered) and offered not in of_the_config:
+                fields = (
+                    [field.name for field in dataclasses.fields(offered)] if dataclasses.is_dataclass(offered) else []
+                )
+                members = {name for name in dir(offered) if not name.startswith("_") and not hasattr(Exception, name)}
                 for member in sorted(members | set(fields)):
-                    yield f"{path}.{member}", arguments(getattr(thing, member, None))
-    for module_name, names in PLACES.items():
+                    yield f"{path}.{member}", arguments(getattr(offered, member, None))
+    for module_name, names in CLASSES.items():
         yield from (
             (f"{module_name}.{name}", "") for name in names if hasattr(importlib.import_module(module_name), name)
         )
@@ -109,19 +111,22 @@ def to_implement() -> Iterator[tuple[str, dict[str, str]]]:
     for module_name, names in PYTHON.items():
         module = importlib.import_module(module_name)
         for name in module.__all__ if names == ["*"] else names:
-            thing = getattr(module, name)
-            if methods := getattr(thing, "__abstractmethods__", None):
-                yield f"{module_name}.{name}", {method: arguments(getattr(thing, method)) for method in sorted(methods)}
+            offered = getattr(module, name)
+            if methods := getattr(offered, "__abstractmethods__", None):
+                yield (
+                    f"{module_name}.{name}",
+                    {method: arguments(getattr(offered, method)) for method in sorted(methods)},
+                )
 
 
-def arguments(thing: Any) -> str:
-    if not callable(thing) or isinstance(thing, EnumMeta):
+def arguments(offered: Any) -> str:
+    if not callable(offered) or isinstance(offered, EnumMeta):
         return ""
     try:
-        found = inspect.signature(thing).parameters.values()
+        parameters = inspect.signature(offered).parameters.values()
     except ValueError:
         return ""
-    plain = [p.replace(annotation=p.empty, default=p.empty if p.default is p.empty else ...) for p in found]
+    plain = [p.replace(annotation=p.empty, default=p.empty if p.default is p.empty else ...) for p in parameters]
     return str(inspect.Signature([p for p in plain if p.name != "self"])).replace("Ellipsis", "...")
 
 
@@ -129,12 +134,12 @@ def commands() -> Iterator[tuple[str, dict[str, list[str]]]]:
     """What each command takes, and what of it must be given. Every key of the config is one flag here."""
     for name, command in sorted(cli.commands.items()):
         options = [param for param in command.params if isinstance(param, click.Option)]
-        places = [param for param in command.params if isinstance(param, click.Argument)]
+        positionals = [param for param in command.params if isinstance(param, click.Argument)]
         flags = {flag for option in options for flag in option.opts}
-        takes = [f"{number}{'...' if place.nargs < 0 else ''}" for number, place in enumerate(places, 1)]
+        takes = [f"{number}{'...' if positional.nargs < 0 else ''}" for number, positional in enumerate(positionals, 1)]
         takes += [word for option in options if "." not in option.opts[0] for word in words(option)]
         takes += ["--SECTION.KEY="] if flags >= {f"--{key}" for key in keys()} else []
-        needs = [str(number) for number, place in enumerate(places, 1) if place.required]
+        needs = [str(number) for number, positional in enumerate(positionals, 1) if positional.required]
         yield name, {"takes": takes, "needs": needs + [option.opts[0] for option in options if option.required]}
 
 
@@ -183,7 +188,7 @@ def lost(then: Surface, now: Surface) -> list[str]:
 
 def _missing(was: Any, is_now: Any) -> Iterator[str]:
     if isinstance(was, list):
-        yield from (f"{each} is gone" for each in was if each not in is_now)
+        yield from (f"{entry} is gone" for entry in was if entry not in is_now)
     elif was != is_now:
         yield f"was {was} and is {is_now}"
 
@@ -195,7 +200,7 @@ def _judge_call(was: str, is_now: str) -> Iterator[str]:
 
 def _judge_command(was: dict[str, list[str]], is_now: dict[str, list[str]]) -> Iterator[str]:
     yield from _missing(was["takes"], is_now["takes"])
-    yield from (f"{each} must be given now" for each in is_now["needs"] if each not in was["needs"])
+    yield from (f"{entry} must be given now" for entry in is_now["needs"] if entry not in was["needs"])
 
 
 def _judge_key(was: list[Any], is_now: list[Any]) -> Iterator[str]:
@@ -222,14 +227,14 @@ _JUDGES: dict[str, Callable[[Any, Any], Iterator[str]]] = {
 def _takes_all_calls(was: str, is_now: str) -> bool:
     """Whether every call that was right with the arguments of `was` means the same with those of `is_now`."""
     old, new = (inspect.signature(eval(f"lambda {text[1:-1]}: 0")) for text in (was, is_now))
-    by_place = [p.name for p in old.parameters.values() if p.kind is p.POSITIONAL_OR_KEYWORD]
+    by_position = [p.name for p in old.parameters.values() if p.kind is p.POSITIONAL_OR_KEYWORD]
     by_name = {p.name: p.name for p in old.parameters.values() if p.kind is p.KEYWORD_ONLY}
     needed = {p.name: p.name for p in old.parameters.values() if p.default is p.empty and p.kind is not p.VAR_KEYWORD}
-    every = {name: name for name in by_place} | by_name
+    every = {name: name for name in by_position} | by_name
     try:
         return all(
-            new.bind(*places, **names).arguments == old.bind(*places, **names).arguments
-            for places, names in [(by_place, by_name), ([], every), ([], needed)]
+            new.bind(*positionals, **names).arguments == old.bind(*positionals, **names).arguments
+            for positionals, names in [(by_position, by_name), ([], every), ([], needed)]
         )
     except TypeError:
         return False

@@ -13,7 +13,6 @@ import pytest
 import xxhash
 from safetensors.numpy import load_file
 
-from elastic_train.cli import main
 from elastic_train.config import load_config
 from elastic_train.config.keys import value_of
 from tests.support.releases import RELEASED, RELEASES, unpack_run
@@ -32,20 +31,18 @@ def stored_run(release: str, tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def told(release: str) -> dict[str, Any]:
+def answers(release: str) -> dict[str, Any]:
     return json.loads((RELEASED / release / "told.json").read_text())
 
 
 @pytest.fixture
-def command(capsys: pytest.CaptureFixture[str]) -> Command:
+def command(call: Callable[..., tuple[int, str, str]]) -> Command:
     """Runs the command line; gives what it prints."""
 
     def run(*words: object) -> str:
-        with pytest.raises(SystemExit) as end:
-            main([str(word) for word in words])
-        printed = capsys.readouterr()
-        assert end.value.code == 0, printed.err
-        return printed.out
+        code, out, err = call(*words)
+        assert code == 0, err
+        return out
 
     return run
 
@@ -59,58 +56,66 @@ def without_additions(answer: Any, then: Any) -> Any:
     return answer
 
 
-def test_status(stored_run: Path, told: dict[str, Any], command: Command) -> None:
-    head = "run {name} interrupted: {inner_step} of {steps} steps".format(**told["status"])
+def test_status_and_watch_say_what_the_release_said(
+    stored_run: Path, answers: dict[str, Any], command: Command
+) -> None:
+    head = "run {name} interrupted: {inner_step} of {steps} steps".format(**answers["status"])
     assert head in command("status", stored_run)
     assert head in command("watch", stored_run)
 
     status = json.loads(command("status", stored_run, "--json"))
-    assert without_additions(status, told["status"]) == told["status"]
+    assert without_additions(status, answers["status"]) == answers["status"]
 
 
-def test_report(stored_run: Path, told: dict[str, Any], command: Command) -> None:
+def test_the_report_has_the_figures_and_pictures_of_the_release(
+    stored_run: Path, answers: dict[str, Any], command: Command
+) -> None:
     report = json.loads(command("report", stored_run, "--json"))
 
     (figures,) = report["runs"]
-    assert without_additions(figures, told["report"]) == told["report"]
-    assert [Path(picture).stem for picture in report["pictures"]] == told["pictures"]
+    assert without_additions(figures, answers["report"]) == answers["report"]
+    assert [Path(picture).stem for picture in report["pictures"]] == answers["pictures"]
     assert all(Path(path).stat().st_size for path in [report["page"], *report["pictures"]])
 
 
-def test_export(stored_run: Path, told: dict[str, Any], command: Command, tmp_path: Path) -> None:
+def test_the_export_has_the_weights_and_model_config_of_the_release(
+    stored_run: Path, answers: dict[str, Any], command: Command, tmp_path: Path
+) -> None:
     command("export", stored_run, "--out", tmp_path / "hf")
 
     weights = load_file(tmp_path / "hf" / "model.safetensors")
-    assert {name: xxhash.xxh3_64_hexdigest(weights[name].tobytes()) for name in weights} == told["weights"]
+    assert {name: xxhash.xxh3_64_hexdigest(weights[name].tobytes()) for name in weights} == answers["weights"]
     model = json.loads((tmp_path / "hf" / "config.json").read_text())
-    assert without_additions(model, told["model"]) == told["model"]
+    assert without_additions(model, answers["model"]) == answers["model"]
 
 
-def given(section: dict[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
+def dotted_keys(section: dict[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
     """The keys of a config file by their dotted names."""
     for name, value in section.items():
         if isinstance(value, dict):
-            yield from given(value, f"{path}{name}.")
+            yield from dotted_keys(value, f"{path}{name}.")
         else:
             yield f"{path}{name}", tuple(value) if isinstance(value, list) else value
 
 
-def assert_it_loads_unchanged(file: Path) -> None:
+def assert_config_loads_unchanged(file: Path) -> None:
     config = load_config(file, {}, {}).config
 
-    stored = dict(given(tomllib.loads(file.read_text())))
+    stored = dict(dotted_keys(tomllib.loads(file.read_text())))
     assert {key: value_of(config, key) for key in stored} == stored
     if {"diloco.outer_lr", "diloco.outer_momentum"} & stored.keys():
         assert config.diloco.outer_warmup == 0
 
 
-def test_the_config_of_the_run(stored_run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_config_of_a_stored_run_loads_unchanged(
+    stored_run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # A relative path that exists would become absolute.
     monkeypatch.chdir(tmp_path)
-    assert_it_loads_unchanged(stored_run / "config.toml")
+    assert_config_loads_unchanged(stored_run / "config.toml")
 
 
 @pytest.mark.parametrize("name", sorted(str(path.relative_to(RELEASED)) for path in RELEASED.glob("*/configs/*.toml")))
-def test_configs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_released_example_config_loads_unchanged(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert_it_loads_unchanged(RELEASED / name)
+    assert_config_loads_unchanged(RELEASED / name)

@@ -11,7 +11,7 @@ from tests.support.releases import RELEASED, RELEASES, unpack_run
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_what_was_offered_is_there(release: str, tmp_path: Path) -> None:
+def test_everything_that_a_release_offered_is_still_there(release: str, tmp_path: Path) -> None:
     then = json.loads((RELEASED / release / "surface.json").read_text())
 
     losses = lost(then, json.loads(json.dumps(read(unpack_run(release, tmp_path)))))
@@ -43,7 +43,9 @@ COMMAND = {"takes": ["1", "--out=", "--to=hf"], "needs": ["1"]}
         ("events", ["cause"], ["cause", "host"], ["host"]),
     ],
 )
-def test_what_is_a_loss(kind: str, was: Any, fine: Any, broken: Any) -> None:
+def test_an_incompatible_change_counts_as_a_loss_and_an_addition_does_not(
+    kind: str, was: Any, fine: Any, broken: Any
+) -> None:
     assert lost({kind: {"name": was}}, {kind: {"name": fine, "another": was}}) == []
     assert lost({kind: {"name": was}}, {kind: {"name": broken}}) != []
     assert lost({kind: {"name": was}}, {kind: {}}) == [f"{kind}: name: is gone"]

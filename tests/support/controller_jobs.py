@@ -9,14 +9,14 @@ from elastic_train.events import read_all
 
 def kill_controller(folder: Path) -> None:
     """As ``kill -9``, for the job whose run folders lie in ``folder``."""
-    found = [
+    processes = [
         process
         for process in psutil.process_iter(["cmdline", "create_time"])
         if "controller-job" in (words := process.info["cmdline"] or ())
         and any(word.startswith(f"{folder}/") for word in words)
     ]
     # Its forks have the same command line.
-    min(found, key=lambda process: process.info["create_time"]).kill()
+    min(processes, key=lambda process: process.info["create_time"]).kill()
 
 
 def last_commit(run_dir: Path) -> int:

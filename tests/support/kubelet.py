@@ -33,7 +33,7 @@ class Kubelet:
         """Those whose command runs."""
         self.leaks: list[psutil.Process] = []
         """What was left when a pod's command had ended."""
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._serve)
 
@@ -68,7 +68,7 @@ class Kubelet:
                 self.pods.pop(name).end()
 
     def _start(self, name: str, pod: Object) -> None:
-        taken = {each["spec"].get("nodeName") for each in self._api.all_of("pods") if _is_on_its_node(each)}
+        taken = {other["spec"].get("nodeName") for other in self._api.all_of("pods") if _is_on_its_node(other)}
         free = [node for node in self._nodes if node not in taken]
         free.sort(key=_avoided(pod).__contains__)
         if not free:
@@ -82,7 +82,7 @@ class Kubelet:
         self._api.run_pod(name, free[0])
 
     def _variables(self, pod: Object, container: Object) -> dict[str, str]:
-        secrets = {each["metadata"]["name"]: each["stringData"] for each in self._api.all_of("secrets")}
+        secrets = {secret["metadata"]["name"]: secret["stringData"] for secret in self._api.all_of("secrets")}
         variables: dict[str, str] = {}
         for source in container["envFrom"]:
             variables |= secrets[source["secretRef"]["name"]]
@@ -95,8 +95,8 @@ class Kubelet:
         self._api.logs[name] = process.console.read_text(errors="replace")
         is_deleted = "deletionTimestamp" in pod["metadata"]
         if process.process.poll() is None:
-            if is_deleted and name not in self._told:
-                self._told.add(name)
+            if is_deleted and name not in self._warned:
+                self._warned.add(name)
                 _warn(process)
             return
         self.leaks += process.end()

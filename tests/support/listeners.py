@@ -41,17 +41,17 @@ class Listener:
 def listeners(node: Node, without: Collection[int] = ()) -> list[Listener]:
     """All of a namespace, except those of the kernel and of the processes in ``without``."""
     command = (*command_in(node.name), "ss", "--no-header", "--listening", "--numeric", "--tcp", "--udp", "--processes")
-    found = []
+    sockets = []
     for line in subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout.splitlines():
         protocol, _, _, _, local, *_ = line.split()
         address, _, port = local.rpartition(":")
         owner = re.search(r"pid=(\d+),fd=(\d+)", line)
         if owner and int(owner[1]) not in without:
             pid, descriptor = map(int, owner.groups())
-            found.append(
+            sockets.append(
                 Listener(node=node, protocol=protocol, address=address, port=int(port), pid=pid, descriptor=descriptor)
             )
-    return found
+    return sockets
 
 
 def _watched_by(thread: Path) -> str:

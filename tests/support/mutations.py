@@ -32,10 +32,10 @@ values = st.one_of(
 
 def fuzz(examples: int = 100) -> settings:
     """Settings of a property: `examples` seeded ones, or as many random ones as the environment asks for."""
-    asked = int(os.environ.get(EXAMPLES_VARIABLE, "0"))
+    requested = int(os.environ.get(EXAMPLES_VARIABLE, "0"))
     return settings(
-        max_examples=asked or examples,
-        derandomize=not asked,
+        max_examples=requested or examples,
+        derandomize=not requested,
         database=None,
         deadline=None,
         suppress_health_check=list(HealthCheck),

@@ -6,10 +6,13 @@ from typing import NamedTuple
 from scripts.testbed.kubernetes import KubernetesTestbed
 from scripts.testbed.kubernetes_programs import IMAGE
 
-Port = tuple[str, int]
-
 PROBE_PORTS = (8000, 8001)
 """Each probe listens on these. The first has the name "first"."""
+
+
+class Port(NamedTuple):
+    host: str
+    number: int
 
 
 class Probe(NamedTuple):
@@ -41,12 +44,12 @@ def start_probes(cluster: KubernetesTestbed, namespace: str, name: str, labels: 
     )
     pods = [f"pod/{name}-{node}" for node in nodes]
     cluster.kubectl("wait", "-n", namespace, "--for=condition=Ready", "--timeout=60s", *pods)
-    made = [cluster.get("-n", namespace, pod) for pod in pods]
-    return [Probe(namespace, pod["metadata"]["name"], pod["status"]["podIP"]) for pod in made]
+    objects = [cluster.get("-n", namespace, pod) for pod in pods]
+    return [Probe(namespace, pod["metadata"]["name"], pod["status"]["podIP"]) for pod in objects]
 
 
 def reached(cluster: KubernetesTestbed, probe: Probe, ports: Iterable[Port]) -> set[Port]:
     """Return the ports that accept the probe's connection within two seconds. It sends nothing."""
     tries = "".join(f"/busybox nc -w 2 {host} {port} -e /busybox true && echo {host} {port} & " for host, port in ports)
-    said = cluster.kubectl("exec", "-n", probe.namespace, probe.name, "--", "/busybox", "sh", "-c", f"{tries} wait")
-    return {(host, int(port)) for host, port in map(str.split, said.splitlines())}
+    output = cluster.kubectl("exec", "-n", probe.namespace, probe.name, "--", "/busybox", "sh", "-c", f"{tries} wait")
+    return {Port(host, int(port)) for host, port in map(str.split, output.splitlines())}

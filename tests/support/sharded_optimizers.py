@@ -41,20 +41,20 @@ CASES = {
 }
 
 
-def stepped(make, place, shape, count, dtype=torch.float32):
+def stepped(make, distribute, shape, count, dtype=torch.float32):
     """The parameters after two steps from zero, with gradients that are the same in every sharding."""
     torch.manual_seed(0)
-    named = {str(number): nn.Parameter(place(torch.zeros(shape, dtype=dtype))) for number in range(count)}
+    named = {str(number): nn.Parameter(distribute(torch.zeros(shape, dtype=dtype))) for number in range(count)}
     optimizer = make([{"params": list(named.values()), "param_names": list(named)}])
     for _ in range(2):
         for parameter in named.values():
-            parameter.grad = place(torch.randn(shape, dtype=dtype))
+            parameter.grad = distribute(torch.randn(shape, dtype=dtype))
         optimizer.step()
     return [parameter.detach() for parameter in named.values()]
 
 
 def outcome(mesh, placements, shape, count, fusion):
-    def place(tensor):
+    def distribute(tensor):
         return distribute_tensor(tensor, mesh, placements, src_data_rank=None)
 
     def muon(groups, seed=None):
@@ -67,16 +67,20 @@ def outcome(mesh, placements, shape, count, fusion):
 
     def error(ours, expected):
         return max(
-            float((one.full_tensor().float() - other).norm() / other.norm())
-            for one, other in zip(ours, expected, strict=True)
+            float((sharded.full_tensor().float() - reference).norm() / reference.norm())
+            for sharded, reference in zip(ours, expected, strict=True)
         )
 
     alone = stepped(muon, lambda tensor: tensor, shape, count)
-    rounded = [stepped(make, place, shape, count, torch.bfloat16)[0] for make in (adam, lambda groups: muon(groups, 1))]
-    wholes = torch.stack([parameter.full_tensor() for parameter in rounded]).float()
-    of_rank_0 = wholes.clone()
+    rounded = [
+        stepped(make, distribute, shape, count, torch.bfloat16)[0] for make in (adam, lambda groups: muon(groups, 1))
+    ]
+    full_tensors = torch.stack([parameter.full_tensor() for parameter in rounded]).float()
+    of_rank_0 = full_tensors.clone()
     dist.broadcast(of_rank_0, 0)
-    figures = torch.tensor([error(stepped(muon, place, shape, count), alone), float((wholes - of_rank_0).abs().max())])
+    figures = torch.tensor(
+        [error(stepped(muon, distribute, shape, count), alone), float((full_tensors - of_rank_0).abs().max())]
+    )
     dist.all_reduce(figures, dist.ReduceOp.SUM)
     return dict(zip(("error", "between_copies"), figures.tolist(), strict=True))
 

@@ -9,18 +9,18 @@ import subprocess
 from pathlib import Path
 
 LISTENING = "Server listening"
-"""What it prints when it does."""
+"""What sshd prints once it accepts connections."""
 
 _NEEDED = ("sshd", "ssh", "ssh-keygen")
-# Where what only root needs lies, which may not be on the way that a shell looks.
-_WAY = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin"
+# A user's PATH may lack sshd's folder.
+_SEARCH_PATH = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin"
 # What a login does not bring along and a test has set: caches of its own, no network, its mark.
 _VARIABLES = ("ELASTIC_TRAIN_*", "HF_*", "PYTHONPATH", "RES_OPTIONS", "TMPDIR", "WANDB_MODE", "XDG_*")
 
 
 def missing() -> list[str]:
     """Programs of OpenSSH that are not installed."""
-    return [name for name in _NEEDED if shutil.which(name, path=_WAY) is None]
+    return [name for name in _NEEDED if shutil.which(name, path=_SEARCH_PATH) is None]
 
 
 def make_keys(folder: Path) -> None:
@@ -28,13 +28,13 @@ def make_keys(folder: Path) -> None:
     for name in ("server", "client"):
         command = ("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(folder / name))
         subprocess.run(command, check=True, timeout=60)
-    # Where it puts the part of itself that speaks to strangers.
+    # sshd's directory for privilege separation.
     Path("/run/sshd").mkdir(exist_ok=True)
 
 
 def server_command(folder: Path) -> list[str]:
     """It serves until it is ended, and uses only its own settings."""
-    sshd = shutil.which("sshd", path=_WAY)
+    sshd = shutil.which("sshd", path=_SEARCH_PATH)
     assert sshd is not None
     settings = {
         "AuthorizedKeysFile": folder / "client.pub",

@@ -131,11 +131,11 @@ class Stranger:
         return OPEN, "no"
 
     def _starts_actor(self, scheme: str, host: str, port: int) -> bool:
-        places = (f"{scheme}://{self._address}:0", f"{scheme}://{host}:{port}")
-        command = (sys.executable, "-c", _MONARCH_CLIENT, *places, str(_ACTOR_S))
-        done = subprocess.run(command, capture_output=True, text=True, timeout=4 * _ANSWER_S, check=False)
-        assert "asking" in done.stdout, done.stderr
-        return "an actor started" in done.stdout
+        addresses = (f"{scheme}://{self._address}:0", f"{scheme}://{host}:{port}")
+        command = (sys.executable, "-c", _MONARCH_CLIENT, *addresses, str(_ACTOR_S))
+        completed = subprocess.run(command, capture_output=True, text=True, timeout=4 * _ANSWER_S, check=False)
+        assert "asking" in completed.stdout, completed.stderr
+        return "an actor started" in completed.stdout
 
 
 def _connect_by_tls(host: str, port: int, identity: Tls | None) -> ssl.SSLSocket:

@@ -1,0 +1,31 @@
+"""Flags, faults and waits for tests that start ``elastic-train run``."""
+
+from collections.abc import Mapping
+
+from scripts.testbed.launched_run import LaunchedRun
+
+LEISURELY = ("--diloco.sync_every", "3", "--debug.min_step_s", "0.4")
+"""For runs that train while a test waits for something else: frequent syncs, and little use of the cores."""
+
+_COMMIT_S = 300
+
+
+def as_flags(settings: Mapping[str, object]) -> list[str]:
+    """Return the arguments that set these config keys."""
+    return [word for key, value in settings.items() for word in (f"--{key}", str(value))]
+
+
+def inject(run: LaunchedRun, kind: str, *, replica: int, rank: int = 0) -> None:
+    """Inject a fault from the command line. The run must accept it."""
+    reply = run.command("inject", "--replica", str(replica), "--rank", str(rank), "--kind", kind)
+    assert reply.returncode == 0, reply.stdout + reply.stderr
+
+
+def wait_for_joint_commit(run: LaunchedRun, after: int = 0) -> None:
+    """Wait until replicas 0 and 1 have each logged a commit of both, after the event with that ``seq``."""
+    for slot in (0, 1):
+        run.wait_for_event(
+            "sync_committed",
+            _COMMIT_S,
+            lambda e, slot=slot: e["replica"] == slot and e["participants"] == [0, 1] and e["seq"] > after,
+        )
