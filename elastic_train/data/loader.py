@@ -175,7 +175,7 @@ class ElasticDataLoader(BaseDataLoader):
         self.labels = 0
         """Labels that count in the loss, in all batches that it has handed out."""
         self._repeating: set[int] = set()
-        self.on_repeat: Callable[[int], None] = lambda source: None
+        self.on_repeat: Callable[[int], object] = lambda source: None
         """Called once with a source's number, when this reader begins to read its shards of it again."""
         self._committed = PositionTable.start(self._rows[-1].stop)
         self._own: dict[int, ShardPosition] = {}

@@ -149,6 +149,10 @@ class OuterSync(ABC):
             NoPeerState: no peer has a state, or its transfer failed.
         """
 
+    def on_gradients_ready(self) -> None:
+        """Read or replace the gradients of an inner step, after its last backward pass and before they are clipped."""
+        return
+
     def before_optimizer(self) -> None:
         """Wait until the inner optimizer may change its moments and the parameters."""
         return

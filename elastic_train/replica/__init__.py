@@ -1,30 +1,36 @@
-"""One replica: the processes that hold one copy of the model, and their data. No other package imports torchtitan.
+"""One replica: the processes that hold one copy of the model.
+
+The ReplicaActor, one on each host, supervises the ranks and imports no torch:
 
 - ``incarnation``: the settings and file paths of one start of a replica
-- ``actor``: the ReplicaActor, which runs the ranks of one host for the controller
-- ``rank_supervisor``: starts, watches and stops those ranks
-- ``trainer_actor``: the actors inside a rank process
-- ``trainer``: the training loop
-- ``rank_setup``: the environment before torchtitan builds a rank, and the checks and notes after it
-- ``training_state``: the trainer's interface, and the state that a joiner loads from its donor
-- ``sync_events``: logs quorums, syncs and heals
-- ``segments``: carries events and metrics to the controller, through memory
-- ``resource_use``: measures the memory, load and disk of a host
-- ``drain_request``: a request to leave the run, with its deadline
-- ``fault_injection``: injects faults into a rank
+- ``actor``: the ReplicaActor's endpoints, which the controller calls
+- ``rank_supervisor``: starts, watches and stops the ranks of its host
+- ``startup``: how a rank's process comes to be: standbys, the fork server and its proxies
 - ``health``: detects failures and finds their causes
-- ``lease``: fences a host that has lost the controller
+- ``lease``: ends the processes of a host that has lost the controller
+- ``segments``: carries events and metrics to the controller, through memory
+- ``memory_files``: shared memory that outlives a rank
+
+A rank trains:
+
+- ``trainer_actor``: the actors inside a rank's process
+- ``trainer``: the training loop
+- ``rank_context``: the settings and connections that the loop's parts share
+- ``training_state``: what training changes, which checkpoints store and joiners load
+- ``rank_setup``: the environment before torchtitan builds a rank, and checks and notes after it
+- ``accelerator_checks``: a rank's checks of its accelerator
+- ``engines``: builds the engine of the outer sync
+- ``checkpoint``: writes and reads checkpoints
+- ``evaluation``: the held-out loss
+- ``titan``: config, models, optimizers and metrics for torchtitan
+- ``weights``: initial weights, export and text generation
+- ``compilation``: torch's compiler, and its cache across restarts
+- ``data_gate``: a barrier after each batch from a data hub
+- ``sync_events``: logs quorums, syncs and heals
+- ``data_events``: logs the tokens and epochs of each source
+- ``resource_use``: measures the memory, load and disk of a host
+- ``fault_injection``: injects faults into a rank
+- ``drain_request``: a request to leave the run, with its deadline
 - ``orphan``: a rank that has lost the controller writes its last commit
 - ``orphan_mark``: how the next controller sees that it must wait for that
-- ``checkpoint``: writes and reads checkpoints
-- ``memory_files``: shared memory that outlives a rank
-- ``data_events``: logs the tokens and epochs of each source
-- ``data_gate``: a barrier after each batch from a data hub
-- ``titan``: config, models and metrics for torchtitan
-- ``weights``: initial weights, export and text generation
-- ``accelerator_checks``: a rank's checks of its accelerator
-- ``startup``: TODO
-- ``compilation``: TODO
-- ``evaluation``: TODO
-- ``engines``: TODO
 """

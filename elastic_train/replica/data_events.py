@@ -7,49 +7,51 @@ from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.mixing import epochs_note, names_of, tokens_to_come
 from elastic_train.data.shards.opening import held_out_of
 from elastic_train.events import EventWriter
-from elastic_train.replica.training_state import RankTrainer
+from elastic_train.replica.rank_context import RankContext
 
 
 class DataEvents:
     """The events of one rank's data loader."""
 
-    def __init__(self, trainer: RankTrainer, events: EventWriter) -> None:
-        self._trainer = trainer
-        self._loader: ElasticDataLoader = trainer.dataloader
-        self._names = names_of(trainer.run_config, self._loader.sources)
-        if trainer.reads_data:
+    def __init__(
+        self, context: RankContext, loader: ElasticDataLoader, events: EventWriter, *, counts_data: bool
+    ) -> None:
+        self._context = context
+        self._loader = loader
+        self._names = names_of(context.config, self._loader.sources)
+        if counts_data:
             self._loader.on_repeat = lambda source: events.emit("data_repeats", source=self._names[source])
 
-    def began(self) -> None:
+    def log_plan(self) -> None:
         """Log what is held out, and the epochs that the run will make. The loader must be at its first positions."""
-        trainer, sources = self._trainer, self._loader.sources
-        config, first = trainer.run_config, trainer.schedule.first
-        to_come = tokens_to_come(config, sources, trainer.schedule.start(first))
-        for source, name, read, tokens in zip(sources, self._names, self._loader.progress(), to_come, strict=True):
+        context, sources = self._context, self._loader.sources
+        config, first = context.config, context.schedule.first
+        to_come = tokens_to_come(config, sources, context.schedule.start(first))
+        for source, name, progress, tokens in zip(sources, self._names, self._loader.progress(), to_come, strict=True):
             if source.holdout:
                 is_tokens, key = source.kind == "tokens", source.selection.key
-                trainer.sync_events.note(
+                context.sync_events.note(
                     holdout_note(source) if is_tokens else held_out_of(source).holdout.note(config, key)
                 )
-            trainer.sync_events.note(epochs_note(name, tokens, read.epoch_tokens, read.tokens))
-        self.read(first)
+            context.sync_events.note(epochs_note(name, tokens, progress.epoch_tokens, progress.tokens))
+        self.log_progress(first)
 
-    def read(self, outer_step: int) -> None:
+    def log_progress(self, outer_step: int) -> None:
         """Log what the committed positions cover."""
-        trainer = self._trainer
-        if trainer.replica_group.rank:
+        context = self._context
+        if context.rank:
             return
-        to_come = tokens_to_come(trainer.run_config, self._loader.sources, trainer.schedule.start(outer_step))
+        to_come = tokens_to_come(context.config, self._loader.sources, context.schedule.start(outer_step))
         sources = [
             {
                 "name": name,
-                "tokens": read.tokens,
-                "epochs": _rounded(read.epochs),
-                "planned_epochs": read.epoch_tokens and _rounded(read.epochs + tokens / read.epoch_tokens),
+                "tokens": progress.tokens,
+                "epochs": _rounded(progress.epochs),
+                "planned_epochs": progress.epoch_tokens and _rounded(progress.epochs + tokens / progress.epoch_tokens),
             }
-            for name, read, tokens in zip(self._names, self._loader.progress(), to_come, strict=True)
+            for name, progress, tokens in zip(self._names, self._loader.progress(), to_come, strict=True)
         ]
-        trainer.sync_events.emit("data_read", outer_step=outer_step, sources=sources)
+        context.sync_events.emit("data_read", outer_step=outer_step, sources=sources)
 
 
 def _rounded(epochs: float) -> float:

@@ -11,10 +11,10 @@ import math
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import wait
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn, Protocol
 
 from elastic_train.clock import SystemClock
 from elastic_train.device import side_stream
@@ -22,12 +22,10 @@ from elastic_train.futures import in_daemon_thread
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint, read_manifest
 from elastic_train.replica.checkpoint.storage import NotWritten, checkpoints_in
 from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts, hang_reason
-from elastic_train.replica.orphan_mark import POLL_S, PulseWatch, orphan_mark, watch_writes
+from elastic_train.replica.orphan_mark import POLL_S, orphan_mark, watch_writes
+from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.startup import rank_parent
-from elastic_train.storage.store_path import StoreRefused, location
-
-if TYPE_CHECKING:
-    from elastic_train.replica.trainer import ElasticTrainer
+from elastic_train.storage.store_path import StoreRefused
 
 logger = logging.getLogger(__name__)
 
@@ -40,18 +38,38 @@ _GIVE_UP_S = 3600.0
 _WAIT, _WRITE, _END = range(3)
 
 
+class StoppableTrainer(Protocol):
+    """The members of ``ElasticTrainer`` by which the guard stops it and saves its state."""
+
+    is_orphan: bool
+    has_stopped: bool
+
+    @property
+    def has_state(self) -> bool: ...
+
+    @property
+    def step(self) -> int: ...
+
+    @property
+    def outer_step(self) -> int: ...
+
+    def isolate(self) -> None: ...
+
+    def save(self, full: bool) -> None: ...
+
+
 class OrphanGuard:
     """Waits in a thread until this rank is an orphan. Then it ends the process, after the write."""
 
-    def __init__(self, trainer: ElasticTrainer) -> None:
+    def __init__(self, context: RankContext, trainer: StoppableTrainer) -> None:
         self._trainer = trainer
-        self._folder = location(trainer.run_config.checkpoint.folder, trainer.incarnation.run_dir)
+        self._context = context
         self._trainer_in_use = threading.Lock()
         rank_parent.show_progress()
         threading.Thread(target=self._guard, name="orphan guard", daemon=True).start()
 
     @contextmanager
-    def using_trainer(self) -> Iterator[None]:
+    def lock_trainer(self) -> Iterator[None]:
         """Keep the guard from the trainer during the block."""
         with self._trainer_in_use:
             yield
@@ -64,8 +82,8 @@ class OrphanGuard:
         threading.Thread(target=self._end_if_hung, name="orphan watchdog", daemon=True).start()
         try:
             trainer.isolate()
-            # torchft's DiLoCo leaves nothing to resume from, only its final parameters.
-            if trainer.has_stopped or (trainer.has_state and trainer.run_config.diloco.traits.is_resumable):
+            # Of an engine that cannot resume, only the final parameters are worth writing.
+            if trainer.has_stopped or (trainer.has_state and self._context.config.diloco.traits.is_resumable):
                 self._keep_last_commit()
         except Exception:
             logger.exception("the last commit could not be written")
@@ -74,51 +92,70 @@ class OrphanGuard:
 
     def _end_if_hung(self) -> NoReturn:
         """Take the place of the ReplicaActor's watchdog."""
-        timeouts = PhaseTimeouts.of(self._trainer.run_config)
-        while (reason := hang_reason(self._trainer.heartbeat.sample(), time.monotonic(), timeouts)) is None:
+        timeouts = PhaseTimeouts.of(self._context.config)
+        while (reason := hang_reason(self._context.heartbeat.sample(), time.monotonic(), timeouts)) is None:
             rank_parent.show_progress()
             time.sleep(POLL_S)
         logger.error("this rank %s, and ends", reason)
         os._exit(1)
 
     def _keep_last_commit(self) -> None:
-        trainer, mark = self._trainer, orphan_mark(self._folder)
-        if trainer.rank != 0:
-            self._write_in_turn()
+        mark = orphan_mark(self._context.checkpoint_folder)
+        if self._context.rank != 0:
+            self._write_when_stopped()
             return
         try:
             with mark.beating():
-                self._write_in_turn()
+                self._write_when_stopped()
         finally:
             mark.wait_until_removed()
 
-    def _write_in_turn(self) -> None:
-        trainer, writes = self._trainer, watch_writes(self._folder, SystemClock())
+    def _write_when_stopped(self) -> None:
         # It is never released: the process ends.
         self._trainer_in_use.acquire()
-        if not trainer.has_stopped or trainer.outer_step == trainer.schedule.first:
-            return
-        has_finished = trainer.outer_step == trainer.schedule.outer_steps
-        whole = not (has_finished and trainer.run_config.checkpoint.last_save_model_only)
-        delay_s = _TURN_S * math.floor(math.log2(trainer.incarnation.slot + 1))
+        trainer = self._trainer
+        if trainer.has_stopped and trainer.outer_step != self._context.schedule.first:
+            LastCommitWriter(self._context, trainer.outer_step, trainer.step, trainer.save).write_in_turn()
+
+
+class LastCommitWriter:
+    """Writes an orphan's last commit, unless another replica does."""
+
+    def __init__(self, context: RankContext, outer_step: int, step: int, save: Callable[[bool], None]) -> None:
+        """
+        Args:
+            save: writes a full checkpoint, or with False the parameters only. It raises ``NotWritten``.
+        """
+        self._context = context
+        self._step = step
+        self._save = save
+        has_finished = outer_step == context.schedule.outer_steps
+        self._full = not (has_finished and context.config.checkpoint.last_save_model_only)
+        self._folder = context.checkpoint_folder
+        self._writes = watch_writes(self._folder, SystemClock())
+
+    def write_in_turn(self) -> None:
+        """Return when the commit is in the folder, or the writes have failed for too long. All ranks must call this."""
+        context = self._context
+        delay_s = _TURN_S * math.floor(math.log2(context.incarnation.slot + 1))
         turn_at, give_up_at = time.monotonic() + delay_s, math.inf
-        looks = self._looks(writes, whole)
+        actions = self._poll_folder()
         while True:
-            trainer.heartbeat.record_progress(Phase.SAVE)
-            action = next(looks) if trainer.rank == 0 else _WAIT
+            context.heartbeat.record_progress(Phase.SAVE)
+            action = next(actions) if context.rank == 0 else _WAIT
             if action == _WAIT:
                 turn_at = max(turn_at, time.monotonic() + delay_s)
             elif action == _WRITE and time.monotonic() < turn_at:
                 action = _WAIT
-            action = trainer.replica_group.broadcast([_END if time.monotonic() > give_up_at else action]).wait()[0]
+            action = context.replica_group.broadcast_int(_END if time.monotonic() > give_up_at else action)
             if action == _END:
                 return
             if action == _WAIT:
                 time.sleep(POLL_S)
                 continue
             try:
-                with side_stream(trainer.device):
-                    trainer.save(whole=whole, wait=True)
+                with side_stream(context.device):
+                    self._save(self._full)
             except NotWritten as error:
                 logger.warning("%s; the next attempt is in %g s", error, _RETRY_S + delay_s)
                 turn_at = time.monotonic() + _RETRY_S + delay_s
@@ -126,28 +163,28 @@ class OrphanGuard:
             else:
                 return
 
-    def _looks(self, writes: PulseWatch, whole: bool) -> Iterator[int]:
+    def _poll_folder(self) -> Iterator[int]:
         """Yield what the checkpoint folder asks of this replica. While it does not answer, that is to wait."""
         while True:
-            look = in_daemon_thread(self._look, writes, whole)
-            while not wait([look], POLL_S).done:
+            pending = in_daemon_thread(self._next_action)
+            while not wait([pending], POLL_S).done:
                 yield _WAIT
-            yield look.result()
+            yield pending.result()
 
-    def _look(self, writes: PulseWatch, whole: bool) -> int:
+    def _next_action(self) -> int:
         # In this order: a write that has just ended must be found by one of the two.
-        is_being_written = writes.is_alive()
+        is_being_written = self._writes.is_alive()
         try:
-            if self._is_needless(whole):
+            if self._is_needless():
                 return _END
         except (OSError, StoreRefused):
             # The write tells what is wrong, and is retried.
             return _WRITE
         return _WAIT if is_being_written else _WRITE
 
-    def _is_needless(self, whole: bool) -> bool:
+    def _is_needless(self) -> bool:
         """Return whether the folder has this replica's commit or a later one, or the run has gone on without it."""
-        own_step, restores = self._trainer.step, self._trainer.incarnation.restores
+        own_step, restores = self._step, self._context.incarnation.restores
         for step, path in checkpoints_in(self._folder):
             try:
                 info = read_manifest(path)[0]
@@ -156,6 +193,6 @@ class OrphanGuard:
             if info.restores > restores or step < own_step:
                 return info.restores > restores
             # One from before the last restore was passed over as damaged, or came too late.
-            if info.restores == restores and (info.full or not whole or step > own_step):
+            if info.restores == restores and (info.full or not self._full or step > own_step):
                 return True
         return False

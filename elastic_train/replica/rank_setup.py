@@ -1,16 +1,20 @@
-"""What surrounds torchtitan's build of a rank: the environment before it, and the checks and notes after it."""
+"""What surrounds torchtitan's build of a rank: the environment before it, and checks, notes and a store after it."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
+from datetime import timedelta
+
+import torch.distributed as dist
 
 from elastic_train import titan_fixes
-from elastic_train.config import ConfigError
+from elastic_train.config import ConfigError, RunConfig
+from elastic_train.exchange.store import open_store
 from elastic_train.process_setup import raise_open_file_limit
-from elastic_train.replica.checkpoint.writer import warn_of_little_room
 from elastic_train.replica.compilation.cache import compiles
 from elastic_train.replica.incarnation import Incarnation
-from elastic_train.replica.training_state import RankTrainer
+from elastic_train.replica.rank_context import RankContext
 
 _ON_CPU = (
     "on a CPU the model trains in float32 and attends across the borders of packed documents: "
@@ -35,24 +39,31 @@ def set_environment(incarnation: Incarnation) -> None:
     os.environ.setdefault("LOG_RANK", ",".join(map(str, range(config.orchestrator.procs_per_replica))))
 
 
-def check_vocabulary(trainer: RankTrainer) -> None:
+def check_vocabulary(flavor: str, *, tokenizer_size: int, model_size: int) -> None:
     """Raise ``ConfigError`` if the tokenizer has more tokens than the model."""
-    tokens, room = trainer.tokenizer.get_vocab_size(), trainer.model_config.vocab_size
-    if tokens > room:
+    if tokenizer_size > model_size:
         raise ConfigError(
-            f"the tokenizer has {tokens} tokens, the model {trainer.run_config.model.flavor} room for "
-            f"{room}: raise model.vocab_size, or set model.hf_assets_path to one that fits"
+            f"the tokenizer has {tokenizer_size} tokens, the model {flavor} room for "
+            f"{model_size}: raise model.vocab_size, or set model.hf_assets_path to one that fits"
         )
 
 
-def note_start(trainer: RankTrainer) -> None:
-    """Log, once in a run, what the user should know of its device and its disk. All ranks must call this."""
-    if (trainer.incarnation.slot, trainer.incarnation.number) != (0, 0):
-        return
+def device_notes(config: RunConfig) -> Iterable[str]:
+    """Yield what the user should know about training on this device."""
     if titan_fixes.DEVICE.kind == "cpu":
-        trainer.sync_events.note(_ON_CPU)
-    elif trainer.run_config.diloco.backend == "auto":
-        trainer.sync_events.note(_AUTO_IS_GLOO)
-    if compiles(trainer.run_config):
-        trainer.sync_events.note(_COMPILES)
-    warn_of_little_room(trainer)
+        yield _ON_CPU
+    elif config.diloco.backend == "auto":
+        yield _AUTO_IS_GLOO
+    if compiles(config):
+        yield _COMPILES
+
+
+def open_replica_store(context: RankContext) -> dist.TCPStore:
+    """Open the store in which peers rendezvous. Rank 0 hosts a new one in each incarnation."""
+    host, timeout = context.incarnation.hosts[0], timedelta(seconds=context.config.comm.init_timeout_seconds)
+    if context.rank == 0:
+        store = open_store(host, timeout)
+        context.replica_group.broadcast_int(store.port)
+        return store
+    port = context.replica_group.broadcast_int(0)
+    return dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)

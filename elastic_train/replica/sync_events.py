@@ -6,8 +6,9 @@ Rank 0 writes the events. All ranks must call the methods that gather hashes or 
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from elastic_train.clock import SystemClock
 from elastic_train.diloco.engine import StateSource, Sync
@@ -23,6 +24,27 @@ PROGRESS_S = 1.0
 """Minimum time between two progress events of a transfer."""
 _DONORS = 16
 """Maximum number of donors per rank that are listed with their bytes."""
+
+
+class _RankHeal(NamedTuple):
+    """One rank's part of a heal, which travels to rank 0 as a fixed number of integers."""
+
+    primary: int
+    bytes: int
+    duration_ms: int
+    state_hash: int
+    donor_bytes: Mapping[int, int]
+
+    def encode(self) -> list[int]:
+        pairs = [number for pair in self.donor_bytes.items() for number in pair][: 2 * _DONORS]
+        padding = [0] * (2 * _DONORS - len(pairs))
+        return [self.primary, self.bytes, self.duration_ms, self.state_hash, len(pairs), *pairs, *padding]
+
+    @classmethod
+    def decode(cls, numbers: Sequence[int]) -> _RankHeal:
+        primary, size, duration_ms, state_hash, length, *pairs = numbers
+        donor_bytes = dict(zip(pairs[:length:2], pairs[1:length:2], strict=True))
+        return cls(primary, size, duration_ms, state_hash, donor_bytes)
 
 
 class SyncEvents:
@@ -41,7 +63,7 @@ class SyncEvents:
         """Log a quorum if it differs from the last."""
         quorum = (number, sorted(participants))
         if quorum != self._last_quorum:
-            self.emit("quorum_changed", quorum_id=number, participants=quorum[1])
+            self.emit("quorum_changed", quorum_id=number, participants=sorted(participants))
         self._last_quorum = quorum
 
     def on_wait(self, what: str, explain: Callable[[], str]) -> None:
@@ -53,7 +75,7 @@ class SyncEvents:
         """End the current wait, if any."""
         self._waits.end()
 
-    def committed(self, sync: Sync, *, step: int, anchor_hash: str) -> None:
+    def on_committed(self, sync: Sync, *, step: int, anchor_hash: str) -> None:
         """Log a committed outer step."""
         self._failures = 0
         self.emit(
@@ -71,7 +93,7 @@ class SyncEvents:
             anchor_hash=anchor_hash,
         )
 
-    def failed(self, sync: Sync) -> None:
+    def on_failed(self, sync: Sync) -> None:
         """Log a failed sync of the torchft engine, which retries after the next interval."""
         self._failures += 1
         self.on_retry(sync.outer_step + 1, self._failures, str(sync.cause), sync.wait_s + sync.reduce_s)
@@ -144,25 +166,22 @@ class SyncEvents:
         source: StateSource = StateSource.PEERS,
     ) -> None:
         """Log a completed heal. ``donors`` maps slots to bytes sent to this rank. All ranks must call this."""
-        given = [number for donor in donors.items() for number in donor][: 2 * _DONORS]
-        mine = [primary, sum(donors.values()), round(duration_s * 1000), rank_hash, len(given)]
-        rows = self._replica_group.gather(mine + given + [0] * (2 * _DONORS - len(given)))
-        bytes_of: dict[int, int] = {}
-        for row in rows:
-            numbers = row[5 : 5 + row[4]]
-            for slot, size in zip(numbers[::2], numbers[1::2], strict=True):
-                bytes_of[slot] = bytes_of.get(slot, 0) + size
+        own_heal = _RankHeal(primary, sum(donors.values()), round(duration_s * 1000), rank_hash, donors)
+        heals = [_RankHeal.decode(numbers) for numbers in self._replica_group.gather(own_heal.encode())]
+        donor_bytes: Counter[int] = Counter()
+        for heal in heals:
+            donor_bytes.update(heal.donor_bytes)
         self.emit(
             "heal_finished",
             source=source.value,
-            donors=sorted(bytes_of),
-            donor_bytes=dict(sorted(bytes_of.items())),
-            rank_donors=[row[0] for row in rows],
+            donors=sorted(donor_bytes),
+            donor_bytes=dict(sorted(donor_bytes.items())),
+            rank_donors=[heal.primary for heal in heals],
             outer_step=outer_step,
-            bytes=sum(row[1] for row in rows),
-            duration_s=max(row[2] for row in rows) / 1000,
-            state_hash=combine_hashes(row[3] for row in rows),
-            rank_hashes=[f"{row[3]:x}" for row in rows],
+            bytes=sum(heal.bytes for heal in heals),
+            duration_s=max(heal.duration_ms for heal in heals) / 1000,
+            state_hash=combine_hashes(heal.state_hash for heal in heals),
+            rank_hashes=[f"{heal.state_hash:x}" for heal in heals],
         )
 
     def on_heal_failed(self, cause: str, error: str) -> None:
@@ -173,7 +192,7 @@ class SyncEvents:
         """Log the replica's first quorum after a heal."""
         self.emit("joined", outer_step=outer_step, inner_step=step)
 
-    def validated(
+    def on_validated(
         self,
         outer_step: int,
         step: int,
@@ -193,7 +212,7 @@ class SyncEvents:
             **({"sources": list(sources)} if sources else {}),
         )
 
-    def first_step(self, step: int, device: str) -> None:
+    def on_first_step(self, step: int, device: str) -> None:
         """Log that this incarnation completed its first inner step, on that kind of device."""
         self.emit("first_step", inner_step=step, device=device)
 
@@ -201,11 +220,11 @@ class SyncEvents:
         """Log a note for the user."""
         self.emit("note", text=text)
 
-    def left(self, step: int, outer_step: int) -> None:
+    def on_left(self, step: int, outer_step: int) -> None:
         """Log that the replica was drained, and holds the state of its last commit."""
         self.emit("replica_left", inner_step=step, outer_step=outer_step)
 
-    def finished(self, step: int, outer_step: int, tokens: int | None) -> None:
+    def on_finished(self, step: int, outer_step: int, tokens: int | None) -> None:
         """Log the end of training. ``tokens`` counts this incarnation's; None if some may have been lost."""
         self.emit("replica_finished", inner_step=step, outer_step=outer_step, tokens=tokens)
 

@@ -16,6 +16,7 @@ from typing import Any
 
 from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
+
 import torch
 from torchtitan.components.dataloader import DataloaderExhaustedError
 from torchtitan.distributed.utils import set_pg_timeouts
@@ -29,21 +30,22 @@ from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventWriter
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
-from elastic_train.replica.checkpoint.content import OuterContent, read
-from elastic_train.replica.checkpoint.writer import make_writer, save_checkpoint, save_if_due
+from elastic_train.replica.checkpoint.checkpointer import Checkpointer
+from elastic_train.replica.checkpoint.content import OuterContent, load_checkpoint
 from elastic_train.replica.data_events import DataEvents
 from elastic_train.replica.data_gate import behind_gate
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
-from elastic_train.replica.engines.elastic.prefetch_process import start_prefetch
-from elastic_train.replica.engines.factory import largest_lr, make_engine, make_peer_group, make_store
-from elastic_train.replica.evaluation.evaluator import Evaluation
+from elastic_train.replica.engines.builder import LoopCallbacks
+from elastic_train.replica.engines.factory import make_engine_builder
+from elastic_train.replica.evaluation.evaluator import Evaluator
 from elastic_train.replica.evaluation.turns import MAKE_UP
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.error_text import one_line
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
 from elastic_train.replica.incarnation import GaveUp, Incarnation, TrainEnd, TrainResult
-from elastic_train.replica.rank_setup import check_vocabulary, note_start, set_environment
+from elastic_train.replica.rank_context import RankContext
+from elastic_train.replica.rank_setup import check_vocabulary, device_notes, open_replica_store, set_environment
 from elastic_train.replica.startup import rank_parent
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import defer_traces_folder
@@ -51,11 +53,11 @@ from elastic_train.replica.titan.garbage import GarbageCollector
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.steps import builds_slowly, lr_step, set_lr_step, throw_away_step
 from elastic_train.replica.titan.translate import translate
-from elastic_train.replica.training_state import anchor_hash
+from elastic_train.replica.training_state import StepCounters, TrainingState, largest_lr
 from elastic_train.replica.weights.loading import load_weights
 from elastic_train.storage.line_file import LineFile
 from elastic_train.storage.relay import RelayedLines
-from elastic_train.storage.store_path import Location, location
+from elastic_train.storage.store_path import location
 
 logger = logging.getLogger(__name__)
 
@@ -65,9 +67,6 @@ class ElasticTrainer(Trainer):
 
     The constructor does all that needs no peer. ``run`` then trains to the end of the run.
     """
-
-    step: int
-    """The nominal step (``diloco.schedule``): the inner step of the run that this rank is at."""
 
     def __init__(
         self,
@@ -81,13 +80,15 @@ class ElasticTrainer(Trainer):
     ) -> None:
         config = incarnation.config
         require_accelerator(config, titan_fixes.DEVICE, os.environ)
-        self._prefetch = start_prefetch(incarnation, events)
+        self._engine_builder = make_engine_builder(config.diloco)
+        self._engine_builder.prepare(incarnation, events)
         self._memory_need = MemoryNeed(incarnation.memory_need_file(int(os.environ["RANK"])))
         if not self._memory_need.wait(lambda: torch.cuda.mem_get_info(int(os.environ["LOCAL_RANK"]))[0]):
             events.emit("note", text=f"the accelerator's memory is still in use after {FREE_WITHIN_S:g} s; going on")
         set_environment(incarnation)
         # A donor, a checkpoint or a file will replace the initial weights.
         has_weights = incarnation.joining or incarnation.resume or config.checkpoint.initial_load_path
+        self._counters = StepCounters()
         super().__init__(
             defer_traces_folder(
                 translate(
@@ -114,16 +115,36 @@ class ElasticTrainer(Trainer):
         self.replica_group = ReplicaGroup(self.config.comm.init_timeout_seconds)
         self.rank = self.replica_group.rank
         self.sync_events = SyncEvents(events, self.replica_group)
+        self.context = RankContext(
+            incarnation=incarnation,
+            device=self.device,
+            schedule=self.schedule,
+            replica_group=self.replica_group,
+            heartbeat=heartbeat,
+            sync_events=self.sync_events,
+            faults=faults,
+        )
+        self.state = TrainingState(
+            model_parts=self.model_parts,
+            optimizers=self.optimizers,
+            lr_schedulers=self.lr_schedulers,
+            dataloader=self.dataloader,
+            counters=self._counters,
+            is_loaded=not incarnation.joining,
+        )
+        self.callbacks = LoopCallbacks(
+            on_fault_point=self.on_fault_point, data_progress=self.data_progress, check_drain=self.check_drain
+        )
         self.metrics_processor.note = lambda text: events.emit("note", text=text)
         self.metrics_processor.gather_texts = self.replica_group.gather_texts
         if self.rank == logging_rank(self.parallel_dims, self.config.parallelism.pipeline_parallel_schedule):
             self.metrics_processor.sink = lambda record: self._write_metrics(record, metrics)
 
         batch_rank = self.parallel_dims.get_mesh("batch").get_local_rank() if self.parallel_dims.dp_enabled else 0
-        batch_ranks = [row[0] for row in self.replica_group.gather([batch_rank])]
+        batch_ranks = self.replica_group.gather_int(batch_rank)
         # Ranks that share a batch (tensor, context, pipeline parallel) read the same data. Count only one.
-        self.reads_data = batch_ranks.index(batch_rank) == self.rank
-        if config.training.dataloader.log_samples and self.reads_data:
+        self._counts_data = batch_ranks.index(batch_rank) == self.rank
+        if config.training.dataloader.log_samples and self._counts_data:
             self.dataloader.log_to(
                 SampleLog(
                     incarnation.run_dir,
@@ -138,47 +159,73 @@ class ElasticTrainer(Trainer):
         self._tokens_trained = 0
         self.first_step_done = False
         self._losses: list[torch.Tensor] = []
+        self._passes_left = 0
+        """Forward and backward passes of the running inner step. The throw-away step has none to count."""
         self._grad_norm: float | None = None
         self.step_s = 0.0
         """Mean duration of an inner step in the last interval."""
-        self.has_state = not incarnation.joining
-        """Whether the parameters are those of the run."""
         self.is_orphan = False
         """Whether a rank of this replica has lost the controller."""
         self.has_stopped = False
         """Whether ``run`` has returned, with the state of the last commit."""
 
-        check_vocabulary(self)
-        note_start(self)
-        self._evaluation = Evaluation(self) if config.validation.enable else None
+        check_vocabulary(
+            config.model.flavor, tokenizer_size=self.tokenizer.get_vocab_size(), model_size=self.model_config.vocab_size
+        )
+        self._evaluator: Evaluator | None = None
+        if config.validation.enable:
+            self._evaluator = Evaluator(
+                self.context, self.model_parts, self.validator, drain_request, counts_data=self._counts_data
+            )
         self._lost_evaluation = 0
         """The controller's request (``MAKE_UP``), as all ranks know it."""
-        self._writer = make_writer(self)
-        self.restored: OuterContent | None = None
-        """The outer state from a checkpoint, until the engine has loaded it."""
-        if incarnation.resume is not None and not incarnation.joining:
-            self.restored = read(self, incarnation.resume)
-        elif config.checkpoint.initial_load_path is not None and not incarnation.joining:
-            self._load_initial_weights(location(config.checkpoint.initial_load_path))
-        self._data_events = DataEvents(self, events)
-        if (incarnation.slot, incarnation.number) == (0, 0):
-            self._data_events.began()
-        elif self.restored is not None:
-            self._data_events.read(self.schedule.first)
-        self._store = make_store(self)
-        self._group = make_peer_group(self)
+        self._checkpointer = Checkpointer(self.context, self.state, is_orphan=lambda: self.is_orphan)
+        logs_for_the_run = (incarnation.slot, incarnation.number) == (0, 0)
+        if logs_for_the_run:
+            for note in device_notes(config):
+                self.sync_events.note(note)
+            self._checkpointer.warn_of_little_room()
+        restored = None if incarnation.joining else self._load_first_state()
+        self._data_events = DataEvents(self.context, self.dataloader, events, counts_data=self._counts_data)
+        if logs_for_the_run:
+            self._data_events.log_plan()
+        elif restored is not None:
+            self._data_events.log_progress(self.schedule.first)
+        self._store = open_replica_store(self.context)
+        self._group = self._engine_builder.make_group(self.context)
         self._engine: OuterSync | None = None
         for optimizer in self.optimizers:
-            optimizer.register_step_pre_hook(self._before_optimizer)
+            optimizer.register_step_pre_hook(self._on_optimizer_step)
         # A joiner has no engine yet, so the anchor is looked up later.
         aborts = (self.replica_group.abort, self._group.abort)
         faults.attach(self.model_parts, lambda: self.engine.anchor(), aborts)  # noqa: PLW0108
         if not incarnation.joining:
             # Before the start barrier opens, so that the Lighthouse has all replicas at the first quorum request.
-            self.engine = make_engine(self, self._group, self._store)
-            self.restored = None
+            self._build_engine(restored)
             self.engine.open_membership()
         heartbeat.record_progress(Phase.IDLE)
+
+    # torchtitan keeps these two on the trainer. Here they are part of the state, which heals and resumes replace.
+    @property
+    def step(self) -> int:
+        return self._counters.step
+
+    @step.setter
+    def step(self, step: int) -> None:
+        self._counters.step = step
+
+    @property
+    def ntokens_seen(self) -> int:
+        return self._counters.ntokens_seen
+
+    @ntokens_seen.setter
+    def ntokens_seen(self, tokens: int) -> None:
+        self._counters.ntokens_seen = tokens
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the parameters are those of the run."""
+        return self.state.is_loaded
 
     @property
     def outer_step(self) -> int:
@@ -202,55 +249,42 @@ class ElasticTrainer(Trainer):
 
         Raises:
             NoPeerState: a joiner could not get a peer's state.
-            SyncFailed: too many syncs of the torchft engine failed in a row.
+            SyncFailed: too many syncs failed in a row, under an engine that does not retry them.
             ReplicaBroken: another rank of this replica is gone.
         """
         self.heartbeat.record_progress(Phase.BUILD)
         if self.incarnation.joining:
             if builds_slowly(self.run_config):
                 self._warm_up()
-            if self._prefetch is not None:
-                silence_s = self.run_config.peer_ckpt.idle_timeout_s
-                self._prefetch.finish(silence_s, lambda: self.heartbeat.record_progress(Phase.BUILD))
-            self.engine = make_engine(self, self._group, self._store)
+            self._build_engine(restored=None)
         if self.incarnation.joining or late:
             self._join()
         else:
             self.engine.enter()
         self.heartbeat.record_progress(Phase.BUILD)
         with self.config.profiler.build(global_step=self.step, base_folder=self.config.dump_folder) as profiler:
-            own = behind_gate(self.dataloader, self.incarnation, self._store, self.heartbeat)
-            batches = self.batch_generator(own)
+            rank_batches = behind_gate(self.dataloader, self.incarnation, self._store, self.heartbeat)
+            batches = self.batch_generator(rank_batches)
             gave_up = self._train_intervals(batches, profiler)
         self.has_stopped = True
         if self.outer_step < self.schedule.outer_steps:
             self.engine.leave()
             if gave_up is None:
-                self.sync_events.left(self.step, self.outer_step)
+                self.sync_events.on_left(self.step, self.outer_step)
             self.heartbeat.record_progress(Phase.IDLE)
             return gave_up or TrainResult.LEFT
-        # The torchft engine discards tokens when a sync fails.
-        exact = self.run_config.diloco.traits.retries_syncs
-        self.sync_events.finished(self.step, self.outer_step, self._tokens_trained if exact else None)
+        lost_no_token = self.run_config.diloco.traits.retries_syncs
+        self.sync_events.on_finished(self.step, self.outer_step, self._tokens_trained if lost_no_token else None)
         self.heartbeat.record_progress(Phase.IDLE)
         return TrainResult.FINISHED
 
-    def save(self, *, whole: bool, wait: bool) -> None:
-        """Write a checkpoint in torchtitan's format, in the background. All ranks must call this.
-
-        Args:
-            whole: save all that a resume needs; otherwise only the parameters, in ``checkpoint.export_dtype``.
-            wait: block until the checkpoint is complete.
-
-        Raises:
-            NotWritten: the write failed; only with ``wait``.
-        """
-        save_checkpoint(self, self._writer, whole=whole, wait=wait)
+    def save(self, full: bool) -> None:
+        """Write a checkpoint and wait for it, as ``Checkpointer.save`` describes. All ranks must call this."""
+        self._checkpointer.save(self.engine, full=full, wait=True)
 
     def finish_write(self) -> None:
         """Wait for a background write, unless its storage stalls. All ranks must call this."""
-        with self.heartbeat.during(Phase.SAVE):
-            self._writer.let_finish(lambda: self.heartbeat.record_progress(Phase.SAVE))
+        self._checkpointer.finish_write()
 
     def isolate(self) -> None:
         """Commit nothing more, and leave at once: peers may soon count this replica as dead. For any thread."""
@@ -260,23 +294,33 @@ class ElasticTrainer(Trainer):
 
     def evaluate(self) -> None:
         """Evaluate the shared model, before or after ``run``. All ranks must call this."""
-        assert self._evaluation is not None, "only a run with evaluations asks for one"
-        self._evaluation.at_rest()
+        assert self._evaluator is not None, "only a run with evaluations asks for one"
+        self._evaluator.evaluate_idle(self.engine)
 
     def close(self) -> None:
-        self._writer.close()
+        self._checkpointer.close()
         self.dataloader.close()
         super().close()
         if self._engine is not None:
             self._engine.close()
         self._group.abort()
 
-    def _load_initial_weights(self, folder: Location) -> None:
-        """Load the weights of ``checkpoint.initial_load_path``."""
-        spec, in_hf = self.config.model_spec, self.run_config.checkpoint.initial_load_in_hf
-        load_weights(self.model_parts, folder, spec.state_dict_adapter(self.model_config, None) if in_hf else None)
+    def _load_first_state(self) -> OuterContent | None:
+        """Load the checkpoint or the initial weights that the run starts from. Return a checkpoint's outer state."""
+        if self.incarnation.resume is not None:
+            return load_checkpoint(self.incarnation.resume, self.state, self.run_config.diloco)
+        settings, spec = self.run_config.checkpoint, self.config.model_spec
+        if settings.initial_load_path is not None:
+            adapter = spec.state_dict_adapter(self.model_config, None) if settings.initial_load_in_hf else None
+            load_weights(self.model_parts, location(settings.initial_load_path), adapter)
+        return None
 
-    def _before_optimizer(self, *_: object) -> None:
+    def _build_engine(self, restored: OuterContent | None) -> None:
+        self.engine = self._engine_builder.build(
+            self.context, self.state, self.callbacks, group=self._group, store=self._store, restored=restored
+        )
+
+    def _on_optimizer_step(self, *_: object) -> None:
         # The throw-away step runs before the engine exists.
         if self._engine is not None:
             self._engine.before_optimizer()
@@ -288,14 +332,14 @@ class ElasticTrainer(Trainer):
         logger.info("the throw-away step took %.2f s", time.monotonic() - began)
 
     def _join(self) -> None:
-        self.has_state = False
+        self.state.is_loaded = False
         try:
             sync = self.engine.join()
         except NoPeerState as error:
             self.sync_events.on_heal_failed("heal_failed", str(error))
             raise
         self.apply_sync(sync)
-        self.has_state = True
+        self.state.is_loaded = True
 
     def _train_intervals(self, batches: Iterator[Any], profiler: Any) -> GaveUp | None:
         """Train until the run ends or this replica stops. Its state is then that of its last commit."""
@@ -326,12 +370,12 @@ class ElasticTrainer(Trainer):
         began, steps = time.monotonic(), 0
         self._check_deserted()
         while not self.engine.due:
-            if self._evaluation is not None:
-                began += self._evaluation.make_up(self._lost_evaluation, trained=steps > 0)
+            if self._evaluator is not None:
+                began += self._evaluator.make_up(self.engine, self._lost_evaluation, trained=steps > 0)
             # Start the broadcast before the step and read it after, so that it overlaps with compute.
             no_time = self.drain_request.leaves_no_time_for(self.engine.steps_to_sync * self.step_s)
             requests = self.replica_group.broadcast([int(no_time), MAKE_UP.outer_step])
-            self.inner_step(batches)
+            self.run_inner_step(batches)
             steps += 1
             self.step_s = (time.monotonic() - began) / steps
             profiler.step()
@@ -343,18 +387,18 @@ class ElasticTrainer(Trainer):
         sync = self.engine.sync()
         self.apply_sync(sync)
         # Stay for one more sync if work was carried over, so that it is not lost.
-        return sync.carried > 0 or not self.replica_group.broadcast([int(self.drain_request.is_requested)]).wait()[0]
+        return sync.carried > 0 or not self.replica_group.broadcast_bool(self.drain_request.is_requested)
 
     def check_drain(self) -> None:
         """Raise ``DrainNow`` in an orphan, or if a drain must not wait longer. All ranks must call this."""
         self._check_orphan()
         self._check_deserted()
-        if self.replica_group.broadcast([int(self.drain_request.leaves_no_time_for(0.0))]).wait()[0]:
+        if self.replica_group.broadcast_bool(self.drain_request.leaves_no_time_for(0.0)):
             raise DrainNow
 
     def _check_deserted(self) -> None:
         """End a drain that has no member to sync with: this replica would commit alone, or wait in vain."""
-        if self.replica_group.broadcast([int(self.drain_request.is_requested and self.engine.is_deserted)]).wait()[0]:
+        if self.replica_group.broadcast_bool(self.drain_request.is_requested and self.engine.is_deserted):
             raise DrainNow
 
     def _check_orphan(self) -> None:
@@ -365,41 +409,44 @@ class ElasticTrainer(Trainer):
 
     # -- one inner step ------------------------------------------------------------------------------------------
 
-    def inner_step(self, batches: Iterator[Any]) -> None:
+    def run_inner_step(self, batches: Iterator[Any]) -> None:
         """Train one inner step. The engine sets its number."""
         began = time.monotonic()
         self.step = self.engine.next_step
-        self._put_lr_at(self.step - 1)
+        self._move_lr_to(self.step - 1)
         self.dataloader.set_step(self.step)
         self.heartbeat.record_progress(Phase.STEP if self.first_step_done else Phase.FIRST_STEP, self.step)
         self.faults.fire_due("step", self.step)
         self._garbage.before_step()
-        seen, lr = self.ntokens_seen, largest_lr(self)
+        tokens_before, lr = self.ntokens_seen, largest_lr(self.optimizers, self.model_parts)
         self._losses.clear()
         self._grad_norm = None
-        labels = self.dataloader.labels
+        labels_before = self.dataloader.labels
+        self._passes_left = self.gradient_accumulation_steps
         try:
             self.train_step(batches)
         except DataloaderExhaustedError as error:
             raise DataError(
                 f"the dataset ended at step {self.step} of {self.schedule.steps}: lower training.steps or add data"
             ) from error
-        tokens = (self.ntokens_seen - seen) * self._data_ranks
+        tokens = (self.ntokens_seen - tokens_before) * self._data_ranks
         self._tokens_trained += tokens
         time.sleep(max(0.0, self.run_config.debug.min_step_s - (time.monotonic() - began)))
         time.sleep(self.faults.slowness * (time.monotonic() - began))
         if not self.first_step_done:
             self.first_step_done = True
+            if self._evaluator is not None:
+                self._evaluator.first_step_done = True
             set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
             if titan_fixes.DEVICE.kind != "cpu":
                 self._memory_need.record(torch.cuda.memory_reserved(self.device))
-            self.sync_events.first_step(self.step, titan_fixes.DEVICE.kind)
+            self.sync_events.on_first_step(self.step, titan_fixes.DEVICE.kind)
         # A rank's loss is only its share of the replica's mean, so scale it by the number of data ranks.
         loss = torch.stack(self._losses).sum() * self._data_ranks if self._losses else None
         self.engine.step_ended(
             Trained(
                 tokens=tokens,
-                labels=self.dataloader.labels - labels if self.reads_data else 0,
+                labels=self.dataloader.labels - labels_before if self._counts_data else 0,
                 seconds=time.monotonic() - began,
                 loss=loss,
                 grad_norm=self._grad_norm,
@@ -413,9 +460,12 @@ class ElasticTrainer(Trainer):
         loss = super().forward_backward_step(**batch)
         if not self.parallel_dims.pp_enabled or self.pp_has_last_stage:
             self._losses.append(loss.detach().clone())
+        self._passes_left -= 1
+        if self._passes_left == 0:
+            self.engine.on_gradients_ready()
         return loss
 
-    def _put_lr_at(self, steps: int) -> None:
+    def _move_lr_to(self, steps: int) -> None:
         """Move the LR schedule to the nominal step, which a commit can change."""
         if lr_step(self.lr_schedulers) != steps:
             set_lr_step(self.lr_schedulers, steps)
@@ -451,29 +501,30 @@ class ElasticTrainer(Trainer):
             # The group may be newer than the one that ``isolate`` has aborted.
             self._group.abort()
 
-    def progress(self) -> torch.Tensor:
+    def data_progress(self) -> torch.Tensor:
         """Return how far the replica's ranks have read since the last commit, as int64 ``[virtual_shards, 7]``."""
-        mine = self.dataloader.positions().delta(self.dataloader.committed)
-        return self.replica_group.sum(mine if self.reads_data else torch.zeros_like(mine))
+        delta = self.dataloader.positions().delta(self.dataloader.committed)
+        return self.replica_group.sum(delta if self._counts_data else torch.zeros_like(delta))
 
     def apply_sync(self, sync: Sync) -> None:
         """Update step, LR and data positions after a sync. Save and evaluate if due."""
         self.step = self.schedule.start(sync.outer_step)
-        self._put_lr_at(self.step)
+        self._move_lr_to(self.step)
         match sync.kind:
             case SyncKind.COMMITTED:
                 assert sync.progress is not None
                 self.dataloader.commit(self.dataloader.committed.plus(sync.progress))
                 self.dataloader.retire(sync.retired)
-                self.sync_events.committed(sync, step=self.step, anchor_hash=anchor_hash(self))
+                anchor_hash = self.engine.anchor_hash(self.replica_group.gather_int)
+                self.sync_events.on_committed(sync, step=self.step, anchor_hash=anchor_hash)
                 if self.incarnation.slot == min(sync.participants):
-                    self._data_events.read(sync.outer_step)
+                    self._data_events.log_progress(sync.outer_step)
             case SyncKind.FAILED:
-                self.sync_events.failed(sync)
+                self.sync_events.on_failed(sync)
                 self.dataloader.restore(self.dataloader.committed)
         self.engine.settled()
         self.heartbeat.record_progress(Phase.STEP, self.step)
         if sync.committed:
-            save_if_due(self, self._writer, sync)
-            if self._evaluation is not None:
-                self._evaluation.after(sync)
+            self._checkpointer.save_if_due(self.engine, sync)
+            if self._evaluator is not None:
+                self._evaluator.evaluate_if_due(self.engine, sync, self.step_s)

@@ -95,13 +95,13 @@ class TrainerActor(Actor):
     @endpoint
     def prepare(self) -> PreparedRank:
         """Do the setup that needs no other rank."""
-        with self._reporting():
+        with self._report_errors():
             return self._prepare()
 
     @endpoint
     def build(self, port: int) -> None:
         """Build model, data and the replica's process groups. ``port`` is that of the store on rank 0's host."""
-        with self._reporting():
+        with self._report_errors():
             self._build(port)
 
     @endpoint
@@ -110,18 +110,18 @@ class TrainerActor(Actor):
         from elastic_train.replica.orphan import OrphanGuard
 
         assert self._trainer is not None, "build comes first"
-        self._guard = OrphanGuard(self._trainer)
-        with self._reporting():
+        self._guard = OrphanGuard(self._trainer.context, self._trainer)
+        with self._report_errors():
             drain_request.current_request().accept_sigterm(True)
             return self._trainer.run(late)
 
     @endpoint
-    def save(self, whole: bool) -> str | None:
-        """Write the ``whole`` state, or the parameters only. Return the reason if that fails; the rank lives on."""
-        with self._reporting():
+    def save(self, full: bool) -> str | None:
+        """Write the ``full`` state, or the parameters only. Return the reason if that fails; the rank lives on."""
+        with self._report_errors():
             assert self._trainer is not None, "build comes first"
             try:
-                self._trainer.save(whole=whole, wait=True)
+                self._trainer.save(full)
             except NotWritten as error:
                 return str(error)
             return None
@@ -129,14 +129,14 @@ class TrainerActor(Actor):
     @endpoint
     def finish_write(self) -> None:
         """Wait for a checkpoint that is being written in the background."""
-        with self._reporting():
+        with self._report_errors():
             assert self._trainer is not None, "build comes first"
             self._trainer.finish_write()
 
     @endpoint
     def evaluate(self) -> None:
         """Evaluate the shared model, before or after training."""
-        with self._reporting():
+        with self._report_errors():
             assert self._trainer is not None, "build comes first"
             self._trainer.evaluate()
 
@@ -219,9 +219,9 @@ class TrainerActor(Actor):
                 optimizer.register_step_post_hook(lambda *_: cache.pack_if_compiled())
 
     @contextmanager
-    def _reporting(self) -> Iterator[None]:
+    def _report_errors(self) -> Iterator[None]:
         try:
-            with nullcontext() if self._guard is None else self._guard.using_trainer():
+            with nullcontext() if self._guard is None else self._guard.lock_trainer():
                 yield
         except BaseException as error:
             from elastic_train.replica.health.causes import is_io_error, of_exception
@@ -329,14 +329,14 @@ def set_torchrun_env(incarnation: Incarnation, rank: int, port: int) -> None:
     Args:
         port: of the store, on the host of rank 0.
     """
-    own, ranks = incarnation.ranks, incarnation.config.orchestrator.procs_per_replica
+    local_ranks, ranks = incarnation.ranks, incarnation.config.orchestrator.procs_per_replica
     os.environ |= {
         "MASTER_ADDR": incarnation.hosts[0],
         "MASTER_PORT": str(port),
         "RANK": str(rank),
         "WORLD_SIZE": str(ranks),
-        "LOCAL_RANK": str(rank - own.start),
-        "LOCAL_WORLD_SIZE": str(len(own)),
+        "LOCAL_RANK": str(rank - local_ranks.start),
+        "LOCAL_WORLD_SIZE": str(len(local_ranks)),
         "GROUP_RANK": str(incarnation.host_index),
         "GROUP_WORLD_SIZE": str(len(incarnation.hosts)),
         "ROLE_RANK": str(rank),

@@ -146,12 +146,10 @@ class _Stage:
         import torch
         import torch.distributed as dist
 
-        from elastic_train import titan_fixes
         from elastic_train.clock import SystemClock
         from elastic_train.events import EventWriter
         from elastic_train.replica.drain_request import DrainRequest
-        from elastic_train.replica.engines.factory import make_torchft_engine
-        from elastic_train.replica.engines.manager import make_group
+        from elastic_train.replica.engines.torchft.builder import TorchftBuilder
         from elastic_train.replica.fault_injection import FaultPlan
         from elastic_train.replica.health.heartbeat import Heartbeat
         from elastic_train.replica.incarnation import Incarnation, SegmentPaths, heartbeat_path
@@ -181,10 +179,17 @@ class _Stage:
             drain_request=DrainRequest(),
         )
         ours = self._trainer.engine
-        self._trainer.incarnation = replace(incarnation, lighthouse=lighthouses[1])
+        context = replace(self._trainer.context, incarnation=replace(incarnation, lighthouse=lighthouses[1]))
         self._store = dist.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False)
-        group = make_group(config.diloco, titan_fixes.DEVICE, self._trainer.device)
-        torchft = make_torchft_engine(self._trainer, group, self._store)
+        builder = TorchftBuilder()
+        torchft = builder.build(
+            context,
+            self._trainer.state,
+            self._trainer.callbacks,
+            group=builder.make_group(context),
+            store=self._store,
+            restored=None,
+        )
         self._engines: dict[str, OuterSync] = {ELASTIC: ours, STOCK: torchft, PLAIN: _alone(self._trainer.schedule)}
         self._batches = self._trainer.batch_generator(self._trainer.dataloader)
 
@@ -198,7 +203,7 @@ class _Stage:
         trainer.engine = engine
         began = time.monotonic()
         while not engine.due:
-            trainer.inner_step(self._batches)
+            trainer.run_inner_step(self._batches)
         trained = time.monotonic()
         sync = engine.sync()
         if arm != PLAIN:

@@ -16,8 +16,8 @@ from torch import nn
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState, Sync
 from elastic_train.peer_ckpt.shards import export_tensors, load_tensors
-from elastic_train.replica.engines.manager import ReplicaManager
 from elastic_train.replica.engines.torchft.engine import SyncHooks, TorchftEngine
+from elastic_train.replica.engines.torchft.manager import ReplicaManager
 from scripts.faults.sync import world
 from tests.support.torchft_replicas import member
 

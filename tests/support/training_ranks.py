@@ -59,8 +59,11 @@ def warm_up_as_a_joiner(trainer: Trainer) -> list[list[float]]:
     with mock.patch.object(trainer.optimizers, "step", count_and_step):
         throw_away_step(trainer)
     assert all(shard.isnan().all() for shard in shards)
-    assert moments(trainer)
-    load_moments(trainer, {name: tensor.new_zeros(tensor.shape) for name, tensor in moments(trainer).items()})
+    assert moments(trainer.optimizers)
+    load_moments(
+        trainer.optimizers,
+        {name: tensor.new_zeros(tensor.shape) for name, tensor in moments(trainer.optimizers).items()},
+    )
     for shard, weight in zip(shards, weights, strict=True):
         shard.copy_(weight)
     return loads

@@ -9,5 +9,6 @@
 - ``content``: copies the trainer's state for a checkpoint, and loads it again
 - ``disk_space``: whether a checkpoint fits on its disk
 - ``host_copies``: the copy that a checkpoint is written from, mostly made of the snapshot
-- ``writer``: when to save, and the background write
+- ``checkpointer``: when a rank saves, and one save from start to end
+- ``writer``: the background write
 """

@@ -16,8 +16,8 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from dataclasses import asdict, dataclass
+from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
@@ -26,12 +26,14 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torchtitan.components.checkpoint import DATALOADER, LR_SCHEDULER, OPTIMIZER, TRAIN_STATE, ModelWrapper
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
-from elastic_train.config import ConfigError
+from elastic_train.config import ConfigError, DilocoConfig, RunConfig
 from elastic_train.config.engines import OuterStateKind
 from elastic_train.data.position import POSITIONS, PositionTable
+from elastic_train.diloco.engine import OuterSync
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
-from elastic_train.diloco.outer_state import split
+from elastic_train.diloco.outer_state import FlatFragment, split
 from elastic_train.diloco.recent_syncs import RecentSyncs
+from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import OUTER
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.host_copies import HostCopies
@@ -39,10 +41,8 @@ from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.titan.steps import set_lr_step
+from elastic_train.replica.training_state import TrainingState
 from elastic_train.storage.store_path import Location
-
-if TYPE_CHECKING:
-    from elastic_train.replica.training_state import RankTrainer
 
 Flat = Mapping[str, torch.Tensor]
 """A float32 tensor for each fragment, by its number (``OuterSync.anchor``)."""
@@ -59,76 +59,82 @@ class OuterContent:
     """The outer state that was read, by parameter: this rank's shards."""
 
     momentum: Mapping[str, torch.Tensor]
+    """Empty if the engine has no outer state."""
     anchor: Mapping[str, torch.Tensor] | None
     """None: the parameters are the anchor."""
     recent: RecentSyncs
 
 
-def copy_full_state(trainer: RankTrainer, copies: HostCopies | None = None) -> dict[str, Any]:
+def copy_full_state(
+    state: TrainingState, engine: OuterSync, diloco: DilocoConfig, copies: HostCopies | None = None
+) -> dict[str, Any]:
     """Return host copies of all that a resume needs. All ranks must call this, after a commit.
 
     Args:
         copies: makes them, and must ``complete`` them. None: they are made at once.
     """
-    diloco, parts, copies = trainer.run_config.diloco, trainer.model_parts, copies or HostCopies()
-    state: dict[str, Any] = {}
+    parts, copies = state.model_parts, copies or HostCopies()
+    entries: dict[str, Any] = {}
     if diloco.traits.outer_state is OuterStateKind.FLAT:
-        engine = trainer.engine
-        _find_in_snapshot(trainer, copies)
-        state[OUTER_MOMENTUM] = by_parameter(parts, diloco.fragments, engine.momentum(), copies)
-        if _has_own_anchor(trainer):
-            state[OUTER_ANCHOR] = by_parameter(parts, diloco.fragments, engine.anchor(), copies)
+        _register_snapshot_tensors(parts, engine, diloco, copies)
+        entries[OUTER_MOMENTUM] = by_parameter(parts, diloco.fragments, engine.momentum(), copies)
+        if _has_own_anchor(parts, diloco):
+            entries[OUTER_ANCHOR] = by_parameter(parts, diloco.fragments, engine.anchor(), copies)
     return {
         **copies.of(ModelWrapper(parts).state_dict()),
-        OPTIMIZER: copies.of(trainer.optimizers.state_dict()),
-        LR_SCHEDULER: copies.of(trainer.lr_schedulers.state_dict()),
+        OPTIMIZER: copies.of(state.optimizers.state_dict()),
+        LR_SCHEDULER: copies.of(state.lr_schedulers.state_dict()),
         # Not the current positions: data read during a sync is not in the anchor.
-        DATALOADER: trainer.dataloader.committed.tensors(),
-        TRAIN_STATE: trainer.state_dict(),
-        **state,
+        DATALOADER: state.dataloader.committed.tensors(),
+        TRAIN_STATE: asdict(state.counters),
+        **entries,
     }
 
 
-def _find_in_snapshot(trainer: RankTrainer, copies: HostCopies) -> None:
+def _register_snapshot_tensors(
+    model_parts: Sequence[nn.Module], engine: OuterSync, diloco: DilocoConfig, copies: HostCopies
+) -> None:
     """Note where the snapshot has the outer state, and the parameters if they are the anchor."""
-    flats, are_anchor = (trainer.engine.anchor(), trainer.engine.momentum()), not _has_own_anchor(trainer)
-    for parameter, fragment, span in _spans(trainer.model_parts, trainer.run_config.diloco.fragments):
+    flats, are_anchor = (engine.anchor(), engine.momentum()), not _has_own_anchor(model_parts, diloco)
+    for parameter, fragment, span in _spans(model_parts, diloco.fragments):
         for kind, flat in zip(("anchor", "momentum"), flats, strict=True):
             copies.register(flat[fragment][span], (OUTER, f"{fragment}.{kind}", span.start))
         if are_anchor:
             copies.register(parameter, (OUTER, f"{fragment}.anchor", span.start))
 
 
-def estimated_bytes(trainer: RankTrainer, dtype: torch.dtype | None = None) -> int:
-    """Return the size of the whole state, or of the parameters in ``dtype``. All ranks must call this."""
-    held = [parameter for _, parameter in named_parameters(trainer.model_parts)]
-    count = sum(parameter.numel() for parameter in held)
+def estimated_bytes(
+    state: TrainingState, config: RunConfig, replica_group: ReplicaGroup, dtype: torch.dtype | None = None
+) -> int:
+    """Return the size of the full state, or of the parameters in ``dtype``. All ranks must call this."""
+    parameters = [parameter for _, parameter in named_parameters(state.model_parts)]
+    count = sum(parameter.numel() for parameter in parameters)
     if dtype is not None:
         size = count * dtype.itemsize
     else:
         # Parameters and Adam's two moments, and the outer state in float32.
-        outer = (
-            1 + _has_own_anchor(trainer) if trainer.run_config.diloco.traits.outer_state is OuterStateKind.FLAT else 0
-        )
-        size = 3 * sum(parameter.numel() * parameter.element_size() for parameter in held) + 4 * outer * count
+        has_outer_state = config.diloco.traits.outer_state is OuterStateKind.FLAT
+        outer = 1 + _has_own_anchor(state.model_parts, config.diloco) if has_outer_state else 0
+        size = 3 * sum(parameter.numel() * parameter.element_size() for parameter in parameters) + 4 * outer * count
         # Muon has one moment only.
-        groups = [group for each in trainer.optimizers if isinstance(each, Muon) for group in each.param_groups]
+        muons = [optimizer for optimizer in state.optimizers if isinstance(optimizer, Muon)]
+        groups = [group for muon in muons for group in muon.param_groups]
         size -= sum(parameter.numel() * parameter.element_size() for group in groups for parameter in group["params"])
     # Each rank has counted the unsharded parameters of its pipeline stage.
-    sizes = [row[0] for row in trainer.replica_group.gather([size])]
-    return sum(sizes) * trainer.run_config.parallelism.pipeline_parallel_degree // len(sizes)
+    sizes = replica_group.gather_int(size)
+    return sum(sizes) * config.parallelism.pipeline_parallel_degree // len(sizes)
 
 
-def parameters(trainer: RankTrainer, dtype: torch.dtype) -> dict[str, Any]:
+def copy_parameters(model_parts: Sequence[nn.Module], dtype: torch.dtype) -> dict[str, Any]:
     """Return host copies of the parameters, in ``dtype``, and of the buffers. All ranks must call this."""
-    state: dict[str, Any] = HostCopies().of(ModelWrapper(trainer.model_parts).state_dict())
+    entries: dict[str, Any] = HostCopies().of(ModelWrapper(model_parts).state_dict())
     # The experts' bias keeps its type: its steps are finer than bfloat16.
-    buffers = {canonical_fqn(name) for part in trainer.model_parts for name, _ in persistent_buffers(part)}
-    return {name: value if name in buffers else value.to(dtype) for name, value in state.items()}
+    buffers = {canonical_fqn(name) for part in model_parts for name, _ in persistent_buffers(part)}
+    return {name: value if name in buffers else value.to(dtype) for name, value in entries.items()}
 
 
 @torch.no_grad()
-def read(trainer: RankTrainer, checkpoint: Checkpoint) -> OuterContent:
+def load_checkpoint(checkpoint: Checkpoint, state: TrainingState, diloco: DilocoConfig) -> OuterContent:
     """Load a checkpoint: parameters, moments, LR, step and data positions. Each rank reads independently.
 
     Hyperparameters such as learning rate and weight decay come from this run's config.
@@ -136,35 +142,35 @@ def read(trainer: RankTrainer, checkpoint: Checkpoint) -> OuterContent:
     Raises:
         ConfigError: the checkpoint is for another model or optimizer.
     """
-    model, positions = ModelWrapper(trainer.model_parts), dict[str, torch.Tensor]()
-    momentum = like_parameters(trainer.model_parts)
-    state: dict[str, Any] = {
+    model, positions = ModelWrapper(state.model_parts), dict[str, torch.Tensor]()
+    has_outer_state = diloco.traits.outer_state is OuterStateKind.FLAT
+    momentum = like_parameters(state.model_parts) if has_outer_state else {}
+    entries: dict[str, Any] = {
         **model.state_dict(),
         # The live tensors: reading fills them.
-        OPTIMIZER: {k: v for k, v in trainer.optimizers.state_dict().items() if k.startswith(_MOMENTS)},
+        OPTIMIZER: {k: v for k, v in state.optimizers.state_dict().items() if k.startswith(_MOMENTS)},
         DATALOADER: positions,
         OUTER_MOMENTUM: momentum,
     }
     anchor = None
     try:
         if has_section(checkpoint.path, OUTER_ANCHOR):
-            state[OUTER_ANCHOR] = anchor = like_parameters(trainer.model_parts)
-        positions |= _stored_part(checkpoint.path, trainer.dataloader.committed)
-        fill(state, tensor_reader(checkpoint.path))
+            entries[OUTER_ANCHOR] = anchor = like_parameters(state.model_parts)
+        positions |= _stored_part(checkpoint.path, state.dataloader.committed)
+        fill(entries, tensor_reader(checkpoint.path))
     except (CheckpointException, OSError) as error:
         raise ConfigError(
             f"the checkpoint {checkpoint.path} cannot be loaded ({error_summary(error)}): resume with the model, the "
             "optimizer and the training.dataloader.virtual_shards of the run that wrote it, on hosts that all see it"
         ) from error
-    model.load_state_dict(state)
+    model.load_state_dict(entries)
     # Sources that the resume has added come last, and begin at their start.
-    table = PositionTable.from_tensors(positions).extended(len(trainer.dataloader.committed))
-    trainer.dataloader.commit(table)
-    trainer.dataloader.restore(table)
-    trainer.step = checkpoint.info.step
-    set_lr_step(trainer.lr_schedulers, trainer.step)
+    table = PositionTable.from_tensors(positions).extended(len(state.dataloader.committed))
+    state.load_positions(table)
+    state.counters.step = checkpoint.info.step
+    set_lr_step(state.lr_schedulers, state.counters.step)
     info = checkpoint.info
-    recent = RecentSyncs.resumed(trainer.run_config.diloco.fragments, info.outer_step, info.losses)
+    recent = RecentSyncs.resumed(diloco.fragments, info.outer_step, info.losses)
     return OuterContent(momentum=momentum, anchor=anchor, recent=recent)
 
 
@@ -178,10 +184,27 @@ def by_parameter(
     return named
 
 
-def into_flat(model_parts: Sequence[nn.Module], fragments: int, named: Mapping[str, torch.Tensor], flat: Flat) -> None:
+def copy_into_flat(
+    model_parts: Sequence[nn.Module], fragments: int, named: Mapping[str, torch.Tensor], flat: Flat
+) -> None:
     """The inverse of :func:`by_parameter`: fill ``flat``."""
     for name, part in _parts(model_parts, fragments, flat):
         part.copy_(local(named[name]).reshape(-1))
+
+
+def fill_fragments(fragments: Sequence[FlatFragment], model_parts: Sequence[nn.Module], outer: OuterContent) -> None:
+    """Load a checkpoint's outer state into new fragments. Call this before the engine hashes them."""
+    states = {str(index): fragment.committed for index, fragment in enumerate(fragments)}
+    copy_into_flat(
+        model_parts, len(fragments), outer.momentum, {name: state.momentum for name, state in states.items()}
+    )
+    if outer.anchor is not None:
+        copy_into_flat(
+            model_parts, len(fragments), outer.anchor, {name: state.anchor for name, state in states.items()}
+        )
+        for fragment in fragments:
+            # Drop training beyond the anchor. The data positions exclude it, so its data is read again.
+            fragment.write_parameters()
 
 
 def like_parameters(model_parts: Sequence[nn.Module]) -> dict[str, torch.Tensor]:
@@ -216,8 +239,8 @@ def _spans(model_parts: Sequence[nn.Module], fragments: int) -> Iterator[tuple[t
             start = stop
 
 
-def fill(state: dict[str, Any], reader: dcp.StorageReader) -> None:
-    """Read the tensors of ``state`` in place. Each rank reads its own shards independently.
+def fill(entries: dict[str, Any], reader: dcp.StorageReader) -> None:
+    """Read the tensors of ``entries`` in place. Each rank reads its own shards independently.
 
     Raises:
         CheckpointException: a tensor is missing or has another shape.
@@ -225,7 +248,7 @@ def fill(state: dict[str, Any], reader: dcp.StorageReader) -> None:
     with warnings.catch_warnings():
         # torch warns that it assumes a single process, which is intended.
         warnings.simplefilter("ignore")
-        dcp.load(state, storage_reader=reader, no_dist=True)
+        dcp.load(entries, storage_reader=reader, no_dist=True)
 
 
 def error_summary(error: BaseException) -> str:
@@ -236,10 +259,9 @@ def error_summary(error: BaseException) -> str:
     return f"{type(error).__name__}: {lines[0] if lines else ''}"
 
 
-def _has_own_anchor(trainer: RankTrainer) -> bool:
+def _has_own_anchor(model_parts: Sequence[nn.Module], diloco: DilocoConfig) -> bool:
     """Return whether the parameters differ from the anchor right after a commit."""
-    diloco = trainer.run_config.diloco
-    rounded = any(parameter.dtype != torch.float32 for part in trainer.model_parts for parameter in part.parameters())
+    rounded = any(parameter.dtype != torch.float32 for part in model_parts for parameter in part.parameters())
     return diloco.fragments > 1 or diloco.overlap_steps > 0 or rounded
 
 

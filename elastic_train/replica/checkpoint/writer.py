@@ -1,4 +1,4 @@
-"""Decides when to save a checkpoint, and writes one at a time in a background thread.
+"""Writes one checkpoint at a time, in a background thread.
 
 The state is copied first (``host_copies``), so training continues during the write. A failed write loses only that
 checkpoint: the replicas still hold the state. A write has no time limit. It hangs only if no rank makes progress or
@@ -15,32 +15,23 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from torchtitan.config import TORCH_DTYPE_MAP
 
-from elastic_train.data.run_data import DATA_FILE
 from elastic_train.device import side_stream
-from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.replica.checkpoint.content import copy_full_state, error_summary, estimated_bytes, parameters
-from elastic_train.replica.checkpoint.disk_space import lack_of_room, room_warning
+from elastic_train.replica.checkpoint.content import error_summary
+from elastic_train.replica.checkpoint.disk_space import lack_of_room
 from elastic_train.replica.checkpoint.host_copies import HostCopies
-from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.storage import (
-    CONFIG_FILE,
-    WANDB_FILE,
     Checkpoint,
     CheckpointInfo,
     NotWritten,
     finish,
-    run_files,
-    training_identity,
 )
 from elastic_train.replica.checkpoint.tensor_files import TensorFiles
 from elastic_train.replica.checkpoint.unfinished import (
@@ -52,20 +43,17 @@ from elastic_train.replica.checkpoint.unfinished import (
     pulse_file,
 )
 from elastic_train.replica.checkpoint.write_progress import ReplicaWrite, WriteProgress
-from elastic_train.replica.health.heartbeat import Phase
-from elastic_train.replica.training_state import RankTrainer, anchor_hash
-from elastic_train.storage.store_path import Location, StoreRefused, location
-
-__all__ = ["CheckpointWriter", "NotWritten", "make_writer", "save_checkpoint", "save_if_due", "warn_of_little_room"]
+from elastic_train.storage.store_path import Location, StoreRefused
 
 logger = logging.getLogger(__name__)
 
 _ANOTHER_RANK = "another rank failed; see its log"
 _NO_LIMIT = timedelta(days=365)
 """Of the writers' collectives. The heartbeat judges whether a write hangs."""
-_LOOK_S = 0.5
-_STALL_S = 30.0
-_ORPHANED_S = 60.0
+_POLL_S = 0.5
+STALL_S = 30.0
+"""Storage that answers no rank for so long is said to stall."""
+_ABANDON_S = 60.0
 """After so long, ranks that wait for one that has failed are given up."""
 
 
@@ -89,7 +77,7 @@ class CheckpointWriter:
         enclosed: Sequence[Location] = (),
         earlier: Callable[[], Sequence[Location]] = tuple,
         is_orphan: Callable[[], bool] = lambda: False,
-        stall_s: float = _STALL_S,
+        stall_s: float = STALL_S,
         pulse_s: float = PULSE_S,
     ) -> None:
         """
@@ -111,9 +99,9 @@ class CheckpointWriter:
         self._keep = keep
         self._device = device
         self._replica_group = replica_group
-        self._leads = replica_group.rank == 0
+        self._is_rank_0 = replica_group.rank == 0
         self._on_saved = on_saved
-        self._on_note = on_note if self._leads else lambda text: None
+        self._on_note = on_note if self._is_rank_0 else lambda text: None
         self._enclosed = enclosed
         self._earlier = earlier
         self._is_orphan = is_orphan
@@ -124,17 +112,17 @@ class CheckpointWriter:
         self._progress = WriteProgress()
         self._writes = 0
         self._is_stalled = False
-        self._clearing = threading.Thread(target=self._clear, args=(pulse_s,), name="leftovers", daemon=True)
-        if self._leads:
+        self._clearing = threading.Thread(target=self._clear_leftovers, args=(pulse_s,), name="leftovers", daemon=True)
+        if self._is_rank_0:
             self._clearing.start()
 
     def is_busy(self) -> bool:
         """Return whether any rank still writes the last checkpoint, and note a stall."""
-        return self._look().is_alive
+        return self._poll().is_alive
 
-    def under_way(self) -> contextlib.AbstractContextManager[None]:
+    def show_pulse(self) -> contextlib.AbstractContextManager[None]:
         """Show in the folder that a write is alive, during the block. It waits for no storage."""
-        return self._pulse.beating() if self._leads else contextlib.nullcontext()
+        return self._pulse.beating() if self._is_rank_0 else contextlib.nullcontext()
 
     def start(
         self,
@@ -143,14 +131,14 @@ class CheckpointWriter:
         *,
         copies: HostCopies | None = None,
         size: int = 0,
-        report: bool = True,
+        notes_failure: bool = True,
     ) -> None:
         """Wait for the previous write, then start writing ``state``. Its host tensors must not change any more.
 
         Args:
-            copies: of ``state``, which the write completes first. None: it is whole.
+            copies: of ``state``, which the write completes first. None: it is complete.
             size: estimated bytes of all ranks, for the message about a full disk.
-            report: whether a failure goes to ``on_note``.
+            notes_failure: whether a failure goes to ``on_note``.
         """
         self.join()
         if self._replica_group.any(self._progress.error is not None):
@@ -159,45 +147,45 @@ class CheckpointWriter:
             self._group = _new_group()
         self._progress, self._writes = WriteProgress(), self._writes + 1
         staging = Staging.of(self._folder, self._slot, self._incarnation, info.step, self._writes)
-        arguments = (state, copies or HostCopies(), info, staging, self._progress, size, report)
+        arguments = (state, copies or HostCopies(), info, staging, self._progress, size, notes_failure)
         self._thread = threading.Thread(target=self._write, args=arguments, name="checkpoint", daemon=True)
         self._thread.start()
 
-    def join(self, is_well: Callable[[], None] = lambda: None) -> None:
+    def join(self, on_progress: Callable[[], None] = lambda: None) -> None:
         """Wait until no rank writes any more, however long it takes.
 
         Args:
-            is_well: called again and again while any rank makes progress, or waits for the storage.
+            on_progress: called again and again while any rank makes progress, or waits for the storage.
         """
         while self._thread is not None:
-            self._thread.join(_LOOK_S)
-            write = self._look()
+            self._thread.join(_POLL_S)
+            write = self._poll()
             if not write.is_alive:
                 self._thread = None
-            elif write.is_in_storage or write.still_s <= 2 * _LOOK_S:
-                is_well()
+            elif write.is_in_storage or write.still_s <= 2 * _POLL_S:
+                on_progress()
 
-    def wait(self, is_well: Callable[[], None] = lambda: None) -> None:
+    def wait(self, on_progress: Callable[[], None] = lambda: None) -> None:
         """Wait for the last write, as ``join`` does. Raise ``NotWritten`` if it failed."""
-        self.join(is_well)
+        self.join(on_progress)
         if self._progress.error is not None:
             raise NotWritten(f"the checkpoint could not be written: {self._progress.error}")
 
-    def let_finish(self, is_well: Callable[[], None]) -> None:
-        """Wait for a running write for as long as any rank makes progress. ``is_well`` is called meanwhile."""
-        while self._thread is not None and (write := self._look()).is_alive and write.still_s < self._stall_s:
-            is_well()
-            time.sleep(_LOOK_S)
+    def let_finish(self, on_progress: Callable[[], None]) -> None:
+        """Wait for a running write for as long as any rank makes progress. ``on_progress`` is called meanwhile."""
+        while self._thread is not None and (write := self._poll()).is_alive and write.still_s < self._stall_s:
+            on_progress()
+            time.sleep(_POLL_S)
 
     def close(self) -> None:
         """Wait for a running write, unless it stands still. The other ranks need not call this."""
         while self._thread is not None and self._thread.is_alive() and self._progress.still_s < self._stall_s:
-            self._thread.join(_LOOK_S)
+            self._thread.join(_POLL_S)
 
-    def _look(self) -> ReplicaWrite:
+    def _poll(self) -> ReplicaWrite:
         is_alive = self._thread is not None and self._thread.is_alive()
         write = ReplicaWrite.of(self._replica_group.gather(self._progress.encode(is_alive)))
-        if write.is_alive and write.has_failed and not write.is_in_storage and write.still_s > _ORPHANED_S:
+        if write.is_alive and write.has_failed and not write.is_in_storage and write.still_s > _ABANDON_S:
             self._progress.error = self._progress.error or _ANOTHER_RANK
             self._thread, write = None, write._replace(is_alive=False)
         stalls = write.is_in_storage and write.still_s > self._stall_s
@@ -209,7 +197,7 @@ class CheckpointWriter:
         self._is_stalled = stalls
         return write
 
-    def _clear(self, pulse_s: float) -> None:
+    def _clear_leftovers(self, pulse_s: float) -> None:
         """Clean up after the slot's earlier incarnations."""
         try:
             # One that is cut off from the controller may be writing the run's last commit.
@@ -229,23 +217,23 @@ class CheckpointWriter:
         staging: Staging,
         progress: WriteProgress,
         size: int,
-        report: bool,
+        notes_failure: bool,
     ) -> None:
         began, group = time.monotonic(), self._group
-        with self.under_way():
+        with self.show_pulse():
             try:
-                with _all_fail_together(group):
+                with _fail_together(group):
                     copies.complete(progress.record_progress)
                 with side_stream(self._device):
-                    with _all_fail_together(group), progress.in_storage():
+                    with _fail_together(group), progress.in_storage():
                         # No rank may write before the staging folder is cleared.
-                        if self._leads:
+                        if self._is_rank_0:
                             self._clearing.join()
                             staging.prepare()
                     files = TensorFiles(staging, progress)
                     dcp.save(dict(state), storage_writer=files, process_group=group)
-                    with _all_fail_together(group), progress.in_storage():
-                        checkpoint = self._finished(files, staging, info, progress) if self._leads else None
+                    with _fail_together(group), progress.in_storage():
+                        checkpoint = self._finish(files, staging, info, progress) if self._is_rank_0 else None
                 if checkpoint is not None:
                     with progress.in_storage():
                         self._on_saved(checkpoint, time.monotonic() - began)
@@ -254,17 +242,17 @@ class CheckpointWriter:
                     # Keep only the text: the traceback would keep the copy of the state alive.
                     progress.error = error_summary(error)
                     logger.exception("the checkpoint of step %d could not be written", info.step)
-                    if self._leads:
+                    if self._is_rank_0:
                         if isinstance(staging.folder, Path):
                             progress.error = lack_of_room(error, staging.folder, size) or progress.error
                         with contextlib.suppress(OSError, StoreRefused):
                             clear_stagings(self._folder, self._slot, own_pulse=self._pulse.path)
-                    if report:
+                    if notes_failure:
                         self._on_note(f"the checkpoint of step {info.step} could not be written: {progress.error}")
         with progress.in_storage():
             self._pulse.wait_until_removed()
 
-    def _finished(
+    def _finish(
         self, files: TensorFiles, staging: Staging, info: CheckpointInfo, progress: WriteProgress
     ) -> Checkpoint:
         for file in self._enclosed:
@@ -280,127 +268,13 @@ class CheckpointWriter:
         )
 
 
-def make_writer(trainer: RankTrainer) -> CheckpointWriter:
-    """Build a rank's writer, which reports to the event log. All ranks must call this."""
-    settings, incarnation = trainer.run_config.checkpoint, trainer.incarnation
-
-    def saved(checkpoint: Checkpoint, duration_s: float) -> None:
-        trainer.sync_events.emit(
-            "checkpoint_saved",
-            outer_step=checkpoint.info.outer_step,
-            inner_step=checkpoint.info.step,
-            path=str(checkpoint.path),
-            resumable=checkpoint.info.full and trainer.run_config.diloco.traits.is_resumable,
-            duration_s=round(duration_s, 3),
-        )
-
-    files = run_files(incarnation.run_dir, settings.folder)
-    return CheckpointWriter(
-        location(settings.folder, incarnation.run_dir),
-        slot=incarnation.slot,
-        incarnation=incarnation.number,
-        keep=settings.keep_latest_k,
-        device=trainer.device,
-        replica_group=trainer.replica_group,
-        on_saved=saved,
-        on_note=trainer.sync_events.note,
-        enclosed=[files / name for name in (CONFIG_FILE, DATA_FILE, WANDB_FILE)],
-        earlier=partial(earlier_checkpoint_folders, incarnation.run_dir, files),
-        is_orphan=lambda: trainer.is_orphan,
-        stall_s=min(_STALL_S, trainer.run_config.recovery.save_hang_timeout_s),
-    )
-
-
-def warn_of_little_room(trainer: RankTrainer) -> None:
-    """Log a note if the run's checkpoints will not fit on their disk. All ranks must call this."""
-    config, incarnation = trainer.run_config, trainer.incarnation
-    settings = config.checkpoint
-    whole = last = estimated_bytes(trainer)
-    if settings.last_save_model_only:
-        last = estimated_bytes(trainer, TORCH_DTYPE_MAP[settings.export_dtype])
-    first_step = incarnation.resume.info.step if incarnation.resume else 0
-    folder = location(settings.folder, incarnation.run_dir)
-
-    def warn(disk: Path) -> None:
-        if warning := room_warning(config, disk, first_step=first_step, full=whole, last=last):
-            trainer.sync_events.note(warning)
-
-    if trainer.replica_group.rank == 0 and isinstance(folder, Path):
-        # In a thread, since the disk may stall.
-        threading.Thread(target=warn, args=(folder,), name="room", daemon=True).start()
-
-
-def save_if_due(trainer: RankTrainer, writer: CheckpointWriter, sync: Sync) -> None:
-    """Save at the first commit after each ``checkpoint.interval``, if this is the lowest slot in the quorum."""
-    settings = trainer.run_config.checkpoint
-    due = settings.enable and trainer.schedule.passes(trainer.outer_step, settings.interval)
-    if not due or trainer.step >= trainer.schedule.steps or min(sync.participants) != trainer.incarnation.slot:
-        return
-    if writer.is_busy():
-        trainer.sync_events.note(f"no checkpoint of step {trainer.step}: the previous one is still being written")
-        return
-    save_checkpoint(trainer, writer, whole=True, wait=False)
-
-
-def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bool, wait: bool) -> None:
-    """Copy the trainer's state and start the write. ``ElasticTrainer.save`` describes the arguments."""
-    settings = trainer.run_config.checkpoint
-
-    def is_well() -> None:
-        trainer.heartbeat.record_progress(Phase.SAVE)
-
-    # The copy of a large state takes long, and is part of the write for those that wait for it.
-    with trainer.heartbeat.during(Phase.SAVE), writer.under_way():
-        info = CheckpointInfo(
-            step=trainer.step,
-            outer_step=trainer.outer_step,
-            state_hash=anchor_hash(trainer),
-            full=whole,
-            origin=training_identity(trainer.run_config),
-            tokens=_committed_tokens(trainer),
-            losses=tuple(trainer.engine.recent_losses()),
-            restores=trainer.incarnation.restores,
-        )
-        # Keep only one copy on the host at a time.
-        writer.join(is_well)
-        model_as = None if whole else TORCH_DTYPE_MAP[settings.export_dtype]
-        copies = HostCopies(trainer.engine.lend_snapshot() if whole else None)
-        state = _copy_state(trainer, model_as, copies)
-        if state is None:
-            copies.abandon()
-            failure = f"no checkpoint of step {trainer.step}: a rank could not copy its state; see its log"
-            if wait:
-                raise NotWritten(failure)
-            trainer.sync_events.note(failure)
-            return
-        writer.start(state, info, copies=copies, size=estimated_bytes(trainer, model_as), report=not wait)
-    if wait:
-        with trainer.heartbeat.during(Phase.SAVE):
-            writer.wait(is_well)
-
-
-def _committed_tokens(trainer: RankTrainer) -> int:
-    """Count by the data positions: they travel with the state, through every failure and resume."""
-    return int(trainer.dataloader.committed.samples) * trainer.run_config.training.seq_len
-
-
-def _copy_state(trainer: RankTrainer, model_as: torch.dtype | None, copies: HostCopies) -> dict[str, Any] | None:
-    """Copy the whole state, or only the parameters as ``model_as``, to the host. Return None if any rank fails."""
-    state: dict[str, Any] | None = None
-    try:
-        state = copy_full_state(trainer, copies) if model_as is None else parameters(trainer, model_as)
-    except (RuntimeError, MemoryError):  # torch's allocators raise a RuntimeError
-        logger.exception("the state of step %d could not be copied to the host", trainer.step)
-    return state if trainer.replica_group.all(state is not None) else None
-
-
 def _new_group() -> dist.ProcessGroup:
     """Create a group for the writer threads. Their collectives must not interleave with those of training."""
     return dist.new_group(backend="gloo", timeout=_NO_LIMIT)
 
 
 @contextlib.contextmanager
-def _all_fail_together(group: dist.ProcessGroup) -> Iterator[None]:
+def _fail_together(group: dist.ProcessGroup) -> Iterator[None]:
     """Raise on all ranks if the block fails on one. Otherwise the others would wait for that rank.
 
     Raises:

@@ -1,7 +1,6 @@
-"""A replica's quorum membership: builds torchft's Manager and records its quorums.
+"""A replica's membership at the Lighthouse: torchft's Manager, its group of peers, and its heartbeats.
 
-torchft reads a dozen settings from the environment and does not expose a quorum's result. Here every setting is an
-argument, and the last quorum is a value that can be logged.
+torchft reads a dozen settings from the environment. Here every setting is an argument.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import hashlib
 import logging
 import re
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -23,11 +22,10 @@ import torch.distributed as dist
 import torchft.manager
 from torchft.checkpointing import CheckpointTransport
 from torchft.coordination import LighthouseClient
-from torchft.manager import REPLICA_ID_KEY, Manager
+from torchft.manager import Manager
 
 from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.device import Device
-from elastic_train.diloco.engine import COLD_START_STEP, FaultHook
 from elastic_train.diloco.quorum import StrangerInQuorum, replica_name
 from elastic_train.exchange.group import Ended, Group, none_ended
 from elastic_train.exchange.libraries import accelerator_library
@@ -42,19 +40,6 @@ _HEARTBEAT_S = 0.1
 _NEVER = timedelta(days=30)
 _RETRY_PAUSE = timedelta(seconds=0.5)
 """Pause between quorum retries. While the Lighthouse is down, each also waits up to diloco.connect_timeout_s."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class ManagerQuorum:
-    """The result of the last quorum on this rank."""
-
-    quorum_id: int
-    participants: tuple[int, ...]
-    """Slots, in the order of the group's ranks."""
-    donor: int | None
-    """Slot whose same rank gives this rank its state, if this replica is behind."""
-    outer_step: int
-    """The newest outer step that a member has."""
 
 
 def slot_of(replica_id: str) -> int:
@@ -74,73 +59,11 @@ def ended_among(registry: RegistryClient, replica_ids: Sequence[str]) -> list[st
     return [slots[slot] for slot in sorted(registry.fetch_vacant_slots(slots))]
 
 
-class _QuorumRecorder:
-    """Wraps torchft's ManagerClient to keep its last quorum, which the Manager discards."""
-
-    def __init__(self, client: Any) -> None:
-        self._client = client
-        self.quorum: ManagerQuorum | None = None
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._client, name)
-
-    def _quorum(self, **request: Any) -> Any:
-        answer = self._client._quorum(**request)
-        source = answer.recover_src_replica_rank
-        self.quorum = ManagerQuorum(
-            quorum_id=answer.quorum_id,
-            participants=tuple(slot_of(i) for i in answer.replica_ids),
-            donor=slot_of(answer.replica_ids[source]) if answer.heal and source is not None else None,
-            outer_step=answer.max_step - COLD_START_STEP,
-        )
-        return answer
-
-
-class ReplicaManager(Manager):
-    """torchft's Manager with the points of a sync at which a fault can be injected."""
-
-    def __init__(
-        self, *, hook: FaultHook, on_quorum: Callable[[ManagerQuorum], None], lighthouse: str, **settings: Any
-    ) -> None:
-        self._hook = hook
-        self._on_quorum = on_quorum
-        self._announced = False
-        super().__init__(lighthouse_addr=lighthouse, **settings)
-        self._recorder = _QuorumRecorder(self._client)
-        self._client: Any = self._recorder
-
-    @property
-    def quorum(self) -> ManagerQuorum | None:
-        """The last quorum that this replica was a member of."""
-        return self._recorder.quorum
-
-    def start_quorum(self, *args: Any, **kwargs: Any) -> None:
-        self._announced = True
-        super().start_quorum(*args, **kwargs)
-
-    def wait_quorum(self) -> None:
-        # Called once by start_quorum, after the request was sent, and by every later operation.
-        first = self._announced
-        self._announced = False
-        if first:
-            self._hook("quorum")
-        super().wait_quorum()
-        if first and self.quorum is not None:
-            self._on_quorum(self.quorum)
-
-    def should_commit(self, timeout: timedelta | None = None) -> bool:
-        self._hook("vote")
-        passed = super().should_commit(timeout)
-        if passed:
-            self._hook("commit")
-        return passed
-
-
-def make_group(config: DilocoConfig, device: Device, place: torch.device, ended: Ended = none_ended) -> Group:
+def make_group(config: DilocoConfig, device: Device, torch_device: torch.device, ended: Ended = none_ended) -> Group:
     """Make the group of one rank with its peers.
 
     Args:
-        place: the rank's own accelerator.
+        torch_device: the rank's own accelerator.
         ended: as for ``Group``.
 
     Raises:
@@ -151,8 +74,8 @@ def make_group(config: DilocoConfig, device: Device, place: torch.device, ended:
     group = partial(Group, connect_s=connect_s, timeout_s=config.timeout_s, ended=ended)
     if config.backend != "nccl":
         return group()
-    library = accelerator_library(device.kind, place, overlaps=config.overlap_steps > 0)
-    return group(library=library, device=place, spare=True)
+    library = accelerator_library(device.kind, torch_device, overlaps=config.overlap_steps > 0)
+    return group(library=library, device=torch_device, spare=True)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -186,18 +109,6 @@ class ManagerAddress:
         )
 
 
-@dataclass(frozen=True, kw_only=True)
-class HealingHooks:
-    """Settings with which torchft heals a lagging replica inside the quorum."""
-
-    transport: CheckpointTransport[Any]
-    transfer_timeout_s: float
-    export_state: Callable[[], dict[str, object]]
-    load_state: Callable[[dict[str, object]], None]
-    first_step: int
-    """torchft's step counter; 0 makes the replica heal in its first quorum."""
-
-
 def heartbeat_period_s(config: RunConfig) -> float:
     """Return the seconds between a Manager's heartbeats: as long as the Lighthouse's timeout allows, if it is known."""
     if config.diloco.grace_s is not None:
@@ -217,7 +128,7 @@ def make_manager(
     group: Group,
     heartbeat_s: float = _HEARTBEAT_S,
 ) -> Manager:
-    """Build this rank's Manager for the elastic engine. It requests quorums and never heals.
+    """Build this rank's Manager for an engine that transfers states itself. It requests quorums and never heals.
 
     A request stays pending until it is answered, even across a Lighthouse restart. The Lighthouse would keep a
     timed-out request, and give the next caller a quorum with an absent member.
@@ -228,7 +139,7 @@ def make_manager(
     Raises:
         RuntimeError: the Lighthouse is down.
     """
-    with _id_for_the_run(address.run), _listening_at(address.host):
+    with _use_run_id(address.run), listen_at(address.host):
         return Manager(
             lighthouse_addr=address.lighthouse,
             load_state_dict=None,
@@ -240,44 +151,14 @@ def make_manager(
             checkpoint_transport=_NoTransport(),
             # torchft spreads the retries over the request's timeout.
             quorum_retries=_NEVER // _RETRY_PAUSE,
-            **_common(address, config, min_replicas, store, group),
+            **manager_settings(address, config, min_replicas, store, group),
         )
 
 
-def make_healing_manager(
-    address: ManagerAddress,
-    *,
-    config: DilocoConfig,
-    min_replicas: int,
-    store: dist.TCPStore,
-    group: Group,
-    healing: HealingHooks,
-    hook: FaultHook,
-    on_quorum: Callable[[ManagerQuorum], None],
-) -> ReplicaManager:
-    """Build this rank's Manager for the torchft engine. It starts heartbeats, so survivors may wait for it."""
-    with _listening_at(address.host):
-        manager = ReplicaManager(
-            hook=hook,
-            on_quorum=on_quorum,
-            lighthouse=address.lighthouse,
-            load_state_dict=healing.load_state,
-            state_dict=healing.export_state,
-            use_async_quorum=False,
-            timeout=timedelta(seconds=max(config.timeout_s, healing.transfer_timeout_s)),
-            quorum_timeout=timedelta(seconds=config.quorum_timeout_s),
-            checkpoint_transport=healing.transport,
-            quorum_retries=config.quorum_retries,
-            **_common(address, config, min_replicas, store, group),
-        )
-    manager.load_state_dict({"step": healing.first_step, "batches_committed": 0})
-    _send_first_heartbeat(address, config, store)
-    return manager
-
-
-def _common(
+def manager_settings(
     address: ManagerAddress, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: Group
 ) -> dict[str, Any]:
+    """Return the arguments of a Manager that are the same for all engines."""
     return {
         "pg": group,
         "min_replica_size": min_replicas,
@@ -294,35 +175,35 @@ def _common(
 
 
 @contextmanager
-def _id_for_the_run(run: str) -> Iterator[None]:
+def _use_run_id(run: str) -> Iterator[None]:
     """Give a Manager built in this block the id of the slot's previous incarnation.
 
     torchft gives each Manager a new id, but the Lighthouse waits for every id with a recent heartbeat. Survivors would
     wait for the dead incarnation although the replica is back. Reusing the id replaces the dead entry. This is safe: an
     incarnation's first request forces new groups, and the old processes are gone before it starts.
     """
-    given = torchft.manager.uuid
+    original = torchft.manager.uuid
     torchft.manager.uuid = SimpleNamespace(uuid4=lambda: run)
     try:
         yield
     finally:
-        torchft.manager.uuid = given
+        torchft.manager.uuid = original
 
 
 @contextmanager
-def _listening_at(host: str) -> Iterator[None]:
+def listen_at(host: str) -> Iterator[None]:
     """Bind a Manager built in this block to one address. torchft would bind it to all."""
-    made = torchft.manager.ManagerServer
+    original = torchft.manager.ManagerServer
 
     def serve(*, bind: str, **settings: Any) -> Any:
         bind_host = f"[{host}]" if ":" in host else host
-        return made(bind=f"{bind_host}:{bind.rpartition(':')[2]}", **settings)
+        return original(bind=f"{bind_host}:{bind.rpartition(':')[2]}", **settings)
 
     torchft.manager.ManagerServer = serve
     try:
         yield
     finally:
-        torchft.manager.ManagerServer = made
+        torchft.manager.ManagerServer = original
 
 
 def send_heartbeat(address: ManagerAddress, config: DilocoConfig) -> bool:
@@ -332,7 +213,7 @@ def send_heartbeat(address: ManagerAddress, config: DilocoConfig) -> bool:
     it count this replica before the start barrier opens.
     """
     try:
-        _heartbeat(address, config, address.replica_id)
+        send_heartbeat_as(address, config, address.replica_id)
     except Exception as error:
         logger.debug("the Lighthouse does not answer: %s", error)
         return False
@@ -343,14 +224,14 @@ class RegistryHeartbeat:
     """Sends heartbeats to the registry, which relays them to the Lighthouse (``lighthouse/actor.py``)."""
 
     def __init__(self, registry: RegistryClient, address: ManagerAddress, incarnation: int, timeout_ms: int) -> None:
-        self._beat = partial(registry.send_heartbeat, address.slot, incarnation, address.replica_id)
+        self._send = partial(registry.send_heartbeat, address.slot, incarnation, address.replica_id)
         self._timeout_ms = timeout_ms
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="heartbeat", daemon=True)
 
     def start(self) -> None:
         """Send the first heartbeat now, and the others from a thread."""
-        self._beat(self._timeout_ms)
+        self._send(self._timeout_ms)
         self._thread.start()
 
     def stop(self) -> None:
@@ -361,17 +242,12 @@ class RegistryHeartbeat:
 
     def _run(self) -> None:
         while not self._stopped.wait(self._timeout_ms / 1000 / HEARTBEATS_PER_TIMEOUT):
-            self._beat(self._timeout_ms)
-        self._beat(0)
+            self._send(self._timeout_ms)
+        self._send(0)
 
 
-def _send_first_heartbeat(address: ManagerAddress, config: DilocoConfig, store: dist.TCPStore) -> None:
-    """Send one heartbeat under the id that torchft chose for an existing Manager. All ranks call this."""
-    if address.rank == 0:
-        _heartbeat(address, config, store.get(REPLICA_ID_KEY).decode())
-
-
-def _heartbeat(address: ManagerAddress, config: DilocoConfig, replica_id: str) -> None:
+def send_heartbeat_as(address: ManagerAddress, config: DilocoConfig, replica_id: str) -> None:
+    """Send one heartbeat to the Lighthouse. Raise if it does not answer."""
     timeout = timedelta(seconds=config.connect_timeout_s)
     LighthouseClient(address.lighthouse, connect_timeout=timeout).heartbeat(replica_id, timeout)
 

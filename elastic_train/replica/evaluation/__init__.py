@@ -1,6 +1,6 @@
-"""TODO.
+"""The held-out loss, as a replica computes it. ``orchestrator/evaluations.py`` sees that none is missed.
 
-- ``evaluator``: the held-out loss
-- ``batches``: the batches of an evaluation
 - ``turns``: which replica evaluates a commit
+- ``evaluator``: evaluates the anchor on one rank
+- ``batches``: the held-out batches, equally many on all ranks
 """

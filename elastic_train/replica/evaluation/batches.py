@@ -36,18 +36,18 @@ class HeldOutData:
         self,
         config: ElasticDataLoader.Config,
         replica_group: ReplicaGroup,
-        obstacle: Callable[[], str] = lambda: "",
+        abort_reason: Callable[[], str] = lambda: "",
         *,
         microbatches: int = 1,
     ) -> None:
         """
         Args:
-            obstacle: why the evaluation must end at once, in words; empty if it may go on. Each rank has its own.
+            abort_reason: why the evaluation must end at once, in words; empty if it may go on. Each rank has its own.
             microbatches: batches that the validator draws per step. It drops an incomplete step.
         """
         self._config = config
         self._replica_group = replica_group
-        self._obstacle = obstacle
+        self._abort_reason = abort_reason
         self._microbatches = microbatches
         self._loader: ElasticDataLoader | None = None
         self.tokens = 0
@@ -62,10 +62,10 @@ class HeldOutData:
         batches: Iterator[Batch] | None = None
         drawn = self.tokens = 0
         while True:
-            batch, problem = None, self._obstacle()
+            batch, problem = None, self._abort_reason()
             try:
                 if not problem:
-                    batches = self._from_the_start(settings) if batches is None else batches
+                    batches = self._restart(settings) if batches is None else batches
                     batch = next(batches, None)
             except Exception as error:
                 logger.exception("the held-out data cannot be read")
@@ -84,7 +84,7 @@ class HeldOutData:
             self.tokens += int((labels != IGNORE_INDEX).sum())
             yield inputs, labels
 
-    def _from_the_start(self, settings: dict[str, Any]) -> Iterator[Batch]:
+    def _restart(self, settings: dict[str, Any]) -> Iterator[Batch]:
         """Read the data once, in at least one part for each reader."""
         parts = max(settings["dp_world_size"], _HOLDOUT_PARTS if self._config.held_out else 1)
         if self._loader is None:

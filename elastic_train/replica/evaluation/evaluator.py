@@ -1,6 +1,6 @@
 """The held-out loss of the shared model: one replica evaluates the anchor for all.
 
-torchtitan's validator runs the passes. A replica evaluates after a commit if it is its turn (``evaluation_turns``), and
+torchtitan's validator runs the passes. A replica evaluates after a commit if it is its turn (``turns``), and
 shortens its next interval by the time spent, so that its peers need not wait. The controller asks for the first and the
 last evaluation, and for those that were lost (``orchestrator.evaluations``). These cost no inner step.
 """
@@ -8,186 +8,220 @@ last evaluation, and for those that were lost (``orchestrator.evaluations``). Th
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 from torch.distributed.fsdp import FSDPModule
 
 from elastic_train.data.mixing import names_of
-from elastic_train.diloco.engine import Sync
+from elastic_train.diloco.engine import OuterSync, Sync
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.diloco.votes_and_weights import float_bits, float_of
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.compilation.cache import compiles
+from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.evaluation.batches import EvaluationAborted, HeldOutData
 from elastic_train.replica.evaluation.turns import evaluating_slot, is_due
 from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts
-from elastic_train.replica.training_state import RankTrainer
+from elastic_train.replica.rank_context import RankContext
+
+if TYPE_CHECKING:
+    from torchtitan.components.validate import Validator
 
 _TIMEOUT_FRACTION = 0.8
 """An evaluation aborts after this fraction of its phase's timeout, before it counts as a hang."""
-_LEAVES = "the replica is draining"
+_DRAINING = "the replica is draining"
 
 
-class Evaluation:
+class HeldOutLoss(NamedTuple):
+    """The mean loss over some held-out tokens."""
+
+    loss: float
+    tokens: int
+
+
+class Evaluator:
     """Evaluates on one rank. All ranks of the replica must call it together."""
 
-    def __init__(self, trainer: RankTrainer) -> None:
-        self._trainer = trainer
-        self._give_up_at = 0.0
-        self._made_up = 0
+    def __init__(
+        self,
+        context: RankContext,
+        model_parts: Sequence[torch.nn.Module],
+        validator: Validator,
+        drain_request: DrainRequest,
+        *,
+        counts_data: bool,
+    ) -> None:
+        """
+        Args:
+            counts_data: false on all but one of the ranks that read the same batches.
+        """
+        self._context = context
+        self._model_parts = model_parts
+        self._validator = validator
+        self._drain_request = drain_request
+        self._counts_data = counts_data
+        self.first_step_done = False
+        """Before the rank's first inner step, an evaluation gets as much time as that step."""
+        self._deadline = 0.0
+        self._made_up_step = 0
         self._has_run = False
-        self._trains = False
-        """Whether the running evaluation interrupts training."""
-        validator = trainer.validator
+        self._interrupts_training = False
         microbatch_size = validator.parallelism.pipeline_parallel_microbatch_size
-        microbatches = validator.local_batch_size // microbatch_size if trainer.parallel_dims.pp_enabled else 1
+        microbatches = validator.local_batch_size // microbatch_size if validator.parallel_dims.pp_enabled else 1
         self._data = [
             HeldOutData(
                 replace(validator.dl_config, sources=(source,)),
-                trainer.replica_group,
+                context.replica_group,
                 self._abort_reason,
                 microbatches=microbatches,
             )
             for source in validator.dl_config.sources
         ]
-        self._names = names_of(trainer.run_config, validator.dl_config.sources) if len(self._data) > 1 else []
+        self._names = names_of(context.config, validator.dl_config.sources) if len(self._data) > 1 else []
 
-    def after(self, sync: Sync) -> None:
-        """Evaluate if it is this replica's turn. The trainer must have applied the commit."""
-        trainer = self._trainer
-        config = trainer.run_config
-        turn = evaluating_slot(trainer.schedule, sync.outer_step, config.validation.freq, sync.participants)
-        if turn != trainer.incarnation.slot:
+    def evaluate_if_due(self, engine: OuterSync, sync: Sync, step_s: float) -> None:
+        """Evaluate if it is this replica's turn. The trainer must have applied the commit.
+
+        Args:
+            step_s: the duration of an inner step, by which the next interval is shortened.
+        """
+        context = self._context
+        config = context.config
+        slot = evaluating_slot(context.schedule, sync.outer_step, config.validation.freq, sync.participants)
+        if slot != context.incarnation.slot:
             return
-        seconds = self._on_the_way(sync.outer_step, trained=False)
-        if len(sync.participants) > 1 and trainer.step_s:
-            trainer.engine.leave_out(trainer.replica_group.broadcast([round(seconds / trainer.step_s)]).wait()[0])
+        seconds = self._evaluate_in_training(engine, sync.outer_step, trained=False)
+        if len(sync.participants) > 1 and step_s:
+            engine.leave_out(context.replica_group.broadcast_int(round(seconds / step_s)))
 
-    def make_up(self, lost: int, *, trained: bool) -> float:
+    def make_up(self, engine: OuterSync, lost_step: int, *, trained: bool) -> float:
         """Between two inner steps, make an evaluation that another replica has lost. Return the seconds it took.
 
         If the anchor of that outer step is gone, the present one stands in for it, unless that is evaluated anyway.
 
         Args:
-            lost: the outer step that the controller asked for last; 0: none.
+            lost_step: the outer step that the controller asked for last; 0: none.
             trained: whether this interval has had an inner step.
         """
-        trainer = self._trainer
-        config, outer_step = trainer.run_config, trainer.engine.outer_step
+        context = self._context
+        config, outer_step = context.config, engine.outer_step
         # With overlap a sync may have begun, and peers would wait for this replica's vote.
-        if lost <= self._made_up or (trained and config.diloco.overlap_steps):
+        if lost_step <= self._made_up_step or (trained and config.diloco.overlap_steps):
             return 0.0
-        self._made_up = lost
-        if outer_step > lost and is_due(trainer.schedule, outer_step, config.validation.freq):
+        self._made_up_step = lost_step
+        if outer_step > lost_step and is_due(context.schedule, outer_step, config.validation.freq):
             return 0.0
-        return self._on_the_way(outer_step, trained=True)
+        return self._evaluate_in_training(engine, outer_step, trained=True)
 
-    def at_rest(self) -> None:
+    def evaluate_idle(self, engine: OuterSync) -> None:
         """Evaluate the state that the replica begins or ends with. A drain's deadline ends the evaluation."""
-        trainer = self._trainer
-        outer_step = trainer.engine.outer_step
-        self._evaluate(outer_step, self._at_anchor() if outer_step else nullcontext())
+        outer_step = engine.outer_step
+        self._evaluate(outer_step, self._swap_in_anchor(engine) if outer_step else nullcontext())
 
-    def _on_the_way(self, outer_step: int, *, trained: bool) -> float:
+    def _evaluate_in_training(self, engine: OuterSync, outer_step: int, *, trained: bool) -> float:
         """Evaluate, unless the replica is to leave: the controller then asks another. Return the seconds it took."""
-        began, diloco = time.monotonic(), self._trainer.run_config.diloco
+        began, diloco = time.monotonic(), self._context.config.diloco
         # Right after a commit, the parameters equal the anchor.
-        is_apart = trained or diloco.fragments > 1 or diloco.overlap_steps > 0
-        self._trains = True
+        has_drifted = trained or diloco.fragments > 1 or diloco.overlap_steps > 0
+        self._interrupts_training = True
         try:
-            self._evaluate(outer_step, self._at_anchor() if is_apart else nullcontext())
+            self._evaluate(outer_step, self._swap_in_anchor(engine) if has_drifted else nullcontext())
         finally:
-            self._trains = False
+            self._interrupts_training = False
         return time.monotonic() - began
 
-    def _evaluate(self, outer_step: int, model: AbstractContextManager[None]) -> None:
-        """Log the held-out loss of the parameters that ``model`` puts in place, or why there is none."""
-        trainer = self._trainer
-        began, step = time.monotonic(), trainer.schedule.start(outer_step)
+    def _evaluate(self, outer_step: int, weights: AbstractContextManager[None]) -> None:
+        """Log the held-out loss of the parameters that ``weights`` puts in place, or why there is none."""
+        context = self._context
+        began, step = time.monotonic(), context.schedule.start(outer_step)
         # A pass without gradients has kernels of its own.
-        is_warm = trainer.first_step_done and (self._has_run or not compiles(trainer.run_config))
+        is_warm = self.first_step_done and (self._has_run or not compiles(context.config))
         phase = Phase.EVALUATE if is_warm else Phase.FIRST_EVALUATE
         self._has_run = True
-        timeout_s = PhaseTimeouts.of(trainer.run_config).of_phase(phase)
+        timeout_s = PhaseTimeouts.of(context.config).of_phase(phase)
         assert timeout_s is not None, "only an idle rank has none"
-        self._give_up_at = began + _TIMEOUT_FRACTION * timeout_s
+        self._deadline = began + _TIMEOUT_FRACTION * timeout_s
         try:
-            with trainer.heartbeat.during(phase), model:
-                trainer.faults.fire_due("evaluate", step)
-                loss, tokens, sources = self._losses(step)
+            with context.heartbeat.during(phase), weights:
+                context.faults.fire_due("evaluate", step)
+                total, by_source = self._validate(step)
         except EvaluationAborted as reason:
-            if str(reason) != _LEAVES:
-                trainer.sync_events.note(f"outer step {outer_step} was not evaluated: {reason}")
+            if str(reason) != _DRAINING:
+                context.sync_events.note(f"outer step {outer_step} was not evaluated: {reason}")
         else:
-            trainer.sync_events.validated(outer_step, step, loss, tokens, time.monotonic() - began, sources)
+            sources = [{"name": name, **result._asdict()} for name, result in by_source.items()]
+            context.sync_events.on_validated(
+                outer_step, step, total.loss, total.tokens, time.monotonic() - began, sources
+            )
 
     def _abort_reason(self) -> str:
-        drain = self._trainer.drain_request
-        if drain.is_requested and self._trains:
-            return _LEAVES
-        if drain.leaves_no_time_for(0.0):
+        if self._drain_request.is_requested and self._interrupts_training:
+            return _DRAINING
+        if self._drain_request.leaves_no_time_for(0.0):
             return "the stop leaves no time for it; raise orchestrator.drain_timeout_s, or lower validation.steps"
-        if time.monotonic() > self._give_up_at:
+        if time.monotonic() > self._deadline:
             return "it takes longer than recovery.evaluate_hang_timeout_s allows; lower validation.steps"
         return ""
 
-    def _losses(self, step: int) -> tuple[float, int, list[dict[str, Any]]]:
-        """Return the mean loss over the held-out tokens, their number, and of a mixture both by source.
+    def _validate(self, step: int) -> tuple[HeldOutLoss, dict[str, HeldOutLoss]]:
+        """Return the loss over all held-out tokens, and for a mixture also by source.
 
         Raises:
             EvaluationAborted: on all ranks.
         """
-        metrics = self._trainer.metrics_processor
+        metrics = self._validator.metrics_processor
         with metrics.measure_separately():
             if not self._names:
-                return *self._loss(self._data[0], step), []
+                return self._validate_source(self._data[0], step), {}
             metrics.validates_one_source = True
-            losses, counts = zip(*(self._loss(data, step) for data in self._data), strict=True)
+            results = [self._validate_source(data, step) for data in self._data]
             metrics.validates_one_source = False
-            mean = sum(loss * tokens for loss, tokens in zip(losses, counts, strict=True)) / sum(counts)
-            by_name = dict(zip(self._names, losses, strict=True))
-            metrics.log_validation(mean, step, {f"source_held_out_loss/{name}": loss for name, loss in by_name.items()})
-        sources = zip(self._names, losses, counts, strict=True)
-        return mean, sum(counts), [{"name": name, "loss": loss, "tokens": tokens} for name, loss, tokens in sources]
+            tokens = sum(result.tokens for result in results)
+            mean = sum(result.loss * result.tokens for result in results) / tokens
+            by_source = dict(zip(self._names, results, strict=True))
+            losses = {f"source_held_out_loss/{name}": result.loss for name, result in by_source.items()}
+            metrics.log_validation(mean, step, losses)
+        return HeldOutLoss(mean, tokens), by_source
 
-    def _loss(self, data: HeldOutData, step: int) -> tuple[float, int]:
-        """Return the mean loss over the held-out tokens of one source, and their number."""
-        trainer = self._trainer
-        metrics = trainer.metrics_processor
-        trainer.validator.dl_config = data
+    def _validate_source(self, data: HeldOutData, step: int) -> HeldOutLoss:
+        validator = self._validator
+        validator.dl_config = data
         try:
-            trainer.validator.validate(trainer.model_parts, step)
+            validator.validate(self._model_parts, step)
         finally:
-            for part in trainer.model_parts:
+            for part in self._model_parts:
                 part.train()
-                _shard(part)
-        has_loss = not trainer.parallel_dims.pp_enabled or trainer.pp_has_last_stage
-        rows = trainer.replica_group.gather(
-            [int(has_loss), float_bits(metrics.validation_loss), data.tokens if trainer.reads_data else 0]
+                _reshard(part)
+        has_loss = not validator.parallel_dims.pp_enabled or validator.pp_has_last_stage
+        loss_bits = float_bits(validator.metrics_processor.validation_loss)
+        by_rank = self._context.replica_group.gather(
+            [int(has_loss), loss_bits, data.tokens if self._counts_data else 0]
         )
-        return next(float_of(row[1]) for row in rows if row[0]), sum(row[2] for row in rows)
+        return HeldOutLoss(
+            loss=next(float_of(bits) for is_valid, bits, _ in by_rank if is_valid),
+            tokens=sum(tokens for _, _, tokens in by_rank),
+        )
 
     @contextmanager
-    def _at_anchor(self) -> Iterator[None]:
+    def _swap_in_anchor(self, engine: OuterSync) -> Iterator[None]:
         """Set parameters and persistent buffers to the anchor for the block, then restore them."""
-        trainer = self._trainer
         # The engine may still be reading the parameters.
-        trainer.engine.before_optimizer()
-        shards = [local(tensor.detach()) for part in trainer.model_parts for _, tensor in synced_tensors(part)]
-        own = [shard.to("cpu", copy=True) for shard in shards]
-        trainer.engine.write_anchor()
+        engine.before_optimizer()
+        shards = [local(tensor.detach()) for part in self._model_parts for _, tensor in synced_tensors(part)]
+        backups = [shard.to("cpu", copy=True) for shard in shards]
+        engine.write_anchor()
         try:
             yield
         finally:
-            for shard, value in zip(shards, own, strict=True):
-                shard.copy_(value)
+            for shard, backup in zip(shards, backups, strict=True):
+                shard.copy_(backup)
 
 
-def _shard(part: torch.nn.Module) -> None:
+def _reshard(part: torch.nn.Module) -> None:
     """Drop the parameters that a pass without gradients left gathered. The next pass would use these stale copies."""
     for module in part.modules():
         if isinstance(module, FSDPModule):

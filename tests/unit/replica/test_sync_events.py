@@ -67,7 +67,7 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
         [{"event": "quorum_changed", "quorum_id": 7, "participants": [0, 2]}],
     ),
     "committed": (
-        lambda sync_events: sync_events.committed(SYNC, step=32, anchor_hash="ab"),
+        lambda sync_events: sync_events.on_committed(SYNC, step=32, anchor_hash="ab"),
         [
             {
                 "event": "sync_committed",
@@ -136,7 +136,7 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
         [{"event": "joined", "outer_step": 5, "inner_step": 41}],
     ),
     "validated": (
-        lambda sync_events: sync_events.validated(5, 40, 5.25, 256, 2.34567),
+        lambda sync_events: sync_events.on_validated(5, 40, 5.25, 256, 2.34567),
         [
             {
                 "event": "validated",
@@ -149,16 +149,16 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
         ],
     ),
     "first step": (
-        lambda sync_events: sync_events.first_step(41, "rocm"),
+        lambda sync_events: sync_events.on_first_step(41, "rocm"),
         [{"event": "first_step", "inner_step": 41, "device": "rocm"}],
     ),
     "note": (lambda sync_events: sync_events.note("a hint"), [{"event": "note", "text": "a hint"}]),
     "finished": (
-        lambda sync_events: sync_events.finished(80, 10, 5120),
+        lambda sync_events: sync_events.on_finished(80, 10, 5120),
         [{"event": "replica_finished", "inner_step": 80, "outer_step": 10, "tokens": 5120}],
     ),
     "finished inexactly": (
-        lambda sync_events: sync_events.finished(80, 10, None),
+        lambda sync_events: sync_events.on_finished(80, 10, None),
         [{"event": "replica_finished", "inner_step": 80, "outer_step": 10}],
     ),
 }
@@ -178,7 +178,7 @@ def test_rank_0_writes_for_all(tmp_path: Path, act: str) -> None:
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_each_rank_tells_itself_what_it_served(tmp_path: Path, rank: int) -> None:
+def test_every_rank_logs_its_own_state_served(tmp_path: Path, rank: int) -> None:
     book = Book(tmp_path, rank)
 
     book.sync_events.on_state_served(5, -255)
@@ -186,7 +186,7 @@ def test_each_rank_tells_itself_what_it_served(tmp_path: Path, rank: int) -> Non
     assert book.events() == [{"event": "state_served", "outer_step": 5, "state_hash": "-ff"}]
 
 
-def test_a_heal_is_that_of_all_ranks(tmp_path: Path) -> None:
+def test_heal_event_combines_all_ranks(tmp_path: Path) -> None:
     # The primary donor, bytes, milliseconds, hash, and the bytes of each donor, of the other two.
     padding = [0] * 28
     others = [[0, 200, 1500, -2, 2, 0, 200, 0, 0, *padding], [1, 300, 700, 3, 4, 1, 250, 0, 50, *padding]]
@@ -231,7 +231,7 @@ def test_a_heal_from_memory_names_the_peer_that_confirmed_it(tmp_path: Path) -> 
     ]
 
 
-def test_another_rank_has_its_part_in_a_heal(tmp_path: Path) -> None:
+def test_other_ranks_contribute_to_the_heal_event(tmp_path: Path) -> None:
     told: list[list[list[int]]] = []
 
     class Listening(Control):
@@ -248,7 +248,7 @@ def test_another_rank_has_its_part_in_a_heal(tmp_path: Path) -> None:
     assert book.events() == []
 
 
-def test_a_transfer_is_spoken_of_while_it_takes_long(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_long_transfers_log_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     book, silent = Book(tmp_path / "0"), Book(tmp_path / "1", rank=1)
     monkeypatch.setattr("elastic_train.replica.sync_events.PROGRESS_S", 0.0)
     for sync_events in (book.sync_events, silent.sync_events):
@@ -283,10 +283,10 @@ def test_failures_are_counted_until_a_commit(tmp_path: Path) -> None:
     book = Book(tmp_path)
     failed = Sync(kind=SyncKind.FAILED, outer_step=4, wait_s=0.5, reduce_s=0.25, cause="a rank voted no")
 
-    book.sync_events.failed(failed)
-    book.sync_events.failed(failed)
-    book.sync_events.committed(SYNC, step=32, anchor_hash="ab")
-    book.sync_events.failed(failed)
+    book.sync_events.on_failed(failed)
+    book.sync_events.on_failed(failed)
+    book.sync_events.on_committed(SYNC, step=32, anchor_hash="ab")
+    book.sync_events.on_failed(failed)
 
     retried = [event for event in book.events() if event["event"] == "sync_retried"]
     assert [event["attempt"] for event in retried] == [1, 2, 1]
@@ -300,9 +300,9 @@ def test_failures_are_counted_until_a_commit(tmp_path: Path) -> None:
     }
 
 
-def test_what_is_not_known_of_a_sync_is_left_out(tmp_path: Path) -> None:
+def test_unknown_figures_of_a_sync_are_not_logged(tmp_path: Path) -> None:
     book = Book(tmp_path)
 
-    book.sync_events.committed(Sync(kind=SyncKind.COMMITTED, outer_step=1), step=8, anchor_hash="ab")
+    book.sync_events.on_committed(Sync(kind=SyncKind.COMMITTED, outer_step=1), step=8, anchor_hash="ab")
 
     assert book.events()[0].keys() & {"loss", "grad_norm"} == set()

@@ -1,4 +1,6 @@
-"""TODO.
+"""Connects the elastic engine, which is ``diloco/``, to a rank.
 
-- ``prefetch_process``: the process that fetches a joiner's state into it, beside the build
+- ``builder``: builds it from the run's config
+- ``adapter``: answers its calls for the rank's state
+- ``prefetch_process``: the process that fetches a joiner's state while the model is built
 """

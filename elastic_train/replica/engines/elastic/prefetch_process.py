@@ -58,25 +58,25 @@ class PrefetchProcess:
 
     def __init__(self, work: Work) -> None:
         """Raises OSError if the process cannot be made."""
-        self._link, theirs = socket.socketpair()
-        with theirs:
-            rank = os.getpid()
+        self._link, child_link = socket.socketpair()
+        with child_link:
+            rank_pid = os.getpid()
             self.pid = os.fork()
             if self.pid == 0:
-                _run(work, theirs, rank)
+                _run(work, child_link, rank_pid)
 
-    def finish(self, silence_s: float, alive: Callable[[], None]) -> None:
+    def finish(self, silence_s: float, on_progress: Callable[[], None]) -> None:
         """Let the process complete its transfer, and wait for its end. Kill it once it shows no progress.
 
         Args:
-            alive: called whenever the process shows progress.
+            on_progress: called whenever the process shows progress.
         """
         with self._link:
             self._link.settimeout(silence_s)
             try:
                 self._link.shutdown(socket.SHUT_WR)
                 while self._link.recv(1 << 12):
-                    alive()
+                    on_progress()
             except OSError as error:
                 logger.warning("the prefetch is given up: %s", error)
         # The memory file must have no other writer from here on.
@@ -94,35 +94,35 @@ def start_prefetch(incarnation: Incarnation, events: EventWriter) -> PrefetchPro
     """Start this rank's prefetch, if it has one. Call this under torchrun's variables, before any process group."""
     if not (incarnation.joining and incarnation.memory and prefetches(incarnation.config)):
         return None
-    place = int(os.environ["LOCAL_RANK"])
-    node = numa_node_of(torch.device(titan_fixes.DEVICE.type, place))
+    local_rank = int(os.environ["LOCAL_RANK"])
+    node = numa_node_of(torch.device(titan_fixes.DEVICE.type, local_rank))
     try:
-        return PrefetchProcess(partial(_prefetch, incarnation, events, incarnation.memory[place], node))
+        return PrefetchProcess(partial(_prefetch, incarnation, events, incarnation.memory[local_rank], node))
     except OSError as error:
         logger.warning("the state is fetched after the build, as no process could be made for it: %s", error)
         return None
 
 
-def _run(work: Work, link: socket.socket, rank: int) -> NoReturn:
+def _run(work: Work, link: socket.socket, rank_pid: int) -> NoReturn:
     built = threading.Event()
 
     def listen() -> None:
         link.recv(1)
         built.set()
 
-    def alive() -> None:
+    def on_progress() -> None:
         if built.is_set():
             with suppress(OSError):
                 link.send(b".", socket.MSG_DONTWAIT)
 
     try:
-        end_with(rank)
+        end_with(rank_pid)
         # The rank's objects belong to threads that a fork lacks, so none of them may be finalized here.
         gc.freeze()
         with suppress(OSError):
             Path("/proc/self/comm").write_text(NAME, encoding="utf-8")
         threading.Thread(target=listen, name="rank", daemon=True).start()
-        work(built, alive)
+        work(built, on_progress)
     except BaseException:
         logger.exception("the prefetch failed, so the state is fetched after the build")
     finally:
@@ -132,10 +132,10 @@ def _run(work: Work, link: socket.socket, rank: int) -> NoReturn:
 def _prefetch(
     incarnation: Incarnation,
     events: EventWriter,
-    path: str,
+    memory_file: str,
     node: int | None,
     built: threading.Event,
-    alive: Callable[[], None],
+    on_progress: Callable[[], None],
 ) -> None:
     config, rank = incarnation.config, int(os.environ["RANK"])
     timeout = timedelta(seconds=init_timeout_s(config, accelerated=titan_fixes.DEVICE.kind != "cpu"))
@@ -155,12 +155,12 @@ def _prefetch(
         host=incarnation.host,
     )
     Prefetcher(
-        SharedMemory(path, node=node),
+        SharedMemory(memory_file, node=node),
         replica_group=replica_group,
         peers=peers,
         sync_events=SyncEvents(events, replica_group),
         built=built,
-        alive=alive,
+        alive=on_progress,
         moment_lifetime=_MOMENT_INTERVALS * config.diloco.fragments,
         has_second_state=config.diloco.anchor_device != "device" or config.peer_ckpt.snapshots > 1,
         timeout_s=config.peer_ckpt.timeout_s,

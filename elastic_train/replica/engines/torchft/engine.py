@@ -13,7 +13,7 @@ import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -52,6 +52,13 @@ class SyncHooks:
     """Called after a peer's state is loaded, before any data is exchanged."""
     participants: Callable[[], Sequence[int]] = tuple
     """Returns the slots in this replica's quorum."""
+
+
+class _Preparation(NamedTuple):
+    """Seconds that a sync waited for its quorum, and then took to start the reduction."""
+
+    wait_s: float
+    work_s: float
 
 
 class _Fragments(DiLoCo):
@@ -106,7 +113,7 @@ class TorchftEngine(OuterSync):
         self._config = config
         self._hooks = hooks
         self._interval = Interval(schedule)
-        self._outer = [
+        self._outer_optimizers = [
             torch.optim.SGD(
                 _outer_groups(fragment),
                 lr=config.outer_lr,
@@ -120,7 +127,7 @@ class TorchftEngine(OuterSync):
             manager,
             [_WithBuffers(fragment) for fragment in fragments],
             inner_optimizer,
-            self._outer,
+            self._outer_optimizers,
             sync_every=config.sync_every,
             pin_memory=pin_memory,
             fragment_sync_delay=config.overlap_steps,
@@ -129,8 +136,8 @@ class TorchftEngine(OuterSync):
         self._modules = list(fragments)
         self._failures = 0
         self._state_loaded = False
-        self._prepared: tuple[float, float] | None = None
-        """Seconds that ``_prepare`` waited and worked. Set while its reduction runs."""
+        self._preparation: _Preparation | None = None
+        """Set while the reduction runs."""
 
     @property
     def outer_step(self) -> int:
@@ -191,14 +198,14 @@ class TorchftEngine(OuterSync):
             self._hooks.on_state()
         self._diloco._fragments[self._fragment_id].prepare_sync()
         self._hooks.on_fault_point("reduce")
-        self._prepared = (wait_s, time.monotonic() - began - wait_s)
+        self._preparation = _Preparation(wait_s, time.monotonic() - began - wait_s)
 
     def sync(self) -> Sync:
-        if self._prepared is None:
+        if self._preparation is None:
             self._prepare()
-        assert self._prepared is not None
-        (wait_s, prepare_s), self._prepared = self._prepared, None
-        return self._finish(wait_s, prepare_s)
+        assert self._preparation is not None
+        preparation, self._preparation = self._preparation, None
+        return self._finish(preparation)
 
     def anchor(self) -> dict[str, torch.Tensor]:
         return {
@@ -214,7 +221,7 @@ class TorchftEngine(OuterSync):
     def momentum(self) -> dict[str, torch.Tensor]:
         return {
             f"{i}.{name}": optimizer.state[parameter]["momentum_buffer"]
-            for i, (module, optimizer) in enumerate(zip(self._modules, self._outer, strict=True))
+            for i, (module, optimizer) in enumerate(zip(self._modules, self._outer_optimizers, strict=True))
             for name, parameter in module.named_parameters()
             if optimizer.state.get(parameter)
         }
@@ -222,23 +229,23 @@ class TorchftEngine(OuterSync):
     def export_state(self) -> dict[str, object]:
         return {
             "anchor": export_tensors(self.anchor().items()),
-            "momentum": [export_optimizer(optimizer) for optimizer in self._outer],
+            "momentum": [export_optimizer(optimizer) for optimizer in self._outer_optimizers],
         }
 
     def load_state(self, state: dict[str, object]) -> None:
         self._state_loaded = True
         load_tensors(self.anchor().items(), state["anchor"])  # type: ignore[arg-type]
-        for optimizer, source in zip(self._outer, state["momentum"], strict=True):  # type: ignore[call-overload]
+        for optimizer, source in zip(self._outer_optimizers, state["momentum"], strict=True):  # type: ignore[call-overload]
             load_optimizer(optimizer, source)
 
-    def _finish(self, wait_s: float, prepare_s: float) -> Sync:
+    def _finish(self, preparation: _Preparation) -> Sync:
         began = time.monotonic()
         fragment_id = self._fragment_id
         fragment = self._diloco._fragments[fragment_id]
-        total = self._hooks.progress().to(self._device)
-        self._manager.allreduce(total, reduce_op=ReduceOp.SUM).wait()
+        progress = self._hooks.progress().to(self._device)
+        self._manager.allreduce(progress, reduce_op=ReduceOp.SUM).wait()
         outer = OuterOptimizer.of(self._config).after(self.outer_step // len(self._modules))
-        self._outer[fragment_id].param_groups[0]["momentum"] = outer.momentum
+        self._outer_optimizers[fragment_id].param_groups[0]["momentum"] = outer.momentum
         committed = fragment.perform_sync()
         error = self._manager.errored()
         self._failures = 0 if committed else self._failures + 1
@@ -247,17 +254,17 @@ class TorchftEngine(OuterSync):
         max_failures = self._config.max_retries + (self._manager.participating_rank() or 0)
         if self._failures > max_failures:
             raise SyncFailed(f"{self._failures} syncs failed in a row, the last: {cause}")
-        settled = self._interval.pending_tokens
+        tokens = self._interval.pending_tokens
         self._interval.clear_pending()
         self._interval.begin(self.outer_step)
         return Sync(
             kind=SyncKind.COMMITTED if committed else SyncKind.FAILED,
             outer_step=self.outer_step,
             participants=tuple(sorted(self._hooks.participants())),
-            progress=total.cpu(),
-            tokens=settled if committed else 0,
-            wait_s=wait_s,
-            reduce_s=prepare_s + time.monotonic() - began,
+            progress=progress.cpu(),
+            tokens=tokens if committed else 0,
+            wait_s=preparation.wait_s,
+            reduce_s=preparation.work_s + time.monotonic() - began,
             bytes=sum(t.numel() * t.element_size() for t in fragment.original_parameters.values()),
             cause=cause,
         )

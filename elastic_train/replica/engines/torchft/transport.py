@@ -43,7 +43,7 @@ class _StateServer(ThreadingHTTPServer):
     request_queue_size = 1024
 
     def __init__(
-        self, host: str, tls: ssl.SSLContext | None, _everywhere: object, handler: type[BaseHTTPRequestHandler]
+        self, host: str, tls: ssl.SSLContext | None, _wildcard_address: object, handler: type[BaseHTTPRequestHandler]
     ) -> None:
         self.address_family = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][0]
         self._tls = tls
@@ -91,14 +91,14 @@ class MeteredHTTPTransport(HTTPTransport):
         self._on_receive = on_receive
         self.received: TorchftTransfer | None = None
         self._client_context = None if tls is None else tls.client_context()
-        given = http_transport._IPv6HTTPServer
+        original = http_transport._IPv6HTTPServer
         http_transport._IPv6HTTPServer = partial(
             _StateServer, advertise_host, None if tls is None else tls.server_context()
         )
         try:
             super().__init__(timedelta(seconds=timeout_s), chunks)
         finally:
-            http_transport._IPv6HTTPServer = given
+            http_transport._IPv6HTTPServer = original
 
     def address(self) -> str:
         port = self._server.socket.getsockname()[1]
@@ -120,6 +120,6 @@ class MeteredHTTPTransport(HTTPTransport):
             if not address.startswith("https://"):
                 raise ConnectionError(f"the donor's address {address!r} has no TLS, so it is not of this run")
             handlers.append(urllib.request.HTTPSHandler(context=self._client_context))
-        direct = urllib.request.build_opener(*handlers)
-        with direct.open(address, timeout=timeout.total_seconds()) as response:
+        opener = urllib.request.build_opener(*handlers)
+        with opener.open(address, timeout=timeout.total_seconds()) as response:
             return _streaming_load(response, weights_only=False)

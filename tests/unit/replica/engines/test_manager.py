@@ -3,7 +3,6 @@ import uuid
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import timedelta
-from pathlib import Path
 
 import psutil
 import pytest
@@ -12,18 +11,18 @@ import torch.distributed as dist
 import torchft.manager
 from torchft.manager import REPLICA_ID_KEY, Manager
 
-from elastic_train.config import DilocoConfig, RunConfig
+from elastic_train.config import DilocoConfig
 from elastic_train.device import Device
 from elastic_train.diloco.quorum import Quorum, QuorumRequest, StrangerInQuorum
 from elastic_train.exchange.group import Group
 from elastic_train.replica.engines.manager import ManagerAddress, make_group, make_manager, slot_of
-from elastic_train.replica.incarnation import Incarnation
 from tests.support.programs import running
+from tests.support.ranks import make_incarnation
 from tests.support.torchft_replicas import HOST, OUTER, lighthouse
 
 
 @pytest.mark.parametrize(("replica_id", "slot"), [("replica_0:6f1c", 0), ("replica_12:a:b", 12), ("replica_3", 3)])
-def test_the_slot_in_a_replica_id(replica_id: str, slot: int) -> None:
+def test_slot_is_parsed_from_a_replica_id(replica_id: str, slot: int) -> None:
     assert slot_of(replica_id) == slot
 
 
@@ -41,15 +40,15 @@ def test_auto_is_gloo_through_the_host_on_every_device(backend, kind):
 
 def test_nccl_takes_its_tensors_from_the_accelerator(monkeypatch):
     monkeypatch.setattr("elastic_train.exchange.nccl.can_reconfigure", lambda: True)
-    place = torch.device("cuda", 1)
-    assert make_group(DilocoConfig(backend="nccl"), Device("cuda"), place).device == place
+    device = torch.device("cuda", 1)
+    assert make_group(DilocoConfig(backend="nccl"), Device("cuda"), device).device == device
 
 
 # -- addresses ---------------------------------------------------------------------------------------------------------
 
 
 def test_a_manager_listens_at_its_hosts_address_alone() -> None:
-    with lighthouse() as address, managed(seat(address, 0)) as manager:
+    with lighthouse() as address, managed(address_of(address, 0)) as manager:
         assert manager._manager is not None
         port = int(manager._manager.address().rpartition(":")[2])
         listening = [c.laddr for c in psutil.Process().net_connections() if c.status == psutil.CONN_LISTEN]
@@ -59,7 +58,7 @@ def test_a_manager_listens_at_its_hosts_address_alone() -> None:
 # -- ids ---------------------------------------------------------------------------------------------------------------
 
 
-def seat(address: str, slot: int, run: str = "run") -> ManagerAddress:
+def address_of(address: str, slot: int, run: str = "run") -> ManagerAddress:
     return ManagerAddress(slot=slot, rank=0, ranks=1, lighthouse=address, host=HOST, run=run)
 
 
@@ -83,28 +82,18 @@ def id_of(where: ManagerAddress) -> str:
 
 def test_a_slot_keeps_its_id_over_incarnations_and_shares_it_with_no_other() -> None:
     with lighthouse() as address:
-        first, again = id_of(seat(address, 3)), id_of(seat(address, 3))
-        other_slot, other_run = id_of(seat(address, 4)), id_of(seat(address, 3, "another"))
+        first, again = id_of(address_of(address, 3)), id_of(address_of(address, 3))
+        other_slot, other_run = id_of(address_of(address, 4)), id_of(address_of(address, 3, "another"))
 
     assert first == again
     assert len({first, other_slot, other_run}) == 3
     assert [slot_of(i) for i in (first, other_slot, other_run)] == [3, 4, 3]
 
 
-def test_the_runs_token_makes_the_difference_and_does_not_show(tmp_path: Path) -> None:
+def test_run_id_depends_on_the_token_and_hides_it() -> None:
     one, two = (
         ManagerAddress.of(
-            Incarnation(
-                config=RunConfig(),
-                run_dir=tmp_path,
-                slot=0,
-                number=number,
-                joining=False,
-                lighthouse="http://nowhere",
-                hosts=(HOST,),
-                fired_faults=frozenset(),
-                token=token,
-            ),
+            make_incarnation(number=number, token=token),
             rank=0,
             ranks=1,
         )
@@ -114,53 +103,43 @@ def test_the_runs_token_makes_the_difference_and_does_not_show(tmp_path: Path) -
     assert "secret" not in one.run
 
 
-def test_a_new_run_attempt_shares_no_id_with_the_previous_one(tmp_path: Path) -> None:
-    incarnation = Incarnation(
-        config=RunConfig(),
-        run_dir=tmp_path,
-        slot=0,
-        number=1,
-        joining=False,
-        lighthouse="http://nowhere",
-        hosts=(HOST,),
-        fired_faults=frozenset(),
-        token="secret",
-    )
+def test_a_new_run_attempt_shares_no_id_with_the_previous_one() -> None:
+    incarnation = make_incarnation(number=1, token="secret")
     before, after = (ManagerAddress.of(replace(incarnation, restores=number), rank=0, ranks=1) for number in (0, 1))
     assert before.run != after.run
 
 
 def test_torchft_gives_other_managers_ids_as_before() -> None:
-    with lighthouse() as address, managed(seat(address, 0)):
+    with lighthouse() as address, managed(address_of(address, 0)):
         assert torchft.manager.uuid is uuid
 
 
-def quorum_of(*seats: QuorumRequest) -> list[Quorum]:
+def quorum_of(*requests: QuorumRequest) -> list[Quorum]:
     """The next quorum, as each of them sees it."""
-    for each in seats:
-        each.send(0)
-    return [taken(each) for each in seats]
+    for request in requests:
+        request.send(0)
+    return [take_quorum(request) for request in requests]
 
 
-def taken(seat: QuorumRequest) -> Quorum:
-    assert seat.wait(30), "no quorum"
-    return seat.take()
+def take_quorum(request: QuorumRequest) -> Quorum:
+    assert request.wait(30), "no quorum"
+    return request.take()
 
 
-def settled(*seats: QuorumRequest) -> list[Quorum]:
+def later_quorum_of(*requests: QuorumRequest) -> list[Quorum]:
     """A quorum of these that is not their first, so that no member requests new groups any more."""
-    quorum_of(*seats)
-    for each in seats:
-        each.rebuild_group(broken=False)
-    return quorum_of(*seats)
+    quorum_of(*requests)
+    for request in requests:
+        request.rebuild_group(broken=False)
+    return quorum_of(*requests)
 
 
 def test_a_joiner_under_an_old_id_makes_a_new_quorum_for_all() -> None:
-    with lighthouse(min_replicas=2) as address, managed(seat(address, 0)) as manager:
+    with lighthouse(min_replicas=2) as address, managed(address_of(address, 0)) as manager:
         survivor = QuorumRequest(manager)
-        with managed(seat(address, 1)) as old:
-            before = settled(survivor, QuorumRequest(old))
-        with managed(seat(address, 1)) as new:
+        with managed(address_of(address, 1)) as old:
+            before = later_quorum_of(survivor, QuorumRequest(old))
+        with managed(address_of(address, 1)) as new:
             after = quorum_of(survivor, QuorumRequest(new))
 
     assert {formed.replica_ids for formed in before} == {formed.replica_ids for formed in after}
@@ -198,24 +177,24 @@ def test_a_replica_that_is_back_under_its_old_id_is_what_the_others_wait_for() -
         contextlib.ExitStack() as stack,
         running(_MEMBER, address) as member,
     ):
-        survivor = QuorumRequest(stack.enter_context(managed(seat(address, 0))))
+        survivor = QuorumRequest(stack.enter_context(managed(address_of(address, 0))))
         survivor.send(0)
         assert member.stdout is not None
         assert member.stdout.readline() == "in\n"
-        before = taken(survivor)
+        before = take_quorum(survivor)
         member.kill()
         member.wait()
 
         # One with another id does not take its place.
-        stranger = QuorumRequest(stack.enter_context(managed(seat(address, 2))))
+        stranger = QuorumRequest(stack.enter_context(managed(address_of(address, 2))))
         survivor.send(0)
         stranger.send(0)
         assert not survivor.wait(1)
         assert not stranger.is_answered
 
-        back = QuorumRequest(stack.enter_context(managed(seat(address, 1))))
+        back = QuorumRequest(stack.enter_context(managed(address_of(address, 1))))
         back.send(0)
-        after = [taken(each) for each in (survivor, back, stranger)]
+        after = [take_quorum(request) for request in (survivor, back, stranger)]
 
     assert [slot_of(i) for i in before.replica_ids] == [0, 1]
     assert {formed.replica_ids[:2] for formed in after} == {before.replica_ids}

@@ -92,7 +92,7 @@ def test_every_label_counts_once_and_ranks_end_together(
     assert drawn % microbatches == 0
 
 
-def test_they_give_up_together() -> None:
+def test_all_ranks_abort_together() -> None:
     found = evaluate(["a" * 16, "b" * 16], ranks=2, told_at=1)
     assert [(len(batches), reason) for batches, _, reason in found] == [(1, "it leaves")] * 2
 

@@ -60,7 +60,9 @@ def test_a_process_that_fails_is_no_progress_and_no_failure_of_the_rank(
         ("8B", "peer_ckpt", {"transport": "process_group"}, False),
     ],
 )
-def test_which_joiners_prefetch(flavor: str, section: str, change: dict[str, Any], expected: bool) -> None:
+def test_only_slow_builds_with_shared_memory_prefetch(
+    flavor: str, section: str, change: dict[str, Any], expected: bool
+) -> None:
     config = RunConfig()
     config = replace(config, model=replace(config.model, flavor=flavor))
 

@@ -51,7 +51,9 @@ def flat(tensors: dict[str, torch.Tensor]) -> list[float]:
 @pytest.mark.parametrize(
     ("momentum", "nesterov", "decay"), [(0.9, True, 0.0), (0.9, False, 0.0), (0.0, False, 0.0), (0.5, True, 0.1)]
 )
-def test_outer_optimizer(address: str, momentum: float, nesterov: bool, decay: float) -> None:
+def test_outer_step_follows_the_configured_optimizer(
+    address: str, momentum: float, nesterov: bool, decay: float
+) -> None:
     config = dataclasses.replace(
         OUTER, outer_lr=0.5, outer_momentum=momentum, outer_nesterov=nesterov, outer_weight_decay=decay
     )
@@ -162,7 +164,7 @@ def test_a_reduction_that_overlaps_takes_what_was_trained_before_it(address: str
         assert parameters[0].tolist() == [2.0] * 3
 
 
-def test_a_part_of_its_own_parameters_is_kept(address: str) -> None:
+def test_merge_alpha_keeps_a_part_of_the_local_parameters(address: str) -> None:
     config = dataclasses.replace(OUTER, merge_alpha=0.25, outer_momentum=0.0, outer_nesterov=False, outer_lr=0.5)
     parameters = make_parameters()
     with member(address, modules(parameters, 1), torch.optim.SGD(parameters), config=config) as seat:
@@ -209,7 +211,7 @@ def test_a_failed_sync_leaves_nothing_behind(address: str) -> None:
         assert engine.sync().outer_step == 2
 
 
-def test_a_sync_settles_what_was_trained_since_the_last(address: str) -> None:
+def test_sync_counts_the_tokens_since_the_last(address: str) -> None:
     parameters = make_parameters()
     hooks = dataclasses.replace(NOTHING_READ, participants=lambda: (4, 0, 2))
     with member(address, modules(parameters, 1), torch.optim.SGD(parameters), hooks=hooks) as seat:
@@ -231,7 +233,7 @@ def test_a_sync_settles_what_was_trained_since_the_last(address: str) -> None:
     assert [sync.participants for sync in syncs] == [(0, 2, 4)] * 3
 
 
-def test_too_many_failures_in_a_row(address: str) -> None:
+def test_too_many_failures_in_a_row_raise_sync_failed(address: str) -> None:
     config = dataclasses.replace(OUTER, max_retries=2)
     parameters = make_parameters()
     with member(address, modules(parameters, 1), torch.optim.SGD(parameters), config=config) as seat:

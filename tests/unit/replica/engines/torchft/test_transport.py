@@ -77,7 +77,7 @@ def test_a_transfer_that_failed_was_not_received(ends: Ends) -> None:
     assert (ends.began, ends.joiner.received) == (1, None)
 
 
-def test_it_listens_on_that_address_alone(ends: Ends) -> None:
+def test_transport_listens_on_the_advertised_address_alone(ends: Ends) -> None:
     port = urlsplit(ends.donor.metadata()).port
     listening = [each.laddr for each in psutil.Process().net_connections() if each.status == psutil.CONN_LISTEN]
     assert [place.ip for place in listening if place.port == port] == ["127.0.0.1"]

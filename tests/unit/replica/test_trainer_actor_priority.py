@@ -13,13 +13,13 @@ def priority() -> int:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere a thread has no priority of its own")
-def test_only_its_own_thread_steps_back() -> None:
+def test_low_priority_applies_only_to_the_working_thread() -> None:
     before, found = priority(), []
     run_at_low_priority(lambda: found.append(priority()))
     assert found == [19]
     assert priority() == before
 
 
-def test_what_it_raises_is_raised() -> None:
+def test_low_priority_work_passes_its_exception_on() -> None:
     with pytest.raises(ZeroDivisionError):
         run_at_low_priority(lambda: 1 / 0)

@@ -1,7 +1,5 @@
 """The outer state by parameter and flat: one is the other, in any number of fragments."""
 
-from types import SimpleNamespace
-
 import pytest
 import torch
 from torch import nn
@@ -9,8 +7,13 @@ from torch import nn
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 from elastic_train.diloco.outer_state import flatten, split
-from elastic_train.replica.checkpoint.content import OuterContent, by_parameter, into_flat, like_parameters
-from elastic_train.replica.engines.factory import _fill
+from elastic_train.replica.checkpoint.content import (
+    OuterContent,
+    by_parameter,
+    copy_into_flat,
+    fill_fragments,
+    like_parameters,
+)
 
 
 class Model(nn.Module):
@@ -29,7 +32,7 @@ def flats(model: Model, fragments: int) -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.parametrize("fragments", [1, 2, 4])
-def test_an_anchor_is_its_parameters(fragments: int) -> None:
+def test_flat_anchor_splits_into_the_named_parameters(fragments: int) -> None:
     model = Model()
 
     named = by_parameter([model], fragments, flats(model, fragments))
@@ -39,11 +42,11 @@ def test_an_anchor_is_its_parameters(fragments: int) -> None:
 
 
 @pytest.mark.parametrize(("written", "read"), [(1, 4), (4, 2), (2, 1)])
-def test_what_was_written_in_some_fragments_is_read_in_others(written: int, read: int) -> None:
+def test_outer_state_loads_into_another_number_of_fragments(written: int, read: int) -> None:
     source, target = Model(), Model()
     into = flats(target, read)
 
-    into_flat([target], read, by_parameter([source], written, flats(source, written)), into)
+    copy_into_flat([target], read, by_parameter([source], written, flats(source, written)), into)
 
     assert all(torch.equal(into[index], flat) for index, flat in flats(source, read).items())
 
@@ -64,8 +67,7 @@ def test_a_replica_that_resumes_from_an_anchor_starts_at_it(fragments: int) -> N
     momentum = {name: torch.full_like(tensor, 2.0) for name, tensor in anchor.items()}
     filled = flatten(split([target], fragments), device=torch.device("cpu"), pin_memory=False)
 
-    trainer = SimpleNamespace(model_parts=[target])
-    _fill(filled, trainer, OuterContent(momentum=momentum, anchor=anchor, recent=None))  # type: ignore[arg-type]
+    fill_fragments(filled, [target], OuterContent(momentum=momentum, anchor=anchor, recent=None))  # type: ignore[arg-type]
 
     assert all(torch.equal(p, anchor[name]) for name, p in target.named_parameters())
     wanted = flats(source, fragments)

@@ -16,15 +16,14 @@ from elastic_train.diloco.peers import DonorOffer
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from elastic_train.replica.checkpoint.content import copy_full_state, read
 from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.training_state import load_moments, moments
 from elastic_train.system_calls import memfd_create
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from scripts.testbed.simulated_device.runtime import copied_bytes
+from tests.support.checkpointed_replicas import RecordedWriter, make_replica
 from tests.support.replica_groups import Alone, group_of_one
 from tests.unit.diloco.test_healing import DONOR, SCHEDULE, TIMEOUT_S, FakePeers, RecordedEvents
-from tests.unit.replica.checkpoint.test_writer import Told, make
 
 WIDTH = 100_000
 NUMEL = 4 * WIDTH
@@ -39,14 +38,14 @@ class Rank:
 
     def __init__(self, file: int, anchor_device: str, *, seed: int = 0, **diloco: Any) -> None:
         with torch.device("cuda"):
-            self.trainer = trainer = make(seed, width=WIDTH, **diloco)
-        for parameter in trainer.model_parts[0].parameters():
+            self.replica = replica = make_replica(seed, width=WIDTH, **diloco)
+        for parameter in replica.model_parts[0].parameters():
             parameter.grad = torch.randn(parameter.shape).cuda()
-        trainer.optimizers.step()
+        replica.optimizers.step()
         self.memory = memory = SharedMemory(f"/proc/self/fd/{file}", pin=True, room=64 << 20)
         MAPPED.append(memory)
         (self.fragment,) = fragments = flatten(
-            trainer.model_parts,
+            replica.model_parts,
             device=torch.device(anchor_device),
             pin_memory=True,
             allocate=memory.allocate,
@@ -57,7 +56,7 @@ class Rank:
         hooks: Any = self
         self.publisher = SnapshotPublisher(hooks, fragments, hooks, snapshots=1, memory=memory)
         committed = self.fragment.committed
-        trainer.engine = SimpleNamespace(
+        replica.engine = SimpleNamespace(
             anchor=lambda: {"0": committed.anchor}, momentum=lambda: {"0": committed.momentum}
         )
 
@@ -75,10 +74,10 @@ class Rank:
         return {}
 
     def moments(self) -> Mapping[str, torch.Tensor]:
-        return moments(self.trainer)
+        return moments(self.replica.optimizers)
 
     def load_state(self, snapshot: Snapshot) -> None:
-        load_moments(self.trainer, snapshot.sections[INNER])
+        load_moments(self.replica.optimizers, snapshot.sections[INNER])
 
 
 def per_parameter(copied: Mapping[str, int]) -> Copied:
@@ -90,10 +89,10 @@ def heal_from_memory(anchor_device: str) -> Copied:
     before = Rank(file, anchor_device)
     before.commit()
     pages = os.fstat(file).st_blocks
-    rank, market = Rank(file, anchor_device, seed=1), FakePeers()
+    rank, peers = Rank(file, anchor_device, seed=1), FakePeers()
     offer = DonorOffer(outer_step=1, state_hash=before.committed_state.state_hash, donors=((DONOR, 0),))
-    market.offers[offer], market.now[DONOR, 0] = AssertionError("nothing is fetched"), (1, offer.state_hash)
-    parts: dict[str, Any] = {"peers": market, "hooks": rank, "sync_events": RecordedEvents()}
+    peers.offers[offer], peers.now[DONOR, 0] = AssertionError("nothing is fetched"), (1, offer.state_hash)
+    parts: dict[str, Any] = {"peers": peers, "hooks": rank, "sync_events": RecordedEvents()}
     healer = Healer(
         replica_group=Alone(),
         committed_state=rank.committed_state,
@@ -113,21 +112,21 @@ def heal_from_memory(anchor_device: str) -> Copied:
 
 
 def write_checkpoint(folder: Path, anchor_device: str, **diloco: Any) -> Copied:
-    rank, told = Rank(memfd_create("rank"), anchor_device, **diloco), Told(folder)
+    rank, recorded = Rank(memfd_create("rank"), anchor_device, **diloco), RecordedWriter(folder)
     rank.commit()
-    expected = copy_full_state(rank.trainer)
+    expected = rank.replica.copy()
 
     with copied_bytes() as copied:
         copies = HostCopies(rank.publisher.lend())
-        state = copy_full_state(rank.trainer, copies)
+        state = rank.replica.copy(copies)
         # Training goes on.
-        rank.trainer.optimizers.step()
-        told.writer.start(state, rank.trainer.info, copies=copies)
-        told.writer.wait()
+        rank.replica.optimizers.step()
+        recorded.writer.start(state, rank.replica.info, copies=copies)
+        recorded.writer.wait()
 
     torch.testing.assert_close(tensors_of(state), tensors_of(expected), rtol=0, atol=0)
-    loaded = make(2, width=WIDTH, **diloco)
-    read(loaded, told.saved[-1])
+    loaded = make_replica(2, width=WIDTH, **diloco)
+    loaded.load(recorded.saved[-1])
     assert torch.equal(loaded.model_parts[0].weight, expected["weight"])
     return per_parameter(copied)
 
@@ -148,7 +147,9 @@ def count_all(folder: Path) -> dict[str, Copied]:
         }
 
 
-def test_bytes_for_each_parameter(simulated: Callable[[], SimulatedMachine], tmp_path: Path) -> None:
+def test_heals_and_checkpoints_copy_only_through_locked_memory(
+    simulated: Callable[[], SimulatedMachine], tmp_path: Path
+) -> None:
     assert simulated().call(count_all, tmp_path) == {
         # The parameters and the moments; the anchor and the momentum in place of the parameters.
         "heal": {"to_device_locked": 12},

@@ -32,7 +32,7 @@ def test_torch_distributed_uses_the_store_that_holds_its_port() -> None:
     assert done.stdout.split() == ["1", "True"], done.stderr
 
 
-def test_a_rank_on_another_host_knows_its_place_as_by_torchrun(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_on_another_host_gets_torchruns_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "environ", {})
     incarnation = Incarnation(
         config=RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=6, hosts_per_replica=2)),

@@ -1,0 +1,61 @@
+"""What a rank needs to build an engine, and all that an engine gets from the rank."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+import torch.distributed as dist
+
+from elastic_train import titan_fixes
+from elastic_train.diloco.engine import FaultHook, OuterSync
+from elastic_train.events import EventWriter
+from elastic_train.exchange.group import Group
+from elastic_train.replica.checkpoint.content import OuterContent
+from elastic_train.replica.engines.manager import make_group
+from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.rank_context import RankContext
+from elastic_train.replica.training_state import TrainingState
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoopCallbacks:
+    """An engine's calls into the training loop."""
+
+    on_fault_point: FaultHook
+    data_progress: Callable[[], torch.Tensor]
+    """Returns the data that the replica has read since the last commit. All ranks must call it."""
+    check_drain: Callable[[], None]
+    """Raises ``DrainNow`` if the replica must not wait any longer. All ranks must call it."""
+
+
+class EngineBuilder(ABC):
+    """Builds the engine of one rank. The trainer calls each method once, in this order, on all ranks."""
+
+    def prepare(self, incarnation: Incarnation, events: EventWriter) -> None:
+        """Start work that overlaps with the build of the model. No process group exists yet."""
+        return
+
+    def make_group(self, context: RankContext) -> Group:
+        """Make the group that connects this rank to the same rank of other replicas. The trainer may abort it."""
+        return make_group(context.config.diloco, titan_fixes.DEVICE, context.device)
+
+    @abstractmethod
+    def build(
+        self,
+        context: RankContext,
+        state: TrainingState,
+        callbacks: LoopCallbacks,
+        *,
+        group: Group,
+        store: dist.TCPStore,
+        restored: OuterContent | None,
+    ) -> OuterSync:
+        """Build the engine: before the start barrier opens, or on a joiner after its throw-away step.
+
+        Args:
+            store: the replica's own, in which peers rendezvous.
+            restored: the outer state of the checkpoint that ``state`` was loaded from, if any.
+        """

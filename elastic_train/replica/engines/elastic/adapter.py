@@ -1,0 +1,76 @@
+"""Answers the elastic engine's calls into a rank: for its state, its heartbeat and its checkpoints."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from elastic_train.data.position import PositionTable
+from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
+from elastic_train.replica.checkpoint.storage import checkpoints_in, is_resumable, run_files, spare
+from elastic_train.replica.engines.builder import LoopCallbacks
+from elastic_train.replica.health.heartbeat import Phase
+from elastic_train.replica.rank_context import RankContext
+from elastic_train.replica.training_state import TrainingState, load_moments, moments
+from elastic_train.storage.store_path import location
+
+
+class ElasticAdapter:
+    """Implements ``diloco.engine.TrainerHooks`` for one rank."""
+
+    def __init__(self, context: RankContext, state: TrainingState, callbacks: LoopCallbacks) -> None:
+        self._context = context
+        self._state = state
+        self._callbacks = callbacks
+        self._thread = threading.current_thread()
+
+    def on_fault_point(self, point: str) -> None:
+        self._callbacks.on_fault_point(point)
+
+    def on_alive(self) -> None:
+        if threading.current_thread() is self._thread:
+            self._context.heartbeat.record_progress(Phase.SYNC if self._state.is_loaded else Phase.BUILD)
+
+    def on_quorum_wait(self) -> None:
+        self._context.heartbeat.record_progress(Phase.QUORUM)
+        self._callbacks.check_drain()
+
+    def progress(self) -> torch.Tensor:
+        return self._callbacks.data_progress()
+
+    def moments(self) -> Mapping[str, torch.Tensor]:
+        return moments(self._state.optimizers)
+
+    def counters(self) -> dict[str, Any]:
+        return self._state.export_counters()
+
+    def load_state(self, snapshot: Snapshot) -> None:
+        load_moments(self._state.optimizers, snapshot.sections["inner"])
+        self._state.load_counters(snapshot.header["extra"])
+        self._state.dataloader.retire(snapshot.header["retired"])
+
+    def load_positions(self, snapshot: Snapshot, *, included: bool) -> None:
+        dataloader = self._state.dataloader
+        if self._state.is_loaded:
+            # Peers committed only this replica's own progress on its shards, so its read position stays.
+            dataloader.commit(PositionTable.from_list(snapshot.header["extra"]["positions"]))
+        else:
+            # A joiner has the counters of its moments, and its predecessor may have counted in a later commit.
+            self._state.load_counters(snapshot.header["extra"])
+        dataloader.retire(snapshot.header["retired"])
+
+    def checkpoint_until(self, outer_step: int) -> str | None:
+        incarnation, last_step = self._context.incarnation, self._context.schedule.start(outer_step)
+        own = checkpoints_in(self._context.checkpoint_folder)
+        # The losses that a checkpoint stores reach back before it, and so may a rise.
+        checkpoints = [*own, *incarnation.earlier_checkpoints]
+        return next((str(path) for step, path in checkpoints if step <= last_step and is_resumable(path)), None)
+
+    def spare_checkpoint(self, path: str, loss: float) -> None:
+        run_dir, folder = self._context.incarnation.run_dir, self._context.config.checkpoint.folder
+        earlier = earlier_checkpoint_folders(run_dir, run_files(run_dir, folder))
+        spare(self._context.checkpoint_folder, location(path), loss, earlier=earlier)

@@ -1,0 +1,202 @@
+"""Builds the elastic engine (``diloco/elastic.py``) on a rank, and makes the replica a member at the Lighthouse."""
+
+from __future__ import annotations
+
+import logging
+import time
+from functools import partial
+
+import torch
+import torch.distributed as dist
+import xxhash
+from torchft.manager import MANAGER_ADDR_KEY
+
+from elastic_train import titan_fixes
+from elastic_train.config import digest
+from elastic_train.config.optimizer_checks import rounds_stochastically
+from elastic_train.device import numa_node_of
+from elastic_train.diloco.buckets import working_device
+from elastic_train.diloco.elastic import ElasticEngine
+from elastic_train.diloco.group_planner import GroupPlanner
+from elastic_train.diloco.outer_state import flatten, split
+from elastic_train.diloco.peers import EngineSettings, TransferSettings
+from elastic_train.diloco.quorum import QuorumRequest, await_members
+from elastic_train.diloco.snapshot_publisher import OUTER
+from elastic_train.events import EventWriter
+from elastic_train.exchange.group import Group
+from elastic_train.lighthouse.members import JoinStage
+from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.net.outage import OutageLogger
+from elastic_train.net.tls import tls_of
+from elastic_train.peer_ckpt.shared_memory import open_memory
+from elastic_train.replica.accelerator_checks import rounding_of
+from elastic_train.replica.checkpoint.content import OuterContent, fill_fragments
+from elastic_train.replica.engines.builder import EngineBuilder, LoopCallbacks
+from elastic_train.replica.engines.elastic.adapter import ElasticAdapter
+from elastic_train.replica.engines.elastic.prefetch_process import PrefetchProcess, start_prefetch
+from elastic_train.replica.engines.manager import (
+    ManagerAddress,
+    RegistryHeartbeat,
+    ended_among,
+    heartbeat_period_s,
+    make_group,
+    make_manager,
+    send_heartbeat,
+)
+from elastic_train.replica.health.heartbeat import Phase
+from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.rank_context import RankContext
+from elastic_train.replica.titan.muon import Muon
+from elastic_train.replica.training_state import TrainingState
+
+logger = logging.getLogger(__name__)
+
+
+class ElasticBuilder(EngineBuilder):
+    """A joiner fetches its state and connects its group while the model is built."""
+
+    _prefetch: PrefetchProcess | None
+    _registry: RegistryClient
+    _group_planner: GroupPlanner
+
+    def prepare(self, incarnation: Incarnation, events: EventWriter) -> None:
+        self._prefetch = start_prefetch(incarnation, events)
+
+    def make_group(self, context: RankContext) -> Group:
+        incarnation, config = context.incarnation, context.config
+        self._registry = RegistryClient(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
+        group = make_group(config.diloco, titan_fixes.DEVICE, context.device, self._registry.fetch_vacant_slots)
+        self._group_planner = GroupPlanner(
+            group.prepared,
+            self._registry,
+            member=(incarnation.slot, incarnation.number),
+            rank=context.rank,
+            host=incarnation.host,
+            is_enabled=config.diloco.prepare_groups,
+        )
+        if incarnation.joining:
+            # Its group then connects beside the throw-away step and the transfer.
+            self._group_planner.enter(JoinStage.BUILDING)
+        return group
+
+    def build(
+        self,
+        context: RankContext,
+        state: TrainingState,
+        callbacks: LoopCallbacks,
+        *,
+        group: Group,
+        store: dist.TCPStore,
+        restored: OuterContent | None,
+    ) -> ElasticEngine:
+        """Build the elastic engine. The replica becomes a member later, in ``open_membership``."""
+        incarnation, config = context.incarnation, context.config
+        if self._prefetch is not None:
+            self._prefetch.finish(
+                config.peer_ckpt.idle_timeout_s, partial(context.heartbeat.record_progress, Phase.BUILD)
+            )
+        anchor_device = context.device if config.diloco.anchor_device == "device" else torch.device("cpu")
+        local_rank = context.rank - incarnation.ranks.start
+        memory_file = incarnation.memory[local_rank] if incarnation.memory else ""
+        memory = open_memory(memory_file, pin=titan_fixes.DEVICE.pins_memory, node=numa_node_of(context.device))
+        fragments = flatten(
+            split(state.model_parts, config.diloco.fragments),
+            device=anchor_device,
+            pin_memory=titan_fixes.DEVICE.pins_memory,
+            allocate=memory.allocate if memory is not None else None,
+            blank=incarnation.joining,
+            received=memory.previous_snapshot.sections.get(OUTER)
+            if memory is not None and memory.previous_snapshot is not None
+            else None,
+            from_rounded=rounds_stochastically(config),
+        )
+        if restored is not None:
+            fill_fragments(fragments, state.model_parts, restored)
+        compute_device = working_device(group.device, fragments[0])
+        rounding = rounding_of(config.diloco, titan_fixes.DEVICE, compute_device)
+        logger.info("this rank computes the outer step on %s; all replicas must have %s", compute_device, rounding)
+        muons = [optimizer for optimizer in state.optimizers if isinstance(optimizer, Muon)]
+        hooks = ElasticAdapter(context, state, callbacks)
+
+        return ElasticEngine(
+            EngineSettings(
+                slot=incarnation.slot,
+                incarnation=incarnation.number,
+                host=incarnation.host,
+                registry=incarnation.registry,
+                token=incarnation.token,
+                config_digest=xxhash.xxh3_64_intdigest(f"{digest(config)} {rounding}".encode()) >> 1,
+                transfers=TransferSettings.of(config.peer_ckpt),
+                snapshots=config.peer_ckpt.snapshots,
+                channel_device=group.device if config.peer_ckpt.transport == "process_group" else None,
+                tls=tls_of(config.peer_ckpt),
+                watchdog_s=config.recovery.hang_timeout_s + config.recovery.silence_timeout_s,
+                quorums_before=incarnation.quorums_before,
+                largest_step=max([1.0, *(muon.largest_step() for muon in muons)]),
+            ),
+            config=config.diloco,
+            schedule=context.schedule,
+            fragments=fragments,
+            replica_group=context.replica_group,
+            group=group,
+            make_quorum_request=partial(_make_quorum_request, context, hooks, self._registry, group, store),
+            hooks=hooks,
+            sync_events=context.sync_events,
+            memory=memory,
+            recent=None if restored is None else restored.recent,
+            registry=self._registry,
+            group_planner=self._group_planner,
+        )
+
+
+def _make_quorum_request(
+    context: RankContext, hooks: ElasticAdapter, registry: RegistryClient, group: Group, store: dist.TCPStore
+) -> QuorumRequest:
+    """Make the replica a member: from here on it sends heartbeats, and its peers wait for it."""
+    incarnation, config = context.incarnation, context.config
+    address = ManagerAddress.of(incarnation, rank=context.rank, ranks=context.replica_group.ranks)
+    if address.rank == 0:
+        # A replica that was late at the start had a Manager before, which its other ranks must not find.
+        store.delete_key(MANAGER_ADDR_KEY)
+    _await_lighthouse(context, hooks, address)
+    heartbeat = RegistryHeartbeat(registry, address, incarnation.number, config.lighthouse.heartbeat_timeout_ms)
+    if address.rank == 0 and config.relays_heartbeats:
+        heartbeat.start()
+    return QuorumRequest(
+        make_manager(
+            address,
+            config=config.diloco,
+            min_replicas=config.lighthouse.min_replicas,
+            store=store,
+            group=group,
+            heartbeat_s=heartbeat_period_s(config),
+        ),
+        partial(
+            await_members,
+            rank=address.rank,
+            ended=partial(ended_among, registry),
+            timeout_s=config.diloco.connect_timeout_s,
+            run=address.run,
+            own_store=store,
+            prepared=group.prepared,
+        ),
+        heartbeat.stop,
+    )
+
+
+def _await_lighthouse(context: RankContext, hooks: ElasticAdapter, address: ManagerAddress) -> None:
+    """Retry a heartbeat until the Lighthouse answers. No Manager can be built while the Lighthouse is down."""
+    diloco = context.config.diloco
+    deadline, outage = time.monotonic() + diloco.quorum_timeout_s, OutageLogger("the Lighthouse", logger)
+    public_address = context.incarnation.gate or address.lighthouse
+    context.sync_events.on_wait("the Lighthouse", lambda: f"{public_address} does not answer")
+    while True:
+        answered = context.rank == 0 and send_heartbeat(address, diloco)
+        if context.replica_group.broadcast_bool(answered):
+            outage.record_success()
+            context.sync_events.on_wait_ended()
+            return
+        outage.record_failure(public_address)
+        hooks.on_alive()
+        if context.replica_group.any(time.monotonic() > deadline):
+            raise TimeoutError("the Lighthouse did not answer within diloco.quorum_timeout_s")

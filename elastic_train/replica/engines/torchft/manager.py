@@ -1,0 +1,150 @@
+"""torchft's Manager as its own DiLoCo uses it: it heals inside the quorum, and votes on each commit.
+
+torchft does not expose a quorum's result. Here the last quorum is a value that can be logged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import torch.distributed as dist
+from torchft.checkpointing import CheckpointTransport
+from torchft.manager import REPLICA_ID_KEY, Manager
+
+from elastic_train.config import DilocoConfig
+from elastic_train.diloco.engine import COLD_START_STEP, FaultHook
+from elastic_train.exchange.group import Group
+from elastic_train.replica.engines.manager import (
+    ManagerAddress,
+    listen_at,
+    manager_settings,
+    send_heartbeat_as,
+    slot_of,
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ManagerQuorum:
+    """The result of the last quorum on this rank."""
+
+    quorum_id: int
+    participants: tuple[int, ...]
+    """Slots, in the order of the group's ranks."""
+    donor: int | None
+    """Slot whose same rank gives this rank its state, if this replica is behind."""
+    outer_step: int
+    """The newest outer step that a member has."""
+
+
+class _QuorumRecorder:
+    """Wraps torchft's ManagerClient to keep its last quorum, which the Manager discards."""
+
+    def __init__(self, client: Any) -> None:
+        self._client = client
+        self.quorum: ManagerQuorum | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+    def _quorum(self, **request: Any) -> Any:
+        answer = self._client._quorum(**request)
+        source = answer.recover_src_replica_rank
+        self.quorum = ManagerQuorum(
+            quorum_id=answer.quorum_id,
+            participants=tuple(slot_of(i) for i in answer.replica_ids),
+            donor=slot_of(answer.replica_ids[source]) if answer.heal and source is not None else None,
+            outer_step=answer.max_step - COLD_START_STEP,
+        )
+        return answer
+
+
+class ReplicaManager(Manager):
+    """torchft's Manager with the points of a sync at which a fault can be injected."""
+
+    def __init__(
+        self, *, hook: FaultHook, on_quorum: Callable[[ManagerQuorum], None], lighthouse: str, **settings: Any
+    ) -> None:
+        self._hook = hook
+        self._on_quorum = on_quorum
+        self._has_new_request = False
+        super().__init__(lighthouse_addr=lighthouse, **settings)
+        self._recorder = _QuorumRecorder(self._client)
+        self._client: Any = self._recorder
+
+    @property
+    def quorum(self) -> ManagerQuorum | None:
+        """The last quorum that this replica was a member of."""
+        return self._recorder.quorum
+
+    def start_quorum(self, *args: Any, **kwargs: Any) -> None:
+        self._has_new_request = True
+        super().start_quorum(*args, **kwargs)
+
+    def wait_quorum(self) -> None:
+        # Called once by start_quorum, after the request was sent, and by every later operation.
+        first = self._has_new_request
+        self._has_new_request = False
+        if first:
+            self._hook("quorum")
+        super().wait_quorum()
+        if first and self.quorum is not None:
+            self._on_quorum(self.quorum)
+
+    def should_commit(self, timeout: timedelta | None = None) -> bool:
+        self._hook("vote")
+        passed = super().should_commit(timeout)
+        if passed:
+            self._hook("commit")
+        return passed
+
+
+@dataclass(frozen=True, kw_only=True)
+class HealingHooks:
+    """Settings with which torchft heals a lagging replica inside the quorum."""
+
+    transport: CheckpointTransport[Any]
+    transfer_timeout_s: float
+    export_state: Callable[[], dict[str, object]]
+    load_state: Callable[[dict[str, object]], None]
+    first_step: int
+    """torchft's step counter; 0 makes the replica heal in its first quorum."""
+
+
+def make_healing_manager(
+    address: ManagerAddress,
+    *,
+    config: DilocoConfig,
+    min_replicas: int,
+    store: dist.TCPStore,
+    group: Group,
+    healing: HealingHooks,
+    hook: FaultHook,
+    on_quorum: Callable[[ManagerQuorum], None],
+) -> ReplicaManager:
+    """Build this rank's Manager for the torchft engine. It starts heartbeats, so survivors may wait for it."""
+    with listen_at(address.host):
+        manager = ReplicaManager(
+            hook=hook,
+            on_quorum=on_quorum,
+            lighthouse=address.lighthouse,
+            load_state_dict=healing.load_state,
+            state_dict=healing.export_state,
+            use_async_quorum=False,
+            timeout=timedelta(seconds=max(config.timeout_s, healing.transfer_timeout_s)),
+            quorum_timeout=timedelta(seconds=config.quorum_timeout_s),
+            checkpoint_transport=healing.transport,
+            quorum_retries=config.quorum_retries,
+            **manager_settings(address, config, min_replicas, store, group),
+        )
+    manager.load_state_dict({"step": healing.first_step, "batches_committed": 0})
+    _send_first_heartbeat(address, config, store)
+    return manager
+
+
+def _send_first_heartbeat(address: ManagerAddress, config: DilocoConfig, store: dist.TCPStore) -> None:
+    """Send one heartbeat under the id that torchft chose for an existing Manager. All ranks call this."""
+    if address.rank == 0:
+        send_heartbeat_as(address, config, store.get(REPLICA_ID_KEY).decode())

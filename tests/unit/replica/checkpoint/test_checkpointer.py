@@ -1,0 +1,68 @@
+"""One save, from the decision to the event."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from elastic_train.config import CheckpointConfig, RunConfig
+from elastic_train.diloco.engine import Sync, SyncKind
+from elastic_train.replica.checkpoint import checkpointer as checkpointing
+from elastic_train.replica.checkpoint.storage import NotWritten
+from tests.support.checkpointed_replicas import make_replica
+from tests.support.ranks import make_incarnation, make_rank_context
+from tests.support.replica_groups import group_of_one
+
+
+class Rank:
+    """Of replica 1, which saves at every second outer step."""
+
+    def __init__(self, run_dir):
+        self.notes, self.saved = [], []
+        events = SimpleNamespace(note=self.notes.append, emit=lambda event, **fields: self.saved.append(fields))
+        config = RunConfig(checkpoint=CheckpointConfig(enable=True, interval=20))
+        context = make_rank_context(make_incarnation(config=config, run_dir=run_dir, slot=1), sync_events=events)
+        self.state = make_replica()
+        self.engine = self.state.engine
+        vars(self.engine).update(
+            outer_step=3, anchor_hash=lambda gather: "00ff", recent_losses=list, lend_snapshot=lambda: None
+        )
+        self.checkpointer = checkpointing.Checkpointer(context, self.state, is_orphan=lambda: False)
+
+
+@pytest.fixture
+def rank(tmp_path):
+    with group_of_one():
+        yield Rank(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("outer_step", "participants", "saved_steps"), [(2, (1, 2), [20]), (3, (1, 2), []), (2, (0, 1), []), (10, (1,), [])]
+)
+def test_lowest_slot_saves_after_each_interval_but_the_last(rank, outer_step, participants, saved_steps):
+    rank.engine.outer_step, rank.state.counters.step = outer_step, 10 * outer_step
+
+    rank.checkpointer.save_if_due(
+        rank.engine, Sync(kind=SyncKind.COMMITTED, outer_step=outer_step, participants=participants)
+    )
+    rank.checkpointer.close()
+
+    assert [event["inner_step"] for event in rank.saved if event["resumable"]] == saved_steps
+
+
+def test_without_memory_for_a_copy_the_replica_trains_on(rank, monkeypatch):
+    def fail(*arguments):
+        raise RuntimeError("DefaultCPUAllocator: can't allocate memory")
+
+    ended_loans = []
+    rank.engine.lend_snapshot = lambda: SimpleNamespace(moments={}, end=lambda: ended_loans.append(None))
+    rank.state.counters.step = 7
+    monkeypatch.setattr(checkpointing, "copy_full_state", fail)
+    monkeypatch.setattr(checkpointing, "copy_parameters", fail)
+
+    rank.checkpointer.save(rank.engine, full=True, wait=False)
+    with pytest.raises(NotWritten, match="could not copy its state"):
+        rank.checkpointer.save(rank.engine, full=False, wait=True)
+    rank.checkpointer.close()
+
+    assert (len(rank.notes), rank.saved, len(ended_loans)) == (1, [], 1)
+    assert "no checkpoint of step 7: a rank could not copy its state" in rank.notes[0]
