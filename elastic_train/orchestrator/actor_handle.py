@@ -28,13 +28,13 @@ logger = logging.getLogger(__name__)
 
 _Arguments = TypeVarTuple("_Arguments")
 
-_ASK_EVERY_S = 0.5
+_HEARTBEAT_EVERY_S = 0.5
 _SLICES = 10
 """A timeout is counted in slices. A suspended controller then loses only one slice, however long it was stopped."""
 
-_ANSWER_S = 10.0
+_REPLY_TIMEOUT_S = 10.0
 """Timeout for a reply from an idle ReplicaActor."""
-_MISSED_ANSWERS = 5
+_MISSED_PINGS = 5
 """In a row: 100 s, which an overloaded machine does not need."""
 _STARTED_S = 120.0
 """Timeout for the start of its process."""
@@ -62,27 +62,27 @@ class ReplicaActorHandle:
         slot: int,
         run_dir: Path,
         *,
-        part: int,
+        host_index: int,
         config: RunConfig,
         clock: Clock,
     ) -> None:
         """
         Args:
-            part: as ``Incarnation.part``.
+            host_index: as ``Incarnation.host_index``.
         """
-        self._part = part
-        self._place = host.place
+        self._host_index = host_index
+        self._allocation_name = host.place
         isolation_s = None if host.is_here else config.recovery.isolation_timeout_s
         command = serving_command("" if host.is_here else config.scheduler.python, warm=host.starts_warm)
         self._mesh = host.mesh.spawn_procs({"replica": 1}, name=name, bootstrap_command=command)
         self.actor: ReplicaActor = self._mesh.spawn("replica", ReplicaActor, slot, run_dir, host.place, isolation_s)
-        self._answers: PortReceiver[int]
-        self._host: HostMonitor | None = None
+        self._heartbeat_replies: PortReceiver[int]
+        self._host_monitor: HostMonitor | None = None
         if not host.is_here:
-            port, self._answers = Channel.open()
-            self.actor.answer_at.broadcast(port)
-            self._host = HostMonitor(
-                self._hold,
+            port, self._heartbeat_replies = Channel.open()
+            self.actor.set_heartbeat_port.broadcast(port)
+            self._host_monitor = HostMonitor(
+                self._send_heartbeat,
                 host.lost,
                 timeout_s=config.recovery.host_timeout_s,
                 start_s=config.scheduler.start_timeout_s,
@@ -90,33 +90,33 @@ class ReplicaActorHandle:
             )
         self.host_name = host.name
         self._identified = asyncio.Event()
-        self._gone = asyncio.ensure_future(self._until_gone(host))
+        self._gone = asyncio.ensure_future(self._wait_until_gone(host))
         """Ends with the actor's process or its host."""
         self._reply_port, replies = Channel[tuple[int, Any]].open()
-        self._numbers = itertools.count()
+        self._request_numbers = itertools.count()
         self._requests: dict[int, asyncio.Future[Any]] = {}
         self._receiving = asyncio.ensure_future(self._receive(replies))
         """Runs until the actor is known to be gone."""
         self._gone.add_done_callback(lambda _: self._receiving.cancel())
 
     @property
-    def heard_at(self) -> float | None:
+    def last_heartbeat_at(self) -> float | None:
         """Monotonic time of the remote host's last heartbeat; None for the local host."""
-        return None if self._host is None else self._host.heard_at
+        return None if self._host_monitor is None else self._host_monitor.last_heartbeat_at
 
-    async def ask(self, endpoint: Endpoint[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call(self, endpoint: Endpoint[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call an endpoint of ``self.actor`` and return its result, without a timeout.
 
         Raises:
             ReplicaActorLost: its process has ended, or the actor has failed.
         """
-        work = asyncio.ensure_future(self._call(endpoint, *args, **kwargs))
+        calling = asyncio.ensure_future(self._call_once_watched(endpoint, *args, **kwargs))
         try:
-            await asyncio.wait({work, self._gone}, return_when=asyncio.FIRST_COMPLETED)
-            if not work.done():
+            await asyncio.wait({calling, self._gone}, return_when=asyncio.FIRST_COMPLETED)
+            if not calling.done():
                 raise self._loss()
-            if (error := work.exception()) is None:
-                return work.result()
+            if (error := calling.exception()) is None:
+                return calling.result()
             # Otherwise the actor itself has answered.
             if not isinstance(error, ActorError):
                 await asyncio.wait({self._gone}, timeout=_REASON_S)
@@ -127,30 +127,30 @@ class ReplicaActorHandle:
                 self._receiving.cancel()
             raise lost from error
         finally:
-            work.cancel()
+            calling.cancel()
 
-    async def ask_soon(self, endpoint: Endpoint[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """As ``ask``, with a timeout. For endpoints that return at once.
+    async def call_with_timeout(self, endpoint: Endpoint[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """As ``call``, with a timeout. For endpoints that return at once.
 
         Raises:
-            ReplicaActorLost: as ``ask``.
+            ReplicaActorLost: as ``call``.
             TimeoutError: it does not answer.
         """
-        return await asyncio.wait_for(self.ask(endpoint, *args, **kwargs), _ANSWER_S)
+        return await asyncio.wait_for(self.call(endpoint, *args, **kwargs), _REPLY_TIMEOUT_S)
 
-    async def ask_often(
+    async def call_via_port(
         self, method: Callable[[ReplicaActor, *_Arguments], Awaitable[T]], *arguments: *_Arguments, takes_s: float = 0.0
     ) -> T:
-        """As ``ask_soon``, for a plain method that is called several times a second and takes at most ``takes_s``.
+        """As ``call_with_timeout``, for a plain method that is called often and takes at most ``takes_s``.
 
         All replies come to one port. Monarch 0.7 opens a port for each call, and keeps over a kilobyte of it for ever.
         """
-        number, reply = next(self._numbers), asyncio.get_running_loop().create_future()
+        number, reply = next(self._request_numbers), asyncio.get_running_loop().create_future()
         self._requests[number] = reply
         try:
             if not self._receiving.done():
-                self.actor.reply_at.broadcast(self._reply_port, number, method, *arguments)
-            async with asyncio.timeout(takes_s + _ANSWER_S):
+                self.actor.reply_to_port.broadcast(self._reply_port, number, method, *arguments)
+            async with asyncio.timeout(takes_s + _REPLY_TIMEOUT_S):
                 await asyncio.wait({reply, self._receiving}, return_when=asyncio.FIRST_COMPLETED)
             if reply.done():
                 return reply.result()
@@ -170,21 +170,21 @@ class ReplicaActorHandle:
 
     async def prepare(self, incarnation: Incarnation) -> int | ReplicaFailure:
         """Call ``ReplicaActor.prepare`` with this host's index and the actor's own reference."""
-        return await self.ask(self.actor.prepare, self._for_this_host(incarnation), self.actor)
+        return await self.call(self.actor.prepare, self._for_this_host(incarnation), self.actor)
 
     async def prepare_data(self, incarnation: Incarnation, data: RunData) -> ReplicaFailure | None:
         """Call ``ReplicaActor.prepare_data`` with this host's index."""
-        return await self.ask(self.actor.prepare_data, self._for_this_host(incarnation), data)
+        return await self.call(self.actor.prepare_data, self._for_this_host(incarnation), data)
 
     def _for_this_host(self, incarnation: Incarnation) -> Incarnation:
-        return replace(incarnation, host_index=self._part, allocation_name=self._place)
+        return replace(incarnation, host_index=self._host_index, allocation_name=self._allocation_name)
 
     async def close(self, grace_s: float) -> bool:
         """End the ranks on this host, but not the actor. Return whether the actor confirmed their end."""
         if self._gone.done():
             return False
-        ending = self.ask(self.actor.shut_down, grace_s)
-        return await within(grace_s + _ANSWER_S, ending, "a replica does not shut down")
+        ending = self.call(self.actor.shut_down, grace_s)
+        return await within(grace_s + _REPLY_TIMEOUT_S, ending, "a replica does not shut down")
 
     def kill(self) -> None:
         """Tell the actor to end without its ranks, unless it is gone."""
@@ -195,13 +195,13 @@ class ReplicaActorHandle:
         """End the actor's process."""
         self._receiving.cancel()
         self._gone.cancel()
-        await within(_ANSWER_S, self._mesh.stop("its slot is done with it"), "a ReplicaActor does not stop")
+        await within(_REPLY_TIMEOUT_S, self._mesh.stop("its slot is done with it"), "a ReplicaActor does not stop")
 
-    async def _hold(self, heard: int) -> int:
-        self.actor.hold.broadcast(heard)
-        return await result(self._answers.recv())
+    async def _send_heartbeat(self, acknowledged: int) -> int:
+        self.actor.renew_lease.broadcast(acknowledged)
+        return await result(self._heartbeat_replies.recv())
 
-    async def _call(self, endpoint: Endpoint[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _call_once_watched(self, endpoint: Endpoint[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         # The process must be watched before a call can end it.
         await self._identified.wait()
         if self._gone.done():
@@ -215,11 +215,14 @@ class ReplicaActorHandle:
         lost = self._gone.result()
         return ReplicaActorLost(lost.end, str(lost))
 
-    async def _until_gone(self, host: Host) -> ReplicaActorLost:
-        ends = [self._exit(host), *([] if self._host is None else [self._host_loss(self._host)])]
+    async def _wait_until_gone(self, host: Host) -> ReplicaActorLost:
+        ends = [
+            self._wait_for_exit(host),
+            *([] if self._host_monitor is None else [self._wait_for_host_loss(self._host_monitor)]),
+        ]
         return (await first_of(*ends)).pop().result()
 
-    async def _exit(self, host: Host) -> ReplicaActorLost:
+    async def _wait_for_exit(self, host: Host) -> ReplicaActorLost:
         try:
             # On another host, the first heartbeat has a timeout.
             async with asyncio.timeout(_STARTED_S if host.is_here else None):
@@ -243,10 +246,10 @@ class ReplicaActorHandle:
     async def _kill_if_silent(self, process: ProcessId) -> None:
         """Kill a local actor that answers nothing. Its ranks would have no watchdog."""
         missed = 0
-        while missed < _MISSED_ANSWERS:
-            await asyncio.sleep(_ANSWER_S)
+        while missed < _MISSED_PINGS:
+            await asyncio.sleep(_REPLY_TIMEOUT_S)
             try:
-                await self.ask_often(ReplicaActor.answer)
+                await self.call_via_port(ReplicaActor.ping)
             except TimeoutError:
                 missed += 1
             except ReplicaActorLost:
@@ -256,8 +259,8 @@ class ReplicaActorHandle:
         logger.error("a ReplicaActor has missed %d answers in a row, and is killed", missed)
         kill_process(process)
 
-    async def _host_loss(self, monitor: HostMonitor) -> ReplicaActorLost:
-        error = f"is lost with its host {self.host_name}: {await monitor.lost()}"
+    async def _wait_for_host_loss(self, monitor: HostMonitor) -> ReplicaActorLost:
+        error = f"is lost with its host {self.host_name}: {await monitor.wait_until_lost()}"
         return ReplicaActorLost(ProcessEnd(cause="host_lost", error=error), "its host is lost")
 
 
@@ -273,8 +276,8 @@ class HostMonitor:
 
     def __init__(
         self,
-        hold: Callable[[int], Awaitable[int]],
-        broken: Callable[[], Awaitable[str]],
+        send_heartbeat: Callable[[int], Awaitable[int]],
+        wait_until_broken: Callable[[], Awaitable[str]],
         *,
         timeout_s: float,
         start_s: float,
@@ -282,46 +285,46 @@ class HostMonitor:
     ) -> None:
         """
         Args:
-            hold: sends the number of the last reply (0: none yet), and returns the next one.
-            broken: waits until the connection to the host breaks, and returns the reason.
+            send_heartbeat: sends the number of the last reply (0: none yet), and returns the next one.
+            wait_until_broken: waits until the connection to the host breaks, and returns the reason.
             timeout_s: silence after which the host is lost.
             start_s: how long the first answer may take.
         """
-        self._hold = hold
-        self._broken = broken
+        self._send_heartbeat = send_heartbeat
+        self._wait_until_broken = wait_until_broken
         self._timeout_s = timeout_s
         self._start_s = start_s
         self._clock = clock
         self._began_at = clock.monotonic()
-        self._heard_at: float | None = None
+        self._last_heartbeat_at: float | None = None
 
     @property
-    def heard_at(self) -> float:
+    def last_heartbeat_at(self) -> float:
         """Time of the last reply. Before the first reply it is now, as the actor may just have started."""
-        return self._clock.monotonic() if self._heard_at is None else self._heard_at
+        return self._clock.monotonic() if self._last_heartbeat_at is None else self._last_heartbeat_at
 
-    async def lost(self) -> str:
+    async def wait_until_lost(self) -> str:
         """Wait until the host is lost, and return the reason."""
-        return (await first_of(self._broken(), self._silent())).pop().result()
+        return (await first_of(self._wait_until_broken(), self._wait_for_silence())).pop().result()
 
-    async def _silent(self) -> str:
-        heard, patience_s = 0, self._start_s
+    async def _wait_for_silence(self) -> str:
+        acknowledged, timeout_s = 0, self._start_s
         while True:
-            heartbeat = asyncio.ensure_future(self._hold(heard))
+            heartbeat = asyncio.ensure_future(self._send_heartbeat(acknowledged))
             try:
                 for _ in range(_SLICES):
                     if heartbeat.done():
                         break
-                    await asyncio.wait({heartbeat}, timeout=patience_s / _SLICES)
+                    await asyncio.wait({heartbeat}, timeout=timeout_s / _SLICES)
                 if not heartbeat.done():
-                    since = self._began_at if self._heard_at is None else self._heard_at
+                    since = self._began_at if self._last_heartbeat_at is None else self._last_heartbeat_at
                     return f"it has not answered for {self._clock.monotonic() - since:.1f} s"
-                heard, patience_s = heartbeat.result(), self._timeout_s
+                acknowledged, timeout_s = heartbeat.result(), self._timeout_s
             except Exception as error:
                 # The actor has failed, not its host. The pending call to the actor reports that.
                 logger.info("heartbeat failed: %s", str(error) or type(error).__name__)
                 await asyncio.Event().wait()
             finally:
                 heartbeat.cancel()
-            self._heard_at = self._clock.monotonic()
-            await asyncio.sleep(min(_ASK_EVERY_S, self._timeout_s / _SLICES))
+            self._last_heartbeat_at = self._clock.monotonic()
+            await asyncio.sleep(min(_HEARTBEAT_EVERY_S, self._timeout_s / _SLICES))

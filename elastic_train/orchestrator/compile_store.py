@@ -1,4 +1,4 @@
-"""Carries the ranks' compile caches to new hosts and to a resumed run, as archives (``replica/compilation/archive.py``).
+"""Carries the ranks' compile caches to new hosts and to a resumed run, as archives (``replica/compilation/``).
 
 The controller fetches an archive when a rank announces a better one, and sends it to each host that needs it before
 the ranks build. It serves them from memory, and copies them to the run folder whenever that disk allows.
@@ -87,7 +87,7 @@ class CompileStore:
         untried = self._untried.setdefault(slot, set())
         try:
             async with asyncio.timeout(_SUPPLY_S):
-                serials = await host.ask_soon(host.actor.compile_archives, discard)
+                serials = await host.call_with_timeout(host.actor.list_compile_archives, discard)
                 self._hosts |= {(slot, name): host for name in serials}
                 if discard:
                     return
@@ -190,12 +190,12 @@ async def _send(host: ReplicaActorHandle, archive: Archive) -> None:
     size = len(archive.content)
     for offset in range(0, size, PIECE_BYTES):
         piece = archive.content[offset : offset + PIECE_BYTES]
-        await host.ask_soon(host.actor.write_compile_archive, archive.name, offset, piece, size)
+        await host.call_with_timeout(host.actor.write_compile_archive, archive.name, offset, piece, size)
 
 
 async def _receive(host: ReplicaActorHandle, name: str) -> bytes:
     content = bytearray()
-    while piece := await host.ask_soon(host.actor.read_compile_archive, name, len(content)):
+    while piece := await host.call_with_timeout(host.actor.read_compile_archive, name, len(content)):
         content += piece
     return bytes(content)
 

@@ -165,7 +165,7 @@ class Drain:
             return run_attempt.stored_step < outer_step and all(slot in holders for slot in ready)
 
         async with run_attempt.writing:
-            if await write_last_state(self._run, holders, whole=True, wanted=wanted):
+            if await write_last_state(self._run, holders, full=True, wanted=wanted):
                 self._written = outer_step
             elif wanted():
                 run_attempt.holders.difference_update(slot.slot for slot in holders)

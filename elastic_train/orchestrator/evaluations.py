@@ -43,7 +43,7 @@ class EvaluatingReplica(Protocol):
 
     async def evaluate(self) -> ReplicaFailure | None: ...
 
-    async def make_up(self, outer_step: int) -> None: ...
+    async def make_up_evaluation(self, outer_step: int) -> None: ...
 
 
 class _Holding(NamedTuple):
@@ -238,7 +238,7 @@ class Evaluations:
             if (request := self._ledger.next_request()) is not None:
                 slot, outer_step = request
                 try:
-                    await replicas[slot].make_up(outer_step)
+                    await replicas[slot].make_up_evaluation(outer_step)
                 except (ReplicaActorLost, TimeoutError) as error:
                     logger.warning("replica %d cannot be asked to evaluate: %s", slot, error)
 

@@ -36,7 +36,7 @@ class StateHolder(Protocol):
     @property
     def outer_step(self) -> int: ...
 
-    async def save(self, *, whole: bool) -> bool: ...
+    async def save(self, *, full: bool) -> bool: ...
 
 
 async def save_unless_safe(run: RunContext, run_attempt: RunAttempt, holder: StateHolder) -> None:
@@ -52,7 +52,7 @@ async def save_unless_safe(run: RunContext, run_attempt: RunAttempt, holder: Sta
                 break
             await asyncio.sleep(_POLL_S)
         async with run_attempt.writing:
-            await write_last_state(run, [holder], whole=True, wanted=wanted)
+            await write_last_state(run, [holder], full=True, wanted=wanted)
 
     if wanted():
         with contextlib.suppress(RunAttemptEnded):
@@ -65,14 +65,14 @@ def spare_if_needed(
     holder: StateHolder,
     cause: str,
     isolated_at: float,
-    orphan_others: Callable[[], bool],
+    orphan_surviving_ranks: Callable[[], bool],
 ) -> asyncio.Future[None]:
     """Return a task that ends when the ranks of a lost ReplicaActor may be killed. They may alone hold a commit.
 
     Args:
         cause: of the loss.
         isolated_at: monotonic time by which the ranks are orphans if their host is cut off.
-        orphan_others: ``ReplicaActorGroup.orphan_others``.
+        orphan_surviving_ranks: ``ReplicaActorGroup.orphan_surviving_ranks``.
     """
     is_cut_off, outer_step = cause == "host_lost", holder.outer_step
 
@@ -90,7 +90,7 @@ def spare_if_needed(
     async def spare() -> None:
         await asyncio.sleep(_PEERS_S if is_cut_off else 0.0)
         if not run_attempt.is_safe(outer_step):
-            if orphan_others():
+            if orphan_surviving_ranks():
                 expect_orphans()
             await first_of(safe(), wait_for_cut_off(run, run_attempt))
 
@@ -122,7 +122,7 @@ def _newest_in(folder: Location) -> CheckpointInfo | None:
 
 
 async def write_last_state(
-    run: RunContext, holders: Iterable[StateHolder], *, whole: bool, wanted: Callable[[], bool] = lambda: True
+    run: RunContext, holders: Iterable[StateHolder], *, full: bool, wanted: Callable[[], bool] = lambda: True
 ) -> bool:
     """Let the holders try in turn, with growing pauses. Return False once none is left, or it is not ``wanted``.
 
@@ -133,7 +133,7 @@ async def write_last_state(
         while turns and wanted():
             holder = turns.popleft()
             try:
-                if await holder.save(whole=whole):
+                if await holder.save(full=full):
                     return True
             except NotWritten as error:
                 turns.append(holder)

@@ -159,7 +159,7 @@ class OrchestrationManager:
                         running.discard(task)
                         slots[task].apply(Trigger.PEERS_FINISHED)
         finished = [slot for slot in self._slots if slot.finished]
-        if await write_last_state(self._run, finished, whole=not self._run.config.checkpoint.last_save_model_only):
+        if await write_last_state(self._run, finished, full=not self._run.config.checkpoint.last_save_model_only):
             await self._run.evaluations.at_end(finished)
             return RunResult(status="succeeded")
         if last is not None and last.cause is not None:

@@ -163,9 +163,9 @@ class RunAttempt:
         staying = (self.outer_steps.get(slot, self.began_at) for slot in self.holders - self.leaving)
         return max([self.stored_step, *staying]) >= outer_step
 
-    def orphans_wrote(self, outer_step: int, *, whole: bool) -> bool:
-        """Return whether that commit was found on storage: the ``whole`` state, or at least the parameters."""
-        return self.found is not None and self.found.outer_step == outer_step and (self.found.full or not whole)
+    def orphans_wrote(self, outer_step: int, *, full: bool) -> bool:
+        """Return whether that commit was found on storage: the ``full`` state, or at least the parameters."""
+        return self.found is not None and self.found.outer_step == outer_step and (self.found.full or not full)
 
     def ask_to_restore(self, restore_request: RestoreRequest) -> None:
         """Request the next run attempt. ``over`` returns if it is granted."""

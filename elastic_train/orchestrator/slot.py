@@ -37,9 +37,6 @@ from elastic_train.replica.incarnation import Incarnation, TrainEnd, TrainResult
 
 logger = logging.getLogger(__name__)
 
-_MERGE_TIMEOUT_S = 1.0
-"""Timeout for merging a replica's pending events before its failure is logged."""
-
 _LIFECYCLE_OF_EVENT = {
     "heal_started": Trigger.HEAL_STARTED,
     "heal_finished": Trigger.HEAL_FINISHED,
@@ -199,8 +196,8 @@ class ReplicaSlot:
         except (ReplicaActorLost, TimeoutError) as error:
             logger.warning("replica %d: the drain request failed: %s", self.slot, error)
 
-    async def save(self, *, whole: bool) -> bool:
-        """Write a checkpoint after training has ended: the ``whole`` resumable state, or the parameters only.
+    async def save(self, *, full: bool) -> bool:
+        """Write a checkpoint after training has ended: the ``full`` resumable state, or the parameters only.
 
         Return False if the replica was lost, and its orphans have not written it either.
 
@@ -209,16 +206,16 @@ class ReplicaSlot:
         """
         assert self._hosts.actor_group is not None, "the ReplicaActors outlive training"
         try:
-            failure = await self._hosts.actor_group.save(whole)
+            save_result = await self._hosts.actor_group.save(full)
         except ReplicaActorLost as error:
             logger.warning("replica %d could not write its state: %s", self.slot, error)
             if (sparing := self._sparing(error)) is not None:
                 await sparing
-            return self._run_attempt.orphans_wrote(self.outer_step, whole=whole)
+            return self._run_attempt.orphans_wrote(self.outer_step, full=full)
         await self.merge_events()
-        if isinstance(failure, str):
-            raise NotWritten(failure)
-        return failure is None
+        if save_result.write_error is not None:
+            raise NotWritten(save_result.write_error)
+        return save_result.failure is None
 
     async def finish_write(self) -> None:
         """After training, wait for a periodic checkpoint under way, unless the storage has a later one."""
@@ -235,10 +232,10 @@ class ReplicaSlot:
         await self.merge_events()
         return failure
 
-    async def make_up(self, outer_step: int) -> None:
-        """Ask the training replica for an evaluation that another has lost. Raises as ``ask_soon`` does."""
+    async def make_up_evaluation(self, outer_step: int) -> None:
+        """Ask the training replica for an evaluation that another has lost. Raises as ``call_with_timeout`` does."""
         if self._hosts.actor_group is not None:
-            await self._hosts.actor_group.make_up(outer_step)
+            await self._hosts.actor_group.make_up_evaluation(outer_step)
 
     async def shut_down(self, grace_s: float | None = None, *, failed: bool = False, surely: bool = False) -> None:
         """End the slot's processes and release its hosts.
@@ -318,7 +315,7 @@ class ReplicaSlot:
         if lost.end is None or group is None or self.slot not in run_attempt.holders:
             return None
         cause, isolated_at = lost.end.cause, self._hosts.isolated_at
-        return spare_if_needed(self._run, run_attempt, self, cause, isolated_at, group.orphan_others)
+        return spare_if_needed(self._run, run_attempt, self, cause, isolated_at, group.orphan_surviving_ranks)
 
     async def _train_to_end(self, incarnation: Incarnation, run_attempt: RunAttempt) -> TrainEnd | ReplicaFailure:
         await self._hosts.spared()
@@ -370,10 +367,10 @@ class ReplicaSlot:
         )
         self.apply(Trigger.RESTORE if self._hosts.allocation is not None else Trigger.REALLOCATE)
 
-    async def _emit(self, name: str, **fields: Any) -> None:
+    async def _emit(self, name: str, merge_timeout_s: float | None = None, /, **fields: Any) -> None:
         """Log an event of the whole replica, after the pending events of its hosts."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self.merge_events(), _MERGE_TIMEOUT_S)
+            await asyncio.wait_for(self.merge_events(), merge_timeout_s)
         self._apply_event(self._run.log.emit(name, replica=self.slot, incarnation=self._number, **fields))
 
     def _preempted(self) -> ReplicaFailure:

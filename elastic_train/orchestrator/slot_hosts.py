@@ -16,11 +16,10 @@ from elastic_train.orchestrator.monarch_env import trainer_environment
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.orchestrator.visible_devices import find
-from elastic_train.replica.actor import SegmentPart
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, end_all, is_alive
-from elastic_train.replica.incarnation import Incarnation
-from elastic_train.replica.segments import Offsets
+from elastic_train.replica.incarnation import Incarnation, SegmentOffsets
+from elastic_train.replica.segments import SegmentRecords
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +68,7 @@ class SlotHosts:
         self._silent_since = None
         if not self.allocation.is_here:
             # A new remote allocation has empty segments. A local one continues the same segment.
-            self.segments.offsets = [(0, 0) for _ in self.allocation.hosts]
+            self.segments.offsets = [SegmentOffsets() for _ in self.allocation.hosts]
 
     def environment(self) -> tuple[tuple[str, str], ...]:
         """Return the environment variables for ranks on the controller's host."""
@@ -88,25 +87,25 @@ class SlotHosts:
         """Return the ReplicaActors. If there are none, start them for incarnation ``number``."""
         if self.actor_group is None:
             assert self.allocation is not None
-            parts = [
+            handles = [
                 ReplicaActorHandle(
                     host,
-                    f"replica_actor_{self.slot}_{number}_{part}",
+                    f"replica_actor_{self.slot}_{number}_{host_index}",
                     self.slot,
                     self._run.folder.path,
-                    part=part,
+                    host_index=host_index,
                     config=self._run.config,
                     clock=self._run.clock,
                 )
-                for part, host in enumerate(self.allocation.hosts)
+                for host_index, host in enumerate(self.allocation.hosts)
             ]
             self.actor_group = ReplicaActorGroup(
-                parts,
+                handles,
                 ranks=self._run.config.orchestrator.procs_per_replica,
                 grace_s=self._run.config.recovery.preemption_grace_s,
                 emit=emit,
                 report_end=self._report_end,
-                before_build=partial(self._run.compile_store.supply, self.slot, parts),
+                before_build=partial(self._run.compile_store.supply, self.slot, handles),
             )
         return self.actor_group
 
@@ -135,8 +134,8 @@ class SlotHosts:
         silence_s, host = 0.0, None
         if actor_group is not None:
             host = actor_group.lost_host
-            if actor_group.lost_heard_at is not None:
-                silence_s = self._run.clock.monotonic() - actor_group.lost_heard_at
+            if actor_group.lost_heartbeat_at is not None:
+                silence_s = self._run.clock.monotonic() - actor_group.lost_heartbeat_at
             self._leaving = asyncio.ensure_future(self._stop_survivors(actor_group))
         return ReplicaFailure(
             cause=lost.end.cause if lost.end else "exception",
@@ -157,8 +156,8 @@ class SlotHosts:
     async def _stop_survivors(self, actor_group: ReplicaActorGroup) -> None:
         """Stop the surviving actors of a group, and their ranks."""
         await self.spared()
-        await actor_group.end_others()
-        self._silent_since = actor_group.heard_at
+        await actor_group.close_survivors()
+        self._silent_since = actor_group.last_heartbeat_at
         # A process may have outlived its actor, and stopping a dead one can take long.
         stopping = asyncio.ensure_future(actor_group.stop())
         self._background.add(stopping)
@@ -187,7 +186,7 @@ class SlotHosts:
             await self.actor_group.close(grace_s)
             await self.segments.merge()
             actor_group, self.actor_group = self.actor_group, None
-            self._silent_since = actor_group.heard_at
+            self._silent_since = actor_group.last_heartbeat_at
             await actor_group.stop()
         if self._run.scheduler.is_local:
             # The ranks of a dead ReplicaActor are orphans.
@@ -203,8 +202,12 @@ class SlotHosts:
     @property
     def isolated_at(self) -> float:
         """Monotonic time by which the replica has stopped training, if its hosts are cut off now."""
-        heard_at = None if self.actor_group is None else self.actor_group.heard_at
-        return 0.0 if heard_at is None else heard_at + self._run.config.recovery.isolation_timeout_s + _TO_END_S
+        last_heartbeat_at = None if self.actor_group is None else self.actor_group.last_heartbeat_at
+        return (
+            0.0
+            if last_heartbeat_at is None
+            else last_heartbeat_at + self._run.config.recovery.isolation_timeout_s + _TO_END_S
+        )
 
     def _isolated_in_s(self) -> float:
         """Return the seconds until an isolated remote replica must have ended itself."""
@@ -259,7 +262,7 @@ class SegmentMerger:
         self._actor_group = actor_group
         self._on_event = on_event
         self.incarnation: Incarnation | None = None
-        self.offsets: list[Offsets] = [(0, 0)]
+        self.offsets: list[SegmentOffsets] = [SegmentOffsets()]
         """How far the segments of the present allocation were read, by host."""
         self.step = 0
         """The inner step of the last merged metrics."""
@@ -272,21 +275,24 @@ class SegmentMerger:
             if actor_group is None or incarnation is None:
                 return
             await asyncio.gather(
-                *(self._merge_part(actor_group, incarnation, part) for part in range(len(incarnation.hosts)))
+                *(
+                    self._merge_host(actor_group, incarnation, host_index)
+                    for host_index in range(len(incarnation.hosts))
+                )
             )
 
-    async def _merge_part(self, actor_group: ReplicaActorGroup, incarnation: Incarnation, part: int) -> None:
+    async def _merge_host(self, actor_group: ReplicaActorGroup, incarnation: Incarnation, host_index: int) -> None:
         while True:
             try:
-                written = await actor_group.read_segment(part, self.offsets[part])
+                records = await actor_group.read_segment(host_index, self.offsets[host_index])
             except (ReplicaActorLost, TimeoutError) as error:
                 # The pending call reports a dead ReplicaActor. Its successor reads on from this offset.
                 logger.info("replica %d: its events could not be read: %s", self.slot, error)
                 return
-            if incarnation is not self.incarnation or written.offsets == self.offsets[part]:
+            if incarnation is not self.incarnation or records.offsets == self.offsets[host_index]:
                 return
-            self._append(written, part)
-            if written.is_all:
+            self._append(records, host_index)
+            if records.is_at_end:
                 return
 
     async def wait_for_events(self, within_s: float) -> None:
@@ -295,15 +301,15 @@ class SegmentMerger:
         if actor_group is None or incarnation is None:
             return
         try:
-            await actor_group.segment_grows(self.offsets, within_s)
+            await actor_group.wait_for_segment_growth(self.offsets, within_s)
         except (ReplicaActorLost, TimeoutError) as error:
             logger.info("replica %d: cannot wait for new events: %s", self.slot, error)
 
-    def _append(self, written: SegmentPart, part: int = 0) -> None:
-        self.offsets[part] = written.offsets
-        for event in written.events:
+    def _append(self, records: SegmentRecords, host_index: int = 0) -> None:
+        self.offsets[host_index] = records.offsets
+        for event in records.events:
             self._on_event(self._run.log.append(event))
-        for record in written.metrics:
+        for record in records.metrics:
             self.step = record["step"]
             self._run.metrics.append(record)
             for subscriber in self._run.on_metrics:

@@ -1,6 +1,6 @@
 """Keeps warm standbys beside the replicas. They start one at a time, and only while no replica starts.
 
-A standby's imports occupy several cores for seconds. That must not slow down a recovery.
+Starting a standby takes processor time, most of all on a host without a fork server. That must not slow a recovery.
 """
 
 from __future__ import annotations
@@ -87,4 +87,4 @@ class StandbyKeeper:
             if actor_group is None:
                 return False
             await actor_group.make_standby(number)
-        return await actor_group.standby_gone(number)
+        return await actor_group.wait_until_standby_gone(number)

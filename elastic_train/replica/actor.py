@@ -29,16 +29,16 @@ from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, is_alive
 from elastic_train.replica.incarnation import (
     Incarnation,
+    SaveResult,
+    SegmentOffsets,
     TrainEnd,
     supervisor_log_path,
 )
-from elastic_train.replica.lease import Fence, kill_host_processes
+from elastic_train.replica.lease import LeaseWatchdog, kill_host_processes
 from elastic_train.replica.rank_supervisor import RankSupervisor
-from elastic_train.replica.segments import Offsets, Segment, SegmentPart
+from elastic_train.replica.segments import Segment, SegmentRecords
 from elastic_train.replica.startup.procs import Procs
 from elastic_train.replica.trainer_actor import concurrent_endpoint
-
-__all__ = ["ReplicaActor", "SegmentPart"]
 
 logger = logging.getLogger(__name__)
 
@@ -50,18 +50,18 @@ _REPLACED = ReplicaFailure(cause="start_timeout", rank=None, step=0, error="repl
 class ReplicaActor(Actor):
     """Serves the controller's requests for the ranks and standbys on this host."""
 
-    def __init__(self, slot: int, run_dir: Path, place: str = "", isolation_s: float | None = None) -> None:
+    def __init__(self, slot: int, run_dir: Path, allocation_name: str = "", isolation_s: float | None = None) -> None:
         """
         Args:
-            place: as ``Incarnation.place``.
+            allocation_name: as ``Incarnation.allocation_name``.
             isolation_s: how long it may run without the controller; None on the controller's host, where it ends
                 with the controller.
         """
         redirect_output(supervisor_log_path(run_dir, slot))
-        self._ranks = RankSupervisor(slot, Segment(run_dir, slot, place))
+        self._supervisor = RankSupervisor(slot, Segment(run_dir, slot, allocation_name))
         self._compile_folder = compile_folder(run_dir, slot)
-        self._fence = None if isolation_s is None else Fence(isolation_s, kill_host_processes)
-        self._answers: Port[int] | None = None
+        self._lease_watchdog = None if isolation_s is None else LeaseWatchdog(isolation_s, kill_host_processes)
+        self._heartbeat_port: Port[int] | None = None
         self._starting: asyncio.Task[Any] | None = None
 
     @cached_property
@@ -73,8 +73,8 @@ class ReplicaActor(Actor):
         """Record how a process ended. The failure detector notices the end itself, and sooner."""
         report = str(failure)
         logger.info("supervision: %s", report)
-        if self._ranks.detector is not None:
-            self._ranks.detector.on_supervision_report(report)
+        if self._supervisor.detector is not None:
+            self._supervisor.detector.on_supervision_report(report)
         return True
 
     @concurrent_endpoint
@@ -88,27 +88,27 @@ class ReplicaActor(Actor):
         os.kill(os.getpid(), signal.SIGKILL)
 
     @concurrent_endpoint
-    async def answer_at(self, answers: Port[int]) -> None:
-        """Set the reply port of ``hold``. Each ordinary call with a result leaks memory in the caller."""
-        self._answers = answers
+    async def set_heartbeat_port(self, port: Port[int]) -> None:
+        """Set the reply port of ``renew_lease``. Each ordinary call with a result leaks memory in the caller."""
+        self._heartbeat_port = port
 
     @concurrent_endpoint
-    async def hold(self, heard: int) -> None:
-        """Renew the lease and send the next reply number. ``heard`` is the last reply received (0: none yet)."""
-        if self._answers is not None:
-            self._answers.send(0 if self._fence is None else self._fence.renew(heard))
+    async def renew_lease(self, acknowledged: int) -> None:
+        """Answer a heartbeat with the next reply's number. ``acknowledged`` is the last one received; 0: none yet."""
+        if self._heartbeat_port is not None:
+            self._heartbeat_port.send(0 if self._lease_watchdog is None else self._lease_watchdog.renew(acknowledged))
 
     @concurrent_endpoint
-    async def make_room(self) -> None:
+    async def kill_earlier_incarnations(self) -> None:
         """Kill the processes of earlier incarnations on this host, and wait until they are dead."""
-        await self._end_start()
-        await self._ranks.make_room()
+        await self._cancel_start()
+        await self._supervisor.kill_earlier_incarnations()
 
     @concurrent_endpoint
     async def prepare_data(self, incarnation: Incarnation, data: RunData) -> ReplicaFailure | None:
         """Prepare the run's data on this host, before an incarnation starts here."""
-        await self._end_start()
-        return await self._unless_replaced(self._ranks.prepare_data(incarnation, data))
+        await self._cancel_start()
+        return await self._run_start_phase(self._supervisor.prepare_data(incarnation, data))
 
     @concurrent_endpoint
     async def prepare(self, incarnation: Incarnation, handle: Any) -> int | ReplicaFailure:
@@ -117,8 +117,8 @@ class ReplicaActor(Actor):
         Args:
             handle: this actor, as its ranks address it.
         """
-        await self._end_start()
-        return await self._unless_replaced(self._ranks.restart(self._ranks.register(incarnation), handle))
+        await self._cancel_start()
+        return await self._run_start_phase(self._supervisor.restart(incarnation, handle))
 
     @concurrent_endpoint
     async def build(self, number: int, port: int) -> ReplicaFailure | None:
@@ -127,19 +127,19 @@ class ReplicaActor(Actor):
         Args:
             port: of the ranks' rendezvous store.
         """
-        incarnation = self._ranks.incarnation
+        incarnation = self._supervisor.incarnation
         if incarnation is None or incarnation.number != number:
             return _REPLACED
-        return await self._unless_replaced(self._ranks.build(incarnation, port))
+        return await self._run_start_phase(self._supervisor.build(port))
 
     @concurrent_endpoint
-    async def compile_archives(self, discard: bool) -> dict[str, int]:
+    async def list_compile_archives(self, discard: bool) -> dict[str, int]:
         """Return the archives that the prepared ranks will look for, each with its serial here; 0: it is missing.
 
         Args:
             discard: first remove those that are here.
         """
-        if not (names := self._ranks.archive_names):
+        if not (names := self._supervisor.archive_names):
             return {}
         return await from_storage(self._archives.serials, names, discard=discard)
 
@@ -153,15 +153,15 @@ class ReplicaActor(Actor):
         """As ``HostArchives.write``."""
         await from_storage(self._archives.write, name, offset, piece, size)
 
-    async def _unless_replaced(self, start: Awaitable[T]) -> T | ReplicaFailure:
-        """Run one phase of a start, which ``_end_start`` may cancel."""
+    async def _run_start_phase(self, start: Awaitable[T]) -> T | ReplicaFailure:
+        """Run one phase of a start, which ``_cancel_start`` may cancel."""
         self._starting = asyncio.ensure_future(start)
         try:
             return await self._starting
         except asyncio.CancelledError:
             return _REPLACED
 
-    async def _end_start(self) -> None:
+    async def _cancel_start(self) -> None:
         """Cancel a pending start. An abandoned start must not run beside the next one."""
         if self._starting is not None:
             self._starting.cancel()
@@ -173,12 +173,12 @@ class ReplicaActor(Actor):
 
         A replica that is ``late`` for the cold start first fetches a donor's state.
         """
-        return await self._ranks.train(late)
+        return await self._supervisor.train(late)
 
     @concurrent_endpoint
-    async def warned(self) -> int:
-        """Wait for a preemption warning and return its rank. Only for multi-host replicas: others drain themselves."""
-        return await self._ranks.warned()
+    async def wait_for_warning(self) -> int | None:
+        """Return the first rank that gets a preemption warning; None if training ends without one."""
+        return await self._supervisor.wait_for_warning()
 
     @concurrent_endpoint
     async def leave(self, within_s: float) -> bool:
@@ -186,92 +186,98 @@ class ReplicaActor(Actor):
 
         Training ends at the next commit, within ``within_s`` at the latest. The ranks keep the committed state.
         """
-        return bool(await self._ask_rank(0, lambda procs: procs.drain(within_s)))
+        return bool(await self._call_rank(0, lambda procs: procs.drain(within_s)))
 
     @concurrent_endpoint
-    async def save(self, whole: bool) -> ReplicaFailure | str | None:
-        """Write the ``whole`` state, or the parameters only. A text is the reason why living ranks could not."""
-        answers = await self._ranks.on_all_ranks(lambda trainer: trainer.save.call_one(whole))
-        return answers if isinstance(answers, ReplicaFailure) else answers[0]
+    async def save(self, full: bool) -> SaveResult:
+        """Write a checkpoint: the ``full`` state, or the parameters only."""
+        replies = await self._supervisor.call_all_ranks(lambda trainer: trainer.save.call_one(full))
+        if isinstance(replies, ReplicaFailure):
+            return SaveResult(failure=replies)
+        return SaveResult(write_error=replies[0])
 
     @concurrent_endpoint
     async def finish_write(self) -> ReplicaFailure | None:
         """After training, wait for a background write that makes progress."""
-        answers = await self._ranks.on_all_ranks(lambda trainer: trainer.finish_write.call_one())
-        return answers if isinstance(answers, ReplicaFailure) else None
+        replies = await self._supervisor.call_all_ranks(lambda trainer: trainer.finish_write.call_one())
+        return replies if isinstance(replies, ReplicaFailure) else None
 
     @concurrent_endpoint
     async def evaluate(self) -> ReplicaFailure | None:
         """Evaluate the shared model, before or after training."""
-        answers = await self._ranks.on_all_ranks(lambda trainer: trainer.evaluate.call_one())
-        return answers if isinstance(answers, ReplicaFailure) else None
+        replies = await self._supervisor.call_all_ranks(lambda trainer: trainer.evaluate.call_one())
+        return replies if isinstance(replies, ReplicaFailure) else None
 
     @concurrent_endpoint
-    async def make_up(self, outer_step: int) -> None:
+    async def make_up_evaluation(self, outer_step: int) -> None:
         """Ask rank 0, which must be on this host, for an evaluation that another replica has lost."""
-        await self._ask_rank(0, lambda procs: procs.drain_actor(0).make_up.call_one(outer_step))
+        await self._call_rank(0, lambda procs: procs.drain_actor(0).make_up.call_one(outer_step))
 
     @concurrent_endpoint
     async def report_training_error(
         self, slot: int, rank: int, incarnation: int, cause: str, error: str, traceback: str
     ) -> None:
         """Record the exception that is about to end a rank."""
-        current = self._ranks.incarnation
-        if current is None or incarnation != current.number or self._ranks.detector is None:
+        current = self._supervisor.incarnation
+        if current is None or incarnation != current.number or self._supervisor.detector is None:
             logger.warning("ignored a report of replica %d's incarnation %d: %s", slot, incarnation, cause)
             return
-        self._ranks.detector.report(rank, cause, error, traceback)
+        self._supervisor.detector.report(rank, cause, error, traceback)
 
     @concurrent_endpoint
     async def inject(self, spec: FaultSpec) -> bool:
         """Inject a fault: into this actor now, or into a rank when it next passes the fault point."""
-        if self._ranks.incarnation is None or self._ranks.procs is None:
+        if self._supervisor.incarnation is None or self._supervisor.procs is None:
             return False
         if spec.kind == "replica_actor":
-            self._ranks.events(self._ranks.incarnation).emit(
+            self._supervisor.events(self._supervisor.incarnation).emit(
                 "fault_injected", kind=spec.kind, point=spec.point, spec=str(spec)
             )
             os.kill(os.getpid(), signal.SIGKILL)
-        place = spec.rank - self._ranks.incarnation.ranks.start
-        return await self._ask_rank(place, lambda procs: procs.process_actor(place).arm.call_one(spec)) == [True]
+        local_rank = spec.rank - self._supervisor.incarnation.ranks.start
+        return await self._call_rank(local_rank, lambda procs: procs.process_actor(local_rank).arm.call_one(spec)) == [
+            True
+        ]
 
-    async def _ask_rank(self, place: int, request: Callable[[Procs], Awaitable[T]]) -> list[T]:
-        """Return the answer of this host's rank ``place``, or none if it is dead. Monarch would wait for ever."""
-        if (procs := self._ranks.procs) is None:
+    async def _call_rank(self, local_rank: int, request: Callable[[Procs], Awaitable[T]]) -> list[T]:
+        """Return one rank's reply in a list, which is empty if the rank is dead. Monarch would wait for ever."""
+        if (procs := self._supervisor.procs) is None:
             return []
-        answer = asyncio.ensure_future(result(request(procs)))
+        reply = asyncio.ensure_future(result(request(procs)))
         try:
-            while not answer.done():
-                if procs is not self._ranks.procs or (procs.identities and not is_alive(procs.identities[place])):
+            while not reply.done():
+                if procs is not self._supervisor.procs or (
+                    procs.identities and not is_alive(procs.identities[local_rank])
+                ):
                     return []
-                await asyncio.wait({answer}, timeout=_POLL_S)
+                await asyncio.wait({reply}, timeout=_POLL_S)
         finally:
-            await cancel_all([answer])
+            await cancel_all([reply])
         # The failure of a rank shows in ``train``.
-        return [] if answer.exception() else [answer.result()]
+        return [] if reply.exception() else [reply.result()]
 
     @concurrent_endpoint
-    async def reply_at(
+    async def reply_to_port(
         self, replies: Port[tuple[int, Any]], number: int, method: Callable[..., Awaitable[Any]], *arguments: Any
     ) -> None:
-        """Send a method's result or exception to a port, with the request's number. Serves ``ask_often``."""
+        """Send a method's result or exception to a port, with the request's number. Serves ``call_via_port``."""
         try:
             replies.send((number, await method(self, *arguments)))
         except Exception as error:
             replies.send((number, error))
 
-    async def answer(self) -> None:
+    async def ping(self) -> None:
         """Return at once, to show that this actor runs."""
 
-    async def segment_grows(self, offsets: Offsets, within_s: float) -> None:
+    async def wait_for_segment_growth(self, offsets: SegmentOffsets, within_s: float) -> None:
         """Wait until the segment has grown beyond ``offsets``, at most ``within_s``."""
         deadline = time.monotonic() + within_s
-        while self._ranks.segment.end == offsets and time.monotonic() < deadline:
+        while self._supervisor.segment.end == offsets and time.monotonic() < deadline:
             await asyncio.sleep(_POLL_S)
 
-    async def read_segment(self, offsets: Offsets) -> SegmentPart:
+    async def read_segment(self, offsets: SegmentOffsets) -> SegmentRecords:
         """Return the events and metrics that were written on this host after ``offsets``."""
-        return self._ranks.segment.read(offsets)
+        return self._supervisor.segment.read(offsets)
 
     @concurrent_endpoint
     async def end_incarnation(self, number: int, failure: ReplicaFailure) -> None:
@@ -280,21 +286,21 @@ class ReplicaActor(Actor):
         Args:
             failure: the root cause. It overrides what this host has detected.
         """
-        await self._end_start()
-        await self._ranks.end_incarnation(number, failure)
+        await self._cancel_start()
+        await self._supervisor.end_incarnation(number, failure)
 
     @concurrent_endpoint
     async def shut_down(self, stop_timeout_s: float) -> None:
         """Give the ranks ``stop_timeout_s`` to close, then kill all processes of this replica."""
-        await self._end_start()
-        await self._ranks.shut_down(stop_timeout_s)
+        await self._cancel_start()
+        await self._supervisor.shut_down(stop_timeout_s)
 
     @concurrent_endpoint
     async def make_standby(self, number: int) -> None:
         """Start the warm standby ``number``. Return when it is ready or gone."""
-        await self._ranks.make_standby(number)
+        await self._supervisor.make_standby(number)
 
     @concurrent_endpoint
-    async def standby_gone(self, number: int) -> bool:
+    async def wait_until_standby_gone(self, number: int) -> bool:
         """Wait until standby ``number`` is gone. Return True if it was used, False if it was lost."""
-        return await self._ranks.standby_gone(number)
+        return await self._supervisor.wait_until_standby_gone(number)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
+from typing import NamedTuple
 
 from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
@@ -110,7 +111,7 @@ class Incarnation:
         return rank_log_path(self.run_dir, self.slot, rank).with_suffix(".device_memory")
 
     @property
-    def is_whole(self) -> bool:
+    def is_single_host(self) -> bool:
         """Whether all of the replica is on this host."""
         return len(self.hosts) == 1
 
@@ -135,6 +136,23 @@ TrainEnd = TrainResult | GaveUp
 
 
 @dataclass(frozen=True, kw_only=True)
+class SaveResult:
+    """The outcome of a request to write a checkpoint. If both fields are None, it was written."""
+
+    failure: ReplicaFailure | None = None
+    """The ranks have failed, and their state is lost."""
+    write_error: str | None = None
+    """Why the ranks could not write. They still hold the state, so the caller may retry."""
+
+
+class SegmentOffsets(NamedTuple):
+    """Byte positions in the two files of a segment."""
+
+    events: int = 0
+    metrics: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
 class SegmentPaths:
     """The files that the processes of one replica write on their own host, until the controller merges them.
 
@@ -150,9 +168,9 @@ class SegmentPaths:
         return cls(events=folder / f"replica_{slot}.events.jsonl", metrics=folder / f"replica_{slot}.metrics.jsonl")
 
     @property
-    def sizes(self) -> tuple[int, int]:
+    def sizes(self) -> SegmentOffsets:
         """The sizes of both files in bytes."""
-        return _size(self.events), _size(self.metrics)
+        return SegmentOffsets(_size(self.events), _size(self.metrics))
 
 
 def heartbeat_path(run_dir: Path, slot: int, number: int, rank: int) -> Path:

@@ -31,66 +31,66 @@ class Lease:
 
     def __init__(self, term_s: float, now: float) -> None:
         self._term_s = term_s
-        self._heard_at = now
-        self._answers: dict[int, float] = {}
-        self._last = 0
+        self._renewed_at = now
+        self._sent_at: dict[int, float] = {}
+        self._last_reply = 0
 
-    def renew(self, heard: int, now: float) -> int:
-        """Record that reply ``heard`` was acknowledged (0: none yet), and return the next reply's number."""
-        if heard in self._answers:
-            self._heard_at = max(self._heard_at, self._answers[heard])
-            self._answers = {number: at for number, at in self._answers.items() if number > heard}
-        self._last += 1
-        self._answers[self._last] = now
-        return self._last
+    def renew(self, acknowledged: int, now: float) -> int:
+        """Record that reply ``acknowledged`` was acknowledged (0: none yet), and return the next reply's number."""
+        if acknowledged in self._sent_at:
+            self._renewed_at = max(self._renewed_at, self._sent_at[acknowledged])
+            self._sent_at = {number: at for number, at in self._sent_at.items() if number > acknowledged}
+        self._last_reply += 1
+        self._sent_at[self._last_reply] = now
+        return self._last_reply
 
     def is_over(self, now: float) -> bool:
-        return now - self._heard_at >= self._term_s
+        return now - self._renewed_at >= self._term_s
 
 
-class Fence:
-    """Holds this process's lease, and calls ``act`` when it expires."""
+class LeaseWatchdog:
+    """Holds this process's lease, and calls ``on_expiry`` when it expires."""
 
-    def __init__(self, term_s: float, act: Callable[[], None]) -> None:
+    def __init__(self, term_s: float, on_expiry: Callable[[], None]) -> None:
         """
         Args:
-            act: called in a thread, once.
+            on_expiry: called in a thread, once.
         """
         self._lease = Lease(term_s, _now())
-        self._guard = threading.Lock()
-        self._act = act
+        self._lock = threading.Lock()
+        self._on_expiry = on_expiry
         # Use a thread, so that a busy actor cannot delay it.
         threading.Thread(target=self._watch, args=(term_s,), name="isolation", daemon=True).start()
 
-    def renew(self, heard: int) -> int:
+    def renew(self, acknowledged: int) -> int:
         """As ``Lease.renew``."""
-        with self._guard:
-            return self._lease.renew(heard, _now())
+        with self._lock:
+            return self._lease.renew(acknowledged, _now())
 
     def _watch(self, term_s: float) -> None:
         never = threading.Event()
         while not never.wait(_POLL_S):
-            with self._guard:
+            with self._lock:
                 is_over = self._lease.is_over(_now())
             if is_over:
                 logger.error("no heartbeat from the controller for %g s: this replica ends itself", term_s)
-                self._act()
+                self._on_expiry()
                 return
 
 
 def kill_host_processes() -> None:
     """Kill Monarch's worker, all that it has started, and this process. The ranks become orphans, and end soon."""
     # On an old kernel this process has a parent of its own (``serving_process.py``), and dies with it.
-    own = psutil.Process(os.getpid() if kernel_keeps_exit_status() else os.getppid())
+    actor_process = psutil.Process(os.getpid() if kernel_keeps_exit_status() else os.getppid())
     if warm_start.is_serving():
         # This process is no child of Monarch's worker then. Its own parent comes last, as that takes it along.
-        parent = own.ppid()
-        doomed = sorted(descendants_but_ranks(warm_start.owner()), key=lambda process: process.pid == parent)
+        parent = actor_process.ppid()
+        victims = sorted(descendants_but_ranks(warm_start.owner()), key=lambda process: process.pid == parent)
     else:
-        worker = own.parent()
-        doomed = [] if worker is None else [*descendants_but_ranks(worker), worker]
-    for process in doomed:
-        if process.pid not in (os.getpid(), own.pid):
+        worker = actor_process.parent()
+        victims = [] if worker is None else [*descendants_but_ranks(worker), worker]
+    for process in victims:
+        if process.pid not in (os.getpid(), actor_process.pid):
             with suppress(psutil.NoSuchProcess):
                 process.kill()
     os.kill(os.getpid(), signal.SIGKILL)
@@ -115,12 +115,12 @@ def is_relay(process: psutil.Process) -> bool:
 
 def rank_parents(root: psutil.Process) -> list[psutil.Process]:
     """Return the living parents of ranks below ``root``."""
-    found = []
+    parents = []
     for process in root.children(recursive=True):
         with suppress(psutil.NoSuchProcess):
             if process.name() == rank_parent.NAME and process.status() != psutil.STATUS_ZOMBIE:
-                found.append(process)
-    return found
+                parents.append(process)
+    return parents
 
 
 def _now() -> float:

@@ -27,24 +27,24 @@ class MemoryFiles:
     def __init__(self, *, for_states: bool = False) -> None:
         """States never go to /dev/shm: they would take the room of the collectives."""
         self._create = memfd_create if for_states else small_memory_file
-        self._files: list[int] = []
+        self._descriptors: list[int] = []
 
     def paths(self, ranks: int) -> tuple[str, ...]:
         """Return the paths by rank, creating the files on the first call. Empty if that fails."""
         try:
-            for rank in range(len(self._files), ranks):
-                self._files.append(self._create(f"elastic_train rank {rank}"))
+            for rank in range(len(self._descriptors), ranks):
+                self._descriptors.append(self._create(f"elastic_train rank {rank}"))
         except OSError as error:
             logger.warning("no shared memory for the ranks of this replica: %s", error)
             self.close()
-        return tuple(f"/proc/{os.getpid()}/fd/{file}" for file in self._files)
+        return tuple(f"/proc/{os.getpid()}/fd/{descriptor}" for descriptor in self._descriptors)
 
     def forget(self) -> None:
         """Invalidate the stored states by zeroing the index, but keep the pages."""
-        for file in self._files:
-            os.pwrite(file, bytes(mmap.PAGESIZE), 0)
+        for descriptor in self._descriptors:
+            os.pwrite(descriptor, bytes(mmap.PAGESIZE), 0)
 
     def close(self) -> None:
         """Free the memory."""
-        while self._files:
-            os.close(self._files.pop())
+        while self._descriptors:
+            os.close(self._descriptors.pop())

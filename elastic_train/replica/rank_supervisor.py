@@ -1,4 +1,7 @@
-"""Starts, watches and kills the ranks of one replica on this host, for its ReplicaActor."""
+"""Starts, watches and kills the ranks of one replica on this host, for its ReplicaActor.
+
+It returns a failure to the controller, whose ``ReplicaActorGroup`` logs the root cause among those of all hosts.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -18,7 +21,6 @@ from elastic_train.event_types import IMPORT_WAIT
 from elastic_train.events import EventWriter
 from elastic_train.futures import T, cancel_all, first_of, result
 from elastic_train.lighthouse.gate import gate_tls
-from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.lighthouse.registry_mirror import RegistryMirror
 from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.net.tls import tls_of
@@ -36,7 +38,7 @@ from elastic_train.replica.incarnation import (
     stacks_folder,
 )
 from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
-from elastic_train.replica.segments import Segment, SegmentEvents, shared
+from elastic_train.replica.segments import Segment, SegmentEvents, if_ranks_can_open
 from elastic_train.replica.startup.procs import Procs, Standby, StandbyState, take_furthest
 from elastic_train.replica.startup.rank_proxy import is_importing
 from elastic_train.replica.trainer_actor import TrainerActor
@@ -50,7 +52,7 @@ _STACKS_S = 10.0
 
 _ENDED = ReplicaFailure(cause="proc_exit", rank=None, step=0, error="its ranks have ended already", doubt=1)
 
-_OUTSIDE_OF_THE_STATE = frozenset(
+_CAUSES_THAT_KEEP_STATE = frozenset(
     {"signal", "proc_exit", "hang", "comm_error", "heartbeat_lost", "host_lost", "preempted", "start_timeout"}
 )
 """Failure causes that do not suggest a corrupt state."""
@@ -65,156 +67,133 @@ class RankSupervisor:
         # Not on the run folder's disk, which may fill up or stall.
         self._heartbeats = MemoryFiles()
         self._stack_answers = MemoryFiles()
-        self._writer = SegmentEvents(segment.paths.events, segment.copy, replica=slot)
-        self._inputs: InputWatch | None = None
+        self._writer = SegmentEvents(segment.paths.events, segment.relay_pipe, replica=slot)
+        self._input_watch: InputWatch | None = None
         self.incarnation: Incarnation | None = None
-        self._replaced: Incarnation | None = None
-        """An incarnation that is being replaced, although it has not failed."""
         self.procs: Procs | None = None
         self._trainers: Any = None
         self._standbys: dict[int, Standby] = {}
         """By their numbers, from 0 to ``recovery.standbys`` - 1."""
-        self._memory = MemoryFiles(for_states=True)
+        self._state_files = MemoryFiles(for_states=True)
         self._last_cause = ""
-        """Cause of the latest failure."""
+        """Root cause of the latest failure, on any host."""
         self._orphans: list[ProcessId] = []
         """Processes on this host that a ReplicaActor before this one left behind."""
-        self._holder = -1
-        """The newest incarnation that has had processes on this host."""
-        self._reported_end = -1
-        """The newest incarnation whose end the registry has confirmed."""
-        self._registry: RegistryClient | None = None
         self._mirror: RegistryMirror | None = None
         self._tunnel: Tunnel | None = None
         """Here and not in a rank, whose GIL may stall. The gate's address never changes, so one serves all starts."""
         self._ending = asyncio.Lock()
-        self._meshes = 0
+        self._aborting: set[asyncio.Task[None]] = set()
+        """Keeps the tasks of ``_abort`` from being garbage-collected."""
+        self._mesh_count = 0
         self._warned: Incarnation | None = None
         """The incarnation that drains because one of its ranks got a preemption warning."""
-        self._warning = asyncio.Event()
-        """Set if that is the current incarnation."""
-        self._warned_rank = 0
-        """The first rank that got the warning."""
+        self._warnings = asyncio.Queue[int | None]()
+        """Gets the current incarnation's first warned rank, and None when its training ends."""
         self.detector: FailureDetector | None = None
         """Watches the current incarnation."""
         self.archive_names: list[str] = []
-        """Of the compile caches of the ranks that were prepared last."""
+        """Names of the compile archives of the ranks that were prepared last."""
 
     # -- starting ----------------------------------------------------------------------------------------------------
 
     async def prepare_data(self, incarnation: Incarnation, data: RunData) -> ReplicaFailure | None:
         """Prepare the run's data in a separate process."""
-        events = self.events(incarnation)
-        waits = WaitLog(events, SystemClock())
+        waits = WaitLog(self.events(incarnation), SystemClock())
         try:
             with waits.waiting(f"the data to be prepared on {incarnation.host_name}"):
                 await prepare_in_subprocess(data, lambda text: waits.set_reason(text.removeprefix("data: ")))
         except DataNotReady as error:
-            failure = ReplicaFailure(
+            return ReplicaFailure(
                 cause="data_error", rank=None, step=0, error=first_line(str(error)), host=incarnation.host_name
             )
-            if incarnation.is_whole:
-                events.emit("failure_detected", **failure.fields())
-            return failure
         return None
 
-    async def make_room(self) -> None:
+    async def kill_earlier_incarnations(self) -> None:
         """Kill the processes of earlier incarnations on this host, and wait until they are dead."""
-        self._replaced = self.incarnation
-        self._adopt_orphans()
+        if self.incarnation is None:
+            # The controller may not have received the pids of a dead predecessor's processes.
+            self._orphans += self.segment.read_handover().processes
         await self._end_processes()
 
-    def register(self, incarnation: Incarnation) -> Incarnation:
-        """Connect to the registry and adopt orphans. Return the incarnation with this host's pid, faults and tunnel."""
+    def _connect(self, incarnation: Incarnation) -> Incarnation:
+        """Connect to the registry. Return the incarnation with this host's pid, faults and tunnel."""
         if incarnation.registry:
             if self._mirror is None:
                 tls = tls_of(incarnation.config.peer_ckpt)
                 self._mirror = RegistryMirror(incarnation.registry, incarnation.token, tls)
-            # With several hosts, only the controller sees that all ranks have ended.
-            self._registry = self._mirror.client if incarnation.is_whole else None
             incarnation = replace(incarnation, registry=self._mirror.url)
         if (identity := gate_tls(incarnation.config.lighthouse)) is not None:
             if self._tunnel is None:
                 self._tunnel = Tunnel(incarnation.lighthouse, identity, incarnation.config.diloco.connect_timeout_s)
             incarnation = replace(incarnation, lighthouse=self._tunnel.address, gate=incarnation.lighthouse)
-        self._adopt_orphans()
         return replace(
             incarnation,
             supervisor_pid=os.getpid(),
-            fired_faults=incarnation.fired_faults | set(self.segment.legacy().fired),
+            fired_faults=incarnation.fired_faults | set(self.segment.read_handover().fired_faults),
         )
-
-    def _adopt_orphans(self) -> None:
-        """Take over the processes of a dead ReplicaActor. The controller may not have received their pids."""
-        if self.incarnation is not None:
-            return
-        legacy = self.segment.legacy()
-        self._orphans += legacy.processes
-        self._holder = max(self._holder, legacy.holder)
 
     async def restart(self, incarnation: Incarnation, handle: Any) -> int | ReplicaFailure:
         """Replace the previous incarnation's processes. Return the rendezvous store's port, if rank 0 is here."""
-        self._replaced = self.incarnation
         await self._end_processes()
-        if not incarnation.joining or self._last_cause not in _OUTSIDE_OF_THE_STATE:
+        incarnation = self._connect(incarnation)
+        if not incarnation.joining or self._last_cause not in _CAUSES_THAT_KEEP_STATE:
             # The new incarnation starts from another state, or this state may have caused the failure.
-            self._memory.forget()
+            self._state_files.forget()
         if keeps_memory(incarnation.config):
-            incarnation = replace(incarnation, memory=self._memory.paths(len(incarnation.ranks)))
+            incarnation = replace(incarnation, memory=self._state_files.paths(len(incarnation.ranks)))
         self._heartbeats.forget()
         self.incarnation = incarnation = replace(
             incarnation,
-            heartbeats=shared(self._heartbeats.paths(len(incarnation.ranks))),
-            stack_answers=shared(self._stack_answers.paths(len(incarnation.ranks))),
-            memory_needs=self.segment.of_ranks,
+            heartbeats=if_ranks_can_open(self._heartbeats.paths(len(incarnation.ranks))),
+            stack_answers=if_ranks_can_open(self._stack_answers.paths(len(incarnation.ranks))),
+            memory_needs=self.segment.rank_files,
             segment=self.segment.paths,
-            events_copy=self.segment.copy,
+            events_copy=self.segment.relay_pipe,
             compile_folder=compile_folder(incarnation.run_dir, self._slot),
         )
-        self._inputs = self._inputs or InputWatch(input_folders(incarnation.data), SystemClock())
-        self._warning = asyncio.Event()
-        self.detector = FailureDetector(incarnation, partial(self._inputs.poll, self.events(incarnation)))
+        self._input_watch = self._input_watch or InputWatch(input_folders(incarnation.data), SystemClock())
+        self._warnings = asyncio.Queue()
+        self.detector = FailureDetector(incarnation, partial(self._input_watch.poll, self.events(incarnation)))
         # Remove files that an earlier run in this folder left on this host.
         self.detector.remove_heartbeats()
-        if failure := await self._started(incarnation, self._spawn(incarnation, handle)):
+        if failure := await self._try_to_spawn(incarnation, handle):
             return failure
-        answers = await self.on_all_ranks(lambda trainer: trainer.prepare.call_one())
-        if isinstance(answers, ReplicaFailure):
-            return answers
-        self.archive_names = [answer.archive for answer in answers if answer.archive]
-        return answers[0].port
+        replies = await self.call_all_ranks(lambda trainer: trainer.prepare.call_one())
+        if isinstance(replies, ReplicaFailure):
+            return replies
+        self.archive_names = [reply.archive for reply in replies if reply.archive]
+        return replies[0].port
 
-    async def _started(self, incarnation: Incarnation, start: Coroutine[Any, Any, None]) -> ReplicaFailure | None:
-        """Start the processes. Log and return a failure, if there is one."""
+    async def _try_to_spawn(self, incarnation: Incarnation, handle: Any) -> ReplicaFailure | None:
+        """Start the processes. Return the failure, if there is one."""
         try:
             async with asyncio.timeout(incarnation.config.recovery.start_hang_timeout_s):
-                await start
+                await self._spawn(incarnation, handle)
+            return None
         except TimeoutError:
-            late = "its processes did not start within recovery.start_hang_timeout_s"
-            return self._detected(incarnation, ReplicaFailure(cause="start_timeout", rank=None, step=0, error=late))
+            cause, text = "start_timeout", "its processes did not start within recovery.start_hang_timeout_s"
         except Exception as error:
             logger.exception("the processes could not be started")
-            lost = ReplicaFailure(cause="proc_exit", rank=None, step=0, error=one_line(error))
-            return self._detected(incarnation, lost)
-        return None
+            cause, text = "proc_exit", one_line(error)
+        return ReplicaFailure(cause=cause, rank=None, step=0, error=text, host=incarnation.host_name)
 
     async def _spawn(self, incarnation: Incarnation, handle: Any) -> None:
         procs = await take_furthest(self._standbys.values())
         warm = procs is not None
         if procs is None:
-            await self._await_imports(incarnation)
+            await self._wait_for_imports(incarnation)
             procs = self._start_procs(incarnation, "cold")
         self.procs = procs
         if not warm:
-            await procs.started()
+            await procs.wait_until_started()
         if self.detector is not None:
             self.detector.watch(procs.watches)
-        self._holder = incarnation.number
-        first_rank = None if incarnation.is_whole else incarnation.ranks.start
+        first_rank = None if incarnation.is_single_host else incarnation.ranks.start
         self.events(incarnation).emit("procs_started", **_pid_fields(procs), standby=warm, first_rank=first_rank)
         self._trainers = procs.mesh.spawn("trainer", TrainerActor, incarnation, handle)
 
-    async def _await_imports(self, incarnation: Incarnation) -> None:
+    async def _wait_for_imports(self, incarnation: Incarnation) -> None:
         """Wait for the fork server. Monarch gives a process 30 s to come up, and a cold file system takes minutes."""
         if not is_importing():
             return
@@ -223,21 +202,17 @@ class RankSupervisor:
                 await asyncio.sleep(_IMPORT_POLL_S)
 
     def _start_procs(self, incarnation: Incarnation, purpose: str) -> Procs:
-        self._meshes += 1
+        self._mesh_count += 1
         return Procs(
-            f"replica_{self._slot}_{incarnation.number}_{purpose}_{self._meshes}",
+            f"replica_{self._slot}_{incarnation.number}_{purpose}_{self._mesh_count}",
             len(incarnation.ranks),
             dict(incarnation.environment),
         )
 
-    async def build(self, incarnation: Incarnation, port: int) -> ReplicaFailure | None:
+    async def build(self, port: int) -> ReplicaFailure | None:
         """Build the trainers, up to the start barrier."""
-        answers = await self.on_all_ranks(lambda trainer: trainer.build.call_one(port))
-        if isinstance(answers, ReplicaFailure):
-            return answers
-        if incarnation.is_whole:
-            self.events(incarnation).emit("replica_ready")
-        return None
+        replies = await self.call_all_ranks(lambda trainer: trainer.build.call_one(port))
+        return replies if isinstance(replies, ReplicaFailure) else None
 
     async def make_standby(self, number: int) -> None:
         """Start the warm standby ``number``. Return when it is ready or gone."""
@@ -253,58 +228,52 @@ class RankSupervisor:
             return
         began = time.monotonic()
 
-        def started(procs: Procs) -> None:
+        def on_started(procs: Procs) -> None:
             self.events(incarnation).emit("standby_started", **_pid_fields(procs))
 
-        if await standby.make(lambda: self._start_procs(incarnation, "standby"), started):
+        if await standby.make(lambda: self._start_procs(incarnation, "standby"), on_started):
             self.events(incarnation).emit("standby_ready", duration_s=round(time.monotonic() - began, 3))
 
-    async def standby_gone(self, number: int) -> bool:
+    async def wait_until_standby_gone(self, number: int) -> bool:
         """Wait until standby ``number`` is gone. Return True if it was used, False if it was lost."""
-        return number in self._standbys and await self._standbys[number].gone()
+        return number in self._standbys and await self._standbys[number].wait_until_gone()
 
     # -- training and failure detection ------------------------------------------------------------------------------
 
     async def train(self, late: bool) -> TrainEnd | ReplicaFailure:
         """Train on all ranks, and watch for preemption warnings meanwhile."""
-        watching = asyncio.ensure_future(self._drain_on_warning())
+        warnings = self._warnings
+        watching = asyncio.ensure_future(self._watch_for_warning(warnings))
         try:
             # All ranks return the same result, because the decision to leave is broadcast.
-            answers = await self.on_all_ranks(lambda trainer: trainer.train.call_one(late))
-            return answers if isinstance(answers, ReplicaFailure) else answers[0]
+            replies = await self.call_all_ranks(lambda trainer: trainer.train.call_one(late))
+            return replies if isinstance(replies, ReplicaFailure) else replies[0]
         finally:
+            warnings.put_nowait(None)
             await cancel_all([watching])
 
-    async def _drain_on_warning(self) -> None:
-        """Drain the replica when one of its ranks gets a preemption warning."""
+    async def _watch_for_warning(self, warnings: asyncio.Queue[int | None]) -> None:
+        """Put the first rank that gets a preemption warning into the queue."""
         incarnation, procs = self.incarnation, self.procs
         if incarnation is None or procs is None:
             return
-        warnings: dict[asyncio.Future[None], int] = {
-            asyncio.ensure_future(result(procs.drain_actor(place).warned.call_one())): rank
-            for place, rank in enumerate(incarnation.ranks)
+        calls: dict[asyncio.Future[None], int] = {
+            asyncio.ensure_future(result(procs.drain_actor(local_rank).warned.call_one())): rank
+            for local_rank, rank in enumerate(incarnation.ranks)
         }
-        done = await first_of(*warnings)
+        done = await first_of(*calls)
         # A dead rank raises an error. When Monarch stops a mesh, that also looks like a warning.
-        rank = min((warnings[warning] for warning in done if not warning.exception()), default=None)
+        rank = min((calls[call] for call in done if not call.exception()), default=None)
         if rank is None or incarnation is not self.incarnation or procs is not self.procs:
             return
         self._warned = incarnation
-        if not incarnation.is_whole:
-            # Rank 0 takes the drain request, and may be on another host.
-            self._warned_rank = rank
-            self._warning.set()
-            return
-        within_s = incarnation.config.recovery.preemption_grace_s
-        self.events(incarnation).emit("drain_started", rank=rank, within_s=within_s, cause="preempted")
-        await procs.drain(within_s)
+        warnings.put_nowait(rank)
 
-    async def warned(self) -> int:
-        """Wait for a preemption warning and return its rank. Only for multi-host replicas: others drain themselves."""
-        await self._warning.wait()
-        return self._warned_rank
+    async def wait_for_warning(self) -> int | None:
+        """Return the first rank that gets a preemption warning; None if training ends without one."""
+        return await self._warnings.get()
 
-    async def on_all_ranks(self, request: Callable[[TrainerActor], Awaitable[T]]) -> list[T] | ReplicaFailure:
+    async def call_all_ranks(self, request: Callable[[TrainerActor], Awaitable[T]]) -> list[T] | ReplicaFailure:
         """Call every local rank. Wait until all have returned, or one fails, dies or hangs."""
         if self._trainers is None:
             return _ENDED
@@ -312,8 +281,8 @@ class RankSupervisor:
         assert incarnation is not None
         assert detector is not None
         calls = {
-            asyncio.ensure_future(result(request(self._trainers.slice(gpus=place)))): rank
-            for place, rank in enumerate(incarnation.ranks)
+            asyncio.ensure_future(result(request(self._trainers.slice(gpus=local_rank)))): rank
+            for local_rank, rank in enumerate(incarnation.ranks)
         }
         reported = asyncio.ensure_future(detector.reported.wait())
         watch = asyncio.ensure_future(detector.first_failure())
@@ -324,16 +293,19 @@ class RankSupervisor:
                 running -= done
                 if reported in done or watch in done or any(call.exception() for call in done & set(calls)):
                     cause = await detector.find_root_cause(calls, watch)
-                    failure = self._detected(incarnation, await self._with_stacks(incarnation, cause))
+                    failure = await self._collect_evidence(incarnation, cause)
                     break
             else:
                 return [call.result() for call in calls]
         finally:
             await cancel_all([*calls, reported, watch])
-        await self._give_up(incarnation)
-        return failure
+        # Killed ranks may take seconds to free their memory. The controller logs the failure meanwhile.
+        aborting = asyncio.ensure_future(self._abort(incarnation))
+        self._aborting.add(aborting)
+        aborting.add_done_callback(self._aborting.discard)
+        return replace(failure, host=incarnation.host_name)
 
-    async def _with_stacks(self, incarnation: Incarnation, failure: ReplicaFailure) -> ReplicaFailure:
+    async def _collect_evidence(self, incarnation: Incarnation, failure: ReplicaFailure) -> ReplicaFailure:
         """Add the silence time and the stack traces to a failure, before the ranks are killed."""
         if incarnation is self._warned and failure.cause != "preempted":
             # After a warning, any failure counts as a preemption.
@@ -349,27 +321,16 @@ class RankSupervisor:
             RankProcess(rank=rank, process=process, answer=incarnation.stack_answer_file(rank))
             for rank, process in zip(incarnation.ranks, processes, strict=False)
         ]
-        where = "" if failure.rank is None else f", rank {failure.rank}"
-        why = f"replica {slot}, incarnation {number} failed{where}: {failure.cause}: {failure.error}"
+        rank_text = "" if failure.rank is None else f", rank {failure.rank}"
+        heading = f"replica {slot}, incarnation {number} failed{rank_text}: {failure.cause}: {failure.error}"
         folder = stacks_folder(run_dir, slot, number)
         try:
             async with asyncio.timeout(_STACKS_S):
-                await asyncio.to_thread(write_stacks, folder, ranks, why)
+                await asyncio.to_thread(write_stacks, folder, ranks, heading)
         except (OSError, TimeoutError):
             logger.exception("cannot write the ranks' stack traces")
             return failure
         return replace(failure, stacks=str(folder.relative_to(run_dir)))
-
-    def _detected(self, incarnation: Incarnation, failure: ReplicaFailure) -> ReplicaFailure:
-        """Log a failure before it is handled. With several hosts, the controller finds and logs the root cause."""
-        failure = replace(failure, host=incarnation.host_name)
-        if incarnation is not self.incarnation or incarnation is self._replaced:
-            logger.info("incarnation %d was replaced before it failed: %s", incarnation.number, failure.error)
-            return failure
-        self._last_cause = failure.cause
-        if incarnation.is_whole:
-            self.events(incarnation).emit("failure_detected", **failure.fields())
-        return failure
 
     # -- ending ------------------------------------------------------------------------------------------------------
 
@@ -377,8 +338,7 @@ class RankSupervisor:
         """Write the stack traces of a failed incarnation, then kill its local ranks."""
         incarnation = self.incarnation
         if incarnation is not None and incarnation.number == number and self.procs is not None:
-            await self._with_stacks(incarnation, failure)
-            self._replaced = incarnation
+            await self._collect_evidence(incarnation, failure)
         self._last_cause = failure.cause
         await self._end_processes()
 
@@ -393,24 +353,33 @@ class RankSupervisor:
             await ending
             await self._end_processes()
         finally:
-            self._memory.close()
-            if self._inputs is not None:
-                self._inputs.close()
+            self._state_files.close()
+            if self._input_watch is not None:
+                self._input_watch.close()
             if self._tunnel is not None:
                 self._tunnel.close()
                 self._tunnel = None
             if self._mirror is not None:
                 self._mirror.close()
-                self._mirror = self._registry = None
+                self._mirror = None
 
     async def _end_standbys(self) -> None:
         await asyncio.gather(*(standby.end() for standby in self._standbys.values()))
 
-    async def _give_up(self, incarnation: Incarnation) -> None:
-        """Kill the rest of a failed incarnation. Peers may be waiting for its end."""
+    async def _abort(self, incarnation: Incarnation) -> None:
+        """Kill the remaining ranks of a failed incarnation, without waiting for the controller's request."""
         async with self._ending:
-            if incarnation is self.incarnation:
+            if incarnation is not self.incarnation:
+                return
+            try:
                 await self._end_now()
+            except RuntimeError as error:
+                # ``end_incarnation`` retries, and raises to the controller.
+                logger.error("incarnation %d has not ended: %s", incarnation.number, error)
+                return
+        # Surviving replicas wait for this report. The controller sends it too, but only after all hosts have confirmed.
+        if incarnation.is_single_host and self._mirror is not None:
+            await asyncio.to_thread(self._mirror.client.report_ended, self._slot, incarnation.number)
 
     async def _end_processes(self) -> None:
         """Kill the last incarnation's processes and wait for their end. Two incarnations must never share a slot."""
@@ -433,15 +402,6 @@ class RankSupervisor:
                 self.detector.remove_heartbeats()
             for rank in () if ended.stack_answers else ended.ranks:
                 ended.stack_answer_file(rank).unlink(missing_ok=True)
-        await self._report_end()
-
-    async def _report_end(self) -> None:
-        """Report to the registry that all incarnations so far are dead."""
-        number = self._holder
-        if self._registry is None or number <= self._reported_end:
-            return
-        if await asyncio.to_thread(self._registry.report_ended, self._slot, number):
-            self._reported_end = number
 
     def events(self, incarnation: Incarnation) -> EventWriter:
         """Return the writer for an incarnation's events."""

@@ -20,29 +20,26 @@ from typing import Any
 from elastic_train.clock import SystemClock
 from elastic_train.events import EventWriter, Record, read_records
 from elastic_train.replica.health.process_watch import ProcessId, is_alive
-from elastic_train.replica.incarnation import SegmentPaths
+from elastic_train.replica.incarnation import SegmentOffsets, SegmentPaths
 from elastic_train.replica.memory_files import MemoryFiles
 from elastic_train.storage.line_file import encode_line
 from elastic_train.storage.relay import Relay, write_all
 
-Offsets = tuple[int, ...]
-"""Bytes read of the events and of the metrics."""
-
 _VARIABLE = "ELASTIC_TRAIN_SEGMENT"
-_NAMES = ("events", "metrics", "legacy")
+_NAMES = ("events", "metrics", "handover")
 _FREE_BYTES = 1 << 18
 """Memory is freed in pieces of about this size."""
-_LEGACY_BYTES = 1 << 14
+_HANDOVER_BYTES = 1 << 14
 
 
 @dataclass(frozen=True, kw_only=True)
-class SegmentPart:
+class SegmentRecords:
     """A replica's new events and metrics, and the offsets for the next read."""
 
     events: list[Record]
     metrics: list[Record]
-    offsets: Offsets
-    is_all: bool = False
+    offsets: SegmentOffsets
+    is_at_end: bool = False
     """Whether the segment was seen to end here, which saves a request."""
 
 
@@ -53,16 +50,16 @@ def keep_segments(slots: Sequence[int | None], ranks: int) -> Iterator[None]:
     Args:
         slots: those on the controller's host. A worker names None: it serves one slot, whichever that is.
     """
-    with ExitStack() as kept:
+    with ExitStack() as stack:
         for slot in slots:
             files = MemoryFiles()
-            kept.callback(files.close)
-            os.environ[_variable(slot)] = os.pathsep.join(shared(files.paths(len(_NAMES) + ranks)))
-            kept.callback(os.environ.pop, _variable(slot), None)
+            stack.callback(files.close)
+            os.environ[_variable(slot)] = os.pathsep.join(if_ranks_can_open(files.paths(len(_NAMES) + ranks)))
+            stack.callback(os.environ.pop, _variable(slot), None)
         yield
 
 
-def shared(paths: tuple[str, ...]) -> tuple[str, ...]:
+def if_ranks_can_open(paths: tuple[str, ...]) -> tuple[str, ...]:
     """Return these paths below ``/proc`` if the ranks can open them. Those of a privileged program belong to root."""
     try:
         return paths if all(os.lstat(path).st_uid == os.geteuid() for path in paths) else ()
@@ -75,97 +72,98 @@ def _variable(slot: int | None) -> str:
 
 
 class SegmentEvents(EventWriter):
-    """Writes events to a segment, and to the pipe ``copy`` of its relay; empty: there is none."""
+    """Writes events to a segment, and to the pipe of its relay unless ``relay_pipe`` is empty."""
 
-    def __init__(self, path: Path, copy: str, **context: Any) -> None:
+    def __init__(self, path: Path, relay_pipe: str, **context: Any) -> None:
         super().__init__(path, SystemClock(), **context)
-        self._copy = -1
+        self._relay_pipe = -1
         with suppress(OSError):
             # Opening would wait for ever if the relay was killed.
-            self._copy = os.open(copy, os.O_WRONLY | os.O_NONBLOCK)
-            os.set_blocking(self._copy, True)
+            self._relay_pipe = os.open(relay_pipe, os.O_WRONLY | os.O_NONBLOCK)
+            os.set_blocking(self._relay_pipe, True)
 
     def emit(self, event: str, /, **fields: Any) -> Record:
         record = super().emit(event, **fields)
         with suppress(OSError):
-            write_all(self._copy, encode_line(record))
+            write_all(self._relay_pipe, encode_line(record))
         return record
 
     def close(self) -> None:
         super().close()
-        copy, self._copy = self._copy, -1
-        if copy >= 0:
-            os.close(copy)
+        relay_pipe, self._relay_pipe = self._relay_pipe, -1
+        if relay_pipe >= 0:
+            os.close(relay_pipe)
 
 
 @dataclass(kw_only=True)
-class Legacy:
+class Handover:
     """What a ReplicaActor's successor must know of the events before ``offset``, which may have been freed."""
 
     offset: int = 0
-    holder: int = -1
-    """The newest incarnation that has had processes on this host."""
     processes: list[ProcessId] = field(default_factory=list)
     """Ranks and standbys that may be alive."""
-    fired: list[str] = field(default_factory=list)
+    fired_faults: list[str] = field(default_factory=list)
     """The last faults that fired here. The controller misses one that killed the ReplicaActor."""
 
     def apply(self, event: Record) -> None:
-        """Take in the next event."""
+        """Update the fields from the next event."""
         if event["event"] in ("procs_started", "standby_started"):
             known = {*self.processes, *zip(event["pids"], event["created"], strict=True)}
             self.processes = sorted(filter(is_alive, known))
-        if event["event"] == "procs_started":
-            self.holder = max(self.holder, event["incarnation"])
         elif event["event"] == "fault_injected":
-            self.fired = [*self.fired[-63:], event["spec"]]
+            self.fired_faults = [*self.fired_faults[-63:], event["spec"]]
 
 
 class Segment:
     """A slot's segment on this host, in its ReplicaActor. Without ``keep_segments`` it is in the run folder."""
 
-    def __init__(self, run_dir: Path, slot: int, place: str = "") -> None:
-        on_disk = SegmentPaths.of(run_dir, slot, place)
-        kept = os.environ.get(_variable(None if place else slot), "")
-        self._relay = Relay(on_disk.events, "lines") if kept else None
-        self.copy = "" if self._relay is None else f"/proc/{os.getpid()}/fd/{self._relay.descriptor}"
+    def __init__(self, run_dir: Path, slot: int, allocation_name: str = "") -> None:
+        on_disk = SegmentPaths.of(run_dir, slot, allocation_name)
+        memory_paths = os.environ.get(_variable(None if allocation_name else slot), "")
+        self._relay = Relay(on_disk.events, "lines") if memory_paths else None
+        self.relay_pipe = "" if self._relay is None else f"/proc/{os.getpid()}/fd/{self._relay.descriptor}"
         """The pipe to the relay, as ranks open it; empty: none."""
-        if not kept:
+        if not memory_paths:
             on_disk.events.parent.mkdir(parents=True, exist_ok=True)
-        names = kept.split(os.pathsep) if kept else (on_disk.events, on_disk.metrics, f"{on_disk.events}.legacy")
+        names = (
+            memory_paths.split(os.pathsep)
+            if memory_paths
+            else (on_disk.events, on_disk.metrics, f"{on_disk.events}.legacy")
+        )
         self._files = [os.open(name, os.O_RDWR | os.O_CREAT, 0o644) for name in names]
+        self._handover_file = self._files[_NAMES.index("handover")]
         # By this process's descriptors: ranks still write after the controller's death.
-        own = [f"/proc/{os.getpid()}/fd/{file}" for file in self._files]
-        self.paths = SegmentPaths(events=Path(own[0]), metrics=Path(own[1])) if kept else on_disk
-        self.of_ranks = tuple(own[len(_NAMES) :])
+        own_paths = [f"/proc/{os.getpid()}/fd/{file}" for file in self._files]
+        self.paths = SegmentPaths(events=Path(own_paths[0]), metrics=Path(own_paths[1])) if memory_paths else on_disk
+        self.rank_files = tuple(own_paths[len(_NAMES) :])
         """A small file for each rank, which lives as long as the segment; empty: none."""
         self._freed = [0, 0]
-        stored = json.loads(os.pread(self._files[2], _LEGACY_BYTES, 0) or b"{}")
-        self._legacy = Legacy(**stored | {"processes": [tuple(each) for each in stored.get("processes", ())]})
+        stored = json.loads(os.pread(self._handover_file, _HANDOVER_BYTES, 0) or b"{}")
+        self._handover = Handover(**stored | {"processes": [tuple(process) for process in stored.get("processes", ())]})
 
     @property
-    def end(self) -> Offsets:
+    def end(self) -> SegmentOffsets:
         """The offsets at which nothing is left to read."""
         return self.paths.sizes
 
-    def read(self, offsets: Offsets) -> SegmentPart:
+    def read(self, offsets: SegmentOffsets) -> SegmentRecords:
         """Return the records after ``offsets``. The caller has those before, and never asks for them again."""
         if self._relay is not None:
             self._free(offsets)
-        events, events_end = read_records(self.paths.events, offsets[0])
-        metrics, metrics_end = read_records(self.paths.metrics, offsets[1])
-        ends = (events_end, metrics_end)
-        return SegmentPart(events=events, metrics=metrics, offsets=ends, is_all=ends == self.end)
+        events, events_end = read_records(self.paths.events, offsets.events)
+        metrics, metrics_end = read_records(self.paths.metrics, offsets.metrics)
+        ends = SegmentOffsets(events_end, metrics_end)
+        return SegmentRecords(events=events, metrics=metrics, offsets=ends, is_at_end=ends == self.end)
 
-    def legacy(self) -> Legacy:
-        """Return what the events so far say, also those of earlier ReplicaActors. Each event is read once."""
+    def read_handover(self) -> Handover:
+        """Return the summary of all events so far, also those of earlier ReplicaActors. Each event is read once."""
         while True:
-            events, offset = read_records(self.paths.events, self._legacy.offset)
-            if offset == self._legacy.offset:
-                return self._legacy
-            self._legacy.offset = offset
+            events, offset = read_records(self.paths.events, self._handover.offset)
+            if offset == self._handover.offset:
+                return self._handover
+            self._handover.offset = offset
             for event in events:
-                self._legacy.apply(event)
+                self._handover.apply(event)
 
     def close(self) -> None:
         """Close this process's descriptors."""
@@ -174,12 +172,14 @@ class Segment:
         if self._relay is not None:
             self._relay.close()
 
-    def _free(self, offsets: Offsets) -> None:
-        for number, offset in enumerate(offsets):
-            start, stop = self._freed[number], offset - offset % _FREE_BYTES
+    def _free(self, offsets: SegmentOffsets) -> None:
+        for index, offset in enumerate(offsets):
+            start, stop = self._freed[index], offset - offset % _FREE_BYTES
             if stop > start:
-                os.pwrite(self._files[2], json.dumps(asdict(self.legacy())).encode().ljust(_LEGACY_BYTES), 0)
+                os.pwrite(
+                    self._handover_file, json.dumps(asdict(self.read_handover())).encode().ljust(_HANDOVER_BYTES), 0
+                )
                 # This punches a hole, so the offsets stay valid. Some sandboxes cannot.
-                with suppress(OSError), mmap.mmap(self._files[number], stop - start, offset=start) as memory:
+                with suppress(OSError), mmap.mmap(self._files[index], stop - start, offset=start) as memory:
                     memory.madvise(mmap.MADV_REMOVE)
-                self._freed[number] = stop
+                self._freed[index] = stop

@@ -2,8 +2,8 @@
 
 An incarnation has one set. A warm standby is another set, which waits to become the next incarnation.
 
-Importing torch, torchft and torchtitan is the slowest part of a restart. A standby does it in advance, and uses no
-accelerator memory while it waits.
+The fork server spares every start its imports. A standby also spares it the start of the processes and their
+connection to Monarch. It uses no accelerator memory while it waits.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ _stopping: set[asyncio.Task[bool]] = set()
 """Keeps these tasks from being garbage-collected."""
 
 _POLL_S = 0.5
-_ASK_EVERY_S = 5.0
-_FURTHER_S = 60.0
+_PING_EVERY_S = 5.0
+_TAKE_TIMEOUT_S = 60.0
 """A standby that needs longer to get ready is no faster than a cold start."""
-_WARMING_PATIENCE = 4
+_WARMING_TIMEOUT_FACTOR = 4
 """As with a rank that builds (`health/heartbeat.py`): loading a large library holds the interpreter's lock for long."""
 
 
@@ -59,17 +59,17 @@ class Procs:
         self.watches: list[ProcessWatch] = []
         self._stop: asyncio.Task[bool] | None = None
         self._echo_port, self._echoes = Channel[int].open()
-        self._asked = 0
+        self._pings = 0
         self._echo: asyncio.Task[int] | None = None
-        """Waits for the next reply. It is kept between questions: a cancelled one might still take a reply."""
+        """Waits for the next reply. It is kept between pings: a cancelled one might still take a reply."""
 
-    async def started(self) -> None:
+    async def wait_until_started(self) -> None:
         """Wait until all of them run. Raise RuntimeError if one does not."""
         try:
-            answers = await asyncio.wait_for(result(self.actor.identity.call()), _IDENTITY_S)
+            replies = await asyncio.wait_for(result(self.actor.identity.call()), _IDENTITY_S)
         except TimeoutError as error:
             raise RuntimeError(f"a rank's process has not answered within {_IDENTITY_S:g} s of its start") from error
-        self.identities = [identity for _, identity in answers.items()]
+        self.identities = [identity for _, identity in replies.items()]
         self.watches = [ProcessWatch(identity, exit_file(identity[0])) for identity in self.identities]
 
     @property
@@ -77,26 +77,26 @@ class Procs:
         """Whether none of them has ended."""
         return bool(self.identities) and all(is_alive(identity) for identity in self.identities)
 
-    def process_actor(self, index: int) -> ProcessActor:
-        """Return the actor in one process. ``index`` counts from this host's first rank."""
-        return self.actor.slice(gpus=index)
+    def process_actor(self, local_rank: int) -> ProcessActor:
+        """Return the actor in one process."""
+        return self.actor.slice(gpus=local_rank)
 
-    def drain_actor(self, index: int) -> DrainActor:
+    def drain_actor(self, local_rank: int) -> DrainActor:
         """As ``process_actor``."""
-        return self.drain_actors.slice(gpus=index)
+        return self.drain_actors.slice(gpus=local_rank)
 
     async def drain(self, within_s: float) -> None:
         """Send a drain request to the first process, which must be rank 0."""
         await self.drain_actor(0).leave.call_one(within_s)
 
     async def warm(self) -> None:
-        """Import the trainer in all processes. They stay responsive meanwhile."""
+        """Import whatever the trainer needs and the processes lack. They stay responsive meanwhile."""
         await result(self.mesh.spawn("warmer", PreloadActor).warm.call())
 
-    async def answer(self, timeout_s: float) -> bool:
+    async def ping(self, timeout_s: float) -> bool:
         """Return whether all processes reply within ``timeout_s``. Stopped and dead ones do not."""
-        self._asked += 1
-        number, missing, deadline = self._asked, len(self.identities), time.monotonic() + timeout_s
+        self._pings += 1
+        number, missing, deadline = self._pings, len(self.identities), time.monotonic() + timeout_s
         try:
             if self.all_alive:
                 self.actor.echo.broadcast(self._echo_port, number)
@@ -160,7 +160,7 @@ class Standby:
         self._procs: Procs | None = None
         self._warming: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
-        self._outcome: asyncio.Future[bool] | None = None
+        self._was_taken: asyncio.Future[bool] | None = None
 
     @property
     def state(self) -> StandbyState:
@@ -173,18 +173,18 @@ class Standby:
 
         Args:
             start: makes the processes.
-            on_started: called once they run, before they import anything.
+            on_started: called once they run, before they warm up.
         """
         if self._procs is not None:
             return self.state is StandbyState.READY
-        self._outcome = None
+        self._was_taken = None
         try:
             procs = start()
         except Exception as failure:  # Monarch's errors, whatever they are
             logger.warning("the standby could not be started: %s", failure)
             return False
         self._procs = procs
-        self._outcome = asyncio.get_running_loop().create_future()
+        self._was_taken = asyncio.get_running_loop().create_future()
         warming = self._warming = asyncio.ensure_future(self._warm(procs, on_started))
         await asyncio.wait({warming})
         if warming.cancelled():
@@ -201,27 +201,27 @@ class Standby:
     async def take(self) -> Procs | None:
         """Hand over the processes to the next incarnation. Return None if there are none, or they do not reply.
 
-        Wait for a standby that is still importing, since it is ahead of a cold start.
+        Wait for a standby that is still warming up, since it is ahead of a cold start.
         """
         procs, warming = self._procs, self._warming
         if procs is None or warming is None:
             return None
         # From here on, only this method may kill it.
         self._forget(taken=True)
-        fit = False
+        is_usable = False
         try:
-            await asyncio.wait_for(warming, _FURTHER_S)
-            fit = await procs.answer(self._silence_s)
+            await asyncio.wait_for(warming, _TAKE_TIMEOUT_S)
+            is_usable = await procs.ping(self._silence_s)
         except Exception as error:
             logger.warning("the standby is of no use: %s", str(error) or type(error).__name__)
         finally:
-            if not fit:
+            if not is_usable:
                 await _end(procs)
-        return procs if fit else None
+        return procs if is_usable else None
 
-    async def gone(self) -> bool:
+    async def wait_until_gone(self) -> bool:
         """Wait until the standby is gone. Return True if it was taken, False if it was lost."""
-        return self._outcome is not None and await asyncio.shield(self._outcome)
+        return self._was_taken is not None and await asyncio.shield(self._was_taken)
 
     async def end(self) -> None:
         """End its processes, if there are any."""
@@ -233,11 +233,11 @@ class Standby:
         await _end(procs)
 
     async def _warm(self, procs: Procs, on_started: Callable[[Procs], None]) -> None:
-        patience_s = self._silence_s * _WARMING_PATIENCE
-        await _within(patience_s, procs.started(), "its processes do not start")
+        timeout_s = self._silence_s * _WARMING_TIMEOUT_FACTOR
+        await _run_within(timeout_s, procs.wait_until_started(), "its processes do not start")
         on_started(procs)
-        importing = asyncio.ensure_future(_within(self._start_s, procs.warm(), "it does not get ready"))
-        losing = asyncio.ensure_future(self._lost(procs, patience_s))
+        importing = asyncio.ensure_future(_run_within(self._start_s, procs.warm(), "it does not get ready"))
+        losing = asyncio.ensure_future(self._wait_until_lost(procs, timeout_s))
         try:
             await asyncio.wait({importing, losing}, return_when=asyncio.FIRST_COMPLETED)
             if not importing.done():
@@ -249,16 +249,16 @@ class Standby:
 
     async def _watch(self, procs: Procs) -> None:
         """Kill the standby when it is lost."""
-        logger.warning("the standby was lost: %s", await self._lost(procs, self._silence_s))
+        logger.warning("the standby was lost: %s", await self._wait_until_lost(procs, self._silence_s))
         await self._give_up(procs)
 
-    async def _lost(self, procs: Procs, silence_s: float) -> str:
+    async def _wait_until_lost(self, procs: Procs, silence_s: float) -> str:
         """Wait until a process ends or stops replying, and return the reason."""
         polls = 0
         while procs.all_alive:
             await asyncio.sleep(_POLL_S)
             polls += 1
-            if polls % round(_ASK_EVERY_S / _POLL_S) == 0 and not await procs.answer(silence_s):
+            if polls % round(_PING_EVERY_S / _POLL_S) == 0 and not await procs.ping(silence_s):
                 break
         return "it does not answer" if procs.all_alive else "one of its processes has ended"
 
@@ -272,8 +272,8 @@ class Standby:
         if self._watching is not None and self._watching is not asyncio.current_task():
             self._watching.cancel()
         self._procs = self._warming = self._watching = None
-        if self._outcome is not None and not self._outcome.done():
-            self._outcome.set_result(taken)
+        if self._was_taken is not None and not self._was_taken.done():
+            self._was_taken.set_result(taken)
 
 
 async def take_furthest(standbys: Iterable[Standby]) -> Procs | None:
@@ -284,7 +284,7 @@ async def take_furthest(standbys: Iterable[Standby]) -> Procs | None:
     return None
 
 
-async def _within(seconds: float, work: Coroutine[Any, Any, None], complaint: str) -> None:
+async def _run_within(seconds: float, work: Coroutine[Any, Any, None], complaint: str) -> None:
     try:
         await asyncio.wait_for(work, seconds)
     except TimeoutError as error:

@@ -13,9 +13,10 @@ from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.orchestrator import actor_group as module
 from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
-from elastic_train.replica.actor import ReplicaActor, SegmentPart
+from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
-from elastic_train.replica.incarnation import Incarnation, TrainResult
+from elastic_train.replica.incarnation import Incarnation, SaveResult, TrainResult
+from elastic_train.replica.segments import SegmentRecords
 
 END_S = 60
 PORT = 4711
@@ -30,7 +31,7 @@ class Actor:
     def __init__(self, name: str, told: list[str]) -> None:
         self.name = name
         self.actor = SimpleNamespace(**{endpoint: endpoint for endpoint in vars(ReplicaActor)})
-        self.heard_at: float | None = 1.0
+        self.last_heartbeat_at: float | None = 1.0
         self.closes = True
         self.asked: list[tuple[Any, ...]] = []
         self._told = told
@@ -43,9 +44,9 @@ class Actor:
         else:
             future.set_result(answer)
 
-    async def ask(self, endpoint: str, *arguments: Any) -> Any:
+    async def call(self, endpoint: str, *arguments: Any) -> Any:
         self.asked.append((endpoint, *arguments))
-        if endpoint in ("make_room", "end_incarnation", "make_standby"):
+        if endpoint in ("kill_earlier_incarnations", "end_incarnation", "make_standby"):
             self._told.append(f"{self.name} {endpoint}")
             self._answers.setdefault(endpoint, asyncio.get_running_loop().create_future())
             if not self._answers[endpoint].done():
@@ -53,17 +54,17 @@ class Actor:
         waiting = self._answers.setdefault(endpoint, asyncio.get_running_loop().create_future())
         return await asyncio.shield(waiting)
 
-    async def ask_soon(self, endpoint: str, *arguments: Any) -> Any:
+    async def call_with_timeout(self, endpoint: str, *arguments: Any) -> Any:
         self.asked.append((endpoint, *arguments))
         if endpoint == "read_segment":
-            return SegmentPart(events=[], metrics=[], offsets=arguments[0])
+            return SegmentRecords(events=[], metrics=[], offsets=arguments[0])
         return True
 
-    async def ask_often(self, method: Any, *arguments: Any, takes_s: float = 0.0) -> Any:
-        return await (self.ask if takes_s else self.ask_soon)(method.__name__, *arguments)
+    async def call_via_port(self, method: Any, *arguments: Any, takes_s: float = 0.0) -> Any:
+        return await (self.call if takes_s else self.call_with_timeout)(method.__name__, *arguments)
 
     async def prepare(self, incarnation: Incarnation) -> Any:
-        return await self.ask("prepare", incarnation.number)
+        return await self.call("prepare", incarnation.number)
 
     async def close(self, grace_s: float) -> bool:
         self._told.append(f"{self.name} close")
@@ -115,7 +116,8 @@ class Scene:
         self.told.clear()
         self.said.clear()
 
-    async def _emit(self, name: str, **fields: Any) -> None:
+    async def _emit(self, name: str, merge_timeout_s: float | None = None, /, **fields: Any) -> None:
+        self.merge_timeout_s = merge_timeout_s
         self.told.append(name)
         self.said.append({"event": name, **fields})
 
@@ -162,7 +164,7 @@ def test_those_before_are_gone_from_all_hosts_before_it_is_reported_and_the_next
         scene = Scene()
         asking = asyncio.ensure_future(scene.actor_group.start(scene.incarnation))
         await until(lambda: bool(scene.actors[1].was_asked("prepare")))
-        assert scene.told == ["a make_room", "b make_room", "ended 2"]
+        assert scene.told == ["a kill_earlier_incarnations", "b kill_earlier_incarnations", "ended 2"]
         asking.cancel()
         await asyncio.wait({asking})
 
@@ -177,12 +179,13 @@ def test_one_failure_is_told_once_and_ends_all_parts() -> None:
         assert await scene.actor_group.train() == KILLED
         assert scene.told == ["failure_detected", "a end_incarnation", "b end_incarnation", "ended 3"]
         assert scene.said == [{"event": "failure_detected", **KILLED.fields()}]
+        assert scene.merge_timeout_s is not None, "the other host may be lost"
         assert scene.actors[0].was_asked("end_incarnation") == [(3, KILLED)]
 
         for actor in scene.actors:
             actor.answers("identity", (1, 0.0))
-            actor.answers("save", KILLED)
-        assert await scene.actor_group.save(True) == KILLED
+            actor.answers("save", SaveResult(failure=KILLED))
+        assert await scene.actor_group.save(True) == SaveResult(failure=KILLED)
         assert len(scene.said) == 1
 
     play(scenario)
@@ -203,7 +206,7 @@ def test_what_another_failure_explains_waits_for_that() -> None:
 
 
 def test_an_unexplained_failure_is_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_SETTLE_S", 0.01)
+    monkeypatch.setattr(module, "_ROOT_CAUSE_WAIT_S", 0.01)
 
     async def scenario() -> None:
         scene = Scene()
@@ -218,7 +221,7 @@ def test_a_host_that_is_lost_explains_what_the_others_report_and_what_they_have_
     async def scenario() -> None:
         scene = Scene()
         await scene.started()
-        scene.actors[1].heard_at = 5.0
+        scene.actors[1].last_heartbeat_at = 5.0
         training = asyncio.ensure_future(scene.actor_group.train())
         scene.actors[0].answers("train", CUT)
         scene.actors[1].answers("train", LOST)
@@ -226,13 +229,13 @@ def test_a_host_that_is_lost_explains_what_the_others_report_and_what_they_have_
             await training
         assert caught.value is LOST
         assert scene.told == []
-        assert scene.actor_group.lost_heard_at == 5.0
+        assert scene.actor_group.lost_heartbeat_at == 5.0
 
-        await scene.actor_group.end_others()
+        await scene.actor_group.close_survivors()
         assert scene.told == ["a close"]
         # The other one has said that nothing is left.
-        scene.actors[0].heard_at = 9.0
-        assert scene.actor_group.heard_at == 5.0
+        scene.actors[0].last_heartbeat_at = 9.0
+        assert scene.actor_group.last_heartbeat_at == 5.0
 
     play(scenario)
 
@@ -248,10 +251,10 @@ def test_the_end_is_not_told_while_a_part_may_live() -> None:
 
         scene.told.clear()
         scene.actors[1].closes = False
-        scene.actors[1].heard_at = 2.0
+        scene.actors[1].last_heartbeat_at = 2.0
         await scene.actor_group.close(0.0)
         assert scene.told == ["a close", "b close"]
-        assert scene.actor_group.heard_at == 2.0
+        assert scene.actor_group.last_heartbeat_at == 2.0
 
         scene.told.clear()
         scene.actors[1].closes = True
@@ -261,7 +264,7 @@ def test_the_end_is_not_told_while_a_part_may_live() -> None:
         scene.told.clear()
         await scene.actor_group.close(0.0)
         assert scene.told == ["a close", "b close"]
-        assert scene.actor_group.heard_at is None
+        assert scene.actor_group.last_heartbeat_at is None
 
     play(scenario)
 
@@ -271,7 +274,7 @@ def test_all_parts_leave_alike_and_a_warning_on_any_host_reaches_rank_0() -> Non
         scene = Scene()
         await scene.started()
         training = asyncio.ensure_future(scene.actor_group.train())
-        scene.actors[1].answers("warned", 3)
+        scene.actors[1].answers("wait_for_warning", 3)
         await until(lambda: bool(scene.actors[0].was_asked("leave")))
         assert scene.actors[0].was_asked("leave") == [(7.0,)]
         assert scene.actors[1].was_asked("leave") == []
@@ -304,14 +307,14 @@ def test_each_part_has_its_own_segment_and_news_of_one_do_not_ask_the_others_aga
         assert scene.actors[0].was_asked("read_segment") == []
 
         for round_ in range(3):
-            growing = asyncio.ensure_future(scene.actor_group.segment_grows([(round_, 0), (0, 0)], 5.0))
-            await until(lambda round_=round_: len(scene.actors[0].was_asked("segment_grows")) > round_)  # type: ignore[misc]
+            growing = asyncio.ensure_future(scene.actor_group.wait_for_segment_growth([(round_, 0), (0, 0)], 5.0))
+            await until(lambda round_=round_: len(scene.actors[0].was_asked("wait_for_segment_growth")) > round_)  # type: ignore[misc]
             assert not growing.done()
-            scene.actors[0].answers("segment_grows", None)
+            scene.actors[0].answers("wait_for_segment_growth", None)
             await growing
-            del scene.actors[0]._answers["segment_grows"]
-        assert scene.actors[0].was_asked("segment_grows") == [((0, 0), 5.0), ((1, 0), 5.0), ((2, 0), 5.0)]
-        assert scene.actors[1].was_asked("segment_grows") == [((0, 0), 5.0)]
+            del scene.actors[0]._answers["wait_for_segment_growth"]
+        assert scene.actors[0].was_asked("wait_for_segment_growth") == [((0, 0), 5.0), ((1, 0), 5.0), ((2, 0), 5.0)]
+        assert scene.actors[1].was_asked("wait_for_segment_growth") == [((0, 0), 5.0)]
         await scene.actor_group.stop()
         assert scene.told == ["a stop", "b stop"]
 
@@ -321,8 +324,8 @@ def test_each_part_has_its_own_segment_and_news_of_one_do_not_ask_the_others_aga
 def test_a_wait_for_events_outlives_the_actors_that_would_have_told_it() -> None:
     async def scenario() -> None:
         scene = Scene()
-        growing = asyncio.ensure_future(scene.actor_group.segment_grows([(0, 0), (0, 0)], 5.0))
-        await until(lambda: bool(scene.actors[1].was_asked("segment_grows")))
+        growing = asyncio.ensure_future(scene.actor_group.wait_for_segment_growth([(0, 0), (0, 0)], 5.0))
+        await until(lambda: bool(scene.actors[1].was_asked("wait_for_segment_growth")))
         await scene.actor_group.stop()
         await asyncio.wait_for(growing, END_S)
 
@@ -334,26 +337,33 @@ def test_a_standby_is_gone_when_that_on_one_host_is() -> None:
         scene = Scene()
         await scene.actor_group.make_standby(0)
         assert scene.told == ["a make_standby", "b make_standby"]
-        waiting = asyncio.ensure_future(scene.actor_group.standby_gone(0))
-        scene.actors[1].answers("standby_gone", False)
+        waiting = asyncio.ensure_future(scene.actor_group.wait_until_standby_gone(0))
+        scene.actors[1].answers("wait_until_standby_gone", False)
         assert await waiting is False
 
     play(scenario)
 
 
-def test_on_a_single_host_the_actor_says_everything_itself() -> None:
+def test_single_host_takes_the_same_path_and_waits_for_no_other_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_ROOT_CAUSE_WAIT_S", 2 * END_S)
+
     async def scenario() -> None:
         scene = Scene(hosts=1)
         (actor,) = scene.actors
         actor.answers("prepare", PORT)
         actor.answers("build", None)
         assert await scene.actor_group.start(scene.incarnation) is None
+        actor.answers("wait_for_warning", None)
         actor.answers("train", CUT)
         assert await scene.actor_group.train() == CUT
         await scene.actor_group.close(0.0)
-        assert [question[0] for question in actor.asked] == ["prepare", "build", "train"]
-        assert scene.told == ["a close"]
-        assert scene.said == []
+        assert actor.was_asked("leave") == []
+        assert scene.told == [
+            *("a kill_earlier_incarnations", "ended 2", "replica_ready"),
+            *("failure_detected", "a end_incarnation", "ended 3", "a close"),
+        ]
+        assert scene.said == [{"event": "replica_ready"}, {"event": "failure_detected", **CUT.fields()}]
+        assert scene.merge_timeout_s is None, "the failure follows all events of a host that has replied"
 
     play(scenario)
 
@@ -373,7 +383,13 @@ def test_idle_ranks_begin_no_collective_without_the_actor_of_another_host(reques
     play(scenario)
 
 
-@pytest.mark.parametrize(("hosts", "told"), [(1, []), (2, ["a kill", "b kill"])])
-def test_the_ranks_of_all_hosts_become_orphans_together(hosts: int, told: list[str]) -> None:
-    scene = Scene(hosts)
-    assert (scene.actor_group.orphan_others(), scene.told) == (bool(told), told)
+@pytest.mark.parametrize(("hosts", "kills"), [(1, []), (2, ["b kill"])])
+def test_the_ranks_of_all_hosts_become_orphans_together(hosts: int, kills: list[str]) -> None:
+    async def scenario() -> None:
+        scene = Scene(hosts)
+        scene.actors[0].answers("train", LOST)
+        with pytest.raises(ReplicaActorLost):
+            await scene.actor_group.train()
+        assert (scene.actor_group.orphan_surviving_ranks(), scene.told) == (bool(kills), kills)
+
+    play(scenario)

@@ -39,7 +39,7 @@ def host_whose_actor_raises(error):
     actor = SimpleNamespace(
         identity=SimpleNamespace(call_one=identity),
         inject=SimpleNamespace(call_one=inject),
-        reply_at=SimpleNamespace(broadcast=lambda port, number, method: port.put_nowait((number, "events"))),
+        reply_to_port=SimpleNamespace(broadcast=lambda port, number, method: port.put_nowait((number, "events"))),
     )
     procs = SimpleNamespace(spawn=lambda *_: actor, stop=lambda _: asyncio.sleep(0))
     return Host(name="here", address="", mesh=SimpleNamespace(spawn_procs=lambda *_, **__: procs))
@@ -52,11 +52,11 @@ def after(monkeypatch, tmp_path):
 
     async def scene(error):
         host = host_whose_actor_raises(error)
-        part = ReplicaActorHandle(host, "actor", 0, tmp_path, part=0, config=RunConfig(), clock=SystemClock())
+        handle = ReplicaActorHandle(host, "actor", 0, tmp_path, host_index=0, config=RunConfig(), clock=SystemClock())
         with pytest.raises(ReplicaActorLost) as lost:
-            await part.ask(part.actor.inject)
-        (events,) = await asyncio.gather(part.ask_often(ReplicaActor.read_segment), return_exceptions=True)
-        await part.stop()
+            await handle.call(handle.actor.inject)
+        (events,) = await asyncio.gather(handle.call_via_port(ReplicaActor.read_segment), return_exceptions=True)
+        await handle.stop()
         return lost.value.end, events
 
     return lambda error: asyncio.run(scene(error))
@@ -74,7 +74,7 @@ def test_reading_ends_at_once_when_monarch_reports_the_death_of_the_actor(after)
 
 def test_a_local_actor_that_answers_nothing_is_killed(monkeypatch, tmp_path):
     monkeypatch.setattr(actor_handle, "Channel", QueueChannel)
-    monkeypatch.setattr(actor_handle, "_ANSWER_S", 0.01)
+    monkeypatch.setattr(actor_handle, "_REPLY_TIMEOUT_S", 0.01)
     silent = psutil.Popen([sys.executable, "-c", "import signal; signal.pause()"])
 
     async def scene():
@@ -82,11 +82,11 @@ def test_a_local_actor_that_answers_nothing_is_killed(monkeypatch, tmp_path):
         actor = host.mesh.spawn_procs().spawn()
         actor.identity.call_one = lambda: asyncio.sleep(0, (silent.pid, silent.create_time()))
         actor.inject.call_one = asyncio.Event().wait
-        actor.reply_at.broadcast = lambda *_: None
-        part = ReplicaActorHandle(host, "actor", 0, tmp_path, part=0, config=RunConfig(), clock=SystemClock())
+        actor.reply_to_port.broadcast = lambda *_: None
+        handle = ReplicaActorHandle(host, "actor", 0, tmp_path, host_index=0, config=RunConfig(), clock=SystemClock())
         with pytest.raises(ReplicaActorLost) as lost:
-            await asyncio.wait_for(part.ask(actor.inject), 30)
-        await part.stop()
+            await asyncio.wait_for(handle.call(actor.inject), 30)
+        await handle.stop()
         return lost.value.end
 
     try:

@@ -30,15 +30,15 @@ class Host:
         self.path, self.host_name, self.is_lost, self.pieces = folder / name, folder.name, False, 0
         archives = HostArchives(folder)
         self.actor = SimpleNamespace(
-            compile_archives=lambda discard: archives.serials([name], discard=discard),
+            list_compile_archives=lambda discard: archives.serials([name], discard=discard),
             read_compile_archive=archives.read,
             write_compile_archive=archives.write,
         )
 
-    async def ask_soon(self, endpoint: Callable[..., Any], *arguments: Any) -> Any:
+    async def call_with_timeout(self, endpoint: Callable[..., Any], *arguments: Any) -> Any:
         if self.is_lost:
             raise ReplicaActorLost(None, "lost")
-        self.pieces += endpoint is not self.actor.compile_archives
+        self.pieces += endpoint is not self.actor.list_compile_archives
         return endpoint(*arguments)
 
     @property

@@ -51,8 +51,8 @@ class Replica:
         self.state = ReplicaState.DRAINING if self.is_slow or self.is_busy else ReplicaState.STOPPED
         self.run.run_attempt.leaving.add(self.slot)
 
-    async def save(self, *, whole: bool) -> bool:
-        assert whole
+    async def save(self, *, full: bool) -> bool:
+        assert full
         self.saves += 1
         if self.saves <= self.refusals:
             raise NotWritten("the disk of /runs is full")
@@ -142,11 +142,11 @@ def test_a_joiner_that_gets_the_state_during_the_write_does_not_train_on(tmp_pat
     (donor, joiner), scene.joiners = scene.replicas, {1}
     save = donor.save
 
-    async def give_and_save(*, whole: bool) -> bool:
+    async def give_and_save(*, full: bool) -> bool:
         scene.run.run_attempt.holders.add(1)
         while not joiner.asked:
             await asyncio.sleep(0)
-        return await save(whole=whole)
+        return await save(full=full)
 
     donor.save = give_and_save
     scene.drain()
@@ -303,7 +303,7 @@ def test_only_the_user_ends_the_retries_at_the_end_of_training(tmp_path: Path, m
     async def play() -> None:
         await scene.run.run_attempt.barrier.release_when_ready(0.0, least=0)
         scene.run.run_attempt.holders.add(0)
-        training = asyncio.ensure_future(last_state.write_last_state(scene.run, [replica], whole=True))
+        training = asyncio.ensure_future(last_state.write_last_state(scene.run, [replica], full=True))
         await asyncio.sleep(0)
         scene.run.is_interrupted = True
         draining = asyncio.ensure_future(Drain(scene.run, scene.replicas, scene.hear).run(training))

@@ -119,7 +119,7 @@ class Replica:
         self.log.emit("validated", replica=self.slot, outer_step=self.outer_step, inner_step=0, loss=1.0)
         return None
 
-    async def make_up(self, outer_step: int) -> None:
+    async def make_up_evaluation(self, outer_step: int) -> None:
         raise AssertionError("it does not train")
 
 

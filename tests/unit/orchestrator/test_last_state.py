@@ -23,26 +23,26 @@ END_S = 20
 async def nothing() -> None: ...
 
 
-def orphans_write(run: RunContext, step: int, *, whole: bool = True, restores: int = 0) -> None:
+def orphans_write(run: RunContext, step: int, *, full: bool = True, restores: int = 0) -> None:
     """Leave a checkpoint of outer step 2, of which no event tells."""
     staging = run.folder.path / run.config.checkpoint.folder / "staging"
     staging.mkdir(parents=True)
     finish(
         staging,
-        CheckpointInfo(step=step, outer_step=2, state_hash="", full=whole, origin={}, restores=restores),
+        CheckpointInfo(step=step, outer_step=2, state_hash="", full=full, origin={}, restores=restores),
         keep=0,
     )
     run.run_attempt.cut_off_until = run.clock.monotonic()
 
 
-@pytest.mark.parametrize(("whole", "restores", "stored"), [(True, 1, 2), (False, 1, 0), (True, 0, 0)])
+@pytest.mark.parametrize(("full", "restores", "stored"), [(True, 1, 2), (False, 1, 0), (True, 0, 0)])
 def test_late_holders_are_outdated_by_what_orphans_of_this_attempt_wrote(
-    tmp_path: Path, whole, restores, stored
+    tmp_path: Path, full, restores, stored
 ) -> None:
     run = context_in(tmp_path)
     run_attempt = run.run_attempt
     run_attempt.number, run_attempt.holders, run_attempt.outer_steps = 1, {1}, {1: 1}
-    orphans_write(run, 20, whole=whole, restores=restores)
+    orphans_write(run, 20, full=full, restores=restores)
     asyncio.run(wait_for_cut_off(run, run_attempt))
     assert (run_attempt.stored_step, run_attempt.is_outdated()) == (stored, bool(stored))
 
@@ -76,7 +76,7 @@ def test_a_drain_calls_the_last_commit_unwritten_only_if_no_orphan_wrote_it(tmp_
 
 def test_a_run_whose_orphans_have_trained_to_the_end_has_succeeded(tmp_path: Path) -> None:
     run = context_in(tmp_path)
-    orphans_write(run, run.config.training.steps, whole=False)
+    orphans_write(run, run.config.training.steps, full=False)
     restorer: Any = restore.Restorer(run, [], nothing)
     restorer._release, restorer._is_ending = lambda _: nothing(), lambda: False
     run.run_attempt.ask_to_restore(RestoreRequest(cause="signal", reason="its ReplicaActor is dead"))

@@ -13,7 +13,7 @@ import pytest
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.orchestrator.slot import ReplicaSlot
-from elastic_train.replica.actor import SegmentPart
+from elastic_train.replica.segments import SegmentRecords
 from tests.support.contexts import context_in
 
 TOKEN = "0123456789abcdef"
@@ -39,7 +39,7 @@ def slot_of_a_lost_actor(folder: Path, registry: str, number: int, *events: dict
     context = context_in(folder, registry=registry, token=TOKEN)
     slot = ReplicaSlot(1, context, lambda slot: 1)
     slot._number = number
-    slot._hosts.segments._append(SegmentPart(events=list(events), metrics=[], offsets=(1, 0)))
+    slot._hosts.segments._append(SegmentRecords(events=list(events), metrics=[], offsets=(1, 0)))
     return slot
 
 

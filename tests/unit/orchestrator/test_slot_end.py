@@ -21,10 +21,10 @@ from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.orchestrator.scheduler.local import LocalScheduler
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
-from elastic_train.replica.actor import SegmentPart
 from elastic_train.replica.checkpoint.storage import CheckpointInfo
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
-from elastic_train.replica.incarnation import GaveUp, Incarnation, TrainResult
+from elastic_train.replica.incarnation import GaveUp, Incarnation, SaveResult, TrainResult
+from elastic_train.replica.segments import SegmentRecords
 from tests.support.contexts import context_in
 
 END_S = 60
@@ -36,8 +36,8 @@ KILLED = ReplicaFailure(cause="signal", rank=0, step=9, error="killed by SIGKILL
 class Actor:
     """The ReplicaActors of a replica. Its replica's training ends when the test says so, each time in its own way."""
 
-    heard_at: float | None = None
-    lost_heard_at: float | None = None
+    last_heartbeat_at: float | None = None
+    lost_heartbeat_at: float | None = None
     lost_host = "here"
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class Actor:
         self.has_data = asyncio.Event()
         self.deaf = False
         """Whether what the replica has written cannot be read."""
-        self.writes: Callable[[], Awaitable[ReplicaFailure | str | None]] | None = None
+        self.writes: Callable[[], Awaitable[SaveResult]] | None = None
         self.background_write: asyncio.Event | None = None
         self._endings: asyncio.Queue[TrainResult | ReplicaFailure | ReplicaActorLost] = asyncio.Queue()
 
@@ -71,9 +71,9 @@ class Actor:
             raise ending
         return ending
 
-    async def save(self, whole: bool) -> ReplicaFailure | str | None:
+    async def save(self, full: bool) -> SaveResult:
         self.asked.append("save")
-        return None if self.writes is None else await self.writes()
+        return SaveResult() if self.writes is None else await self.writes()
 
     async def finish_write(self) -> None:
         if self.background_write is not None:
@@ -83,19 +83,19 @@ class Actor:
     async def leave(self, within_s: float) -> None:
         self.asked.append("leave")
 
-    async def read_segment(self, part: int, offsets: tuple[int, int]) -> SegmentPart:
+    async def read_segment(self, part: int, offsets: tuple[int, int]) -> SegmentRecords:
         if self.deaf:
             raise TimeoutError
-        return SegmentPart(events=self.events[offsets[0] :], metrics=[], offsets=(len(self.events), 0))
+        return SegmentRecords(events=self.events[offsets[0] :], metrics=[], offsets=(len(self.events), 0))
 
     async def close(self, grace_s: float) -> None:
         self.asked.append("close")
 
-    def orphan_others(self) -> bool:
+    def orphan_surviving_ranks(self) -> bool:
         self.asked.append("orphan_others")
         return True
 
-    async def end_others(self) -> None: ...
+    async def close_survivors(self) -> None: ...
 
     async def stop(self) -> None: ...
 
@@ -280,14 +280,14 @@ def test_the_last_one_with_the_state_writes_it_before_it_is_ended(tmp_path: Path
         run_attempt.holders.discard(1)
         held: list[bool] = []
 
-        async def write() -> ReplicaFailure | str | None:
+        async def write() -> SaveResult:
             held.append(0 in run_attempt.holders)
             if way == "is not wanted":
                 run_attempt.end()
                 await asyncio.Event().wait()
             if way == "needs room" and len(held) == 1:
-                return "the disk is full"
-            return None if way in ("writes", "needs room") else KILLED
+                return SaveResult(write_error="the disk is full")
+            return SaveResult(failure=None if way in ("writes", "needs room") else KILLED)
 
         scene.actor.writes = write
         scene.actor.says("sync_committed", outer_step=2)
@@ -445,8 +445,8 @@ def test_the_others_may_train_to_the_end_as_well_while_they_drain(tmp_path: Path
         two.lifecycle._state = ReplicaState.DRAINING
         saved: list[bool] = []
 
-        async def save(*, whole: bool) -> bool:
-            saved.append(whole)
+        async def save(*, full: bool) -> bool:
+            saved.append(full)
             return True
 
         one.save = save  # type: ignore[method-assign]
@@ -541,8 +541,8 @@ def test_one_that_is_lost_while_it_writes_the_last_commit_gets_the_time_for_it(t
     asyncio.run(play())
 
 
-@pytest.mark.parametrize(("found", "whole", "is_saved"), [(2, False, True), (2, True, False), (1, False, False)])
-def test_the_final_weights_count_also_if_orphans_wrote_them(tmp_path: Path, orphans, found, whole, is_saved) -> None:
+@pytest.mark.parametrize(("found", "full", "is_saved"), [(2, False, True), (2, True, False), (1, False, False)])
+def test_the_final_weights_count_also_if_orphans_wrote_them(tmp_path: Path, orphans, found, full, is_saved) -> None:
     async def play() -> None:
         scene = Scene(tmp_path)
         task = await scene.trains()
@@ -554,7 +554,7 @@ def test_the_final_weights_count_also_if_orphans_wrote_them(tmp_path: Path, orph
         scene.actor.says("sync_committed", outer_step=2)
         scene.actor.ends(TrainResult.FINISHED)
         await ended(task)
-        saving = asyncio.ensure_future(scene.slot.save(whole=whole))
+        saving = asyncio.ensure_future(scene.slot.save(full=full))
         await scene.until(lambda: bool(orphans))
         scene.run.run_attempt.found = CheckpointInfo(step=9, outer_step=found, state_hash="", full=False, origin={})
         orphans[0].set()

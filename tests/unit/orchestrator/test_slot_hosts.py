@@ -43,11 +43,11 @@ class Elsewhere(Scheduler):
 class Silent:
     """A ReplicaActor whose host has not been heard since the clock began."""
 
-    heard_at = 0.0
-    lost_heard_at = 0.0
+    last_heartbeat_at = 0.0
+    lost_heartbeat_at = 0.0
     lost_host = "a"
 
-    async def end_others(self) -> None: ...
+    async def close_survivors(self) -> None: ...
 
     async def stop(self) -> None: ...
 

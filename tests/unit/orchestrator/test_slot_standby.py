@@ -16,7 +16,7 @@ from elastic_train.orchestrator import standbys as module
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.orchestrator.standbys import StandbyGate
-from elastic_train.replica.actor import SegmentPart
+from elastic_train.replica.segments import SegmentRecords
 from tests.support.contexts import context_in
 
 SLOT = 1
@@ -41,7 +41,7 @@ class FakeActorGroup:
         self.asked.append("make_standby")
         await self.ready.wait()
 
-    async def standby_gone(self, number: int) -> bool:
+    async def wait_until_standby_gone(self, number: int) -> bool:
         assert number == 0
         self.asked.append("standby_gone")
         answer = await self._answers.get()
@@ -57,7 +57,7 @@ def new_slot(folder: Path, standby_gate: StandbyGate | None = None) -> ReplicaSl
 
 def hears(slot: ReplicaSlot, name: str, incarnation: int, **fields: Any) -> None:
     event = {"t": 0.0, "event": name, "replica": SLOT, "incarnation": incarnation, **fields}
-    slot._hosts.segments._append(SegmentPart(events=[event], metrics=[], offsets=(1, 0)))
+    slot._hosts.segments._append(SegmentRecords(events=[event], metrics=[], offsets=(1, 0)))
 
 
 def begins(slot: ReplicaSlot, number: int) -> None:

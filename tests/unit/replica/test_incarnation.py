@@ -39,4 +39,4 @@ def test_ranks_are_spread_over_the_hosts_in_their_order() -> None:
     ]
     assert [part.host for part in parts] == ["a", "b", "c"]
     assert [list(part.ranks) for part in parts] == [[0, 1], [2, 3], [4, 5]]
-    assert not any(part.is_whole for part in parts)
+    assert not any(part.is_single_host for part in parts)

@@ -2,7 +2,7 @@
 
 import threading
 
-from elastic_train.replica.lease import Fence, Lease
+from elastic_train.replica.lease import Lease, LeaseWatchdog
 
 
 def test_a_lease_that_is_not_renewed_ends() -> None:
@@ -44,5 +44,5 @@ def test_an_answer_that_was_never_given_renews_nothing() -> None:
 
 def test_the_fence_acts_by_itself() -> None:
     acted = threading.Event()
-    Fence(0.2, acted.set)
+    LeaseWatchdog(0.2, acted.set)
     assert acted.wait(60.0)

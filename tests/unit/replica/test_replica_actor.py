@@ -20,7 +20,7 @@ END_S = 20
 
 @pytest.mark.parametrize("answers", [False, True])
 @pytest.mark.parametrize(
-    ("name", "argument"), [("leave", 60.0), ("make_up", 3), ("inject", FaultSpec.parse("0.0@0/step:kill"))]
+    ("name", "argument"), [("leave", 60.0), ("make_up_evaluation", 3), ("inject", FaultSpec.parse("0.0@0/step:kill"))]
 )
 def test_requests_end_with_a_rank_that_dies_before_it_answers(name: str, argument: object, answers: bool) -> None:
     with running("input()") as rank:
@@ -35,21 +35,23 @@ def test_requests_end_with_a_rank_that_dies_before_it_answers(name: str, argumen
         procs = SimpleNamespace(
             identities=[(rank.pid, psutil.Process(rank.pid).create_time())],
             drain=call,
-            drain_actor=lambda place: SimpleNamespace(make_up=endpoint),
-            process_actor=lambda place: SimpleNamespace(arm=endpoint),
+            drain_actor=lambda local_rank: SimpleNamespace(make_up=endpoint),
+            process_actor=lambda local_rank: SimpleNamespace(arm=endpoint),
         )
-        actor: Any = SimpleNamespace(_ranks=SimpleNamespace(procs=procs, incarnation=SimpleNamespace(ranks=range(1))))
-        actor._ask_rank = partial(ReplicaActor._ask_rank, actor)
+        actor: Any = SimpleNamespace(
+            _supervisor=SimpleNamespace(procs=procs, incarnation=SimpleNamespace(ranks=range(1)))
+        )
+        actor._call_rank = partial(ReplicaActor._call_rank, actor)
         request = inspect.unwrap(getattr(ReplicaActor, name)._method)
 
         reply = asyncio.run(asyncio.wait_for(request(actor, argument), END_S))
 
-    assert reply is (None if name == "make_up" else answers)
+    assert reply is (None if name == "make_up_evaluation" else answers)
 
 
 def test_a_host_without_a_fork_server_has_no_compile_archives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(SERVER_VARIABLE, raising=False)
     monkeypatch.setattr("elastic_train.replica.actor.redirect_output", lambda path: None)
-    request = inspect.unwrap(ReplicaActor.compile_archives._method)
+    request = inspect.unwrap(ReplicaActor.list_compile_archives._method)
 
     assert asyncio.run(request(ReplicaActor(0, tmp_path), False)) == {}

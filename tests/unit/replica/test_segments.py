@@ -9,71 +9,71 @@ import psutil
 import pytest
 
 from elastic_train.events import read_all
-from elastic_train.replica.incarnation import SegmentPaths
-from elastic_train.replica.segments import Offsets, Segment, SegmentEvents, keep_segments
+from elastic_train.replica.incarnation import SegmentOffsets, SegmentPaths
+from elastic_train.replica.segments import Segment, SegmentEvents, keep_segments
 from elastic_train.storage.line_file import LineFile
 from tests.support.disks import disk_or_skip
 from tests.support.waiting import wait_until
 
 
 @pytest.fixture
-def kept() -> Iterator[None]:
+def segment_memory() -> Iterator[None]:
     with keep_segments([0], ranks=2):
         yield
 
 
 def writer(segment: Segment) -> closing[SegmentEvents]:
-    return closing(SegmentEvents(segment.paths.events, segment.copy, replica=0))
+    return closing(SegmentEvents(segment.paths.events, segment.relay_pipe, replica=0))
 
 
-@pytest.mark.usefixtures("kept")
+@pytest.mark.usefixtures("segment_memory")
 def test_records_arrive_during_a_stall_and_events_are_copied_after_it(tmp_path: Path) -> None:
     with disk_or_skip(tmp_path) as disk:
         with disk.stalled(), closing(Segment(disk.path, 0)) as segment, writer(segment) as events:
             event = events.emit("note", text="stalled")
             with closing(LineFile(segment.paths.metrics)) as metrics:
                 metrics.append({"step": 1})
-            part = segment.read((0, 0))
-            assert (part.events, part.metrics, part.offsets) == ([event], [{"step": 1}], segment.end)
+            records = segment.read(SegmentOffsets())
+            assert (records.events, records.metrics, records.offsets) == ([event], [{"step": 1}], segment.end)
         assert wait_until(lambda: read_all(SegmentPaths.of(disk.path, 0).events)) == [event]
 
 
-@pytest.mark.usefixtures("kept")
+@pytest.mark.usefixtures("segment_memory")
 def test_a_part_says_whether_more_is_left(tmp_path: Path) -> None:
     with closing(Segment(tmp_path, 0)) as segment, writer(segment) as events:
         for _ in range(30):
             events.emit("note", text="x" * 50_000)
-        first = segment.read((0, 0))
-        assert (first.is_all, segment.read(first.offsets).is_all) == (False, True)
+        first = segment.read(SegmentOffsets())
+        assert (first.is_at_end, segment.read(first.offsets).is_at_end) == (False, True)
 
 
-@pytest.mark.usefixtures("kept")
+@pytest.mark.usefixtures("segment_memory")
 def test_what_was_read_is_freed_and_a_successor_still_knows_it(tmp_path: Path) -> None:
-    me, read = (os.getpid(), psutil.Process().create_time()), 0
-    offsets: Offsets = (0, 0)
+    process, read = (os.getpid(), psutil.Process().create_time()), 0
+    offsets = SegmentOffsets()
     with closing(Segment(tmp_path, 0)) as segment, writer(segment) as events:
-        events.emit("standby_started", pids=[me[0]], created=[1.0])
-        events.emit("procs_started", incarnation=4, pids=[me[0]], created=[me[1]])
+        events.emit("standby_started", pids=[process[0]], created=[1.0])
+        events.emit("procs_started", incarnation=4, pids=[process[0]], created=[process[1]])
         events.emit("fault_injected", spec="early")
         for _ in range(100):
             events.emit("note", text="x" * 50_000)
-            part = segment.read(offsets)
-            offsets, read = part.offsets, read + len(part.events)
+            records = segment.read(offsets)
+            offsets, read = records.offsets, read + len(records.events)
         assert read == 103
         assert segment.paths.events.stat().st_blocks * 512 < 500_000
         unread = events.emit("fault_injected", spec="last")
-        Path(segment.of_ranks[1]).write_text("7")
+        Path(segment.rank_files[1]).write_text("7")
 
     with closing(Segment(tmp_path, 0)) as successor:
         assert successor.read(offsets).events == [unread]
-        legacy = successor.legacy()
-        assert (legacy.holder, legacy.processes, legacy.fired) == (4, [me], ["early", "last"])
-        assert Path(successor.of_ranks[1]).read_text() == "7"
+        handover = successor.read_handover()
+        assert (handover.processes, handover.fired_faults) == ([process], ["early", "last"])
+        assert Path(successor.rank_files[1]).read_text() == "7"
 
 
 def test_a_rank_still_writes_to_the_run_folder_when_controller_and_replica_actor_are_gone(tmp_path: Path) -> None:
     with keep_segments([0], ranks=1), closing(Segment(tmp_path, 0)) as segment:
-        events = SegmentEvents(segment.paths.events, segment.copy)
+        events = SegmentEvents(segment.paths.events, segment.relay_pipe)
     event = events.emit("note", text="last")
     events.close()
 
@@ -83,4 +83,4 @@ def test_a_rank_still_writes_to_the_run_folder_when_controller_and_replica_actor
 def test_without_kept_memory_the_segment_is_in_the_run_folder(tmp_path: Path) -> None:
     with closing(Segment(tmp_path, 0, "a")) as segment, writer(segment) as events:
         event = events.emit("note", text="on disk")
-        assert segment.read((0, 0)).events == read_all(SegmentPaths.of(tmp_path, 0, "a").events) == [event]
+        assert segment.read(SegmentOffsets()).events == read_all(SegmentPaths.of(tmp_path, 0, "a").events) == [event]

@@ -25,7 +25,7 @@ class FakeProcs:
         self.asked = 0
         self.ended = 0
 
-    async def started(self) -> None:
+    async def wait_until_started(self) -> None:
         await self.running.wait()
         self.alive = True
         if self.error:
@@ -38,7 +38,7 @@ class FakeProcs:
     def all_alive(self) -> bool:
         return self.alive
 
-    async def answer(self, timeout_s: float) -> bool:
+    async def ping(self, timeout_s: float) -> bool:
         self.asked += 1
         if self.stopped:
             await asyncio.sleep(min(timeout_s, 0.001))
@@ -90,7 +90,7 @@ def run(check: Coroutine[Any, Any, None]) -> None:
 @pytest.fixture(autouse=True)
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_POLL_S", 0.001)
-    monkeypatch.setattr(module, "_ASK_EVERY_S", 0.002)
+    monkeypatch.setattr(module, "_PING_EVERY_S", 0.002)
 
 
 def test_it_is_made_and_then_taken() -> None:
@@ -105,7 +105,7 @@ def test_it_is_made_and_then_taken() -> None:
         assert await making
         assert (bench.standby.state, bench.told) == (StandbyState.READY, [bench.procs])
 
-        gone = asyncio.ensure_future(bench.standby.gone())
+        gone = asyncio.ensure_future(bench.standby.wait_until_gone())
         assert await bench.take() is bench.procs
         assert await gone is True
         assert (bench.standby.state, bench.procs.ended) == (StandbyState.NONE, 0)
@@ -117,7 +117,7 @@ def test_without_one_there_is_nothing_to_take_or_to_wait_for() -> None:
     async def check() -> None:
         standby = Standby(silence_s=LONG_S, start_s=LONG_S)
         assert await standby.take() is None
-        assert await standby.gone() is False
+        assert await standby.wait_until_gone() is False
         await standby.end()
 
     run(check())
@@ -160,7 +160,7 @@ def test_one_that_warms_is_waited_for() -> None:
         making = await bench.made_until_it_imports()
         taking = asyncio.ensure_future(bench.take())
         await asyncio.sleep(0)
-        assert await bench.standby.gone() is True
+        assert await bench.standby.wait_until_gone() is True
         assert not taking.done()
         bench.procs.imported.set()
         assert await taking is bench.procs
@@ -191,7 +191,7 @@ def test_one_that_is_lost_while_it_waits_is_ended_and_makes_room(trouble: str) -
     async def check() -> None:
         bench = Bench()
         await bench.made()
-        gone = asyncio.ensure_future(bench.standby.gone())
+        gone = asyncio.ensure_future(bench.standby.wait_until_gone())
         bench.procs.alive, bench.procs.stopped = trouble != "dies", True
         assert await gone is False
         assert await bench.take() is None
@@ -225,11 +225,11 @@ def test_processes_that_cannot_be_started_are_no_standby() -> None:
     async def check() -> None:
         bench = Bench()
         assert await bench.standby.make(start, bench.told.append) is False
-        assert await bench.standby.gone() is False
+        assert await bench.standby.wait_until_gone() is False
         bench.procs.error = RuntimeError("no process")
         bench.procs.running.set()
         assert await bench.make() is False
-        assert await bench.standby.gone() is False
+        assert await bench.standby.wait_until_gone() is False
         assert (bench.procs.ended, bench.told) == (1, [])
         assert bench.standby.state is StandbyState.NONE
 
@@ -244,7 +244,7 @@ def test_one_that_takes_too_long_is_ended(runs: bool) -> None:
             bench.procs.running.set()
         assert await bench.make() is False
         assert bench.procs.ended == 1
-        assert await bench.standby.gone() is False
+        assert await bench.standby.wait_until_gone() is False
 
     run(check())
 
@@ -260,7 +260,7 @@ def test_the_end_ends_its_processes_and_blocks_nothing(at: str) -> None:
         else:
             bench.make()
             await asyncio.sleep(0)
-        gone = asyncio.ensure_future(bench.standby.gone())
+        gone = asyncio.ensure_future(bench.standby.wait_until_gone())
         await bench.standby.end()
         assert bench.procs.ended == 1
         assert await gone is False
@@ -281,12 +281,12 @@ def test_a_caller_that_stops_taking_it_leaves_no_processes(at: str) -> None:
             await bench.made()
             answers = asyncio.Event()
 
-            async def answer(timeout_s: float) -> bool:
+            async def ping(timeout_s: float) -> bool:
                 answers.set()
                 await asyncio.sleep(LONG_S)
                 return True
 
-            bench.procs.answer = answer  # type: ignore[method-assign]
+            bench.procs.ping = ping  # type: ignore[method-assign]
         taking = asyncio.ensure_future(bench.take())
         if at == "asked":
             await answers.wait()
