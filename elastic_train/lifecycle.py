@@ -116,9 +116,9 @@ class ReplicaLifecycle:
 
     def apply(self, trigger: Trigger) -> tuple[ReplicaState, ReplicaState]:
         """Take the transition and return (from, to). If there is none, keep the state and raise IllegalTransition."""
-        before = self._state
-        after = TRANSITIONS.get((before, trigger))
-        if after is None:
-            raise IllegalTransition(before, trigger)
-        self._state = after
-        return before, after
+        old_state = self._state
+        new_state = TRANSITIONS.get((old_state, trigger))
+        if new_state is None:
+            raise IllegalTransition(old_state, trigger)
+        self._state = new_state
+        return old_state, new_state

@@ -1,38 +1,53 @@
 """The controller: starts the replicas, and recovers them when they fail.
 
+The run:
+
 - ``run``: checks a config, creates the run folder, and starts the manager
-- ``run_folder``: the paths of a run's output
-- ``run_context``: the state that all slots share
 - ``manager``: the whole run, from start to shutdown
-- ``drain``: ends a run early, with its last commit written
+- ``run_context``: the state that all slots share
+- ``run_folder``: the paths of a run's output
+- ``run_start``: the first events of a run, with its tokens and the runs before it
+- ``run_attempt``: the common start of all replicas, and its barrier
+- ``run_end``: result and shutdown signals
+- ``lighthouse_supervisor``: restarts the Lighthouse and the registry
+
+One replica:
+
 - ``slot``: one replica through its incarnations
 - ``restart_policy``: decides what to do about a failure
-- ``storage_notes``: notes on a full or stalled disk; the wait for the log's last lines
-- ``slot_hosts``: a slot's hosts, processes and log segments
-- ``actor_group``: all ReplicaActors of one replica
+- ``slot_hosts``: a slot's hosts and processes
+- ``scheduler``: allocates hosts
+- ``actor_group``: all ReplicaActors of one replica; logs the root cause of a failure
 - ``actor_handle``: calls one ReplicaActor, and detects its loss
 - ``standbys``: when warm standbys start
 - ``compile_store``: carries compile caches to new hosts and to a resumed run
-- ``run_attempt``: the common start of all replicas, and its barrier
+
+Stopping and resuming:
+
+- ``drain``: ends a run early, with its last commit written
+- ``last_state``: has the last commit written before its last holder ends
 - ``restore``: restarts all replicas from a checkpoint
-- ``last_state``: sees to it that the last commit is written before its last holder ends
-- ``checkpoint_history``: what ``--resume`` names, and the checkpoints that led there
 - ``resume``: finds a checkpoint that matches the config
+- ``checkpoint_history``: what ``--resume`` names, and the checkpoints that led there
 - ``orphan_wait``: waits for the last write of a run whose controller has died
 - ``store_runs``: the runs whose checkpoints are at one URL, and their files there
-- ``run_start``: the first events of a run, with its tokens and the runs before it
+
+Output and requests:
+
+- ``events_and_metrics``: writes the replicas' records to events.jsonl and metrics.jsonl
 - ``evaluations``: asks for the first, the last and lost evaluations
-- ``run_end``: result and shutdown signals
-- ``lighthouse_supervisor``: restarts the Lighthouse and the registry
-- ``control_socket``: carries ``inject`` and ``drain`` to a live run
-- ``host_changes``: lists, adds, removes and empties the hosts of a live run
-- ``remote_shell``: the user's ssh config, and the command that logs in to a host
-- ``random_faults``: the random faults of ``[faults]``
+- ``storage_notes``: notes on a full or stalled disk; the wait for the log's last lines
 - ``wandb_run``: one run at Weights & Biases for a training run
 - ``wandb_sender``: the process that talks to that service
-- ``scheduler``: allocates hosts
+- ``control_socket``: carries ``inject`` and ``drain`` to a live run
+- ``host_changes``: lists, adds, removes and empties the hosts of a live run
+- ``random_faults``: the random faults of ``[faults]``
+
+Machines and Monarch:
+
 - ``addresses``: this machine's addresses, and reserved ports
 - ``certificates``: the run's certificate authority, and each host's identity
+- ``remote_shell``: the user's ssh config, and the command that logs in to a host
 - ``visible_devices``: divides the accelerators among replicas
 - ``monarch_env``: Monarch's environment variables
 - ``monarch_client``: stops Monarch's client last, and keeps the exit code from it

@@ -216,10 +216,9 @@ class ReplicaActorHandle:
         return ReplicaActorLost(lost.end, str(lost))
 
     async def _wait_until_gone(self, host: Host) -> ReplicaActorLost:
-        ends = [
-            self._wait_for_exit(host),
-            *([] if self._host_monitor is None else [self._wait_for_host_loss(self._host_monitor)]),
-        ]
+        ends = [self._wait_for_exit(host)]
+        if self._host_monitor is not None:
+            ends.append(self._wait_for_host_loss(self._host_monitor))
         return (await first_of(*ends)).pop().result()
 
     async def _wait_for_exit(self, host: Host) -> ReplicaActorLost:

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from elastic_train.clock import Clock
@@ -18,7 +19,7 @@ from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.orchestrator.remote_shell import RemoteShell
 
 _ANSWER_S = 5.0
-"""For one look at an external Lighthouse, with the lookup of its name."""
+"""Timeout of one probe of an external Lighthouse, with the lookup of its name."""
 _RETRY_S = 1.0
 _PATIENCE_S = 10.0
 """A script may have started the Lighthouse just before the run."""
@@ -29,6 +30,24 @@ _LOOKUPS = 16
 _ANY_PORT = 9
 _ANYWHERE = "203.0.113.1"
 """An address for documentation (RFC 5737), to which nothing is sent: it only stands for "not in this network"."""
+
+
+class AddressProblems(NamedTuple):
+    """A sentence for each key whose address or port cannot be used."""
+
+    errors: list[str]
+    """These stop a run."""
+    notes: list[str]
+    """A run trains despite these."""
+
+
+class _Listener(NamedTuple):
+    """A server's host and port, each with its key in the config."""
+
+    host_key: str
+    host: str
+    port_key: str
+    port: int
 
 
 def with_addresses(config: RunConfig) -> RunConfig:
@@ -43,9 +62,9 @@ def with_addresses(config: RunConfig) -> RunConfig:
             case "local" | "process":
                 host = "127.0.0.1"
             case "ssh":
-                host = _towards_all(RemoteShell(config.scheduler.ssh_command), config.scheduler.hosts)
+                host = _source_address_for_hosts(RemoteShell(config.scheduler.ssh_command), config.scheduler.hosts)
             case _:
-                host = _own()
+                host = _own_address()
     elif config.scheduler.kind not in ("local", "process"):
         _require_reachable(host)
     return dataclasses.replace(
@@ -55,18 +74,15 @@ def with_addresses(config: RunConfig) -> RunConfig:
     )
 
 
-def try_addresses(config: RunConfig) -> tuple[list[str], list[str]]:
+def try_addresses(config: RunConfig) -> AddressProblems:
     """Try every address and port of a config on this machine.
 
     Args:
         config: with its addresses filled in.
-
-    Returns:
-        a sentence for each key that cannot be used: those that stop a run, and those that it trains without.
     """
     problems: dict[str, str] = {}
     unusable_hosts: set[str] = set()
-    with contextlib.ExitStack() as held:
+    with contextlib.ExitStack() as open_ports:
         for host_key, host, port_key, port in _listeners(config):
             if host in unusable_hosts:
                 continue
@@ -75,39 +91,40 @@ def try_addresses(config: RunConfig) -> tuple[list[str], list[str]]:
             except (OSError, UnicodeError) as error:
                 unusable_hosts.add(host)
                 problems[host_key] = (
-                    f'{host_key} = "{host}" cannot be used ({_why(error)}): give an address of this machine'
+                    f'{host_key} = "{host}" cannot be used ({_error_text(error)}): give an address of this machine'
                 )
                 continue
             try:
                 # It listens until all are tried, so that two keys with one port collide.
-                held.enter_context(contextlib.closing(ReservedPort(host, port))).listen()
+                open_ports.enter_context(contextlib.closing(ReservedPort(host, port))).listen()
             except OSError as error:
                 problems[port_key] = (
-                    f"{port_key} = {port} cannot be used on {host} ({_why(error)}): choose another port, or 0 for any"
+                    f"{port_key} = {port} cannot be used on {host} ({_error_text(error)}): "
+                    "choose another port, or 0 for any"
                 )
     notes = [problems.pop(key) for key in list(problems) if key.startswith("dashboard.")]
-    return list(problems.values()), notes
+    return AddressProblems(list(problems.values()), notes)
 
 
-def _listeners(config: RunConfig) -> Iterator[tuple[str, str, str, int]]:
-    """Yield the host's key, the host, the port's key and the port of each listener on the controller's machine."""
+def _listeners(config: RunConfig) -> Iterator[_Listener]:
+    """Yield each listener on the controller's machine."""
     kind, lighthouse = config.scheduler.kind, config.lighthouse
     controller = ("orchestrator.advertise_host", config.orchestrator.advertise_host)
     if kind == "local" and config.peer_ckpt.advertise_host:
-        yield (
+        yield _Listener(
             "peer_ckpt.advertise_host",
             config.peer_ckpt.advertise_host,
             "diloco.manager_port",
             config.diloco.manager_port,
         )
     elif kind in ("local", "process"):
-        yield *controller, "diloco.manager_port", config.diloco.manager_port
+        yield _Listener(*controller, "diloco.manager_port", config.diloco.manager_port)
     else:
-        yield *controller, "scheduler.port", 0 if kind == "ssh" else config.scheduler.port
+        yield _Listener(*controller, "scheduler.port", 0 if kind == "ssh" else config.scheduler.port)
     # The registry listens there also beside an external Lighthouse.
-    yield "lighthouse.host", lighthouse.host, "lighthouse.port", 0 if lighthouse.address else lighthouse.port
+    yield _Listener("lighthouse.host", lighthouse.host, "lighthouse.port", 0 if lighthouse.address else lighthouse.port)
     if config.dashboard.enable:
-        yield "dashboard.host", config.dashboard.host, "dashboard.port", config.dashboard.port
+        yield _Listener("dashboard.host", config.dashboard.host, "dashboard.port", config.dashboard.port)
 
 
 def await_lighthouse(
@@ -127,46 +144,48 @@ def await_lighthouse(
     Raises:
         EnvironmentProblem: it has not answered in time.
     """
-    patience_s = _JOB_PATIENCE_S if is_job else _PATIENCE_S
-    deadline, reported = clock.monotonic() + patience_s, ""
+    timeout_s = _JOB_PATIENCE_S if is_job else _PATIENCE_S
+    deadline, reported = clock.monotonic() + timeout_s, ""
     while address and (problem := lighthouse_problem(address)):
         if clock.monotonic() + _RETRY_S >= deadline:
             raise EnvironmentProblem(problem)
         if not reported:
-            progress(reported := f"waiting up to {patience_s:g} s, because {problem}")
+            progress(reported := f"waiting up to {timeout_s:g} s, because {problem}")
         sleep(_RETRY_S)
 
 
 def lighthouse_problem(address: str) -> str:
-    """Look at an external Lighthouse once. Return a sentence that says why it cannot be used; "" if it answers."""
+    """Probe an external Lighthouse once. Return a sentence that says why it cannot be used; "" if it answers."""
     # Only such a run needs it, and a slow import must not count as silence.
     import grpc  # noqa: F401
 
-    found: queue.SimpleQueue[str] = queue.SimpleQueue()
+    reasons: queue.SimpleQueue[str] = queue.SimpleQueue()
     # No timeout of a socket bounds the resolver.
-    threading.Thread(target=lambda: found.put(_reach_lighthouse(address)), name="lighthouse", daemon=True).start()
+    threading.Thread(target=lambda: reasons.put(_reach_lighthouse(address)), name="lighthouse", daemon=True).start()
     try:
-        why = found.get(timeout=_ANSWER_S)
+        reason = reasons.get(timeout=_ANSWER_S)
     except queue.Empty:
-        why = _no_answer()
-    return why and f'lighthouse.address (or TORCHFT_LIGHTHOUSE) = "{address}" {why}, or unset it for the run\'s own'
+        reason = _no_answer()
+    return (
+        reason and f'lighthouse.address (or TORCHFT_LIGHTHOUSE) = "{address}" {reason}, or unset it for the run\'s own'
+    )
 
 
 def _reach_lighthouse(address: str) -> str:
     """Connect first, since gRPC has one status for all the reasons why that fails."""
-    place = urlsplit(address)
+    url = urlsplit(address)
     try:
-        with socket.create_connection((place.hostname, place.port or 80), _ANSWER_S) as connection:
+        with socket.create_connection((url.hostname, url.port or 80), _ANSWER_S) as connection:
             host, port = connection.getpeername()[:2]
     except (socket.gaierror, UnicodeError) as error:
-        return f"has an unknown name ({_why(error)}): correct the name"
+        return f"has an unknown name ({_error_text(error)}): correct the name"
     except ConnectionRefusedError:
         return "refuses connections: start that Lighthouse"
     except TimeoutError:
         return _no_answer()
     except OSError as error:
-        return f"cannot be reached ({_why(error)}): give an address that this machine reaches"
-    return _ask_lighthouse(f"{bracketed(host)}:{port}", place.netloc)
+        return f"cannot be reached ({_error_text(error)}): give an address that this machine reaches"
+    return _ask_lighthouse(f"{bracketed(host)}:{port}", url.netloc)
 
 
 def _ask_lighthouse(target: str, authority: str) -> str:
@@ -203,11 +222,11 @@ def own_hosts(config: RunConfig) -> list[str]:
     Args:
         config: with its addresses filled in.
     """
-    named = (config.orchestrator.advertise_host, config.peer_ckpt.advertise_host, config.lighthouse.host)
-    return [host for host in (*named, urlsplit(config.lighthouse.address).hostname) if host]
+    hosts = (config.orchestrator.advertise_host, config.peer_ckpt.advertise_host, config.lighthouse.host)
+    return [host for host in (*hosts, urlsplit(config.lighthouse.address).hostname) if host]
 
 
-def _why(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     return getattr(error, "strerror", None) or str(error)
 
 
@@ -217,8 +236,9 @@ def address_of(host: str) -> str:
     Raises:
         OSError: the name is unknown.
     """
-    found = socket.getaddrinfo(host.rpartition("@")[2], None, type=socket.SOCK_STREAM)
-    return str(min(found, key=lambda entry: entry[0] != socket.AF_INET)[4][0])
+    entries = socket.getaddrinfo(host.rpartition("@")[2], None, type=socket.SOCK_STREAM)
+    addresses = [str(socket_address[0]) for *_, socket_address in entries]
+    return min(addresses, key=lambda address: family_of(address) != socket.AF_INET)
 
 
 def host_address(shell: RemoteShell, host: str) -> str:
@@ -232,7 +252,7 @@ def host_address(shell: RemoteShell, host: str) -> str:
         return address_of(name)
     except (OSError, UnicodeError) as error:
         alias = "" if name.casefold() == host.rpartition("@")[2].casefold() else f"its HostName is {name}: "
-        raise OSError(getattr(error, "errno", None), f"{alias}{_why(error)}") from error
+        raise OSError(getattr(error, "errno", None), f"{alias}{_error_text(error)}") from error
 
 
 def host_addresses(shell: RemoteShell, hosts: Sequence[str], *, skip_unknown: bool = False) -> dict[str, str]:
@@ -244,13 +264,13 @@ def host_addresses(shell: RemoteShell, hosts: Sequence[str], *, skip_unknown: bo
 
     def resolve(host: str) -> str:
         try:
-            _way_to(address := host_address(shell, host))
+            _source_address_for(address := host_address(shell, host))
         except OSError as error:
             if skip_unknown:
                 return ""
             raise EnvironmentProblem(
-                f"this machine does not know the way to {host} ({_why(error)}): name the host by an address that "
-                "this machine reaches directly"
+                f"this machine does not know the way to {host} ({_error_text(error)}): name the host by an address "
+                "that this machine reaches directly"
             ) from error
         return address
 
@@ -263,9 +283,9 @@ def require_distinct(addresses: Mapping[str, str]) -> None:
     Raises:
         EnvironmentProblem: two hosts have one address.
     """
-    named: dict[str, str] = {}
+    host_by_address: dict[str, str] = {}
     for host, address in addresses.items():
-        if (other := named.setdefault(address, host)) != host:
+        if (other := host_by_address.setdefault(address, host)) != host:
             raise EnvironmentProblem(
                 f"{other} and {host} are the same host: name it once in scheduler.hosts, and set "
                 "scheduler.replicas_per_host"
@@ -279,7 +299,7 @@ def require_way_back(advertise_host: str, addresses: Mapping[str, str]) -> None:
     """
     if _is_loopback(address_of(advertise_host)):
         for host, address in addresses.items():
-            if not _is_loopback(_way_to(address)):
+            if not _is_loopback(_source_address_for(address)):
                 raise EnvironmentProblem(
                     f"{host} cannot reach the controller, which listens on {advertise_host}: start the run with "
                     "orchestrator.advertise_host"
@@ -299,18 +319,18 @@ def _require_reachable(host: str) -> None:
             )
 
 
-def _own() -> str:
+def _own_address() -> str:
     """Return a non-loopback address of this machine: that of its host name, or of its default route.
 
     Raises:
         EnvironmentProblem: it has none.
     """
     with contextlib.suppress(OSError):
-        if not _is_loopback(named := address_of(socket.gethostname())):
-            return named
+        if not _is_loopback(resolved := address_of(socket.gethostname())):
+            return resolved
     with contextlib.suppress(OSError):
-        if not _is_loopback(out := _way_to(_ANYWHERE)):
-            return out
+        if not _is_loopback(routed := _source_address_for(_ANYWHERE)):
+            return routed
     raise EnvironmentProblem(
         "this machine has no address but loopback: set orchestrator.advertise_host to the one under which hosts reach "
         "it"
@@ -321,13 +341,13 @@ def _is_loopback(address: str) -> bool:
     return ipaddress.ip_address(address.partition("%")[0]).is_loopback
 
 
-def _way_to(address: str) -> str:
+def _source_address_for(address: str) -> str:
     with socket.socket(family_of(address), socket.SOCK_DGRAM) as probe:
         probe.connect((address, _ANY_PORT))
         return str(probe.getsockname()[0])
 
 
-def _towards_all(shell: RemoteShell, hosts: Sequence[str]) -> str:
+def _source_address_for_hosts(shell: RemoteShell, hosts: Sequence[str]) -> str:
     """Return the local address that routes to the first remote host; loopback if all are local.
 
     Raises:
@@ -335,8 +355,8 @@ def _towards_all(shell: RemoteShell, hosts: Sequence[str]) -> str:
     """
     addresses = host_addresses(shell, hosts)
     require_distinct(addresses)
-    ways = [_way_to(address) for address in addresses.values()]
-    return next((way for way in ways if not _is_loopback(way)), ways[0])
+    sources = [_source_address_for(address) for address in addresses.values()]
+    return next((source for source in sources if not _is_loopback(source)), sources[0])
 
 
 def family_of(address: str) -> socket.AddressFamily:

@@ -41,7 +41,7 @@ class Authority:
         self._key = _new_key()
         self._name = _common_name(f"elastic_train run {x509.random_serial_number():x}"[:40])
         usage = x509.KeyUsage(False, False, False, False, False, True, False, False, False)  # key_cert_sign alone
-        self.certificate = self._signed(self._name, self._key.public_key(), x509.BasicConstraints(True, 0), usage)
+        self.certificate = self._issue(self._name, self._key.public_key(), x509.BasicConstraints(True, 0), usage)
         """Its own, as DER."""
 
     def sign(self, public_key: bytes, address: str) -> bytes:
@@ -56,15 +56,15 @@ class Authority:
             raise ValueError(str(error)) from error
         if not isinstance(key, ec.EllipticCurvePublicKey):
             raise ValueError("it is no elliptic-curve key")
-        named = ipaddress.ip_address(address.partition("%")[0])
-        return self._signed(
-            _common_name(str(named)),
+        ip_address = ipaddress.ip_address(address.partition("%")[0])
+        return self._issue(
+            _common_name(str(ip_address)),
             key,
             x509.BasicConstraints(False, None),
-            x509.SubjectAlternativeName([x509.IPAddress(named)]),
+            x509.SubjectAlternativeName([x509.IPAddress(ip_address)]),
         )
 
-    def _signed(self, subject: x509.Name, key: ec.EllipticCurvePublicKey, *extensions: x509.ExtensionType) -> bytes:
+    def _issue(self, subject: x509.Name, key: ec.EllipticCurvePublicKey, *extensions: x509.ExtensionType) -> bytes:
         builder = x509.CertificateBuilder(
             self._name, subject, key, x509.random_serial_number(), _NOT_BEFORE, _NO_EXPIRY
         )
@@ -97,7 +97,7 @@ class HostKey:
         private = self._key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
-        return Tls(_in_memory(_pem(certificate)), _in_memory(private), _in_memory(_pem(authority)))
+        return Tls(_write_to_memory(_pem(certificate)), _write_to_memory(private), _write_to_memory(_pem(authority)))
 
 
 def adopt(issued: Tls, address: str, site: Tls | None) -> tuple[str, str]:
@@ -112,7 +112,7 @@ def adopt(issued: Tls, address: str, site: Tls | None) -> tuple[str, str]:
     Returns:
         the name to dial this host by, and a note for the user or "".
     """
-    own, name, note = issued, address, ""
+    tls, name, note = issued, address, ""
     if site is not None:
         if (certified := _certified_name(site, address)) is None:
             note = (
@@ -120,11 +120,11 @@ def adopt(issued: Tls, address: str, site: Tls | None) -> tuple[str, str]:
                 "Lighthouse use one of the run's own authority here"
             )
         else:
-            own, name = site, certified
-        trusted = _in_memory(issued.authority.read_bytes() + site.authority.read_bytes())
-        own = Tls(own.certificate, own.key, trusted)
-    set_host_tls(own)
-    monarch_env.use_tls(own)
+            tls, name = site, certified
+        trusted = _write_to_memory(issued.authority.read_bytes() + site.authority.read_bytes())
+        tls = Tls(tls.certificate, tls.key, trusted)
+    set_host_tls(tls)
+    monarch_env.use_tls(tls)
     return name, note
 
 
@@ -153,8 +153,8 @@ def tls_note(config: RunConfig) -> str:
 def _certified_name(site: Tls, address: str) -> str | None:
     """Return a name in the site's certificate that leads to ``address``."""
     certificate = x509.load_pem_x509_certificates(site.certificate.read_bytes())[0]
-    found = {type(extension.value): extension.value for extension in certificate.extensions}
-    names, constraints = found.get(x509.SubjectAlternativeName), found.get(x509.BasicConstraints)
+    extensions = {type(extension.value): extension.value for extension in certificate.extensions}
+    names, constraints = extensions.get(x509.SubjectAlternativeName), extensions.get(x509.BasicConstraints)
     # Monarch's TLS library takes no authority's certificate as a host's.
     if names is None or (constraints is not None and constraints.ca):
         return None
@@ -173,7 +173,7 @@ def _names_of(address: str) -> Iterator[str]:
     yield socket.getfqdn().lower()
     with contextlib.suppress(OSError):
         name, aliases, _ = socket.gethostbyaddr(address)
-        yield from (each.lower() for each in (name, *aliases))
+        yield from (alias.lower() for alias in (name, *aliases))
 
 
 def _new_key() -> ec.EllipticCurvePrivateKey:
@@ -188,7 +188,7 @@ def _pem(certificate: bytes) -> bytes:
     return ssl.DER_cert_to_PEM_cert(certificate).encode()
 
 
-def _in_memory(content: bytes) -> Path:
+def _write_to_memory(content: bytes) -> Path:
     """Return the path of a file that lasts as long as this process, and that no cleaner of /tmp removes."""
     try:
         descriptor = small_memory_file("elastic_train-tls")

@@ -61,18 +61,20 @@ def resumed_run(resume: Location) -> Location | None:
     """
     if isinstance(resume, StorePath):
         if is_checkpoint(resume):
-            places: list[Location] = [resume.parent / RUN_FILES, resume]
+            candidates: list[Location] = [resume.parent / RUN_FILES, resume]
         else:
             runs = [resume] if resume.name == RUN_FILES else [folder / RUN_FILES for folder in continuations(resume)]
-            places = [*runs, *step_folders(resume)]
-        return next((folder for folder in places if (folder / CONFIG_FILE).is_file()), None)
+            candidates = [*runs, *step_folders(resume)]
+        return next((folder for folder in candidates if (folder / CONFIG_FILE).is_file()), None)
     resume = resume.resolve()
     checkpoints = [resume] if is_checkpoint(resume) else [resume / path.name for path in step_folders(resume)]
-    above = filter(holds_run, resume.parents) if checkpoints else [(resume / "latest").resolve()]
-    own = [] if is_checkpoint(resume) else [resume]
+    enclosing_runs = filter(holds_run, resume.parents) if checkpoints else [(resume / "latest").resolve()]
+    own_runs = [] if is_checkpoint(resume) else [resume]
     if checkpoints and (owner := owning_run(checkpoints[0].parent)) is not None:
-        own.append(owner)
-    return next((folder for folder in (*own, *above, *checkpoints) if (folder / CONFIG_FILE).is_file()), None)
+        own_runs.append(owner)
+    return next(
+        (folder for folder in (*own_runs, *enclosing_runs, *checkpoints) if (folder / CONFIG_FILE).is_file()), None
+    )
 
 
 def stored_settings(folder: Location | None, section: str) -> dict[str, Any]:
@@ -83,15 +85,15 @@ def stored_settings(folder: Location | None, section: str) -> dict[str, Any]:
     return {}
 
 
-def checkpoint_folder(run_dir: Location, otherwise: str) -> Location:
-    """Return the folder of a run's checkpoints: the one in its config if it exists, else ``otherwise`` below it."""
+def checkpoint_folder(run_dir: Location, default_name: str) -> Location:
+    """Return the folder of a run's checkpoints: the one in its config if it exists, else ``default_name`` below it."""
     if isinstance(run_dir, StorePath):
         return run_dir.parent
     stored = stored_settings(run_dir, "checkpoint").get("folder")
     # A URL that the run's config does not have is that of other runs.
-    if isinstance(stored, str) and (is_url(stored) or is_url(otherwise) or (run_dir / stored).is_dir()):
+    if isinstance(stored, str) and (is_url(stored) or is_url(default_name) or (run_dir / stored).is_dir()):
         return location(stored, run_dir)
-    return run_dir / otherwise
+    return run_dir / default_name
 
 
 def history(resume: Location, folder_name: str) -> Iterator[tuple[int, Location]]:
@@ -113,7 +115,7 @@ def history(resume: Location, folder_name: str) -> Iterator[tuple[int, Location]
         yield from checkpoints_in(resume) or checkpoints_in(checkpoint_folder(run or resume, folder_name))
     # An earlier run's folder may be closed to this user.
     with contextlib.suppress(OSError):
-        yield from _before(run)
+        yield from _inherited_checkpoints(run)
 
 
 def leading_to(checkpoint: Checkpoint) -> tuple[tuple[int, Location], ...]:
@@ -128,7 +130,7 @@ def is_copy(checkpoint: Location) -> bool:
     return owner_of(checkpoint.parent) is None and resumed_run(checkpoint) in (None, checkpoint.resolve())
 
 
-def _before(run_dir: Location | None) -> Iterator[tuple[int, Location]]:
+def _inherited_checkpoints(run_dir: Location | None) -> Iterator[tuple[int, Location]]:
     """Yield the checkpoint that a run began from, and those that led to it."""
     start, seen = start_of(run_dir), set[Location]()
     while start.checkpoint is not None and start.checkpoint not in seen:
@@ -145,7 +147,7 @@ def _before(run_dir: Location | None) -> Iterator[tuple[int, Location]]:
         start = earlier
 
 
-def listed(steps: Iterable[int]) -> str:
+def format_steps(steps: Iterable[int]) -> str:
     """Return the steps of checkpoints for a message, oldest first."""
     words = [str(step) for step in sorted(set(steps))]
     if len(words) > _LISTED:
@@ -162,7 +164,7 @@ def start_of(run_dir: Location | None) -> RunStart:
         return RunStart(name=location(owner.base).name, t=owner.t, checkpoint=began_from, step=owner.began_step)
     name, t, offset = "", 0.0, 0
     while run_dir is not None:
-        records, after = read_records(RunFolder(run_dir).events, offset)
+        records, next_offset = read_records(RunFolder(run_dir).events, offset)
         for event in records:
             if event["event"] == "run_started":
                 name, t = event.get("name", ""), event["t"]
@@ -170,7 +172,7 @@ def start_of(run_dir: Location | None) -> RunStart:
                 return RunStart(name=name, t=t, checkpoint=location(event["path"]), step=event.get("inner_step", 0))
             elif event["event"] == "sync_committed":
                 return RunStart(name=name, t=t)
-        if after == offset:
+        if next_offset == offset:
             break
-        offset = after
+        offset = next_offset
     return RunStart(name=name, t=t)

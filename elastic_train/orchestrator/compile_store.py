@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 from pathlib import Path
+from typing import NamedTuple
 
 from elastic_train.events import EventLog, Record
 from elastic_train.futures import cancel_all, from_storage
@@ -25,18 +26,26 @@ from elastic_train.storage.store_path import Location
 logger = logging.getLogger(__name__)
 
 LIMIT_BYTES = 1 << 30
-"""Of all archives. Those that no host has needed for the longest time go first."""
+"""Limit for all archives together. Those that no host has needed for the longest time go first."""
 
 _SUPPLY_S = 60.0
 """After this time a start goes on without the remaining archives."""
 _EARLIER_S = 5.0
 """How long starts wait for an archive in the folder of the run before."""
 _RETRY_S = 30.0
-_SETTLE_S = 3.0
+_FLUSH_S = 3.0
 
 _MAY_BE_THE_CACHE = frozenset({"exception", "device_error", "non_finite", "hang", "proc_exit", "signal"})
 """Causes of a failure before the first step after which the replica starts without archives."""
 _FROM_OUTSIDE = frozenset({"SIGKILL", "SIGTERM"})
+
+
+class _Announcement(NamedTuple):
+    """An archive that a rank has packed, and the ReplicaActor that has it."""
+
+    handle: ReplicaActorHandle
+    name: str
+    serial: int
 
 
 class CompileStore:
@@ -49,33 +58,33 @@ class CompileStore:
         self._archives: dict[str, Archive] = {}
         """In the order of their last use."""
         self._earlier: dict[str, asyncio.Future[None]] = {}
-        """The one look into the earlier run's folder for each name."""
-        self._hosts: dict[tuple[int, str], ReplicaActorHandle] = {}
+        """By name: the single attempt to read an archive from the earlier run's folder."""
+        self._handles: dict[tuple[int, str], ReplicaActorHandle] = {}
         """By slot and name."""
         self._untried: dict[int, set[str]] = {}
         """By slot: the archives of an incarnation that has not made a step yet."""
-        self._suspects: set[int] = set()
+        self._suspect_slots: set[int] = set()
         """Slots whose next start is without archives."""
         self._proven: set[str] = set()
         """The archives with which a rank has made a step. No failure drops them."""
-        self._announced = asyncio.Queue[tuple[ReplicaActorHandle, str, int]]()
+        self._announced = asyncio.Queue[_Announcement]()
         self._changed = asyncio.Queue[str]()
         self._unwritten: set[str] = set()
         """The names in ``_changed``, which must not grow while the disk is away."""
         self._tasks = [asyncio.ensure_future(work) for work in (self._keep_fetching(), self._keep_writing())]
-        log.subscribe(self._apply)
+        log.subscribe(self._on_event)
 
-    async def supply(self, slot: int, hosts: list[ReplicaActorHandle]) -> None:
+    async def supply(self, slot: int, handles: list[ReplicaActorHandle]) -> None:
         """Send the hosts of a prepared incarnation the archives that its ranks lack. The next call finds a lost one."""
-        discard = slot in self._suspects
-        self._suspects.discard(slot)
+        discard = slot in self._suspect_slots
+        self._suspect_slots.discard(slot)
         self._untried[slot] = set()
-        await asyncio.gather(*(self._supply(slot, host, discard) for host in hosts))
+        await asyncio.gather(*(self._supply(slot, handle, discard) for handle in handles))
 
-    async def settle(self) -> None:
+    async def flush(self) -> None:
         """Give the archives that are under way a moment to reach the run folder."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_SETTLE_S):
+            async with asyncio.timeout(_FLUSH_S):
                 await self._announced.join()
                 await self._changed.join()
 
@@ -83,12 +92,12 @@ class CompileStore:
         """Stop fetching and writing."""
         await cancel_all([*self._tasks, *self._earlier.values()])
 
-    async def _supply(self, slot: int, host: ReplicaActorHandle, discard: bool) -> None:
+    async def _supply(self, slot: int, handle: ReplicaActorHandle, discard: bool) -> None:
         untried = self._untried.setdefault(slot, set())
         try:
             async with asyncio.timeout(_SUPPLY_S):
-                serials = await host.call_with_timeout(host.actor.list_compile_archives, discard)
-                self._hosts |= {(slot, name): host for name in serials}
+                serials = await handle.call_with_timeout(handle.actor.list_compile_archives, discard)
+                self._handles |= {(slot, name): handle for name in serials}
                 if discard:
                     return
                 untried |= {name for name, serial in serials.items() if serial}
@@ -96,16 +105,16 @@ class CompileStore:
                 for name, serial in serials.items():
                     if (archive := self._use(name)) is not None and archive.serial > serial:
                         untried.add(name)
-                        await _send(host, archive)
+                        await _send(handle, archive)
         except (ReplicaActorLost, TimeoutError) as error:
-            logger.warning("%s has not got its compile archives: %r", host.host_name, error)
+            logger.warning("%s has not got its compile archives: %r", handle.host_name, error)
 
-    def _apply(self, event: Record) -> None:
+    def _on_event(self, event: Record) -> None:
         slot = event.get("replica", -1)
-        if event["event"] == "compiled" and (host := self._hosts.get((slot, event.get("archive", "")))):
+        if event["event"] == "compiled" and (handle := self._handles.get((slot, event.get("archive", "")))):
             # A rank packs only after a step.
             self._proven.add(event["archive"])
-            self._announced.put_nowait((host, event["archive"], event["serial"]))
+            self._announced.put_nowait(_Announcement(handle, event["archive"], event["serial"]))
         elif event["event"] == "first_step":
             self._proven |= self._untried.pop(slot, set())
         elif event["event"] == "failure_detected":
@@ -113,7 +122,7 @@ class CompileStore:
             # A checksum does not show that the code in an archive runs on this host.
             if untried and event["cause"] in _MAY_BE_THE_CACHE and event.get("signal") not in _FROM_OUTSIDE:
                 logger.warning("replica %d failed before its first step, so it starts without compile archives", slot)
-                self._suspects.add(slot)
+                self._suspect_slots.add(slot)
                 for name in untried - self._proven:
                     self._drop(name)
 
@@ -131,7 +140,7 @@ class CompileStore:
         self._archives.pop(archive.name, None)
         self._archives[archive.name] = archive
         self._write_later(archive.name)
-        while sum(len(each.content) for each in self._archives.values()) > LIMIT_BYTES:
+        while sum(len(stored.content) for stored in self._archives.values()) > LIMIT_BYTES:
             self._drop(next(iter(self._archives)))
 
     def _drop(self, name: str) -> None:
@@ -141,12 +150,12 @@ class CompileStore:
     async def _keep_fetching(self) -> None:
         """Fetch one archive at a time. At a cold start all replicas announce the same, and the first one serves."""
         while True:
-            host, name, serial = await self._announced.get()
+            handle, name, serial = await self._announced.get()
             try:
                 if self._is_better(name, serial):
-                    self._keep(await asyncio.to_thread(Archive.of, name, await _receive(host, name)))
+                    self._keep(await asyncio.to_thread(Archive.of, name, await _receive(handle, name)))
             except (ReplicaActorLost, TimeoutError, DamagedArchive) as error:
-                logger.info("a compile archive of %s was not fetched: %r", host.host_name, error)
+                logger.info("a compile archive of %s was not fetched: %r", handle.host_name, error)
             self._announced.task_done()
 
     # -- the run folder ----------------------------------------------------------------------------------------------
@@ -186,16 +195,16 @@ class CompileStore:
             self._changed.task_done()
 
 
-async def _send(host: ReplicaActorHandle, archive: Archive) -> None:
+async def _send(handle: ReplicaActorHandle, archive: Archive) -> None:
     size = len(archive.content)
     for offset in range(0, size, PIECE_BYTES):
         piece = archive.content[offset : offset + PIECE_BYTES]
-        await host.call_with_timeout(host.actor.write_compile_archive, archive.name, offset, piece, size)
+        await handle.call_with_timeout(handle.actor.write_compile_archive, archive.name, offset, piece, size)
 
 
-async def _receive(host: ReplicaActorHandle, name: str) -> bytes:
+async def _receive(handle: ReplicaActorHandle, name: str) -> bytes:
     content = bytearray()
-    while piece := await host.call_with_timeout(host.actor.read_compile_archive, name, len(content)):
+    while piece := await handle.call_with_timeout(handle.actor.read_compile_archive, name, len(content)):
         content += piece
     return bytes(content)
 

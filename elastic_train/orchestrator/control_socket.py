@@ -80,10 +80,10 @@ def send_request(run_dir: Path, request: Request) -> Reply:
     Raises:
         EnvironmentProblem: the folder has no live run.
     """
-    with _connected(run_dir) as (connection, _):
+    with _connect(run_dir) as (connection, _):
         connection.sendall(json.dumps(request).encode() + b"\n")
-        with connection.makefile("rb") as answers:
-            reply: Reply = json.loads(answers.readline())
+        with connection.makefile("rb") as replies:
+            reply: Reply = json.loads(replies.readline())
             return reply
 
 
@@ -95,7 +95,7 @@ def request_stop(run_dir: Path) -> psutil.Process:
     Raises:
         EnvironmentProblem: the folder has no live run on this machine.
     """
-    with _connected(run_dir) as (connection, address):
+    with _connect(run_dir) as (connection, address):
         pid, _, _ = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
         if pid != address["pid"]:
             raise EnvironmentProblem(
@@ -118,12 +118,12 @@ def wait_for_exit(process: psutil.Process) -> None:
 
 
 @contextlib.contextmanager
-def _connected(run_dir: Path) -> Iterator[tuple[socket.socket, dict[str, Any]]]:
+def _connect(run_dir: Path) -> Iterator[tuple[socket.socket, dict[str, Any]]]:
     """Yield a connection to the controller, and its address. Any failure becomes an EnvironmentProblem."""
-    host = here = socket.gethostname()
+    host = this_host = socket.gethostname()
     try:
         address = json.loads((run_dir / "controller.json").read_bytes())
-        path, host = address["socket"], address.get("host") or here
+        path, host = address["socket"], address.get("host") or this_host
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(_ANSWER_S)
             connection.connect(path)
@@ -133,9 +133,9 @@ def _connected(run_dir: Path) -> Iterator[tuple[socket.socket, dict[str, Any]]]:
     except TimeoutError as error:
         raise EnvironmentProblem(f"the controller of {run_dir} has not answered within {_ANSWER_S:g} s") from error
     except (OSError, ValueError, KeyError, TypeError, psutil.Error) as error:
-        if host != here:
+        if host != this_host:
             raise EnvironmentProblem(
-                f"the controller of {run_dir} runs on {host}, not on {here}: repeat the command there"
+                f"the controller of {run_dir} runs on {host}, not on {this_host}: repeat the command there"
             ) from error
         raise EnvironmentProblem(
             f"no living run in {run_dir}: start one with `elastic-train run`, or name its folder"

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from elastic_train.events import Record
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.orchestrator.last_state import wait_for_cut_off, write_last_state
+from elastic_train.orchestrator.last_state import wait_for_orphan_writes, write_last_state
 from elastic_train.orchestrator.run_attempt import RunAttempt
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
@@ -32,7 +32,7 @@ class Drain:
         self._merge_all = merge_all
         self._last_commit: Record | None = None
         """The newest ``sync_committed`` since the drain began."""
-        self._written = 0
+        self._written_step = 0
         """The outer step that the drain has written. The event that tells of it may be late."""
         self._background: list[asyncio.Task[None]] = []
 
@@ -48,16 +48,16 @@ class Drain:
             has_drained = await self._drain(training)
         finally:
             await cancel_all(self._background)
-        last = max(run_attempt.outer_steps.values(), default=0)
-        if last > run_attempt.stored_step:
-            await wait_for_cut_off(run, run_attempt)
+        last_outer_step = max(run_attempt.outer_steps.values(), default=0)
+        if last_outer_step > run_attempt.stored_step:
+            await wait_for_orphan_writes(run, run_attempt)
         if not has_drained:
             return
-        if last <= run_attempt.began_at:
+        if last_outer_step <= run_attempt.first_outer_step:
             self._note("nothing was committed since the run began, so there is nothing to write")
         elif not run.config.diloco.traits.is_resumable:
             self._note(f'with diloco.engine = "{run.config.diloco.engine}" there is no state to go on from')
-        elif last > self._stored_step:
+        elif last_outer_step > self._stored_step:
             self._note("the last committed state could not be written; logs/ says why")
 
     async def _drain(self, training: asyncio.Future[RunResult]) -> bool:
@@ -66,7 +66,7 @@ class Drain:
         had_holder = bool(self._holders())
         if not had_holder and not run.run_attempt.is_state_lost:
             await self._wait_for_joiner()
-        if not run.run_attempt.barrier.released or not self._holders():
+        if not run.run_attempt.barrier.is_open or not self._holders():
             return False
         if not any(slot.finished for slot in self._slots):
             # Neither a run that gives up nor a lone joiner may get a further quorum.
@@ -85,7 +85,7 @@ class Drain:
                 run.run_attempt.holders.difference_update(slot.slot for slot in self._slots if slot.finished)
             await self._write_newest(training)
         if run.is_interrupted:
-            await run.evaluations.at_end(_stopped(self._holders()), run.run_attempt.began_at)
+            await run.evaluations.evaluate_end(_stopped(self._holders()), run.run_attempt.first_outer_step)
         return True
 
     async def _leave(self, within_s: float) -> None:
@@ -98,7 +98,7 @@ class Drain:
             else "the run cannot go on: the replicas leave, and one writes the last commit"
         )
         if run.config.diloco.grace_s is not None:
-            run.log.subscribe(self._hear)
+            run.log.subscribe(self._on_event)
         self._background.append(asyncio.ensure_future(self._stop_joiners()))
         await asyncio.gather(*(slot.drain(within_s) for slot in self._holders()))
         deadline = run.clock.monotonic() + within_s + run.config.recovery.hang_timeout_s
@@ -111,9 +111,11 @@ class Drain:
             await asyncio.sleep(_POLL_S)
             await leave_at_once(self._run.run_attempt, self._slots)
 
-    def _hear(self, event: Record) -> None:
-        last = self._last_commit
-        if event["event"] == "sync_committed" and (last is None or event["outer_step"] > last["outer_step"]):
+    def _on_event(self, event: Record) -> None:
+        last_commit = self._last_commit
+        if event["event"] == "sync_committed" and (
+            last_commit is None or event["outer_step"] > last_commit["outer_step"]
+        ):
             self._last_commit = event
 
     def _may_commit(self, slot: ReplicaSlot) -> bool:
@@ -124,17 +126,19 @@ class Drain:
     async def _wait_for_joiner(self) -> None:
         """Wait for a holder of a commit that the storage lacks, if one may still appear."""
 
-        def is_settled() -> bool:
-            last = max(self._run.run_attempt.outer_steps.values(), default=0)
-            return last <= self._stored_step or any(slot.outer_step > self._stored_step for slot in self._holders())
+        def needs_no_joiner() -> bool:
+            last_outer_step = max(self._run.run_attempt.outer_steps.values(), default=0)
+            return last_outer_step <= self._stored_step or any(
+                slot.outer_step > self._stored_step for slot in self._holders()
+            )
 
-        await wait_for_joiners(self._run, self._slots, self._merge_all, is_settled)
+        await wait_for_joiners(self._run, self._slots, self._merge_all, needs_no_joiner)
 
     async def _write_newest(self, training: asyncio.Future[RunResult]) -> None:
-        while (newest := await self._newest_holders(training)) and self._run.config.diloco.traits.is_resumable:
+        while (newest := await self._wait_for_newest_holders(training)) and self._run.config.diloco.traits.is_resumable:
             await self._write(newest)
 
-    async def _newest_holders(self, training: asyncio.Future[RunResult]) -> list[ReplicaSlot]:
+    async def _wait_for_newest_holders(self, training: asyncio.Future[RunResult]) -> list[ReplicaSlot]:
         """Wait until a replica with the newest state is idle. Return all that have stopped with that state.
 
         Return none if the storage has that state, or the run's end is under way.
@@ -159,15 +163,15 @@ class Drain:
     async def _write(self, holders: Sequence[ReplicaSlot]) -> None:
         run_attempt, outer_step = self._run.run_attempt, holders[0].outer_step
 
-        def wanted() -> bool:
+        def is_needed() -> bool:
             # Meanwhile a periodic checkpoint of the same step may be completed, or another holder may get ready to try.
             ready = (slot for slot in self._holders() if _is_idle(slot) and slot.outer_step >= outer_step)
             return run_attempt.stored_step < outer_step and all(slot in holders for slot in ready)
 
         async with run_attempt.writing:
-            if await write_last_state(self._run, holders, full=True, wanted=wanted):
-                self._written = outer_step
-            elif wanted():
+            if await write_last_state(self._run, holders, full=True, is_needed=is_needed):
+                self._written_step = outer_step
+            elif is_needed():
                 run_attempt.holders.difference_update(slot.slot for slot in holders)
 
     def _holders(self) -> list[ReplicaSlot]:
@@ -176,7 +180,7 @@ class Drain:
 
     @property
     def _stored_step(self) -> int:
-        return max(self._run.run_attempt.stored_step, self._written)
+        return max(self._run.run_attempt.stored_step, self._written_step)
 
     def _is_finishing(self, training: asyncio.Future[RunResult]) -> bool:
         return any(slot.finished for slot in self._slots) and not training.done()

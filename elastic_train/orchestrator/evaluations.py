@@ -1,7 +1,7 @@
-"""Sees to it that a run's evaluations are made: of its starting weights, of its last state, and those that were lost.
+"""Requests the evaluations of a run's starting weights and of its last state, and repeats those that were lost.
 
-On the way the replicas take turns by themselves (``replica.evaluation.turns``). Only the log shows which evaluations
-were made, so the controller asks for all others.
+During training the replicas take turns by themselves (``replica.evaluation.turns``). Only the log shows which
+evaluations were made, so the controller asks for all others.
 """
 
 from __future__ import annotations
@@ -46,7 +46,14 @@ class EvaluatingReplica(Protocol):
     async def make_up_evaluation(self, outer_step: int) -> None: ...
 
 
-class _Holding(NamedTuple):
+class EvaluationRequest(NamedTuple):
+    """A slot, and the outer step that it should evaluate."""
+
+    slot: int
+    outer_step: int
+
+
+class _ModelVersion(NamedTuple):
     """The shared model that a training replica has."""
 
     outer_step: int
@@ -55,27 +62,27 @@ class _Holding(NamedTuple):
 
 
 class EvaluationLedger:
-    """Follows the log, and knows which evaluations on the way were lost and which replica can make them."""
+    """Follows the log, and knows which periodic evaluations were lost and which replica can make them."""
 
     def __init__(self, config: RunConfig) -> None:
         self._config = config
         self._schedule = self._schedule_from(0, 0)
-        self._holding: dict[int, _Holding] = {}
+        self._versions: dict[int, _ModelVersion] = {}
         self._begin(range(config.orchestrator.replicas), 0)
         self._committed: set[int] = set()
         self._turns: dict[int, int] = {}
         """By outer step, the slot whose evaluation is awaited."""
         self._lost: dict[int, int] = {}
         """By outer step, the slot that has lost its evaluation."""
-        self._asked: int | None = None
+        self._asked_slot: int | None = None
         self._requests: Counter[int] = Counter()
         """By outer step, how many replicas were asked to make up for it."""
         self.evaluated: set[int] = set()
         self._newest = 0
-        """Of `evaluated`."""
+        """The highest outer step in ``evaluated``."""
 
     def apply(self, event: Record) -> None:
-        """Take in the next event. Those of one replica come in order, those of several in any."""
+        """Apply the next event. Those of one replica come in order, those of several in any."""
         name = event["event"]
         if name == "validated":
             self.evaluated.add(event["outer_step"])
@@ -85,66 +92,68 @@ class EvaluationLedger:
         elif name == "sync_committed":
             self._commit(event["replica"], event["outer_step"], event["participants"])
         elif name in _LOADED:
-            self._holding[event["replica"]] = _Holding(event["outer_step"], committed=False)
+            self._versions[event["replica"]] = _ModelVersion(event["outer_step"], committed=False)
         elif name in _GONE:
-            self._holding.pop(event["replica"], None)
+            self._versions.pop(event["replica"], None)
         elif name == "run_restored":
             self._restore(event["outer_step"], event["inner_step"], event["replicas"])
-        if name in _LOADED | _GONE and event["replica"] == self._asked:
-            self._asked = None
+        if name in _LOADED | _GONE and event["replica"] == self._asked_slot:
+            self._asked_slot = None
 
     @property
-    def is_settled(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether there is nothing to ask for or to report. Unmerged events may make an evaluation seem lost."""
-        return not self._missed() and all(each > self._newest for each in self._lost) and self._stand_in() is None
+        return not self._missed() and all(step > self._newest for step in self._lost) and self._substitute() is None
 
-    def next_request(self) -> tuple[int, int] | None:
-        """Return a slot to ask and the outer step that it should evaluate; None if there is nothing to ask now."""
+    def take_request(self) -> EvaluationRequest | None:
+        """Return the next request, and count it as sent; None if there is nothing to ask now."""
         self._take_missed()
-        if (slot := self._stand_in()) is None:
+        if (slot := self._substitute()) is None:
             return None
-        self._asked, outer_step = slot, max(self._lost)
+        self._asked_slot, outer_step = slot, max(self._lost)
         self._requests[outer_step] += 1
-        return slot, outer_step
+        return EvaluationRequest(slot, outer_step)
 
-    def _stand_in(self) -> int | None:
+    def _substitute(self) -> int | None:
         """Return the slot that should be asked for the newest lost evaluation now, if any."""
-        if not self._lost or self._asked is not None:
+        if not self._lost or self._asked_slot is not None:
             return None
         outer_step = max(self._lost)
-        holders = {slot: held for slot, held in self._holding.items() if held.outer_step >= outer_step}
+        holders = {slot: version for slot, version in self._versions.items() if version.outer_step >= outer_step}
         # The evaluation may be what kills replicas. It must never take the run's state with it.
         if len(holders) < 2 or self._requests[outer_step] + 1 >= _ATTEMPTS:
             return None
         # A joiner has asked for a quorum already: its peers would wait for it in the middle of a sync.
-        able = [(held.outer_step, slot) for slot, held in holders.items() if held.committed]
-        return min(able)[1] if able else None
+        candidates = [(version.outer_step, slot) for slot, version in holders.items() if version.committed]
+        return min(candidates)[1] if candidates else None
 
-    def superseded(self) -> dict[int, int]:
+    def drop_superseded(self) -> dict[int, int]:
         """Give up the lost evaluations that a later one has replaced. Return their slots by outer step."""
         self._take_missed()
-        return {each: self._lost.pop(each) for each in sorted(self._lost) if each < self._newest}
+        return {
+            outer_step: self._lost.pop(outer_step) for outer_step in sorted(self._lost) if outer_step < self._newest
+        }
 
     def _take_missed(self) -> None:
         for outer_step in self._missed():
             self._lost[outer_step] = self._turns.pop(outer_step)
-            self._asked = None
+            self._asked_slot = None
 
     def _missed(self) -> list[int]:
         """Return the outer steps whose evaluator is gone, or has got past them without their commit."""
         return [
             outer_step
             for outer_step, slot in self._turns.items()
-            if (held := self._holding.get(slot)) is None
-            or (held.outer_step >= outer_step and held != _Holding(outer_step, committed=True))
+            if (version := self._versions.get(slot)) is None
+            or (version.outer_step >= outer_step and version != _ModelVersion(outer_step, committed=True))
         ]
 
     def _commit(self, slot: int, outer_step: int, participants: Sequence[int]) -> None:
-        before = self._holding.get(slot)
-        if before is not None and before.committed and self._turns.get(before.outer_step) == slot:
+        previous = self._versions.get(slot)
+        if previous is not None and previous.committed and self._turns.get(previous.outer_step) == slot:
             # It gave its evaluation up, and said why. Another replica would fare no better.
-            del self._turns[before.outer_step]
-        self._holding[slot] = _Holding(outer_step, committed=True)
+            del self._turns[previous.outer_step]
+        self._versions[slot] = _ModelVersion(outer_step, committed=True)
         if outer_step not in self._committed:
             self._committed.add(outer_step)
             self._committed.discard(outer_step - _REMEMBERED)
@@ -153,20 +162,20 @@ class EvaluationLedger:
             ) is not None:
                 self._turns[outer_step] = turn
 
-    def _restore(self, outer_step: int, step: int, slots: Iterable[int]) -> None:
+    def _restore(self, outer_step: int, inner_step: int, slots: Iterable[int]) -> None:
         """Forget what came after a checkpoint, as it is trained again."""
-        self._schedule = self._schedule_from(outer_step, step)
+        self._schedule = self._schedule_from(outer_step, inner_step)
         self._begin(slots, outer_step)
         self._committed.clear()
-        self._lost = {each: slot for each, slot in (self._lost | self._turns).items() if each <= outer_step}
+        self._lost = {earlier: slot for earlier, slot in (self._lost | self._turns).items() if earlier <= outer_step}
         self._turns.clear()
         self._requests.clear()
-        self._asked = None
-        self.evaluated = {each for each in self.evaluated if each <= outer_step}
+        self._asked_slot = None
+        self.evaluated = {earlier for earlier in self.evaluated if earlier <= outer_step}
         self._newest = max(self.evaluated, default=0)
 
     def _begin(self, slots: Iterable[int], outer_step: int) -> None:
-        self._holding = dict.fromkeys(slots, _Holding(outer_step, committed=False))
+        self._versions = dict.fromkeys(slots, _ModelVersion(outer_step, committed=False))
 
     def _schedule_from(self, outer_step: int, step: int) -> OuterSchedule:
         diloco = self._config.diloco
@@ -186,12 +195,12 @@ class Evaluations:
         self._log = log
         self._enabled = config.validation.enable
         self._ledger = EvaluationLedger(config)
-        self._one_at_a_time = asyncio.Lock()
+        self._start_lock = asyncio.Lock()
         self._attempts_at_start = _ATTEMPTS
         if self._enabled:
             log.subscribe(self._ledger.apply)
 
-    async def at_start(self, replica: EvaluatingReplica, run_attempt: RunAttempt) -> ReplicaFailure | None:
+    async def evaluate_start(self, replica: EvaluatingReplica, run_attempt: RunAttempt) -> ReplicaFailure | None:
         """Hold a ready replica until the starting weights are evaluated, by it or another. Return its failure, if any.
 
         The first that is ready evaluates while the others are still being built. If it dies, the next one still has
@@ -200,16 +209,16 @@ class Evaluations:
         Raises:
             ReplicaActorLost: it was evaluating.
         """
-        if not self._enabled or run_attempt.checkpoint is not None or run_attempt.barrier.released:
+        if not self._enabled or run_attempt.checkpoint is not None or run_attempt.barrier.is_open:
             return None
-        run_attempt.barrier.hold_up(replica.slot)
+        run_attempt.barrier.mark_blocked(replica.slot)
         try:
-            async with self._one_at_a_time:
-                return await self._evaluate_start(replica) if self._attempts_at_start else None
+            async with self._start_lock:
+                return await self._try_start_evaluation(replica) if self._attempts_at_start else None
         finally:
-            run_attempt.barrier.let_start(replica.slot)
+            run_attempt.barrier.mark_unblocked(replica.slot)
 
-    async def _evaluate_start(self, replica: EvaluatingReplica) -> ReplicaFailure | None:
+    async def _try_start_evaluation(self, replica: EvaluatingReplica) -> ReplicaFailure | None:
         self._attempts_at_start -= 1
         survived = False
         try:
@@ -222,8 +231,10 @@ class Evaluations:
             elif not self._attempts_at_start:
                 self._report(0, f"replicas died in {_ATTEMPTS} attempts")
 
-    async def keep(self, replicas: Sequence[EvaluatingReplica], merge_all: Callable[[], Awaitable[None]]) -> None:
-        """Have another replica make each evaluation that is lost on the way. Runs until it is cancelled.
+    async def keep_making_up(
+        self, replicas: Sequence[EvaluatingReplica], merge_all: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Have another replica make each periodic evaluation that is lost. Runs until it is cancelled.
 
         Args:
             replicas: by slot.
@@ -231,25 +242,25 @@ class Evaluations:
         """
         while self._enabled:
             await asyncio.sleep(_POLL_S)
-            if self._ledger.is_settled:
+            if self._ledger.is_idle:
                 continue
             await merge_all()
             self._report_superseded()
-            if (request := self._ledger.next_request()) is not None:
+            if (request := self._ledger.take_request()) is not None:
                 slot, outer_step = request
                 try:
                     await replicas[slot].make_up_evaluation(outer_step)
                 except (ReplicaActorLost, TimeoutError) as error:
                     logger.warning("replica %d cannot be asked to evaluate: %s", slot, error)
 
-    async def at_end(self, holders: Sequence[EvaluatingReplica], began_at: int = 0) -> None:
+    async def evaluate_end(self, holders: Sequence[EvaluatingReplica], first_outer_step: int = 0) -> None:
         """Have one of the replicas that have stopped training evaluate the newest state, unless that was done.
 
         Args:
-            began_at: the outer step that the run began from.
+            first_outer_step: the outer step that the run began from.
         """
         newest = max((holder.outer_step for holder in holders), default=0)
-        if not self._enabled or newest <= began_at or newest in self._ledger.evaluated:
+        if not self._enabled or newest <= first_outer_step or newest in self._ledger.evaluated:
             return
         for holder in [holder for holder in holders if holder.outer_step == newest][:_ATTEMPTS]:
             try:
@@ -261,8 +272,8 @@ class Evaluations:
         self._report(newest, "every replica that was asked has died")
 
     def _report_superseded(self) -> None:
-        for outer_step, slot in self._ledger.superseded().items():
+        for outer_step, slot in self._ledger.drop_superseded().items():
             self._report(outer_step, f"replica {slot} was lost, and a later outer step stands in for it")
 
-    def _report(self, outer_step: int, why: str) -> None:
-        self._log.emit("note", text=f"outer step {outer_step} was not evaluated: {why}")
+    def _report(self, outer_step: int, reason: str) -> None:
+        self._log.emit("note", text=f"outer step {outer_step} was not evaluated: {reason}")

@@ -25,9 +25,9 @@ class HostChanges:
         self._run = run
         self._slots = slots
         self._ssh = run.scheduler if isinstance(run.scheduler, SshScheduler) else None
-        self._placed: dict[int, list[str]] = {}
+        self._hosts_by_slot: dict[int, list[str]] = {}
         """The hosts of each replica that has some."""
-        run.log.subscribe(self._apply)
+        run.log.subscribe(self._on_event)
 
     async def answer(self, request: Request) -> Reply:
         """Carry out all changes of a request, or none. The reply has the hosts as they are afterwards."""
@@ -37,10 +37,10 @@ class HostChanges:
                 text = await self._change(expand(request["add"]), expand(request["remove"]))
             except (ConfigError, EnvironmentProblem) as refusal:
                 return {"ok": False, "text": str(refusal).removeprefix("scheduler.hosts: ")}
-        waiting = [slot.slot for slot in self._slots if slot.slot not in self._placed and not slot.state.is_end]
-        return {"ok": True, "text": text, "hosts": self._rows(), "waiting": waiting}
+        waiting = [slot.slot for slot in self._slots if slot.slot not in self._hosts_by_slot and not slot.state.is_end]
+        return {"ok": True, "text": text, "hosts": self._host_states(), "waiting": waiting}
 
-    async def keep_emptying(self) -> None:
+    async def keep_draining_removed_hosts(self) -> None:
         """Drain the replicas on removed or marked hosts. One that starts or heals is drained once it trains."""
         while not self._run.scheduler.is_local:
             for slot in self._slots:
@@ -55,11 +55,11 @@ class HostChanges:
                 "hosts: move a replica with `elastic-train drain`"
             )
         removed = await self._ssh.change(add, remove)
-        changes = [f"{what} {', '.join(hosts)}" for what, hosts in (("added", add), ("removed", removed)) if hosts]
+        changes = [f"{verb} {', '.join(hosts)}" for verb, hosts in (("added", add), ("removed", removed)) if hosts]
         changes += [
-            f"replica {replica} will leave {', '.join(leaves)}"
-            for replica, hosts in sorted(self._placed.items())
-            if (leaves := [host for host in hosts if host in removed])
+            f"replica {replica} will leave {', '.join(hosts_to_leave)}"
+            for replica, hosts in sorted(self._hosts_by_slot.items())
+            if (hosts_to_leave := [host for host in hosts if host in removed])
         ]
         text = "; ".join(changes)
         self._run.log.emit("control", request="hosts")
@@ -67,7 +67,7 @@ class HostChanges:
         return text
 
     def _must_move(self, slot: ReplicaSlot) -> bool:
-        return any(map(self._run.scheduler.is_leaving, self._placed.get(slot.slot, ())))
+        return any(map(self._run.scheduler.is_leaving, self._hosts_by_slot.get(slot.slot, ())))
 
     def _may_leave(self, slot: ReplicaSlot) -> bool:
         """The last holder of the state stays as a donor, while another replica can still fetch the state from it."""
@@ -83,14 +83,14 @@ class HostChanges:
             return False
         return not (others and (self._ssh is None or self._ssh.serves_a_second_replica))
 
-    def _rows(self) -> list[dict[str, Any]]:
+    def _host_states(self) -> list[dict[str, Any]]:
         replicas: dict[str, list[int]] = {host: [] for host in (self._ssh.hosts if self._ssh else ())}
-        for replica, hosts in sorted(self._placed.items()):
+        for replica, hosts in sorted(self._hosts_by_slot.items()):
             for host in hosts:
                 replicas.setdefault(host, []).append(replica)
         return [
-            {"host": host, "state": self._state(host, is_used=bool(numbers)), "replicas": numbers}
-            for host, numbers in replicas.items()
+            {"host": host, "state": self._state(host, is_used=bool(slots)), "replicas": slots}
+            for host, slots in replicas.items()
         ]
 
     def _state(self, host: str, *, is_used: bool) -> str:
@@ -100,9 +100,9 @@ class HostChanges:
             return "used"
         return "failed" if self._ssh is not None and self._ssh.has_failed(host) else "free"
 
-    def _apply(self, event: Record) -> None:
+    def _on_event(self, event: Record) -> None:
         match event["event"]:
             case "allocation_granted":
-                self._placed[event["replica"]] = event["hosts"]
+                self._hosts_by_slot[event["replica"]] = event["hosts"]
             case "allocation_requested" | "replica_retired":
-                self._placed.pop(event["replica"], None)
+                self._hosts_by_slot.pop(event["replica"], None)

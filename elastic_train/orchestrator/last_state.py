@@ -42,24 +42,24 @@ class StateHolder(Protocol):
 async def save_unless_safe(run: RunContext, run_attempt: RunAttempt, holder: StateHolder) -> None:
     """Write the state of a replica that is about to end, unless storage or a replica that trains on has it too."""
 
-    def wanted() -> bool:
+    def is_needed() -> bool:
         # The run's drain takes over, and so does a joiner that has got the state meanwhile.
         return run.config.diloco.traits.is_resumable and not (run.draining or run_attempt.is_safe(holder.outer_step))
 
     async def save() -> None:
         for _ in range(round(_PEERS_S / _POLL_S)):
-            if not wanted() or not run_attempt.holders - run_attempt.leaving:
+            if not is_needed() or not run_attempt.holders - run_attempt.leaving:
                 break
             await asyncio.sleep(_POLL_S)
         async with run_attempt.writing:
-            await write_last_state(run, [holder], full=True, wanted=wanted)
+            await write_last_state(run, [holder], full=True, is_needed=is_needed)
 
-    if wanted():
+    if is_needed():
         with contextlib.suppress(RunAttemptEnded):
-            await run_attempt.unless_over(save())
+            await run_attempt.run_until_ended(save())
 
 
-def spare_if_needed(
+def spare_orphans_if_needed(
     run: RunContext,
     run_attempt: RunAttempt,
     holder: StateHolder,
@@ -78,12 +78,12 @@ def spare_if_needed(
 
     def expect_orphans(at: float | None = None) -> None:
         until = run.clock.monotonic() + OWNERLESS_S + NOTICE_S if at is None else at
-        run_attempt.cut_off_until = max(run_attempt.cut_off_until, until)
+        run_attempt.expect_orphans_until = max(run_attempt.expect_orphans_until, until)
 
     expect_orphans(isolated_at if is_cut_off else None)
     run_attempt.leaving.add(holder.slot)
 
-    async def safe() -> None:
+    async def wait_until_safe() -> None:
         while not run_attempt.is_safe(outer_step):
             await asyncio.sleep(_POLL_S)
 
@@ -92,22 +92,22 @@ def spare_if_needed(
         if not run_attempt.is_safe(outer_step):
             if orphan_surviving_ranks():
                 expect_orphans()
-            await first_of(safe(), wait_for_cut_off(run, run_attempt))
+            await first_of(wait_until_safe(), wait_for_orphan_writes(run, run_attempt))
 
     return asyncio.ensure_future(spare())
 
 
-async def wait_for_cut_off(run: RunContext, run_attempt: RunAttempt) -> None:
-    """Wait while ranks that have lost the controller or their ReplicaActor may write, and learn what they wrote."""
-    if not run_attempt.cut_off_until:
+async def wait_for_orphan_writes(run: RunContext, run_attempt: RunAttempt) -> None:
+    """Wait while ranks that have lost the controller or their ReplicaActor may write, then record their checkpoint."""
+    if not run_attempt.expect_orphans_until:
         return
     folder = location(run.config.checkpoint.folder, run.folder.path)
     watch = watch_orphans(folder, run.clock)
-    while await from_storage(watch.is_alive) or run.clock.monotonic() < run_attempt.cut_off_until:
+    while await from_storage(watch.is_alive) or run.clock.monotonic() < run_attempt.expect_orphans_until:
         await asyncio.sleep(POLL_S)
     info = await from_storage(_newest_in, folder)
     if info is not None and info.restores == run_attempt.number:
-        run_attempt.found = info
+        run_attempt.orphans_checkpoint = info
         if info.full and run.config.diloco.traits.is_resumable:
             run_attempt.saved_step = max(run_attempt.saved_step, info.outer_step)
 
@@ -122,15 +122,15 @@ def _newest_in(folder: Location) -> CheckpointInfo | None:
 
 
 async def write_last_state(
-    run: RunContext, holders: Iterable[StateHolder], *, full: bool, wanted: Callable[[], bool] = lambda: True
+    run: RunContext, holders: Iterable[StateHolder], *, full: bool, is_needed: Callable[[], bool] = lambda: True
 ) -> bool:
-    """Let the holders try in turn, with growing pauses. Return False once none is left, or it is not ``wanted``.
+    """Let the holders try in turn, with growing pauses. Return False once none is left, or it is not ``is_needed``.
 
     There is no deadline: the user gives up by a signal, which cancels this call.
     """
     turns, pause_s, remind_at = deque(holders), _FIRST_PAUSE_S, run.clock.monotonic()
     try:
-        while turns and wanted():
+        while turns and is_needed():
             holder = turns.popleft()
             try:
                 if await holder.save(full=full):

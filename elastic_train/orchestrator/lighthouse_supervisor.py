@@ -117,12 +117,12 @@ class LighthouseProcess:
         raise ProcessLookupError("the Lighthouse's process has ended")
 
     async def _report_strangers(self) -> None:
-        # The call may fail when the process dies, which ``ended`` reports.
+        # The call may fail when the process dies, which ``wait_for_exit`` reports.
         with contextlib.suppress(Exception):
             while True:
                 self._on_stranger(await result(self._actor.wait_for_stranger.call_one()))
 
-    async def ended(self) -> ProcessEnd:
+    async def wait_for_exit(self) -> ProcessEnd:
         """Wait until the process is gone. Return how it ended, according to the kernel or Monarch."""
         serving, watch = asyncio.ensure_future(result(self._actor.serve.call_one())), self._watch
         try:
@@ -143,7 +143,7 @@ class LighthouseProcess:
 
     @property
     def is_gone(self) -> bool:
-        """Whether the process has ended. ``ended`` may still wait for its exit status."""
+        """Whether the process has ended. ``wait_for_exit`` may still wait for its exit status."""
         return self._watch is not None and self._watch.ended
 
     @property
@@ -179,7 +179,7 @@ class ServiceProcess(Protocol):
 
     async def start(self, ports: Ports, membership: Membership) -> Listening: ...
 
-    async def ended(self) -> ProcessEnd: ...
+    async def wait_for_exit(self) -> ProcessEnd: ...
 
     @property
     def is_gone(self) -> bool: ...
@@ -198,23 +198,23 @@ class LighthouseSupervisor:
     If ``lighthouse.address`` names an external Lighthouse, the process serves only the registry.
     """
 
-    def __init__(self, run: RunContext, *, make: Callable[[int], ServiceProcess] | None = None) -> None:
+    def __init__(self, run: RunContext, *, make_process: Callable[[int], ServiceProcess] | None = None) -> None:
         """
         Args:
-            make: creates the process, given the number of restarts; None: a real one.
+            make_process: creates the process, given the number of restarts; None: a real one.
         """
         self._run = run
-        self._make = make
+        self._make_process = make_process
         self._process: ServiceProcess | None = None
         self._starts = 0
         self._started_at = 0.0
-        self._held: list[ReservedPort] = []
+        self._reserved_ports: list[ReservedPort] = []
         self._ports = Ports(lighthouse=run.config.lighthouse.port, registry=0)
-        self._spent = 0
+        self._losses = 0
         """Losses that still count."""
         self._stopping: set[asyncio.Task[None]] = set()
         self._strangers: set[str] = set()
-        run.log.subscribe(self._apply_event)
+        run.log.subscribe(self._on_event)
 
     async def start(self) -> None:
         """Start both for the first time; their addresses and the run's token are known from then on.
@@ -225,10 +225,10 @@ class LighthouseSupervisor:
         run = self._run
         run.token = secrets.token_hex(_TOKEN_BYTES)
         page_token = secrets.token_hex(_TOKEN_BYTES)
-        self._ports = self._hold_ports()
-        if self._make is None:
+        self._ports = self._reserve_ports()
+        if self._make_process is None:
             host = this_machine(run.config.lighthouse.host)
-            self._make = lambda number: LighthouseProcess(run, host, number, page_token, self.note_stranger)
+            self._make_process = lambda number: LighthouseProcess(run, host, number, page_token, self.note_stranger)
         listening = await self._start(Membership())
         run.lighthouse, run.registry = listening.lighthouse, listening.registry
         self._ports = Ports(lighthouse=_port_of(listening.lighthouse), registry=_port_of(listening.registry))
@@ -248,22 +248,24 @@ class LighthouseSupervisor:
             text += "; further addresses are refused without a note"
         self._run.log.emit("note", text=text)
 
-    async def keep(self) -> RunResult:
+    async def supervise(self) -> RunResult:
         """Restart the process whenever it is lost. Return when the restart budget is spent."""
         settings, recovery, clock = self._run.config.lighthouse, self._run.config.recovery, self._run.clock
         while True:
-            lost = await self._lost()
+            process_end = await self._wait_until_lost()
             self._discard()
             served_s = clock.monotonic() - self._started_at
             while True:
-                self._run.log.emit("lighthouse_lost", cause=lost.cause, signal=lost.signal, error=lost.error)
-                self._spent = max(0, self._spent - int(served_s / recovery.forgive_after_s)) + 1
-                if self._spent > settings.restarts:
-                    return self._given_up(lost)
-                pause_s = _pause(self._spent, recovery.backoff_initial_s, recovery.backoff_max_s)
+                self._run.log.emit(
+                    "lighthouse_lost", cause=process_end.cause, signal=process_end.signal, error=process_end.error
+                )
+                self._losses = max(0, self._losses - int(served_s / recovery.forgive_after_s)) + 1
+                if self._losses > settings.restarts:
+                    return self._failed_result(process_end)
+                pause_s = _backoff_s(self._losses, recovery.backoff_initial_s, recovery.backoff_max_s)
                 # As for a replica, the time since the last restart counts.
                 await asyncio.sleep(max(0.0, pause_s - served_s))
-                await self._until_ports_are_free()
+                await self._wait_for_free_ports()
                 try:
                     # Pass on the last known membership, so that no end and no order is forgotten.
                     await self._start(self._run.registry_client.membership)
@@ -271,7 +273,7 @@ class LighthouseSupervisor:
                 except EnvironmentProblem as error:
                     # It may listen at one of the ports already.
                     await self._discard()
-                    lost, served_s = ProcessEnd(cause="exception", error=str(error)), 0.0
+                    process_end, served_s = ProcessEnd(cause="exception", error=str(error)), 0.0
 
     async def close(self) -> None:
         """Stop the process and release its ports."""
@@ -279,13 +281,13 @@ class LighthouseSupervisor:
             await self._process.stop()
         if self._stopping:
             await asyncio.wait(self._stopping)
-        for port in self._held:
+        for port in self._reserved_ports:
             port.close()
 
     async def _start(self, membership: Membership) -> Listening:
-        assert self._make is not None, "it is started for the first time by start"
+        assert self._make_process is not None, "it is started for the first time by start"
         # Store it before it starts, so that ``close`` stops it after an interruption.
-        self._process = process = self._make(self._starts)
+        self._process = process = self._make_process(self._starts)
         self._starts += 1
         listening = await process.start(self._ports, membership)
         self._started_at = self._run.clock.monotonic()
@@ -293,11 +295,12 @@ class LighthouseSupervisor:
         self._run.log.emit("lighthouse_started", address=address, pid=pid, restarts=self._starts - 1)
         return listening
 
-    async def _lost(self) -> ProcessEnd:
+    async def _wait_until_lost(self) -> ProcessEnd:
         """Wait until the process is gone. Kill it if it stops responding."""
         process = self._process
         assert process is not None, "start comes first"
-        ended, silent = asyncio.ensure_future(process.ended()), asyncio.ensure_future(self._silence(process))
+        ended = asyncio.ensure_future(process.wait_for_exit())
+        silent = asyncio.ensure_future(self._wait_for_silence(process))
         try:
             await asyncio.wait({ended, silent}, return_when=asyncio.FIRST_COMPLETED)
             if ended.done() or process.is_gone:
@@ -309,7 +312,7 @@ class LighthouseSupervisor:
             ended.cancel()
             silent.cancel()
 
-    async def _silence(self, process: ServiceProcess) -> float:
+    async def _wait_for_silence(self, process: ServiceProcess) -> float:
         """Wait until the silence exceeds its timeout, and return its length in seconds.
 
         Time in which the process waited for a processor does not count: a restart would only add to the load.
@@ -319,7 +322,7 @@ class LighthouseSupervisor:
         while True:
             if not failed_probes:
                 since, starved_before_s = clock.monotonic(), process.starved_s
-            if await asyncio.to_thread(self._answers, max(_PROBE_S, timeout_s / _PROBES - _PROBE_S)):
+            if await asyncio.to_thread(self._probe, max(_PROBE_S, timeout_s / _PROBES - _PROBE_S)):
                 failed_probes = 0
             else:
                 failed_probes += 1
@@ -329,16 +332,18 @@ class LighthouseSupervisor:
                     return silent_s
             await asyncio.sleep(_PROBE_S)
 
-    def _answers(self, timeout_s: float) -> bool:
+    def _probe(self, timeout_s: float) -> bool:
         """Return whether both servers respond."""
-        heard = self._run.registry_client.refresh(timeout_s)
-        return heard and (bool(self._run.config.lighthouse.address) or is_responding(self._run.lighthouse, timeout_s))
+        registry_responds = self._run.registry_client.refresh(timeout_s)
+        return registry_responds and (
+            bool(self._run.config.lighthouse.address) or is_responding(self._run.lighthouse, timeout_s)
+        )
 
-    async def _until_ports_are_free(self) -> None:
+    async def _wait_for_free_ports(self) -> None:
         """Wait until the last process has let its ports go. It counts as dead before its last thread has ended."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._run.config.orchestrator.start_timeout_s):
-                while not all(_is_free(self._run.config.lighthouse.host, port.number) for port in self._held):
+                while not all(_is_free(self._run.config.lighthouse.host, port.number) for port in self._reserved_ports):
                     await asyncio.sleep(_SHORT_POLL_S)
 
     def _discard(self) -> asyncio.Task[None]:
@@ -351,33 +356,37 @@ class LighthouseSupervisor:
         stopping.add_done_callback(self._stopping.discard)
         return stopping
 
-    def _given_up(self, lost: ProcessEnd) -> RunResult:
-        what = "the registry of the replicas" if self._run.config.lighthouse.address else "the Lighthouse"
-        often = f"lost {self._spent} times in a row" if self._spent > 1 else "gone"
-        return RunResult(status="failed", cause=lost.cause, reason=f"{what} is {often}: {lost.error}")
+    def _failed_result(self, process_end: ProcessEnd) -> RunResult:
+        service = "the registry of the replicas" if self._run.config.lighthouse.address else "the Lighthouse"
+        fate = f"lost {self._losses} times in a row" if self._losses > 1 else "gone"
+        return RunResult(status="failed", cause=process_end.cause, reason=f"{service} is {fate}: {process_end.error}")
 
-    def _hold_ports(self) -> Ports:
+    def _reserve_ports(self) -> Ports:
         settings = self._run.config.lighthouse
         try:
-            wanted = [0] if settings.address else [0, settings.port]
-            for port in wanted:
-                self._held.append(ReservedPort(settings.host, port))
+            ports = [0] if settings.address else [0, settings.port]
+            for port in ports:
+                self._reserved_ports.append(ReservedPort(settings.host, port))
         except OSError as error:
-            remedy = "lighthouse.port to a free port, or to 0 for any" if self._held else "lighthouse.host to its own"
+            remedy = (
+                "lighthouse.port to a free port, or to 0 for any"
+                if self._reserved_ports
+                else "lighthouse.host to its own"
+            )
             raise EnvironmentProblem(
                 f"this machine cannot listen on {settings.host}:{port} ({error.strerror}): set {remedy}"
             ) from error
-        return Ports(registry=self._held[0].number, lighthouse=self._held[-1].number)
+        return Ports(registry=self._reserved_ports[0].number, lighthouse=self._reserved_ports[-1].number)
 
-    def _apply_event(self, event: Record) -> None:
+    def _on_event(self, event: Record) -> None:
         """Carry out a fault of kind ``lighthouse``. The rank at the fault point only logs it."""
         if event["event"] == "fault_injected" and event["kind"] == "lighthouse" and self._process is not None:
             self._process.kill()
 
 
-def _pause(spent: int, initial_s: float, max_s: float) -> float:
+def _backoff_s(losses: int, initial_s: float, max_s: float) -> float:
     """Return the backoff in seconds: none for a first loss, then doubling up to ``max_s``."""
-    return 0.0 if spent <= 1 else min(max_s, initial_s * 2.0 ** min(spent - 2, _LARGEST_EXPONENT))
+    return 0.0 if losses <= 1 else min(max_s, initial_s * 2.0 ** min(losses - 2, _LARGEST_EXPONENT))
 
 
 def _is_free(host: str, port: int) -> bool:

@@ -1,4 +1,4 @@
-"""The OrchestrationManager: starts the Lighthouse and the replicas, releases them, and ends the run.
+"""The OrchestrationManager: starts the Lighthouse and the replicas, answers requests, and ends the run.
 
 It merges the events of all replicas, ``restart_policy`` decides, and ``slot`` acts. Only the manager sees the whole
 run.
@@ -26,6 +26,7 @@ from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
 from elastic_train.orchestrator.run_start import log_start
 from elastic_train.orchestrator.scheduler.worker_command import unset_variables_note
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
+from elastic_train.orchestrator.slot_hosts import SlotHosts
 from elastic_train.orchestrator.wandb_run import WandbRun
 from elastic_train.run_state.state import RunState
 
@@ -49,9 +50,9 @@ class OrchestrationManager:
         run.log.subscribe(self._run_state.apply)
         run.on_metrics.append(self._run_state.apply_metrics)
         slots = range(run.config.orchestrator.replicas)
-        self._slots = [ReplicaSlot(slot, run, self._others_live) for slot in slots]
+        self._slots = [ReplicaSlot(SlotHosts(slot, run), run, self._count_live_others) for slot in slots]
         self._lighthouse = LighthouseSupervisor(run)
-        self._hosts = HostChanges(run, self._slots)
+        self._host_changes = HostChanges(run, self._slots)
         self._control = ControlServer(self._answer)
         self._wandb = WandbRun(run, self._run_state)
         self._background: list[asyncio.Task[None]] = []
@@ -65,34 +66,34 @@ class OrchestrationManager:
         await log_start(self._run, self._name)
         if note := unset_variables_note(config):
             log.emit("note", text=note)
-        end = RunResult(status="failed", cause="exception", reason="the controller failed")
+        run_result = RunResult(status="failed", cause="exception", reason="the controller failed")
         try:
             self._wandb.start()
             await self._control.start()
             self._run.folder.announce_controller(self._control.socket)
-            end = await self._until(signals)
-            await first_of(asyncio.gather(*(slot.finish_write() for slot in self._slots)), signals.hurried())
+            run_result = await self._train_or_drain(signals)
+            await first_of(asyncio.gather(*(slot.finish_write() for slot in self._slots)), signals.wait_for_second())
         except EnvironmentProblem as problem:
-            end = RunResult(status="failed", cause="config_error", reason=str(problem))
+            run_result = RunResult(status="failed", cause="config_error", reason=str(problem))
             raise
         finally:
             try:
-                await self._shut_down(0.0 if signals.is_hurried else self._run.config.recovery.stop_timeout_s)
-                await self._wandb.close(end.exit_code, hurried=signals.is_hurried)
+                await self._shut_down(0.0 if signals.is_forced else self._run.config.recovery.stop_timeout_s)
+                await self._wandb.close(run_result.exit_code, is_forced=signals.is_forced)
             finally:
                 log.emit(
                     "run_finished",
-                    status=end.status,
-                    cause=end.cause,
+                    status=run_result.status,
+                    cause=run_result.cause,
                     inner_step=self._run_state.inner_step,
                     outer_step=self._run_state.outer_step,
                     loss=self._run_state.last_loss,
                 )
-        return end
+        return run_result
 
-    async def _until(self, signals: ShutdownSignals) -> RunResult:
-        training, asked = asyncio.ensure_future(self._train()), asyncio.ensure_future(signals.asked())
-        tasks: list[asyncio.Future[Any]] = [training, asked]
+    async def _train_or_drain(self, signals: ShutdownSignals) -> RunResult:
+        training, interrupted = asyncio.ensure_future(self._train()), asyncio.ensure_future(signals.wait_for_first())
+        tasks: list[asyncio.Future[Any]] = [training, interrupted]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             has_ended = training.done()
@@ -101,7 +102,7 @@ class OrchestrationManager:
             self._run.is_interrupted = not has_ended
             self._control.mark_stopping()
             draining = asyncio.ensure_future(Drain(self._run, self._slots, self._merge_all).run(self._slots_ended))
-            ends = [draining, asyncio.ensure_future(signals.hurried())]
+            ends = [draining, asyncio.ensure_future(signals.wait_for_second())]
             tasks += ends
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             if draining.done():
@@ -115,18 +116,18 @@ class OrchestrationManager:
 
     def _is_over(self, slots_ended: asyncio.Future[RunResult]) -> bool:
         """Return whether nothing is left to drain. After an exception, an ended slot may still hold a commit."""
-        return slots_ended.done() and not self._others_live(None) and slots_ended.exception() is None
+        return slots_ended.done() and not self._count_live_others(None) and slots_ended.exception() is None
 
     async def _train(self) -> RunResult:
         await self._lighthouse.start()
         slots = {asyncio.ensure_future(slot.run()): slot for slot in self._slots}
         merging = [self._keep_merging(slot) for slot in self._slots]
-        watching = (self._random_faults(), self._hosts.keep_emptying())
-        evaluating = self._run.evaluations.keep(self._slots, self._merge_all)
+        watching = (self._inject_random_faults(), self._host_changes.keep_draining_removed_hosts())
+        evaluating = self._run.evaluations.keep_making_up(self._slots, self._merge_all)
         self._background = [asyncio.ensure_future(work) for work in (*merging, *watching, evaluating)]
         restorer = Restorer(self._run, self._slots, self._merge_all)
         self._slots_ended = asyncio.ensure_future(self._wait_for_slots(slots))
-        ends = [self._slots_ended, *map(asyncio.ensure_future, (self._lighthouse.keep(), restorer.keep()))]
+        ends = [self._slots_ended, *map(asyncio.ensure_future, (self._lighthouse.supervise(), restorer.supervise()))]
         self._supervising = [*slots, *ends]
         done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         return done.pop().result()
@@ -136,16 +137,16 @@ class OrchestrationManager:
         loop = asyncio.get_running_loop()
         running = set(slots)
         finish_by: float | None = None
-        last: SlotEnd | None = None
+        slot_end: SlotEnd | None = None
         while running:
             timeout = None if finish_by is None else _POLL_S
             done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
-                last = task.result()
-                if last.stops_run and not any(slot.finished for slot in self._slots):
-                    return RunResult(status="failed", cause=last.cause, reason=last.reason)
-                if last.state is ReplicaState.FAILED:
-                    self._run.log.emit("run_degraded", live=self._others_live(None))
+                slot_end = task.result()
+                if slot_end.stops_run and not any(slot.finished for slot in self._slots):
+                    return RunResult(status="failed", cause=slot_end.cause, reason=slot_end.reason)
+                if slot_end.state is ReplicaState.FAILED:
+                    self._run.log.emit("run_degraded", live=self._count_live_others(None))
             running -= done
             if running and any(slot.finished for slot in self._slots):
                 await self._merge_all()
@@ -160,29 +161,29 @@ class OrchestrationManager:
                         slots[task].apply(Trigger.PEERS_FINISHED)
         finished = [slot for slot in self._slots if slot.finished]
         if await write_last_state(self._run, finished, full=not self._run.config.checkpoint.last_save_model_only):
-            await self._run.evaluations.at_end(finished)
+            await self._run.evaluations.evaluate_end(finished)
             return RunResult(status="succeeded")
-        if last is not None and last.cause is not None:
-            return RunResult(status="failed", cause=last.cause, reason=f"no replica is left: {last.reason}")
+        if slot_end is not None and slot_end.cause is not None:
+            return RunResult(status="failed", cause=slot_end.cause, reason=f"no replica is left: {slot_end.reason}")
         return RunResult(status="failed", cause="exception", reason="no replica could write the last state")
 
     async def _shut_down(self, grace_s: float) -> None:
         await cancel_all(self._background)
         await self._merge_all()
         if grace_s:
-            await self._run.compile_store.settle()
+            await self._run.compile_store.flush()
         await self._run.compile_store.close()
         for slot in self._slots:
             if not slot.state.is_end:
                 slot.apply(Trigger.STOP)
-        for ended in await asyncio.gather(*(slot.shut_down(grace_s) for slot in self._slots), return_exceptions=True):
-            if isinstance(ended, BaseException):
-                logger.error("a replica could not be shut down", exc_info=ended)
+        for outcome in await asyncio.gather(*(slot.shut_down(grace_s) for slot in self._slots), return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                logger.error("a replica could not be shut down", exc_info=outcome)
         await self._run.scheduler.close()
         await self._lighthouse.close()
         await self._control.close()
 
-    def _others_live(self, slot: int | None) -> int:
+    def _count_live_others(self, slot: int | None) -> int:
         return sum(1 for other in self._slots if other.slot != slot and not other.state.is_end)
 
     # -- while it runs -----------------------------------------------------------------------------------------------
@@ -197,11 +198,11 @@ class OrchestrationManager:
             await asyncio.sleep(_MERGE_S)
 
     async def _merge_all(self) -> None:
-        for ended in await asyncio.gather(*(slot.merge_events() for slot in self._slots), return_exceptions=True):
-            if isinstance(ended, Exception):
-                logger.error("merging the events of a replica failed", exc_info=ended)
+        for outcome in await asyncio.gather(*(slot.merge_events() for slot in self._slots), return_exceptions=True):
+            if isinstance(outcome, Exception):
+                logger.error("merging the events of a replica failed", exc_info=outcome)
 
-    async def _random_faults(self) -> None:
+    async def _inject_random_faults(self) -> None:
         """Inject random faults. The seed reproduces them, as far as the replicas' states allow."""
         settings = self._run.config.faults
         if settings.every_s <= 0:
@@ -223,7 +224,7 @@ class OrchestrationManager:
             case "drain":
                 return await self._drain(request)
             case "hosts":
-                return await self._hosts.answer(request)
+                return await self._host_changes.answer(request)
             case other:
                 return {"ok": False, "text": f"no such request: {other}"}
 

@@ -26,7 +26,7 @@ _exit_code: int | None = None
 
 
 @contextmanager
-def in_use() -> Iterator[None]:
+def log_faults() -> Iterator[None]:
     """Log the faults that reach Monarch's client during the block. Later ones are dropped."""
     global _was_used  # noqa: PLW0603
     import monarch.actor

@@ -20,7 +20,7 @@ from elastic_train.storage.store_path import Location
 def await_orphans(
     config: RunConfig,
     resume: Location,
-    say: Callable[[str], None],
+    progress: Callable[[str], None],
     clock: Clock,
     sleep: Callable[[float], None] = time.sleep,  # noqa: TID251
     *,
@@ -29,26 +29,26 @@ def await_orphans(
     """Return when no replica of the run that ``resume`` names can write a checkpoint any more.
 
     Args:
-        say: gets the reason of a wait.
+        progress: gets the reason of a wait.
         is_requeue: whether it is an earlier run of this job. Its controller may have died even if no log says so.
     """
     if (run := resumed_run(resume)) is None:
         return
     folder = checkpoint_folder(run, config.checkpoint.folder)
-    watch, said = watch_orphans(folder, clock), set[str]()
-    until = clock.monotonic() + _unnoticed_s(config, run, folder, is_requeue)
-    while watch.is_alive() or clock.monotonic() < until:
+    watch, reported = watch_orphans(folder, clock), set[str]()
+    deadline = clock.monotonic() + _unnoticed_s(config, run, folder, is_requeue)
+    while watch.is_alive() or clock.monotonic() < deadline:
         if watch.has_changed:
             # They have noticed, and the mark tells when they are done.
-            until = 0.0
+            deadline = 0.0
         reason = (
             f"the disk of {folder} is full: free some room, so that the replicas can write their last commit"
             if watch.lacks_room
             else f"the controller of {run} has not ended its run: waiting for its replicas to write their last commit"
         )
-        if reason not in said:
-            say(reason)
-            said.add(reason)
+        if reason not in reported:
+            progress(reason)
+            reported.add(reason)
         sleep(POLL_S)
 
 

@@ -11,8 +11,8 @@ from elastic_train.config.fault_spec import FaultSpec
 
 def random_faults(settings: FaultsConfig, *, replicas: int, ranks: int) -> Iterator[tuple[float, FaultSpec]]:
     """Yield endless pairs: seconds since the previous fault, and a fault for the replica's next step."""
-    chance = random.Random(settings.seed)
+    rng = random.Random(settings.seed)
     while True:
-        after_s = settings.every_s * chance.uniform(0.5, 1.5)
-        replica, rank = chance.randrange(replicas), chance.randrange(ranks)
-        yield after_s, FaultSpec(replica=replica, rank=rank, step=0, kind=chance.choice(settings.kinds))
+        after_s = settings.every_s * rng.uniform(0.5, 1.5)
+        replica, rank = rng.randrange(replicas), rng.randrange(ranks)
+        yield after_s, FaultSpec(replica=replica, rank=rank, step=0, kind=rng.choice(settings.kinds))

@@ -72,34 +72,36 @@ class RemoteShell:
         try:
             if jumps := self._settings([*self._program, *self._arguments, host]).get("proxyjump"):
                 flags, _ = getopt.getopt(self._arguments, _FLAGS)
-                files = [word for flag in flags if flag[0] == "-F" for word in flag]
-                others = [word for flag in flags if flag[0] != "-J" for word in flag if word]
-                return [*start, self._proxy(jumps, files, _MAX_JUMPS), *others, host]
+                config_flags = [word for flag in flags if flag[0] == "-F" for word in flag]
+                other_flags = [word for flag in flags if flag[0] != "-J" for word in flag if word]
+                return [*start, self._proxy(jumps, config_flags, _MAX_JUMPS), *other_flags, host]
         except (OSError, getopt.GetoptError):
             pass
         return [*start, *self._arguments, host]
 
-    def _proxy(self, jumps: str, files: Sequence[str], left: int) -> str:
+    def _proxy(self, jumps: str, config_flags: Sequence[str], jumps_left: int) -> str:
         """Return the ProxyCommand that ssh makes of ProxyJump, with the overrides. ssh passes no -o on to a jump."""
         earlier, _, last = jumps.rpartition(",")
         jump = _JUMP.fullmatch(last)
-        if jump is None or not left:
+        if jump is None or not jumps_left:
             raise OSError(errno.ELOOP, f"ProxyJump {jumps} leads to no host")
-        ssh = [self._program[-1], *files]
-        target = [word for flag, part in (("-l", "user"), ("-p", "port")) if jump[part] for word in (flag, jump[part])]
+        ssh = [self._program[-1], *config_flags]
+        target = [
+            word for flag, group in (("-l", "user"), ("-p", "port")) if jump[group] for word in (flag, jump[group])
+        ]
         target += ["--", jump["host"].strip("[]")]
         earlier = earlier or self._settings([*ssh, *target]).get("proxyjump", "")
-        own = [*ssh, *self._overrides, *([self._proxy(earlier, files, left - 1)] if earlier else [])]
+        command = [*ssh, *self._overrides, *([self._proxy(earlier, config_flags, jumps_left - 1)] if earlier else [])]
         # Each ssh on the way expands % once.
-        return f"-oProxyCommand={shlex.join(own).replace('%', '%%')} -W '[%h]:%p' {shlex.join(target)}"
+        return f"-oProxyCommand={shlex.join(command).replace('%', '%%')} -W '[%h]:%p' {shlex.join(target)}"
 
     def _settings(self, words: Sequence[str]) -> dict[str, str]:
         """Return the options that hold for an ssh command line, by their names in lower case."""
         end = next(index + 1 for index, word in enumerate(words) if PurePath(word).name == "ssh")
-        done = _run([*words[:end], "-G", *self._overrides, *words[end:]])
-        settings = {name: value for name, _, value in (line.partition(" ") for line in done.stdout.splitlines())}
-        if done.returncode or "hostname" not in settings:
-            reason = next(iter(done.stderr.strip().splitlines()), f"code {done.returncode}")
+        completed = _run([*words[:end], "-G", *self._overrides, *words[end:]])
+        settings = {name: value for name, _, value in (line.partition(" ") for line in completed.stdout.splitlines())}
+        if completed.returncode or "hostname" not in settings:
+            reason = next(iter(completed.stderr.strip().splitlines()), f"code {completed.returncode}")
             raise OSError(errno.EINVAL, f"ssh -G failed: {reason}")
         return settings
 
@@ -107,11 +109,11 @@ class RemoteShell:
 def _openssh_version(program: Sequence[str]) -> tuple[int, int] | None:
     """Return None for any other program, and for one that is missing."""
     try:
-        done = _run([*program, "-V"])
+        completed = _run([*program, "-V"])
     except OSError:
         return None
-    found = _VERSION.search(done.stderr)
-    return (int(found[1]), int(found[2])) if found and not done.returncode else None
+    match = _VERSION.search(completed.stderr)
+    return (int(match[1]), int(match[2])) if match and not completed.returncode else None
 
 
 def _run(words: Sequence[str]) -> subprocess.CompletedProcess[str]:

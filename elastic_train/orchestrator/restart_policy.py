@@ -158,22 +158,22 @@ def decide(
         return Stop(failure.cause, f"the configuration is wrong, no restart can help: {failure.error}")
 
     failures = [*history, failure]
-    same = _same_errors(failures)
+    repeats = _same_errors(failures)
     # Try another host once. If the error repeats, that did not help, or there was no other host.
     suspects_host = (
         other_hosts
-        and len(same) == recovery.same_error_limit
-        and _are_on_one_host([*same, *(other for other in elsewhere if _is_same(other, failure))])
+        and len(repeats) == recovery.same_error_limit
+        and _are_on_one_host([*repeats, *(other for other in elsewhere if _is_same(other, failure))])
     )
-    spent = _budget_spent([f for f in failures if f.cause != "preempted"], recovery.forgive_after_s)
+    spent = _budget_spent([earlier for earlier in failures if earlier.cause != "preempted"], recovery.forgive_after_s)
     attempts = _budget_spent(failures, recovery.forgive_after_s)
     # The backoff spaces restarts out, which the time that the replica has trained since the last one does too.
     delay_s = max(0.0, _delay(attempts, recovery, jitter) - failure.healthy_s)
 
     if failure.cause == "preempted":
         return Reallocate(delay_s, exclude_host=False)
-    if len(same) >= recovery.same_error_limit and not suspects_host:
-        repeated = f"failed {len(same)} times in a row at step {failure.step}"
+    if len(repeats) >= recovery.same_error_limit and not suspects_host:
+        repeated = f"failed {len(repeats)} times in a row at step {failure.step}"
         return _give_up(failure, repeated, live, min_replicas)
     if spent > recovery.restarts_in_place + recovery.reallocations:
         return _give_up(failure, "used up its restarts and reallocations", live, min_replicas)
@@ -193,7 +193,7 @@ def decide_restore(
         return Stop(failure.cause, f"{failure.reason}; {failure.no_checkpoint_reason}")
     failures = [*history, failure]
     # As for a replica, an orderly drain proves no defect.
-    counting = [each for each in failures if each.cause != "preempted"]
+    counting = [earlier for earlier in failures if earlier.cause != "preempted"]
     if failure.cause != "preempted" and _restores_spent(counting, recovery.forgive_after_s) > recovery.restores:
         used = f"the run went back to a checkpoint {len(history)} times before"
         return Stop(failure.cause, f"{failure.reason}; {used} (recovery.restores = {recovery.restores})")
@@ -247,7 +247,11 @@ def _same_errors(failures: Sequence[Failure]) -> list[Failure]:
     last, counting = failures[-1], _counting(failures)
     if last.cause in _NOT_THE_PROGRAM or not counting[-1]:
         return []
-    relevant = [f for f, counts in zip(failures, counting, strict=True) if counts and f.cause not in _NOT_THE_PROGRAM]
+    relevant = [
+        earlier
+        for earlier, counts in zip(failures, counting, strict=True)
+        if counts and earlier.cause not in _NOT_THE_PROGRAM
+    ]
     return list(takewhile(lambda failure: _is_same(failure, last), reversed(relevant)))
 
 
@@ -266,11 +270,11 @@ def _signature(failure: Failure) -> str:
     return _NUMBER.sub("#", failure.error)
 
 
-def _give_up(failure: Failure, why: str, live: int, min_replicas: int) -> Decision:
+def _give_up(failure: Failure, reason: str, live: int, min_replicas: int) -> Decision:
     if live >= min_replicas:
         return Retire(failure.cause)
     return RequestRestore(
         failure.cause,
-        f"replica {failure.slot} {why} ({failure.error}), and without it only {live} of at least "
+        f"replica {failure.slot} {reason} ({failure.error}), and without it only {live} of at least "
         f"{min_replicas} replicas would be left",
     )

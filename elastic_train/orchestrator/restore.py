@@ -1,7 +1,7 @@
 """The last resort: when no replica holds the run's state, or too few are left, all restart from a checkpoint.
 
-No replica starts from new parameters after the first release. Without a checkpoint or a restore budget, the run fails
-with the reason.
+Once the start barrier has opened, no replica initializes new parameters. Without a checkpoint or a restore budget, the
+run fails with the reason.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from elastic_train.config.engines import resumable_engines_text
 from elastic_train.futures import cancel_all, from_storage
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.drain import leave_at_once, wait_for_joiners
-from elastic_train.orchestrator.last_state import wait_for_cut_off
+from elastic_train.orchestrator.last_state import wait_for_orphan_writes
 from elastic_train.orchestrator.restart_policy import RunFailure, Stop, decide_restore
 from elastic_train.orchestrator.resume import newest_checkpoint
 from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, StartBarrier
@@ -42,31 +42,33 @@ class Restorer:
         self._run = run
         self._slots = slots
         self._merge_all = merge_all
-        self._first = run.run_attempt.checkpoint
+        self._resumed_checkpoint = run.run_attempt.checkpoint
         self._history: list[RunFailure] = []
 
-    async def keep(self) -> RunResult:
-        """Release each run attempt, and begin the next when it fails. Return when no restore can help, or is needed."""
+    async def supervise(self) -> RunResult:
+        """Start each run attempt, and begin the next when it fails. Return when no restore can help, or is needed."""
         run = self._run
         while True:
             run_attempt = run.run_attempt
-            end = await self._release(run_attempt)
-            if end is not None:
-                return end
+            run_result = await self._open_barrier(run_attempt)
+            if run_result is not None:
+                return run_result
             began = run.clock.monotonic()
-            restore_request = await self._lost(run_attempt)
+            restore_request = await self._wait_until_lost(run_attempt)
             healthy_s = run.clock.monotonic() - began
             await self._save_last_commit(run_attempt)
-            if (found := run_attempt.found) is not None and found.step >= run.config.training.steps:
-                text = f"ranks without a ReplicaActor have trained to the end, and have written step {found.step}"
+            if (written := run_attempt.orphans_checkpoint) is not None and written.step >= run.config.training.steps:
+                text = f"ranks without a ReplicaActor have trained to the end, and have written step {written.step}"
                 run.log.emit("note", text=text)
                 return RunResult(status="succeeded")
-            checkpoint, without = await from_storage(last_checkpoint, run.config, run.folder.path, self._first)
+            checkpoint, no_checkpoint_reason = await from_storage(
+                last_checkpoint, run.config, run.folder.path, self._resumed_checkpoint
+            )
             failure = RunFailure(
                 cause=restore_request.cause,
                 reason=restore_request.reason,
                 outer_step=checkpoint.info.outer_step if checkpoint is not None else None,
-                no_checkpoint_reason=without,
+                no_checkpoint_reason=no_checkpoint_reason,
                 healthy_s=healthy_s,
             )
             decision = decide_restore(failure, self._history, recovery=run.config.recovery, jitter=run.jitter.random())
@@ -76,23 +78,21 @@ class Restorer:
             self._history.append(failure)
             run.log.emit("note", text=f"{restore_request.reason}: all replicas begin again from {checkpoint.path}")
             await asyncio.sleep(decision.delay_s)
-            self._begin(checkpoint)
+            self._begin_attempt(checkpoint)
 
-    async def _release(self, run_attempt: RunAttempt) -> RunResult | None:
-        """Release the start barrier. Return the run's result if the attempt cannot start."""
+    async def _open_barrier(self, run_attempt: RunAttempt) -> RunResult | None:
+        """Open the start barrier. Return the run's result if the attempt cannot start."""
         orchestrator = self._run.config.orchestrator
-        released = asyncio.ensure_future(
-            run_attempt.barrier.release_when_ready(
-                orchestrator.start_timeout_s, self._run.config.lighthouse.min_replicas
-            )
+        opening = asyncio.ensure_future(
+            run_attempt.barrier.open_when_ready(orchestrator.start_timeout_s, self._run.config.lighthouse.min_replicas)
         )
-        asked = asyncio.ensure_future(run_attempt.asked())
+        requested = asyncio.ensure_future(run_attempt.wait_for_restore_request())
         try:
-            await asyncio.wait({released, asked}, return_when=asyncio.FIRST_COMPLETED)
-            if not released.done():
+            await asyncio.wait({opening, requested}, return_when=asyncio.FIRST_COMPLETED)
+            if not opening.done():
                 # It has not trained a step: going back would change nothing.
-                return RunResult(status="failed", cause=asked.result().cause, reason=asked.result().reason)
-            slots = released.result()
+                return RunResult(status="failed", cause=requested.result().cause, reason=requested.result().reason)
+            slots = opening.result()
         except TimeoutError:
             return RunResult(
                 status="failed",
@@ -100,7 +100,7 @@ class Restorer:
                 reason="fewer than lighthouse.min_replicas were ready within orchestrator.start_timeout_s",
             )
         finally:
-            await cancel_all([released, asked])
+            await cancel_all([opening, requested])
         if (checkpoint := run_attempt.checkpoint) is not None:
             self._run.log.emit(
                 "run_restored",
@@ -111,7 +111,7 @@ class Restorer:
             )
         return None
 
-    async def _lost(self, run_attempt: RunAttempt) -> RestoreRequest:
+    async def _wait_until_lost(self, run_attempt: RunAttempt) -> RestoreRequest:
         """Wait until the run attempt cannot continue, and return the reason."""
         while True:
             await asyncio.sleep(_POLL_S)
@@ -119,15 +119,19 @@ class Restorer:
                 continue
             if run_attempt.restore_request is not None:
                 return run_attempt.restore_request
-            if not run_attempt.holders and await self._is_lost(run_attempt) and (why := self._why_lost()) is not None:
+            if (
+                not run_attempt.holders
+                and await self._confirm_loss(run_attempt)
+                and (request := self._restore_request_for()) is not None
+            ):
                 run_attempt.is_state_lost = True
-                return why
+                return request
             if run_attempt.is_outdated():
                 await self._merge_all()
                 # Late survivors would train a second model beside the stored one.
                 lost = f"outer step {run_attempt.stored_step}"
-                if run_attempt.is_outdated() and (why := self._why_lost(lost)) is not None:
-                    run_attempt.ask_to_restore(why)
+                if run_attempt.is_outdated() and (request := self._restore_request_for(lost)) is not None:
+                    run_attempt.request_restore(request)
 
     async def _save_last_commit(self, run_attempt: RunAttempt) -> None:
         """Wait until the replicas that still hold the state have left, and one of them has written it."""
@@ -137,7 +141,7 @@ class Restorer:
             # A joiner may become a holder meanwhile.
             await leave_at_once(run_attempt, self._slots)
             await asyncio.sleep(_POLL_S)
-        await wait_for_cut_off(self._run, run_attempt)
+        await wait_for_orphan_writes(self._run, run_attempt)
         if self._is_ending():
             # The manager ends the run, and cancels this task.
             await asyncio.Event().wait()
@@ -146,21 +150,24 @@ class Restorer:
         at_its_end = any(slot.finished for slot in self._slots) or all(slot.state.is_end for slot in self._slots)
         return at_its_end or self._run.draining
 
-    def _why_lost(self, what: str = "the state") -> RestoreRequest | None:
-        """Return why the state was lost; None if that is not known yet."""
-        lost = f"no replica holds {what} any more"
-        last = max(
+    def _restore_request_for(self, subject: str = "the state") -> RestoreRequest | None:
+        """Return a request that says why ``subject`` was lost; None if that is not known yet."""
+        lost = f"no replica holds {subject} any more"
+        last_failure = max(
             (slot.last_failure for slot in self._slots if slot.last_failure is not None),
             key=lambda failure: failure.t,
             default=None,
         )
-        if last is not None:
-            return RestoreRequest(cause=last.cause, reason=f"{lost}, since replica {last.slot} failed ({last.error})")
+        if last_failure is not None:
+            return RestoreRequest(
+                cause=last_failure.cause,
+                reason=f"{lost}, since replica {last_failure.slot} failed ({last_failure.error})",
+            )
         if any(slot.state is ReplicaState.HEALING for slot in self._slots):
             return RestoreRequest(cause="heal_failed", reason=f"{lost}, as the last one was kept out of the average")
         return None
 
-    async def _is_lost(self, run_attempt: RunAttempt) -> bool:
+    async def _confirm_loss(self, run_attempt: RunAttempt) -> bool:
         """Return whether the state is really lost. The events of a new holder may arrive late."""
 
         def is_held() -> bool:
@@ -168,41 +175,43 @@ class Restorer:
 
         return not await wait_for_joiners(self._run, self._slots, self._merge_all, is_held)
 
-    def _begin(self, checkpoint: Checkpoint) -> None:
-        before = self._run.run_attempt
+    def _begin_attempt(self, checkpoint: Checkpoint) -> None:
+        previous = self._run.run_attempt
         barrier = StartBarrier(len(self._slots))
         for slot in self._slots:
             if slot.state.is_end:
-                barrier.give_up(slot.slot)
+                barrier.remove(slot.slot)
         self._run.run_attempt = RunAttempt(
             barrier=barrier,
-            number=before.number + 1,
+            number=previous.number + 1,
             checkpoint=checkpoint,
-            quorums_before=max(before.quorums_before, before.quorums_shown),
+            quorums_before=max(previous.quorums_before, previous.highest_quorum_id),
         )
-        before.end()
+        previous.end()
 
 
-def last_checkpoint(config: RunConfig, run_dir: Path, first: Checkpoint | None) -> tuple[Checkpoint | None, str]:
+def last_checkpoint(
+    config: RunConfig, run_dir: Path, resumed_checkpoint: Checkpoint | None
+) -> tuple[Checkpoint | None, str]:
     """Return the newest valid checkpoint to restore, or None with the reason and advice.
 
     Reads every byte of it.
 
     Args:
-        first: the checkpoint that the run resumed from; used until the run writes its own.
+        resumed_checkpoint: the checkpoint that the run resumed from; used until the run writes its own.
     """
     try:
         try:
             paths = step_folders(location(config.checkpoint.folder, run_dir))
-            return newest_checkpoint(config, run_dir, paths)[0], ""
+            return newest_checkpoint(config, run_dir, paths).checkpoint, ""
         except (ConfigError, EnvironmentProblem) as problem:
             logger.warning("%s", problem)
-        if first is not None:
-            return check(first.path), ""
+        if resumed_checkpoint is not None:
+            return check(resumed_checkpoint.path), ""
     except CorruptCheckpoint as corrupt:
         logger.warning("%s", corrupt)
     except StoreRefused as refusal:
-        # Newer checkpoints than ``first`` may be there.
+        # Newer checkpoints than ``resumed_checkpoint`` may be there.
         return None, str(refusal)
     return None, f"there is no checkpoint to go back to: {_advice(config)}"
 

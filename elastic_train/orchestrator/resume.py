@@ -1,7 +1,4 @@
-"""Finds the checkpoint that a run resumes from, and checks that the config matches it.
-
-What a resumed run tells its user: where it goes on, what its learning rate does, and which checkpoints stay.
-"""
+"""Finds the checkpoint that a run resumes from, checks that the config matches it, and writes notes for the user."""
 
 from __future__ import annotations
 
@@ -11,6 +8,7 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from shlex import quote
+from typing import NamedTuple
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
@@ -21,10 +19,10 @@ from elastic_train.config.optimizer_checks import resumed_optimizer
 from elastic_train.data.run_data import DATA_FILE
 from elastic_train.orchestrator.checkpoint_history import (
     checkpoint_folder,
+    format_steps,
     history,
     is_checkpoint,
     is_copy,
-    listed,
     resumed_run,
     stored_settings,
 )
@@ -43,86 +41,29 @@ from elastic_train.replica.checkpoint.storage import (
 from elastic_train.run_state.lineage import FolderOwner, config_in, owner_of, take_folder
 from elastic_train.storage.store_path import Location, StorePath, location
 
-_NAMED = 3
+_FOLDERS_WITH_NOTES = 3
 """How many folders get a note of their own."""
-
-
-def resume_notes(
-    config: RunConfig, resume: Location, checkpoint: Checkpoint, pruned: Collection[Location]
-) -> list[str]:
-    """Return the notes of a run that goes on from ``checkpoint``. ``resume.resumption`` has the arguments."""
-    run = resumed_run(resume)
-    its_folder = None if run is None else checkpoint_folder(run, config.checkpoint.folder)
-    paths = (checkpoint.path, *(path for _, path in history(resume, config.checkpoint.folder)))
-    one_of_each = {path.parent: path for path in paths}
-    # What lies beside a copy is not this run's to comment on.
-    folders = [folder for folder, path in one_of_each.items() if folder == its_folder or not is_copy(path)]
-    own = {folder.resolve() for folder in pruned}
-    return [
-        f"the run goes on from {checkpoint.path} (step {checkpoint.info.step} of {config.training.steps})",
-        *_schedule_notes(config, checkpoint),
-        *_staying_notes([folder for folder in folders if folder.resolve() not in own and step_folders(folder)]),
-    ]
-
-
-def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
-    folder = resumed_run(checkpoint.path)
-    before = None if folder is None else config_in(folder)
-    if folder is None:
-        yield (
-            "the checkpoint has no config.toml, so nothing is inherited: give CONFIG the diloco.outer_lr and "
-            "diloco.outer_momentum of its run, unless those were the defaults"
-        )
-    if before is None:
-        return
-    step, steps = checkpoint.info.step, config.training.steps
-    if (before.training.steps, before.lr_scheduler, before.optimizer.lr) == (
-        steps,
-        config.lr_scheduler,
-        config.optimizer.lr,
-    ):
-        return
-    was, now = learning_rate(before, step), learning_rate(config, step + 1)
-    note = (
-        f"the learning rate was {was:.3g} at step {step}. It follows this run's schedule: {now:.3g} at step {step + 1}"
-        f", {learning_rate(config, steps):.3g} at step {steps}"
-    )
-    if now > was and step >= config.lr_scheduler.warmup_steps:
-        note += ". The loss may rise at first; lower optimizer.lr for a smaller jump"
-    yield note
-
-
-def _staying_notes(folders: list[Location]) -> Iterator[str]:
-    for folder in folders[:_NAMED]:
-        steps = listed(step for step, _ in checkpoints_in(folder))
-        # The folder itself may also hold those of later runs.
-        yield (
-            f"{folder} keeps its checkpoints (step {steps}; {megabytes(_size(folder))}): "
-            f"checkpoint.keep_latest_k does not count them, so delete {folder / 'step-*'} once you no longer need them"
-        )
-    if others := folders[_NAMED:]:
-        yield f"{len(others)} more of the earlier runs keep {megabytes(sum(map(_size, others)))} of checkpoints"
-
-
-def _size(folder: Location) -> int:
-    if isinstance(folder, StorePath):
-        steps = set(step_folders(folder))
-        return sum(size for file, size in folder.sizes().items() if file.parent in steps)
-    size = 0
-    for file in (file for path in step_folders(folder) for file in (folder / path.name).glob("*")):
-        # The other run may be alive, and pruning.
-        with contextlib.suppress(OSError):
-            size += file.stat().st_size
-    return size
-
-
 _NEWEST = -1
 """The value of ``checkpoint.load_step`` that names no step."""
 
 
-def resumption(
-    config: RunConfig, resume: Location, pruned: Collection[Location] = ()
-) -> tuple[RunConfig, Checkpoint, list[str]]:
+class Resumption(NamedTuple):
+    """What a resumed run starts with."""
+
+    config: RunConfig
+    """With all that it inherits."""
+    checkpoint: Checkpoint
+    notes: list[str]
+
+
+class CheckpointChoice(NamedTuple):
+    """A checkpoint to resume from, and why newer ones were skipped."""
+
+    checkpoint: Checkpoint
+    notes: list[str]
+
+
+def resumption(config: RunConfig, resume: Location, pruned: Collection[Location] = ()) -> Resumption:
     """Return the config of a run that resumes, with all that it inherits; its checkpoint; and notes for the user.
 
     Args:
@@ -133,12 +74,12 @@ def resumption(
         ConfigError: the checkpoint does not match this config.
         EnvironmentProblem: there is none to go on from.
     """
-    checkpoint, passed = find_checkpoint(config, resume)
+    checkpoint, skip_notes = find_checkpoint(config, resume)
     config, remarks = resumed_optimizer(config, checkpoint.info.origin)
-    return config, checkpoint, [*passed, *resume_notes(config, resume, checkpoint, pruned), *remarks]
+    return Resumption(config, checkpoint, [*skip_notes, *resume_notes(config, resume, checkpoint, pruned), *remarks])
 
 
-def find_checkpoint(config: RunConfig, resume: Location) -> tuple[Checkpoint, list[str]]:
+def find_checkpoint(config: RunConfig, resume: Location) -> CheckpointChoice:
     """Return the checkpoint that ``--resume`` names, and why newer ones were skipped. Reads every byte of it.
 
     A checkpoint that is named by its folder or by ``checkpoint.load_step`` is never replaced by another. For a run it
@@ -158,7 +99,7 @@ def find_checkpoint(config: RunConfig, resume: Location) -> tuple[Checkpoint, li
         return newest_checkpoint(config, resume, (path for _, path in history(resume, config.checkpoint.folder)))
     checkpoint = _named_checkpoint(config, resume)
     _check_fit(checkpoint, config)
-    return checkpoint, []
+    return CheckpointChoice(checkpoint, [])
 
 
 def names_checkpoint(config: RunConfig, resume: Location) -> bool:
@@ -166,32 +107,32 @@ def names_checkpoint(config: RunConfig, resume: Location) -> bool:
     return is_checkpoint(resume) or config.checkpoint.load_step != _NEWEST
 
 
-def newest_checkpoint(config: RunConfig, run_dir: Location, paths: Iterable[Location]) -> tuple[Checkpoint, list[str]]:
+def newest_checkpoint(config: RunConfig, run_dir: Location, paths: Iterable[Location]) -> CheckpointChoice:
     """Return the first of a run's checkpoints that is valid and resumable, and why others were skipped.
 
     Raises:
         ConfigError: it does not match this config.
         EnvironmentProblem: there is none.
     """
-    passed: list[str] = []
+    skip_notes: list[str] = []
     weights: Location | None = None
     for path in paths:
         try:
             checkpoint = check(path)
         except CorruptCheckpoint as damaged:
-            passed.append(f"the checkpoint {path.name} was passed over: {damaged}")
+            skip_notes.append(f"the checkpoint {path.name} was passed over: {damaged}")
             continue
         if checkpoint.info.full:
             _check_fit(checkpoint, config)
-            skipped = (
+            weights_notes = (
                 [f"{_only_weights(weights)}; this run goes back to step {checkpoint.info.step}"] if weights else []
             )
-            return checkpoint, [*skipped, *passed]
+            return CheckpointChoice(checkpoint, [*weights_notes, *skip_notes])
         weights = weights or path
     if weights is not None:
-        raise EnvironmentProblem("\n".join([_only_weights(weights), *passed]))
-    if passed:
-        raise EnvironmentProblem("\n".join([f"{run_dir} holds no valid checkpoint to resume from", *passed]))
+        raise EnvironmentProblem("\n".join([_only_weights(weights), *skip_notes]))
+    if skip_notes:
+        raise EnvironmentProblem("\n".join([f"{run_dir} holds no valid checkpoint to resume from", *skip_notes]))
     raise EnvironmentProblem(
         f"{run_dir} holds no checkpoint to resume from: a run writes one every checkpoint.interval steps with "
         "checkpoint.enable = true, and when it is stopped or killed after its first sync"
@@ -199,11 +140,11 @@ def newest_checkpoint(config: RunConfig, run_dir: Location, paths: Iterable[Loca
 
 
 def _named_checkpoint(config: RunConfig, resume: Location) -> Checkpoint:
-    step, there = config.checkpoint.load_step, list(history(resume, config.checkpoint.folder))
+    step, checkpoints = config.checkpoint.load_step, list(history(resume, config.checkpoint.folder))
     if is_checkpoint(resume):
         path: Location | None = resume.resolve()
     else:
-        path = next((each for its_step, each in there if its_step == step), None)
+        path = next((candidate for candidate_step, candidate in checkpoints if candidate_step == step), None)
     if path is None or not path.exists():
         problem = f"{resume} has no checkpoint of step {step}" if path is None else f"there is no checkpoint {path}"
     else:
@@ -220,7 +161,9 @@ def _named_checkpoint(config: RunConfig, resume: Location) -> Checkpoint:
             if checkpoint.info.full:
                 return checkpoint
             problem = _only_weights(path)
-    others = listed(its_step for its_step, each in there if each != path and is_resumable(each))
+    others = format_steps(
+        candidate_step for candidate_step, candidate in checkpoints if candidate != path and is_resumable(candidate)
+    )
     raise EnvironmentProblem(f"{problem}; steps to resume from: {others}")
 
 
@@ -252,13 +195,13 @@ def without_load_step(config: RunConfig) -> RunConfig:
 
 def toml_without(config: RunConfig, keys: Collection[str]) -> str:
     """Return the config for a job, without the keys that its controller is to inherit from the resumed run."""
-    section, kept = "", []
+    section, lines = "", []
     for line in to_toml(config).split("\n"):
         if line.startswith("["):
             section = line.strip("[]")
         if f"{section}.{line.partition(' = ')[0]}" not in keys:
-            kept.append(line)
-    return "\n".join(kept)
+            lines.append(line)
+    return "\n".join(lines)
 
 
 def claim_checkpoint_folder(
@@ -275,26 +218,31 @@ def claim_checkpoint_folder(
     Args:
         checkpoint: the one that the run resumes.
     """
-    wanted = location(config.checkpoint.folder)
+    configured = location(config.checkpoint.folder)
     owner = FolderOwner(run_dir=str(run_dir.resolve()), job=job.id if job else "", job_dir=job.first if job else "")
-    if isinstance(wanted, StorePath):
-        return take_store_folder(config, wanted, owner, checkpoint, SystemClock())
+    if isinstance(configured, StorePath):
+        return take_store_folder(config, configured, owner, checkpoint, SystemClock())
 
-    def takes(folder: Path) -> bool:
+    def try_to_claim(folder: Path) -> bool:
         is_private = not folder.is_absolute() and (run_dir / folder).resolve().is_relative_to(owner.run_dir)
         return not step_folders(run_dir / folder) and (is_private or take_folder(run_dir / folder, owner))
 
-    if takes(wanted):
+    if try_to_claim(configured):
         return config, []
     earlier = resumed_run(resume) if resume is not None else None
     # The folders of several resumes lie side by side. A user may have named the outermost after its run, too.
-    above = (run_dir / wanted).parent
-    is_nested = earlier is not None and wanted.name == earlier.name and (owner_of(above) or step_folders(above))
-    parent = wanted.parent if is_nested else wanted
+    above = (run_dir / configured).parent
+    is_nested = earlier is not None and configured.name == earlier.name and (owner_of(above) or step_folders(above))
+    parent = configured.parent if is_nested else configured
     names = (run_dir.name if number == 1 else f"{run_dir.name}-{number}" for number in count(1))
-    own = next(parent / name for name in names if not (run_dir / parent / name).exists() and takes(parent / name))
-    note = f"{run_dir / wanted} is the checkpoint folder of another run: this run writes its own to {run_dir / own}"
-    return replace(config, checkpoint=replace(config.checkpoint, folder=str(own))), [note]
+    own_folder = next(
+        parent / name for name in names if not (run_dir / parent / name).exists() and try_to_claim(parent / name)
+    )
+    note = (
+        f"{run_dir / configured} is the checkpoint folder of another run: "
+        f"this run writes its own to {run_dir / own_folder}"
+    )
+    return replace(config, checkpoint=replace(config.checkpoint, folder=str(own_folder))), [note]
 
 
 def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
@@ -311,12 +259,15 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
             f"use diloco.engine = {resumable_engines_text()} from the start"
         )
     differing = min(
-        (differences(origin, one, by_content=(checkpoint.path / DATA_FILE).is_file()) for one in _by_source(config)),
+        (
+            differences(origin, variant, by_content=(checkpoint.path / DATA_FILE).is_file())
+            for variant in _by_source(config)
+        ),
         key=len,
     )
-    before, now = _interval_of(checkpoint), config.diloco.sync_every // config.diloco.fragments
-    if before != now:
-        differing.append(f"diloco.sync_every / diloco.fragments was {before:g} and is {now}")
+    old_interval, interval = _interval_of(checkpoint), config.diloco.sync_every // config.diloco.fragments
+    if old_interval != interval:
+        differing.append(f"diloco.sync_every / diloco.fragments was {old_interval:g} and is {interval}")
     if differing:
         raise ConfigError(
             f"the checkpoint {checkpoint.path} is of a run with another config ({'; '.join(differing)}): give these "
@@ -332,8 +283,8 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
 def _by_source(config: RunConfig) -> Iterator[RunConfig]:
     """Yield the config with each of its sources as the only dataset. The first release recorded no more than that."""
     for source in training_sources(config).values():
-        alone = replace(config.training, dataset=source.dataset, dataset_path=source.dataset_path, sources=())
-        yield replace(config, training=alone)
+        training = replace(config.training, dataset=source.dataset, dataset_path=source.dataset_path, sources=())
+        yield replace(config, training=training)
 
 
 def _interval_of(checkpoint: Checkpoint) -> float:
@@ -344,3 +295,74 @@ def _interval_of(checkpoint: Checkpoint) -> float:
     if isinstance(every, int) and isinstance(fragments, int) and fragments > 0:
         return every // fragments
     return info.step / max(info.outer_step, 1)
+
+
+def resume_notes(
+    config: RunConfig, resume: Location, checkpoint: Checkpoint, pruned: Collection[Location]
+) -> list[str]:
+    """Return the notes of a run that goes on from ``checkpoint``. ``resumption`` has the arguments."""
+    run = resumed_run(resume)
+    run_checkpoints = None if run is None else checkpoint_folder(run, config.checkpoint.folder)
+    paths = (checkpoint.path, *(path for _, path in history(resume, config.checkpoint.folder)))
+    path_by_folder = {path.parent: path for path in paths}
+    # What lies beside a copy is not this run's to comment on.
+    folders = [folder for folder, path in path_by_folder.items() if folder == run_checkpoints or not is_copy(path)]
+    pruned_folders = {folder.resolve() for folder in pruned}
+    return [
+        f"the run goes on from {checkpoint.path} (step {checkpoint.info.step} of {config.training.steps})",
+        *_schedule_notes(config, checkpoint),
+        *_staying_notes(
+            [folder for folder in folders if folder.resolve() not in pruned_folders and step_folders(folder)]
+        ),
+    ]
+
+
+def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
+    folder = resumed_run(checkpoint.path)
+    old_config = None if folder is None else config_in(folder)
+    if folder is None:
+        yield (
+            "the checkpoint has no config.toml, so nothing is inherited: give CONFIG the diloco.outer_lr and "
+            "diloco.outer_momentum of its run, unless those were the defaults"
+        )
+    if old_config is None:
+        return
+    step, steps = checkpoint.info.step, config.training.steps
+    if (old_config.training.steps, old_config.lr_scheduler, old_config.optimizer.lr) == (
+        steps,
+        config.lr_scheduler,
+        config.optimizer.lr,
+    ):
+        return
+    old_lr, new_lr = learning_rate(old_config, step), learning_rate(config, step + 1)
+    note = (
+        f"the learning rate was {old_lr:.3g} at step {step}. It follows this run's schedule: "
+        f"{new_lr:.3g} at step {step + 1}, {learning_rate(config, steps):.3g} at step {steps}"
+    )
+    if new_lr > old_lr and step >= config.lr_scheduler.warmup_steps:
+        note += ". The loss may rise at first; lower optimizer.lr for a smaller jump"
+    yield note
+
+
+def _staying_notes(folders: list[Location]) -> Iterator[str]:
+    for folder in folders[:_FOLDERS_WITH_NOTES]:
+        steps = format_steps(step for step, _ in checkpoints_in(folder))
+        # The folder itself may also hold those of later runs.
+        yield (
+            f"{folder} keeps its checkpoints (step {steps}; {megabytes(_size(folder))}): "
+            f"checkpoint.keep_latest_k does not count them, so delete {folder / 'step-*'} once you no longer need them"
+        )
+    if others := folders[_FOLDERS_WITH_NOTES:]:
+        yield f"{len(others)} more of the earlier runs keep {megabytes(sum(map(_size, others)))} of checkpoints"
+
+
+def _size(folder: Location) -> int:
+    if isinstance(folder, StorePath):
+        steps = set(step_folders(folder))
+        return sum(size for file, size in folder.sizes().items() if file.parent in steps)
+    size = 0
+    for file in (file for path in step_folders(folder) for file in (folder / path.name).glob("*")):
+        # The other run may be alive, and pruning.
+        with contextlib.suppress(OSError):
+            size += file.stat().st_size
+    return size

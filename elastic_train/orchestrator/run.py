@@ -41,7 +41,7 @@ from elastic_train.orchestrator.resume import (
 )
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, treat_signals_as_ctrl_c
 from elastic_train.orchestrator.scheduler import check_scheduler
-from elastic_train.orchestrator.storage_notes import StorageNotes, last_lines
+from elastic_train.orchestrator.storage_notes import StorageNotes, flush_last_lines
 from elastic_train.orchestrator.store_runs import publish_run_files, require_store
 from elastic_train.process_setup import bypass_proxy, choose_temporary_folder, relayed_console, stderr_to
 from elastic_train.replica.checkpoint.job_record import JobRecord
@@ -133,64 +133,64 @@ def _check_and_run(
 
         @cache
         def reserve() -> run_folder.RunFolder:
-            return resources.enter_context(run_folder.reserved(config, name, run_dir))
+            return resources.enter_context(run_folder.reserve_for_block(config, name, run_dir))
 
         @cache
         def start_imports() -> None:
-            resources.enter_context(_fork_server(config, reserve(), view))
+            resources.enter_context(_run_fork_server(config, reserve(), view))
 
-        def waits(reason: str) -> None:
+        def on_wait(reason: str) -> None:
             view.show_progress(reason)
             # The imports go on while the last run's replicas write. A full disk may have room again afterwards.
             with suppress(EnvironmentProblem, OSError):
                 start_imports()
 
-        config, checkpoint, passed = _starting_point(config, resume, run_dir, job, waits)
+        config, checkpoint, start_notes = _find_starting_point(config, resume, run_dir, job, on_wait)
         folder = reserve()
         start_imports()
-        data, data_notes = _ready_data(config, checkpoint, view.show_progress)
+        data, data_notes = _prepare_data(config, checkpoint, view.show_progress)
         config, folder_notes = claim_checkpoint_folder(config, folder.path, resume, job, checkpoint)
         addressed = dataclasses.replace(config, orchestrator=addressed.orchestrator, lighthouse=addressed.lighthouse)
-        passed += [*address_notes, *data_notes, *folder_notes]
+        start_notes += [*address_notes, *data_notes, *folder_notes]
         run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, job))
         monarch_env.configure()
         view.start()
         try:
-            here = range(config.orchestrator.replicas if config.scheduler.kind == "local" else 0)
+            local_slots = range(config.orchestrator.replicas if config.scheduler.kind == "local" else 0)
             with (
                 stderr_to(folder.controller_log),
                 relayed_console(),
-                keep_segments(here, config.orchestrator.procs_per_replica),
+                keep_segments(local_slots, config.orchestrator.procs_per_replica),
             ):
-                return asyncio.run(_run(addressed, data, (*notes, *passed), folder, name, checkpoint, view))
+                return asyncio.run(_run(addressed, data, (*notes, *start_notes), folder, name, checkpoint, view))
         finally:
             view.stop()
 
 
-def _starting_point(
+def _find_starting_point(
     config: RunConfig,
     resume: Location | None,
     run_dir: Path | None,
     job: JobRecord | None,
-    waits: Callable[[str], None],
+    on_wait: Callable[[str], None],
 ) -> tuple[RunConfig, Checkpoint | None, list[str]]:
     """Return the config with all that it inherits, the checkpoint to go on from, and notes for the user."""
     if resume is None:
         refuse_step_without_run(config)
         checkpoint = None
-        config, passed = find_initial_weights(config)
+        config, start_notes = find_initial_weights(config)
     else:
         if job is None and not names_checkpoint(config, resume):
-            await_orphans(config, resume, waits, SystemClock())
+            await_orphans(config, resume, on_wait, SystemClock())
         pruned = job.checkpoint_folders(run_dir.parent) if job is not None and run_dir is not None else []
-        config, checkpoint, passed = resumption(config, resume, pruned)
+        config, checkpoint, start_notes = resumption(config, resume, pruned)
     config = without_load_step(config)
     if checkpoint is None and config.checkpoint.enable and config.checkpoint.interval >= config.training.steps:
-        passed.append(
+        start_notes.append(
             f"checkpoint.interval = {config.checkpoint.interval} is not reached within training.steps = "
             f"{config.training.steps}: no checkpoint is written but the last state"
         )
-    return config, checkpoint, passed
+    return config, checkpoint, start_notes
 
 
 def _store_inputs(config: RunConfig, data: RunData, job: JobRecord | None, folder: run_folder.RunFolder) -> None:
@@ -204,7 +204,7 @@ def _store_inputs(config: RunConfig, data: RunData, job: JobRecord | None, folde
 
 
 @contextmanager
-def _fork_server(config: RunConfig, folder: run_folder.RunFolder, view: View) -> Iterator[None]:
+def _run_fork_server(config: RunConfig, folder: run_folder.RunFolder, view: View) -> Iterator[None]:
     """Run a fork server, which imports the local ranks' libraries in parallel with the rest of the start."""
     # A program that starts many runs may have one server for all.
     if config.scheduler.kind != "local" or server_socket() is not None:
@@ -216,20 +216,20 @@ def _fork_server(config: RunConfig, folder: run_folder.RunFolder, view: View) ->
         cores=usable_cores(),
         interface="lo",
     )
-    found = visible_devices.find(os.environ)
+    accelerators = visible_devices.find(os.environ)
     # torch may read it at its import.
-    environment |= found.allocator(os.environ)
+    environment |= accelerators.allocator(os.environ)
     with folder.fork_server_log.open("ab") as file:
         log = Relay(file.fileno())
     with (
         closing(log),
-        ForkSupervisor(environment, accelerators=bool(found.ids), output=log.descriptor),
+        ForkSupervisor(environment, accelerators=bool(accelerators.ids), output=log.descriptor),
     ):
         view.show_progress("importing PyTorch, torchtitan and torchft, once for all ranks")
         yield
 
 
-def _ready_data(
+def _prepare_data(
     config: RunConfig, checkpoint: Checkpoint | None, progress: Callable[[str], None]
 ) -> tuple[RunData, list[str]]:
     """Determine the run's data, and convert it if replicas will read it on this machine.
@@ -262,7 +262,7 @@ async def _run(
 ) -> RunResult:
     signals = ShutdownSignals()
     signals.listen()
-    root, own_note = secure_controller(config)
+    root, certificate_note = secure_controller(config)
     # Monarch reads its environment when it is imported.
     import monarch.actor
 
@@ -291,11 +291,11 @@ async def _run(
         run_attempt=RunAttempt(barrier=StartBarrier(config.orchestrator.replicas), checkpoint=checkpoint),
         on_metrics=[view.on_metrics],
     )
-    for note in filter(None, (*notes, own_note, tls_note(config))):
+    for note in filter(None, (*notes, certificate_note, tls_note(config))):
         log.emit("note", text=note)
-    watching = asyncio.ensure_future(StorageNotes(folder.path, clock, lambda text: log.emit("note", text=text)).keep())
+    watching = asyncio.ensure_future(StorageNotes(folder.path, clock, lambda text: log.emit("note", text=text)).watch())
     try:
-        with monarch_client.in_use():
+        with monarch_client.log_faults():
             return await OrchestrationManager(context, name).run(signals)
     except Exception:
         # The console may be gone.
@@ -303,7 +303,7 @@ async def _run(
         raise
     finally:
         await cancel_all([watching])
-        await last_lines([events, metrics], view.say, lambda: signals.is_hurried)
+        await flush_last_lines([events, metrics], view.say, lambda: signals.is_forced)
 
 
 def _with_seed(config: RunConfig) -> RunConfig:
@@ -317,13 +317,13 @@ def _check_accelerators(config: RunConfig) -> None:
     if config.scheduler.kind not in _ON_THIS_MACHINE:
         # Each host checks its own accelerators.
         return
-    found = visible_devices.find(os.environ)
-    found.check(config.orchestrator.replicas, config.orchestrator.procs_per_replica)
-    if config.diloco.backend == "nccl" and not found.ids:
+    accelerators = visible_devices.find(os.environ)
+    accelerators.check(config.orchestrator.replicas, config.orchestrator.procs_per_replica)
+    if config.diloco.backend == "nccl" and not accelerators.ids:
         raise EnvironmentProblem(
             'diloco.backend = "nccl" needs accelerators, and this machine shows none: use "gloo" or "auto"'
         )
-    if problem := machine_problem(config, accelerated=bool(found.ids)):
+    if problem := machine_problem(config, accelerated=bool(accelerators.ids)):
         raise EnvironmentProblem(problem)
 
 

@@ -60,19 +60,19 @@ class RunContext:
     """Whether a signal began the drain, so that one more ends the run at once."""
     retries_last_state: bool = False
     """Whether a write of the last state has failed, and is being retried."""
-    fired: set[str] = field(default_factory=set)
+    fired_faults: set[str] = field(default_factory=set)
     """Injected faults that have fired."""
     failures: list[Failure] = field(default_factory=list)
     """Failures of all slots, oldest first."""
-    skipped: set[str] = field(default_factory=set)
+    skipped_records: set[str] = field(default_factory=set)
     """Data records that incarnations which start from now on skip."""
     jitter: random.Random = field(default_factory=random.Random)
 
-    def record(self, failure: Failure) -> None:
+    def record_failure(self, failure: Failure) -> None:
         """Add a failure. Future incarnations skip a data record at which two have died."""
         self.failures.append(failure)
-        if (record := failure.suspect) not in self.skipped and is_deadly(record, self.failures):
-            self.skipped.add(record)
+        if (record := failure.suspect) not in self.skipped_records and is_deadly(record, self.failures):
+            self.skipped_records.add(record)
             text = f"{record} is skipped from now on: two incarnations died while they read it ({failure.error})"
             self.log.emit("note", text=text)
 

@@ -37,47 +37,47 @@ class ShutdownSignals:
     """
 
     def __init__(self) -> None:
-        self._asked = asyncio.Event()
-        self._hurried = asyncio.Event()
+        self._requested = asyncio.Event()
+        self._forced = asyncio.Event()
 
     def listen(self) -> None:
         """Install the signal handlers. Call it in the main thread, with the loop running."""
         for number in _SIGNALS:
             asyncio.get_running_loop().add_signal_handler(number, self.interrupt)
         for number in _hangup():
-            asyncio.get_running_loop().add_signal_handler(number, self._asked.set)
+            asyncio.get_running_loop().add_signal_handler(number, self._requested.set)
 
     def interrupt(self) -> None:
         """Handle one signal."""
-        if not self._asked.is_set():
-            self._asked.set()
+        if not self._requested.is_set():
+            self._requested.set()
             return
-        self._hurried.set()
+        self._forced.set()
         for number in _SIGNALS:
             asyncio.get_running_loop().remove_signal_handler(number)
             signal.signal(number, signal.SIG_DFL)
 
     @property
-    def is_hurried(self) -> bool:
-        return self._hurried.is_set()
+    def is_forced(self) -> bool:
+        return self._forced.is_set()
 
-    async def asked(self) -> None:
+    async def wait_for_first(self) -> None:
         """Wait for the first signal."""
-        await self._asked.wait()
+        await self._requested.wait()
 
-    async def hurried(self) -> None:
+    async def wait_for_second(self) -> None:
         """Wait for the second signal."""
-        await self._hurried.wait()
+        await self._forced.wait()
 
 
 @contextmanager
 def treat_signals_as_ctrl_c() -> Iterator[None]:
     """Raise ``KeyboardInterrupt`` on SIGTERM and SIGHUP within the block, so that an aborted start cleans up."""
-    before = {number: signal.signal(number, signal.default_int_handler) for number in (signal.SIGTERM, *_hangup())}
+    handlers = {number: signal.signal(number, signal.default_int_handler) for number in (signal.SIGTERM, *_hangup())}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in handlers.items():
             signal.signal(number, handler)
 
 

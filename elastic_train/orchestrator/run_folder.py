@@ -95,7 +95,7 @@ def create(
     """
     folder = RunFolder(reserve(config, name, run_dir))
     try:
-        before = set(folder.path.iterdir())
+        existing = set(folder.path.iterdir())
         # Create it exclusively, so that only one of two simultaneous runs gets the folder.
         folder.events.open("xb").close()
         try:
@@ -103,11 +103,11 @@ def create(
             write_atomically(folder.path / "config.toml", to_toml(config).encode())
             fill(folder)
         except BaseException:
-            for path in set(folder.path.iterdir()) - before:
+            for path in set(folder.path.iterdir()) - existing:
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
             raise
     except OSError as error:
-        raise _unusable(folder.path, error) from error
+        raise _unusable_error(folder.path, error) from error
     point_latest(folder.path.parent, folder.path)
     return folder
 
@@ -131,12 +131,12 @@ def reserve(config: RunConfig, name: str, run_dir: Path | None) -> Path:
             path = _make_unused(path)
         (path / "logs").mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise _unusable(path, error) from error
+        raise _unusable_error(path, error) from error
     return path
 
 
 @contextlib.contextmanager
-def reserved(config: RunConfig, name: str, run_dir: Path | None) -> Iterator[RunFolder]:
+def reserve_for_block(config: RunConfig, name: str, run_dir: Path | None) -> Iterator[RunFolder]:
     """Reserve a folder for the block. If no run has begun there by its end, remove the folders that this call made.
 
     Raises:
@@ -144,7 +144,7 @@ def reserved(config: RunConfig, name: str, run_dir: Path | None) -> Iterator[Run
     """
     wanted = proposed(config, name, run_dir)
     new_parents = [parent for parent in wanted.parents if not os.path.lexists(parent)]
-    was_there = run_dir is not None and os.path.lexists(wanted)
+    existed = run_dir is not None and os.path.lexists(wanted)
     folder = RunFolder(reserve(config, name, run_dir))
     try:
         yield folder
@@ -153,7 +153,7 @@ def reserved(config: RunConfig, name: str, run_dir: Path | None) -> Iterator[Run
             # rmdir leaves a folder that holds other files.
             with contextlib.suppress(OSError):
                 folder.fork_server_log.unlink(missing_ok=True)
-                for path in (folder.path / "logs", *([] if was_there else [folder.path, *new_parents])):
+                for path in (folder.path / "logs", *([] if existed else [folder.path, *new_parents])):
                     path.rmdir()
 
 
@@ -165,17 +165,17 @@ def holds_run(path: Path) -> bool:
 def refuse_taken(run_dir: Path | None) -> None:
     """Raise EnvironmentProblem if the folder that the user named holds a run already."""
     if run_dir is not None and holds_run(run_dir):
-        raise _is_taken(run_dir.absolute())
+        raise _taken_error(run_dir.absolute())
 
 
-def _is_taken(path: Path) -> EnvironmentProblem:
+def _taken_error(path: Path) -> EnvironmentProblem:
     return EnvironmentProblem(f"{path} holds a run already: choose another --run_dir")
 
 
-def _unusable(path: Path, error: OSError) -> EnvironmentProblem:
+def _unusable_error(path: Path, error: OSError) -> EnvironmentProblem:
     if isinstance(error, FileExistsError):
         if error.filename == str(RunFolder(path).events):
-            return _is_taken(path)
+            return _taken_error(path)
         return EnvironmentProblem(f"cannot make the run folder {path}: {error.filename} is in the way")
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return EnvironmentProblem(

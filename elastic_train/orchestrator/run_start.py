@@ -38,50 +38,54 @@ async def log_start(run: RunContext, name: str) -> None:
     config, checkpoint = run.config, run.run_attempt.checkpoint
     loop = asyncio.get_running_loop()
 
-    def say(text: str) -> None:
+    def note(text: str) -> None:
         loop.call_soon_threadsafe(lambda: run.log.emit("note", text=text))
 
-    begins = await from_storage(beginning, config, checkpoint, say)
-    subject = replace(begins.subject, held_out_key=_held_out_key(config, run.data))
+    start = await from_storage(beginning, config, checkpoint, note)
+    subject = replace(start.subject, held_out_key=_held_out_key(config, run.data))
     run.log.emit(
         "run_started",
         replicas=config.orchestrator.replicas,
         procs_per_replica=config.orchestrator.procs_per_replica,
         steps=config.training.steps,
-        tokens=begins.tokens,
-        tokens_before=begins.tokens_before,
+        tokens=start.tokens,
+        tokens_before=start.tokens_before,
         step_tokens=_step_tokens(config),
         config_digest=digest(config),
         name=name,
         run_dir=str(run.folder.path),
         **{field: value for field, value in asdict(subject).items() if value},
     )
-    if checkpoint is not None and begins.earlier is not None:
+    if checkpoint is not None and start.earlier is not None:
         run.log.emit(
             "run_resumed",
             outer_step=checkpoint.info.outer_step,
             inner_step=checkpoint.info.step,
             path=str(checkpoint.path),
-            **begins.earlier.as_fields(),
+            **start.earlier.as_fields(),
         )
 
 
 def beginning(
-    config: RunConfig, checkpoint: Checkpoint | None, say: Callable[[str], None] = logger.warning
+    config: RunConfig, checkpoint: Checkpoint | None, note: Callable[[str], None] = logger.warning
 ) -> Beginning:
     """Return what a run begins with. A checkpoint has neither a plan nor losses, so read the log beside it."""
     subject = Subject.of_config(config)
     if checkpoint is None:
         return Beginning(tokens=_step_tokens(config) * config.training.steps, subject=subject)
-    info, before = checkpoint.info, lineage.read_state_beside(checkpoint.path, say)
-    earlier, weights = lineage.history_until(before, info.outer_step)
+    info, earlier_state = checkpoint.info, lineage.read_state_beside(checkpoint.path, note)
+    earlier, weights = lineage.history_until(earlier_state, info.outer_step)
     trained, planned = info.tokens, 0
-    if before is not None and before.outer_step >= info.outer_step and before.tokens_before is not None:
-        trained = before.tokens_before + before.tokens_until(info.outer_step)
-        planned = _planned_until(before, info.step)
-    to_come = _step_tokens(config) * (config.training.steps - info.step)
+    if (
+        earlier_state is not None
+        and earlier_state.outer_step >= info.outer_step
+        and earlier_state.tokens_before is not None
+    ):
+        trained = earlier_state.tokens_before + earlier_state.tokens_until(info.outer_step)
+        planned = _planned_until(earlier_state, info.step)
+    remaining = _step_tokens(config) * (config.training.steps - info.step)
     return Beginning(
-        tokens=None if trained is None else max(trained, planned) + to_come,
+        tokens=None if trained is None else max(trained, planned) + remaining,
         tokens_before=trained,
         subject=replace(subject, weights=weights),
         earlier=earlier,
@@ -92,16 +96,16 @@ def _step_tokens(config: RunConfig) -> int:
     return tokens_of_step(config) * config.orchestrator.replicas
 
 
-def _planned_until(before: RunState, step: int) -> int:
+def _planned_until(earlier_state: RunState, step: int) -> int:
     """Return the tokens that the earlier runs had planned up to a step, with their own batches and replicas."""
-    if (planned := before.tokens_planned_until(step)) is not None:
+    if (planned := earlier_state.tokens_planned_until(step)) is not None:
         return planned
     # The log is of an older release.
-    config = lineage.config_in(Path(before.read_from))
+    config = lineage.config_in(Path(earlier_state.read_from))
     if config is None:
         return 0
-    whole = before.tokens_planned or _step_tokens(config) * config.training.steps
-    return whole - _step_tokens(config) * ((before.steps or config.training.steps) - step)
+    total = earlier_state.tokens_planned or _step_tokens(config) * config.training.steps
+    return total - _step_tokens(config) * ((earlier_state.steps or config.training.steps) - step)
 
 
 def _held_out_key(config: RunConfig, data: RunData | None) -> str:

@@ -31,7 +31,7 @@ def main() -> None:
     # In the main thread and so, by inheritance, in all that are started from now on.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     child = 0 if kernel_keeps_exit_status() else _fork()
-    threading.Thread(target=_take, args=(os.getppid(),), name="SIGTERM", daemon=True).start()
+    threading.Thread(target=_wait_for_parents_sigterm, args=(os.getppid(),), name="SIGTERM", daemon=True).start()
     if child:
         _keep_status(child)
     runpy.run_module("monarch._src.actor.bootstrap_main", run_name="__main__", alter_sys=True)
@@ -47,15 +47,15 @@ def _fork() -> int:
 
 
 def _keep_status(child: int) -> NoReturn:
-    ended = os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
-    has_failed = ended is not None and ended.si_status != 0
+    status = os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+    has_failed = status is not None and status.si_status != 0
     if has_failed:
         threading.Event().wait(EXIT_STATUS_TIMEOUT_S)
     os.waitpid(child, 0)
     os._exit(int(has_failed))
 
 
-def _take(parent: int) -> None:
+def _wait_for_parents_sigterm(parent: int) -> None:
     while True:
         sender = signal.sigwaitinfo({signal.SIGTERM}).si_pid
         # The parent's death may be reported by the same signal.

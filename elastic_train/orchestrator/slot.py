@@ -17,7 +17,7 @@ from elastic_train.events import Record
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import IllegalTransition, ReplicaLifecycle, ReplicaState, Trigger
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
-from elastic_train.orchestrator.last_state import save_unless_safe, spare_if_needed
+from elastic_train.orchestrator.last_state import save_unless_safe, spare_orphans_if_needed
 from elastic_train.orchestrator.restart_policy import (
     Failure,
     Reallocate,
@@ -61,24 +61,25 @@ class SlotEnd:
 class ReplicaSlot:
     """Supervises the incarnations of one slot."""
 
-    def __init__(self, slot: int, run: RunContext, others_live: Callable[[int], int]) -> None:
+    def __init__(self, hosts: SlotHosts, run: RunContext, count_live_others: Callable[[int], int]) -> None:
         """
         Args:
-            others_live: counts the slots other than the given one that have not ended.
+            count_live_others: counts the slots other than the given one that have not ended.
         """
-        self.slot = slot
+        self.slot = hosts.slot
         self.lifecycle = ReplicaLifecycle()
         self._run = run
-        self._others_live = others_live
-        self._hosts = SlotHosts(slot, run, self._apply_event)
-        self._standbys = StandbyKeeper(slot, run.standby_gate, lambda: self._hosts.actor_group)
+        self._count_live_others = count_live_others
+        self._hosts = hosts
+        hosts.segments.subscribe(self._on_event)
+        self._standbys = StandbyKeeper(self.slot, run.standby_gate, lambda: hosts.actor_group)
         self.finished = False
         """Whether this slot trained to the end and holds the final state."""
         self.has_left = False
         """Whether its replica has drained, and holds the state of its last commit."""
         self._asked_to_leave = -1
         """The last incarnation that was drained by the user, not by a preemption."""
-        self._number = -1
+        self._incarnation_number = -1
         self._failures: list[Failure] = []
         self._injected_in = -1
         """The last incarnation in which a fault was injected."""
@@ -93,7 +94,7 @@ class ReplicaSlot:
     @property
     def outer_step(self) -> int:
         """The outer step of the replica's state, according to the merged events."""
-        return self._run_attempt.outer_steps.get(self.slot, self._run_attempt.began_at)
+        return self._run_attempt.outer_steps.get(self.slot, self._run_attempt.first_outer_step)
 
     @property
     def last_failure(self) -> Failure | None:
@@ -103,7 +104,7 @@ class ReplicaSlot:
         """Restart the replica until it has trained to the end, or the policy gives up."""
         recovery = self._run.config.recovery
         standbys = range(recovery.standbys if recovery.standby else 0)
-        keeping = [asyncio.ensure_future(self._standbys.keep(number)) for number in standbys]
+        keeping = [asyncio.ensure_future(self._standbys.keep_warm(number)) for number in standbys]
         try:
             return await self._run_to_end()
         except Exception:
@@ -119,7 +120,7 @@ class ReplicaSlot:
                 await self._hosts.allocate()
                 self.apply(Trigger.ALLOCATED)
             if self._is_draining():
-                return self._interrupted()
+                return self._stop_for_drain()
             try:
                 outcome = await self._run_incarnation()
             except RunAttemptEnded:
@@ -143,16 +144,16 @@ class ReplicaSlot:
                 if self._run_attempt.restore_request is not None or self._run_attempt is not self._run.run_attempt:
                     await self._wait_for_restore()
                     continue
-                outcome = self._preempted() if outcome is TrainResult.LEFT else self._logged(outcome.failure)
-            end = await self._handle_failure(outcome)
-            if end is not None:
-                return end
+                outcome = self._log_preemption() if outcome is TrainResult.LEFT else self._log_failure(outcome.failure)
+            slot_end = await self._handle_failure(outcome)
+            if slot_end is not None:
+                return slot_end
 
     def _is_draining(self) -> bool:
         """Read the flag afresh. It may change at any ``await``."""
         return self._run.draining
 
-    def _interrupted(self, failure: Failure | None = None) -> SlotEnd:
+    def _stop_for_drain(self, failure: Failure | None = None) -> SlotEnd:
         """End the slot without a restart, because the run is interrupted."""
         self.apply(Trigger.STOP)
         if failure is None:
@@ -171,7 +172,7 @@ class ReplicaSlot:
         """Forward a fault to its target process. Return False if that does not exist now."""
         if self._hosts.actor_group is None:
             return False
-        number, before = self._number, self._injected_in
+        number, injected_before = self._incarnation_number, self._injected_in
         try:
             if await self._hosts.actor_group.inject(spec):
                 return True
@@ -181,12 +182,14 @@ class ReplicaSlot:
                 return True
         # On a busy host a rank may hang or die of the fault before it has answered.
         await self.merge_events()
-        return before != self._injected_in == number
+        return injected_before != self._injected_in == number
 
     async def drain(self, within_s: float) -> None:
         """Request that the replica leaves at its next commit, within ``within_s`` at the latest."""
-        self._run.log.emit("drain_started", replica=self.slot, incarnation=max(self._number, 0), within_s=within_s)
-        self._asked_to_leave = self._number
+        self._run.log.emit(
+            "drain_started", replica=self.slot, incarnation=max(self._incarnation_number, 0), within_s=within_s
+        )
+        self._asked_to_leave = self._incarnation_number
         if self.state is not ReplicaState.DRAINING:
             self.apply(Trigger.DRAIN)
         if self._hosts.actor_group is None:
@@ -209,7 +212,7 @@ class ReplicaSlot:
             save_result = await self._hosts.actor_group.save(full)
         except ReplicaActorLost as error:
             logger.warning("replica %d could not write its state: %s", self.slot, error)
-            if (sparing := self._sparing(error)) is not None:
+            if (sparing := self._spare_orphans(error)) is not None:
                 await sparing
             return self._run_attempt.orphans_wrote(self.outer_step, full=full)
         await self.merge_events()
@@ -237,37 +240,39 @@ class ReplicaSlot:
         if self._hosts.actor_group is not None:
             await self._hosts.actor_group.make_up_evaluation(outer_step)
 
-    async def shut_down(self, grace_s: float | None = None, *, failed: bool = False, surely: bool = False) -> None:
+    async def shut_down(
+        self, grace_s: float | None = None, *, failed: bool = False, wait_until_dead: bool = False
+    ) -> None:
         """End the slot's processes and release its hosts.
 
         Args:
             grace_s: how long they may take to end by themselves; None: ``recovery.stop_timeout_s``.
             failed: whether the next allocation should avoid these hosts.
-            surely: whether to wait until all processes on a lost host are dead. Peers rely on that.
+            wait_until_dead: whether to wait until all processes on a lost host are dead. Peers rely on that.
         """
         if grace_s is None:
             grace_s = self._run.config.recovery.stop_timeout_s
-        await self._hosts.release(self._number, grace_s, failed=failed, surely=surely)
+        await self._hosts.release(self._incarnation_number, grace_s, failed=failed, wait_until_dead=wait_until_dead)
 
     def apply(self, trigger: Trigger) -> None:
         """Apply a lifecycle transition and log it."""
         try:
-            before, after = self.lifecycle.apply(trigger)
+            old_state, new_state = self.lifecycle.apply(trigger)
         except IllegalTransition as error:
             logger.warning("replica %d: %s", self.slot, error)
             return
-        if after is not before:
+        if new_state is not old_state:
             self._run.log.emit(
                 "replica_state",
                 replica=self.slot,
-                incarnation=max(self._number, 0),
-                **{"from": before, "to": after},
+                incarnation=max(self._incarnation_number, 0),
+                **{"from": old_state, "to": new_state},
             )
-        if after is ReplicaState.DRAINING:
+        if new_state is ReplicaState.DRAINING:
             self._run_attempt.leaving.add(self.slot)
-        if after is ReplicaState.BACKOFF or after.is_end:
-            self._run.standby_gate.started(self.slot)
-        if after is ReplicaState.RUNNING and before is not ReplicaState.RUNNING:
+        if new_state is ReplicaState.BACKOFF or new_state.is_end:
+            self._run.standby_gate.on_start_ended(self.slot)
+        if new_state is ReplicaState.RUNNING and old_state is not ReplicaState.RUNNING:
             self._running_since = self._run.clock.monotonic()
 
     # -- one incarnation -------------------------------------------------------------------------------------------
@@ -276,7 +281,7 @@ class ReplicaSlot:
         """Run one incarnation, from the start of its processes to its end."""
         run, allocation = self._run, self._hosts.allocation
         assert allocation is not None, "hosts are allocated first"
-        self._number += 1
+        self._incarnation_number += 1
         self._standbys.training.clear()
         self._running_since = None
         self._run_attempt = run_attempt = run.run_attempt
@@ -287,15 +292,15 @@ class ReplicaSlot:
             config=run.config,
             run_dir=run.folder.path,
             slot=self.slot,
-            number=self._number,
-            joining=run_attempt.barrier.released,
+            number=self._incarnation_number,
+            joining=run_attempt.barrier.is_open,
             lighthouse=run.lighthouse,
             hosts=tuple(host.address for host in allocation.hosts),
             host_names=tuple(allocation.host_names),
             data=None if run.data is None else run.data.without_files(),
-            skipped_records=frozenset(run.skipped),
+            skipped_records=frozenset(run.skipped_records),
             suspect_records=frozenset(failure.suspect for failure in run.failures) - {""},
-            fired_faults=frozenset(run.fired),
+            fired_faults=frozenset(run.fired_faults),
             registry=run.registry,
             token=run.token,
             resume=run_attempt.checkpoint,
@@ -305,42 +310,44 @@ class ReplicaSlot:
             environment=self._hosts.environment() if allocation.is_here else (),
         )
         try:
-            return await run_attempt.unless_over(self._train_to_end(incarnation, run_attempt))
+            return await run_attempt.run_until_ended(self._train_to_end(incarnation, run_attempt))
         except ReplicaActorLost as lost:
-            return self._logged(self._hosts.abandon_actor_group(lost, self._sparing(lost)))
+            return self._log_failure(self._hosts.abandon_actor_group(lost, self._spare_orphans(lost)))
 
-    def _sparing(self, lost: ReplicaActorLost) -> asyncio.Future[None] | None:
-        """Return what must be done before a lost actor's ranks are killed: they may be alive, and write the state."""
-        run_attempt, group = self._run_attempt, self._hosts.actor_group
-        if lost.end is None or group is None or self.slot not in run_attempt.holders:
+    def _spare_orphans(self, lost: ReplicaActorLost) -> asyncio.Future[None] | None:
+        """Return a task to await before a lost actor's ranks are killed. They may be alive, and write the state."""
+        run_attempt, actor_group = self._run_attempt, self._hosts.actor_group
+        if lost.end is None or actor_group is None or self.slot not in run_attempt.holders:
             return None
         cause, isolated_at = lost.end.cause, self._hosts.isolated_at
-        return spare_if_needed(self._run, run_attempt, self, cause, isolated_at, group.orphan_surviving_ranks)
+        return spare_orphans_if_needed(
+            self._run, run_attempt, self, cause, isolated_at, actor_group.orphan_surviving_ranks
+        )
 
     async def _train_to_end(self, incarnation: Incarnation, run_attempt: RunAttempt) -> TrainEnd | ReplicaFailure:
-        await self._hosts.spared()
+        await self._hosts.wait_for_spared_orphans()
         async with self._run.local_starts if self._run.scheduler.is_local else contextlib.nullcontext():
-            actor_group = self._hosts.ensure_actor_group(self._number, self._emit)
+            actor_group = self._hosts.ensure_actor_group(self._incarnation_number, self._emit)
             if not self._hosts.has_data and (data := self._run.data) is not None:
-                run_attempt.barrier.hold_up(self.slot)
-                if (unprepared := await actor_group.prepare_data(incarnation, data)) is not None:
-                    return unprepared
+                run_attempt.barrier.mark_blocked(self.slot)
+                if (failure := await actor_group.prepare_data(incarnation, data)) is not None:
+                    return failure
                 self._hosts.has_data = True
                 # Others may have been released meanwhile.
-                incarnation = replace(incarnation, joining=run_attempt.barrier.released)
+                incarnation = replace(incarnation, joining=run_attempt.barrier.is_open)
                 self._hosts.segments.incarnation = incarnation
-            run_attempt.barrier.let_start(self.slot)
-            self._run.standby_gate.starts(self.slot)
+            run_attempt.barrier.mark_unblocked(self.slot)
+            self._run.standby_gate.on_start_began(self.slot)
             if (failure := await actor_group.start(incarnation)) is not None:
                 return failure
         self.apply(Trigger.READY)
         if incarnation.joining:
             return await actor_group.train()
-        if (failure := await self._run.evaluations.at_start(self, run_attempt)) is not None:
+        if (failure := await self._run.evaluations.evaluate_start(self, run_attempt)) is not None:
             return failure
-        # The log must show this incarnation's start before the barrier's release.
+        # The log must show this incarnation's start before the barrier opens.
         await self.merge_events()
-        if run_attempt.barrier.released:
+        if run_attempt.barrier.is_open:
             text = f"replica {self.slot} was not ready within orchestrator.start_timeout_s: it joins the others now"
             self._run.log.emit("note", text=text)
             return await actor_group.train(late=True)
@@ -351,7 +358,7 @@ class ReplicaSlot:
 
     async def _wait_for_restore(self) -> None:
         self._run_attempt.holders.discard(self.slot)
-        await self._run_attempt.over()
+        await self._run_attempt.wait_until_ended()
         await self._restart_from_checkpoint()
 
     async def _restart_from_checkpoint(self) -> None:
@@ -361,7 +368,7 @@ class ReplicaSlot:
         self._run.log.emit(
             "restart_scheduled",
             replica=self.slot,
-            incarnation=self._number + 1,
+            incarnation=self._incarnation_number + 1,
             level=RequestRestore.level,
             delay_s=0.0,
         )
@@ -371,40 +378,44 @@ class ReplicaSlot:
         """Log an event of the whole replica, after the pending events of its hosts."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.merge_events(), merge_timeout_s)
-        self._apply_event(self._run.log.emit(name, replica=self.slot, incarnation=self._number, **fields))
+        self._on_event(self._run.log.emit(name, replica=self.slot, incarnation=self._incarnation_number, **fields))
 
-    def _preempted(self) -> ReplicaFailure:
+    def _log_preemption(self) -> ReplicaFailure:
         """Log and return the failure of a replica that drained, for a preemption or at the user's request."""
-        error = ASKED_TO_LEAVE if self._asked_to_leave == self._number else PREEMPTED
-        return self._logged(ReplicaFailure(cause="preempted", rank=None, step=self._hosts.segments.step, error=error))
+        error = ASKED_TO_LEAVE if self._asked_to_leave == self._incarnation_number else PREEMPTED
+        return self._log_failure(
+            ReplicaFailure(cause="preempted", rank=None, step=self._hosts.segments.step, error=error)
+        )
 
-    def _logged(self, failure: ReplicaFailure) -> ReplicaFailure:
+    def _log_failure(self, failure: ReplicaFailure) -> ReplicaFailure:
         """Log a failure that only the controller sees, and return it with its host."""
         if failure.host is None and self._hosts.allocation is not None and len(self._hosts.allocation.hosts) == 1:
             failure = replace(failure, host=self._hosts.allocation.hosts[0].name)
-        self._run.log.emit("failure_detected", replica=self.slot, incarnation=self._number, **failure.fields())
+        self._run.log.emit(
+            "failure_detected", replica=self.slot, incarnation=self._incarnation_number, **failure.fields()
+        )
         return failure
 
-    def _apply_event(self, event: Record) -> None:
+    def _on_event(self, event: Record) -> None:
         """Update the slot's state from a merged event."""
         name = event["event"]
         if name == "fault_injected":
-            self._run.fired.add(event["spec"])
+            self._run.fired_faults.add(event["spec"])
             self._injected_in = event["incarnation"]
             if event["kind"] == "host" and self._hosts.allocation is not None:
                 self._hosts.host_of(event["rank"]).strike()
         if name == "quorum_changed":
             run_attempt = self._run.run_attempt
-            run_attempt.quorums_shown = max(run_attempt.quorums_shown, event["quorum_id"])
-        self._hosts.track_processes(event, self._number)
-        if event.get("incarnation") != self._number:
+            run_attempt.highest_quorum_id = max(run_attempt.highest_quorum_id, event["quorum_id"])
+        self._hosts.track_processes(event, self._incarnation_number)
+        if event.get("incarnation") != self._incarnation_number:
             return
         if name in _HAS_OUTER_STEP:
             self._run_attempt.outer_steps[self.slot] = event["outer_step"]
         if name == "checkpoint_saved" and event.get("resumable"):
             self._run_attempt.saved_step = max(self._run_attempt.saved_step, event["outer_step"])
         if name == "first_step":
-            self._run.standby_gate.started(self.slot)
+            self._run.standby_gate.on_start_ended(self.slot)
             self._standbys.training.set()
         elif name in _LIFECYCLE_OF_EVENT:
             self.apply(_LIFECYCLE_OF_EVENT[name])
@@ -415,41 +426,41 @@ class ReplicaSlot:
 
     # -- after a failure ---------------------------------------------------------------------------------------------
 
-    async def _handle_failure(self, lost: ReplicaFailure) -> SlotEnd | None:
+    async def _handle_failure(self, replica_failure: ReplicaFailure) -> SlotEnd | None:
         run, now = self._run, self._run.clock.monotonic()
         failure = Failure(
             slot=self.slot,
-            incarnation=self._number,
-            cause=lost.cause,
-            step=lost.step,
-            error=lost.error,
+            incarnation=self._incarnation_number,
+            cause=replica_failure.cause,
+            step=replica_failure.step,
+            error=replica_failure.error,
             t=self._run.clock.now(),
             healthy_s=0.0 if self._running_since is None else now - self._running_since,
-            host=lost.host or "",
-            record="" if self._injected_in == self._number else lost.record,
+            host=replica_failure.host or "",
+            record="" if self._injected_in == self._incarnation_number else replica_failure.record,
         )
         self.apply(Trigger.FAILED)
         history = tuple(self._failures)
         self._failures.append(failure)
-        run.record(failure)
+        run.record_failure(failure)
         self._run_attempt.holders.discard(self.slot)
         if self._is_draining():
-            return self._interrupted(failure)
+            return self._stop_for_drain(failure)
         decision = decide(
             failure,
             history,
             elsewhere=(other for other in run.failures if other.slot != self.slot),
             other_hosts=not run.scheduler.is_local,
-            live=self._others_live(self.slot),
+            live=self._count_live_others(self.slot),
             min_replicas=run.config.lighthouse.min_replicas,
             recovery=run.config.recovery,
             jitter=run.jitter.random(),
         )
         match decision:
             case RequestRestore():
-                self._run_attempt.ask_to_restore(RestoreRequest(cause=decision.cause, reason=decision.reason))
+                self._run_attempt.request_restore(RestoreRequest(cause=decision.cause, reason=decision.reason))
                 if failure.cause == "host_lost":
-                    await self._give_hosts_back(failure.cause, failed=True)
+                    await self._release_hosts(failure.cause, failed=True)
                 await self._wait_for_restore()
                 return None
             case Stop():
@@ -460,38 +471,38 @@ class ReplicaSlot:
                 run.log.emit(
                     "restart_scheduled",
                     replica=self.slot,
-                    incarnation=self._number + 1,
+                    incarnation=self._incarnation_number + 1,
                     level=decision.level,
                     delay_s=round(decision.delay_s, 3),
                 )
                 if isinstance(decision, Reallocate):
                     # Release before the backoff. Peers may be waiting for this replica's end.
                     is_leaving = failure.cause == "preempted" and not self._run.scheduler.is_local
-                    await self._give_hosts_back(failure.cause, failed=decision.exclude_host or is_leaving)
+                    await self._release_hosts(failure.cause, failed=decision.exclude_host or is_leaving)
                 await self._back_off(decision.delay_s)
                 if self._is_draining():
-                    return self._interrupted(failure)
+                    return self._stop_for_drain(failure)
                 self.apply(Trigger.RESTART if isinstance(decision, RestartInPlace) else Trigger.REALLOCATE)
                 return None
 
     async def _back_off(self, delay_s: float) -> None:
         """Wait for the backoff, then for a donor. Without a donor, the standby is kept for the restore."""
 
-        async def pausing() -> None:
+        async def pause() -> None:
             await asyncio.sleep(delay_s)
-            await self._run_attempt.worth_joining()
+            await self._run_attempt.wait_for_donor()
 
         with contextlib.suppress(RunAttemptEnded):
-            await self._run_attempt.unless_over(pausing())
+            await self._run_attempt.run_until_ended(pause())
 
-    async def _give_hosts_back(self, cause: str, *, failed: bool = False) -> None:
-        self._hosts.log_loss(self._number, cause)
-        await self.shut_down(failed=failed, surely=True)
+    async def _release_hosts(self, cause: str, *, failed: bool = False) -> None:
+        self._hosts.log_loss(self._incarnation_number, cause)
+        await self.shut_down(failed=failed, wait_until_dead=True)
 
     async def _retire(self, cause: str) -> SlotEnd:
-        self._run.log.emit("replica_retired", replica=self.slot, incarnation=self._number, cause=cause)
+        self._run.log.emit("replica_retired", replica=self.slot, incarnation=self._incarnation_number, cause=cause)
         self.apply(Trigger.RETIRE)
-        self._run.run_attempt.barrier.give_up(self.slot)
-        await self._give_hosts_back(cause)
+        self._run.run_attempt.barrier.remove(self.slot)
+        await self._release_hosts(cause)
         self._hosts.retire()
         return SlotEnd(state=self.state, cause=cause, reason=self._failures[-1].error)

@@ -1,30 +1,29 @@
-"""A slot's resources: its hosts, the ReplicaActors and ranks on them, and the log segments that they write."""
+"""A slot's resources: its hosts, and the ReplicaActors and ranks on them."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import os
-from collections.abc import Callable
 from functools import partial
 
 from elastic_train.events import Record
 from elastic_train.machine_limits import usable_cores
+from elastic_train.orchestrator import visible_devices
 from elastic_train.orchestrator.actor_group import EmitEvent, ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
+from elastic_train.orchestrator.events_and_metrics import SegmentMerger
 from elastic_train.orchestrator.monarch_env import trainer_environment
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.scheduler import Allocation, Host
-from elastic_train.orchestrator.visible_devices import find
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, end_all, is_alive
-from elastic_train.replica.incarnation import Incarnation, SegmentOffsets
-from elastic_train.replica.segments import SegmentRecords
+from elastic_train.replica.incarnation import SegmentOffsets
 
 logger = logging.getLogger(__name__)
 
 _RETRY_S = 1.0
-_TO_END_S = 2.0
+_ISOLATION_MARGIN_S = 2.0
 """Margin on the isolation timeout, for an isolated replica to end itself."""
 
 _HOSTS_ARE_LOST = frozenset({"host_lost", "preempted"})
@@ -34,23 +33,23 @@ _HOSTS_ARE_LOST = frozenset({"host_lost", "preempted"})
 class SlotHosts:
     """Allocates a slot's hosts, starts ReplicaActors on them, and leaves no process behind when it releases them."""
 
-    def __init__(self, slot: int, run: RunContext, on_event: Callable[[Record], None]) -> None:
+    def __init__(self, slot: int, run: RunContext) -> None:
         self.slot = slot
         self._run = run
         self.allocation: Allocation | None = None
         self.actor_group: ReplicaActorGroup | None = None
         self.has_data = False
         """Whether the run's data is prepared on the hosts of the present allocation."""
-        self.segments = SegmentMerger(slot, run, lambda: self.actor_group, on_event)
+        self.segments = SegmentMerger(slot, run, lambda: self.actor_group)
         self._reporting: asyncio.Task[None] | None = None
-        self._leaving: asyncio.Future[None] | None = None
+        self._stopping_survivors: asyncio.Future[None] | None = None
         """Shuts down the previous actor group after one of its actors was lost."""
         self._sparing: asyncio.Future[None] | None = None
-        """What that shutdown waits for."""
+        """That shutdown waits for this task, while the lost actor's ranks may write their last commit."""
         self._processes: list[ProcessId] = []
-        self._holder = -1
+        self._processes_incarnation = -1
         """The incarnation that ``_processes`` belong to."""
-        self._standing_by: list[ProcessId] = []
+        self._standby_processes: list[ProcessId] = []
         """Known standby processes that may still be alive."""
         self._silent_since: float | None = None
         """Time of the last heartbeat from the allocation's remote hosts."""
@@ -60,7 +59,7 @@ class SlotHosts:
         """Wait until the scheduler grants hosts."""
         name = f"replica_{self.slot}"
         self._run.log.emit("allocation_requested", replica=self.slot)
-        self._run.run_attempt.barrier.hold_up(self.slot)
+        self._run.run_attempt.barrier.mark_blocked(self.slot)
         self.allocation = await self._run.scheduler.allocate(name)
         # The controller has prepared it on its own host.
         self.has_data = self.allocation.is_here
@@ -79,7 +78,7 @@ class SlotHosts:
             cores=usable_cores(),
             interface="lo",
         )
-        accelerators = find(os.environ)
+        accelerators = visible_devices.find(os.environ)
         environment |= accelerators.share(self.slot, settings.procs_per_replica) | accelerators.allocator(os.environ)
         return tuple(environment.items())
 
@@ -119,13 +118,13 @@ class SlotHosts:
         """Record the pids in an event, in case their ReplicaActor dies. ``number`` is the current incarnation."""
         if event["event"] == "standby_started":
             # A standby outlives the incarnation that started it.
-            known = [process for process in self._standing_by if is_alive(process)]
-            self._standing_by = [*known, *zip(event["pids"], event["created"], strict=True)]
+            known = [process for process in self._standby_processes if is_alive(process)]
+            self._standby_processes = [*known, *zip(event["pids"], event["created"], strict=True)]
         elif event["event"] == "procs_started" and event.get("incarnation") == number:
             # Each host emits one.
-            known = self._processes if self._holder == number else []
+            known = self._processes if self._processes_incarnation == number else []
             self._processes = [*known, *zip(event["pids"], event["created"], strict=True)]
-            self._holder = number
+            self._processes_incarnation = number
 
     def abandon_actor_group(self, lost: ReplicaActorLost, after: asyncio.Future[None] | None = None) -> ReplicaFailure:
         """Begin to stop the group of a lost actor ``after`` a wait, and return the loss as the replica's failure."""
@@ -136,7 +135,7 @@ class SlotHosts:
             host = actor_group.lost_host
             if actor_group.lost_heartbeat_at is not None:
                 silence_s = self._run.clock.monotonic() - actor_group.lost_heartbeat_at
-            self._leaving = asyncio.ensure_future(self._stop_survivors(actor_group))
+            self._stopping_survivors = asyncio.ensure_future(self._stop_survivors(actor_group))
         return ReplicaFailure(
             cause=lost.end.cause if lost.end else "exception",
             rank=None,
@@ -148,14 +147,14 @@ class SlotHosts:
             host=host,
         )
 
-    async def spared(self) -> None:
+    async def wait_for_spared_orphans(self) -> None:
         """Wait until the ranks of a lost actor may be killed, as its successor does."""
         if self._sparing is not None:
             await asyncio.wait({self._sparing})
 
     async def _stop_survivors(self, actor_group: ReplicaActorGroup) -> None:
         """Stop the surviving actors of a group, and their ranks."""
-        await self.spared()
+        await self.wait_for_spared_orphans()
         await actor_group.close_survivors()
         self._silent_since = actor_group.last_heartbeat_at
         # A process may have outlived its actor, and stopping a dead one can take long.
@@ -174,14 +173,14 @@ class SlotHosts:
                 cause=cause,
             )
 
-    async def release(self, number: int, grace_s: float, *, failed: bool, surely: bool) -> None:
+    async def release(self, number: int, grace_s: float, *, failed: bool, wait_until_dead: bool) -> None:
         """Carry out ``ReplicaSlot.shut_down``. ``number`` is the current incarnation."""
         if self._reporting is not None:
             self._reporting.cancel()
-        if self._sparing is not None and not surely:
+        if self._sparing is not None and not wait_until_dead:
             self._sparing.cancel()
-        if self._leaving is not None:
-            await asyncio.wait({self._leaving})
+        if self._stopping_survivors is not None:
+            await asyncio.wait({self._stopping_survivors})
         if self.actor_group is not None:
             await self.actor_group.close(grace_s)
             await self.segments.merge()
@@ -193,10 +192,10 @@ class SlotHosts:
             await self._end_ranks(number)
         if (allocation := self.allocation) is None:
             return
-        within_s = self._isolated_in_s() if surely else 0.0
+        within_s = self._isolated_in_s() if wait_until_dead else 0.0
         await self._run.scheduler.release(allocation, failed=failed, within_s=within_s)
         self.allocation = None
-        if surely and not allocation.is_here:
+        if wait_until_dead and not allocation.is_here:
             await self._report_end(number)
 
     @property
@@ -206,27 +205,27 @@ class SlotHosts:
         return (
             0.0
             if last_heartbeat_at is None
-            else last_heartbeat_at + self._run.config.recovery.isolation_timeout_s + _TO_END_S
+            else last_heartbeat_at + self._run.config.recovery.isolation_timeout_s + _ISOLATION_MARGIN_S
         )
 
     def _isolated_in_s(self) -> float:
         """Return the seconds until an isolated remote replica must have ended itself."""
         if self._silent_since is None:
             return 0.0
-        ends_at = self._silent_since + self._run.config.recovery.isolation_timeout_s + _TO_END_S
+        ends_at = self._silent_since + self._run.config.recovery.isolation_timeout_s + _ISOLATION_MARGIN_S
         return max(0.0, ends_at - self._run.clock.monotonic())
 
     async def _end_ranks(self, number: int) -> None:
         """Kill the known ranks, then report their end to the registry. Peers may be waiting for it."""
-        processes = [*self._processes, *self._standing_by]
+        processes = [*self._processes, *self._standby_processes]
         try:
             await end_all(processes)
         except RuntimeError as error:
             logger.error("replica %d: %s", self.slot, error)
             return
         # The current incarnation may have live processes that are not in the log yet.
-        if self._holder == number:
-            await self._report_end(self._holder)
+        if self._processes_incarnation == number:
+            await self._report_end(self._processes_incarnation)
 
     async def _report_end(self, number: int) -> None:
         """Report to the registry that all incarnations up to ``number`` are dead."""
@@ -245,75 +244,3 @@ class SlotHosts:
         """Report the retirement to the registry, so that other replicas take over this slot's data."""
         while not await asyncio.to_thread(self._run.registry_client.report_retired, self.slot):
             await asyncio.sleep(_RETRY_S)
-
-
-class SegmentMerger:
-    """Copies the events and metrics that a slot's processes write on their hosts into the run's log."""
-
-    def __init__(
-        self,
-        slot: int,
-        run: RunContext,
-        actor_group: Callable[[], ReplicaActorGroup | None],
-        on_event: Callable[[Record], None],
-    ) -> None:
-        self.slot = slot
-        self._run = run
-        self._actor_group = actor_group
-        self._on_event = on_event
-        self.incarnation: Incarnation | None = None
-        self.offsets: list[SegmentOffsets] = [SegmentOffsets()]
-        """How far the segments of the present allocation were read, by host."""
-        self.step = 0
-        """The inner step of the last merged metrics."""
-        self._merging = asyncio.Lock()
-
-    async def merge(self) -> None:
-        """Merge the slot's new events and metrics into the run's log."""
-        async with self._merging:
-            actor_group, incarnation = self._actor_group(), self.incarnation
-            if actor_group is None or incarnation is None:
-                return
-            await asyncio.gather(
-                *(
-                    self._merge_host(actor_group, incarnation, host_index)
-                    for host_index in range(len(incarnation.hosts))
-                )
-            )
-
-    async def _merge_host(self, actor_group: ReplicaActorGroup, incarnation: Incarnation, host_index: int) -> None:
-        while True:
-            try:
-                records = await actor_group.read_segment(host_index, self.offsets[host_index])
-            except (ReplicaActorLost, TimeoutError) as error:
-                # The pending call reports a dead ReplicaActor. Its successor reads on from this offset.
-                logger.info("replica %d: its events could not be read: %s", self.slot, error)
-                return
-            if incarnation is not self.incarnation or records.offsets == self.offsets[host_index]:
-                return
-            self._append(records, host_index)
-            if records.is_at_end:
-                return
-
-    async def wait_for_events(self, within_s: float) -> None:
-        """Wait until the slot may have new events to merge, at most ``within_s``."""
-        actor_group, incarnation = self._actor_group(), self.incarnation
-        if actor_group is None or incarnation is None:
-            return
-        try:
-            await actor_group.wait_for_segment_growth(self.offsets, within_s)
-        except (ReplicaActorLost, TimeoutError) as error:
-            logger.info("replica %d: cannot wait for new events: %s", self.slot, error)
-
-    def _append(self, records: SegmentRecords, host_index: int = 0) -> None:
-        self.offsets[host_index] = records.offsets
-        for event in records.events:
-            self._on_event(self._run.log.append(event))
-        for record in records.metrics:
-            self.step = record["step"]
-            self._run.metrics.append(record)
-            for subscriber in self._run.on_metrics:
-                try:
-                    subscriber(record)
-                except Exception:
-                    logger.exception("a reader of the metrics failed")

@@ -24,27 +24,27 @@ class StandbyGate:
     """Shared by all replicas whose processes run on the same machine."""
 
     def __init__(self) -> None:
-        self._one = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._starting: set[int] = set()
-        self._quiet = asyncio.Event()
-        self._quiet.set()
+        self._none_starting = asyncio.Event()
+        self._none_starting.set()
 
-    def starts(self, slot: int) -> None:
+    def on_start_began(self, slot: int) -> None:
         """Record that a replica is starting."""
         self._starting.add(slot)
-        self._quiet.clear()
+        self._none_starting.clear()
 
-    def started(self, slot: int) -> None:
+    def on_start_ended(self, slot: int) -> None:
         """Record that a replica has done its first step, or has failed before it."""
         self._starting.discard(slot)
         if not self._starting:
-            self._quiet.set()
+            self._none_starting.set()
 
     @asynccontextmanager
-    async def turn(self) -> AsyncIterator[None]:
+    async def take_turn(self) -> AsyncIterator[None]:
         """Wait until a standby may start, and keep other standbys out during the block."""
-        async with self._one:
-            await self._quiet.wait()
+        async with self._lock:
+            await self._none_starting.wait()
             yield
 
 
@@ -58,7 +58,7 @@ class StandbyKeeper:
         self.training = asyncio.Event()
         """Set after the current incarnation's first step. A standby may start from then on."""
 
-    async def keep(self, number: int) -> None:
+    async def keep_warm(self, number: int) -> None:
         """Keep standby ``number`` warm whenever the replica trains. Runs until cancelled."""
         pause_s, actor_group = _STANDBY_PAUSE_S, None
         while True:
@@ -67,7 +67,7 @@ class StandbyKeeper:
                 # A standby that ended with its host says nothing about those on the next.
                 pause_s, actor_group = _STANDBY_PAUSE_S, self._actor_group()
             try:
-                if await self._standby_served(number):
+                if await self._run_standby(number):
                     pause_s = _STANDBY_PAUSE_S
                     continue
             except ReplicaActorLost as lost:
@@ -78,9 +78,9 @@ class StandbyKeeper:
                     break
             pause_s = min(2 * pause_s, _STANDBY_PAUSE_MAX_S)
 
-    async def _standby_served(self, number: int) -> bool:
+    async def _run_standby(self, number: int) -> bool:
         """Start a standby and wait until it is gone. Return False if it was lost or failed to start."""
-        async with self._gate.turn():
+        async with self._gate.take_turn():
             if not self.training.is_set():
                 return True
             actor_group = self._actor_group()

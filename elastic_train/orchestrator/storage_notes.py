@@ -27,17 +27,17 @@ class StorageNotes:
         self._is_full = self._was_full = False
         self._stalled_at: float | None = None
 
-    async def keep(self) -> None:
+    async def watch(self) -> None:
         """Watch until cancelled."""
         watch = StorageWatch(self._run_dir, self._clock, self._probe)
         try:
             while True:
-                self.look(watch.unanswered_s)
+                self.update(watch.unanswered_s)
                 await asyncio.sleep(_POLL_S)
         finally:
             watch.close()
 
-    def look(self, unanswered_s: float) -> None:
+    def update(self, unanswered_s: float) -> None:
         """Write the notes that are due, given how long the present probe has waited."""
         now = self._clock.monotonic()
         if unanswered_s >= STALL_S and self._stalled_at is None:
@@ -63,20 +63,24 @@ class StorageNotes:
         probe_write(run_dir / "segments")
 
 
-async def last_lines(files: Sequence[RelayedLines], say: Callable[[str], object], hurried: Callable[[], bool]) -> None:
-    """Close the files and wait until they are written. If ``hurried``, their relays finish a long wait alone."""
+async def flush_last_lines(
+    files: Sequence[RelayedLines], report: Callable[[str], object], is_forced: Callable[[], bool]
+) -> None:
+    """Close the files and wait until they are written. If ``is_forced``, their relays finish a long wait alone."""
     for file in files:
         file.close()
     loop = asyncio.get_running_loop()
-    began, has_said = loop.time(), False
+    began, is_reported = loop.time(), False
     while waiting := [file for file in files if not file.wait(0)]:
         if loop.time() - began >= STALL_S:
-            if not has_said:
-                say(f"waiting for the last lines of {waiting[0].path}: its file system does not answer")
-                has_said = True
-            if hurried():
+            if not is_reported:
+                report(f"waiting for the last lines of {waiting[0].path}: its file system does not answer")
+                is_reported = True
+            if is_forced():
                 return
         await asyncio.sleep(_POLL_S / 50)
     for file in files:
         if file.has_failed:
-            say(f"{file.path} lacks some lines, which its disk did not take: status and report may miss the run's end")
+            report(
+                f"{file.path} lacks some lines, which its disk did not take: status and report may miss the run's end"
+            )

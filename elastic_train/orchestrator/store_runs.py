@@ -62,25 +62,29 @@ def credentials_note(config: RunConfig) -> str:
 
 
 def take_store_folder(
-    config: RunConfig, wanted: StorePath, owner: FolderOwner, checkpoint: Checkpoint | None, clock: Clock
+    config: RunConfig, configured: StorePath, owner: FolderOwner, checkpoint: Checkpoint | None, clock: Clock
 ) -> tuple[RunConfig, list[str]]:
     """As ``resume.claim_checkpoint_folder``, for a URL and a run that begins from ``checkpoint``."""
-    base, runs = _base_of(wanted), _runs_at(wanted)
+    base, runs = _base_of(configured), _runs_at(configured)
     owner = owner._replace(
         base=str(base),
         # The machine of an earlier run may have had a faster clock.
         t=max(clock.now(), *(other.t + 1 for other in runs.values()), 0.0),
         began_from="" if checkpoint is None else str(checkpoint.path),
         began_step=0 if checkpoint is None else checkpoint.info.step,
-        ancestors=() if checkpoint is None else _line_to(checkpoint.path.parent, base, runs),
+        ancestors=() if checkpoint is None else _ancestors_of(checkpoint.path.parent, base, runs),
     )
-    if not step_folders(wanted) and take_folder(wanted, owner):
+    if not step_folders(configured) and take_folder(configured, owner):
         return config, []
     name = _LIKE_A_STEP.sub("_", _NOT_IN_A_NAME.sub("_", Path(owner.run_dir).name))
     folders = (base / (name if number == 1 else f"{name}-{number}") for number in count(1))
-    own = next(each for each in folders if _may_hold_run(each) and not each.exists() and take_folder(each, owner))
-    note = f"{wanted} is the checkpoint folder of another run: this run writes its own to {own}"
-    return replace(config, checkpoint=replace(config.checkpoint, folder=str(own))), [note]
+    own_folder = next(
+        candidate
+        for candidate in folders
+        if _may_hold_run(candidate) and not candidate.exists() and take_folder(candidate, owner)
+    )
+    note = f"{configured} is the checkpoint folder of another run: this run writes its own to {own_folder}"
+    return replace(config, checkpoint=replace(config.checkpoint, folder=str(own_folder))), [note]
 
 
 def publish_run_files(config: RunConfig, run_dir: Path) -> None:
@@ -99,22 +103,22 @@ def continuations(folder: StorePath) -> list[StorePath]:
     The URL that the runs were given names the first of them that led to a checkpoint, or else the newest.
     """
     runs = _runs_at(folder)
-    line = _line_from(folder, runs)
+    lineage = _descendants_of(folder, runs)
     if folder == _base_of(folder):
-        later = (each for each in reversed(runs) if each != folder)
-        while not any(map(step_folders, line)) and (first := next(later, None)) is not None:
-            line = _line_from(first, runs)
-    return line
+        later = (candidate for candidate in reversed(runs) if candidate != folder)
+        while not any(map(step_folders, lineage)) and (first := next(later, None)) is not None:
+            lineage = _descendants_of(first, runs)
+    return lineage
 
 
 def refuse_ambiguous(url: StorePath) -> None:
     """Raise EnvironmentProblem if a run with checkpoints is newer than all that a URL names."""
     if url != _base_of(url):
         return
-    line = continuations(url)
-    newer = next(filter(step_folders, takewhile(lambda each: each not in line, _runs_at(url))), None)
+    lineage = continuations(url)
+    newer = next(filter(step_folders, takewhile(lambda candidate: candidate not in lineage, _runs_at(url))), None)
     if newer is not None:
-        older = next(filter(step_folders, line), line[0])
+        older = next(filter(step_folders, lineage), lineage[0])
         raise EnvironmentProblem(
             f"{url} holds runs that did not go on from one another: name {newer} for the newer one, or "
             f"{older / RUN_FILES} for the older"
@@ -127,24 +131,30 @@ def job_on_store(folder_name: str, run_dir: Path) -> tuple[str, list[StorePath]]
     if not isinstance(folder, StorePath):
         return None
     first = str(run_dir.resolve())
-    jobs = {each: owner.job for each, owner in _runs_at(folder).items() if owner.job_dir == first}
+    jobs = {candidate: owner.job for candidate, owner in _runs_at(folder).items() if owner.job_dir == first}
     job = next(filter(None, jobs.values()), None)
-    return None if job is None else (job, [each for each, its_job in jobs.items() if its_job == job])
+    return (
+        None if job is None else (job, [candidate for candidate, candidate_job in jobs.items() if candidate_job == job])
+    )
 
 
-def _line_to(folder: Location, base: StorePath, runs: Mapping[StorePath, FolderOwner]) -> tuple[str, ...]:
+def _ancestors_of(folder: Location, base: StorePath, runs: Mapping[StorePath, FolderOwner]) -> tuple[str, ...]:
     """Return the ``ancestors`` of a run that goes on from a checkpoint in ``folder``."""
     if not isinstance(folder, StorePath) or base not in (folder, folder.parent):
         return ()
     return (*(runs[folder].ancestors if folder in runs else ()), "" if folder == base else folder.name)
 
 
-def _line_from(folder: StorePath, runs: Mapping[StorePath, FolderOwner]) -> list[StorePath]:
+def _descendants_of(folder: StorePath, runs: Mapping[StorePath, FolderOwner]) -> list[StorePath]:
     """Return those of the runs that descend from a folder's, and then the folder."""
     # An older run descends from a deleted one that had this name.
-    newer = takewhile(lambda each: each != folder, runs)
+    newer = takewhile(lambda candidate: candidate != folder, runs)
     return [
-        *(each for each in newer if ("" if str(folder) == runs[each].base else folder.name) in runs[each].ancestors),
+        *(
+            candidate
+            for candidate in newer
+            if ("" if str(folder) == runs[candidate].base else folder.name) in runs[candidate].ancestors
+        ),
         folder,
     ]
 
@@ -161,6 +171,6 @@ def _may_hold_run(folder: StorePath) -> bool:
 def _runs_at(folder: StorePath) -> dict[StorePath, FolderOwner]:
     """Return the runs at the URL that a folder belongs to, newest first."""
     base = _base_of(folder)
-    owners = {each: owner_of(each) for each in (base, *filter(_may_hold_run, base.iterdir()))}
-    runs = [(each, owner) for each, owner in owners.items() if owner is not None and owner.base == str(base)]
+    owners = {candidate: owner_of(candidate) for candidate in (base, *filter(_may_hold_run, base.iterdir()))}
+    runs = [(candidate, owner) for candidate, owner in owners.items() if owner is not None and owner.base == str(base)]
     return dict(sorted(runs, key=lambda run: run[1].t, reverse=True))

@@ -68,26 +68,30 @@ def find(
     Args:
         torch_version: None looks up what is installed.
     """
-    amd = (devices / "kfd").exists()
-    variable = "HIP_VISIBLE_DEVICES" if amd else _NVIDIA
+    is_amd = (devices / "kfd").exists()
+    variable = "HIP_VISIBLE_DEVICES" if is_amd else _NVIDIA
     if (torch_version or version("torch")).endswith("+cpu"):
         return Accelerators(variable, ())
     # HIP reads CUDA's variable if its own is not set.
     for name in (variable, _NVIDIA):
         if name in environ:
-            ids = _listed(environ[name])
-            if amd and _ROCR in environ:
+            ids = _parse_ids(environ[name])
+            if is_amd and _ROCR in environ:
                 # Batch systems set both to the same numbers, although HIP counts among those that ROCr has left.
-                left = _numbered(len(_listed(environ[_ROCR])))
-                ids = left if ids == _listed(environ[_ROCR]) else tuple(each for each in ids if each in left)
+                rocr_ids = _numbered(len(_parse_ids(environ[_ROCR])))
+                ids = (
+                    rocr_ids
+                    if ids == _parse_ids(environ[_ROCR])
+                    else tuple(device for device in ids if device in rocr_ids)
+                )
             return Accelerators(variable, ids)
-    if amd and _ROCR in environ:
-        return Accelerators(variable, _numbered(len(_listed(environ[_ROCR]))))
-    count = sum(1 for node in nodes.glob("*") if _is_gpu(node)) if amd else len(list(devices.glob(_NVIDIA_DEVICES)))
+    if is_amd and _ROCR in environ:
+        return Accelerators(variable, _numbered(len(_parse_ids(environ[_ROCR]))))
+    count = sum(1 for node in nodes.glob("*") if _is_gpu(node)) if is_amd else len(list(devices.glob(_NVIDIA_DEVICES)))
     return Accelerators(variable, _numbered(count))
 
 
-def _listed(value: str) -> tuple[str, ...]:
+def _parse_ids(value: str) -> tuple[str, ...]:
     return tuple(name.strip() for name in value.split(",") if name.strip() not in ("", "-1"))
 
 
@@ -101,5 +105,5 @@ def _is_gpu(node: Path) -> bool:
         properties = (node / "properties").read_text(encoding="utf-8").split()
     except OSError:
         return False
-    found = dict(zip(properties[::2], properties[1::2], strict=False))
-    return int(found.get("simd_count", "0")) > 0
+    values = dict(zip(properties[::2], properties[1::2], strict=False))
+    return int(values.get("simd_count", "0")) > 0

@@ -33,7 +33,7 @@ from elastic_train.storage.store_path import Location, StorePath
 
 logger = logging.getLogger(__name__)
 
-_HURRIED_S = 1.0
+_FORCED_END_S = 1.0
 _BACKLOG_BYTES = 64 << 20
 """Limit of the metrics that wait for the sender. Newer ones are dropped."""
 
@@ -62,7 +62,7 @@ class WandbRun:
         self._settings: dict[str, Any] = {}
 
     def start(self) -> None:
-        """Settle the run's identity, and subscribe to its metrics and events."""
+        """Choose the run's identity, and subscribe to its metrics and events."""
         run = self._run
         if not run.config.metrics.enable_wandb:
             return
@@ -86,11 +86,11 @@ class WandbRun:
             for point in earlier.evaluations[:-1]:
                 self._put(self._held_out_row(point))
 
-    async def close(self, exit_code: int, *, hurried: bool) -> None:
+    async def close(self, exit_code: int, *, is_forced: bool) -> None:
         """Finish the run at the service, if that is done in time, and end the sender."""
         if self._sending is None:
             return
-        within_s = _HURRIED_S if hurried else wandb_sender.END_S
+        within_s = _FORCED_END_S if is_forced else wandb_sender.END_S
         self._rows.put_nowait(_line({wandb_sender.EXIT_CODE: exit_code}))
         self._rows.put_nowait(b"")
         if (await asyncio.wait({self._sending}, timeout=within_s))[1]:
@@ -128,9 +128,13 @@ class WandbRun:
                 self._put(self._held_out_row(point) | {"validation_metrics/loss": event.get("loss")})
             case "data_read" if event["outer_step"] == run_state.outer_step:
                 sources = run_state.learning.sources
-                read = {f"source_tokens/{each.name}": each.tokens for each in sources if each.tokens is not None}
-                made = {f"source_epochs/{each.name}": each.epochs for each in sources if each.epochs is not None}
-                self._put(read | made | {wandb_sender.STEP: run_state.committed_step})
+                tokens = {
+                    f"source_tokens/{source.name}": source.tokens for source in sources if source.tokens is not None
+                }
+                epochs = {
+                    f"source_epochs/{source.name}": source.epochs for source in sources if source.epochs is not None
+                }
+                self._put(tokens | epochs | {wandb_sender.STEP: run_state.committed_step})
 
     def _held_out_row(self, point: LossPoint) -> Record:
         """Names without a slash come first in the service's workspace."""
@@ -211,8 +215,8 @@ def run_identity(run_dir: Path, checkpoint: Location | None, environ: Mapping[st
     if checkpoint is not None:
         identity |= _stored_identity(checkpoint / WANDB_FILE)
     for key, variables in _IDENTITY.items():
-        if given := next(filter(None, map(environ.get, variables)), None):
-            identity[key] = given
+        if value := next(filter(None, map(environ.get, variables)), None):
+            identity[key] = value
     return identity
 
 

@@ -53,17 +53,17 @@ def expected() -> dict[tuple[str, str], str]:
     return table
 
 
-def test_the_table_is_the_contract() -> None:
+def test_transition_table_has_exactly_the_expected_entries() -> None:
     assert {(str(a), str(trigger)): str(b) for (a, trigger), b in TRANSITIONS.items()} == expected()
 
 
-def test_the_states_are_the_contract() -> None:
+def test_states_and_end_states_are_the_expected_ones() -> None:
     assert [str(state) for state in ReplicaState] == [*LIVING, *ENDS]
     assert [str(state) for state in ReplicaState if state.is_end] == ENDS
 
 
-def test_a_whole_life() -> None:
-    life = ReplicaLifecycle()
+def test_replica_succeeds_after_a_failure_and_a_heal() -> None:
+    lifecycle = ReplicaLifecycle()
     steps = [
         Trigger.ALLOCATED,
         Trigger.READY,
@@ -73,21 +73,21 @@ def test_a_whole_life() -> None:
         Trigger.READY,
     ]
     steps += [Trigger.HEAL_STARTED, Trigger.HEAL_FINISHED, Trigger.JOINED, Trigger.FINISHED]
-    path = [life.apply(trigger) for trigger in steps]
+    path = [lifecycle.apply(trigger) for trigger in steps]
     assert path[0] == (ReplicaState.PENDING, ReplicaState.STARTING)
     assert [before for before, _ in path[1:]] == [after for _, after in path[:-1]]
-    assert life.state is ReplicaState.SUCCEEDED
+    assert lifecycle.state is ReplicaState.SUCCEEDED
 
 
 def test_an_illegal_trigger_raises_and_changes_nothing() -> None:
-    life = ReplicaLifecycle(ReplicaState.STARTING)
+    lifecycle = ReplicaLifecycle(ReplicaState.STARTING)
     with pytest.raises(IllegalTransition, match="STARTING cannot take JOINED") as raised:
-        life.apply(Trigger.JOINED)
+        lifecycle.apply(Trigger.JOINED)
     assert (raised.value.state, raised.value.trigger) == (ReplicaState.STARTING, Trigger.JOINED)
-    assert life.state is ReplicaState.STARTING
+    assert lifecycle.state is ReplicaState.STARTING
 
 
-def test_the_error_travels_between_processes() -> None:
+def test_illegal_transition_can_be_pickled() -> None:
     error = pickle.loads(pickle.dumps(IllegalTransition(ReplicaState.FAILED, Trigger.READY)))
     assert (error.state, error.trigger) == (ReplicaState.FAILED, Trigger.READY)
     assert str(error) == "a replica in state FAILED cannot take READY"
@@ -95,17 +95,17 @@ def test_the_error_travels_between_processes() -> None:
 
 @given(st.lists(st.sampled_from(Trigger)))
 def test_no_sequence_leaves_an_end(triggers: list[Trigger]) -> None:
-    life = ReplicaLifecycle()
+    lifecycle = ReplicaLifecycle()
     for trigger in triggers:
-        before = life.state
-        legal = life.allows(trigger)
+        before = lifecycle.state
+        legal = lifecycle.allows(trigger)
         try:
-            assert life.apply(trigger) == (before, life.state)
+            assert lifecycle.apply(trigger) == (before, lifecycle.state)
             assert legal
             assert not before.is_end
         except IllegalTransition:
             assert not legal
-            assert life.state is before
+            assert lifecycle.state is before
 
 
 @pytest.mark.parametrize("state", [state for state in ReplicaState if not state.is_end])

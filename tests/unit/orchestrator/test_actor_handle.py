@@ -49,6 +49,7 @@ def host_whose_actor_raises(error):
 def after(monkeypatch, tmp_path):
     """The end that a failed call reports, and what comes of reading events afterwards."""
     monkeypatch.setattr(actor_handle, "Channel", QueueChannel)
+    monkeypatch.setattr(actor_handle, "_REASON_S", 0.05)
 
     async def scene(error):
         host = host_whose_actor_raises(error)

@@ -16,29 +16,29 @@ def config(*hosts: str, advertise_host: str = "", lighthouse: str = "") -> RunCo
 
 
 def addresses(config: RunConfig) -> tuple[str, str]:
-    found = with_addresses(config)
-    return found.orchestrator.advertise_host, found.lighthouse.host
+    addressed = with_addresses(config)
+    return addressed.orchestrator.advertise_host, addressed.lighthouse.host
 
 
 def test_everything_stays_on_this_machine_with_the_local_scheduler() -> None:
     assert addresses(RunConfig()) == ("127.0.0.1", "127.0.0.1")
 
 
-def test_other_hosts_reach_the_address_on_the_way_to_the_first() -> None:
+def test_controller_advertises_the_address_that_routes_to_the_first_host() -> None:
     assert addresses(config("me@127.0.0.9")) == ("127.0.0.1", "127.0.0.1")
 
 
-def test_of_several_hosts_this_machine_itself_tells_nothing_of_the_way_to_the_others() -> None:
+def test_unknown_host_after_a_local_one_is_refused() -> None:
     with pytest.raises(EnvironmentProblem, match=r"does not know the way to nowhere\.invalid"):
         with_addresses(config("127.0.0.1", "nowhere.invalid"))
 
 
-def test_a_host_has_one_name() -> None:
+def test_host_listed_under_two_names_is_refused() -> None:
     with pytest.raises(EnvironmentProblem, match=r"me@127\.0\.0\.9 and 127\.0\.0\.9 are the same host"):
         with_addresses(config("me@127.0.0.9", "127.0.0.9"))
 
 
-def test_what_is_set_stays() -> None:
+def test_configured_addresses_are_kept() -> None:
     assert addresses(config("nowhere.invalid", advertise_host="10.0.0.1")) == ("10.0.0.1", "10.0.0.1")
     assert addresses(config("nowhere.invalid", advertise_host="10.0.0.1", lighthouse="10.0.0.2")) == (
         "10.0.0.1",
@@ -58,5 +58,5 @@ def test_a_host_knows_its_interface_by_its_address() -> None:
     assert "GLOO_SOCKET_IFNAME" not in host_environment("192.0.2.7", 2, 1)
 
 
-def test_addresses_in_urls() -> None:
+def test_only_ipv6_addresses_are_bracketed() -> None:
     assert (bracketed("10.0.0.1"), bracketed("fe80::1")) == ("10.0.0.1", "[fe80::1]")

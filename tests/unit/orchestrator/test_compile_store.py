@@ -3,7 +3,7 @@
 import asyncio
 import os
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,6 +18,7 @@ from elastic_train.orchestrator.compile_store import CompileStore
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.replica.compilation.archive import Archive
 from elastic_train.replica.compilation.folder import PIECE_BYTES, HostArchives
+from tests.support.scene import play
 
 A, B = "rank_0.a", "rank_1.a"
 
@@ -63,7 +64,7 @@ class Run:
 
     async def compile(self, slot: int, host: Host, serial: int, size: int = 10) -> None:
         self.announce(slot, host, serial, size)
-        await self.store.settle()
+        await self.store.flush()
 
     def announce(self, slot: int, host: Host, serial: int, size: int = 10) -> None:
         (host.path.parent / "kernel").write_bytes(os.urandom(size))
@@ -75,17 +76,13 @@ class Run:
         return {path.name: Archive.read(path).serial for path in self.folder.compile_cache.glob("rank_*")}
 
 
-def play(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    asyncio.run(asyncio.wait_for(scene(), 60))
-
-
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compile_store, "_SETTLE_S", 60.0)
+    monkeypatch.setattr(compile_store, "_FLUSH_S", 60.0)
 
 
 def test_a_new_host_gets_the_best_archive_of_its_rank_and_no_archive_travels_twice(tmp_path: Path) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         run = Run(tmp_path / "run")
         first, second, third = [await run.start(slot) for slot in range(3)]
         await run.compile(0, first, 5)
@@ -100,24 +97,24 @@ def test_a_new_host_gets_the_best_archive_of_its_rank_and_no_archive_travels_twi
         assert (new.pieces, second.pieces, third.pieces, other_stage.serial) == (3, 3, fetched, 0)
         assert run.stored == {A: 8}
 
-    play(scene)
+    play(scenario)
 
 
 def test_a_lost_host_and_a_damaged_archive_leave_the_last_one(tmp_path: Path) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         run = Run(tmp_path / "run")
         host = await run.start(0)
         await run.compile(0, host, 1)
         run.announce(0, host, 2)
         host.path.write_bytes(host.path.read_bytes()[:-1])
-        await run.store.settle()
+        await run.store.flush()
         host.is_lost = True
         await run.compile(0, host, 3)
         await run.start(0, on=host)
 
         assert (await run.start(1)).serial == 1
 
-    play(scene)
+    play(scenario)
 
 
 @pytest.mark.parametrize(
@@ -136,7 +133,7 @@ def test_a_lost_host_and_a_damaged_archive_leave_the_last_one(tmp_path: Path) ->
 def test_an_archive_is_withheld_from_one_start_if_it_may_have_ended_a_rank(
     tmp_path: Path, failure: dict[str, str], has_stepped: bool, is_kept: bool
 ) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         run = Run(tmp_path / "run")
         await run.compile(0, await run.start(0), 5)
         host = await run.start(1)
@@ -144,19 +141,19 @@ def test_an_archive_is_withheld_from_one_start_if_it_may_have_ended_a_rank(
             run.log.emit("first_step", replica=1)
         run.log.emit("failure_detected", replica=1, **failure)
         await run.start(1, on=host)
-        await run.store.settle()
+        await run.store.flush()
 
         assert (host.serial, run.stored) == (5 if is_kept else 0, {A: 5})
         assert (await run.start(2)).serial == (await run.start(1, on=host)).serial == 5
 
-    play(scene)
+    play(scenario)
 
 
 @pytest.mark.parametrize("is_proven", [False, True])
 def test_an_earlier_runs_archive_is_dropped_only_if_no_rank_has_trained_with_it(
     tmp_path: Path, is_proven: bool
 ) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         before = Run(tmp_path / "before")
         await before.compile(0, await before.start(0), 4)
         run = Run(tmp_path / "after", before.folder.path / "checkpoint" / "step-5")
@@ -165,11 +162,11 @@ def test_an_earlier_runs_archive_is_dropped_only_if_no_rank_has_trained_with_it(
         if is_proven:
             run.log.emit("first_step", replica=0)
         run.log.emit("failure_detected", replica=1, cause="device_error")
-        await run.store.settle()
+        await run.store.flush()
 
         assert ((await run.start(2)).serial, run.stored) == ((4, {A: 4}) if is_proven else (0, {}))
 
-    play(scene)
+    play(scenario)
 
 
 def test_the_archive_that_was_needed_last_stays_within_the_limit(
@@ -177,7 +174,7 @@ def test_the_archive_that_was_needed_last_stays_within_the_limit(
 ) -> None:
     monkeypatch.setattr(compile_store, "LIMIT_BYTES", 25_000)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         run = Run(tmp_path / "run")
         for slot, name in enumerate((A, B, "rank_2.a")):
             await run.start(9, A)
@@ -185,7 +182,7 @@ def test_the_archive_that_was_needed_last_stays_within_the_limit(
 
         assert run.stored.keys() == {A, "rank_2.a"}
 
-    play(scene)
+    play(scenario)
 
 
 def test_hosts_are_served_while_the_disk_stalls_or_is_full_and_it_catches_up(
@@ -203,7 +200,7 @@ def test_hosts_are_served_while_the_disk_stalls_or_is_full_and_it_catches_up(
 
     monkeypatch.setattr(compile_store, "write_atomically", stalling_then_full)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         run = Run(tmp_path / "run")
         host = await run.start(0)
         for serial in (1, 2):
@@ -215,7 +212,7 @@ def test_hosts_are_served_while_the_disk_stalls_or_is_full_and_it_catches_up(
         while run.stored != {A: 2}:
             await asyncio.sleep(0.01)
 
-    play(scene)
+    play(scenario)
 
 
 @pytest.mark.parametrize("trouble", ["none", "damaged", "another owner", "stalled"])
@@ -225,7 +222,7 @@ def test_a_resumed_run_takes_over_the_archives_that_it_needs(
     if trouble == "another owner" and os.geteuid() != 0:
         pytest.skip("only root can give a file away")
 
-    async def scene() -> None:
+    async def scenario() -> None:
         before = Run(tmp_path / "before")
         for slot, name in enumerate((A, B)):
             await before.compile(slot, await before.start(slot, name), 4)
@@ -241,8 +238,8 @@ def test_a_resumed_run_takes_over_the_archives_that_it_needs(
             monkeypatch.setattr(compile_store, "_EARLIER_S", 0.1)
         run = Run(tmp_path / "after", before.folder.path / "checkpoint" / "step-5")
         host = await run.start(0)
-        await run.store.settle()
+        await run.store.flush()
 
         assert (host.serial, run.stored) == ((4, {A: 4}) if trouble == "none" else (0, {}))
 
-    play(scene)
+    play(scenario)

@@ -3,7 +3,6 @@ import json
 import os
 import socket
 import stat
-import subprocess
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +13,7 @@ import pytest
 from elastic_train.config import EnvironmentProblem
 from elastic_train.orchestrator.control_socket import ControlServer, send_request
 from elastic_train.orchestrator.run_folder import RunFolder
+from tests.support.programs import dead_pid
 
 
 class Controller:
@@ -45,12 +45,12 @@ class Controller:
 
 @pytest.fixture
 def controller(tmp_path: Path) -> Iterator[Controller]:
-    made = Controller()
-    RunFolder(tmp_path).announce_controller(made.server.socket)
+    controller = Controller()
+    RunFolder(tmp_path).announce_controller(controller.server.socket)
     try:
-        yield made
+        yield controller
     finally:
-        made.close()
+        controller.close()
 
 
 def send(path: Path, data: bytes) -> Any:
@@ -62,7 +62,7 @@ def send(path: Path, data: bytes) -> Any:
             return json.loads(answers.read())
 
 
-def test_a_question_is_answered(controller: Controller, tmp_path: Path) -> None:
+def test_request_gets_its_reply(controller: Controller, tmp_path: Path) -> None:
     assert send_request(tmp_path, {"inject": "kill"}) == {"ok": True, "text": "kill it is"}
     assert send_request(tmp_path, {"inject": "hang"}) == {"ok": True, "text": "hang it is"}
     assert controller.requests == [{"inject": "kill"}, {"inject": "hang"}]
@@ -79,7 +79,9 @@ GARBAGE = {
 
 
 @pytest.mark.parametrize("data", GARBAGE.values(), ids=GARBAGE)
-def test_garbage_is_answered_too(controller: Controller, tmp_path: Path, data: bytes) -> None:
+def test_malformed_request_is_refused_and_the_server_goes_on(
+    controller: Controller, tmp_path: Path, data: bytes
+) -> None:
     reply = send(controller.server.socket, data)
 
     assert reply["ok"] is False
@@ -101,14 +103,14 @@ def test_only_the_owner_reaches_the_socket(controller: Controller) -> None:
     assert folder.stat().st_uid == os.getuid()
 
 
-def test_nothing_is_left_after_the_end() -> None:
+def test_closing_removes_the_folder_of_the_socket() -> None:
     controller = Controller()
     folder = controller.server.socket.parent
-    there = folder.exists()
+    existed = folder.exists()
 
     controller.close()
 
-    assert (there, folder.exists()) == (True, False)
+    assert (existed, folder.exists()) == (True, False)
 
 
 def test_a_run_folder_may_have_a_longer_path_than_a_socket(controller: Controller, tmp_path: Path) -> None:
@@ -117,12 +119,6 @@ def test_a_run_folder_may_have_a_longer_path_than_a_socket(controller: Controlle
     RunFolder(run_dir).announce_controller(controller.server.socket)
 
     assert send_request(run_dir, {"inject": "kill"})["ok"]
-
-
-def dead_pid() -> int:
-    with subprocess.Popen(["true"]) as process:
-        process.wait()
-    return process.pid
 
 
 @pytest.mark.parametrize(
@@ -137,7 +133,7 @@ def dead_pid() -> int:
     ],
     ids=["nothing", "empty", "object", "list", "no_pid", "no_socket"],
 )
-def test_no_living_run(tmp_path: Path, left_behind: str | None) -> None:
+def test_request_without_a_live_run_is_refused(tmp_path: Path, left_behind: str | None) -> None:
     if left_behind is not None:
         text = left_behind.replace('"dead"', str(dead_pid()))
         (tmp_path / "controller.json").write_text(text)

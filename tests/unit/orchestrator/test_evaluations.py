@@ -27,7 +27,7 @@ DEATH = ReplicaFailure(cause="signal", rank=0, step=0, error="killed")
 NAMES = {"commit": "sync_committed", "died": "failure_detected", "healed": "heal_finished", "left": "replica_left"}
 
 
-def told(ledger: EvaluationLedger, story: str) -> EvaluationLedger:
+def apply_story(ledger: EvaluationLedger, story: str) -> EvaluationLedger:
     """Apply events that are written as ``replica name [outer step]``, with commas between them."""
     for replica, name, *step in map(str.split, story.split(",")):
         event = {"event": NAMES.get(name, name), "replica": int(replica), "participants": [0, 1, 2]}
@@ -49,11 +49,11 @@ def told(ledger: EvaluationLedger, story: str) -> EvaluationLedger:
         "0 commit 1, 1 commit 1, 1 died",
     ],
 )
-def test_nothing_is_asked_while_the_evaluator_can_make_it_or_has(story: str) -> None:
-    ledger = told(EvaluationLedger(CONFIG), story)
+def test_no_evaluation_is_requested_while_its_evaluator_lives_or_has_made_it(story: str) -> None:
+    ledger = apply_story(EvaluationLedger(CONFIG), story)
 
-    assert ledger.is_settled
-    assert ledger.next_request() is None
+    assert ledger.is_idle
+    assert ledger.take_request() is None
 
 
 @pytest.mark.parametrize(
@@ -69,43 +69,43 @@ def test_nothing_is_asked_while_the_evaluator_can_make_it_or_has(story: str) -> 
     ],
 )
 def test_a_lost_evaluation_is_asked_of_one_replica_that_has_the_model(story: str) -> None:
-    ledger = told(EvaluationLedger(CONFIG), f"2 commit 2, {story}")
+    ledger = apply_story(EvaluationLedger(CONFIG), f"2 commit 2, {story}")
 
-    assert not ledger.is_settled
-    assert ledger.next_request() == (0, 2)
-    assert (ledger.is_settled, ledger.next_request()) == (True, None)
-    assert told(ledger, "0 validated 2").superseded() == {}
+    assert not ledger.is_idle
+    assert ledger.take_request() == (0, 2)
+    assert (ledger.is_idle, ledger.take_request()) == (True, None)
+    assert apply_story(ledger, "0 validated 2").drop_superseded() == {}
 
 
-def test_a_third_is_asked_if_the_second_dies_too_and_a_later_step_may_stand_in() -> None:
-    ledger = told(EvaluationLedger(CONFIG), "0 commit 2, 1 died, 1 healed 2")
-    assert ledger.next_request() == (0, 2)
+def test_third_replica_is_asked_if_the_second_dies_and_a_later_evaluation_may_substitute() -> None:
+    ledger = apply_story(EvaluationLedger(CONFIG), "0 commit 2, 1 died, 1 healed 2")
+    assert ledger.take_request() == (0, 2)
 
-    assert told(ledger, "0 died").next_request() is None
-    assert told(ledger, "2 commit 2, 2 commit 3").next_request() == (2, 2)
-    assert not told(ledger, "2 validated 3").is_settled
-    assert ledger.superseded() == {2: 1}
-    assert ledger.is_settled
+    assert apply_story(ledger, "0 died").take_request() is None
+    assert apply_story(ledger, "2 commit 2, 2 commit 3").take_request() == (2, 2)
+    assert not apply_story(ledger, "2 validated 3").is_idle
+    assert ledger.drop_superseded() == {2: 1}
+    assert ledger.is_idle
 
 
 def test_an_evaluation_that_kills_is_not_asked_of_the_last_holder_nor_for_ever() -> None:
-    ledger = told(EvaluationLedger(CONFIG), "0 commit 2, 2 commit 2, 1 died")
-    assert ledger.next_request() == (0, 2)
+    ledger = apply_story(EvaluationLedger(CONFIG), "0 commit 2, 2 commit 2, 1 died")
+    assert ledger.take_request() == (0, 2)
 
-    assert told(ledger, "0 died").next_request() is None
-    assert ledger.is_settled
-    assert told(ledger, "1 healed 2").next_request() == (2, 2)
-    assert told(ledger, "2 died, 0 healed 2, 0 commit 3, 1 commit 3").next_request() is None
+    assert apply_story(ledger, "0 died").take_request() is None
+    assert ledger.is_idle
+    assert apply_story(ledger, "1 healed 2").take_request() == (2, 2)
+    assert apply_story(ledger, "2 died, 0 healed 2, 0 commit 3, 1 commit 3").take_request() is None
 
 
 def test_a_restore_forgets_what_is_trained_again() -> None:
-    ledger = told(EvaluationLedger(CONFIG), "0 commit 2, 1 died, 2 commit 4, 2 validated 4")
+    ledger = apply_story(EvaluationLedger(CONFIG), "0 commit 2, 1 died, 2 commit 4, 2 validated 4")
 
     ledger.apply({"event": "run_restored", "outer_step": 2, "inner_step": 20, "replicas": [0, 1, 2]})
 
     assert ledger.evaluated == set()
-    assert told(ledger, "0 commit 3").next_request() == (0, 2)
-    assert told(ledger, "0 validated 3, 0 commit 4, 1 commit 4, 2 died").next_request() == (0, 4)
+    assert apply_story(ledger, "0 commit 3").take_request() == (0, 2)
+    assert apply_story(ledger, "0 validated 3, 0 commit 4, 1 commit 4, 2 died").take_request() == (0, 4)
 
 
 class Replica:
@@ -131,7 +131,7 @@ def log(tmp_path: Path) -> Iterator[EventLog]:
 
 
 def logged(folder: Path) -> list[Any]:
-    return [each.get("text") or (each["replica"], each["outer_step"]) for each in read_all(folder / "events.jsonl")]
+    return [event.get("text") or (event["replica"], event["outer_step"]) for event in read_all(folder / "events.jsonl")]
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_the_start_is_evaluated_once_before_any_replica_goes_on(
         evaluations, attempt = Evaluations(CONFIG, log), RunAttempt(barrier=StartBarrier(5))
 
         async def ready(slot: int) -> Any:
-            return await evaluations.at_start(Replica(log, slot, dies=slot < deaths), attempt) or logged(tmp_path)
+            return await evaluations.evaluate_start(Replica(log, slot, dies=slot < deaths), attempt) or logged(tmp_path)
 
         return await asyncio.gather(*map(ready, range(5)))
 
@@ -156,10 +156,10 @@ def test_the_newest_state_is_evaluated_at_the_end_by_one_that_lives(log: EventLo
     evaluations = Evaluations(CONFIG, log)
     holders = [Replica(log, 0, 6), Replica(log, 1, 7, dies=True), Replica(log, 2, 7)]
 
-    asyncio.run(evaluations.at_end(holders, began_at=7))
+    asyncio.run(evaluations.evaluate_end(holders, first_outer_step=7))
     assert logged(tmp_path) == []
-    asyncio.run(evaluations.at_end(holders[:2]))
+    asyncio.run(evaluations.evaluate_end(holders[:2]))
     for _ in range(2):
-        asyncio.run(evaluations.at_end(holders))
+        asyncio.run(evaluations.evaluate_end(holders))
 
     assert logged(tmp_path) == ["outer step 7 was not evaluated: every replica that was asked has died", (2, 7)]

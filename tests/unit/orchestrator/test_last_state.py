@@ -11,7 +11,7 @@ import pytest
 from elastic_train.events import read_all
 from elastic_train.futures import cancel_all
 from elastic_train.orchestrator import drain, last_state, restore
-from elastic_train.orchestrator.last_state import wait_for_cut_off
+from elastic_train.orchestrator.last_state import wait_for_orphan_writes
 from elastic_train.orchestrator.run_attempt import RestoreRequest
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish
@@ -32,7 +32,7 @@ def orphans_write(run: RunContext, step: int, *, full: bool = True, restores: in
         CheckpointInfo(step=step, outer_step=2, state_hash="", full=full, origin={}, restores=restores),
         keep=0,
     )
-    run.run_attempt.cut_off_until = run.clock.monotonic()
+    run.run_attempt.expect_orphans_until = run.clock.monotonic()
 
 
 @pytest.mark.parametrize(("full", "restores", "stored"), [(True, 1, 2), (False, 1, 0), (True, 0, 0)])
@@ -43,22 +43,22 @@ def test_late_holders_are_outdated_by_what_orphans_of_this_attempt_wrote(
     run_attempt = run.run_attempt
     run_attempt.number, run_attempt.holders, run_attempt.outer_steps = 1, {1}, {1: 1}
     orphans_write(run, 20, full=full, restores=restores)
-    asyncio.run(wait_for_cut_off(run, run_attempt))
+    asyncio.run(wait_for_orphan_writes(run, run_attempt))
     assert (run_attempt.stored_step, run_attempt.is_outdated()) == (stored, bool(stored))
 
 
 def test_the_ranks_of_the_other_hosts_get_their_time_from_the_end_of_their_actors(tmp_path: Path, monkeypatch) -> None:
     run = context_in(tmp_path)
     monkeypatch.setattr(last_state, "_PEERS_S", 0.0)
-    monkeypatch.setattr(last_state, "wait_for_cut_off", lambda *_: nothing())
+    monkeypatch.setattr(last_state, "wait_for_orphan_writes", lambda *_: nothing())
     holder: Any = SimpleNamespace(slot=0, outer_step=2)
     lost_at = run.clock.monotonic()
 
     async def play() -> None:
-        await last_state.spare_if_needed(run, run.run_attempt, holder, "host_lost", lost_at, lambda: True)
+        await last_state.spare_orphans_if_needed(run, run.run_attempt, holder, "host_lost", lost_at, lambda: True)
 
     asyncio.run(play())
-    assert run.run_attempt.cut_off_until > lost_at + last_state.OWNERLESS_S
+    assert run.run_attempt.expect_orphans_until > lost_at + last_state.OWNERLESS_S
 
 
 @pytest.mark.parametrize("is_written", [False, True])
@@ -78,16 +78,16 @@ def test_a_run_whose_orphans_have_trained_to_the_end_has_succeeded(tmp_path: Pat
     run = context_in(tmp_path)
     orphans_write(run, run.config.training.steps, full=False)
     restorer: Any = restore.Restorer(run, [], nothing)
-    restorer._release, restorer._is_ending = lambda _: nothing(), lambda: False
-    run.run_attempt.ask_to_restore(RestoreRequest(cause="signal", reason="its ReplicaActor is dead"))
-    assert asyncio.run(restorer.keep()).status == "succeeded"
+    restorer._open_barrier, restorer._is_ending = lambda _: nothing(), lambda: False
+    run.run_attempt.request_restore(RestoreRequest(cause="signal", reason="its ReplicaActor is dead"))
+    assert asyncio.run(restorer.supervise()).status == "succeeded"
 
 
 @pytest.mark.parametrize(("stored", "waits"), [(1, True), (2, False)])
 def test_a_drain_waits_for_a_holder_that_was_cut_off(tmp_path: Path, monkeypatch, stored: int, waits: bool) -> None:
     run, waited = context_in(tmp_path), []
     run.run_attempt.outer_steps[0], run.run_attempt.saved_step = 2, stored
-    monkeypatch.setattr(drain, "wait_for_cut_off", lambda *_: waited.append(True) or nothing())
+    monkeypatch.setattr(drain, "wait_for_orphan_writes", lambda *_: waited.append(True) or nothing())
 
     async def play() -> None:
         await drain.Drain(run, [], nothing).run(asyncio.Future())
@@ -109,15 +109,15 @@ def test_storage_that_does_not_answer_does_not_delay_the_end(tmp_path: Path, mon
         run_attempt = run.run_attempt
         if wait == "for orphans":
             monkeypatch.setattr(Path, "read_bytes", away)
-            run_attempt.cut_off_until = 1.0
-            task: asyncio.Future[Any] = asyncio.ensure_future(wait_for_cut_off(run, run_attempt))
+            run_attempt.expect_orphans_until = 1.0
+            task: asyncio.Future[Any] = asyncio.ensure_future(wait_for_orphan_writes(run, run_attempt))
         else:
             monkeypatch.setattr(restore, "step_folders", away)
             restorer: Any = restore.Restorer(run, [], nothing)
-            restorer._release = lambda _: nothing()
+            restorer._open_barrier = lambda _: nothing()
             restorer._is_ending = lambda: False
-            run_attempt.ask_to_restore(RestoreRequest(cause="signal", reason="all are dead"))
-            task = asyncio.ensure_future(restorer.keep())
+            run_attempt.request_restore(RestoreRequest(cause="signal", reason="all are dead"))
+            task = asyncio.ensure_future(restorer.supervise())
         assert await asyncio.to_thread(asked.wait, END_S)
         await cancel_all([task])
 

@@ -28,7 +28,7 @@ from elastic_train.orchestrator import monarch_client
 
 @cli.cli.command()
 def lose():
-    with monarch_client.in_use():
+    with monarch_client.log_faults():
         monarch.actor.enable_transport("tcp://127.0.0.1:0")
         host = monarch.actor.attach_to_workers(name="host", ca="trust_all_connections", workers=[sys.argv[1]])
         procs = host.spawn_procs({"replica": 1})
@@ -58,7 +58,7 @@ class Thread:
 @cli.cli.command()
 def use():
     global thread, folder
-    with monarch_client.in_use():
+    with monarch_client.log_faults():
         thread, folder = Thread(), tempfile.TemporaryDirectory()
     atexit.register(print, folder.name, end="")
     return 130
@@ -75,7 +75,7 @@ def worker() -> Iterator[tuple[str, int]]:
             yield address, process.pid
 
 
-def test_it_changes_neither_the_last_output_nor_the_exit_code(worker: tuple[str, int]) -> None:
+def test_timeout_of_a_lost_host_changes_neither_output_nor_exit_code(worker: tuple[str, int]) -> None:
     done = run_program(CONTROLLER, *worker, environ={"HYPERACTOR_MESH_PROC_STOP_MAX_IDLE": "4s"})
 
     assert (done.returncode, done.stdout) == (130, "the summary"), done.stderr

@@ -17,7 +17,7 @@ def duration(text: str) -> timedelta:
     return timedelta(milliseconds=int(number)) if unit == "ms" else timedelta(seconds=int(number))
 
 
-def test_what_the_user_has_set_stays() -> None:
+def test_variables_of_the_user_are_kept() -> None:
     environ = {"HYPERACTOR_CLEANUP_TIMEOUT": "9s", "RES_OPTIONS": "timeout:3", "RUST_LOG": "info"}
 
     configure(environ)
@@ -32,7 +32,7 @@ def test_a_name_server_that_does_not_answer_is_not_waited_for_long() -> None:
 
 
 @pytest.mark.parametrize("timeout", ["SUPERVISION_WATCHDOG_TIMEOUT", "ORPHAN_TIMEOUT"])
-def test_what_only_a_poll_resets_waits_longer_than_a_poll_takes(timeout: str) -> None:
+def test_timeouts_that_only_a_poll_resets_exceed_a_poll(timeout: str) -> None:
     at = {name.removeprefix("HYPERACTOR_MESH_"): duration(text) for name, text in SETTINGS.items()}
 
     watched = ("SUPERVISION_POLL_FREQUENCY", "GET_ACTOR_STATE_MAX_IDLE", "GET_PROC_STATE_MAX_IDLE")
@@ -58,9 +58,9 @@ def environment(*, replicas: int = 3, procs: int = 2, **settings: Any) -> dict[s
     [(3, 1, 2, "1"), (2, 1, 8, "4"), (2, 4, 16, "2"), (1, 4, 16, "4"), (1, 8, 4, "1")],
 )
 def test_ranks_on_a_host_share_its_cores(replicas: int, procs: int, cores: int, threads: str) -> None:
-    made = environment(replicas=replicas, procs=procs, cores=cores)
+    variables = environment(replicas=replicas, procs=procs, cores=cores)
 
-    assert made["OMP_NUM_THREADS"] == threads
+    assert variables["OMP_NUM_THREADS"] == threads
 
 
 def test_threads_that_the_user_has_set_hold() -> None:

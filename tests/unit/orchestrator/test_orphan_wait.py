@@ -39,17 +39,17 @@ def waited_s(folder: Path, config: RunConfig, *, finished=False, marked=(math.in
         elif removes:
             mark.unlink(missing_ok=True)
 
-    said = []
-    await_orphans(config, folder, said.append, clock, sleep)
-    assert len(said) == (clock.monotonic() > 0)
+    messages = []
+    await_orphans(config, folder, messages.append, clock, sleep)
+    assert len(messages) == (clock.monotonic() > 0)
     return clock.monotonic()
 
 
-def test_a_mark_of_the_dead_does_not_shorten_the_wait(tmp_path: Path) -> None:
+def test_stale_orphan_mark_does_not_shorten_the_wait(tmp_path: Path) -> None:
     assert waited_s(tmp_path, REMOTE, removes=False) == 28
 
 
-def test_a_stall_or_an_error_of_the_storage_is_not_taken_for_their_end() -> None:
+def test_storage_stall_or_error_is_not_taken_for_the_end_of_the_orphans() -> None:
     clock, answers = ManualClock(), [(0, b"1"), (600, b"1"), (0, OSError()), (0, b"2")]
 
     def read() -> bytes:
@@ -81,14 +81,16 @@ def test_a_run_that_has_ended_is_not_waited_for(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("config", "seconds"), [(LOCAL, 3), (REMOTE, 28)])
-def test_replicas_get_the_time_to_notice(tmp_path: Path, config: RunConfig, seconds: float) -> None:
+def test_resume_waits_until_replicas_can_have_noticed_the_dead_controller(
+    tmp_path: Path, config: RunConfig, seconds: float
+) -> None:
     assert waited_s(tmp_path, config) == seconds
 
 
 @pytest.mark.parametrize(
     ("marked", "removes", "seconds"), [((1, 5), True, 8), ((25, 900), True, 903), ((1, 5), False, 12.5)]
 )
-def test_the_wait_lasts_as_long_as_their_mark_lives(tmp_path: Path, marked, removes, seconds) -> None:
+def test_resume_waits_as_long_as_the_orphan_mark_changes(tmp_path: Path, marked, removes, seconds) -> None:
     assert waited_s(tmp_path, REMOTE, marked=marked, removes=removes) == seconds
 
 
@@ -103,8 +105,8 @@ def full_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", folder], check=True)
 
 
-def test_their_mark_lives_on_a_full_disk_and_the_user_is_told(tmp_path: Path, full_disk: Path) -> None:
-    clock, mark, said = ManualClock(), orphan_mark(full_disk), []
+def test_orphan_mark_works_on_a_full_disk_and_the_user_is_told(tmp_path: Path, full_disk: Path) -> None:
+    clock, mark, messages = ManualClock(), orphan_mark(full_disk), []
     (tmp_path / "config.toml").touch()
 
     def sleep(seconds: float) -> None:
@@ -113,7 +115,7 @@ def test_their_mark_lives_on_a_full_disk_and_the_user_is_told(tmp_path: Path, fu
             mark._change()
 
     mark._change()
-    await_orphans(LOCAL, tmp_path, said.append, clock, sleep)
+    await_orphans(LOCAL, tmp_path, messages.append, clock, sleep)
 
     assert clock.monotonic() > 60
-    assert [f"the disk of {full_disk} is full" in text for text in said] == [True]
+    assert [f"the disk of {full_disk} is full" in text for text in messages] == [True]

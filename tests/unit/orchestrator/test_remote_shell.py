@@ -48,15 +48,15 @@ def settings(words: list[str]) -> dict[str, str]:
     return {name: value for name, _, value in (line.partition(" ") for line in printed.splitlines())}
 
 
-def way(words: list[str]) -> list[dict[str, str]]:
+def hops(words: list[str]) -> list[dict[str, str]]:
     """The settings of each ssh on the way, from the host back to the first jump."""
-    found = settings(words)
-    assert "proxyjump" not in found
-    if "proxycommand" not in found:
-        return [found]
-    tokens = found["proxycommand"].split("%%")
-    expanded = "%".join(part.replace("%h", found["hostname"]).replace("%p", found["port"]) for part in tokens)
-    return [found, *way(shlex.split(expanded))]
+    options = settings(words)
+    assert "proxyjump" not in options
+    if "proxycommand" not in options:
+        return [options]
+    tokens = options["proxycommand"].split("%%")
+    expanded = "%".join(part.replace("%h", options["hostname"]).replace("%p", options["port"]) for part in tokens)
+    return [options, *hops(shlex.split(expanded))]
 
 
 @pytest.mark.parametrize("wrapper", ["", "env A=b "])
@@ -70,7 +70,7 @@ def test_two_aliases_of_one_host_are_refused(command: str) -> None:
         with_addresses(RunConfig(scheduler=SchedulerConfig(kind="ssh", hosts=("one", "uno"), ssh_command=command)))
 
 
-def test_a_failure_names_its_cause(command: str) -> None:
+def test_failed_lookup_names_its_cause(command: str) -> None:
     with pytest.raises(OSError, match=r"its HostName is a\.\.b"):
         host_address(RemoteShell(command), "lost")
     with pytest.raises(OSError, match=r"ssh -G failed: .*Bad configuration option: nonsense"):
@@ -78,21 +78,21 @@ def test_a_failure_names_its_cause(command: str) -> None:
 
 
 def test_a_login_keeps_the_users_settings_but_those_that_break_the_link(command: str) -> None:
-    found = settings([*RemoteShell(f"{command} -o ControlMaster=yes").login("one"), "true"])
-    assert (found["user"], found["port"]) == ("trainer", "2222")
-    assert (found["controlmaster"], found["requesttty"]) == ("false", "false")
-    assert not found.keys() & {"controlpath", "remotecommand", "localforward"}
+    options = settings([*RemoteShell(f"{command} -o ControlMaster=yes").login("one"), "true"])
+    assert (options["user"], options["port"]) == ("trainer", "2222")
+    assert (options["controlmaster"], options["requesttty"]) == ("false", "false")
+    assert not options.keys() & {"controlpath", "remotecommand", "localforward"}
 
 
 @pytest.mark.parametrize(("flags", "host"), [("", "behind"), ("-q -J outer,me@inner:2200", "other")])
 def test_no_jump_shares_its_connection(command: str, flags: str, host: str) -> None:
-    steps = way(RemoteShell(f"{command} {flags}").login(host))
+    steps = hops(RemoteShell(f"{command} {flags}").login(host))
     assert [step["hostname"] for step in steps] == [host, "inner", "outer"]
     assert (steps[1]["user"], steps[1]["port"]) == ("me", "2200")
     assert not [step for step in steps if "controlpath" in step]
 
 
-def test_jumps_in_a_circle_end(command: str) -> None:
+def test_circular_proxy_jumps_still_yield_a_login_command(command: str) -> None:
     assert RemoteShell(command).login("loop")[-1] == "loop"
 
 

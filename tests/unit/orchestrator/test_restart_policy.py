@@ -82,7 +82,7 @@ def test_a_first_failure_restarts_at_once() -> None:
     assert verdict(failure()) == RestartInPlace(delay_s=0.0)
 
 
-def test_failures_in_a_row_climb_the_ladder() -> None:
+def test_consecutive_failures_escalate_from_restart_to_retirement() -> None:
     failures = different(9)
     decisions = [verdict(failures[n], failures[:n]) for n in range(9)]
     assert decisions == [
@@ -103,7 +103,7 @@ def test_the_levels_have_the_names_of_the_log() -> None:
     assert RestoreAll.level == RequestRestore.level
 
 
-def test_without_enough_others_only_all_together_can_go_on() -> None:
+def test_restore_replaces_retirement_if_too_few_replicas_would_remain() -> None:
     failures = different(8)
     assert verdict(failures[7], failures[:7], live=2, min_replicas=3) == RequestRestore(
         "signal",
@@ -112,7 +112,7 @@ def test_without_enough_others_only_all_together_can_go_on() -> None:
     )
 
 
-def test_health_is_forgiven() -> None:
+def test_healthy_time_forgives_failures() -> None:
     healthy = different(50, healthy_s=RECOVERY.forgive_after_s)
     assert verdict(healthy[-1], healthy[:-1]) == RestartInPlace(delay_s=0.0)
 
@@ -129,7 +129,7 @@ def test_a_long_stretch_forgives_several_failures_but_no_more_than_there_were() 
 
 
 @pytest.mark.parametrize("cause", ["host_lost", "device_error", "outlier"])
-def test_what_another_host_cures_goes_there_first(cause: str) -> None:
+def test_host_related_failure_reallocates_at_once(cause: str) -> None:
     assert verdict(failure(cause)) == Reallocate(delay_s=0.0, exclude_host=True)
 
 
@@ -164,17 +164,17 @@ def test_the_same_error_at_the_same_step_is_not_tried_for_ever() -> None:
         failure("exception", error="ValueError: bad", step=8),
     ],
 )
-def test_another_error_or_another_step_breaks_the_row(between: Failure) -> None:
+def test_another_error_or_step_resets_the_count_of_repeats(between: Failure) -> None:
     same = failure("exception", error="ValueError: bad", step=7)
     assert isinstance(verdict(same, [same, between, same]), RestartInPlace)
 
 
-def test_a_preemption_between_them_does_not_break_the_row() -> None:
+def test_preemption_does_not_reset_the_count_of_repeats() -> None:
     same = failure("exception", error="ValueError: bad", step=7)
     assert verdict(same, [same, failure("preempted", step=9), same]) == Retire("exception")
 
 
-def test_the_bound_on_repeats_counts_health_for_nothing() -> None:
+def test_healthy_time_does_not_forgive_repeated_errors() -> None:
     same = [failure("exception", error="ValueError: bad", step=7, healthy_s=1e6)] * 3
     assert verdict(same[2], same[:2]) == Retire("exception")
 
@@ -279,59 +279,60 @@ replicas = st.integers(0, 4)
 
 @given(failures, st.lists(failures, max_size=30), recoveries, jitters, replicas, replicas)
 def test_delays_are_bounded(
-    last: Failure, history: list[Failure], recovery: RecoveryConfig, jitter: float, live: int, least: int
+    last: Failure, history: list[Failure], recovery: RecoveryConfig, jitter: float, live: int, min_replicas: int
 ) -> None:
-    decision = verdict(last, history, live=live, min_replicas=least, recovery=recovery, jitter=jitter)
+    decision = verdict(last, history, live=live, min_replicas=min_replicas, recovery=recovery, jitter=jitter)
     if isinstance(decision, RestartInPlace | Reallocate):
         assert 0.0 <= decision.delay_s <= recovery.backoff_max_s * (1.0 + recovery.backoff_jitter)
 
 
 @given(st.lists(failures, max_size=30), recoveries, jitters, replicas, replicas)
 def test_a_wrong_config_always_stops(
-    history: list[Failure], recovery: RecoveryConfig, jitter: float, live: int, least: int
+    history: list[Failure], recovery: RecoveryConfig, jitter: float, live: int, min_replicas: int
 ) -> None:
     last = failure("config_error", error="no such file")
-    decision = verdict(last, history, live=live, min_replicas=least, recovery=recovery, jitter=jitter)
+    decision = verdict(last, history, live=live, min_replicas=min_replicas, recovery=recovery, jitter=jitter)
     assert isinstance(decision, Stop)
     assert "no such file" in decision.reason
 
 
 @given(st.integers(1, 20), recoveries, jitters, replicas, replicas, causes)
 def test_without_health_escalation_only_rises(
-    count: int, recovery: RecoveryConfig, jitter: float, live: int, least: int, cause: str
+    count: int, recovery: RecoveryConfig, jitter: float, live: int, min_replicas: int, cause: str
 ) -> None:
-    row = [dataclasses.replace(each, cause=cause) for each in different(count)]
+    history = [dataclasses.replace(item, cause=cause) for item in different(count)]
     decisions = [
-        verdict(row[n], row[:n], live=live, min_replicas=least, recovery=recovery, jitter=jitter) for n in range(count)
+        verdict(history[n], history[:n], live=live, min_replicas=min_replicas, recovery=recovery, jitter=jitter)
+        for n in range(count)
     ]
     levels = [ESCALATION.index(type(decision)) for decision in decisions]
     assert levels == sorted(levels)
-    delays = [each.delay_s for each in decisions if isinstance(each, RestartInPlace | Reallocate)]
+    delays = [item.delay_s for item in decisions if isinstance(item, RestartInPlace | Reallocate)]
     assert delays == sorted(delays)
 
 
 @given(failures, st.lists(failures, max_size=30), recoveries, jitters, replicas, replicas)
-def test_all_go_back_only_where_too_few_would_be_left(
-    last: Failure, history: list[Failure], recovery: RecoveryConfig, jitter: float, live: int, least: int
+def test_restore_is_requested_only_if_too_few_replicas_would_remain(
+    last: Failure, history: list[Failure], recovery: RecoveryConfig, jitter: float, live: int, min_replicas: int
 ) -> None:
-    decision = verdict(last, history, live=live, min_replicas=least, recovery=recovery, jitter=jitter)
+    decision = verdict(last, history, live=live, min_replicas=min_replicas, recovery=recovery, jitter=jitter)
     if isinstance(decision, RequestRestore):
-        assert live < least
+        assert live < min_replicas
     if isinstance(decision, Stop):
         assert last.cause == "config_error"
     if isinstance(decision, Retire):
-        assert live >= least
+        assert live >= min_replicas
 
 
 @given(failures, st.lists(failures, max_size=30), recoveries, st.booleans())
 def test_the_only_endless_restart_is_a_preempted_one(
     last: Failure, history: list[Failure], recovery: RecoveryConfig, other_hosts: bool
 ) -> None:
-    unhealthy = [dataclasses.replace(each, healthy_s=0.0) for each in [*history, last]]
-    counted = [each for each in unhealthy if each.cause != "preempted"]
+    unhealthy = [dataclasses.replace(item, healthy_s=0.0) for item in [*history, last]]
+    counted = [item for item in unhealthy if item.cause != "preempted"]
     decision = verdict(unhealthy[-1], unhealthy[:-1], recovery=recovery, other_hosts=other_hosts)
     if isinstance(decision, RestartInPlace | Reallocate) and last.cause != "preempted":
-        records = {each.suspect for each in counted} - {""}
+        records = {item.suspect for item in counted} - {""}
         assert len(counted) <= recovery.restarts_in_place + recovery.reallocations + len(records)
 
 
@@ -351,7 +352,7 @@ def verdict_for_all(
     return decide_restore(last, history, recovery=recovery, jitter=0.0)
 
 
-def test_all_go_back_to_the_snapshot_and_wait_longer_each_time() -> None:
+def test_restores_back_off_until_their_budget_is_spent() -> None:
     losses = [loss()] * 4
     assert [verdict_for_all(losses[n], losses[:n]) for n in range(3)] == [
         RestoreAll(delay_s=0.0),
@@ -363,22 +364,22 @@ def test_all_go_back_to_the_snapshot_and_wait_longer_each_time() -> None:
     )
 
 
-def test_without_a_snapshot_the_run_stops_and_says_what_to_do() -> None:
+def test_without_a_checkpoint_the_run_stops_and_says_what_to_do() -> None:
     assert verdict_for_all(loss(None)) == Stop("signal", "all are dead; no checkpoint is there")
 
 
-def test_going_back_can_be_forbidden() -> None:
+def test_zero_restores_stop_the_run() -> None:
     never = RecoveryConfig(restores=0)
     assert isinstance(verdict_for_all(loss(), recovery=never), Stop)
 
 
-def test_health_forgives_going_back_if_there_is_a_newer_snapshot() -> None:
+def test_healthy_time_forgives_a_restore_if_there_is_a_newer_checkpoint() -> None:
     losses = [loss(step, healthy_s=RECOVERY.forgive_after_s) for step in range(50)]
     assert verdict_for_all(losses[-1], losses[:-1]) == RestoreAll(delay_s=0.0)
 
 
 @given(st.lists(st.floats(0.0, 1e6), min_size=4, max_size=4))
-def test_no_run_goes_round_in_a_circle(healths: list[float]) -> None:
+def test_repeated_restores_of_one_checkpoint_stop_the_run(healths: list[float]) -> None:
     losses = [loss(7, healthy_s=healthy_s) for healthy_s in healths]
     assert isinstance(verdict_for_all(losses[-1], losses[:-1]), Stop)
 

@@ -3,24 +3,20 @@
 import asyncio
 import dataclasses
 import json
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from elastic_train.config import RunConfig
-from elastic_train.events import read_all
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.restart_policy import Failure
 from elastic_train.orchestrator.restore import Restorer, last_checkpoint
-from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, StartBarrier
+from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt
 from elastic_train.orchestrator.run_end import RunResult
-from elastic_train.orchestrator.run_folder import RunFolder
-from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, finish, training_identity
-from tests.support.contexts import context_in
+from tests.support.scene import FakeSlot, Scene, play
+from tests.support.waiting import until
 
 SLOTS = 2
 END_S = 20
@@ -33,60 +29,42 @@ CONFIG = dataclasses.replace(
 )
 
 
-@dataclass
-class Replica:
-    """A slot as far as the Restorer looks at it."""
+class PolledSlot(FakeSlot):
+    """Counts the Restorer's polls, so that a test can wait for some."""
 
-    slot: int
-    state: ReplicaState = ReplicaState.RUNNING
-    has_finished: bool = False
-    last_failure: Failure | None = None
-    looks: int = 0
+    polls = 0
 
-    async def drain(self, within_s: float) -> None:
-        self.state = ReplicaState.DRAINING
-
-    @property
-    def finished(self) -> bool:
-        self.looks += 1
-        return self.has_finished
+    def __getattribute__(self, name: str) -> Any:
+        if name == "finished":
+            self.polls += 1
+        return super().__getattribute__(name)
 
 
-class Scene:
-    """A run of two replicas without processes."""
+class RestoreScene(Scene):
+    """A run of two replicas with a real Restorer."""
 
-    def __init__(self, folder: Path, config: RunConfig = CONFIG) -> None:
-        self.config = config
-        self.folder = RunFolder(folder)
-        self.run = context_in(folder, config=config, run_attempt=RunAttempt(barrier=StartBarrier(SLOTS)))
-        self.replicas = [Replica(slot) for slot in range(SLOTS)]
-        self.heard: Callable[[], None] = lambda: None
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder, config=CONFIG)
+        self.slots = [PolledSlot(slot, self.run, outer_step=0, is_slow=True) for slot in range(SLOTS)]
 
-    async def hear(self) -> None:
-        self.heard()
+    def start_restorer(self) -> asyncio.Task[RunResult]:
+        return asyncio.ensure_future(Restorer(self.run, self.slots, self.merge_all).supervise())
 
-    def keep(self) -> Awaitable[RunResult]:
-        slots = cast("list[ReplicaSlot]", self.replicas)
-        return asyncio.ensure_future(Restorer(self.run, slots, self.hear).keep())
-
-    def checkpoint(self, outer_step: int) -> Path:
-        return write_snapshot(self.folder.path / self.config.checkpoint.folder, outer_step, self.config).path
+    def write_checkpoint(self, outer_step: int) -> Path:
+        return write_checkpoint(self.run.folder.path / CONFIG.checkpoint.folder, outer_step, CONFIG).path
 
     async def begin(self) -> RunAttempt:
         """All replicas are ready, and released."""
         run_attempt = self.run.run_attempt
-        run_attempt.holders.update(replica.slot for replica in self.replicas if not replica.state.is_end)
+        run_attempt.holders.update(replica.slot for replica in self.slots if not replica.state.is_end)
         arrivals = [run_attempt.barrier.arrive(slot) for slot in sorted(run_attempt.holders)]
         await asyncio.wait_for(asyncio.gather(*arrivals), END_S)
         return run_attempt
 
     def fail_all(self) -> None:
-        for replica in self.replicas:
+        for replica in self.slots:
             replica.last_failure = failure(replica.slot)
         self.run.run_attempt.holders.clear()
-
-    def events(self, name: str) -> list[dict[str, Any]]:
-        return [event for event in read_all(self.folder.events) if event["event"] == name]
 
 
 def failure(slot: int) -> Failure:
@@ -95,7 +73,7 @@ def failure(slot: int) -> Failure:
     )
 
 
-def write_snapshot(folder: Path, outer_step: int, config: RunConfig) -> Checkpoint:
+def write_checkpoint(folder: Path, outer_step: int, config: RunConfig) -> Checkpoint:
     staging = folder / f".staging-{outer_step}"
     staging.mkdir(parents=True)
     (staging / "data").write_bytes(b"numbers")
@@ -104,200 +82,199 @@ def write_snapshot(folder: Path, outer_step: int, config: RunConfig) -> Checkpoi
     return finish(staging, info, keep=0)
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(END_S):
-        while not condition():
-            await asyncio.sleep(0.01)
+@pytest.fixture(autouse=True)
+def poll_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("elastic_train.orchestrator.restore._POLL_S", 0.01)
 
 
-async def over(run_attempt: RunAttempt) -> None:
-    await asyncio.wait_for(run_attempt.over(), END_S)
+async def wait_until_ended(run_attempt: RunAttempt) -> None:
+    await asyncio.wait_for(run_attempt.wait_until_ended(), END_S)
 
 
-def test_all_begin_again_from_the_newest_snapshot(tmp_path: Path) -> None:
-    async def play() -> None:
-        scene = Scene(tmp_path)
-        scene.checkpoint(1)
-        path = scene.checkpoint(2)
-        keeping = scene.keep()
+def test_all_replicas_restart_from_the_newest_checkpoint(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        scene.write_checkpoint(1)
+        path = scene.write_checkpoint(2)
+        restoring = scene.start_restorer()
         first = await scene.begin()
-        first.quorums_shown = 42
+        first.highest_quorum_id = 42
         scene.fail_all()
-        await over(first)
+        await wait_until_ended(first)
         second = await scene.begin()
         # A Lighthouse that was restarted counts from 1, and no remaining replica remembers.
         assert second.quorums_before == 42
         assert (second.number, second.checkpoint is not None and second.checkpoint.path) == (1, path)
-        await until(lambda: bool(scene.events("run_restored")))
+        await until(lambda: bool(scene.events("run_restored")), within_s=END_S)
         (restored,) = scene.events("run_restored")
         assert (restored["outer_step"], restored["path"], restored["replicas"]) == (2, str(path), [0, 1])
         # The same again, and once more than the budget has.
         scene.fail_all()
-        await over(second)
+        await wait_until_ended(second)
         await scene.begin()
         scene.fail_all()
-        end = await asyncio.wait_for(keeping, END_S)
+        end = await asyncio.wait_for(restoring, END_S)
         assert (end.status, end.cause, end.exit_code) == ("failed", "signal", 1)
         assert end.reason is not None
         assert "since replica 1 failed (killed by SIGKILL)" in end.reason
         assert "recovery.restores = 2" in end.reason
 
-    asyncio.run(play())
+    play(scenario)
 
 
 def test_a_late_survivor_does_not_go_on_from_before_the_newest_checkpoint(tmp_path: Path) -> None:
-    async def play() -> None:
-        scene = Scene(tmp_path)
-        path, keeping, late = scene.checkpoint(5), scene.keep(), scene.replicas[1]
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        path, restoring, late = scene.write_checkpoint(5), scene.start_restorer(), scene.slots[1]
         first = await scene.begin()
         first.outer_steps, first.saved_step = {0: 5, 1: 3}, 5
-        scene.replicas[0].last_failure = failure(0)
+        scene.slots[0].last_failure = failure(0)
         first.holders.discard(0)
-        await until(lambda: late.state is ReplicaState.DRAINING)
+        await until(lambda: late.state is ReplicaState.DRAINING, within_s=END_S)
         assert first.restore_request is not None
         first.holders.clear()
-        await over(first)
+        await wait_until_ended(first)
         assert scene.run.run_attempt.checkpoint is not None
         assert scene.run.run_attempt.checkpoint.path == path
         assert "no replica holds outer step 5 any more" in scene.events("note")[0]["text"]
-        keeping.cancel()
+        restoring.cancel()
 
-    asyncio.run(play())
+    play(scenario)
 
 
 def test_a_survivor_whose_commit_is_heard_of_late_goes_on(tmp_path: Path) -> None:
-    async def play() -> None:
-        scene = Scene(tmp_path)
-        keeping, survivor = scene.keep(), scene.replicas[1]
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        restoring, survivor = scene.start_restorer(), scene.slots[1]
         first = await scene.begin()
         first.outer_steps, first.saved_step = {0: 5, 1: 4}, 5
-        scene.replicas[0].last_failure = failure(0)
-        scene.heard = lambda: first.outer_steps.update({1: 5})
+        scene.slots[0].last_failure = failure(0)
+        scene.on_merge = lambda: first.outer_steps.update({1: 5})
         first.holders.discard(0)
-        await until(lambda: first.outer_steps[1] == 5)
-        looks = survivor.looks
-        await until(lambda: survivor.looks > looks + 1)
+        await until(lambda: first.outer_steps[1] == 5, within_s=END_S)
+        polls = survivor.polls
+        await until(lambda: survivor.polls > polls + 1, within_s=END_S)
         assert (first.restore_request, survivor.state) == (None, ReplicaState.RUNNING)
-        keeping.cancel()
+        restoring.cancel()
 
-    asyncio.run(play())
+    play(scenario)
 
 
 def test_a_slot_that_was_given_up_is_not_waited_for(tmp_path: Path) -> None:
-    async def play() -> None:
-        scene = Scene(tmp_path)
-        scene.checkpoint(1)
-        keeping = asyncio.ensure_future(scene.keep())
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        scene.write_checkpoint(1)
+        restoring = scene.start_restorer()
         first = await scene.begin()
-        scene.replicas[0].state = ReplicaState.FAILED
+        scene.slots[0].state = ReplicaState.FAILED
         scene.fail_all()
-        await over(first)
+        await wait_until_ended(first)
         second = await scene.begin()
-        assert second.barrier.released_slots == {1}
-        keeping.cancel()
+        assert second.barrier.admitted_slots == {1}
+        restoring.cancel()
 
-    asyncio.run(play())
+    play(scenario)
 
 
-def test_without_a_snapshot_the_run_ends(tmp_path: Path) -> None:
-    async def play() -> None:
-        scene = Scene(tmp_path)
-        keeping = scene.keep()
+def test_lost_state_without_a_checkpoint_fails_the_run(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        restoring = scene.start_restorer()
         await scene.begin()
         scene.fail_all()
-        end = await asyncio.wait_for(keeping, END_S)
+        end = await asyncio.wait_for(restoring, END_S)
         assert end.exit_code == 1
         assert "there is no checkpoint to go back to: lower checkpoint.interval" in str(end.reason)
         assert scene.run.run_attempt.is_state_lost
 
-    asyncio.run(play())
+    play(scenario)
 
 
-def test_one_that_turns_out_to_hold_the_state_is_enough(tmp_path: Path) -> None:
-    async def play() -> None:
-        scene = Scene(tmp_path)
-        scene.checkpoint(1)
-        keeping = asyncio.ensure_future(scene.keep())
+def test_holder_that_is_reported_late_prevents_a_restore(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        scene.write_checkpoint(1)
+        restoring = scene.start_restorer()
         first = await scene.begin()
         asked = asyncio.Event()
 
-        def late_word() -> None:
+        def add_holder() -> None:
             first.holders.add(1)
             asked.set()
 
-        scene.heard = late_word
+        scene.on_merge = add_holder
         scene.fail_all()
         await asyncio.wait_for(asked.wait(), END_S)
         # Now really.
-        scene.heard = lambda: None
+        scene.on_merge = lambda: None
         assert scene.run.run_attempt is first
         scene.fail_all()
-        await over(first)
-        keeping.cancel()
+        await wait_until_ended(first)
+        restoring.cancel()
 
-    asyncio.run(play())
+    play(scenario)
 
 
-def test_no_replica_goes_back_once_a_replica_has_finished(tmp_path: Path) -> None:
-    async def play() -> None:
-        scene = Scene(tmp_path)
-        scene.checkpoint(1)
-        keeping = asyncio.ensure_future(scene.keep())
+def test_no_replica_goes_back_once_a_replica_finished(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        scene.write_checkpoint(1)
+        restoring = scene.start_restorer()
         first = await scene.begin()
-        scene.replicas[0].has_finished = True
+        scene.slots[0].finished = True
         scene.fail_all()
-        seen = scene.replicas[0].looks
-        await until(lambda: scene.replicas[0].looks >= seen + 3)
-        assert not keeping.done()
+        seen = scene.slots[0].polls
+        await until(lambda: scene.slots[0].polls >= seen + 3, within_s=END_S)
+        assert not restoring.done()
         assert scene.run.run_attempt is first
-        keeping.cancel()
+        restoring.cancel()
 
-    asyncio.run(play())
+    play(scenario)
 
 
-def test_a_restore_request_before_the_release_ends_the_run(tmp_path: Path) -> None:
-    async def play() -> None:
-        scene = Scene(tmp_path)
-        scene.checkpoint(1)
-        keeping = scene.keep()
-        scene.run.run_attempt.ask_to_restore(RestoreRequest(cause="exception", reason="replica 0 cannot start"))
-        end = await asyncio.wait_for(keeping, END_S)
+def test_restore_request_before_the_start_barrier_opens_fails_the_run(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        scene.write_checkpoint(1)
+        restoring = scene.start_restorer()
+        scene.run.run_attempt.request_restore(RestoreRequest(cause="exception", reason="replica 0 cannot start"))
+        end = await asyncio.wait_for(restoring, END_S)
         assert (end.cause, end.reason) == ("exception", "replica 0 cannot start")
 
-    asyncio.run(play())
+    play(scenario)
 
 
-def test_a_restore_request_afterwards_takes_all_back_to_what_the_healthy_one_writes(tmp_path: Path) -> None:
-    async def play() -> None:
-        scene = Scene(tmp_path)
-        scene.checkpoint(1)
-        keeping = asyncio.ensure_future(scene.keep())
+def test_restore_uses_the_checkpoint_that_the_healthy_replica_writes(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        scene.write_checkpoint(1)
+        restoring = scene.start_restorer()
         first = await scene.begin()
         first.holders.discard(0)
-        first.ask_to_restore(RestoreRequest(cause="exception", reason="replica 0 gave up"))
-        await until(lambda: scene.replicas[1].state is ReplicaState.DRAINING)
-        scene.checkpoint(2)
+        first.request_restore(RestoreRequest(cause="exception", reason="replica 0 gave up"))
+        await until(lambda: scene.slots[1].state is ReplicaState.DRAINING, within_s=END_S)
+        scene.write_checkpoint(2)
         first.holders.discard(1)
-        await over(first)
-        assert scene.run.run_attempt.began_at == 2
+        await wait_until_ended(first)
+        assert scene.run.run_attempt.first_outer_step == 2
         assert "replica 0 gave up" in scene.events("note")[0]["text"]
-        keeping.cancel()
+        restoring.cancel()
 
-    asyncio.run(play())
+    play(scenario)
 
 
 def test_a_run_that_was_resumed_can_go_back_to_where_it_began(tmp_path: Path) -> None:
-    began = write_snapshot(tmp_path / "other", 3, CONFIG)
+    began = write_checkpoint(tmp_path / "other", 3, CONFIG)
     run_dir = tmp_path / "run"
     run_dir.mkdir()
     assert last_checkpoint(CONFIG, run_dir, began) == (began, "")
-    own = write_snapshot(run_dir / CONFIG.checkpoint.folder, 4, CONFIG)
+    own = write_checkpoint(run_dir / CONFIG.checkpoint.folder, 4, CONFIG)
     assert last_checkpoint(CONFIG, run_dir, began) == (own, "")
     (began.path / "MANIFEST.json").write_text(json.dumps({}))
     (own.path / "data").write_bytes(b"others!")
-    found, why = last_checkpoint(CONFIG, run_dir, began)
-    assert found is None
-    assert "no checkpoint" in why
+    checkpoint, reason = last_checkpoint(CONFIG, run_dir, began)
+    assert checkpoint is None
+    assert "no checkpoint" in reason
 
 
 @pytest.mark.parametrize(
@@ -307,6 +284,8 @@ def test_a_run_that_was_resumed_can_go_back_to_where_it_began(tmp_path: Path) ->
         ("diloco", {"engine": "torchft"}, 'diloco.engine = "torchft" writes none'),
     ],
 )
-def test_the_advice_fits_the_config(section: str, changes: dict[str, Any], words: str, tmp_path: Path) -> None:
+def test_advice_on_a_missing_checkpoint_fits_the_config(
+    section: str, changes: dict[str, Any], words: str, tmp_path: Path
+) -> None:
     changed = {section: dataclasses.replace(getattr(CONFIG, section), **changes)}
     assert words in last_checkpoint(dataclasses.replace(CONFIG, **changed), tmp_path, None)[1]

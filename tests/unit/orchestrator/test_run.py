@@ -75,7 +75,7 @@ def refusals(taken_port: int, tmp_path_factory: pytest.TempPathFactory) -> dict[
         ("resume", "none: there is no such run folder or checkpoint to resume from"),
     ],
 )
-def test_refused_in_one_line_and_at_once(
+def test_unusable_config_is_refused_in_one_line_before_any_heavy_import(
     refusals: dict[str, dict[str, Any]], taken_port: int, reason: str, text: str
 ) -> None:
     refusal = refusals[reason]
@@ -113,7 +113,7 @@ def test_the_imports_go_on_while_orphans_write(tmp_path: Path, monkeypatch: pyte
         say("waiting")
         say("still waiting")
 
-    monkeypatch.setattr(run, "_fork_server", fork_server)
+    monkeypatch.setattr(run, "_run_fork_server", fork_server)
     monkeypatch.setattr(run, "await_orphans", await_orphans)
     view: Any = SimpleNamespace(show_progress=seen.append)
     with pytest.raises(EnvironmentProblem, match="no such run folder"):

@@ -1,25 +1,15 @@
 """What belongs to one run attempt ends with it, and joiners wait for a donor."""
 
 import asyncio
-from collections.abc import Coroutine
-from typing import Any
 
 import pytest
 
 from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, RunAttemptEnded, StartBarrier
+from tests.support.scene import play
+from tests.support.waiting import let_tasks_run
 
 
-async def settle() -> None:
-    """Let every task run until it waits."""
-    for _ in range(10):
-        await asyncio.sleep(0)
-
-
-def play(scenario: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(scenario)
-
-
-def test_what_is_waited_for_ends_with_the_run_attempt() -> None:
+def test_pending_work_is_cancelled_when_the_run_attempt_ends() -> None:
     async def scenario() -> None:
         run_attempt, ended = RunAttempt(barrier=StartBarrier(1)), asyncio.Event()
 
@@ -29,55 +19,55 @@ def test_what_is_waited_for_ends_with_the_run_attempt() -> None:
             finally:
                 ended.set()
 
-        waiting = asyncio.ensure_future(run_attempt.unless_over(training()))
-        await settle()
+        waiting = asyncio.ensure_future(run_attempt.run_until_ended(training()))
+        await let_tasks_run()
         assert not waiting.done()
         run_attempt.end()
         with pytest.raises(RunAttemptEnded):
             await waiting
         assert ended.is_set()
 
-    play(scenario())
+    play(scenario)
 
 
-def test_what_is_done_counts_even_at_the_end() -> None:
+def test_finished_work_returns_its_result_although_the_run_attempt_has_ended() -> None:
     async def scenario() -> None:
         run_attempt = RunAttempt(barrier=StartBarrier(1))
         done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         done.set_result(7)
         run_attempt.end()
-        assert await run_attempt.unless_over(done) == 7
+        assert await run_attempt.run_until_ended(done) == 7
 
-    play(scenario())
+    play(scenario)
 
 
 def test_the_first_restore_request_counts() -> None:
     async def scenario() -> None:
         run_attempt = RunAttempt(barrier=StartBarrier(1))
-        asked = asyncio.ensure_future(run_attempt.asked())
-        await settle()
+        asked = asyncio.ensure_future(run_attempt.wait_for_restore_request())
+        await let_tasks_run()
         assert not asked.done()
         first = RestoreRequest(cause="signal", reason="first")
-        run_attempt.ask_to_restore(first)
-        run_attempt.ask_to_restore(RestoreRequest(cause="hang", reason="second"))
+        run_attempt.request_restore(first)
+        run_attempt.request_restore(RestoreRequest(cause="hang", reason="second"))
         assert await asked is first
 
-    play(scenario())
+    play(scenario)
 
 
 def test_a_joiner_waits_until_a_replica_holds_the_state() -> None:
     async def scenario() -> None:
         run_attempt = RunAttempt(barrier=StartBarrier(1))
         # Before the release no replica is a joiner.
-        await asyncio.wait_for(run_attempt.worth_joining(), 1)
-        run_attempt.barrier.give_up(0)
+        await asyncio.wait_for(run_attempt.wait_for_donor(), 1)
+        run_attempt.barrier.remove(0)
         with pytest.raises(TimeoutError):
-            await run_attempt.barrier.release_when_ready(0.0, least=1)
-        await run_attempt.barrier.release_when_ready(0.0, least=0)
-        joiner = asyncio.ensure_future(run_attempt.worth_joining())
-        await settle()
+            await run_attempt.barrier.open_when_ready(0.0, min_slots=1)
+        await run_attempt.barrier.open_when_ready(0.0, min_slots=0)
+        joiner = asyncio.ensure_future(run_attempt.wait_for_donor())
+        await let_tasks_run()
         assert not joiner.done()
         run_attempt.holders.add(1)
         await asyncio.wait_for(joiner, 10)
 
-    play(scenario())
+    play(scenario)

@@ -8,7 +8,7 @@ from socket import gethostname
 import pytest
 
 from elastic_train.config import EnvironmentProblem, JobConfig, RunConfig, load_config
-from elastic_train.orchestrator.run_folder import create, reserved
+from elastic_train.orchestrator.run_folder import create, reserve_for_block
 
 
 def config_below(folder: Path) -> RunConfig:
@@ -37,12 +37,12 @@ def test_runs_of_the_same_second_do_not_share_a_folder(tmp_path: Path, stopped_c
 
 
 def test_runs_that_start_at_once_do_not_share_a_folder(tmp_path: Path, stopped_clock: None) -> None:
-    made: list[Path] = []
+    paths: list[Path] = []
     together = threading.Barrier(4)
 
     def start() -> None:
         together.wait()
-        made.append(create(config_below(tmp_path), "run", None).path)
+        paths.append(create(config_below(tmp_path), "run", None).path)
 
     threads = [threading.Thread(target=start) for _ in range(4)]
     for thread in threads:
@@ -50,7 +50,7 @@ def test_runs_that_start_at_once_do_not_share_a_folder(tmp_path: Path, stopped_c
     for thread in threads:
         thread.join()
 
-    assert len(made) == len(set(made)) == 4
+    assert len(paths) == len(set(paths)) == 4
 
 
 def test_a_name_becomes_a_file_name(tmp_path: Path, stopped_clock: None) -> None:
@@ -96,7 +96,7 @@ def test_a_folder_with_a_run_in_it_is_left_alone(run_dir: Path, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("part", ["file/outputs", "x" * 300])
-def test_a_folder_that_cannot_be_written(tmp_path: Path, part: str) -> None:
+def test_unwritable_folder_is_refused_with_advice(tmp_path: Path, part: str) -> None:
     (tmp_path / "file").write_text("no folder")
     problem = r"cannot write the run folder .*: set job\.dump_folder or --run_dir to a folder that you may write"
 
@@ -106,7 +106,7 @@ def test_a_folder_that_cannot_be_written(tmp_path: Path, part: str) -> None:
         create(config_below(tmp_path), "run", tmp_path / part)
 
 
-def test_the_controller_says_where_it_is(run_dir: Path, tmp_path: Path) -> None:
+def test_controller_file_has_pid_host_and_the_newest_socket(run_dir: Path, tmp_path: Path) -> None:
     folder = create(config_below(tmp_path), "run", run_dir)
 
     folder.announce_controller(Path("/tmp/first.sock"))
@@ -129,7 +129,10 @@ def fill_the_disk(folder) -> None:
 def test_a_start_that_fails_leaves_no_folder(tmp_path: Path) -> None:
     config = config_below(tmp_path / "new" / "outputs")
 
-    with pytest.raises(EnvironmentProblem, match=r"the disk .* is full"), reserved(config, "run", None) as folder:
+    with (
+        pytest.raises(EnvironmentProblem, match=r"the disk .* is full"),
+        reserve_for_block(config, "run", None) as folder,
+    ):
         create(config, "run", folder.path, fill_the_disk)
 
     assert not (tmp_path / "new").exists()
@@ -141,11 +144,11 @@ def test_a_start_that_fails_leaves_the_users_folder_and_latest_as_they_were(tmp_
     mine.mkdir()
     (mine / "notes.txt").touch()
 
-    with pytest.raises(EnvironmentProblem), reserved(config, "run", mine):
+    with pytest.raises(EnvironmentProblem), reserve_for_block(config, "run", mine):
         create(config, "run", mine, fill_the_disk)
 
     assert [path.name for path in mine.iterdir()] == ["notes.txt"]
     assert (tmp_path / "latest").resolve() == earlier.path
-    with reserved(config, "run", mine):
+    with reserve_for_block(config, "run", mine):
         create(config, "run", mine)
     assert (mine / "logs").is_dir()

@@ -46,7 +46,9 @@ from tests.support.walkthrough import event
         (2, {"global_batch_size": 12}, {}, 12 * 64),
     ],
 )
-def test_a_step(procs: int, training: dict[str, Any], degrees: dict[str, Any], tokens: int) -> None:
+def test_planned_tokens_follow_batch_size_and_data_parallel_degree(
+    procs: int, training: dict[str, Any], degrees: dict[str, Any], tokens: int
+) -> None:
     config = RunConfig(
         training=TrainingConfig(local_batch_size=2, seq_len=64, steps=10, **training),
         parallelism=ParallelismConfig(**degrees),
@@ -63,8 +65,8 @@ def test_a_resumed_run_counts_what_was_trained_before(stored_run: Path) -> None:
     def planned(checkpoint: Checkpoint = checkpoint, **flags: str) -> tuple[int | None, int | None]:
         overrides = {f"orchestrator.{name}": value for name, value in flags.items()}
         config = load_config(stored_run / "config.toml", {"faults.at": "[]", **overrides}, {}).config
-        begins = beginning(config, checkpoint)
-        return begins.tokens, begins.tokens_before
+        start = beginning(config, checkpoint)
+        return start.tokens, start.tokens_before
 
     assert planned() == (4000 * 2 * 128, 63488)
     assert planned(replicas="4") == (340 * 2 * 128 + 3660 * 4 * 128, 63488)
@@ -134,9 +136,9 @@ def test_the_losses_are_found_from_an_absolute_checkpoint_folder(tmp_path: Path)
     train(tmp_path / "a", config)
     (tmp_path / "a" / "config.toml").write_text(to_toml(config))
 
-    begins = beginning(config, replace(checkpoint_of(tmp_path / "a", 40), path=tmp_path / "scratch" / "step-40"))
+    start = beginning(config, replace(checkpoint_of(tmp_path / "a", 40), path=tmp_path / "scratch" / "step-40"))
 
-    assert [point.inner_step for point in begins.earlier.evaluations] == [0, 10, 20, 30, 40]
+    assert [point.inner_step for point in start.earlier.evaluations] == [0, 10, 20, 30, 40]
 
 
 @pytest.mark.parametrize(
@@ -179,7 +181,7 @@ def test_a_checkpoint_without_its_log_says_from_which_step_the_loss_is(tmp_path:
     assert "weights" not in headline.subject(resumed)
 
 
-def test_what_is_carried_is_bounded_and_no_log_is_loaded_whole(tmp_path: Path) -> None:
+def test_inherited_curve_and_the_memory_to_read_a_log_are_bounded(tmp_path: Path) -> None:
     train(tmp_path / "0", config_of(5000))
     log = LineFile(tmp_path / "0" / "events.jsonl")
     for _ in range(300):
@@ -201,11 +203,11 @@ def test_what_is_carried_is_bounded_and_no_log_is_loaded_whole(tmp_path: Path) -
 
 def test_a_run_of_the_first_release_lends_its_curve_and_its_failure(stored_run: Path) -> None:
     config = load_config(stored_run / "config.toml", {}, {}).config
-    begins = beginning(config, check(stored_run / "checkpoint" / "step-340"))
+    start = beginning(config, check(stored_run / "checkpoint" / "step-340"))
 
-    assert begins.earlier is not None
-    assert (begins.earlier.failures, begins.subject.weights) == (1, "random")
-    assert [(point.inner_step, point.tokens) for point in begins.earlier.intervals][::16] == [(20, 5120), (340, 63488)]
+    assert start.earlier is not None
+    assert (start.earlier.failures, start.subject.weights) == (1, "random")
+    assert [(point.inner_step, point.tokens) for point in start.earlier.intervals][::16] == [(20, 5120), (340, 63488)]
 
 
 def test_the_logs_of_the_second_release_are_followed_from_folder_to_folder(tmp_path: Path) -> None:
@@ -214,10 +216,10 @@ def test_the_logs_of_the_second_release_are_followed_from_folder_to_folder(tmp_p
     for name, config in (("a", config_of(100)), ("b", config_of(100, replicas=1))):
         (tmp_path / name / "config.toml").write_text(to_toml(config), encoding="utf-8")
         log = read_all(tmp_path / name / "events.jsonl")
-        for each in log:
-            each["event"] = each["event"].replace("run_resumed", "run_restored")
-        older = [{k: v for k, v in each.items() if k not in ("step_tokens", "model", "weights")} for each in log]
-        (tmp_path / name / "events.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in older))
+        for record in log:
+            record["event"] = record["event"].replace("run_resumed", "run_restored")
+        older = [{k: v for k, v in record.items() if k not in ("step_tokens", "model", "weights")} for record in log]
+        (tmp_path / name / "events.jsonl").write_text("".join(f"{json.dumps(record)}\n" for record in older))
 
     last = train(tmp_path / "c", config_of(150, replicas=3), (tmp_path / "b", 70))
 

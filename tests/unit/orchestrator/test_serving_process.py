@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 END_S = 60
-# In the place of Monarch: answers each line.
+# Stands in for Monarch: answers each line.
 PROGRAM = """
 import runpy, sys
 from elastic_train.orchestrator import serving_process
@@ -22,7 +22,7 @@ runpy.run_module = serve
 serving_process.main()
 """
 KERNEL = "import os; names = os.uname(); os.uname = lambda: os.uname_result((*names[:2], {!r}, *names[3:]))"
-# In the place of Monarch's worker: it starts a process whose lease expires.
+# Stands in for Monarch's worker: it starts a process whose lease expires.
 WORKER = """
 import subprocess, sys
 subprocess.run([sys.executable, "-c", sys.argv[1]])
@@ -59,14 +59,14 @@ def answers(server: Server) -> bool:
 
 
 @kernels
-def test_a_signal_to_all_processes_of_a_host_ends_none_of_them(server: Server) -> None:
+def test_serving_process_survives_sigterm_from_another_process(server: Server) -> None:
     subprocess.run(["kill", "-TERM", str(server.pid)], check=True, timeout=END_S)
     assert answers(server)
     assert answers(server)
 
 
 @kernels
-def test_the_parent_may_end_them(server: Server) -> None:
+def test_serving_process_ends_on_sigterm_from_its_parent(server: Server) -> None:
     os.kill(server.pid, signal.SIGTERM)
     assert server.wait(END_S) == -signal.SIGTERM
 

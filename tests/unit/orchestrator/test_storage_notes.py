@@ -5,7 +5,7 @@ import pytest
 
 from elastic_train.clock import ManualClock
 from elastic_train.events import read_all
-from elastic_train.orchestrator.storage_notes import StorageNotes, last_lines
+from elastic_train.orchestrator.storage_notes import StorageNotes, flush_last_lines
 from elastic_train.storage.relay import RelayedLines
 from tests.support.disks import disk_or_skip
 
@@ -14,7 +14,7 @@ def test_a_stall_gets_one_note_at_its_beginning_and_one_with_its_length() -> Non
     clock, notes = ManualClock(0.0), list[str]()
     storage = StorageNotes(Path("/runs/a"), clock, notes.append)
     for unanswered_s in (0, 1, 2, 0, *range(600), 0, 0):
-        storage.look(unanswered_s)
+        storage.update(unanswered_s)
         clock.advance(1)
 
     assert [note.partition(".")[0] for note in notes] == [
@@ -27,14 +27,14 @@ def test_the_end_waits_for_the_last_lines_and_says_so(tmp_path: Path, monkeypatc
     monkeypatch.setattr("elastic_train.orchestrator.storage_notes.STALL_S", 0.0)
 
     async def end() -> None:
-        said: asyncio.Queue[str] = asyncio.Queue()
+        messages: asyncio.Queue[str] = asyncio.Queue()
         with disk_or_skip(tmp_path) as disk:
             with disk.stalled():
                 lines = RelayedLines(disk.path / "events")
                 lines.append({"last": True})
-                waiting = asyncio.ensure_future(last_lines([lines], said.put_nowait, lambda: False))
-                assert (await said.get()).startswith(f"waiting for the last lines of {lines.path}")
-                await last_lines([lines], lambda _: None, hurried=lambda: True)
+                waiting = asyncio.ensure_future(flush_last_lines([lines], messages.put_nowait, lambda: False))
+                assert (await messages.get()).startswith(f"waiting for the last lines of {lines.path}")
+                await flush_last_lines([lines], lambda _: None, is_forced=lambda: True)
                 assert not waiting.done()
             await waiting
             assert read_all(lines.path) == [{"last": True}]
@@ -43,8 +43,8 @@ def test_the_end_waits_for_the_last_lines_and_says_so(tmp_path: Path, monkeypatc
 
 
 def test_lines_that_the_disk_never_took_are_named(tmp_path: Path) -> None:
-    refused, written, said = RelayedLines(Path("/dev/full")), RelayedLines(tmp_path / "lines"), list[str]()
+    refused, written, messages = RelayedLines(Path("/dev/full")), RelayedLines(tmp_path / "lines"), list[str]()
     for lines in (refused, written):
         lines.append({"event": "run_finished"})
-    asyncio.run(last_lines([refused, written], said.append, lambda: False))
-    assert [text.partition(",")[0] for text in said] == ["/dev/full lacks some lines"]
+    asyncio.run(flush_last_lines([refused, written], messages.append, lambda: False))
+    assert [text.partition(",")[0] for text in messages] == ["/dev/full lacks some lines"]

@@ -41,8 +41,8 @@ class Bucket(MemoryFileSystem):
 
 @pytest.fixture(autouse=True)
 def bucket(monkeypatch):
-    made = Bucket()
-    monkeypatch.setattr(store_path, "_client", lambda scheme: made)
+    bucket = Bucket()
+    monkeypatch.setattr(store_path, "_client", lambda scheme: bucket)
     monkeypatch.setattr(resume, "_check_fit", lambda checkpoint, config: None)
     monkeypatch.setattr(StorePath, "require", lambda self: None)
 
@@ -51,7 +51,7 @@ def bucket(monkeypatch):
 def run(tmp_path):
     def ran(name, *steps, after=None, job=None):
         """Return the folder of a run that resumed ``after`` and wrote these steps."""
-        checkpoint = after and resume.find_checkpoint(CONFIG, after)[0]
+        checkpoint = after and resume.find_checkpoint(CONFIG, after).checkpoint
         config, _ = resume.claim_checkpoint_folder(CONFIG, tmp_path / name, after, job, checkpoint)
         folder = location(config.checkpoint.folder)
         (folder / RUN_FILES / "config.toml").write_bytes(to_toml(config).encode())
@@ -64,9 +64,9 @@ def run(tmp_path):
     return ran
 
 
-def meant(url):
+def resolve(url):
     """Return the checkpoint that --resume takes, whose run export must take too."""
-    path = resume.find_checkpoint(CONFIG, url)[0].path
+    path = resume.find_checkpoint(CONFIG, url).checkpoint.path
     assert _run_and_step(url, None)[0] == path.parent / RUN_FILES
     return path
 
@@ -94,9 +94,9 @@ def test_runs_that_led_to_no_checkpoint_are_passed_over(run):
     assert resumed_run(URL) == second / RUN_FILES, "its orphans may still write one"
     real = run("real", 1000)
     run("crashed")
-    assert meant(URL) == real / "step-1000"
+    assert resolve(URL) == real / "step-1000"
     last = run("last", 2000, after=URL)
-    assert meant(URL) == last / "step-2000"
+    assert resolve(URL) == last / "step-2000"
     assert _run_and_step(URL, 1000) == (real / RUN_FILES, 1000)
 
 
@@ -113,24 +113,27 @@ def test_a_url_with_a_newer_unrelated_run_is_refused_until_the_user_chooses(run)
         with pytest.raises(EnvironmentProblem) as refused:
             command()
         _, newer, older = map(location, re.findall(r"s3://\S+", str(refused.value)))
-        assert (meant(newer), meant(older)) == (real / "step-1000", URL / "step-10")
+        assert (resolve(newer), resolve(older)) == (real / "step-1000", URL / "step-10")
     chosen = run("chosen", 20, after=older)
-    assert (meant(URL), meant(real)) == (chosen / "step-20", real / "step-1000")
+    assert (resolve(URL), resolve(real)) == (chosen / "step-20", real / "step-1000")
 
 
-def test_a_deleted_run_breaks_no_line(run):
+def test_deleting_a_run_does_not_break_the_lineage_of_later_ones(run):
     run("a", 100)
     b, c, d = (run(name, step, after=URL) for name, step in (("b", 200), ("c", 300), ("d", 9000)))
 
     delete(c)
-    assert meant(URL) == meant(b) == d / "step-9000"
+    assert resolve(URL) == resolve(b) == d / "step-9000"
     assert run("c", 5) == c
-    assert meant(c) == c / "step-5", "d went on from another run of that name"
+    assert resolve(c) == c / "step-5", "d went on from another run of that name"
 
 
 def test_the_advice_to_delete_spares_later_runs(run):
     run("a", 100)
     later = run("step", 200, after=URL)
 
-    assert f"delete {URL}/step-* " in resume.resume_notes(CONFIG, URL, resume.find_checkpoint(CONFIG, URL)[0], ())[-1]
-    assert not any(each.name.startswith("step-") for each in (later, run("step"), run("step-size")))
+    assert (
+        f"delete {URL}/step-* "
+        in resume.resume_notes(CONFIG, URL, resume.find_checkpoint(CONFIG, URL).checkpoint, ())[-1]
+    )
+    assert not any(folder.name.startswith("step-") for folder in (later, run("step"), run("step-size")))

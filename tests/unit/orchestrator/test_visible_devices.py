@@ -18,15 +18,15 @@ def devices(tmp_path: Path) -> Path:
 
 
 def test_without_accelerators_no_variable_is_set(tmp_path: Path) -> None:
-    found = find({}, devices=tmp_path, nodes=tmp_path, torch_version=CUDA)
-    found.check(8, 8)
-    assert found.share(0, 2) == {}
+    accelerators = find({}, devices=tmp_path, nodes=tmp_path, torch_version=CUDA)
+    accelerators.check(8, 8)
+    assert accelerators.share(0, 2) == {}
 
 
-def test_each_replica_gets_its_own(devices: Path) -> None:
-    found = find({}, devices=devices, nodes=devices, torch_version=CUDA)
-    found.check(2, 2)
-    assert [found.share(slot, 2) for slot in range(2)] == [
+def test_each_replica_gets_its_own_accelerators(devices: Path) -> None:
+    accelerators = find({}, devices=devices, nodes=devices, torch_version=CUDA)
+    accelerators.check(2, 2)
+    assert [accelerators.share(slot, 2) for slot in range(2)] == [
         {"CUDA_VISIBLE_DEVICES": "0,1"},
         {"CUDA_VISIBLE_DEVICES": "2,3"},
     ]
@@ -35,19 +35,19 @@ def test_each_replica_gets_its_own(devices: Path) -> None:
 @pytest.mark.parametrize(
     ("visible", "shares"), [("7,6,5,4", ["7,6", "5,4"]), ("GPU-a,GPU-b,GPU-c,GPU-d", ["GPU-a,GPU-b", "GPU-c,GPU-d"])]
 )
-def test_what_the_user_made_visible_is_shared(devices: Path, visible: str, shares: list[str]) -> None:
-    found = find({"CUDA_VISIBLE_DEVICES": visible}, devices=devices, nodes=devices, torch_version=CUDA)
-    assert [found.share(slot, 2)["CUDA_VISIBLE_DEVICES"] for slot in range(2)] == shares
+def test_visible_accelerators_are_divided_among_the_replicas(devices: Path, visible: str, shares: list[str]) -> None:
+    accelerators = find({"CUDA_VISIBLE_DEVICES": visible}, devices=devices, nodes=devices, torch_version=CUDA)
+    assert [accelerators.share(slot, 2)["CUDA_VISIBLE_DEVICES"] for slot in range(2)] == shares
 
 
 def test_accelerators_that_the_user_hid_stay_hidden(devices: Path) -> None:
-    found = find({"CUDA_VISIBLE_DEVICES": ""}, devices=devices, nodes=devices, torch_version=CUDA)
-    found.check(2, 2)
-    assert found.share(0, 2) == {}
+    accelerators = find({"CUDA_VISIBLE_DEVICES": ""}, devices=devices, nodes=devices, torch_version=CUDA)
+    accelerators.check(2, 2)
+    assert accelerators.share(0, 2) == {}
 
 
 @pytest.mark.parametrize("environ", [{}, {"CUDA_VISIBLE_DEVICES": "0,1,2,3"}])
-def test_too_few_are_an_error_that_says_what_to_do(devices: Path, environ: dict[str, str]) -> None:
+def test_too_few_accelerators_are_refused_with_advice(devices: Path, environ: dict[str, str]) -> None:
     with pytest.raises(EnvironmentProblem, match=r"need 6 accelerators, and there are 4 .*orchestrator\.replicas"):
         find(environ, devices=devices, nodes=devices, torch_version=CUDA).check(3, 2)
 
@@ -58,14 +58,17 @@ def test_an_amd_machine_counts_its_gpus_and_not_its_cpus(devices: Path, tmp_path
         folder = tmp_path / "nodes" / str(node)
         folder.mkdir(parents=True)
         (folder / "properties").write_text(f"cpu_cores_count {0 if simds else 96}\nsimd_count {simds}\n")
-    found = find({}, devices=devices, nodes=tmp_path / "nodes", torch_version="2.13.0+rocm7.0")
-    assert [found.share(slot, 1) for slot in range(2)] == [{"HIP_VISIBLE_DEVICES": "0"}, {"HIP_VISIBLE_DEVICES": "1"}]
+    accelerators = find({}, devices=devices, nodes=tmp_path / "nodes", torch_version="2.13.0+rocm7.0")
+    assert [accelerators.share(slot, 1) for slot in range(2)] == [
+        {"HIP_VISIBLE_DEVICES": "0"},
+        {"HIP_VISIBLE_DEVICES": "1"},
+    ]
 
 
-def test_a_cpu_build_of_torch_needs_none(devices: Path) -> None:
-    found = find({"CUDA_VISIBLE_DEVICES": "0"}, devices=devices, nodes=devices, torch_version="2.13.0+cpu")
-    found.check(3, 2)
-    assert found.share(0, 2) == {}
+def test_cpu_build_of_torch_needs_no_accelerators(devices: Path) -> None:
+    accelerators = find({"CUDA_VISIBLE_DEVICES": "0"}, devices=devices, nodes=devices, torch_version="2.13.0+cpu")
+    accelerators.check(3, 2)
+    assert accelerators.share(0, 2) == {}
 
 
 @pytest.mark.parametrize(
@@ -85,8 +88,8 @@ def test_hip_counts_among_what_rocr_leaves_visible(devices, visible, ids):
 
 
 def test_ranks_on_cuda_get_expandable_segments(devices: Path) -> None:
-    found = find({}, devices=devices, nodes=devices, torch_version=CUDA)
-    assert found.allocator({}) == {"PYTORCH_ALLOC_CONF": "expandable_segments:True"}
+    accelerators = find({}, devices=devices, nodes=devices, torch_version=CUDA)
+    assert accelerators.allocator({}) == {"PYTORCH_ALLOC_CONF": "expandable_segments:True"}
 
 
 @pytest.mark.parametrize("name", ["PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF"])

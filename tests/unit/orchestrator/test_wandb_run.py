@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.event_logs import named
 
 from elastic_train.config import MetricsConfig, RunConfig
-from elastic_train.events import Record, read_all
+from elastic_train.events import Record
 from elastic_train.orchestrator import wandb_sender
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.wandb_run import WandbRun, init_settings, run_identity
@@ -79,26 +80,26 @@ def train(
         run.log.subscribe(run_state.apply)
         wandb = WandbRun(run, run_state)
         wandb.start()
-        for each in first:
-            run.log.append(each)
+        for record in first:
+            run.log.append(record)
         for replica in (1, 0):
             run.on_metrics[0]({"replica": replica, "step": 5, "torchtitan": {"loss": 2.0 + replica}})
         for replica in (0, 1):
             run.log.emit(
                 "sync_committed", replica=replica, outer_step=1, inner_step=5, participants=[0, 1], all_tokens=70
             )
-        for each in then:
-            run.log.append(each)
+        for record in then:
+            run.log.append(record)
         if after_note:
             await asyncio.wait_for(noted.wait(), 60)
-        await wandb.close(130, hurried=False)
+        await wandb.close(130, is_forced=False)
 
     asyncio.run(play())
     return [json.loads(line) for line in calls.read_text(encoding="utf-8").splitlines()]
 
 
 def notes(folder: Path) -> list[str]:
-    return [event["text"] for event in read_all(folder / "events.jsonl") if event["event"] == "note"]
+    return [event["text"] for event in named(folder, "note")]
 
 
 def test_all_replicas_and_a_resumed_run_are_one_named_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,8 +129,8 @@ def test_the_held_out_loss_follows_a_restore(tmp_path: Path, monkeypatch: pytest
     _, *rows, _ = train(tmp_path / "run", monkeypatch, first=[start], then=later)
 
     names = ("step", "tokens", "held_out_loss", "held_out_loss_change", "validation_metrics/loss")
-    told = [tuple(map(row.get, names)) for row in rows if "held_out_loss" in row]
-    assert told == [(0, 0, 8.0, 0.0, 8.0), (5, 70, 6.0, -2.0, 6.0), (0, 0, 8.0, 0.0, None)]
+    held_out = [tuple(map(row.get, names)) for row in rows if "held_out_loss" in row]
+    assert held_out == [(0, 0, 8.0, 0.0, 8.0), (5, 70, 6.0, -2.0, 6.0), (0, 0, 8.0, 0.0, None)]
 
 
 @pytest.mark.parametrize(("was_there", "steps"), [(True, [40]), (False, [0, 40])])

@@ -23,7 +23,7 @@ def test_an_incarnation_can_be_logged_without_its_token() -> None:
 
 def test_ranks_are_spread_over_the_hosts_in_their_order() -> None:
     config = RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=6, hosts_per_replica=3))
-    parts = [
+    incarnations = [
         Incarnation(
             config=config,
             run_dir=Path("run"),
@@ -32,11 +32,11 @@ def test_ranks_are_spread_over_the_hosts_in_their_order() -> None:
             joining=False,
             lighthouse="http://127.0.0.1:1",
             hosts=("a", "b", "c"),
-            host_index=part,
+            host_index=host_index,
             fired_faults=frozenset(),
         )
-        for part in range(3)
+        for host_index in range(3)
     ]
-    assert [part.host for part in parts] == ["a", "b", "c"]
-    assert [list(part.ranks) for part in parts] == [[0, 1], [2, 3], [4, 5]]
-    assert not any(part.is_single_host for part in parts)
+    assert [incarnation.host for incarnation in incarnations] == ["a", "b", "c"]
+    assert [list(incarnation.ranks) for incarnation in incarnations] == [[0, 1], [2, 3], [4, 5]]
+    assert not any(incarnation.is_single_host for incarnation in incarnations)

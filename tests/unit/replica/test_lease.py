@@ -11,13 +11,13 @@ def test_a_lease_that_is_not_renewed_ends() -> None:
     assert lease.is_over(120.0)
 
 
-def test_a_question_alone_renews_nothing() -> None:
+def test_heartbeat_without_an_acknowledgement_does_not_renew_the_lease() -> None:
     lease = Lease(20.0, now=0.0)
     assert [lease.renew(0, now) for now in (5.0, 10.0, 15.0)] == [1, 2, 3]
     assert lease.is_over(20.0)
 
 
-def test_an_answer_that_was_heard_counts_from_when_it_was_given() -> None:
+def test_lease_runs_from_when_the_acknowledged_reply_was_sent() -> None:
     lease = Lease(20.0, now=0.0)
     answer = lease.renew(0, 5.0)
     lease.renew(answer, 19.0)
@@ -25,7 +25,7 @@ def test_an_answer_that_was_heard_counts_from_when_it_was_given() -> None:
     assert lease.is_over(25.0)
 
 
-def test_questions_that_were_under_way_for_long_renew_nothing() -> None:
+def test_delayed_heartbeats_do_not_renew_the_lease() -> None:
     lease = Lease(20.0, now=0.0)
     first = lease.renew(0, 1.0)
     second = lease.renew(first, 2.0)
@@ -36,13 +36,13 @@ def test_questions_that_were_under_way_for_long_renew_nothing() -> None:
     assert lease.is_over(22.0)
 
 
-def test_an_answer_that_was_never_given_renews_nothing() -> None:
+def test_acknowledgement_of_an_unknown_reply_does_not_renew_the_lease() -> None:
     lease = Lease(20.0, now=0.0)
     lease.renew(7, 10.0)
     assert lease.is_over(20.0)
 
 
-def test_the_fence_acts_by_itself() -> None:
+def test_watchdog_fires_when_the_lease_expires() -> None:
     acted = threading.Event()
     LeaseWatchdog(0.2, acted.set)
     assert acted.wait(60.0)

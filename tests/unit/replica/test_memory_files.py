@@ -14,9 +14,9 @@ from elastic_train.replica.memory_files import MemoryFiles
 
 @pytest.fixture
 def files() -> Iterator[MemoryFiles]:
-    made = MemoryFiles()
-    yield made
-    made.close()
+    files = MemoryFiles()
+    yield files
+    files.close()
 
 
 def test_every_rank_keeps_its_file_through_all_incarnations(files: MemoryFiles) -> None:
@@ -38,7 +38,7 @@ def test_a_state_that_is_forgotten_is_not_found_and_its_pages_stay(files: Memory
     assert os.stat(path).st_blocks == blocks
 
 
-def test_nothing_is_left_open(files: MemoryFiles) -> None:
+def test_close_releases_all_files(files: MemoryFiles) -> None:
     paths = files.paths(3)
 
     files.close()

@@ -39,7 +39,7 @@ def test_records_arrive_during_a_stall_and_events_are_copied_after_it(tmp_path: 
 
 
 @pytest.mark.usefixtures("segment_memory")
-def test_a_part_says_whether_more_is_left(tmp_path: Path) -> None:
+def test_read_says_whether_the_segment_has_more_records(tmp_path: Path) -> None:
     with closing(Segment(tmp_path, 0)) as segment, writer(segment) as events:
         for _ in range(30):
             events.emit("note", text="x" * 50_000)
@@ -48,7 +48,7 @@ def test_a_part_says_whether_more_is_left(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("segment_memory")
-def test_what_was_read_is_freed_and_a_successor_still_knows_it(tmp_path: Path) -> None:
+def test_read_records_are_freed_and_a_successor_gets_their_summary(tmp_path: Path) -> None:
     process, read = (os.getpid(), psutil.Process().create_time()), 0
     offsets = SegmentOffsets()
     with closing(Segment(tmp_path, 0)) as segment, writer(segment) as events:

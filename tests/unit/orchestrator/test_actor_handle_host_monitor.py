@@ -15,10 +15,10 @@ async def never() -> str:
 
 
 def watch(send_heartbeat: SendHeartbeat, broken: Callable[[], Awaitable[str]] = never) -> HostMonitor:
-    return HostMonitor(send_heartbeat, broken, timeout_s=0.5, start_s=0.5, clock=SystemClock())
+    return HostMonitor(send_heartbeat, broken, timeout_s=0.2, start_s=0.2, clock=SystemClock())
 
 
-def test_each_question_names_the_last_answer() -> None:
+def test_each_heartbeat_acknowledges_the_last_reply() -> None:
     acknowledged: list[int] = []
 
     async def send_heartbeat(last: int) -> int:
@@ -30,7 +30,7 @@ def test_each_question_names_the_last_answer() -> None:
     clock = ManualClock()
 
     async def scene() -> float:
-        monitor = HostMonitor(send_heartbeat, never, timeout_s=0.5, start_s=0.5, clock=clock)
+        monitor = HostMonitor(send_heartbeat, never, timeout_s=0.2, start_s=0.2, clock=clock)
         assert "has not answered for" in await monitor.wait_until_lost()
         clock.advance(5.0)
         return monitor.last_heartbeat_at
@@ -39,13 +39,13 @@ def test_each_question_names_the_last_answer() -> None:
     assert acknowledged == [0, 1, 2, 3]
 
 
-def test_one_that_never_answers_is_lost() -> None:
+def test_host_that_never_replies_is_lost() -> None:
     async def send_heartbeat(last: int) -> int:
         await never()
         return last
 
     clock = ManualClock()
-    monitor = HostMonitor(send_heartbeat, never, timeout_s=0.5, start_s=0.5, clock=clock)
+    monitor = HostMonitor(send_heartbeat, never, timeout_s=0.2, start_s=0.2, clock=clock)
     assert "has not answered for" in asyncio.run(monitor.wait_until_lost())
     clock.advance(5.0)
     # It may have been started in this moment, and goes on from then.
@@ -68,7 +68,7 @@ def test_an_actor_that_has_failed_is_no_loss_of_its_host() -> None:
 
     async def scene() -> bool:
         lost = asyncio.ensure_future(watch(send_heartbeat).wait_until_lost())
-        done, _ = await asyncio.wait({lost}, timeout=1.5)
+        done, _ = await asyncio.wait({lost}, timeout=0.6)
         lost.cancel()
         await asyncio.gather(lost, return_exceptions=True)
         return bool(done)

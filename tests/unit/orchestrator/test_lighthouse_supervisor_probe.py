@@ -33,7 +33,7 @@ def lighthouse() -> Iterator[tuple[subprocess.Popen[str], str]]:
         process.kill()
 
 
-def test_one_that_serves_answers_and_one_that_is_stopped_does_not(
+def test_lighthouse_responds_unless_its_process_is_stopped(
     lighthouse: tuple[subprocess.Popen[str], str],
 ) -> None:
     process, address = lighthouse
@@ -53,7 +53,7 @@ def test_a_closed_port_and_another_server_do_not_answer() -> None:
     assert not is_responding(address, PATIENCE_S)
 
 
-def test_what_is_loaded_is_what_the_rest_of_torchft_uses() -> None:
+def test_native_module_is_the_one_that_torchft_imports() -> None:
     program = """
 from elastic_train.lighthouse.actor import load_native
 native = load_native()

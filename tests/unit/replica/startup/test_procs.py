@@ -1,13 +1,13 @@
 """The life of a standby, with processes that do what the test says."""
 
 import asyncio
-from collections.abc import Coroutine
 from typing import Any
 
 import pytest
 
 from elastic_train.replica.startup import procs as module
 from elastic_train.replica.startup.procs import Procs, Standby, StandbyState, take_furthest
+from tests.support.scene import play
 
 LONG_S = 3600.0
 """Nothing in these tests takes so long."""
@@ -22,7 +22,7 @@ class FakeProcs:
         self.error: Exception | None = None
         self.alive = False
         self.stopped = stopped
-        self.asked = 0
+        self.pings = 0
         self.ended = 0
 
     async def wait_until_started(self) -> None:
@@ -39,7 +39,7 @@ class FakeProcs:
         return self.alive
 
     async def ping(self, timeout_s: float) -> bool:
-        self.asked += 1
+        self.pings += 1
         if self.stopped:
             await asyncio.sleep(min(timeout_s, 0.001))
         return self.alive and not self.stopped
@@ -55,36 +55,28 @@ class Bench:
     def __init__(self, *, silence_s: float = LONG_S, start_s: float = LONG_S, stopped: bool = False) -> None:
         self.standby = Standby(silence_s=silence_s, start_s=start_s)
         self.procs = FakeProcs(stopped=stopped)
-        self.told: list[Any] = []
+        self.started: list[Any] = []
         self.making: asyncio.Task[bool] | None = None
 
     def make(self) -> asyncio.Task[bool]:
         procs: Any = self.procs
-        self.making = asyncio.ensure_future(self.standby.make(lambda: procs, self.told.append))
+        self.making = asyncio.ensure_future(self.standby.make(lambda: procs, self.started.append))
         return self.making
 
-    async def made_until_it_imports(self) -> asyncio.Task[bool]:
+    async def make_until_warming(self) -> asyncio.Task[bool]:
         making = self.make()
         self.procs.running.set()
-        while not self.told:
+        while not self.started:
             await asyncio.sleep(0)
         return making
 
     async def take(self) -> Any:
         return await self.standby.take()
 
-    async def made(self) -> None:
-        making = await self.made_until_it_imports()
+    async def make_ready(self) -> None:
+        making = await self.make_until_warming()
         self.procs.imported.set()
         assert await making
-
-
-def run(check: Coroutine[Any, Any, None]) -> None:
-    async def bounded() -> None:
-        async with asyncio.timeout(60):
-            await check
-
-    asyncio.run(bounded())
 
 
 @pytest.fixture(autouse=True)
@@ -93,71 +85,71 @@ def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_PING_EVERY_S", 0.002)
 
 
-def test_it_is_made_and_then_taken() -> None:
-    async def check() -> None:
+def test_standby_warms_up_and_hands_over_its_processes() -> None:
+    async def scenario() -> None:
         bench = Bench()
         assert bench.standby.state is StandbyState.NONE
         making = bench.make()
         await asyncio.sleep(0)
-        assert (bench.standby.state, bench.told) == (StandbyState.WARMING, [])
+        assert (bench.standby.state, bench.started) == (StandbyState.WARMING, [])
         bench.procs.running.set()
         bench.procs.imported.set()
         assert await making
-        assert (bench.standby.state, bench.told) == (StandbyState.READY, [bench.procs])
+        assert (bench.standby.state, bench.started) == (StandbyState.READY, [bench.procs])
 
         gone = asyncio.ensure_future(bench.standby.wait_until_gone())
         assert await bench.take() is bench.procs
         assert await gone is True
         assert (bench.standby.state, bench.procs.ended) == (StandbyState.NONE, 0)
 
-    run(check())
+    play(scenario)
 
 
-def test_without_one_there_is_nothing_to_take_or_to_wait_for() -> None:
-    async def check() -> None:
+def test_absent_standby_has_nothing_to_take_or_wait_for() -> None:
+    async def scenario() -> None:
         standby = Standby(silence_s=LONG_S, start_s=LONG_S)
         assert await standby.take() is None
         assert await standby.wait_until_gone() is False
         await standby.end()
 
-    run(check())
+    play(scenario)
 
 
-def test_one_is_enough() -> None:
-    async def check() -> None:
+def test_second_request_starts_no_second_standby() -> None:
+    async def scenario() -> None:
         bench = Bench()
-        making = await bench.made_until_it_imports()
+        making = await bench.make_until_warming()
         assert await bench.make() is False
         bench.procs.imported.set()
         assert await making
         assert await bench.make() is True
-        assert bench.told == [bench.procs]
+        assert bench.started == [bench.procs]
 
-    run(check())
+    play(scenario)
 
 
-def test_what_was_taken_is_not_looked_after_any_more() -> None:
-    async def check() -> None:
+def test_taken_processes_are_neither_pinged_nor_killed() -> None:
+    async def scenario() -> None:
         bench = Bench()
-        await bench.made()
+        await bench.make_ready()
         procs = await bench.take()
         bench.procs.alive = False
         await bench.standby.end()
-        asked = bench.procs.asked
+        pings = bench.procs.pings
         bench.procs = FakeProcs()
-        await bench.made()
-        while not bench.procs.asked:
+        await bench.make_ready()
+        while not bench.procs.pings:
             await asyncio.sleep(0.001)
         assert isinstance(procs, FakeProcs)
-        assert (procs.asked, procs.ended) == (asked, 0)
+        assert (procs.pings, procs.ended) == (pings, 0)
 
-    run(check())
+    play(scenario)
 
 
-def test_one_that_warms_is_waited_for() -> None:
-    async def check() -> None:
+def test_take_waits_for_a_warming_standby() -> None:
+    async def scenario() -> None:
         bench = Bench()
-        making = await bench.made_until_it_imports()
+        making = await bench.make_until_warming()
         taking = asyncio.ensure_future(bench.take())
         await asyncio.sleep(0)
         assert await bench.standby.wait_until_gone() is True
@@ -167,14 +159,14 @@ def test_one_that_warms_is_waited_for() -> None:
         assert await making is False
         assert bench.procs.ended == 0
 
-    run(check())
+    play(scenario)
 
 
 @pytest.mark.parametrize("trouble", ["dies", "stops"])
-def test_one_that_is_lost_while_it_warms_is_not_waited_for(trouble: str) -> None:
-    async def check() -> None:
+def test_take_does_not_wait_for_a_standby_lost_while_warming(trouble: str) -> None:
+    async def scenario() -> None:
         bench = Bench(silence_s=0.001)
-        making = await bench.made_until_it_imports()
+        making = await bench.make_until_warming()
         taking = asyncio.ensure_future(bench.take())
         await asyncio.sleep(0)
         bench.procs.alive, bench.procs.stopped = trouble != "dies", True
@@ -183,14 +175,14 @@ def test_one_that_is_lost_while_it_warms_is_not_waited_for(trouble: str) -> None
         assert bench.procs.ended
         assert bench.standby.state is StandbyState.NONE
 
-    run(check())
+    play(scenario)
 
 
 @pytest.mark.parametrize("trouble", ["dies", "stops"])
-def test_one_that_is_lost_while_it_waits_is_ended_and_makes_room(trouble: str) -> None:
-    async def check() -> None:
+def test_lost_standby_is_killed_and_can_be_replaced(trouble: str) -> None:
+    async def scenario() -> None:
         bench = Bench()
-        await bench.made()
+        await bench.make_ready()
         gone = asyncio.ensure_future(bench.standby.wait_until_gone())
         bench.procs.alive, bench.procs.stopped = trouble != "dies", True
         assert await gone is False
@@ -198,47 +190,47 @@ def test_one_that_is_lost_while_it_waits_is_ended_and_makes_room(trouble: str) -
         while not bench.procs.ended:
             await asyncio.sleep(0)
         bench.procs = FakeProcs()
-        await bench.made()
+        await bench.make_ready()
         assert await bench.take() is bench.procs
 
-    run(check())
+    play(scenario)
 
 
 @pytest.mark.parametrize("trouble", ["dies", "stops"])
-def test_an_unnoticed_failure_is_found_when_it_is_taken(trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_take_detects_an_unnoticed_loss(trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_POLL_S", LONG_S)
 
-    async def check() -> None:
+    async def scenario() -> None:
         bench = Bench()
-        await bench.made()
+        await bench.make_ready()
         bench.procs.alive, bench.procs.stopped = trouble != "dies", True
         assert await bench.take() is None
         assert bench.procs.ended == 1
 
-    run(check())
+    play(scenario)
 
 
 def test_processes_that_cannot_be_started_are_no_standby() -> None:
     def start() -> Procs:
         raise RuntimeError("no host")
 
-    async def check() -> None:
+    async def scenario() -> None:
         bench = Bench()
-        assert await bench.standby.make(start, bench.told.append) is False
+        assert await bench.standby.make(start, bench.started.append) is False
         assert await bench.standby.wait_until_gone() is False
         bench.procs.error = RuntimeError("no process")
         bench.procs.running.set()
         assert await bench.make() is False
         assert await bench.standby.wait_until_gone() is False
-        assert (bench.procs.ended, bench.told) == (1, [])
+        assert (bench.procs.ended, bench.started) == (1, [])
         assert bench.standby.state is StandbyState.NONE
 
-    run(check())
+    play(scenario)
 
 
 @pytest.mark.parametrize("runs", [False, True], ids=["does not start", "does not get ready"])
-def test_one_that_takes_too_long_is_ended(runs: bool) -> None:
-    async def check() -> None:
+def test_slow_standby_is_killed(runs: bool) -> None:
+    async def scenario() -> None:
         bench = Bench(silence_s=LONG_S if runs else 0.001, start_s=0.001)
         if runs:
             bench.procs.running.set()
@@ -246,17 +238,17 @@ def test_one_that_takes_too_long_is_ended(runs: bool) -> None:
         assert bench.procs.ended == 1
         assert await bench.standby.wait_until_gone() is False
 
-    run(check())
+    play(scenario)
 
 
 @pytest.mark.parametrize("at", ["starting", "warming", "ready"])
-def test_the_end_ends_its_processes_and_blocks_nothing(at: str) -> None:
-    async def check() -> None:
+def test_ending_a_standby_kills_its_processes_and_wakes_all_waiters(at: str) -> None:
+    async def scenario() -> None:
         bench = Bench()
         if at == "ready":
-            await bench.made()
+            await bench.make_ready()
         elif at == "warming":
-            await bench.made_until_it_imports()
+            await bench.make_until_warming()
         else:
             bench.make()
             await asyncio.sleep(0)
@@ -268,17 +260,17 @@ def test_the_end_ends_its_processes_and_blocks_nothing(at: str) -> None:
         assert await bench.making is (at == "ready")
         assert await bench.take() is None
 
-    run(check())
+    play(scenario)
 
 
 @pytest.mark.parametrize("at", ["importing", "asked"])
-def test_a_caller_that_stops_taking_it_leaves_no_processes(at: str) -> None:
-    async def check() -> None:
+def test_cancelled_take_leaves_no_processes(at: str) -> None:
+    async def scenario() -> None:
         bench = Bench()
         if at == "importing":
-            await bench.made_until_it_imports()
+            await bench.make_until_warming()
         else:
-            await bench.made()
+            await bench.make_ready()
             answers = asyncio.Event()
 
             async def ping(timeout_s: float) -> bool:
@@ -299,13 +291,13 @@ def test_a_caller_that_stops_taking_it_leaves_no_processes(at: str) -> None:
         assert await bench.making is (at == "asked")  # type: ignore[misc]
         assert bench.standby.state is StandbyState.NONE
 
-    run(check())
+    play(scenario)
 
 
 def test_a_process_that_survives_does_not_keep_the_replica_from_new_ones() -> None:
-    async def check() -> None:
+    async def scenario() -> None:
         bench = Bench(stopped=True)
-        await bench.made()
+        await bench.make_ready()
 
         async def end() -> None:
             raise RuntimeError("processes survive SIGKILL")
@@ -313,14 +305,14 @@ def test_a_process_that_survives_does_not_keep_the_replica_from_new_ones() -> No
         bench.procs.end = end  # type: ignore[method-assign]
         assert await bench.take() is None
 
-    run(check())
+    play(scenario)
 
 
-def test_of_several_the_furthest_is_taken() -> None:
-    async def check() -> None:
+def test_ready_standby_is_taken_before_a_warming_one() -> None:
+    async def scenario() -> None:
         none, warming, ready = Bench(), Bench(), Bench()
-        making = await warming.made_until_it_imports()
-        await ready.made()
+        making = await warming.make_until_warming()
+        await ready.make_ready()
         standbys = [none.standby, warming.standby, ready.standby]
         taken: Any = await take_furthest(standbys)
         assert taken is ready.procs
@@ -330,15 +322,15 @@ def test_of_several_the_furthest_is_taken() -> None:
         assert await making is False
         assert await take_furthest(standbys) is None
 
-    run(check())
+    play(scenario)
 
 
-def test_one_that_does_not_answer_is_no_reason_to_leave_another() -> None:
-    async def check() -> None:
+def test_silent_standby_is_skipped_for_the_next() -> None:
+    async def scenario() -> None:
         mute, ready = Bench(silence_s=0.01, stopped=True), Bench()
-        await ready.made()
-        await mute.made()
+        await ready.make_ready()
+        await mute.make_ready()
         taken: Any = await take_furthest([mute.standby, ready.standby])
         assert taken is ready.procs
 
-    run(check())
+    play(scenario)

@@ -16,7 +16,7 @@ import yaml
 from elastic_train import cli
 from elastic_train.config import ConfigError, EnvironmentProblem, load_config, to_toml
 from elastic_train.data.position import PositionTable
-from elastic_train.orchestrator.checkpoint_history import leading_to, listed, resumed_run
+from elastic_train.orchestrator.checkpoint_history import format_steps, leading_to, resumed_run
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import claim_checkpoint_folder, find_checkpoint, resumption
 from elastic_train.orchestrator.scheduler.slurm import commands
@@ -58,10 +58,10 @@ def config(file):
 
 
 @pytest.fixture
-def ran(tmp_path, config):
+def make_run(tmp_path, config):
     """Leaves the folder of a run with checkpoints of 1 MB at these steps."""
 
-    def ran(name, steps, began=None, t=1.0, config=config):
+    def make_run(name, steps, began=None, t=1.0, config=config):
         run = tmp_path / name
         run.mkdir()
         (run / "config.toml").write_text(to_toml(config))
@@ -86,7 +86,7 @@ def ran(tmp_path, config):
             )
         return run
 
-    return ran
+    return make_run
 
 
 @pytest.fixture
@@ -107,77 +107,77 @@ def changed(config, section, **values):
     return replace(config, **{section: replace(getattr(config, section), **values)})
 
 
-def found(config, resume, step=-1) -> Path:
-    return find_checkpoint(changed(config, "checkpoint", load_step=step), resume)[0].path
+def resumed_path(config, resume, step=-1) -> Path:
+    return find_checkpoint(changed(config, "checkpoint", load_step=step), resume).checkpoint.path
 
 
 def damage(checkpoint: Path) -> None:
     (checkpoint / "tensors").write_bytes(b"\1" * 10**6)
 
 
-def test_every_way_to_name_a_checkpoint(ran, config, tmp_path):
-    run = ran("run", [10, 20, 30])
+def test_run_folder_step_and_copy_all_name_a_checkpoint(make_run, config, tmp_path):
+    run = make_run("run", [10, 20, 30])
     (tmp_path / "latest").symlink_to("run")
     for resume in (run, run / "checkpoint", tmp_path, tmp_path / "latest"):
-        assert (found(config, resume), found(config, resume, 20), resumed_run(resume)) == (
+        assert (resumed_path(config, resume), resumed_path(config, resume, 20), resumed_run(resume)) == (
             at(run, 30),
             at(run, 20),
             run,
         )
-    assert found(config, at(tmp_path / "latest", 10)) == found(config, at(run, 10), 10) == at(run, 10)
+    assert resumed_path(config, at(tmp_path / "latest", 10)) == resumed_path(config, at(run, 10), 10) == at(run, 10)
     assert resumed_run(at(run, 10)) == run
     with pytest.raises(ConfigError, match=r"of step 10, and checkpoint\.load_step is 20"):
-        found(config, at(run, 10), 20)
+        resumed_path(config, at(run, 10), 20)
 
     copy = shutil.copytree(at(run, 20), tmp_path / "kept" / "before the spike")
-    assert found(config, copy) == resumed_run(copy) == copy
+    assert resumed_path(config, copy) == resumed_run(copy) == copy
 
 
 @pytest.mark.parametrize(("step", "problem"), [(15, "no checkpoint"), (0, "no checkpoint"), (20, "wrong checksum")])
-def test_a_named_checkpoint_is_never_replaced(ran, config, step, problem):
-    run = ran("run", [10, 20, 30])
+def test_a_named_checkpoint_is_never_replaced(make_run, config, step, problem):
+    run = make_run("run", [10, 20, 30])
     damage(at(run, 20))
     others = "10, 30" if step == 20 else "10, 20, 30"
     for named in ((run, step), (at(run, step),)):
         with pytest.raises(EnvironmentProblem, match=f"{problem}.*; steps to resume from: {others}$"):
-            found(config, *named)
+            resumed_path(config, *named)
 
 
 def test_a_long_list_keeps_its_first_and_its_newest_steps():
-    assert listed(range(100)) == f"0, ..., {', '.join(map(str, range(81, 100)))}"
+    assert format_steps(range(100)) == f"0, ..., {', '.join(map(str, range(81, 100)))}"
 
 
-def test_what_led_to_a_checkpoint_spans_resumes_and_has_no_strangers(ran, tmp_path):
-    first = ran("first", [10, 20, 30])
-    second = ran("second", [30, 40, 50], began=at(first, 20), t=2.0)
+def test_checkpoint_history_spans_resumes_and_excludes_other_runs(make_run, tmp_path):
+    first = make_run("first", [10, 20, 30])
+    second = make_run("second", [30, 40, 50], began=at(first, 20), t=2.0)
 
     way = ((40, at(second, 40)), (30, at(second, 30)), (20, at(first, 20)), (10, at(first, 10)))
     assert leading_to(check(at(second, 40))) == way
-    shutil.copytree(at(ran("stranger", [10]), 10), tmp_path / "backup" / "step-10")
+    shutil.copytree(at(make_run("stranger", [10]), 10), tmp_path / "backup" / "step-10")
     for name in ("step-40", "best"):
         copy = shutil.copytree(at(second, 40), tmp_path / "backup" / name)
         assert leading_to(check(copy)) == ((40, copy),)
 
 
 @pytest.mark.parametrize("name", ["step-40", "best"])
-def test_a_run_that_began_from_a_copy_goes_back_to_it_and_never_to_its_neighbors(ran, config, tmp_path, name):
-    first = ran("first", [40, 90])
-    shutil.copytree(at(ran("stranger", [10]), 10), tmp_path / "backup" / "step-10")
+def test_a_run_that_began_from_a_copy_goes_back_to_it_and_never_to_its_neighbors(make_run, config, tmp_path, name):
+    first = make_run("first", [40, 90])
+    shutil.copytree(at(make_run("stranger", [10]), 10), tmp_path / "backup" / "step-10")
     copy = shutil.copytree(at(first, 40), tmp_path / "backup" / name)
-    second, third = ran("second", [], began=copy, t=2.0), ran("third", [50], began=copy, t=3.0)
+    second, third = make_run("second", [], began=copy, t=2.0), make_run("third", [50], began=copy, t=3.0)
 
-    assert found(config, second) == found(config, third, 40) == copy
-    assert not any("keeps its checkpoints" in note for run in (copy, second) for note in resumption(config, run)[2])
+    assert resumed_path(config, second) == resumed_path(config, third, 40) == copy
+    assert not any("keeps its checkpoints" in note for run in (copy, second) for note in resumption(config, run).notes)
     assert leading_to(check(at(third, 50))) == ((50, at(third, 50)), (40, copy))
     with pytest.raises(EnvironmentProblem, match=r"steps to resume from: 40, 50$"):
-        found(config, third, 10)
+        resumed_path(config, third, 10)
     shutil.copytree(at(first, 90), copy, dirs_exist_ok=True)
     with pytest.raises(EnvironmentProblem, match="holds no checkpoint"):
-        found(config, second)
+        resumed_path(config, second)
 
 
-def test_a_resume_with_a_stored_config_keeps_the_name_of_its_run(ran, call, file):
-    first, second = ran("first", [10]), ran("second", [], t=2.0)
+def test_a_resume_with_a_stored_config_keeps_the_name_of_its_run(make_run, call, file):
+    first, second = make_run("first", [10]), make_run("second", [], t=2.0)
     own = shutil.copy(file, file.with_name("config.toml"))
 
     for given, name in [(second / "config.toml", "story"), (file, "mine"), (own, "config")]:
@@ -185,82 +185,82 @@ def test_a_resume_with_a_stored_config_keeps_the_name_of_its_run(ran, call, file
         assert (code, f"/{name}.toml" in script.splitlines()[-1]) == (0, True), script
 
 
-def test_the_abandoned_future_is_no_part_of_a_runs_history(ran, config):
-    first = ran("first", [10, 20, 30, 40])
-    second = ran("second", [], began=at(first, 20), t=2.0)
-    third = ran("third", [30], began=at(first, 20), t=3.0)
-    fourth = ran("fourth", [50], began=at(third, 30), t=4.0)
+def test_history_excludes_the_checkpoints_that_a_run_went_back_from(make_run, config):
+    first = make_run("first", [10, 20, 30, 40])
+    second = make_run("second", [], began=at(first, 20), t=2.0)
+    third = make_run("third", [30], began=at(first, 20), t=3.0)
+    fourth = make_run("fourth", [50], began=at(third, 30), t=4.0)
 
-    assert found(config, second) == at(first, 20)
-    assert [found(config, fourth, step) for step in (30, 10)] == [at(third, 30), at(first, 10)]
+    assert resumed_path(config, second) == at(first, 20)
+    assert [resumed_path(config, fourth, step) for step in (30, 10)] == [at(third, 30), at(first, 10)]
     with pytest.raises(EnvironmentProblem, match=r"no checkpoint of step 40; steps to resume from: 10, 20, 30, 50$"):
-        found(config, fourth, 40)
+        resumed_path(config, fourth, 40)
     damage(at(fourth, 50))
     damage(at(third, 30))
-    assert found(config, fourth) == at(first, 20)
-    began = find_checkpoint(config, at(first, 20))[0]
+    assert resumed_path(config, fourth) == at(first, 20)
+    began = find_checkpoint(config, at(first, 20)).checkpoint
     assert last_checkpoint(config, second, began) == (began, "")
 
 
-def test_a_newer_run_in_the_place_of_an_earlier_one_is_no_part_of_it(ran, config):
-    second = ran("second", [], began=at(ran("first", [10], t=3.0), 10), t=2.0)
+def test_history_excludes_a_newer_run_at_the_path_of_an_earlier_one(make_run, config):
+    second = make_run("second", [], began=at(make_run("first", [10], t=3.0), 10), t=2.0)
     with pytest.raises(EnvironmentProblem, match="holds no checkpoint"):
-        found(config, second)
+        resumed_path(config, second)
 
 
-def test_notes_name_what_stays_but_not_what_the_job_prunes(ran, config):
-    first = ran("first", [10, 20, 30])
-    second = ran("second", [30], began=at(first, 20), t=2.0)
+def test_notes_name_what_stays_but_not_what_the_job_prunes(make_run, config):
+    first = make_run("first", [10, 20, 30])
+    second = make_run("second", [30], began=at(first, 20), t=2.0)
 
-    notes = resumption(config, second)[2]
+    notes = resumption(config, second).notes
 
     assert notes[0] == f"the run goes on from {at(second, 30)} (step 30 of 100)"
     assert [note.partition(":")[0] for note in notes[1:]] == [
         f"{second / 'checkpoint'} keeps its checkpoints (step 30; 1.02 MB)",
         f"{first / 'checkpoint'} keeps its checkpoints (step 10, 20, 30; 3.05 MB)",
     ]
-    assert resumption(config, second, [second / "checkpoint"])[2] == [notes[0], notes[2]]
+    assert resumption(config, second, [second / "checkpoint"]).notes == [notes[0], notes[2]]
 
 
-def test_a_longer_run_is_told_its_learning_rate(ran, config):
-    note = resumption(changed(config, "training", steps=200), ran("run", [100]))[2][1]
+def test_a_longer_run_is_told_its_learning_rate(make_run, config):
+    note = resumption(changed(config, "training", steps=200), make_run("run", [100])).notes[1]
     assert "was 0.0001 at step 100. It follows this run's schedule: 0.005 at step 101, 5e-05 at step 200" in note
     assert "may rise" in note
 
 
-def test_runs_with_one_absolute_folder_get_their_own_below_it(ran, config, tmp_path):
+def test_runs_with_one_absolute_folder_get_their_own_below_it(make_run, config, tmp_path):
     shared = changed(config, "checkpoint", folder=str(tmp_path / "scratch"))
     assert claim_checkpoint_folder(shared, tmp_path / "first", None) == (shared, [])
-    first = ran("first", [10, 20], config=shared)
+    first = make_run("first", [10, 20], config=shared)
 
     own, (note,) = claim_checkpoint_folder(shared, tmp_path / "second", first)
-    second = ran("second", [20], began=tmp_path / "scratch" / "step-10", t=2.0, config=own)
+    second = make_run("second", [20], began=tmp_path / "scratch" / "step-10", t=2.0, config=own)
 
     assert f"writes its own to {tmp_path / 'scratch' / 'second'}" in note
-    assert found(shared, second) == tmp_path / "scratch" / "second" / "step-20"
+    assert resumed_path(shared, second) == tmp_path / "scratch" / "second" / "step-20"
     assert claim_checkpoint_folder(own, tmp_path / "third", second)[0].checkpoint.folder == str(
         tmp_path / "scratch" / "third"
     )
 
 
-def test_a_folder_that_is_named_after_its_run_is_not_left(ran, config, tmp_path):
+def test_a_folder_that_is_named_after_its_run_is_not_left(make_run, config, tmp_path):
     shared = changed(config, "checkpoint", folder=str(tmp_path / "mount" / "first"))
-    first = ran("first", [10], config=shared)
+    first = make_run("first", [10], config=shared)
 
     own, _ = claim_checkpoint_folder(shared, tmp_path / "second", first)
 
-    assert f"{tmp_path / 'mount' / 'first'} keeps its checkpoints (step 10;" in resumption(own, first)[2][-1]
+    assert f"{tmp_path / 'mount' / 'first'} keeps its checkpoints (step 10;" in resumption(own, first).notes[-1]
     assert own.checkpoint.folder == str(tmp_path / "mount" / "first" / "second")
 
 
-def test_the_history_goes_back_through_runs_with_an_absolute_folder(ran, config, tmp_path):
+def test_the_history_goes_back_through_runs_with_an_absolute_folder(make_run, config, tmp_path):
     shared, run, began = changed(config, "checkpoint", folder=str(tmp_path / "scratch")), None, None
     for name, step in (("first", 10), ("second", 20), ("third", 30)):
         own, _ = claim_checkpoint_folder(shared, tmp_path / name, run)
-        run = ran(name, [step], began=began, t=step, config=own)
+        run = make_run(name, [step], began=began, t=step, config=own)
         began = Path(own.checkpoint.folder) / f"step-{step}"
 
-    assert found(shared, run, step=10) == tmp_path / "scratch" / "step-10"
+    assert resumed_path(shared, run, step=10) == tmp_path / "scratch" / "step-10"
     assert resumed_run(began) == run
     (run / "config.toml").write_text(to_toml(config))
     assert resumed_run(began) == began, "another run has the path now"
@@ -278,24 +278,24 @@ def test_the_history_goes_back_through_runs_with_an_absolute_folder(ran, config,
     ],
 )
 def test_a_job_evaluates_as_the_run_that_only_its_controller_sees(
-    ran, call, file, config, tmp_path, monkeypatch, named, earlier, holdout, evaluates
+    make_run, call, file, config, tmp_path, monkeypatch, named, earlier, holdout, evaluates
 ):
     monkeypatch.setattr(commands, "check", lambda: None)
     monkeypatch.setattr(commands, "sbatch", lambda script, environment: "5")
     file.write_text(f"{TEXT}[validation]\nholdout = 0.01\nfreq = 50\n{named}")
     folders = ("--resume", tmp_path / "unseen", "--run_dir", tmp_path / "job")
 
-    code, said = call("submit", file, "--scheduler.kind", "slurm", *folders)
+    code, output = call("submit", file, "--scheduler.kind", "slurm", *folders)
 
-    assert (code, "as in the resumed run" in said) == (0, False), said
-    resumed = ran("unseen", [], config=changed(config, "validation", **earlier)) / "config.toml"
-    for each in (tmp_path / "job" / "mine.toml", file):
-        validation = load_config(each, {}, {}, resumed=resumed).config.validation
+    assert (code, "as in the resumed run" in output) == (0, False), output
+    resumed = make_run("unseen", [], config=changed(config, "validation", **earlier)) / "config.toml"
+    for item in (tmp_path / "job" / "mine.toml", file):
+        validation = load_config(item, {}, {}, resumed=resumed).config.validation
         assert (validation.holdout, validation.enable) == (holdout, evaluates)
 
 
-def test_the_dry_run_refuses_what_the_run_would(ran, call, file):
-    run = ran("run", [10, 20])
+def test_the_dry_run_refuses_what_the_run_would(make_run, call, file):
+    run = make_run("run", [10, 20])
     for words, refusal in [
         (("--resume", run, "--training.steps", 20), "raise training.steps"),
         (("--resume", run, "--training.seq_len", 32), "training.seq_len was"),
@@ -303,19 +303,19 @@ def test_the_dry_run_refuses_what_the_run_would(ran, call, file):
         (("--resume", run, "--run_dir", run), "holds a run already"),
         ((file, "--checkpoint.load_step", 10), "add --resume RUN_DIR"),
     ]:
-        code, said = call("run", "--dry_run", *words)
-        assert (code, refusal in said) == (2, True), said
-    code, said = call("run", "--dry_run", "--resume", at(run, 10))
-    assert (code, f"note: the run goes on from {at(run, 10)} (step 10 of 100)" in said) == (0, True), said
+        code, output = call("run", "--dry_run", *words)
+        assert (code, refusal in output) == (2, True), output
+    code, output = call("run", "--dry_run", "--resume", at(run, 10))
+    assert (code, f"note: the run goes on from {at(run, 10)} (step 10 of 100)" in output) == (0, True), output
 
 
-def test_a_step_in_a_stored_config_does_not_hold(ran, call, config):
-    run = ran("run", [10, 20], config=changed(config, "checkpoint", enable=False, load_step=10))
+def test_load_step_of_a_stored_config_is_ignored(make_run, call, config):
+    run = make_run("run", [10, 20], config=changed(config, "checkpoint", enable=False, load_step=10))
     assert f"goes on from {at(run, 20)}" in call("run", "--dry_run", "--resume", run)[1]
 
 
-def test_submit_names_the_checkpoint_by_its_folder(ran, call):
-    run = ran("run", [10, 20])
+def test_submit_names_the_checkpoint_by_its_folder(make_run, call):
+    run = make_run("run", [10, 20])
     words = ("submit", "--print", "--scheduler.kind", "slurm", "--resume", run, "--checkpoint.load_step")
 
     code, script = call(*words, 10)
@@ -337,13 +337,13 @@ def test_submit_leaves_the_outer_settings_to_a_run_that_has_not_begun_yet(call, 
     assert (diloco["outer_warmup"], "outer_lr" in diloco) == (3, False)
 
 
-def test_manifests_leave_the_outer_settings_to_the_run_that_the_pods_see(ran, call, file, config, tmp_path):
+def test_manifests_leave_the_outer_settings_to_the_run_that_the_pods_see(make_run, call, file, config, tmp_path):
     def config_of(*words):
         volume = ("--scheduler.kubernetes.volumes", f'["runs:{tmp_path}"]', "--job.dump_folder", tmp_path)
         code, text = call("manifests", *words, *KUBERNETES, *volume)
         assert code == 0, text
         documents = yaml.safe_load_all(text.partition("\nnote: ")[0])
-        (config_map,) = (each for each in documents if each["kind"] == "ConfigMap")
+        (config_map,) = (item for item in documents if item["kind"] == "ConfigMap")
         return tomllib.loads(config_map["data"]["run.toml"])
 
     unseen = config_of(file, "--resume", at(tmp_path / "elsewhere", 10), "--diloco.outer_momentum", 0.25)
@@ -355,7 +355,7 @@ def test_manifests_leave_the_outer_settings_to_the_run_that_the_pods_see(ran, ca
         with os.fdopen(writing, "wb") as pipe:
             pipe.write(file.read_bytes())
         assert "outer_lr" not in config_of(f"/dev/fd/{reading}", "--resume", tmp_path / "elsewhere")["diloco"]
-    run = ran("run", [10], config=changed(config, "diloco", outer_lr=0.321))
+    run = make_run("run", [10], config=changed(config, "diloco", outer_lr=0.321))
     assert config_of("--resume", at(run, 10))["diloco"]["outer_lr"] == 0.321
 
 
@@ -368,16 +368,18 @@ def test_manifests_say_which_outer_settings_they_write(call, tmp_path):
     assert "note: chosen for " in text
 
 
-def test_a_resumed_run_is_not_advised_to_leave_out_what_it_would_inherit(ran, call, config):
-    run = ran("run", [10], config=changed(config, "diloco", outer_lr=0.7, outer_momentum=0.9, outer_warmup=0))
+def test_a_resumed_run_is_not_advised_to_leave_out_what_it_would_inherit(make_run, call, config):
+    run = make_run("run", [10], config=changed(config, "diloco", outer_lr=0.7, outer_momentum=0.9, outer_warmup=0))
 
     assert "leave both keys out" in call("run", run / "config.toml", "--dry_run")[1]
     code, text = call("run", "--dry_run", "--resume", run)
     assert (code, "leave both keys out" in text) == (0, False)
 
 
-def test_another_config_inherits_the_outer_settings_also_from_a_copied_checkpoint(ran, call, file, config, tmp_path):
-    run = ran("run", [10], config=changed(config, "diloco", outer_lr=0.321))
+def test_another_config_inherits_the_outer_settings_also_from_a_copied_checkpoint(
+    make_run, call, file, config, tmp_path
+):
+    run = make_run("run", [10], config=changed(config, "diloco", outer_lr=0.321))
     for resume in (run, shutil.copytree(at(run, 10), tmp_path / "kept")):
         assert "diloco.outer_lr = 0.321" in call("run", file, "--dry_run", "--resume", resume)[1]
     (tmp_path / "kept" / "config.toml").unlink()

@@ -7,7 +7,7 @@ from elastic_train.orchestrator.addresses import ReservedPort
 HOST = "127.0.0.1"
 
 
-def test_its_server_can_come_and_go() -> None:
+def test_server_can_restart_on_a_reserved_port() -> None:
     held = ReservedPort(HOST, 0)
     try:
         for _ in range(2):
@@ -22,7 +22,7 @@ def test_its_server_can_come_and_go() -> None:
         held.close()
 
 
-def test_no_other_socket_gets_it() -> None:
+def test_other_sockets_cannot_bind_a_reserved_port() -> None:
     held = ReservedPort(HOST, 0)
     try:
         with socket.socket() as other, pytest.raises(OSError, match="in use"):

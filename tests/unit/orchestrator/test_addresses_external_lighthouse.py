@@ -69,7 +69,9 @@ class GrpcProxy(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(forward)
 
 
-def test_behind_a_proxy_that_passes_only_grpc(port, address, start_lighthouse, request, monkeypatch):
+def test_lighthouse_is_recognized_behind_a_proxy_that_passes_only_grpc(
+    port, address, start_lighthouse, request, monkeypatch
+):
     proxy = grpc.server(ThreadPoolExecutor(1), [GrpcProxy(f"127.0.0.1:{port.number}")])
     public = f"http://127.0.0.1:{proxy.add_insecure_port('127.0.0.1:0')}"
     proxy.start()
@@ -87,14 +89,14 @@ def test_behind_a_proxy_that_passes_only_grpc(port, address, start_lighthouse, r
     assert page(f"{address}/status").read() == before, "it counts no replica"
 
 
-def test_a_port_that_gives_no_answer(port, address, monkeypatch):
+def test_silent_port_is_reported_as_giving_no_answer(port, address, monkeypatch):
     monkeypatch.setattr(addresses, "_ANSWER_S", 0.1)
     port.listen()
 
     assert "gives no answer" in lighthouse_problem(address)
 
 
-def test_an_unknown_name(monkeypatch):
+def test_unknown_lighthouse_name_is_reported(monkeypatch):
     def unknown(*_):
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
@@ -103,7 +105,7 @@ def test_an_unknown_name(monkeypatch):
     assert "has an unknown name (Name or service not known)" in lighthouse_problem("http://head.invalid:29510")
 
 
-def test_a_resolver_that_hangs(monkeypatch, request):
+def test_hanging_resolver_is_reported_as_giving_no_answer(monkeypatch, request):
     released = threading.Event()
     request.addfinalizer(released.set)
     monkeypatch.setattr(addresses, "_ANSWER_S", 0.1)
@@ -113,7 +115,7 @@ def test_a_resolver_that_hangs(monkeypatch, request):
 
 
 @pytest.mark.parametrize("reply", [b"", b"SSH-2.0-x\r\n", b"HTTP/1.0 404 No\r\n\r\n", b"HTTP/1.0 200 OK\r\n\r\nhello"])
-def test_another_server(reply):
+def test_another_server_is_not_taken_for_a_lighthouse(reply):
     def answer():
         for _ in range(2):
             with server.accept()[0] as connection, suppress(OSError):
@@ -127,16 +129,16 @@ def test_another_server(reply):
 
 
 @pytest.mark.parametrize(("is_job", "patience_s"), [(False, 10), (True, 1800)])
-def test_it_is_named_at_once_and_given_up_in_the_end(address, is_job, patience_s):
-    clock, said = ManualClock(), []
+def test_unreachable_lighthouse_is_reported_at_once_and_refused_at_the_timeout(address, is_job, patience_s):
+    clock, messages = ManualClock(), []
 
     def progress(text):
-        said.append((clock.monotonic(), "refuses connections" in text))
+        messages.append((clock.monotonic(), "refuses connections" in text))
 
     with pytest.raises(EnvironmentProblem, match="refuses connections"):
         await_lighthouse(address, progress, clock, is_job=is_job, sleep=clock.advance)
 
-    assert said == [(0, True)]
+    assert messages == [(0, True)]
     assert clock.monotonic() == pytest.approx(patience_s, abs=1)
 
 
@@ -153,7 +155,7 @@ def test_a_job_outlasts_an_outage(address, start_lighthouse):
     assert clock.monotonic() == 300
 
 
-def test_a_run_starts_nothing(address, tmp_path, monkeypatch):
+def test_run_with_an_unreachable_lighthouse_creates_no_folder(address, tmp_path, monkeypatch):
     monkeypatch.setattr(addresses, "_PATIENCE_S", 0.0)
     monkeypatch.setattr(run, "serving_if_slow", nullcontext)
     monkeypatch.setattr(run, "choose_temporary_folder", str)

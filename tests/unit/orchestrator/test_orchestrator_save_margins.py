@@ -25,7 +25,7 @@ def replica_job(config, tmp_path: Path) -> str:
 
 
 @pytest.mark.parametrize(("rate", "seconds"), [("500", SAVE_S), ("2000", SAVE_S // 4)])
-def test_slurm_signals_so_much_earlier(tmp_path: Path, rate: str, seconds: int) -> None:
+def test_slurm_signals_earlier_by_the_time_of_the_last_save(tmp_path: Path, rate: str, seconds: int) -> None:
     config = loaded("llama3_8b_slurm_h100.toml", **{"recovery.save_mb_per_s": rate}).config
     assert f"--signal=TERM@{30 + seconds}\n" in replica_job(config, tmp_path)
     script = controller_job.describe(config, name="run", run_dir=tmp_path, resume=None)
@@ -38,7 +38,7 @@ def test_a_short_job_keeps_time_to_train_and_is_warned(tmp_path: Path) -> None:
     assert any(f"leaves 100 s for the last checkpoint, which takes {SAVE_S} s" in note for note in short.notes)
 
 
-def test_pods_get_so_much_more_grace(tmp_path: Path) -> None:
+def test_grace_period_of_pods_includes_the_last_save(tmp_path: Path) -> None:
     config = loaded("llama3_8b_k8s_mi355x.toml").config
     assert f"terminationGracePeriodSeconds: {60 + SAVE_S}\n" in replica_job(config, tmp_path)
     (job,) = (each for each in manifests(config, "run") if each["kind"] == "Job")

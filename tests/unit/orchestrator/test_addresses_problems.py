@@ -25,7 +25,7 @@ def config(tmp_path):
 
 
 @pytest.mark.parametrize("key", ["lighthouse.port", "diloco.manager_port", "dashboard.port"])
-def test_a_port_in_use(config, key):
+def test_port_in_use_is_reported_with_its_key(config, key):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         (problem,) = address_problems(config({key: str(port)}))
@@ -36,12 +36,12 @@ def test_a_port_in_use(config, key):
 @pytest.mark.parametrize(
     "key", ["orchestrator.advertise_host", "peer_ckpt.advertise_host", "lighthouse.host", "dashboard.host"]
 )
-def test_an_address_of_another_machine(config, key):
+def test_address_of_another_machine_is_reported_with_its_key(config, key):
     (problem,) = address_problems(config({key: f'"{ELSEWHERE}"'}))
     assert problem.startswith(f'{key} = "{ELSEWHERE}" cannot be used')
 
 
-def test_two_keys_with_one_port(config):
+def test_two_keys_with_one_port_collide(config):
     with closing(ReservedPort("127.0.0.1", 0)) as free:
         (problem,) = address_problems(config(dict.fromkeys(["lighthouse.port", "dashboard.port"], str(free.number))))
     assert problem.startswith("dashboard.port")

@@ -1,0 +1,156 @@
+"""How the manager answers a drain request, and how it ends a run."""
+
+import asyncio
+import dataclasses
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from elastic_train.config import RunConfig
+from elastic_train.events import read_all
+from elastic_train.lifecycle import ReplicaLifecycle, ReplicaState, Trigger
+from elastic_train.orchestrator.manager import OrchestrationManager
+from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
+from elastic_train.orchestrator.slot import SlotEnd
+from elastic_train.replica.incarnation import TrainResult
+from tests.support.contexts import context_in
+from tests.support.scene import END_S, Scene, SlotScene, play
+from tests.support.waiting import until
+
+CONFIG = RunConfig()
+PERIODIC = dataclasses.replace(CONFIG, checkpoint=dataclasses.replace(CONFIG.checkpoint, enable=True))
+
+
+def request_drain(folder: Path, replica: int, state: ReplicaState) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """The answer of a run whose replicas are all in that state, and what it has written."""
+    context = context_in(folder)
+    manager = OrchestrationManager(context, "run")
+    for slot in manager._slots:
+        slot.lifecycle = ReplicaLifecycle(state)
+
+    async def answer() -> dict[str, Any]:
+        try:
+            return await manager._answer({"op": "drain", "replica": replica})
+        finally:
+            await manager._control.close()
+
+    return asyncio.run(answer()), read_all(folder / "events.jsonl")
+
+
+def test_drain_request_for_a_running_replica_is_accepted_and_logged(tmp_path: Path) -> None:
+    reply, events = request_drain(tmp_path, 1, ReplicaState.RUNNING)
+    assert reply == {"ok": True, "text": "replica 1 leaves at its next sync, and is then started again"}
+    assert [(event["event"], event["replica"]) for event in events] == [
+        ("control", 1),
+        ("drain_started", 1),
+        ("replica_state", 1),
+    ]
+    assert events[-1]["to"] == "DRAINING"
+
+
+@pytest.mark.parametrize(
+    ("replica", "state", "text"),
+    [
+        (2, ReplicaState.RUNNING, "there are 2 replicas, counted from 0"),
+        (0, ReplicaState.HEALING, "replica 0 is HEALING and cannot be asked to leave now"),
+    ],
+)
+def test_drain_request_for_a_missing_or_healing_replica_is_refused(
+    tmp_path: Path, replica: int, state: ReplicaState, text: str
+) -> None:
+    reply, events = request_drain(tmp_path, replica, state)
+    assert reply == {"ok": False, "text": text}
+    assert "drain_started" not in [event["event"] for event in events]
+
+
+def test_draining_replica_may_finish_after_the_first_has(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        two_replicas = dataclasses.replace(CONFIG.orchestrator, replicas=2)
+        scene = SlotScene(tmp_path, config=dataclasses.replace(CONFIG, orchestrator=two_replicas))
+        manager = OrchestrationManager(scene.run, "run")
+        finished_slot, draining_slot = manager._slots
+        # What it did last was not heard.
+        finished_slot.lifecycle = ReplicaLifecycle(ReplicaState.HEALING)
+        finished_slot.finished = True
+        draining_slot.lifecycle = ReplicaLifecycle(ReplicaState.DRAINING)
+        saved: list[bool] = []
+
+        async def save(*, full: bool) -> bool:
+            saved.append(full)
+            return True
+
+        finished_slot.save = save  # type: ignore[method-assign]
+        going_on = asyncio.Event()
+
+        async def first() -> SlotEnd:
+            return SlotEnd(state=ReplicaState.SUCCEEDED)
+
+        async def second() -> SlotEnd:
+            await going_on.wait()
+            draining_slot.finished = True
+            return SlotEnd(state=ReplicaState.SUCCEEDED)
+
+        looked = asyncio.Event()
+
+        async def look() -> None:
+            looked.set()
+
+        manager._merge_all = look  # type: ignore[method-assign]
+        tasks = {asyncio.ensure_future(first()): finished_slot, asyncio.ensure_future(second()): draining_slot}
+        following = asyncio.ensure_future(manager._wait_for_slots(tasks))
+        await asyncio.wait_for(looked.wait(), END_S)
+        going_on.set()
+        end = await asyncio.wait_for(following, END_S)
+        assert (end.status, draining_slot.finished, saved) == ("succeeded", True, [False])
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("is_forced", [False, True])
+def test_the_end_of_a_run_waits_for_a_periodic_checkpoint_until_the_second_signal(tmp_path: Path, is_forced) -> None:
+    async def scenario() -> None:
+        scene, signals = SlotScene(tmp_path, config=PERIODIC), ShutdownSignals()
+        manager: Any = OrchestrationManager(scene.run, "run")
+        manager._slots = [scene.slot]
+        scene.actors.background_write = asyncio.Event()
+
+        async def train(_: ShutdownSignals) -> RunResult:
+            task = await scene.start_training()
+            scene.actors.emit("sync_committed", outer_step=2)
+            scene.actors.end_training(TrainResult.FINISHED)
+            await task
+            return RunResult(status="succeeded")
+
+        manager._train_or_drain = train
+        running = asyncio.ensure_future(manager.run(signals))
+        await until(lambda: len(scene.actors.calls) > 2 or running.done())
+        assert scene.actors.calls[2:] == ["finish_write"]
+        (signals._forced if is_forced else scene.actors.background_write).set()
+        assert (await asyncio.wait_for(running, END_S)).status == "succeeded"
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("end", ["finished", "has_left"])
+def test_an_exception_after_the_last_slot_has_ended_still_leads_to_a_drain(tmp_path: Path, end) -> None:
+    scene = Scene(tmp_path, 4)
+    manager = OrchestrationManager(scene.run, "run")
+    holder, *others = manager._slots
+    setattr(holder, end, True)
+    holder.save = scene.slots[0].save
+    for slot in (holder, *others):
+        slot.apply(Trigger.STOP)
+
+    async def break_down() -> RunResult:
+        await scene.open_barrier({0})
+        raise RuntimeError("a bug")
+
+    async def train() -> RunResult:
+        manager._slots_ended = asyncio.ensure_future(break_down())
+        return await manager._slots_ended
+
+    manager._train = train
+    with pytest.raises(RuntimeError, match="a bug"):
+        asyncio.run(asyncio.wait_for(manager._train_or_drain(ShutdownSignals()), END_S))
+    assert scene.run.run_attempt.stored_step == 4
