@@ -128,7 +128,7 @@ def test_another_server_is_not_taken_for_a_lighthouse(reply):
         assert "something else listens there" in lighthouse_problem(f"http://127.0.0.1:{server.getsockname()[1]}")
 
 
-@pytest.mark.parametrize(("is_job", "patience_s"), [(False, 10), (True, 1800)])
+@pytest.mark.parametrize(("is_job", "patience_s"), [(False, 10), pytest.param(True, 1800, marks=pytest.mark.slow)])
 def test_unreachable_lighthouse_is_reported_at_once_and_refused_at_the_timeout(address, is_job, patience_s):
     clock, messages = ManualClock(), []
 

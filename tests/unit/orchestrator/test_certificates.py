@@ -116,7 +116,7 @@ def shown_certificate(port, tls):
         return ssl.DER_cert_to_PEM_cert(connection.getpeercert(binary_form=True))
 
 
-@pytest.mark.parametrize("has_site", [False, True])
+@pytest.mark.parametrize("has_site", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_worker_of_a_job_gets_its_certificate_and_serves_with_it(tmp_path, has_site):
     authority, site = Authority(), site_files(tmp_path, f"IP:{HOST}") if has_site else None
     adopt(issued(authority), HOST, site)

@@ -53,6 +53,7 @@ def test_a_closed_port_and_another_server_do_not_answer() -> None:
     assert not is_responding(address, PATIENCE_S)
 
 
+@pytest.mark.slow
 def test_native_module_is_the_one_that_torchft_imports() -> None:
     program = """
 from elastic_train.lighthouse.actor import load_native

@@ -75,6 +75,7 @@ def worker() -> Iterator[tuple[str, int]]:
             yield address, process.pid
 
 
+@pytest.mark.slow
 def test_timeout_of_a_lost_host_changes_neither_output_nor_exit_code(worker: tuple[str, int]) -> None:
     done = run_program(CONTROLLER, *worker, environ={"HYPERACTOR_MESH_PROC_STOP_MAX_IDLE": "4s"})
 

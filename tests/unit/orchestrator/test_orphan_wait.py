@@ -88,7 +88,8 @@ def test_resume_waits_until_replicas_can_have_noticed_the_dead_controller(
 
 
 @pytest.mark.parametrize(
-    ("marked", "removes", "seconds"), [((1, 5), True, 8), ((25, 900), True, 903), ((1, 5), False, 12.5)]
+    ("marked", "removes", "seconds"),
+    [((1, 5), True, 8), pytest.param((25, 900), True, 903, marks=pytest.mark.slow), ((1, 5), False, 12.5)],
 )
 def test_resume_waits_as_long_as_the_orphan_mark_changes(tmp_path: Path, marked, removes, seconds) -> None:
     assert waited_s(tmp_path, REMOTE, marked=marked, removes=removes) == seconds
