@@ -71,7 +71,6 @@ class ReplicaActorHandle:
             host_index: as ``Incarnation.host_index``.
         """
         self._host_index = host_index
-        self._allocation_name = host.place
         isolation_s = None if host.is_here else config.recovery.isolation_timeout_s
         command = serving_command("" if host.is_here else config.scheduler.python, warm=host.starts_warm)
         self._mesh = host.mesh.spawn_procs({"replica": 1}, name=name, bootstrap_command=command)
@@ -177,7 +176,7 @@ class ReplicaActorHandle:
         return await self.call(self.actor.prepare_data, self._for_this_host(incarnation), data)
 
     def _for_this_host(self, incarnation: Incarnation) -> Incarnation:
-        return replace(incarnation, host_index=self._host_index, allocation_name=self._allocation_name)
+        return replace(incarnation, host_index=self._host_index)
 
     async def close(self, grace_s: float) -> bool:
         """End the ranks on this host, but not the actor. Return whether the actor confirmed their end."""

@@ -53,7 +53,7 @@ class ReplicaActor(Actor):
     def __init__(self, slot: int, run_dir: Path, allocation_name: str = "", isolation_s: float | None = None) -> None:
         """
         Args:
-            allocation_name: as ``Incarnation.allocation_name``.
+            allocation_name: unique name of the allocation on a remote host; empty on the controller's host.
             isolation_s: how long it may run without the controller; None on the controller's host, where it ends
                 with the controller.
         """

@@ -15,8 +15,36 @@ from elastic_train.storage.store_path import Location
 
 
 @dataclass(frozen=True, kw_only=True)
+class HostResources:
+    """What a ReplicaActor provides to the ranks on its host. The defaults suit ranks that run without one."""
+
+    supervisor_pid: int = 0
+    """Process of the ReplicaActor."""
+    lighthouse_tunnel: str = ""
+    """Address of the tunnel to the Lighthouse's gate; empty: it has no gate."""
+    registry_mirror: str = ""
+    """Address of this host's mirror of the registry; empty: none."""
+    state_files: tuple[str, ...] = ()
+    """Shared memory files that keep snapshots beyond a rank's death, by local rank; empty: none."""
+    heartbeat_files: tuple[str, ...] = ()
+    """Heartbeat files in memory, by local rank; empty: they are in the run folder."""
+    stack_answer_files: tuple[str, ...] = ()
+    """Likewise, the files to which the ranks dump their stacks."""
+    memory_need_files: tuple[str, ...] = ()
+    """Likewise, the files in which they record the device memory that they take."""
+    segment: SegmentPaths | None = None
+    """Where the ranks write events and metrics (``segments``); None: in the run folder."""
+    relay_pipe: str = ""
+    """The pipe of the relay that copies the events to the run folder; empty: none."""
+    compile_folder: Path | None = None
+    """Where the ranks compile and leave their archives; None: torch chooses, and no archive travels."""
+    fired_faults: frozenset[str] = frozenset()
+    """The last faults that fired on this host. The controller misses one that killed the ReplicaActor."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Incarnation:
-    """One start of a replica. Each restart is a new incarnation."""
+    """One start of a replica, as the controller describes it to one host. Each restart is a new incarnation."""
 
     config: RunConfig
     run_dir: Path
@@ -26,9 +54,7 @@ class Incarnation:
     joining: bool
     """Whether it starts after the start barrier opened. Then only a donor can provide its state."""
     lighthouse: str
-    """Address, ``http://host:port``. If it has a gate, the ranks get that of their ReplicaActor's tunnel."""
-    gate: str = ""
-    """The address that the tunnel leads to; empty: there is none."""
+    """Address, ``http://host:port``. Ranks connect to ``lighthouse_for_ranks``."""
     hosts: tuple[str, ...]
     """Names under which peers reach the replica's hosts. The ranks are spread evenly, in this order."""
     host_names: tuple[str, ...] = ()
@@ -44,7 +70,7 @@ class Incarnation:
     fired_faults: frozenset[str]
     """Faults that have already fired in this run, in the config's notation."""
     registry: str = ""
-    """Address of the registry, ``http://host:port``. The ranks get that of their ReplicaActor's mirror."""
+    """Address of the registry, ``http://host:port``. Ranks connect to ``registry_for_ranks``."""
     token: str = field(default="", repr=False)
     """The run's secret, required in requests to the registry and to peers. Never write it to a log or file."""
     resume: Checkpoint | None = None
@@ -57,24 +83,28 @@ class Incarnation:
     """The highest quorum number logged before the last restore."""
     environment: tuple[tuple[str, str], ...] = ()
     """Variables that its processes are started with."""
-    supervisor_pid: int = 0
-    """Process of the ReplicaActor."""
-    memory: tuple[str, ...] = ()
-    """Shared memory files that keep host copies beyond a rank's death, one per local rank; empty: none."""
-    heartbeats: tuple[str, ...] = ()
-    """Heartbeat files in memory, one per local rank; empty: they are in the run folder."""
-    stack_answers: tuple[str, ...] = ()
-    """Likewise, the files to which they dump their stacks."""
-    memory_needs: tuple[str, ...] = ()
-    """Likewise, the files in which they record the device memory that they take."""
-    segment: SegmentPaths | None = None
-    """Where the ranks write events and metrics (``segments``); None: in the run folder."""
-    events_copy: str = ""
-    """The pipe of the relay that copies the events to the run folder; empty: none."""
-    compile_folder: Path | None = None
-    """Where its ranks compile and leave their archives (``compile_folder``); None: torch chooses, and none travels."""
-    allocation_name: str = ""
-    """Unique name of its allocation on a remote host; empty on the controller's host."""
+    resources: HostResources = field(default_factory=HostResources)
+    """The only field that the controller leaves open. Each host's ReplicaActor sets it for its ranks."""
+
+    @property
+    def lighthouse_for_ranks(self) -> str:
+        """The address at which the ranks on this host reach the Lighthouse."""
+        return self.resources.lighthouse_tunnel or self.lighthouse
+
+    @property
+    def registry_for_ranks(self) -> str:
+        """The address at which the ranks on this host reach the registry."""
+        return self.resources.registry_mirror or self.registry
+
+    @property
+    def segment_paths(self) -> SegmentPaths:
+        """The files to which the ranks on this host write events and metrics."""
+        return self.resources.segment or SegmentPaths.of(self.run_dir, self.slot)
+
+    @property
+    def all_fired_faults(self) -> frozenset[str]:
+        """The faults that must not fire again."""
+        return self.fired_faults | self.resources.fired_faults
 
     @property
     def host(self) -> str:
@@ -94,20 +124,20 @@ class Incarnation:
 
     def heartbeat_file(self, rank: int) -> Path:
         """Return the heartbeat file of a rank on this host."""
-        if self.heartbeats:
-            return Path(self.heartbeats[rank - self.ranks.start])
+        if self.resources.heartbeat_files:
+            return Path(self.resources.heartbeat_files[rank - self.ranks.start])
         return heartbeat_path(self.run_dir, self.slot, self.number, rank)
 
     def stack_answer_file(self, rank: int) -> Path:
         """Return the file to which a rank on this host dumps its stacks on request."""
-        if self.stack_answers:
-            return Path(self.stack_answers[rank - self.ranks.start])
+        if self.resources.stack_answer_files:
+            return Path(self.resources.stack_answer_files[rank - self.ranks.start])
         return self.run_dir / "segments" / f"replica_{self.slot}.{self.number}.rank_{rank}.stacks"
 
     def memory_need_file(self, rank: int) -> Path:
         """Return the file that tells the next incarnation of a rank on this host how much device memory it needs."""
-        if self.memory_needs:
-            return Path(self.memory_needs[rank - self.ranks.start])
+        if self.resources.memory_need_files:
+            return Path(self.resources.memory_need_files[rank - self.ranks.start])
         return rank_log_path(self.run_dir, self.slot, rank).with_suffix(".device_memory")
 
     @property

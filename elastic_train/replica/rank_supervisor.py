@@ -33,6 +33,7 @@ from elastic_train.replica.health.process_watch import ProcessId, end_all
 from elastic_train.replica.health.stacks import RankProcess, needs_stack_dump, write_stacks
 from elastic_train.replica.health.wait_log import WaitLog
 from elastic_train.replica.incarnation import (
+    HostResources,
     Incarnation,
     TrainEnd,
     stacks_folder,
@@ -116,42 +117,14 @@ class RankSupervisor:
             self._orphans += self.segment.read_handover().processes
         await self._end_processes()
 
-    def _connect(self, incarnation: Incarnation) -> Incarnation:
-        """Connect to the registry. Return the incarnation with this host's pid, faults and tunnel."""
-        if incarnation.registry:
-            if self._mirror is None:
-                tls = tls_of(incarnation.config.peer_ckpt)
-                self._mirror = RegistryMirror(incarnation.registry, incarnation.token, tls)
-            incarnation = replace(incarnation, registry=self._mirror.url)
-        if (identity := gate_tls(incarnation.config.lighthouse)) is not None:
-            if self._tunnel is None:
-                self._tunnel = Tunnel(incarnation.lighthouse, identity, incarnation.config.diloco.connect_timeout_s)
-            incarnation = replace(incarnation, lighthouse=self._tunnel.address, gate=incarnation.lighthouse)
-        return replace(
-            incarnation,
-            supervisor_pid=os.getpid(),
-            fired_faults=incarnation.fired_faults | set(self.segment.read_handover().fired_faults),
-        )
-
     async def restart(self, incarnation: Incarnation, handle: Any) -> int | ReplicaFailure:
         """Replace the previous incarnation's processes. Return the rendezvous store's port, if rank 0 is here."""
         await self._end_processes()
-        incarnation = self._connect(incarnation)
         if not incarnation.joining or self._last_cause not in _CAUSES_THAT_KEEP_STATE:
             # The new incarnation starts from another state, or this state may have caused the failure.
             self._state_files.forget()
-        if keeps_memory(incarnation.config):
-            incarnation = replace(incarnation, memory=self._state_files.paths(len(incarnation.ranks)))
         self._heartbeats.forget()
-        self.incarnation = incarnation = replace(
-            incarnation,
-            heartbeats=if_ranks_can_open(self._heartbeats.paths(len(incarnation.ranks))),
-            stack_answers=if_ranks_can_open(self._stack_answers.paths(len(incarnation.ranks))),
-            memory_needs=self.segment.rank_files,
-            segment=self.segment.paths,
-            events_copy=self.segment.relay_pipe,
-            compile_folder=compile_folder(incarnation.run_dir, self._slot),
-        )
+        self.incarnation = incarnation = replace(incarnation, resources=self._open_resources(incarnation))
         self._input_watch = self._input_watch or InputWatch(input_folders(incarnation.data), SystemClock())
         self._warnings = asyncio.Queue()
         self.detector = FailureDetector(incarnation, partial(self._input_watch.poll, self.events(incarnation)))
@@ -164,6 +137,27 @@ class RankSupervisor:
             return replies
         self.archive_names = [reply.archive for reply in replies if reply.archive]
         return replies[0].port
+
+    def _open_resources(self, incarnation: Incarnation) -> HostResources:
+        """Return this host's files and services. The first call creates them, and later incarnations reuse them."""
+        config, ranks = incarnation.config, len(incarnation.ranks)
+        if self._mirror is None and incarnation.registry:
+            self._mirror = RegistryMirror(incarnation.registry, incarnation.token, tls_of(config.peer_ckpt))
+        if self._tunnel is None and (tls := gate_tls(config.lighthouse)) is not None:
+            self._tunnel = Tunnel(incarnation.lighthouse, tls, config.diloco.connect_timeout_s)
+        return HostResources(
+            supervisor_pid=os.getpid(),
+            lighthouse_tunnel="" if self._tunnel is None else self._tunnel.address,
+            registry_mirror="" if self._mirror is None else self._mirror.url,
+            state_files=self._state_files.paths(ranks) if keeps_memory(config) else (),
+            heartbeat_files=if_ranks_can_open(self._heartbeats.paths(ranks)),
+            stack_answer_files=if_ranks_can_open(self._stack_answers.paths(ranks)),
+            memory_need_files=self.segment.rank_files,
+            segment=self.segment.paths,
+            relay_pipe=self.segment.relay_pipe,
+            compile_folder=compile_folder(incarnation.run_dir, self._slot),
+            fired_faults=frozenset(self.segment.read_handover().fired_faults),
+        )
 
     async def _try_to_spawn(self, incarnation: Incarnation, handle: Any) -> ReplicaFailure | None:
         """Start the processes. Return the failure, if there is one."""
@@ -400,7 +394,7 @@ class RankSupervisor:
         if (ended := self.incarnation) is not None:
             if self.detector is not None:
                 self.detector.remove_heartbeats()
-            for rank in () if ended.stack_answers else ended.ranks:
+            for rank in () if ended.resources.stack_answer_files else ended.ranks:
                 ended.stack_answer_file(rank).unlink(missing_ok=True)
 
     def events(self, incarnation: Incarnation) -> EventWriter:

@@ -39,7 +39,6 @@ from elastic_train.replica.health.stacks import register_stack_dump
 from elastic_train.replica.health.wait_log import RankMonitor
 from elastic_train.replica.incarnation import (
     Incarnation,
-    SegmentPaths,
     TrainEnd,
     rank_log_path,
 )
@@ -161,8 +160,8 @@ class TrainerActor(Actor):
         from elastic_train.replica.compilation.cache import archive_name, compiles, has_own_cache
 
         use_agent_store()
-        if incarnation.compile_folder is not None and compiles(incarnation.config) and not has_own_cache():
-            self._archive = incarnation.compile_folder / archive_name(rank, rank - incarnation.ranks.start)
+        if incarnation.resources.compile_folder is not None and compiles(incarnation.config) and not has_own_cache():
+            self._archive = incarnation.resources.compile_folder / archive_name(rank, rank - incarnation.ranks.start)
         if rank == 0:
             self._store = open_store(incarnation.host)
         return PreparedRank(
@@ -172,11 +171,13 @@ class TrainerActor(Actor):
 
     def _build(self, port: int) -> None:
         incarnation, rank = self._incarnation, self._rank
-        paths = incarnation.segment or SegmentPaths.of(
-            incarnation.run_dir, incarnation.slot, incarnation.allocation_name
-        )
+        paths = incarnation.segment_paths
         events = SegmentEvents(
-            paths.events, incarnation.events_copy, replica=incarnation.slot, incarnation=incarnation.number, rank=rank
+            paths.events,
+            incarnation.resources.relay_pipe,
+            replica=incarnation.slot,
+            incarnation=incarnation.number,
+            rank=rank,
         )
         if rank == incarnation.ranks.start and (reason := os.environ.get(NOT_FORKED_VARIABLE)):
             events.emit("note", text=f"replica {incarnation.slot} starts slowly, as its ranks are not forked: {reason}")
@@ -185,12 +186,12 @@ class TrainerActor(Actor):
             (
                 spec
                 for spec in map(FaultSpec.parse, incarnation.config.faults.at)
-                if str(spec) not in incarnation.fired_faults
+                if str(spec) not in incarnation.all_fired_faults
             ),
             replica=incarnation.slot,
             rank=rank,
             announce=lambda spec: events.emit("fault_injected", kind=spec.kind, point=spec.point, spec=str(spec)),
-            supervisor_pid=incarnation.supervisor_pid,
+            supervisor_pid=incarnation.resources.supervisor_pid,
         )
         fault_injection.install(plan)
         read_monitor.install(

@@ -103,7 +103,7 @@ class ManagerAddress:
             slot=incarnation.slot,
             rank=rank,
             ranks=ranks,
-            lighthouse=incarnation.lighthouse,
+            lighthouse=incarnation.lighthouse_for_ranks,
             host=incarnation.host,
             run=hashlib.blake2b(f"{incarnation.token} {incarnation.restores}".encode(), digest_size=8).hexdigest(),
         )

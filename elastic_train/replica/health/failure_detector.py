@@ -40,7 +40,7 @@ class FailureDetector:
         self._ranks = incarnation.ranks
         self._timeouts = PhaseTimeouts.of(incarnation.config)
         self._heartbeats = {rank: HeartbeatReader(incarnation.heartbeat_file(rank)) for rank in incarnation.ranks}
-        self._on_disk = not incarnation.heartbeats
+        self._on_disk = not incarnation.resources.heartbeat_files
         self._processes: Sequence[ProcessWatch] = ()
         self._reports: list[ReplicaFailure] = []
         self._ends: dict[int, ProcessEnd] = {}

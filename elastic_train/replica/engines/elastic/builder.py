@@ -64,7 +64,7 @@ class ElasticBuilder(EngineBuilder):
 
     def make_group(self, context: RankContext) -> Group:
         incarnation, config = context.incarnation, context.config
-        self._registry = RegistryClient(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
+        self._registry = RegistryClient(incarnation.registry_for_ranks, incarnation.token, tls=tls_of(config.peer_ckpt))
         group = make_group(config.diloco, titan_fixes.DEVICE, context.device, self._registry.fetch_vacant_slots)
         self._group_planner = GroupPlanner(
             group.prepared,
@@ -97,7 +97,7 @@ class ElasticBuilder(EngineBuilder):
             )
         anchor_device = context.device if config.diloco.anchor_device == "device" else torch.device("cpu")
         local_rank = context.rank - incarnation.ranks.start
-        memory_file = incarnation.memory[local_rank] if incarnation.memory else ""
+        memory_file = incarnation.resources.state_files[local_rank] if incarnation.resources.state_files else ""
         memory = open_memory(memory_file, pin=titan_fixes.DEVICE.pins_memory, node=numa_node_of(context.device))
         fragments = flatten(
             split(state.model_parts, config.diloco.fragments),
@@ -123,7 +123,7 @@ class ElasticBuilder(EngineBuilder):
                 slot=incarnation.slot,
                 incarnation=incarnation.number,
                 host=incarnation.host,
-                registry=incarnation.registry,
+                registry=incarnation.registry_for_ranks,
                 token=incarnation.token,
                 config_digest=xxhash.xxh3_64_intdigest(f"{digest(config)} {rounding}".encode()) >> 1,
                 transfers=TransferSettings.of(config.peer_ckpt),
@@ -188,7 +188,7 @@ def _await_lighthouse(context: RankContext, hooks: ElasticAdapter, address: Mana
     """Retry a heartbeat until the Lighthouse answers. No Manager can be built while the Lighthouse is down."""
     diloco = context.config.diloco
     deadline, outage = time.monotonic() + diloco.quorum_timeout_s, OutageLogger("the Lighthouse", logger)
-    public_address = context.incarnation.gate or address.lighthouse
+    public_address = context.incarnation.lighthouse
     context.sync_events.on_wait("the Lighthouse", lambda: f"{public_address} does not answer")
     while True:
         answered = context.rank == 0 and send_heartbeat(address, diloco)

@@ -92,12 +92,14 @@ def prefetches(config: RunConfig) -> bool:
 
 def start_prefetch(incarnation: Incarnation, events: EventWriter) -> PrefetchProcess | None:
     """Start this rank's prefetch, if it has one. Call this under torchrun's variables, before any process group."""
-    if not (incarnation.joining and incarnation.memory and prefetches(incarnation.config)):
+    if not (incarnation.joining and incarnation.resources.state_files and prefetches(incarnation.config)):
         return None
     local_rank = int(os.environ["LOCAL_RANK"])
     node = numa_node_of(torch.device(titan_fixes.DEVICE.type, local_rank))
     try:
-        return PrefetchProcess(partial(_prefetch, incarnation, events, incarnation.memory[local_rank], node))
+        return PrefetchProcess(
+            partial(_prefetch, incarnation, events, incarnation.resources.state_files[local_rank], node)
+        )
     except OSError as error:
         logger.warning("the state is fetched after the build, as no process could be made for it: %s", error)
         return None
@@ -148,7 +150,7 @@ def _prefetch(
     peers = Peers(
         incarnation.slot,
         rank,
-        RegistryClient(incarnation.registry, incarnation.token, tls=tls),
+        RegistryClient(incarnation.registry_for_ranks, incarnation.token, tls=tls),
         PeerClient(incarnation.token, tls=tls),
         transfers=TransferSettings.of(config.peer_ckpt),
         incarnation=incarnation.number,
