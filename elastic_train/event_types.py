@@ -348,9 +348,9 @@ CAUSES = frozenset(
 
 def table(group: str) -> str:
     """Return the events of a group as a Markdown table."""
-    rows = [f"| `{name}` | {kind.when} | {_fields(kind)} |" for name, kind in GROUPS[group].items()]
+    rows = [f"| `{name}` | {event_type.when} | {_fields(event_type)} |" for name, event_type in GROUPS[group].items()]
     return "\n".join(["| event | written when | fields |", "|---|---|---|", *rows])
 
 
-def _fields(kind: EventType) -> str:
-    return ", ".join(f"`{name}` ({meaning})" if meaning else f"`{name}`" for name, meaning in kind.fields.items())
+def _fields(event_type: EventType) -> str:
+    return ", ".join(f"`{name}` ({meaning})" if meaning else f"`{name}`" for name, meaning in event_type.fields.items())

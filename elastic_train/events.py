@@ -38,7 +38,7 @@ _RESERVED = frozenset({"t", "seq", "event"})
 
 LINE_LIMIT = 4 << 20
 """Bytes of a line that is read."""
-_NAMED_LINES = 5
+_MAX_SKIPS_LOGGED = 5
 """Skipped lines that one read logs singly."""
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -46,8 +46,8 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 def _make_record(event: str, t: float, context: Mapping[str, Any], fields: Mapping[str, Any]) -> Record:
     if event not in EVENTS:
         raise ValueError(f"unknown event {event!r}: add it to elastic_train.event_types")
-    if taken := _RESERVED & (context.keys() | fields.keys()):
-        raise ValueError(f"event {event!r}: the field {min(taken)!r} is set by the log itself")
+    if reserved := _RESERVED & (context.keys() | fields.keys()):
+        raise ValueError(f"event {event!r}: the field {min(reserved)!r} is set by the log itself")
     record: Record = {"t": round(t, 6), "event": event}
     record.update({key: to_json_value(value) for key, value in {**context, **fields}.items() if value is not None})
     return record
@@ -156,16 +156,16 @@ def _read_piece(path: Path, offset: int, limit_bytes: int = 1 << 20) -> tuple[li
                     raise ValueError(f"it has more than {LINE_LIMIT} bytes")
                 # A host that crashed may leave zeros where its last lines were.
                 if content := line.removeprefix(codecs.BOM_UTF8).strip(b"\0 \t\r\n"):
-                    records.append((_checked(_parsed(content), required), offset + len(line)))
+                    records.append((_validate(_parse(content), required), offset + len(line)))
             except ValueError as error:
                 if len(line) <= LINE_LIMIT and not line.endswith(b"\n"):
                     break
                 skipped.append(f"the line at byte {offset}: {error}")
             offset = file.tell()
-    for reason in skipped[:_NAMED_LINES]:
+    for reason in skipped[:_MAX_SKIPS_LOGGED]:
         logger.warning("%s: skipped %s", path, reason)
-    if len(skipped) > _NAMED_LINES:
-        logger.warning("%s: skipped %d more lines before byte %d", path, len(skipped) - _NAMED_LINES, offset)
+    if len(skipped) > _MAX_SKIPS_LOGGED:
+        logger.warning("%s: skipped %d more lines before byte %d", path, len(skipped) - _MAX_SKIPS_LOGGED, offset)
     return records, offset
 
 
@@ -201,15 +201,15 @@ def last_events(path: Path, limit_bytes: int) -> Iterator[Record]:
         file.seek(max(0, file.seek(0, os.SEEK_END) - limit_bytes))
         for line in file.read(limit_bytes).splitlines():
             with contextlib.suppress(ValueError):
-                yield _checked(_parsed(line), _REQUIRED["events.jsonl"])
+                yield _validate(_parse(line), _REQUIRED["events.jsonl"])
 
 
-def _skip_line(file: BinaryIO, begun: bytes) -> None:
-    while begun and not begun.endswith(b"\n"):
-        begun = file.readline(LINE_LIMIT)
+def _skip_line(file: BinaryIO, piece: bytes) -> None:
+    while piece and not piece.endswith(b"\n"):
+        piece = file.readline(LINE_LIMIT)
 
 
-def _parsed(line: bytes) -> Record:
+def _parse(line: bytes) -> Record:
     """Raises ValueError."""
     try:
         record = json.loads(line.decode(errors="replace"))
@@ -220,7 +220,7 @@ def _parsed(line: bytes) -> Record:
     return record
 
 
-def _checked(record: Record, required: tuple[str, ...] | None) -> Record:
+def _validate(record: Record, required: tuple[str, ...] | None) -> Record:
     """Return a record whose known fields all have usable values. Raises ValueError.
 
     Args:
@@ -236,8 +236,8 @@ def _checked(record: Record, required: tuple[str, ...] | None) -> Record:
                 checked[name] = None
         elif (check := FIELD_CHECKS.get(name)) is None or check(value):
             checked[name] = _encodable(value) if check is not None and type(value) in (str, list) else value
-        elif check(whole := _as_integers(value)):
-            checked[name] = whole
+        elif check(converted := _as_integers(value)):
+            checked[name] = converted
         else:
             raise ValueError(f"its {name} cannot be {reprlib.repr(value)}")
     if missing := [name for name in required if name not in checked]:
@@ -251,8 +251,8 @@ def _checked(record: Record, required: tuple[str, ...] | None) -> Record:
 def _as_integers(value: Any) -> Any:
     """Convert 3.0 to 3, also in a list. pandas writes the whole numbers of a column with gaps like that."""
     items = value if isinstance(value, list) else [value]
-    whole = [int(item) if isinstance(item, float) and item.is_integer() else item for item in items]
-    return whole if isinstance(value, list) else whole[0]
+    converted = [int(item) if isinstance(item, float) and item.is_integer() else item for item in items]
+    return converted if isinstance(value, list) else converted[0]
 
 
 def _encodable(value: Any) -> Any:
@@ -265,7 +265,7 @@ def _encodable(value: Any) -> Any:
 Check = Callable[[Any], bool]
 
 
-def _whole(least: int, most: int) -> Check:
+def _integer(least: int, most: int) -> Check:
     return lambda value: type(value) is int and least <= value <= most
 
 
@@ -288,20 +288,29 @@ def _is_bytes_by_slot(value: Any) -> bool:
 def _is_loss_point(value: Any) -> bool:
     if not isinstance(value, dict) or not {"outer_step", "inner_step", "loss"} <= value.keys():
         return False
-    known = {name: figure for name, figure in value.items() if name in _OF_A_POINT}
+    known = {name: figure for name, figure in value.items() if name in _LOSS_POINT_FIELDS}
     return all(FIELD_CHECKS[name](figure) or (name, figure) == ("loss", None) for name, figure in known.items())
 
 
 def _is_source(value: Any) -> bool:
     if not isinstance(value, dict) or not _is_text(value.get("name")):
         return False
-    return all(value.get(name) is None or FIELD_CHECKS[name](value[name]) for name in _OF_A_SOURCE)
+    return all(value.get(name) is None or FIELD_CHECKS[name](value[name]) for name in _SOURCE_FIELDS)
 
 
-_OF_A_SOURCE = ("tokens", "epochs", "planned_epochs", "loss")
-_OF_A_POINT = ("outer_step", "inner_step", "loss", "tokens", "held_out_tokens", "held_out_key", "mixture", "sources")
-_is_count = _whole(0, 2**63 - 1)
-_is_slot = _whole(0, REPLICA_LIMIT - 1)
+_SOURCE_FIELDS = ("tokens", "epochs", "planned_epochs", "loss")
+_LOSS_POINT_FIELDS = (
+    "outer_step",
+    "inner_step",
+    "loss",
+    "tokens",
+    "held_out_tokens",
+    "held_out_key",
+    "mixture",
+    "sources",
+)
+_is_count = _integer(0, 2**63 - 1)
+_is_slot = _integer(0, REPLICA_LIMIT - 1)
 _is_time = _number(0, 1e10)
 _MEASURES = ("loss", "usual_loss", "grad_norm", "lr", "tps")
 _REQUIRED = {"events.jsonl": ("t", "event"), "metrics.jsonl": ("t", "replica", "step")}
@@ -320,13 +329,13 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     _number(0, 1e30): "accelerator_memory_used_bytes accelerator_memory_limit_bytes host_memory_used_bytes "
     "host_memory_limit_bytes host_load_ratio disk_free_bytes disk_size_bytes",
     # -1: there is none yet. A replica that never got hosts fails as incarnation -1.
-    _whole(-1, 2**63 - 1): "incarnation rank donor quorum_id attempt step inner_step outer_step",
-    _whole(1, 2**63 - 1): "total_bytes procs_per_replica",
+    _integer(-1, 2**63 - 1): "incarnation rank donor quorum_id attempt step inner_step outer_step",
+    _integer(1, 2**63 - 1): "total_bytes procs_per_replica",
     _list_of(_is_count): "pids",
     _is_bytes_by_slot: "donor_bytes",
     _is_slot: "replica",
     _list_of(_is_slot): "participants donors rank_donors",
-    lambda value: _whole(1, REPLICA_LIMIT)(value) or _list_of(_is_slot)(value): "replicas",
+    lambda value: _integer(1, REPLICA_LIMIT)(value) or _list_of(_is_slot)(value): "replicas",
     lambda value: isinstance(value, bool): "standby out_of_memory resumable cached",
     _is_text: "event name run_dir text address cause signal error path request kind status from to traceback stacks "
     "host record what reason level outcome source point spec config_digest anchor_hash state_hash checkpoint "

@@ -13,7 +13,7 @@ help and errors appear at once.
 - ``model_commands``: export, generate
 - ``config_flags``: a flag for every config key
 - ``repeated_flags``: refuses a flag with two values
-- ``path_arguments``: settles paths, and finds the example configs
+- ``path_arguments``: resolves paths, and finds the example configs
 - ``suggestions``: answers to unknown commands and flags
 - ``console``: standard streams that survive legacy locales and write errors
 """
@@ -98,7 +98,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command line and exit. Wrong input gives one line for each problem on stderr, and exit code 2."""
     prepare_streams()
     try:
-        code = _exit_code(arguments)
+        code = _invoke(arguments)
     except Exception:
         # After the traceback: once the client has stopped, Monarch may end the process at any moment.
         atexit.register(monarch_client.stop_before_exit, 1)
@@ -107,7 +107,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     sys.exit(code)
 
 
-def _exit_code(arguments: Sequence[str] | None) -> int | None:
+def _invoke(arguments: Sequence[str] | None) -> int | None:
     try:
         code: int | None = cli.main(arguments, prog_name=PROGRAM, standalone_mode=False)
     except NoArgsIsHelpError as error:
@@ -137,6 +137,6 @@ def _refuse(*problems: str) -> int:
     ignore_write_errors()
     for problem in filter(str.strip, problems):
         # A message may quote the user's files, and must not control the terminal.
-        line = _CONTROL.sub(lambda found: ascii(found[0])[1:-1], " ".join(problem.split()))
+        line = _CONTROL.sub(lambda match: ascii(match[0])[1:-1], " ".join(problem.split()))
         click.echo(f"{PROGRAM}: {line}", err=True)
     return WRONG_CONFIG

@@ -139,14 +139,14 @@ def with_boolean_values(args: Sequence[str]) -> Iterator[str]:
 
     click's optional values would take CONFIG as the value in `--checkpoint.enable CONFIG`.
     """
-    for place, word in enumerate(args):
+    for index, word in enumerate(args):
         if word == "--":
-            yield from args[place:]
+            yield from args[index:]
             return
         key = word[2:].replace("-", "_") if word.startswith("--") else ""
         section, _, name = key.rpartition(".")
         positive = f"{section}.{name.removeprefix('no_')}"
-        if key in _BOOLEANS and not any(map(_is_value, args[place + 1 : place + 2])):
+        if key in _BOOLEANS and not any(map(_is_value, args[index + 1 : index + 2])):
             yield f"--{key}=true"
         elif key not in keys() and positive in _BOOLEANS:
             yield f"--{positive}=false"
@@ -168,9 +168,9 @@ def load(
     Raises:
         ConfigError: it is wrong.
     """
-    loaded = load_config(config, given(flags), os.environ, is_users=is_users, resumed=resumed)
-    of_device = notes_on_cpu(loaded.config) if _on_cpu(loaded.config) else ()
-    return replace(loaded, notes=(*loaded.notes, *of_device)).with_outer_note()
+    loaded = load_config(config, given_flags(flags), os.environ, is_users=is_users, resumed=resumed)
+    device_notes = notes_on_cpu(loaded.config) if _on_cpu(loaded.config) else ()
+    return replace(loaded, notes=(*loaded.notes, *device_notes)).with_outer_note()
 
 
 def _on_cpu(config: RunConfig) -> bool:
@@ -180,7 +180,7 @@ def _on_cpu(config: RunConfig) -> bool:
     return config.scheduler.kind in ("local", "process") and not visible_devices.find(os.environ).ids
 
 
-def given(flags: Mapping[str, str | None]) -> dict[str, str]:
+def given_flags(flags: Mapping[str, str | None]) -> dict[str, str]:
     """The text of the flags that were given, by key."""
     return {key: text for key in keys() if (text := flags[key.replace(".", "__")]) is not None}
 

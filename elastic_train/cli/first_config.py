@@ -41,7 +41,7 @@ _LARGE_DIM = 1024
 """From this width on, a model gets settings for accelerators."""
 _NODE_GPUS = 8
 _FEWEST_FOR_GRACE = 3
-"""Of fewer replicas no strict majority can leave one out."""
+"""With fewer replicas, no strict majority can leave one out."""
 _HOST = re.compile(r"(?:\[[^\[\]]*\]|[^\s,])+")
 """A comma in brackets belongs to a range, as in node[1-4,7]."""
 
@@ -118,7 +118,7 @@ def check_data(answers: InitAnswers) -> None:
 
 
 def check_store(answers: InitAnswers) -> None:
-    """Raise ConfigError if the place of the checkpoints is given, and is no URL on an object store."""
+    """Raise ConfigError if the location of the checkpoints is given, and is no URL on an object store."""
     if not answers.store:
         return
     if not is_url(answers.store):
@@ -155,37 +155,41 @@ def first_config(answers: InitAnswers) -> FirstConfig:
     """
     check_store(answers)
     check_data(answers)
-    usual, flavors = usual_size(answers), FLAVORS[answers.family]
-    flavor = answers.size or usual
+    default_flavor, flavors = usual_size(answers), FLAVORS[answers.family]
+    flavor = answers.size or default_flavor
     if flavor not in flavors:
         raise ConfigError(f"--model {answers.family} has no --size {flavor}: choose {', '.join(flavors)}")
     entries = [*_training(answers, flavor), *_machines(answers, _gpus(answers, flavor))]
-    config, notes = _checked(entries), list[str]()
+    config, notes = _load_entries(entries), list[str]()
     if names := variables_left_here(config):
-        place = next(number for number, entry in enumerate(entries) if entry.key == "scheduler.python")
+        index = next(number for number, entry in enumerate(entries) if entry.key == "scheduler.python")
         comment = "The hosts get the controller's values of these, for the object store."
-        entries.insert(place + 1, _Entry("scheduler.environment", names, comment))
+        entries.insert(index + 1, _Entry("scheduler.environment", names, comment))
     sources = training_sources(config)
-    here = {
+    checkable_sources = {
         section: source_of(source, section)
         for section, source in sources.items()
         if not answers.is_elsewhere(source.dataset)
     }
-    if small := next((source for source in here.values() if not _can_hold_out(config, source)), None):
+    if small_source := next(
+        (source for source in checkable_sources.values() if not _can_hold_out(config, source)), None
+    ):
         entries = [entry for entry in entries if not entry.key.startswith("validation.")]
-        config = _checked(entries)
+        config = _load_entries(entries)
         parts, remedy = "documents", "divide the text into more files or records"
-        if small.kind == "tokens":
+        if small_source.kind == "tokens":
             parts, remedy = "tokens", "add data"
         notes.append(
-            f"{small.name if len(sources) > 1 else 'the data'} has too few {parts} to hold any out, so the run cannot "
-            f"show whether its model gets better: {remedy}"
+            f"{small_source.name if len(sources) > 1 else 'the data'} has too few {parts} to hold any out, "
+            f"so the run cannot show whether its model gets better: {remedy}"
         )
-    if len(here) == len(sources) and not answers.is_elsewhere(answers.tokenizer):
+    if len(checkable_sources) == len(sources) and not answers.is_elsewhere(answers.tokenizer):
         notes += check_inputs(config)
     else:
-        notes += source_warnings(config, list(here.values()))
-    return FirstConfig(_text(entries), list(_reads(answers, config, here)), [*notes, *_notes(answers, config)])
+        notes += source_warnings(config, list(checkable_sources.values()))
+    return FirstConfig(
+        _text(entries), list(_reads(answers, config, checkable_sources)), [*notes, *_notes(answers, config)]
+    )
 
 
 def _can_hold_out(config: RunConfig, source: Source) -> bool:
@@ -196,7 +200,7 @@ def _can_hold_out(config: RunConfig, source: Source) -> bool:
     return True
 
 
-def _reads(answers: InitAnswers, config: RunConfig, found: Mapping[str, Source]) -> Iterator[str]:
+def _reads(answers: InitAnswers, config: RunConfig, sources: Mapping[str, Source]) -> Iterator[str]:
     sections = training_sources(config)
     if len(sections) > 1:
         yield (
@@ -205,7 +209,7 @@ def _reads(answers: InitAnswers, config: RunConfig, found: Mapping[str, Source])
         )
         yield from (f"{flag} holds for each of them" for flag in shared_flags(answers.data, answers.selection()))
     for section, name in zip(sections, source_names(config), strict=True):
-        source = found.get(section)
+        source = sources.get(section)
         if source is not None and (source.is_local or source.kind == "hub"):
             yield (
                 f"reads {name}: {describe_source(source)}" if source.is_local else f"streams {describe_source(source)}"
@@ -317,7 +321,7 @@ def _gpus(answers: InitAnswers, flavor: str) -> int:
     return share if is_large else min(1, share)
 
 
-def _checked(entries: list[_Entry]) -> RunConfig:
+def _load_entries(entries: list[_Entry]) -> RunConfig:
     """Load the entries as flags, so that an error names no line of a file that was never written."""
     flags = {entry.key: value_text(entry.value) for entry in entries}
     refuse_unwritable(flags.values())
@@ -352,20 +356,21 @@ def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
         yield "the machines need elastic_train: set scheduler.skypilot.setup and scheduler.python (docs/skypilot.md)"
     if answers.scheduler != "local":
         return
-    found, replicas = visible_devices.find(os.environ), config.orchestrator.replicas
+    accelerators, replicas = visible_devices.find(os.environ), config.orchestrator.replicas
     try:
-        found.check(replicas, config.orchestrator.procs_per_replica)
+        accelerators.check(replicas, config.orchestrator.procs_per_replica)
     except EnvironmentProblem as problem:
         yield str(problem)
-    if found.ids:
+    if accelerators.ids:
         return
-    memory, has = memory_of(config, accelerated=False), usable_memory()
+    memory, host_memory = memory_of(config, accelerated=False), usable_memory()
     needed = (memory.on_host + memory.on_device) * replicas * config.orchestrator.procs_per_replica
-    if needed > has.total or shape_of(config.model).dim >= _LARGE_DIM:
+    if needed > host_memory.total or shape_of(config.model).dim >= _LARGE_DIM:
         example = "fewer --replicas" if config.model.flavor in ("tiny", "debugmodel", "20M") else "--size 20M"
         yield (
-            f"{config.model.flavor} is too large for {has.owner}, which has no accelerator: it needs about "
-            f"{size_text(needed)} of its {size_text(has.total)} of memory. Choose a smaller run, such as {example}"
+            f"{config.model.flavor} is too large for {host_memory.owner}, which has no accelerator: it needs about "
+            f"{size_text(needed)} of its {size_text(host_memory.total)} of memory. "
+            f"Choose a smaller run, such as {example}"
         )
 
 

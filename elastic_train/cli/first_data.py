@@ -30,13 +30,13 @@ def chosen_sources(data: Sequence[str], selecting: Mapping[str, Sequence[str]]) 
     keys: list[dict[str, Any]] = [{"dataset": absolute(name)} for name in data]
     for flag, values in selecting.items():
         if len(set(values)) > 1 and len(values) != len(data):
-            told = " and ".join(f'"{value}"' for value in values)
+            quoted_values = " and ".join(f'"{value}"' for value in values)
             for_each = f", or once for each of the {len(data)} --data" if len(data) > 1 else ""
-            raise ConfigError(f"--{flag} is given as {told}: give it once{for_each}")
-        for own, value in zip(keys, [*values] * len(data), strict=False):
-            own.update({f"dataset_{flag}": value} if value else {})
-    refuse_unwritable(text for own in keys for text in own.values())
-    return list(dict.fromkeys(SourceConfig(**own) for own in keys))
+            raise ConfigError(f"--{flag} is given as {quoted_values}: give it once{for_each}")
+        for source_keys, value in zip(keys, [*values] * len(data), strict=False):
+            source_keys.update({f"dataset_{flag}": value} if value else {})
+    refuse_unwritable(text for source_keys in keys for text in source_keys.values())
+    return list(dict.fromkeys(SourceConfig(**source_keys) for source_keys in keys))
 
 
 def refuse_unwritable(texts: Iterable[str]) -> None:

@@ -124,25 +124,29 @@ def _check_flags(answers: InitAnswers) -> None:
 def _ask(answers: InitAnswers) -> InitAnswers:
     from elastic_train.cli.first_config import check_data, check_store, usual_size
 
-    where = click.prompt("Where to train", type=click.Choice(_SCHEDULERS), default=answers.scheduler)
-    answers = replace(answers, scheduler=where)
-    answers = _until_right(answers, "data", "Data: a file, a folder or a hub name", check_data)
-    answers = _until_right(answers, "tokenizer", "Folder of the tokenizer (empty: the embedded one)", usual_size)
+    scheduler = click.prompt("Where to train", type=click.Choice(_SCHEDULERS), default=answers.scheduler)
+    answers = replace(answers, scheduler=scheduler)
+    answers = _ask_until_valid(answers, "data", "Data: a file, a folder or a hub name", check_data)
+    answers = _ask_until_valid(answers, "tokenizer", "Folder of the tokenizer (empty: the embedded one)", usual_size)
     usual, sizes = usual_size(answers), list(FLAVORS[answers.family])
     size = click.prompt(f"Size ({', '.join(sizes)})", usual, type=click.Choice(sizes, False), show_choices=False)
     replicas = click.prompt("Replicas", answers.replicas, type=click.IntRange(min=1))
     answers = replace(answers, size=size, replicas=replicas)
-    if where == "local":
+    if scheduler == "local":
         return answers
     more: dict[str, Any] = {"gpus": click.prompt("Accelerators of each replica", type=click.IntRange(min=0))}
     for name, question in _QUESTIONS.items():
-        if where in _ONLY_FOR[name]:
-            more[name] = click.prompt(question, None if name == _NEEDED.get(where) else "", show_default=False).strip()
+        if scheduler in _ONLY_FOR[name]:
+            more[name] = click.prompt(
+                question, None if name == _NEEDED.get(scheduler) else "", show_default=False
+            ).strip()
     question = "URL for checkpoints, as s3://bucket/run (empty: the hosts share a folder)"
-    return _until_right(replace(answers, **more), "store", question, check_store)
+    return _ask_until_valid(replace(answers, **more), "store", question, check_store)
 
 
-def _until_right(answers: InitAnswers, name: str, question: str, check: Callable[[InitAnswers], object]) -> InitAnswers:
+def _ask_until_valid(
+    answers: InitAnswers, name: str, question: str, check: Callable[[InitAnswers], object]
+) -> InitAnswers:
     """Repeat a question until its answer passes the check."""
     default = getattr(answers, name)
     default = default[0] if isinstance(default, tuple) else default

@@ -96,32 +96,32 @@ def write_weights(run_dir: Location, out: Path, step: int | None = None, dtype: 
     from elastic_train.replica.weights.export import export
 
     exported = export(run_dir, out, step=step, dtype=dtype)
-    what = f"the model of step {exported.checkpoint.info.step}, {size(exported.size)} in {exported.dtype}"
-    return [*(f"note: {note}" for note in (*exported.skip_reasons, *exported.inexact)), f"{out}: {what}"]
+    description = f"the model of step {exported.checkpoint.info.step}, {size(exported.size)} in {exported.dtype}"
+    return [*(f"note: {note}" for note in (*exported.skip_reasons, *exported.inexact)), f"{out}: {description}"]
 
 
-def _run_and_step(named: Location, step: int | None) -> tuple[Location, int | None]:
+def _run_and_step(location: Location, step: int | None) -> tuple[Location, int | None]:
     """Return the folder of the run that an argument names, and the step, which the URL of a checkpoint gives too."""
-    if isinstance(named, Path):
+    if isinstance(location, Path):
         from elastic_train.observe.status import find_run
 
-        return find_run(named), step
+        return find_run(location), step
 
     from elastic_train.orchestrator.store_runs import continuations, refuse_ambiguous
     from elastic_train.replica.checkpoint.storage import RUN_FILES, checkpoint_path, step_folders, step_in_name
 
-    named.require()
-    if (its_step := step_in_name(named)) is not None:
-        return named.parent / RUN_FILES, its_step if step is None else step
-    if named.name == RUN_FILES:
-        return named, step
-    refuse_ambiguous(named)
+    location.require()
+    if (named_step := step_in_name(location)) is not None:
+        return location.parent / RUN_FILES, named_step if step is None else step
+    if location.name == RUN_FILES:
+        return location, step
+    refuse_ambiguous(location)
 
-    def has_it(folder: StorePath) -> bool:
-        found = step_folders(folder)
-        return bool(found) if step is None else checkpoint_path(folder, step) in found
+    def has_checkpoint(folder: StorePath) -> bool:
+        checkpoints = step_folders(folder)
+        return bool(checkpoints) if step is None else checkpoint_path(folder, step) in checkpoints
 
-    return next(filter(has_it, continuations(named)), named) / RUN_FILES, step
+    return next(filter(has_checkpoint, continuations(location)), location) / RUN_FILES, step
 
 
 COMMANDS = (export_model, generate)

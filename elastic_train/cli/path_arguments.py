@@ -1,4 +1,4 @@
-"""Paths on the command line: each is settled once, where it is read. Example configs are found by name."""
+"""Paths on the command line: each is resolved once, where it is read. Example configs are found by name."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LATEST = f"{OUTPUTS}/latest"
 _PACKAGE = Path(__file__).parents[1]
 
 
-def settled(path: str | Path) -> Path:
+def resolve_path(path: str | Path) -> Path:
     """Return the absolute path without `~` and links. A link such as `latest` may move while a command runs."""
     try:
         return Path(os.path.realpath(os.path.expanduser(path)))
@@ -52,7 +52,7 @@ def config_path(typed: str) -> Path:
     return path
 
 
-class SettledPath(click.ParamType[Path]):
+class ResolvedPath(click.ParamType[Path]):
     """A file or folder, which need not exist."""
 
     name = "path"
@@ -60,7 +60,7 @@ class SettledPath(click.ParamType[Path]):
     def convert(self, value: str | Path, param: click.Parameter | None, ctx: click.Context | None) -> Path:
         if is_url(str(value)):
             raise click.UsageError(f"{without_secrets(str(value))} is a URL: name a path on this machine instead")
-        return settled(value)
+        return resolve_path(value)
 
 
 class PathOrUrl(click.ParamType[Location]):
@@ -71,7 +71,7 @@ class PathOrUrl(click.ParamType[Location]):
     def convert(self, value: str | Location, param: click.Parameter | None, ctx: click.Context | None) -> Location:
         text = str(value)
         if not is_url(text):
-            return settled(text)
+            return resolve_path(text)
         try:
             return parse_url(text)
         except ValueError as error:
@@ -87,6 +87,6 @@ class ConfigFile(click.ParamType[Path]):
         return config_path(str(value))
 
 
-FOLDER = SettledPath()
+FOLDER = ResolvedPath()
 FOLDER_OR_URL = PathOrUrl()
 CONFIG = ConfigFile()

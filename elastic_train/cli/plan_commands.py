@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 
-from elastic_train.cli.config_flags import ConfigCommand, given, load
+from elastic_train.cli.config_flags import ConfigCommand, given_flags, load
 from elastic_train.cli.console import ignore_write_errors
-from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, settled
+from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, resolve_path
 from elastic_train.cli.train_commands import inherited_keys, load_named
 from elastic_train.config import RunConfig
 from elastic_train.number_flags import FiniteFloat
@@ -43,15 +43,15 @@ def _doctor(config: Path | None, as_json: bool, **flags: str | None) -> int:
     from elastic_train.tools.doctor import diagnosis
     from elastic_train.tools.doctor.finding import Level
 
-    found = diagnosis.run_checks(diagnosis.checks_of(loaded))
+    findings = diagnosis.run_checks(diagnosis.checks_of(loaded))
     if loaded is None:
-        found = diagnosis.without_config(found)
+        findings = diagnosis.without_config(findings)
     if as_json:
-        click.echo(json.dumps(diagnosis.as_dict(found, config)))
+        click.echo(json.dumps(diagnosis.as_dict(findings, config)))
     else:
-        for line in diagnosis.lines(found):
+        for line in diagnosis.lines(findings):
             click.echo(line)
-    return 1 if diagnosis.count(found, Level.ERROR) else 0
+    return 1 if diagnosis.count(findings, Level.ERROR) else 0
 
 
 def _check_device(
@@ -125,7 +125,7 @@ def _manifests(
     from elastic_train.orchestrator.scheduler.kubernetes.manifests import manifest_notes, manifests, write
     from elastic_train.orchestrator.scheduler.kubernetes.objects import to_yaml
 
-    made = manifests(
+    objects = manifests(
         loaded.config,
         name,
         resume=resume,
@@ -136,14 +136,14 @@ def _manifests(
     for note in (*loaded.notes, *manifest_notes(loaded.config)):
         click.echo(f"note: {note}", err=True)
     if out is None:
-        click.echo(to_yaml(made), nl=False)
+        click.echo(to_yaml(objects), nl=False)
         return 0
-    for file in write(made, out):
+    for file in write(objects, out):
         click.echo(file)
     return 0
 
 
-def _simulate(config: Path, **given: Any) -> int:
+def _simulate(config: Path, **flags: Any) -> int:
     """Simulate a run of CONFIG on a cluster with failures. Nothing is started.
 
     States, escalation and quorums follow the rules of a real run. Durations are measured in a run (--from), given by a
@@ -152,9 +152,9 @@ def _simulate(config: Path, **given: Any) -> int:
 
     S is a number of seconds, or a uniform range such as 60:1800.
     """
-    options = {flag.name: given.pop(flag.name) for flag in SIMULATION_FLAGS}
-    options = {name: settled(value) if isinstance(value, Path) else value for name, value in options.items()}
-    loaded = load(config, given)
+    options = {flag.name: flags.pop(flag.name) for flag in SIMULATION_FLAGS}
+    options = {name: resolve_path(value) if isinstance(value, Path) else value for name, value in options.items()}
+    loaded = load(config, flags)
 
     from elastic_train.tools.simulation.simulate import simulate
 
@@ -175,7 +175,7 @@ def _sweep(
     from elastic_train.tools.sweep.grid import make_grid
 
     ignore_write_errors()
-    grid = make_grid(config, given(flags), os.environ)
+    grid = make_grid(config, given_flags(flags), os.environ)
 
     from elastic_train.tools.sweep.sweep_command import sweep
 

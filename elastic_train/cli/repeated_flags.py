@@ -43,7 +43,7 @@ def _problems(ctx: click.Context, values: dict[str, list[str]]) -> Iterator[str]
         if len(texts) < 2:
             continue
         meanings = [_meaning(option, text, ctx) for text in texts]
-        different = [text for place, text in enumerate(texts) if meanings.index(meanings[place]) == place]
+        different = [text for index, text in enumerate(texts) if meanings.index(meanings[index]) == index]
         if len(different) > 1:
             *others, last = map(shlex.quote, different)
             times = "twice" if len(texts) == 2 else f"{len(texts)} times"

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from elastic_train.cli.console import ignore_write_errors
-from elastic_train.cli.path_arguments import FOLDER, LATEST, OUTPUTS, settled
+from elastic_train.cli.path_arguments import FOLDER, LATEST, OUTPUTS, resolve_path
 from elastic_train.cli.suggestions import PROGRAM
 from elastic_train.config.fault_spec import DEFAULT_POINT, KINDS, POINTS
 
@@ -19,7 +19,7 @@ from elastic_train.config.fault_spec import DEFAULT_POINT, KINDS, POINTS
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def list_runs(folder: Path, as_json: bool) -> int:
     """List the runs in FOLDER (outputs), those of sweeps too, the newest last."""
-    if not folder.is_dir() and folder != settled(OUTPUTS):
+    if not folder.is_dir() and folder != resolve_path(OUTPUTS):
         raise click.UsageError(f"{folder}: there is no such folder; name the job.dump_folder of your runs")
 
     from elastic_train.cli.run_list import show_runs
@@ -79,7 +79,7 @@ def dashboard(run_dir: Path, host: str, port: int, while_open: bool) -> int:
     from elastic_train.observe.dashboard.app import serve
     from elastic_train.orchestrator.control_socket import send_request
 
-    serve(run_dir, host=host, port=port, ask=send_request, announce=click.echo, while_open=while_open)
+    serve(run_dir, host=host, port=port, send_request=send_request, announce=click.echo, while_open=while_open)
     return 0
 
 
@@ -92,7 +92,7 @@ def report(run_dirs: tuple[Path, ...], as_json: bool) -> int:
     The first RUN_DIR (outputs/latest) is compared with the others. The page, index.html, and its charts as PNGs go to
     report/ in the first run's folder. A run without failures among them is the reference. Live runs work too.
     """
-    run_dirs = run_dirs or (settled(LATEST),)
+    run_dirs = run_dirs or (resolve_path(LATEST),)
     for run_dir in run_dirs:
         _require_run(run_dir)
 
@@ -206,7 +206,7 @@ def _ask(run_dir: Path, request: dict[str, Any]) -> dict[str, Any]:
 def _require_run(run_dir: Path) -> None:
     if run_dir.is_dir():
         return
-    if run_dir == settled(LATEST):
+    if run_dir == resolve_path(LATEST):
         raise click.UsageError(f"there is no run in {LATEST}: name a run's folder, or start a run with {PROGRAM} run")
     raise click.UsageError(f"{run_dir}: there is no such run folder; the newest one is <job.dump_folder>/latest")
 

@@ -14,7 +14,7 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.observe.headline import held_out_fields
 from elastic_train.observe.messages import seconds
-from elastic_train.observe.status import lasts_until, read_controller, read_run_state
+from elastic_train.observe.status import live_time, read_controller, read_run_state
 from elastic_train.orchestrator.run_folder import holds_run
 from elastic_train.run_state import lineage
 from elastic_train.storage.line_file import to_json_value
@@ -24,7 +24,7 @@ _HEADER = ("run", "status", "step", "held-out loss", "training loss", "started",
 
 def show_runs(folder: Path, as_json: bool) -> None:
     """Print the runs in `folder`, the newest last."""
-    runs = sorted(map(_described, _run_folders(folder)), key=lambda run: (run["started"] is None, run["started"]))
+    runs = sorted(map(_read_summary, _run_folders(folder)), key=lambda run: (run["started"] is None, run["started"]))
     if as_json:
         click.echo(json.dumps(to_json_value({"runs": runs})))
     elif not runs:
@@ -38,25 +38,25 @@ def show_runs(folder: Path, as_json: bool) -> None:
 
 def _run_folders(folder: Path) -> Iterator[Path]:
     """Yield each run once, whatever links there are, and the runs of sweeps."""
-    found: dict[Path, None] = {}
+    run_dirs: dict[Path, None] = {}
     for path in [folder, *sorted(folder.glob("*"))]:
         try:
             inside = sorted(path.glob("*/run-*")) if (path / "sweep.json").is_file() else [path]
-            found |= {run.resolve(): None for run in inside if run.is_dir() and holds_run(run)}
+            run_dirs |= {run.resolve(): None for run in inside if run.is_dir() and holds_run(run)}
         except PermissionError:
             # Another user's run in a shared folder.
             continue
-    yield from found
+    yield from run_dirs
 
 
-def _described(run_dir: Path) -> dict[str, Any]:
+def _read_summary(run_dir: Path) -> dict[str, Any]:
     unknown = dict.fromkeys(("name", "status", "inner_step", "steps", "held_out", "loss", "started", "wall_s"))
     try:
         run_state = read_run_state(run_dir)
         lineage.complete(run_state)
     except (EnvironmentProblem, OSError) as problem:
         return {"run_dir": str(run_dir), **unknown, "status": "unreadable" if isinstance(problem, OSError) else "empty"}
-    now = lasts_until(run_state, controller := read_controller(run_dir), SystemClock())
+    now = live_time(run_state, controller := read_controller(run_dir), SystemClock())
     is_killed = run_state.ended_t is None and controller is not None and controller.is_gone
     return {
         "run_dir": str(run_dir),
@@ -65,7 +65,7 @@ def _described(run_dir: Path) -> dict[str, Any]:
         "inner_step": run_state.inner_step,
         "steps": run_state.steps,
         "held_out": held_out_fields(run_state),
-        "loss": run_state.losses[1] if run_state.losses else None,
+        "loss": run_state.losses.last if run_state.losses else None,
         "started": run_state.started_t,
         "wall_s": run_state.wall_s(now),
     }

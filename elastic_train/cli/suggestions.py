@@ -56,7 +56,10 @@ def unknown_command(name: str, known: Iterable[str]) -> str:
 def unknown_flag(flag: str, ctx: click.Context) -> str:
     """Return the error message for a flag that the context's command does not have."""
     options = [param for param in ctx.command.get_params(ctx) if isinstance(param, click.Option)]
-    known, name = [_bare(each) for option in options for each in option.opts if each.startswith("--")], _bare(flag)
+    known, name = (
+        [_bare(spelling) for option in options for spelling in option.opts if spelling.startswith("--")],
+        _bare(flag),
+    )
     meant = _KEYS[name] if _KEYS.get(name) in known else nearest(name, known)
     hint = f", did you mean --{meant}?" if meant else f"; see {ctx.command_path} --help"
     return f"{flag} is not a known flag{hint}"
@@ -72,8 +75,8 @@ def foreign_flag(flag: str, arguments: Sequence[str], command: str) -> str | Non
         )
     if name in CONFIG_FLAGS:
         return f"CONFIG comes without a flag: {command_line(command, _value(name, arguments) or 'CONFIG')}"
-    known = old_name_error(name)
-    return f"{flag}: {known}" if known else None
+    advice = old_name_error(name)
+    return f"{flag}: {advice}" if advice else None
 
 
 def _value(name: str, arguments: Sequence[str]) -> str | None:

@@ -220,9 +220,9 @@ def _view(config: RunConfig) -> LiveView:
 
         return WithDashboard(host=config.dashboard.host, port=config.dashboard.port)
 
-    from elastic_train.observe.cache_keeper import WithCache
+    from elastic_train.observe.cache_keeper import CacheKeepingView
 
-    return WithCache()
+    return CacheKeepingView()
 
 
 def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None) -> int:

@@ -17,17 +17,17 @@ from pathlib import Path
 from elastic_train.events import Record
 from elastic_train.observe.history import RunHistory
 from elastic_train.observe.live import LiveView
-from elastic_train.run_state.run_log import before_tail
+from elastic_train.run_state.run_log import load_state_before_tail
 from elastic_train.run_state.state import RunState
 
 logger = logging.getLogger(__name__)
 
 RECORDS = 10_000
-"""Between two renewals: some megabytes, and about an hour of 32 replicas."""
+"""Records between two renewals: some megabytes, and about an hour of 32 replicas."""
 _NICE = 10
 
 
-class WithCache(LiveView):
+class CacheKeepingView(LiveView):
     """The console of a run, which also has its saved states renewed."""
 
     def __init__(self) -> None:
@@ -37,11 +37,11 @@ class WithCache(LiveView):
 
     def on_event(self, event: Record) -> None:
         super().on_event(event)
-        self._guarded(self._count)
+        self._call_guarded(self._count)
 
     def on_metrics(self, record: Record) -> None:
         super().on_metrics(record)
-        self._guarded(self._count)
+        self._call_guarded(self._count)
 
     def _count(self) -> None:
         self._unsaved += 1
@@ -49,12 +49,12 @@ class WithCache(LiveView):
             self._unsaved = 0
             # Even the start of a process may wait for a disk.
             self._renewal = threading.Thread(
-                target=_renew_apart, args=(self.run_state.run_dir,), name="cache", daemon=True
+                target=_renew_in_subprocess, args=(self.run_state.run_dir,), name="cache", daemon=True
             )
             self._renewal.start()
 
 
-def _renew_apart(run_dir: str) -> None:
+def _renew_in_subprocess(run_dir: str) -> None:
     command = [sys.executable, "-P", "-m", __name__, run_dir]
     try:
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as process:
@@ -65,8 +65,8 @@ def _renew_apart(run_dir: str) -> None:
 
 def renew(run_dir: Path) -> None:
     """Bring the saved states of a run folder up to the tail of its log."""
-    before_tail(run_dir, RunState)
-    before_tail(run_dir, RunHistory)
+    load_state_before_tail(run_dir, RunState)
+    load_state_before_tail(run_dir, RunHistory)
 
 
 def _end_with_input() -> None:

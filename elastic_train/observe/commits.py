@@ -13,7 +13,7 @@ from elastic_train.observe.logged_steps import extremes
 from elastic_train.run_state.timeline import cell_width
 
 SYNC_BOUNDS_S = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
-"""Of the histograms of waits and reductions."""
+"""The bucket bounds of the histograms of waits and reductions."""
 
 _CELLS = 360
 _CHECKPOINTS = 16
@@ -37,7 +37,7 @@ class Commit(NamedTuple):
     reduce_s: float
     """The longest that one of them took from the quorum to the candidate."""
     loss: float | None
-    """Over the interval, the mean of the participants by tokens."""
+    """The interval's mean loss over the participants, weighted by tokens."""
 
 
 class Durations(NamedTuple):
@@ -49,7 +49,7 @@ class Durations(NamedTuple):
 
     @classmethod
     def of(cls, durations: Sequence[float], bounds: Sequence[float] = SYNC_BOUNDS_S) -> Self:
-        return cls(sum(durations), tuple(sum(each <= bound for each in durations) for bound in bounds))
+        return cls(sum(durations), tuple(sum(seconds <= bound for seconds in durations) for bound in bounds))
 
     def plus(self, other: Durations) -> Durations:
         return Durations(self.seconds + other.seconds, tuple(map(sum, zip(self.within, other.within, strict=True))))
@@ -68,10 +68,10 @@ class CommitTotals(NamedTuple):
     def of(cls, commits: Sequence[Commit]) -> Self:
         return cls(
             len(commits),
-            sum(len(each.participants) for each in commits),
-            sum(each.bytes for each in commits),
-            Durations.of([each.wait_s for each in commits]),
-            Durations.of([each.reduce_s for each in commits]),
+            sum(len(commit.participants) for commit in commits),
+            sum(commit.bytes for commit in commits),
+            Durations.of([commit.wait_s for commit in commits]),
+            Durations.of([commit.reduce_s for commit in commits]),
         )
 
     def plus(self, others: Iterable[CommitTotals]) -> CommitTotals:
@@ -120,14 +120,14 @@ class Commits:
     def totals(self) -> CommitTotals:
         return CommitTotals.of(list(self.recent.values())).plus(cell.totals for cell in self._older)
 
-    def add(self, mine: Commit) -> None:
+    def add(self, commit: Commit) -> None:
         """Add one participant's part of an outer step."""
-        if self._older and mine.outer_step <= self._older[-1].ends[-1].outer_step:
+        if self._older and commit.outer_step <= self._older[-1].ends[-1].outer_step:
             return
-        others = self.recent.get(mine.outer_step)
-        self.recent[mine.outer_step] = mine if others is None else _together(others, mine)
+        merged = self.recent.get(commit.outer_step)
+        self.recent[commit.outer_step] = commit if merged is None else _merge_participants(merged, commit)
 
-    def saved(self, outer_step: int) -> None:
+    def mark_checkpoint(self, outer_step: int) -> None:
         """Take note of a checkpoint, at which a cell must end."""
         self._checkpoints.append(outer_step)
 
@@ -149,30 +149,30 @@ class Commits:
         first = self._older[0].ends[0] if self._older else older[0]
         width = cell_width(older[-1].outer_step - first.outer_step, _CELLS)
 
-        def place(cell: _Cell) -> tuple[float, int]:
+        def cell_key(cell: _Cell) -> tuple[float, int]:
             return cell.ends[0].outer_step // width, bisect_left(cuts, cell.ends[0].outer_step)
 
         cells = [*self._older, *(_Cell([commit], CommitTotals.of([commit])) for commit in older)]
-        self._older = [_joined(*those) for _, those in groupby(cells, place)]
+        self._older = [_joined(*same_cell) for _, same_cell in groupby(cells, cell_key)]
 
 
 def _joined(first: _Cell, *others: _Cell) -> _Cell:
     if not others:
         return first
     commits = [end for cell in (first, *others) for end in cell.ends]
-    figures: dict[str, list[Any]] = {"participants": extremes((each.participants for each in commits), len)}
+    figures: dict[str, list[Any]] = {"participants": extremes((commit.participants for commit in commits), len)}
     for name in ("tokens", "bytes", "wait_s", "reduce_s", "loss"):
-        figures[name] = extremes(value for each in commits if (value := getattr(each, name)) is not None)
+        figures[name] = extremes(value for commit in commits if (value := getattr(commit, name)) is not None)
     ends = [commits[end]._replace(**{name: pair[end] for name, pair in figures.items() if pair}) for end in (0, -1)]
     return _Cell(ends, first.totals.plus(cell.totals for cell in others))
 
 
-def _together(one: Commit, other: Commit) -> Commit:
-    return one._replace(
-        t=min(one.t, other.t),
+def _merge_participants(commit: Commit, other: Commit) -> Commit:
+    return commit._replace(
+        t=min(commit.t, other.t),
         tokens=other.tokens,
-        bytes=one.bytes + other.bytes,
-        wait_s=max(one.wait_s, other.wait_s),
-        reduce_s=max(one.reduce_s, other.reduce_s),
-        loss=other.loss if one.loss is None else one.loss,
+        bytes=commit.bytes + other.bytes,
+        wait_s=max(commit.wait_s, other.wait_s),
+        reduce_s=max(commit.reduce_s, other.reduce_s),
+        loss=other.loss if commit.loss is None else commit.loss,
     )

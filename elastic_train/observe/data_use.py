@@ -19,8 +19,8 @@ _LEFT = ("source", "held-out loss")
 def epochs(run_state: RunState) -> str:
     """Return `0.42 of 2.3 epochs`; empty for a mixture, or if the log does not say."""
     sources = run_state.learning.sources
-    made = _epochs(sources[0]) if len(sources) == 1 else ""
-    return made and f"{made} epochs"
+    epochs_text = _epochs(sources[0]) if len(sources) == 1 else ""
+    return epochs_text and f"{epochs_text} epochs"
 
 
 def rows(run_state: RunState) -> list[dict[str, str]]:
@@ -44,14 +44,14 @@ def rows(run_state: RunState) -> list[dict[str, str]]:
 
 def lines(run_state: RunState, limit: int | None = None) -> list[str]:
     """Return `epochs` or `rows` for a terminal, with at most `limit` sources."""
-    every = rows(run_state)
-    if not every:
-        made = epochs(run_state)
-        return [f"{made} of the data are read"] if made else []
-    table = [{column: column for column in every[0]}, *every[:limit]]
-    widths = {column: max(cell_len(row[column]) for row in table) for column in every[0]}
+    source_rows = rows(run_state)
+    if not source_rows:
+        epochs_text = epochs(run_state)
+        return [f"{epochs_text} of the data are read"] if epochs_text else []
+    table = [{column: column for column in source_rows[0]}, *source_rows[:limit]]
+    widths = {column: max(cell_len(row[column]) for row in table) for column in source_rows[0]}
     shown = ["  ".join(_padded(row[column], column, width) for column, width in widths.items()) for row in table]
-    left_out = len(every[len(table) - 1 :])
+    left_out = len(source_rows[len(table) - 1 :])
     return [*map(str.rstrip, shown), *([f"and {left_out} more"] if left_out else [])]
 
 
@@ -74,8 +74,8 @@ def source_fields(run_state: RunState) -> list[dict[str, Any]]:
 
 
 def _padded(cell: str, column: str, width: int) -> str:
-    room = " " * (width - cell_len(cell))
-    return cell + room if column in _LEFT else room + cell
+    padding = " " * (width - cell_len(cell))
+    return cell + padding if column in _LEFT else padding + cell
 
 
 def _epochs(source: SourceUse) -> str:

@@ -49,14 +49,14 @@ def course(losses: HeldOutLoss) -> str:
 
 def remarks(losses: HeldOutLoss) -> list[str]:
     """Return what a reader of `course` must know too."""
-    said = []
+    sentences = []
     if not losses.is_comparable:
-        said.append("the two were measured on different held-out data")
+        sentences.append("the two were measured on different held-out data")
     if losses.lowest is not losses.first and not round(losses.lowest.loss, 4) >= round(losses.last.loss, 4):
-        said.append(f"the lowest was {loss_at(losses.lowest)}")
+        sentences.append(f"the lowest was {loss_at(losses.lowest)}")
     if losses.first.outer_step:
-        said.append("that of the starting weights is not known")
-    return said
+        sentences.append("that of the starting weights is not known")
+    return sentences
 
 
 def when(point: LossPoint) -> str:
@@ -89,14 +89,18 @@ def held_out_fields(run_state: RunState) -> dict[str, Any] | None:
 
 def subject(run_state: RunState) -> str:
     """Name the model with its size, the starting weights and the data, as far as they are known."""
-    known = run_state.learning.subject
-    parts = [known.model]
-    if known.parameters:
-        parts.append(f"{known.parameters:,} parameters")
-    if known.weights:
-        weights = "random weights" if known.weights == RANDOM_WEIGHTS else f"the weights in {known.weights}"
+    run_subject = run_state.learning.subject
+    parts = [run_subject.model]
+    if run_subject.parameters:
+        parts.append(f"{run_subject.parameters:,} parameters")
+    if run_subject.weights:
+        weights = "random weights" if run_subject.weights == RANDOM_WEIGHTS else f"the weights in {run_subject.weights}"
         parts.append(f"{'begun from' if run_state.tokens_before or run_state.resumed_from else 'from'} {weights}")
     if run_state.resumed_from is not None:
         parts.append(f"resumed at step {run_state.first_step}")
-    data = [f"{role}: {name}" for role, name in (("data", known.data), ("held out", known.held_out_data)) if name]
+    data = [
+        f"{role}: {name}"
+        for role, name in (("data", run_subject.data), ("held out", run_subject.held_out_data))
+        if name
+    ]
     return printable("; ".join(filter(None, [", ".join(filter(None, parts)), *data])))

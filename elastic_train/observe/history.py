@@ -15,18 +15,17 @@ from elastic_train.events import Record
 from elastic_train.observe import messages
 from elastic_train.observe.commits import Commit, Commits
 from elastic_train.observe.logged_steps import FIGURES, LoggedStep, LoggedSteps
-from elastic_train.run_state.outer_steps import RECENT, ROOM
-from elastic_train.run_state.run_log import RunLog, before_tail
+from elastic_train.run_state.outer_steps import MAX_POINTS, RECENT
+from elastic_train.run_state.run_log import RunLog, load_state_before_tail
 from elastic_train.run_state.state import RunState
-from elastic_train.run_state.timeline import AWAY
+from elastic_train.run_state.timeline import AWAY, ReplicaCount
 
 KEPT = 1000
 """The latest event messages and shifts of the clock."""
 
-STEPS_ROOM = 64_000
+MAX_STEPS = 64_000
 """The logged steps of all replicas together, and the stretches of their lanes."""
-_LEAST_ROOM = 256
-"""Of one replica."""
+_MIN_STEPS_PER_REPLICA = 256
 
 
 class EventMessage(NamedTuple):
@@ -39,6 +38,13 @@ class EventMessage(NamedTuple):
     replica: int | None
 
 
+class ClockShift(NamedTuple):
+    """The clock was set back: from time `since` on, it showed `offset_s` seconds less."""
+
+    since: float
+    offset_s: float
+
+
 class RunHistory:
     """The history of a run after the events and metrics records applied so far."""
 
@@ -49,13 +55,11 @@ class RunHistory:
         """By replica."""
         self.outer_steps = Commits()
         self.event_messages: deque[EventMessage] = deque(maxlen=KEPT)
-        self.messages_told = 0
-        """Also those that are no longer kept."""
-        self.clock_shifts: list[tuple[float, float]] = []
-        """Where the clock was set back: from this time on, it showed that many seconds less."""
+        self.message_count = 0
+        """All event messages so far, also those that are no longer kept."""
+        self.clock_shifts: list[ClockShift] = []
         self._thins = thins
-        self._room = STEPS_ROOM
-        """Of one replica."""
+        self._max_steps_per_replica = MAX_STEPS
         self._retries: dict[int, dict[int, int]] = {}
         """By outer step and replica."""
         self._older_retries = 0
@@ -63,19 +67,21 @@ class RunHistory:
     @classmethod
     def of(cls, run_dir: Path) -> Self:
         """Read the history of a whole run folder."""
-        history, log = cls.following(run_dir)
+        history, log = cls.follow(run_dir)
         log.read()
         return history
 
     @classmethod
-    def following(cls, run_dir: Path) -> tuple[Self, RunLog]:
+    def follow(cls, run_dir: Path) -> tuple[Self, RunLog]:
         """Return the history before the tail of a folder's log, and a reader that feeds it the rest incrementally."""
-        history, bookmark = before_tail(run_dir, cls)
+        history, bookmark = load_state_before_tail(run_dir, cls)
         history.run_state.read_from = str(run_dir)
         if logged := history.run_state.run_dir:
             # The cached messages name the folder as the log does, and it may have been moved.
-            told = (each._replace(text=each.text.replace(logged, str(run_dir))) for each in history.event_messages)
-            history.event_messages = deque(told, maxlen=KEPT)
+            relocated = (
+                message._replace(text=message.text.replace(logged, str(run_dir))) for message in history.event_messages
+            )
+            history.event_messages = deque(relocated, maxlen=KEPT)
         return history, RunLog(run_dir, on_event=history.apply, on_metrics=history.apply_metrics, after=bookmark)
 
     @property
@@ -97,25 +103,25 @@ class RunHistory:
         before_s = self.run_state.clock_offset_s
         self.run_state.apply(event)
         if not math.isclose(self.run_state.clock_offset_s, before_s, abs_tol=1.0):
-            self.clock_shifts.append((event["t"], self.run_state.clock_offset_s))
+            self.clock_shifts.append(ClockShift(event["t"], self.run_state.clock_offset_s))
             del self.clock_shifts[:-KEPT]
         name = event["event"]
         if name == "sync_committed":
-            self._count(event)
+            self._add_commit(event)
         elif name == "sync_retried":
             self._count_retry(event["outer_step"], event["replica"])
         elif name == "checkpoint_saved":
-            self.outer_steps.saved(event["outer_step"])
+            self.outer_steps.mark_checkpoint(event["outer_step"])
         elif name == "run_restored":
             self.outer_steps.rewind(event["outer_step"])
         elif name == "run_started":
-            self._room = max(_LEAST_ROOM, STEPS_ROOM // event["replicas"])
+            self._max_steps_per_replica = max(_MIN_STEPS_PER_REPLICA, MAX_STEPS // event["replicas"])
         if self.run_state.is_echo:
             return
         text = messages.event_message(event, self.run_state)
         if text is not None:
             self.event_messages.append(EventMessage(event["t"], event.get("seq", 0), name, text, event.get("replica")))
-            self.messages_told += 1
+            self.message_count += 1
 
     def apply_metrics(self, record: Record) -> None:
         """Apply one record of metrics.jsonl."""
@@ -123,10 +129,10 @@ class RunHistory:
         if (steps := self.steps.get(record["replica"])) is None:
             steps = self.steps[record["replica"]] = LoggedSteps()
         steps.append(LoggedStep(record["t"], record["step"], *map(record.get, FIGURES)))
-        if self._thins and len(steps) > self._room:
-            steps.thin(cells=self._room // 4, recent=self._room // 4)
+        if self._thins and len(steps) > self._max_steps_per_replica:
+            steps.thin(cells=self._max_steps_per_replica // 4, recent=self._max_steps_per_replica // 4)
 
-    def _count(self, event: Record) -> None:
+    def _add_commit(self, event: Record) -> None:
         outer_step, commits = event["outer_step"], self.outer_steps
         is_new = outer_step not in commits.recent
         commits.add(
@@ -143,8 +149,8 @@ class RunHistory:
             )
         )
         if self._thins and is_new:
-            self.run_state.thin_lanes(self._room)
-            if len(commits.recent) > ROOM:
+            self.run_state.thin_lanes(self._max_steps_per_replica)
+            if len(commits.recent) > MAX_POINTS:
                 commits.thin(RECENT)
 
     def _count_retry(self, outer_step: int, replica: int) -> None:
@@ -154,20 +160,20 @@ class RunHistory:
             self._older_retries += max(self._retries.pop(next(iter(self._retries))).values())
 
 
-def active(history: RunHistory, now: float | None = None) -> list[tuple[float, int]]:
-    """Return (time, count) for each change in the number of active replicas.
+def active(history: RunHistory, now: float | None = None) -> list[ReplicaCount]:
+    """Return each change in the number of active replicas.
 
     A replica is active from when it trains until it is down or fetches a state.
     """
     changes: dict[float, int] = {}
     for slot in history.run_state.replicas:
-        here = False
+        is_active = False
         for stretch in history.run_state.lane(slot, now):
-            if stretch.bucket in (AWAY if here else ("train",)):
-                here = not here
-                changes[stretch.start] = changes.get(stretch.start, 0) + (1 if here else -1)
-    count, steps = 0, list[tuple[float, int]]()
+            if stretch.bucket in (AWAY if is_active else ("train",)):
+                is_active = not is_active
+                changes[stretch.start] = changes.get(stretch.start, 0) + (1 if is_active else -1)
+    count, steps = 0, list[ReplicaCount]()
     for t in sorted(changes):
         count += changes[t]
-        steps.append((t, count))
+        steps.append(ReplicaCount(t, count))
     return steps

@@ -7,12 +7,11 @@ run share these checks, and they apply to a user's run too.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from elastic_train.event_types import CAUSES
 from elastic_train.events import Record
-
-IncarnationKey = tuple[int, int]
-"""A replica and its incarnation."""
+from elastic_train.run_state.records import IncarnationKey
 
 
 def violations(events: Sequence[Record]) -> dict[str, list[str]]:
@@ -29,12 +28,12 @@ def anchors_agree(events: Sequence[Record]) -> Iterator[str]:
         if event["event"] != "sync_committed":
             continue
         where = f"outer step {event['outer_step']}: replica {event['replica']}"
-        mine = event.get("anchor_hash")
-        anchor, first = seen.setdefault(event["outer_step"], (mine, event["replica"]))
-        if not mine:
+        anchor_hash = event.get("anchor_hash")
+        anchor, first = seen.setdefault(event["outer_step"], (anchor_hash, event["replica"]))
+        if not anchor_hash:
             yield f"{where} committed without an anchor_hash"
-        elif mine != anchor:
-            yield f"{where} has anchor {mine}, replica {first} has {anchor}"
+        elif anchor_hash != anchor:
+            yield f"{where} has anchor {anchor_hash}, replica {first} has {anchor}"
 
 
 def no_step_is_lost(events: Sequence[Record]) -> Iterator[str]:
@@ -52,12 +51,12 @@ def no_step_is_lost(events: Sequence[Record]) -> Iterator[str]:
             failed.add(event["replica"])
         elif name in ("sync_committed", "caught_up"):
             counted[event["replica"]] = counted.get(event["replica"], 0) + event.get("tokens", 0)
-        elif name == "replica_finished" and _key(event)[1] == 0 and "tokens" in event:
+        elif name == "replica_finished" and _key(event).incarnation == 0 and "tokens" in event:
             finished[event["replica"]] = event["tokens"]
     for replica, trained in finished.items():
-        mine = counted.get(replica, 0)
-        if replica not in failed and mine != trained:
-            yield f"replica {replica} never failed and trained {trained} tokens, but its commits add up to {mine}"
+        committed = counted.get(replica, 0)
+        if replica not in failed and committed != trained:
+            yield f"replica {replica} never failed and trained {trained} tokens, but its commits add up to {committed}"
 
 
 def one_heal_per_join(events: Sequence[Record]) -> Iterator[str]:
@@ -85,10 +84,10 @@ def no_joiner_starts_from_scratch(events: Sequence[Record]) -> Iterator[str]:
             healed.add(_key(event))
         elif name == "run_restored":
             newest = dict(sorted(late))
-            healed |= {key for key in newest.items() if key[0] in event.get("replicas", ())}
+            healed |= {IncarnationKey(slot, newest[slot]) for slot in newest if slot in event.get("replicas", ())}
         elif name == "first_step":
             # If the start of an incarnation was not logged, its number decides.
-            if late.get(_key(event), _key(event)[1] > 0):
+            if late.get(_key(event), _key(event).incarnation > 0):
                 if _key(event) not in healed:
                     yield f"{_named(event)} made its first step without a peer's state"
                 if event["inner_step"] <= 0:
@@ -171,18 +170,23 @@ def last_commit_is_stored(events: Sequence[Record], stored: int) -> Iterator[str
         yield f"the run ended with {f'outer step {stored}' if stored else 'no checkpoint'} on storage, although {lost}"
 
 
+class _HeldCommit(NamedTuple):
+    outer_step: int
+    holder: IncarnationKey
+
+
 class _Holders:
     """The commit that each incarnation has, since the last restore or resume."""
 
     def __init__(self) -> None:
         self._steps: dict[IncarnationKey, int] = {}
-        self._unwritten: list[tuple[int, IncarnationKey]] = []
+        self._unwritten: list[_HeldCommit] = []
         """Commits whose last holder has ended without being killed."""
         self._stored = 0
         self._left: set[IncarnationKey] = set()
         self._ended: set[IncarnationKey] = set()
-        self._struck: set[IncarnationKey] = set()
-        """By an injected fault that the controller may not live to detect."""
+        self._faulted: set[IncarnationKey] = set()
+        """Hit by an injected fault that the controller may not live to detect."""
         self._alone: dict[IncarnationKey, int] = {}
         """The commits of failed incarnations that no other one has had since."""
         self._orphans: set[IncarnationKey] = set()
@@ -196,8 +200,8 @@ class _Holders:
                 self._alone = {}
             case "run_started":
                 # A resumed run numbers its incarnations anew.
-                self._steps, self._unwritten = {}, self._able()
-                self._left, self._ended, self._struck = set(), set(), set()
+                self._steps, self._unwritten = {}, self._writable_commits()
+                self._left, self._ended, self._faulted = set(), set(), set()
                 self._alone, self._orphans = {}, set()
                 # The releases without this field killed the ranks of a dead ReplicaActor.
                 self._orphans_write = "step_tokens" in event
@@ -213,29 +217,32 @@ class _Holders:
             case "fault_injected" if event.get("kind") == "replica_actor" and self._orphans_write:
                 self._orphans.add(_key(event))
             case "fault_injected" if event.get("kind") not in _SURVIVED:
-                self._struck.add(_key(event))
+                self._faulted.add(_key(event))
             case "failure_detected":
-                self._end(_key(event), in_order=event.get("cause") == "preempted" and not event.get("signal"))
+                self._end(_key(event), gracefully=event.get("cause") == "preempted" and not event.get("signal"))
 
     def above(self, outer_step: int) -> str:
         """Name a later commit that could have been kept, with its holder; empty if there is none."""
-        step, (replica, incarnation) = max(self._able(), key=lambda each: each[0], default=(0, (0, 0)))
+        no_commit = _HeldCommit(0, IncarnationKey(0, 0))
+        step, (replica, incarnation) = max(
+            self._writable_commits(), key=lambda commit: commit.outer_step, default=no_commit
+        )
         if step > max(outer_step, self._stored):
             return f"replica {replica} incarnation {incarnation} held outer step {step} and was not killed"
         return f"outer step {self._stored} was written" if self._stored > outer_step else ""
 
-    def _able(self) -> list[tuple[int, IncarnationKey]]:
+    def _writable_commits(self) -> list[_HeldCommit]:
         living = self._steps | {key: step for key, step in self._alone.items() if key in self._orphans}
-        return [*self._unwritten, *((step, key) for key, step in living.items() if key not in self._struck)]
+        return [*self._unwritten, *(_HeldCommit(step, key) for key, step in living.items() if key not in self._faulted)]
 
-    def _end(self, key: IncarnationKey, *, in_order: bool) -> None:
-        """One that has left in order, or is an orphan, answers for its commit, unless one that goes on has it too."""
+    def _end(self, key: IncarnationKey, *, gracefully: bool) -> None:
+        """End an incarnation. If it drained or is an orphan, it must write a commit that no living peer has."""
         self._ended.add(key)
         step = self._steps.pop(key, 0)
         if all(other < step for other in self._steps.values()):
             self._alone[key] = step
-            if in_order and key in self._left:
-                self._unwritten.append((step, key))
+            if gracefully and key in self._left:
+                self._unwritten.append(_HeldCommit(step, key))
 
 
 _CHECKS = {
@@ -256,7 +263,7 @@ _NEEDED: Mapping[str, tuple[str, ...]] = {"signal": ("signal",), "exception": ("
 
 
 def _key(event: Record) -> IncarnationKey:
-    return event["replica"], event.get("incarnation", 0)
+    return IncarnationKey(event["replica"], event.get("incarnation", 0))
 
 
 def _named(event: Record) -> str:

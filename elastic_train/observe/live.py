@@ -22,12 +22,12 @@ from elastic_train.clock import Clock, SystemClock
 from elastic_train.events import Record
 from elastic_train.observe import data_use, headline, messages, table, vocabulary
 from elastic_train.observe.palette import TERMINAL
-from elastic_train.observe.status import find_run, read_controller, whether_alive
+from elastic_train.observe.status import controller_line, find_run, read_controller
 from elastic_train.observe.summary import summary_lines
 from elastic_train.observe.terminal import Output, printable
 from elastic_train.run_state import lineage
 from elastic_train.run_state.records import number
-from elastic_train.run_state.run_log import RunLog, before_tail
+from elastic_train.run_state.run_log import RunLog, load_state_before_tail
 from elastic_train.run_state.state import RunState
 from elastic_train.run_state.timeline import SteadyTime
 
@@ -37,7 +37,7 @@ _REFRESHES_PER_S = 4
 _MESSAGES_SHOWN = 8
 _SOURCES_SHOWN = 4
 _PROGRESS_S = 5.0
-"""Between two plain lines of progress."""
+"""Seconds between two plain lines of progress."""
 _ONE_LINE_BACK = Control((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
 # Lines of the view besides the replica rows: heading, bar, figures, table header, blank lines.
 _OTHER_LINES = _MESSAGES_SHOWN + 11
@@ -56,7 +56,7 @@ class LiveView:
         self.run_state = RunState()
         self.is_abandoned = False
         """Whether the run's controller is gone; `watch` sets it."""
-        self._output = Output.under(self.console)
+        self._output = Output.install(self.console)
         self._time = SteadyTime()
         self._notes = tuple(notes)
         self._clock = clock or SystemClock()
@@ -84,28 +84,28 @@ class LiveView:
 
     def start(self) -> None:
         """Show the notes and, on a terminal, take over the lower part of the screen."""
-        self._guarded(self._start)
+        self._call_guarded(self._start)
 
     def stop(self) -> None:
         """Release the terminal, leaving the last view on it; a second call does nothing."""
-        self._guarded(self._stop)
+        self._call_guarded(self._stop)
 
     def on_event(self, event: Record) -> None:
         """Apply one event of the merged log."""
-        self._guarded(lambda: self._take_event(event))
+        self._call_guarded(lambda: self._apply_event(event))
 
     def on_metrics(self, record: Record) -> None:
         """Apply one record of metrics.jsonl."""
-        self._guarded(lambda: self._take_metrics(record))
+        self._call_guarded(lambda: self._apply_metrics(record))
 
     def say(self, text: str) -> None:
         """Print a line that stays on the screen, after the current time."""
-        self._guarded(lambda: self._timed(text))
+        self._call_guarded(lambda: self._print_with_time(text))
 
     def conclude(self, lines: Iterable[str]) -> None:
         """Print the last lines, such as the summary, without a time. It may be called after `stop`."""
         if text := "\n".join(map(printable, lines)):
-            self._guarded(lambda: self._line(text))
+            self._call_guarded(lambda: self._print_line(text))
         self._output.finish()
 
     def show_progress(self, text: str) -> None:
@@ -114,7 +114,7 @@ class LiveView:
         It may be called at any rate, also before `start`. On a terminal each call replaces the previous line, and long
         text is cut. Elsewhere at most one line is printed every few seconds.
         """
-        self._guarded(lambda: self._show_progress(printable(text)))
+        self._call_guarded(lambda: self._show_progress(printable(text)))
 
     def render(self) -> RenderableType:
         """Return the current view. rich calls this on its refresh thread."""
@@ -124,7 +124,7 @@ class LiveView:
             self._log_error_once(error)
             return Text("the view failed; the run continues")
 
-    def _guarded(self, action: Callable[[], None]) -> None:
+    def _call_guarded(self, action: Callable[[], None]) -> None:
         try:
             action()
         except Exception as error:
@@ -138,7 +138,7 @@ class LiveView:
     def _start(self) -> None:
         self._progress = ""
         for note in self._notes:
-            self._timed(f"note: {note}")
+            self._print_with_time(f"note: {note}")
         if self.console.is_interactive:
             self._live = Live(console=self.console, get_renderable=self.render, refresh_per_second=_REFRESHES_PER_S)
             self._live.start()
@@ -148,13 +148,13 @@ class LiveView:
         if live is not None:
             live.stop()
 
-    def _take_event(self, event: Record) -> None:
+    def _apply_event(self, event: Record) -> None:
         with self._lock:
             if event["event"] == "run_started":
                 self._progress = ""
             elif event["event"] == "run_restored":
                 self._shown_step = 0
-            event = self._time.shifted(event, "events")
+            event = self._time.shift(event, "events")
             self.run_state.apply(event)
             if self.run_state.is_echo:
                 return
@@ -163,18 +163,18 @@ class LiveView:
             if line is not None:
                 self._event_messages.append(line)
         if line is not None and not self.console.is_interactive:
-            self._line(line)
+            self._print_line(line)
 
-    def _take_metrics(self, record: Record) -> None:
+    def _apply_metrics(self, record: Record) -> None:
         with self._lock:
-            record = self._time.shifted(record, "metrics")
+            record = self._time.shift(record, "metrics")
             self.run_state.apply_metrics(record)
             # One line for a logged step, from the first replica that gets there.
             if self.console.is_interactive or record["step"] <= self._shown_step:
                 return
             self._shown_step = record["step"]
             line = self._time_of(record) + printable(step_line(record, self.run_state))
-        self._line(line)
+        self._print_line(line)
 
     def _show_progress(self, text: str) -> None:
         if self._live is not None:
@@ -188,7 +188,7 @@ class LiveView:
             self._progress = text
         elif self._progress_t is None or now - self._progress_t >= _PROGRESS_S:
             self._progress_t = now
-            self._timed(text)
+            self._print_with_time(text)
 
     def _time_of(self, record: Record) -> str:
         """Return the beginning of a line: the time of day, and the seconds since the start if the run has started."""
@@ -197,12 +197,12 @@ class LiveView:
         clock_t: float = record["clock_t" if "clock_t" in record else "t"]
         return f"{messages.time_of_day(clock_t)} {elapsed:>9}  "
 
-    def _timed(self, text: str) -> None:
+    def _print_with_time(self, text: str) -> None:
         now = self._clock.now()
         time = self._time_of({"t": now + self.run_state.clock_offset_s, "clock_t": now})
-        self._line("\n".join(time + printable(line) for line in text.split("\n")))
+        self._print_line("\n".join(time + printable(line) for line in text.split("\n")))
 
-    def _line(self, text: str) -> None:
+    def _print_line(self, text: str) -> None:
         self.console.print(Text(text), soft_wrap=True)
 
     def _view(self) -> RenderableType:
@@ -210,19 +210,19 @@ class LiveView:
         with self._lock:
             # Sources get a third of the lines that a tall terminal has to spare.
             sources = max(_SOURCES_SHOWN, (height - _OTHER_LINES) // 3)
-            room = max(1, height - _OTHER_LINES - len(data_use.lines(self.run_state, sources)))
+            max_rows = max(1, height - _OTHER_LINES - len(data_use.lines(self.run_state, sources)))
             is_gone = self.is_abandoned
             now = None if is_gone else self._clock.now() + self.run_state.clock_offset_s
-            spikes = [spike for spike in self.run_state.learning.spikes[-1:] if not spike.is_undone]
+            spikes = [last for last in self.run_state.learning.spikes[-1:] if not last.is_undone]
             return Group(
                 table.heading(self.run_state, now, is_abandoned=is_gone),
                 Text(self._progress, no_wrap=True, overflow="ellipsis") or table.progress(self.run_state, now, sources),
                 Text(),
-                table.replicas(self.run_state, now, room, width=self.console.width, is_abandoned=is_gone),
+                table.replicas(self.run_state, now, max_rows, width=self.console.width, is_abandoned=is_gone),
                 Text(),
                 Text("\n".join(self._event_messages), no_wrap=True, overflow="ellipsis"),
                 # It stays when its event has scrolled away, and is not cut: it ends in a command.
-                *(Text(printable(messages.spike_message(each, self.run_state)), TERMINAL["down"]) for each in spikes),
+                *(Text(printable(messages.spike_message(spike, self.run_state)), TERMINAL["down"]) for spike in spikes),
             )
 
 
@@ -251,7 +251,7 @@ def watch(run_dir: Path, *, console: Console | None = None, clock: Clock | None 
     """
     folder = find_run(run_dir)
     view = LiveView(console=console, clock=clock)
-    view.run_state, bookmark = before_tail(folder, RunState)
+    view.run_state, bookmark = load_state_before_tail(folder, RunState)
     view.run_state.read_from = str(folder)
     log = RunLog(folder, on_event=view.on_event, on_metrics=view.on_metrics, after=bookmark)
     # Read the past before the view starts, so that it is not replayed on the screen.
@@ -271,6 +271,6 @@ def _follow(folder: Path, view: LiveView, log: RunLog) -> str:
         # Check the controller before reading the log: it may write run_finished just before it exits.
         controller = read_controller(folder)
         if not log.read() and controller is not None and controller.is_gone:
-            return whether_alive(controller)
+            return controller_line(controller)
         pause.wait(_POLL_S)
     return ""

@@ -67,8 +67,8 @@ class LoggedSteps(Sequence[LoggedStep]):
         figures, times = self._figures, self._figures[::_WIDTH]
         width, kept, first = cell_width(max(times) - min(times), cells), array("d"), 0
         # After a record that is late, a cell would begin again.
-        for _, those in groupby(time // width for time in sorted(times[:older])):
-            last = first + len(list(those))
+        for _, same_cell in groupby(time // width for time in sorted(times[:older])):
+            last = first + len(list(same_cell))
             cell = figures[first * _WIDTH : last * _WIDTH]
             if last - first > 2:
                 for column in range(2, _WIDTH):
@@ -90,12 +90,12 @@ class LoggedSteps(Sequence[LoggedStep]):
         return len(self._figures) // _WIDTH
 
     @overload
-    def __getitem__(self, place: int) -> LoggedStep: ...
+    def __getitem__(self, index: int) -> LoggedStep: ...
     @overload
-    def __getitem__(self, place: slice) -> list[LoggedStep]: ...
-    def __getitem__(self, place: int | slice) -> LoggedStep | list[LoggedStep]:
-        if isinstance(place, slice):
-            return [self[each] for each in range(*place.indices(len(self)))]
-        first = range(len(self))[place] * _WIDTH
+    def __getitem__(self, index: slice) -> list[LoggedStep]: ...
+    def __getitem__(self, index: int | slice) -> LoggedStep | list[LoggedStep]:
+        if isinstance(index, slice):
+            return [self[position] for position in range(*index.indices(len(self)))]
+        first = range(len(self))[index] * _WIDTH
         t, step, *figures = self._figures[first : first + _WIDTH]
         return LoggedStep(t, int(step), *(None if math.isnan(figure) else figure for figure in figures))

@@ -138,10 +138,12 @@ def tokens_in_model(run_state: RunState) -> str:
     if run_state.steps is None or step >= run_state.steps or not run_state.tokens_planned:
         since = " since the run was resumed" if run_state.tokens_before is None else ""
         return f"{tokens(trained, run_state.tokens_planned)}{since} are in the model" if trained else ""
-    whole = f"{amount(run_state.tokens_planned)} are planned in all"
+    plan_text = f"{amount(run_state.tokens_planned)} are planned in all"
     if not (due := run_state.tokens_planned_until(step)):
-        return f"{amount(trained)} tokens are in the model; {whole}"
-    return f"{amount(trained)} tokens are in the model, {100 * trained // due} % of those due by step {step}; {whole}"
+        return f"{amount(trained)} tokens are in the model; {plan_text}"
+    return (
+        f"{amount(trained)} tokens are in the model, {100 * trained // due} % of those due by step {step}; {plan_text}"
+    )
 
 
 def training_figures(run_state: RunState) -> str:
@@ -182,18 +184,18 @@ def failure_message(recovery: Recovery) -> str:
     if recovery.host not in ("", "localhost"):
         where += f" on {recovery.host}"
     when = "" if recovery.step is None else f" at step {recovery.step}"
-    what = f", while it read {recovery.record}" if recovery.record else ""
-    return f"{where} failed{when}: {cause(recovery.cause, recovery.detail)}{what}"
+    record_text = f", while it read {recovery.record}" if recovery.record else ""
+    return f"{where} failed{when}: {cause(recovery.cause, recovery.detail)}{record_text}"
 
 
 def fence_message(fence: FenceRecord) -> str:
     """Describe which replica was excluded from the average, and why."""
     when = "" if fence.outer_step is None else f" after outer step {fence.outer_step}"
-    why = cause(fence.cause)
+    reason_text = cause(fence.cause)
     if fence.norm is not None and fence.usual_norm:
         times = fence.norm / fence.usual_norm
-        why = f"its update was {times:{',.0f' if 100 <= times < 1e9 else '.3g'}} times the usual size"
-    return f"replica {fence.replica} was excluded from the average{when}: {why}"
+        reason_text = f"its update was {times:{',.0f' if 100 <= times < 1e9 else '.3g'}} times the usual size"
+    return f"replica {fence.replica} was excluded from the average{when}: {reason_text}"
 
 
 def spike_message(spike: Spike, run_state: RunState) -> str:
@@ -208,12 +210,14 @@ def spike_message(spike: Spike, run_state: RunState) -> str:
             f"{text}; no checkpoint from before the rise was found: none was written (checkpoint.enable, "
             "checkpoint.interval), or checkpoint.keep_latest_k has removed it"
         )
-    path = vocabulary.located(spike.checkpoint, run_state)
+    path = vocabulary.current_path(spike.checkpoint, run_state)
     # Only the latest spike's checkpoint is sure to be spared.
-    if spike.checkpoint != next(each.checkpoint for each in reversed(run_state.learning.spikes) if each.checkpoint):
+    if spike.checkpoint != next(
+        other_spike.checkpoint for other_spike in reversed(run_state.learning.spikes) if other_spike.checkpoint
+    ):
         return f"{text}; the last good checkpoint was {path}, which checkpoint.keep_latest_k may have removed"
     # Without CONFIG, an earlier run's checkpoint would bring that run's settings, such as a length that is reached.
-    folder = vocabulary.folder(run_state)
+    folder = vocabulary.run_folder(run_state)
     config = [f"{folder}/config.toml"] if folder and not PurePath(path).is_relative_to(folder) else []
     return (
         f"{text}; the same optimizer.lr and data may cause it again; to go back to the last good checkpoint: "
@@ -265,15 +269,15 @@ def _wait_started(event: Record, run_state: RunState) -> str | None:
     if event["what"] == IMPORT_WAIT:
         waiting = sum(wait.what == IMPORT_WAIT for view in run_state.replicas.values() for wait in view.waits)
         return "PyTorch is still being imported" if waiting == 1 else None
-    why = f": {event['reason']}" if event.get("reason") else ""
-    return f"replica {event['replica']} waits for {event['what']}{why}"
+    reason_text = f": {event['reason']}" if event.get("reason") else ""
+    return f"replica {event['replica']} waits for {event['what']}{reason_text}"
 
 
 def _wait_ended(event: Record, run_state: RunState) -> str | None:
     if event["what"] == IMPORT_WAIT:
         return None
-    took = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
-    return f"replica {event['replica']} no longer waits for {event['what']}{took}"
+    duration_text = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
+    return f"replica {event['replica']} no longer waits for {event['what']}{duration_text}"
 
 
 def waits(run_state: RunState, now: float | None) -> list[str]:
@@ -282,24 +286,24 @@ def waits(run_state: RunState, now: float | None) -> list[str]:
     for slot, view in run_state.replicas.items():
         for wait in view.waits:
             waiting.setdefault(wait.what, []).append((slot, wait))
-    return [printable(_waiting(what, waiters, now)) for what, waiters in waiting.items()]
+    return [printable(_waiting(awaited, waiters, now)) for awaited, waiters in waiting.items()]
 
 
-def _waiting(what: str, waiters: Sequence[tuple[int, Wait]], now: float | None) -> str:
+def _waiting(awaited: str, waiters: Sequence[tuple[int, Wait]], now: float | None) -> str:
     named = slots(slot for slot, _ in waiters) if len(waiters) <= _NAMED else f"{len(waiters)} replicas"
     since = min(wait.since for _, wait in waiters)
     lasts = "" if now is None else f", for {seconds(max(0.0, now - since))} now"
     reason = next((wait.reason for _, wait in waiters if wait.reason), "")
-    return f"{named} {'waits' if len(waiters) == 1 else 'wait'} for {what}{lasts}{f': {reason}' if reason else ''}"
+    return f"{named} {'waits' if len(waiters) == 1 else 'wait'} for {awaited}{lasts}{f': {reason}' if reason else ''}"
 
 
 def waited(run_state: RunState) -> list[str]:
     """Describe the finished external waits, one sentence per thing waited for."""
     return [
-        f"replicas waited for {what} {'once' if wait.times == 1 else f'{wait.times} times'}, "
+        f"replicas waited for {awaited} {'once' if wait.times == 1 else f'{wait.times} times'}, "
         f"{seconds(wait.seconds)} in all, {seconds(wait.longest_s)} at worst"
-        for what, wait in run_state.waited.items()
-        if what != IMPORT_WAIT
+        for awaited, wait in run_state.waited.items()
+        if awaited != IMPORT_WAIT
     ]
 
 
@@ -323,8 +327,8 @@ def _procs_started(event: Record, run_state: RunState) -> str | None:
 
 
 def _standby_ready(event: Record, run_state: RunState) -> str:
-    took = f", made in {seconds(event['duration_s'])}" if "duration_s" in event else ""
-    return f"replica {event['replica']} has a standby{took}"
+    duration_text = f", made in {seconds(event['duration_s'])}" if "duration_s" in event else ""
+    return f"replica {event['replica']} has a standby{duration_text}"
 
 
 def _compiled(event: Record, run_state: RunState) -> str | None:
@@ -339,8 +343,8 @@ def _prefetch_started(event: Record, run_state: RunState) -> str:
 
 
 def _donor_selected(event: Record, run_state: RunState) -> str:
-    which = f" of outer step {event['outer_step']}" if "outer_step" in event else ""
-    return f"replica {event['replica']} gets the state{which} from {slots(event['donors'])}"
+    step_text = f" of outer step {event['outer_step']}" if "outer_step" in event else ""
+    return f"replica {event['replica']} gets the state{step_text} from {slots(event['donors'])}"
 
 
 def _transfer_progress(event: Record, run_state: RunState) -> str:
@@ -399,16 +403,18 @@ def _sync_retried(event: Record, run_state: RunState) -> str:
 
 def _doubt_settled(event: Record, run_state: RunState) -> str:
     outcome = {"commit": "it was committed", "abort": "no replica committed it"}.get(event["outcome"], event["outcome"])
-    took = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
+    duration_text = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
     return (
         f"replica {event['replica']} saw no vote on outer step {event['outer_step']} pass; "
-        f"its peers report{took}: {outcome}"
+        f"its peers report{duration_text}: {outcome}"
     )
 
 
 def _drain_started(event: Record, run_state: RunState) -> str:
-    why = f" ({cause(event['cause'])})" if "cause" in event else ""
-    return f"replica {event['replica']} leaves {'now' if event.get('within_s') == 0 else 'at its next sync'}{why}"
+    reason_text = f" ({cause(event['cause'])})" if "cause" in event else ""
+    return (
+        f"replica {event['replica']} leaves {'now' if event.get('within_s') == 0 else 'at its next sync'}{reason_text}"
+    )
 
 
 def _caught_up(event: Record, run_state: RunState) -> str:
@@ -417,16 +423,16 @@ def _caught_up(event: Record, run_state: RunState) -> str:
 
 
 def _validated(event: Record, run_state: RunState) -> str:
-    took = f" in {seconds(event['duration_s'])}" if "duration_s" in event else ""
-    by, losses = f"evaluated by replica {event['replica']}{took}", run_state.learning.held_out
+    duration_text = f" in {seconds(event['duration_s'])}" if "duration_s" in event else ""
+    details, losses = f"evaluated by replica {event['replica']}{duration_text}", run_state.learning.held_out
     validation = run_state.learning.validations[event["outer_step"]]
-    if parts := [f"{each.name} {headline.loss_figure(each.loss)}" for each in validation.sources]:
-        by = f"by source: {', '.join(parts[:SOURCES_NAMED])}{', ...' * (len(parts) > SOURCES_NAMED)}; {by}"
+    if parts := [f"{source.name} {headline.loss_figure(source.loss)}" for source in validation.sources]:
+        details = f"by source: {', '.join(parts[:SOURCES_NAMED])}{', ...' * (len(parts) > SOURCES_NAMED)}; {details}"
     if losses is not None and losses.last.outer_step == event["outer_step"]:
         other = "" if losses.is_comparable else " on other data"
-        return f"held-out loss {headline.course(losses)}{other}; {by}"
+        return f"held-out loss {headline.course(losses)}{other}; {details}"
     # The evaluation of a later step was logged first.
-    return f"held-out loss was {validation.loss:.4f} at step {event['inner_step']}; {by}"
+    return f"held-out loss was {validation.loss:.4f} at step {event['inner_step']}; {details}"
 
 
 def _run_started(event: Record, run_state: RunState) -> str:
@@ -469,7 +475,9 @@ _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "fenced": lambda _, state: fence_message(state.learning.fences[-1]),
     "loss_spiked": lambda _, state: spike_message(state.learning.spikes[-1], state),
     "caught_up": _caught_up,
-    "checkpoint_saved": lambda e, state: f"outer step {e['outer_step']} saved to {vocabulary.inside(e['path'], state)}",
+    "checkpoint_saved": lambda e, state: (
+        f"outer step {e['outer_step']} saved to {vocabulary.relative_path(e['path'], state)}"
+    ),
     "validated": _validated,
     "data_repeats": lambda e, _: f"{e['source']} begins its second epoch: its data repeats from here on",
     "fault_injected": _fault_injected,

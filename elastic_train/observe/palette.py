@@ -7,54 +7,62 @@ unique. Red is for failures alone, and green for what ended well.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
 CURVES = 8
 """The number of replicas whose curves have a colour of their own."""
 
-INKS: Mapping[str, tuple[str, str]] = {
-    "text": ("#1f2429", "#e8e8e4"),
-    "muted": ("#636b74", "#a0a29f"),
-    "rule": ("#e3e6e9", "#343635"),
-    "paper": ("#ffffff", "#181a1b"),
-    "raised": ("#fafbfc", "#1f2224"),
-    "track": ("#eff1f3", "#24282a"),
-    "good": ("#13795b", "#4cc39c"),
-    "failure": ("#c43d27", "#f0705a"),
+
+class Ink(NamedTuple):
+    """A colour for each background."""
+
+    light: str
+    dark: str
+
+
+INKS: Mapping[str, Ink] = {
+    "text": Ink("#1f2429", "#e8e8e4"),
+    "muted": Ink("#636b74", "#a0a29f"),
+    "rule": Ink("#e3e6e9", "#343635"),
+    "paper": Ink("#ffffff", "#181a1b"),
+    "raised": Ink("#fafbfc", "#1f2224"),
+    "track": Ink("#eff1f3", "#24282a"),
+    "good": Ink("#13795b", "#4cc39c"),
+    "failure": Ink("#c43d27", "#f0705a"),
     # Runs: the one that is looked at, the one without failures, further ones.
-    "run": ("#1b6ca8", "#5fb0e8"),
-    "reference": ("#8b939b", "#8c9196"),
-    "other-1": ("#c26a10", "#f0a04b"),
-    "other-2": ("#7a3e8f", "#c493d6"),
-    "other-3": ("#12805f", "#4cc39c"),
+    "run": Ink("#1b6ca8", "#5fb0e8"),
+    "reference": Ink("#8b939b", "#8c9196"),
+    "other-1": Ink("#c26a10", "#f0a04b"),
+    "other-2": Ink("#7a3e8f", "#c493d6"),
+    "other-3": Ink("#12805f", "#4cc39c"),
     # Where time goes.
-    "start": ("#d5dade", "#7c8387"),
-    "train": ("#9cc3e0", "#4f86ad"),
-    "evaluate": ("#b7a6e3", "#9483d1"),
-    "wait": ("#f0c35a", "#e8bd58"),
-    "sync": ("#1f5f93", "#b9dcf5"),
-    "heal": ("#aa4499", "#c468b4"),
-    "down": ("#d0442c", "#dc5a42"),
-    "stop": ("#a9b0b6", "#596064"),
-    "on-pale": ("#1e2328", "#14171a"),
-    "on-deep": ("#fefefe", "#fdfdfd"),
+    "start": Ink("#d5dade", "#7c8387"),
+    "train": Ink("#9cc3e0", "#4f86ad"),
+    "evaluate": Ink("#b7a6e3", "#9483d1"),
+    "wait": Ink("#f0c35a", "#e8bd58"),
+    "sync": Ink("#1f5f93", "#b9dcf5"),
+    "heal": Ink("#aa4499", "#c468b4"),
+    "down": Ink("#d0442c", "#dc5a42"),
+    "stop": Ink("#a9b0b6", "#596064"),
+    "on-pale": Ink("#1e2328", "#14171a"),
+    "on-deep": Ink("#fefefe", "#fdfdfd"),
     # Recovery phases, in order.
-    "phase-1": ("#b23a26", "#c54a35"),
-    "phase-2": ("#e5814a", "#e78a56"),
-    "phase-3": ("#f3c66f", "#f0c874"),
-    "phase-4": ("#aa449a", "#c468b4"),
-    "phase-5": ("#6aa5cf", "#6ea9d3"),
-    "phase-6": ("#2a5f96", "#3f79b5"),
+    "phase-1": Ink("#b23a26", "#c54a35"),
+    "phase-2": Ink("#e5814a", "#e78a56"),
+    "phase-3": Ink("#f3c66f", "#f0c874"),
+    "phase-4": Ink("#aa449a", "#c468b4"),
+    "phase-5": Ink("#6aa5cf", "#6ea9d3"),
+    "phase-6": Ink("#2a5f96", "#3f79b5"),
     # The curves of replicas.
-    "curve-0": ("#2b6299", "#8fb8dc"),
-    "curve-1": ("#c26a2d", "#eaa06a"),
-    "curve-2": ("#2f8f7f", "#5cc0ae"),
-    "curve-3": ("#882255", "#d47cc4"),
-    "curve-4": ("#8a7a1c", "#cdbb62"),
-    "curve-5": ("#1f9ac0", "#6fd3f0"),
-    "curve-6": ("#5d5db8", "#a9a9ee"),
-    "curve-7": ("#6b7681", "#a6b0ba"),
+    "curve-0": Ink("#2b6299", "#8fb8dc"),
+    "curve-1": Ink("#c26a2d", "#eaa06a"),
+    "curve-2": Ink("#2f8f7f", "#5cc0ae"),
+    "curve-3": Ink("#882255", "#d47cc4"),
+    "curve-4": Ink("#8a7a1c", "#cdbb62"),
+    "curve-5": Ink("#1f9ac0", "#6fd3f0"),
+    "curve-6": Ink("#5d5db8", "#a9a9ee"),
+    "curve-7": Ink("#6b7681", "#a6b0ba"),
 }
-"""By name: on a light and on a dark background."""
 
 TERMINAL: Mapping[str, str] = {
     "start": "dim",
@@ -71,4 +79,4 @@ TERMINAL: Mapping[str, str] = {
 
 def variables(*, dark: bool) -> str:
     """Return the colours as declarations of CSS variables."""
-    return " ".join(f"--{name}: {colours[dark]};" for name, colours in INKS.items())
+    return " ".join(f"--{name}: {ink.dark if dark else ink.light};" for name, ink in INKS.items())

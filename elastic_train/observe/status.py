@@ -21,7 +21,7 @@ from elastic_train.observe.summary import INCIDENTS_SHOWN, checkpoint_line, reco
 from elastic_train.observe.terminal import Output, printable
 from elastic_train.run_state import lineage
 from elastic_train.run_state.records import CheckpointRecord, ReplicaView
-from elastic_train.run_state.run_log import RunLog, before_tail
+from elastic_train.run_state.run_log import RunLog, load_state_before_tail
 from elastic_train.run_state.state import RunState
 from elastic_train.run_state.timeline import EVALUATE, in_buckets
 from elastic_train.storage.line_file import to_json_value
@@ -61,21 +61,21 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
     run_state = read_run_state(folder)
     lineage.complete(run_state)
     controller = read_controller(folder)
-    now = lasts_until(run_state, controller, clock or SystemClock())
+    now = live_time(run_state, controller, clock or SystemClock())
     if is_gone := is_abandoned(run_state, controller):
         run_state.checkpoint = _last_checkpoint(folder, run_state)
     if as_json:
         console.print(Text(json.dumps(as_dict(run_state, controller, now))), soft_wrap=True)
         return
-    Output.under(console)
-    lines = [*filter(None, [headline.subject(run_state)]), *table.whereabouts(run_state)]
+    Output.install(console)
+    lines = [*filter(None, [headline.subject(run_state)]), *table.host_lines(run_state)]
     if run_state.ended_t is not None:
         console.print(Text("\n".join(summary_lines(run_state))), soft_wrap=True)
     else:
         console.print(table.heading(run_state, now, is_abandoned=is_gone), soft_wrap=True)
-        console.print(Text(whether_alive(controller)), soft_wrap=True)
+        console.print(Text(controller_line(controller)), soft_wrap=True)
         if is_gone:
-            console.print(Text(printable(_what_is_written(run_state))), soft_wrap=True)
+            console.print(Text(printable(_written_state_line(run_state))), soft_wrap=True)
         console.print(table.progress(run_state, now))
         shown = run_state.recoveries[-_RECOVERIES_SHOWN:]
         if len(shown) < len(run_state.recoveries):
@@ -97,10 +97,10 @@ def _last_checkpoint(run_dir: Path, run_state: RunState) -> CheckpointRecord | N
         if event["event"] == "checkpoint_saved" and "outer_step" in event
         if (event.get("replica"), event.get("incarnation")) in current
     ]
-    return max(filter(None, [run_state.checkpoint, *saved]), key=lambda each: each.outer_step, default=None)
+    return max(filter(None, [run_state.checkpoint, *saved]), key=lambda checkpoint: checkpoint.outer_step, default=None)
 
 
-def _what_is_written(run_state: RunState) -> str:
+def _written_state_line(run_state: RunState) -> str:
     if run_state.checkpoint is None and run_state.committed_step == run_state.first_step:
         return "it has logged no commit, so its replicas may have had nothing to write"
     return checkpoint_line(run_state) or "no replica has logged a checkpoint in this folder so far"
@@ -119,7 +119,7 @@ def find_run(path: Path) -> Path:
 
 def read_run_state(run_dir: Path) -> RunState:
     """Return the state after a run folder's whole log. Raise EnvironmentProblem if it has no event."""
-    run_state, bookmark = before_tail(run_dir, RunState)
+    run_state, bookmark = load_state_before_tail(run_dir, RunState)
     run_state.read_from = str(run_dir)
     RunLog(run_dir, on_event=run_state.apply, on_metrics=run_state.apply_metrics, after=bookmark).read()
     if run_state.started_t is None:
@@ -140,7 +140,7 @@ def read_controller(run_dir: Path) -> Controller | None:
     return Controller(pid, _is_alive(pid, written) if is_here else None, host)
 
 
-def lasts_until(run_state: RunState, controller: Controller | None, clock: Clock) -> float | None:
+def live_time(run_state: RunState, controller: Controller | None, clock: Clock) -> float | None:
     """Return the current time for a live run; None if it has ended or its controller is gone."""
     is_over = run_state.ended_t is not None or controller is None or controller.is_gone
     return None if is_over else clock.now() + run_state.clock_offset_s
@@ -168,7 +168,7 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
             "condition": vocabulary.run_condition(run_state, is_abandoned=is_gone),
             "name": run_state.name,
             "run_dir": run_state.run_dir,
-            "folder": vocabulary.folder(run_state),
+            "folder": vocabulary.run_folder(run_state),
             "subject": dataclasses.asdict(learning.subject),
             "sources": data_use.source_fields(run_state),
             "earlier": None if learning.earlier is None else learning.earlier.counts(),
@@ -198,7 +198,7 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
             "taking_part": vocabulary.members_now(run_state),
             "quorum": None if run_state.quorum is None else dataclasses.asdict(run_state.quorum),
             "replicas": [_replica(view, run_state, now, is_gone) for view in run_state.replicas.values()],
-            "waited": {what: dataclasses.asdict(waited) for what, waited in run_state.waited.items()},
+            "waited": {awaited: dataclasses.asdict(waited) for awaited, waited in run_state.waited.items()},
             "retired": run_state.retired,
             "checkpoint": None if run_state.checkpoint is None else dataclasses.asdict(run_state.checkpoint),
         }
@@ -246,7 +246,7 @@ def _is_alive(pid: int, since: float) -> bool:
         return False
 
 
-def whether_alive(controller: Controller | None) -> str:
+def controller_line(controller: Controller | None) -> str:
     """Describe the controller of a run whose log has no end."""
     if controller is None:
         return "the run has not ended, and its folder names no controller"

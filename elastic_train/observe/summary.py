@@ -26,8 +26,8 @@ def summary_lines(run_state: RunState) -> list[str]:
         *_recoveries(run_state),
         *messages.incidents(run_state, INCIDENTS_SHOWN),
         *_retired(run_state),
-        *_places(run_state),
-        *_use(run_state),
+        *_path_lines(run_state),
+        *_export_lines(run_state),
     ]
     return [printable(line) for line in lines]
 
@@ -37,7 +37,7 @@ def recovery_lines(recovery: Recovery, run_state: RunState) -> list[str]:
     injected = f" (injected: {recovery.fault})" if recovery.fault else ""
     lines = [f"{messages.failure_message(recovery)}{injected}"]
     if recovery.stacks:
-        lines.append(f"  stack traces: {Path(vocabulary.folder(run_state)) / recovery.stacks}")
+        lines.append(f"  stack traces: {Path(vocabulary.run_folder(run_state)) / recovery.stacks}")
     if recovery.t_healed is not None:
         lines.append(f"  state from {messages.origin(recovery.source, recovery.donors)}{_transfer(recovery)}")
     reached = ", ".join(f"{PHASES[name]} {messages.seconds(after)}" for name, after in recovery.phases().items())
@@ -72,7 +72,7 @@ def _skipped_steps(run_state: RunState) -> str:
     """Explain why tokens are missing although nothing failed."""
     step = run_state.committed_step
     is_short = run_state.tokens_in_model < (run_state.tokens_planned_until(step) or 0)
-    on_the_way = any(run_state.first_step < each.inner_step < step for each in run_state.validations)
+    on_the_way = any(run_state.first_step < validation.inner_step < step for validation in run_state.validations)
     earlier = run_state.learning.earlier or LearningHistory()
     has_failed = run_state.recoveries or run_state.learning.fences or earlier.failures or earlier.fences
     if is_short and on_the_way and len(run_state.replicas) > 1 and not has_failed:
@@ -109,9 +109,9 @@ def _recoveries(run_state: RunState) -> list[str]:
         lines.append(f"  (the last {len(shown)}; the log has all of them)")
     for recovery in shown:
         lines += [f"  {line}" for line in recovery_lines(recovery, run_state)]
-    back = [recovery.recovered_s for recovery in recoveries if recovery.recovered_s is not None]
-    if len(back) > 1:
-        median, worst = messages.seconds(statistics.median(back)), messages.seconds(max(back))
+    recovery_times = [recovery.recovered_s for recovery in recoveries if recovery.recovered_s is not None]
+    if len(recovery_times) > 1:
+        median, worst = messages.seconds(statistics.median(recovery_times)), messages.seconds(max(recovery_times))
         lines.append(f"  from failure to first step: median {median}, worst {worst}")
     return lines
 
@@ -159,9 +159,9 @@ def _retired(run_state: RunState) -> list[str]:
     return [f"replica {slot} was given up: {messages.cause(name)}" for slot, name in retired]
 
 
-def _places(run_state: RunState) -> list[str]:
+def _path_lines(run_state: RunState) -> list[str]:
     lines = []
-    if folder := vocabulary.folder(run_state):
+    if folder := vocabulary.run_folder(run_state):
         lines.append(f"log: {Path(folder) / 'events.jsonl'}")
         lines.append(f"for charts: elastic-train report {shlex.quote(folder)}")
     return [*lines, *filter(None, [checkpoint_line(run_state)])]
@@ -171,7 +171,7 @@ def checkpoint_line(run_state: RunState) -> str:
     """Name the last checkpoint and its step; empty if there is none."""
     if (checkpoint := run_state.checkpoint) is None:
         return ""
-    path = vocabulary.located(checkpoint.path, run_state)
+    path = vocabulary.current_path(checkpoint.path, run_state)
     step = f"outer step {checkpoint.outer_step}" if checkpoint.inner_step is None else f"step {checkpoint.inner_step}"
     if checkpoint.resumable is False:
         return f"final weights: {path} ({step}, not resumable)"
@@ -180,9 +180,9 @@ def checkpoint_line(run_state: RunState) -> str:
     return f"{'last checkpoint' if is_known else 'last state'}: {path} ({step})"
 
 
-def _use(run_state: RunState) -> list[str]:
+def _export_lines(run_state: RunState) -> list[str]:
     """Say how to export the finished model, and end with what it has learned."""
-    folder, losses = vocabulary.folder(run_state), run_state.learning.held_out
+    folder, losses = vocabulary.run_folder(run_state), run_state.learning.held_out
     if run_state.status != "succeeded" or run_state.checkpoint is None or not folder:
         return []
     lines = [f"to use the model: elastic-train export {shlex.quote(folder)} --out DIR"]

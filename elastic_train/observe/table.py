@@ -51,7 +51,7 @@ def progress(run_state: RunState, now: float | None, sources: int | None = None)
         count.append(f"  about {messages.approximate(left_s)} left")
     lines = [messages.tokens_in_model(run_state), messages.training_figures(run_state)]
     if run_state.losses is not None:
-        lines[1] = ", ".join(filter(None, [f"training loss {run_state.losses[1]:.4f}", lines[1]]))
+        lines[1] = ", ".join(filter(None, [f"training loss {run_state.losses.last:.4f}", lines[1]]))
     if now is not None and run_state.training_t is None and any(view.pids for view in run_state.replicas.values()):
         lines[1] = _STARTING if run_state.ended_t is None and not run_state.recoveries else ""
     if run_state.started_t is not None:
@@ -94,9 +94,9 @@ def replicas(
     return Group(table, *more, *waits)
 
 
-def whereabouts(run_state: RunState) -> list[str]:
+def host_lines(run_state: RunState) -> list[str]:
     """Name the hosts, the processes and the log of each replica."""
-    folder = Path(vocabulary.folder(run_state))
+    folder = Path(vocabulary.run_folder(run_state))
     return [
         printable(
             f"replica {slot}: host {vocabulary.listed(view.hosts)}, pid {vocabulary.listed(view.pids)}, "

@@ -35,7 +35,7 @@ class Output:
         """False once the terminal or pipe is closed. A full disk may get room again, so it does not count."""
 
     @classmethod
-    def under(cls, console: Console) -> Output:
+    def install(cls, console: Console) -> Output:
         """Put an `Output` between the console and its file."""
         output = cls(console.file)
         console.file = cast(IO[str], output)

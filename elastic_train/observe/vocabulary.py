@@ -123,19 +123,19 @@ def members_now(run_state: RunState) -> list[int]:
     ]
 
 
-def folder(run_state: RunState) -> str:
+def run_folder(run_state: RunState) -> str:
     """Return the run folder; empty if it is unknown."""
     return run_state.read_from or run_state.run_dir
 
 
-def located(path: str, run_state: RunState) -> str:
-    """Return the present place of a path that the log names. The run folder may have been moved since."""
+def current_path(path: str, run_state: RunState) -> str:
+    """Return the present location of a path that the log names. The run folder may have been moved since."""
     if run_state.read_from and run_state.run_dir and Path(path).is_relative_to(run_state.run_dir):
         return str(run_state.read_from / Path(path).relative_to(run_state.run_dir))
     return path
 
 
-def inside(path: str, run_state: RunState) -> str:
+def relative_path(path: str, run_state: RunState) -> str:
     """Return a path that the log names, relative to the run folder if it lies there."""
     is_inside = run_state.run_dir and Path(path).is_relative_to(run_state.run_dir)
     return str(Path(path).relative_to(run_state.run_dir)) if is_inside else path

@@ -1,6 +1,6 @@
 """Whether the model learns, according to the log: its held-out loss from the start on, its data, and what harmed it.
 
-A resumed run's log begins with a digest of the runs before it (`LearningHistory`), so that it needs none of their folders.
+A resumed run's log begins with a digest of the runs before it (`LearningHistory`), so it needs none of their folders.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from elastic_train.config.model.parameter_count import total
 from elastic_train.config.model.schema import model_title, shape_of
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.events import Record
-from elastic_train.run_state.outer_steps import RECENT, ROOM, OuterSteps, height, worth_keeping
+from elastic_train.run_state.outer_steps import MAX_POINTS, RECENT, OuterSteps, ends_and_extremes, height
 from elastic_train.run_state.records import SourceLoss, Validation, by_source, number
 
 CURVE_CELLS = 200
@@ -26,7 +26,7 @@ CURVE_CELLS = 200
 RANDOM_WEIGHTS = "random"
 
 SOURCES_NAMED = 8
-"""Of a mixture, where one line tells of it."""
+"""One line names at most this many sources of a mixture."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,7 +45,7 @@ class Subject:
     @classmethod
     def of(cls, event: Record) -> Self:
         """Read a run_started event."""
-        return cls(**{each.name: event[each.name] for each in fields(cls) if each.name in event})
+        return cls(**{declared.name: event[declared.name] for declared in fields(cls) if declared.name in event})
 
     @classmethod
     def of_config(cls, config: RunConfig) -> Self:
@@ -74,8 +74,10 @@ def _training_data(config: RunConfig) -> str:
 
 def _source_losses(record: Record) -> tuple[SourceLoss, ...]:
     return tuple(
-        SourceLoss(name=name, loss=math.nan if each.get("loss") is None else each["loss"], tokens=each.get("tokens"))
-        for name, each in by_source(record).items()
+        SourceLoss(
+            name=name, loss=math.nan if source.get("loss") is None else source["loss"], tokens=source.get("tokens")
+        )
+        for name, source in by_source(record).items()
     )
 
 
@@ -91,7 +93,7 @@ class LossPoint(NamedTuple):
     loss: float
     """NaN if it was not finite."""
     tokens: int | None = None
-    """In the model by then; None if unknown."""
+    """Tokens in the model by then; None if unknown."""
     held_out_tokens: int | None = None
     held_out_key: str | None = None
     """With `held_out_tokens`, it identifies what an evaluation read."""
@@ -103,35 +105,39 @@ class LossPoint(NamedTuple):
     @classmethod
     def of(cls, record: Record) -> Self:
         """Read a point of a run_resumed event."""
-        known = {name: record.get(name) for name in cls._fields}
-        loss = math.nan if known["loss"] is None else known["loss"]
-        return cls(**known | {"loss": loss, "sources": _source_losses(record)})  # type: ignore[arg-type]
+        values = {name: record.get(name) for name in cls._fields}
+        loss = math.nan if values["loss"] is None else values["loss"]
+        return cls(**values | {"loss": loss, "sources": _source_losses(record)})  # type: ignore[arg-type]
 
     def as_record(self) -> Record:
-        known = self._asdict() | {"sources": [asdict(source) for source in self.sources] or None}
-        return {name: value for name, value in known.items() if value is not None}
+        values = self._asdict() | {"sources": [asdict(source) for source in self.sources] or None}
+        return {name: value for name, value in values.items() if value is not None}
 
     def by_source(self) -> dict[str, LossPoint]:
         """Return each source's part as an evaluation of its own."""
-        whole = self._replace(mixture=None, sources=())
-        return {each.name: whole._replace(loss=each.loss, held_out_tokens=each.tokens) for each in self.sources}
+        unmixed = self._replace(mixture=None, sources=())
+        return {
+            source.name: unmixed._replace(loss=source.loss, held_out_tokens=source.tokens) for source in self.sources
+        }
 
     def is_comparable(self, other: LossPoint) -> bool:
         """Return whether two evaluations read the same data, as far as the log says."""
         pairs = ((self.held_out_tokens, other.held_out_tokens), (self.held_out_key, other.held_out_key))
-        return self.mixture == other.mixture and all(mine == theirs for mine, theirs in pairs if mine and theirs)
+        return self.mixture == other.mixture and all(
+            value == other_value for value, other_value in pairs if value and other_value
+        )
 
 
-def _beginnings(points: Sequence[LossPoint]) -> dict[str, int]:
-    """Return for each source of the last point the place of its first evaluation on the same text."""
-    sought, found = points[-1].by_source() if points else {}, dict[str, int]()
-    for place, point in enumerate(points):
-        if len(found) == len(sought):
+def _first_evaluation_indices(points: Sequence[LossPoint]) -> dict[str, int]:
+    """Return for each source of the last point the index of its first evaluation on the same text."""
+    last_by_source, first_indices = points[-1].by_source() if points else {}, dict[str, int]()
+    for index, point in enumerate(points):
+        if len(first_indices) == len(last_by_source):
             break
         for name, part in point.by_source().items():
-            if name in sought and part.is_comparable(sought[name]):
-                found.setdefault(name, place)
-    return found
+            if name in last_by_source and part.is_comparable(last_by_source[name]):
+                first_indices.setdefault(name, index)
+    return first_indices
 
 
 def thin(points: Sequence[LossPoint]) -> list[LossPoint]:
@@ -140,18 +146,20 @@ def thin(points: Sequence[LossPoint]) -> list[LossPoint]:
     A stretch is a power of two wide. So a curve stays even, however often it is extended and thinned again.
     """
     # The losses of many sources at every point would not fit a line of the log.
-    ends = {len(points) - 1, *_beginnings(points).values()}
-    points = [each._replace(sources=()) if each.sources and k not in ends else each for k, each in enumerate(points)]
+    ends = {len(points) - 1, *_first_evaluation_indices(points).values()}
+    points = [
+        point._replace(sources=()) if point.sources and k not in ends else point for k, point in enumerate(points)
+    ]
     if len(points) <= CURVE_CELLS:
         return points
     width = 1 << (max(point.inner_step for point in points) // CURVE_CELLS).bit_length()
     highest: dict[int, int] = {}
-    for place, point in enumerate(points):
+    for index, point in enumerate(points):
         cell = point.inner_step // width
         if cell not in highest or _height(point) > _height(points[highest[cell]]):
-            highest[cell] = place
-    lowest = min(range(len(points)), key=lambda place: _height(points[place]))
-    return [points[place] for place in sorted({0, lowest, *ends, *highest.values()})]
+            highest[cell] = index
+    lowest = min(range(len(points)), key=lambda index: _height(points[index]))
+    return [points[index] for index in sorted({0, lowest, *ends, *highest.values()})]
 
 
 def _height(point: LossPoint) -> float:
@@ -160,7 +168,10 @@ def _height(point: LossPoint) -> float:
 
 @dataclass(frozen=True, kw_only=True)
 class LearningHistory:
-    """The runs that led to a checkpoint, under the names of run_resumed. The curves end there; the counts do not."""
+    """The loss curves and incident counts of one or more runs, under the names of run_resumed.
+
+    The curves of runs that were resumed end at the checkpoint; their counts do not.
+    """
 
     evaluations: Sequence[LossPoint] = ()
     intervals: Sequence[LossPoint] = ()
@@ -187,7 +198,7 @@ class LearningHistory:
     def counts(self) -> dict[str, int]:
         return {"failures": self.failures, "fences": self.fences, "spikes": self.spikes}
 
-    def then(self, later: LearningHistory) -> LearningHistory:
+    def followed_by(self, later: LearningHistory) -> LearningHistory:
         """Join it with the runs that went on from it."""
         return LearningHistory(
             evaluations=thin(_joined(self.evaluations, later.evaluations)),
@@ -203,16 +214,16 @@ def _joined(before: Sequence[LossPoint], after: Sequence[LossPoint]) -> list[Los
     return [*(point for point in before if not after or point.outer_step < after[0].outer_step), *after]
 
 
-def _of_one_source(point: LossPoint, name: str) -> LossPoint:
+def _with_single_source(point: LossPoint, name: str) -> LossPoint:
     return point._replace(sources=(SourceLoss(name=name, loss=point.loss, tokens=point.held_out_tokens),))
 
 
 class HeldOutLoss(NamedTuple):
-    """The evaluations to tell of."""
+    """The evaluations that the views report."""
 
     first: LossPoint
     lowest: LossPoint
-    """Of those that read the same data as the last."""
+    """The lowest of those that read the same data as the last."""
     last: LossPoint
 
     @property
@@ -227,9 +238,9 @@ class SourceUse:
 
     name: str
     tokens: int | None
-    """In the model."""
+    """Its tokens in the model."""
     share: float | None
-    """Of the tokens of all sources."""
+    """Its share of the tokens of all sources."""
     epochs: float | None
     planned_epochs: float | None
     first: LossPoint | None
@@ -270,18 +281,18 @@ class Learning:
     def __init__(self, outer_steps: OuterSteps) -> None:
         self.subject = Subject()
         self.earlier: LearningHistory | None = None
-        """None unless the run was resumed and its log tells of the runs before."""
+        """None unless the run was resumed and its log describes the runs before."""
         self.held_out: HeldOutLoss | None = None
-        """Over all resumes; None if there is no evaluation. Its points may lack their tokens."""
+        """The held-out loss over all resumes; None if there is no evaluation. Its points may lack their tokens."""
         self.validations: dict[int, Validation] = {}
-        """Of this log, by outer step: the recent ones, and those of the older ones that are `worth_keeping`."""
+        """This log's evaluations by outer step: the recent ones, and the older ones' `ends_and_extremes`."""
         self.fences: list[FenceRecord] = []
         self.spikes: list[Spike] = []
         self._outer_steps = outer_steps
-        self._read: dict[str, Record] = {}
+        self._source_counts: dict[str, Record] = {}
         """The sources of the latest data_read event, by name."""
-        self._read_at = 0
-        """Its outer step."""
+        self._counted_outer_step = 0
+        """The outer step of that event."""
         self._repeating: set[str] = set()
         self._first_by_source: dict[str, LossPoint] = {}
 
@@ -289,26 +300,28 @@ class Learning:
     def sources(self) -> list[SourceUse]:
         """The sources that the latest count or the latest evaluation names; none in a log of an older release."""
         latest = {} if self.held_out is None or self.held_out.last.mixture is None else self.held_out.last.by_source()
-        in_all = sum(each.get("tokens") or 0 for each in self._read.values())
+        total_tokens = sum(source.get("tokens") or 0 for source in self._source_counts.values())
         return [
             SourceUse(
                 name=name,
-                tokens=(tokens := read.get("tokens")),
-                share=tokens / in_all if tokens is not None and in_all else None,
-                epochs=read.get("epochs"),
-                planned_epochs=read.get("planned_epochs"),
+                tokens=(tokens := count.get("tokens")),
+                share=tokens / total_tokens if tokens is not None and total_tokens else None,
+                epochs=count.get("epochs"),
+                planned_epochs=count.get("planned_epochs"),
                 first=self._first_by_source.get(name),
                 last=latest.get(name),
             )
-            for name, read in (self._read | {name: {} for name in latest if name not in self._read}).items()
+            for name, count in (
+                self._source_counts | {name: {} for name in latest if name not in self._source_counts}
+            ).items()
         ]
 
-    def go_on_from(self, earlier: LearningHistory) -> None:
+    def resume_from(self, earlier: LearningHistory) -> None:
         """Put the runs before a resume in front of this one."""
         self.earlier = earlier
-        self._sum_up()
+        self._update_held_out()
 
-    def of_this_log(self, tokens_before: int | None, until: float = math.inf) -> LearningHistory:
+    def history_of_log(self, tokens_before: int | None, until: float = math.inf) -> LearningHistory:
         """Return the curves of this log up to an outer step, with its fences and spikes."""
         tokens_at, steps = dict[int, int](), self._outer_steps.by_number
         if tokens_before is not None:
@@ -322,18 +335,20 @@ class Learning:
             if step.loss is not None and outer_step <= until
         ]
         evaluations = [point for point in self._evaluations(tokens_at) if point.outer_step <= until]
-        if len(self._read) == 1:
+        if len(self._source_counts) == 1:
             # A resume may add a source. The loss of this one then goes on from here.
-            evaluations = [point if point.sources else _of_one_source(point, *self._read) for point in evaluations]
+            evaluations = [
+                point if point.sources else _with_single_source(point, *self._source_counts) for point in evaluations
+            ]
         return LearningHistory(
             evaluations=evaluations, intervals=intervals, fences=len(self.fences), spikes=len(self.spikes)
         )
 
     def full_history(self, tokens_before: int | None) -> LearningHistory:
         """Return the thinned curves over all resumes."""
-        return (self.earlier or LearningHistory()).then(self.of_this_log(tokens_before))
+        return (self.earlier or LearningHistory()).followed_by(self.history_of_log(tokens_before))
 
-    def evaluated(self, t: float, event: Record) -> None:
+    def on_validated(self, t: float, event: Record) -> None:
         """Apply a validated event."""
         loss = number(event, "loss")
         self.validations[event["outer_step"]] = Validation(
@@ -346,36 +361,45 @@ class Learning:
         )
         so_far, point = self.held_out, self.evaluation(event["outer_step"], None)
         if so_far is None or point.outer_step <= so_far.last.outer_step or not point.is_comparable(so_far.last):
-            self._sum_up()
+            self._update_held_out()
         else:
             self.held_out = HeldOutLoss(so_far.first, min(so_far.lowest, point, key=_height), point)
-        if len(self.validations) > ROOM:
+        if len(self.validations) > MAX_POINTS:
             self._thin(event["outer_step"])
 
     def evaluation(self, outer_step: int, tokens: int | None) -> LossPoint:
         """Return one of `validations` as a point, with that many tokens in the model."""
-        each, key = self.validations[outer_step], self.subject.held_out_key or None
-        read = sorted(f"{source.name} {source.tokens}" for source in each.sources)
-        mixture = f"{zlib.crc32(ascii(read).encode()):08x}" if len(read) > 1 else None
-        return LossPoint(outer_step, each.inner_step, each.loss, tokens, each.tokens, key, mixture, each.sources)
+        validation, key = self.validations[outer_step], self.subject.held_out_key or None
+        tokens_by_source = sorted(f"{source.name} {source.tokens}" for source in validation.sources)
+        mixture = f"{zlib.crc32(ascii(tokens_by_source).encode()):08x}" if len(tokens_by_source) > 1 else None
+        return LossPoint(
+            outer_step,
+            validation.inner_step,
+            validation.loss,
+            tokens,
+            validation.tokens,
+            key,
+            mixture,
+            validation.sources,
+        )
 
-    def read(self, event: Record) -> None:
+    def on_data_read(self, event: Record) -> None:
         """Apply a data_read event. Another replica's count of a later outer step may have come first."""
-        if event["outer_step"] >= self._read_at:
-            self._read, self._read_at = by_source(event), event["outer_step"]
+        if event["outer_step"] >= self._counted_outer_step:
+            self._source_counts, self._counted_outer_step = by_source(event), event["outer_step"]
 
-    def repeats(self, source: str) -> bool:
+    def on_data_repeats(self, source: str) -> bool:
         """Apply a data_repeats event. Return whether it only repeats that of another reader."""
         is_known = source in self._repeating
         self._repeating.add(source)
         return is_known
 
-    def fenced(self, t: float, event: Record) -> None:
+    def on_fenced(self, t: float, event: Record) -> None:
         """Apply a fenced event."""
         figures = {name: event.get(name) for name in ("outer_step", "norm", "usual_norm")}
         self.fences.append(FenceRecord(t=t, replica=event["replica"], cause=event["cause"], **figures))
 
-    def spiked(self, t: float, event: Record) -> bool:
+    def on_loss_spiked(self, t: float, event: Record) -> bool:
         """Apply a loss_spiked event. Return whether it only repeats that of another replica."""
         if any(spike.outer_step == event["outer_step"] and not spike.is_undone for spike in self.spikes):
             return True
@@ -393,24 +417,28 @@ class Learning:
 
     def rewind(self, outer_step: int) -> None:
         """Take back what a restore has superseded."""
-        self.validations = {k: each for k, each in self.validations.items() if k <= outer_step}
-        self.spikes = [replace(each, is_undone=True) if each.outer_step > outer_step else each for each in self.spikes]
-        if self._read_at > outer_step:
-            self._read, self._read_at = {}, outer_step
-        self._sum_up()
+        self.validations = {k: validation for k, validation in self.validations.items() if k <= outer_step}
+        self.spikes = [
+            replace(spike, is_undone=True) if spike.outer_step > outer_step else spike for spike in self.spikes
+        ]
+        if self._counted_outer_step > outer_step:
+            self._source_counts, self._counted_outer_step = {}, outer_step
+        self._update_held_out()
 
     def _thin(self, latest: int) -> None:
         points = self._evaluations({})
-        kept = worth_keeping({point.outer_step: (point.inner_step, point.loss) for point in points[:-RECENT]})
-        told_of = [*(self.held_out or ()), *(points[place] for place in _beginnings(points).values())]
-        kept |= {latest, *(point.outer_step for point in (*told_of, *points[-RECENT:]))}
-        self.validations = {k: each for k, each in self.validations.items() if k in kept}
+        kept = ends_and_extremes({point.outer_step: (point.inner_step, point.loss) for point in points[:-RECENT]})
+        reported = [*(self.held_out or ()), *(points[index] for index in _first_evaluation_indices(points).values())]
+        kept |= {latest, *(point.outer_step for point in (*reported, *points[-RECENT:]))}
+        self.validations = {k: validation for k, validation in self.validations.items() if k in kept}
 
-    def _sum_up(self) -> None:
+    def _update_held_out(self) -> None:
         points = _joined((self.earlier or LearningHistory()).evaluations, self._evaluations({}))
-        alike = [point for point in points if point.is_comparable(points[-1])]
-        self.held_out = HeldOutLoss(points[0], min(alike, key=_height), points[-1]) if points else None
-        self._first_by_source = {name: points[place].by_source()[name] for name, place in _beginnings(points).items()}
+        comparable = [point for point in points if point.is_comparable(points[-1])]
+        self.held_out = HeldOutLoss(points[0], min(comparable, key=_height), points[-1]) if points else None
+        self._first_by_source = {
+            name: points[index].by_source()[name] for name, index in _first_evaluation_indices(points).items()
+        }
 
     def _evaluations(self, tokens_at: dict[int, int]) -> list[LossPoint]:
         return [self.evaluation(outer_step, tokens_at.get(outer_step)) for outer_step in sorted(self.validations)]

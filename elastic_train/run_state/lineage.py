@@ -73,8 +73,8 @@ def owner_of(folder: Location) -> FolderOwner | None:
     try:
         content = json.loads((folder / _OWNER_FILE).read_bytes())
         defaults = FolderOwner._field_defaults
-        further = {name: type(default)(content.get(name, default)) for name, default in defaults.items()}
-        return FolderOwner(run_dir=str(content["run_dir"]), job=str(content["job"]), **further)
+        optional_fields = {name: type(default)(content.get(name, default)) for name, default in defaults.items()}
+        return FolderOwner(run_dir=str(content["run_dir"]), job=str(content["job"]), **optional_fields)
     except (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
         return None
 
@@ -132,12 +132,12 @@ def history_until(run_state: RunState | None, outer_step: int) -> tuple[Learning
     while run_state is not None and run_state.read_from not in seen:
         seen.add(run_state.read_from)
         learning, checkpoint = run_state.learning, run_state.resumed_from
-        own = learning.of_this_log(run_state.tokens_before, outer_step)
-        earlier = replace(own, failures=len(run_state.recoveries)).then(earlier)
+        history = learning.history_of_log(run_state.tokens_before, outer_step)
+        earlier = replace(history, failures=len(run_state.recoveries)).followed_by(earlier)
         if checkpoint is None:
             return earlier, _subject(run_state).weights
         if learning.earlier is not None:
-            return learning.earlier.then(earlier), learning.subject.weights
+            return learning.earlier.followed_by(earlier), learning.subject.weights
         run_state, outer_step = _state_before(checkpoint.path), checkpoint.outer_step
     return earlier, ""
 
@@ -148,7 +148,7 @@ def complete(run_state: RunState) -> None:
     learning.subject = _subject(run_state)
     if checkpoint is not None and learning.earlier is None:
         earlier, weights = history_until(_state_before(checkpoint.path), checkpoint.outer_step)
-        learning.go_on_from(earlier)
+        learning.resume_from(earlier)
         learning.subject = replace(learning.subject, weights=weights)
 
 

@@ -67,13 +67,13 @@ class Bookmark:
     time: SteadyTime = field(default_factory=SteadyTime)
 
 
-def load(run_dir: Path, kind: type[State]) -> tuple[State, Bookmark] | None:
-    """Return the saved state of that class and its place in the log; None if there is no usable one."""
-    path = _path(run_dir, kind)
+def load(run_dir: Path, state_class: type[State]) -> tuple[State, Bookmark] | None:
+    """Return the saved state of that class and its position in the log; None if there is no usable one."""
+    path = _path(run_dir, state_class)
     try:
         with gzip.open(path) as file:
             version, log, state, bookmark = from_json(json.loads(file.read(_LARGEST_BYTES)), _classes())
-        if (version, type(state), log) == (_version(), kind, _identity(run_dir, bookmark.offsets)):
+        if (version, type(state), log) == (_version(), state_class, _identity(run_dir, bookmark.offsets)):
             return state, bookmark
     except (OSError, EOFError, zlib.error, ValueError, TypeError, AttributeError, RecursionError) as error:
         logger.debug("%s is not used: %r", path, error)
@@ -94,9 +94,9 @@ def save(run_dir: Path, state: object, bookmark: Bookmark) -> None:
         logger.warning("%s is not saved: %r", path, error)
 
 
-def _path(run_dir: Path, kind: type) -> Path:
+def _path(run_dir: Path, state_class: type) -> Path:
     # With one name, a run and a reader of another version would keep replacing each other's file.
-    return run_dir / FOLDER / f"{kind.__name__}-{_version()}.json.gz"
+    return run_dir / FOLDER / f"{state_class.__name__}-{_version()}.json.gz"
 
 
 @functools.cache
@@ -108,10 +108,10 @@ def _version() -> str:
 def _classes() -> list[type]:
     modules = filter(None, (sys.modules.get(f"elastic_train.{name}") for name in _MODULES))
     return [
-        kind
+        cls
         for module in modules
-        for kind in vars(module).values()
-        if isinstance(kind, type) and kind.__module__ == module.__name__
+        for cls in vars(module).values()
+        if isinstance(cls, type) and cls.__module__ == module.__name__
     ]
 
 
@@ -134,66 +134,70 @@ def to_json(root: object, classes: Iterable[type]) -> Any:
     """
     known, numbers = set(classes), dict[int, int]()
 
-    def each(values: Iterable[Any]) -> list[Any]:
-        return [value if type(value) in _SCALARS else packed(value) for value in values]
+    def pack_all(values: Iterable[Any]) -> list[Any]:
+        return [value if type(value) in _SCALARS else pack(value) for value in values]
 
-    def packed(value: Any) -> list[Any]:
-        kind = type(value)
-        if kind in known:
+    def pack(value: Any) -> list[Any]:
+        cls = type(value)
+        if cls in known:
             if id(value) in numbers:
                 return ["same", numbers[id(value)]]
             if isinstance(value, Enum):
                 content = [value.value]
             else:
-                content = each(value) if isinstance(value, tuple) else [list(vars(value)), *each(vars(value).values())]
+                content = (
+                    pack_all(value)
+                    if isinstance(value, tuple)
+                    else [list(vars(value)), *pack_all(vars(value).values())]
+                )
             numbers[id(value)] = len(numbers)
-        elif kind in _COLLECTIONS.values():
-            content = each(value)
-        elif kind is dict:
-            content = [each(value), each(value.values())]
-        elif kind is deque:
-            content = [value.maxlen, *each(value)]
-        elif kind is array:
+        elif cls in _COLLECTIONS.values():
+            content = pack_all(value)
+        elif cls is dict:
+            content = [pack_all(value), pack_all(value.values())]
+        elif cls is deque:
+            content = [value.maxlen, *pack_all(value)]
+        elif cls is array:
             content = [value.typecode, base64.b64encode(value).decode()]
         else:
-            raise TypeError(f"an object of {kind.__module__}.{kind.__name__} cannot be stored")
-        return [kind.__name__, *content]
+            raise TypeError(f"an object of {cls.__module__}.{cls.__name__} cannot be stored")
+        return [cls.__name__, *content]
 
-    return each([root])[0]
+    return pack_all([root])[0]
 
 
 def from_json(root: Any, classes: Iterable[type]) -> Any:
     """Return the object of `to_json`. Raise ValueError if `root` is no such value."""
-    known, made = {kind.__name__: kind for kind in classes}, list[Any]()
+    known, objects = {cls.__name__: cls for cls in classes}, list[Any]()
 
-    def each(values: Iterable[Any]) -> list[Any]:
-        return [unpacked(*value) if type(value) is list else value for value in values]
+    def unpack_all(values: Iterable[Any]) -> list[Any]:
+        return [unpack(*value) if type(value) is list else value for value in values]
 
-    def unpacked(name: str, *content: Any) -> Any:
+    def unpack(name: str, *content: Any) -> Any:
         if name in known:
-            made.append(instance(known[name], content))
-            return made[-1]
+            objects.append(instantiate(known[name], content))
+            return objects[-1]
         match name:
             case "same":
-                return made[content[0]]
+                return objects[content[0]]
             case "dict":
-                return dict(zip(each(content[0]), each(content[1]), strict=True))
+                return dict(zip(unpack_all(content[0]), unpack_all(content[1]), strict=True))
             case "deque":
-                return deque(each(content[1:]), content[0])
+                return deque(unpack_all(content[1:]), content[0])
             case "array":
                 return array(content[0], base64.b64decode(content[1]))
-        return _COLLECTIONS[name](each(content))
+        return _COLLECTIONS[name](unpack_all(content))
 
-    def instance(kind: type, content: tuple[Any, ...]) -> Any:
-        if issubclass(kind, tuple):
-            return tuple.__new__(kind, each(content))
-        if issubclass(kind, Enum):
-            return kind(*content)
-        value: object = object.__new__(kind)
-        vars(value).update(zip(content[0], each(content[1:]), strict=True))
+    def instantiate(cls: type, content: tuple[Any, ...]) -> Any:
+        if issubclass(cls, tuple):
+            return tuple.__new__(cls, unpack_all(content))
+        if issubclass(cls, Enum):
+            return cls(*content)
+        value: object = object.__new__(cls)
+        vars(value).update(zip(content[0], unpack_all(content[1:]), strict=True))
         return value
 
     try:
-        return each([root])[0]
+        return unpack_all([root])[0]
     except (LookupError, TypeError, OverflowError, RecursionError) as error:
         raise ValueError(f"it is no stored object: {error!r}") from error

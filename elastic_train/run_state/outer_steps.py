@@ -13,7 +13,7 @@ from elastic_train.run_state.records import SyncRecord, number
 
 RECENT = 512
 """The latest points of a curve, which are never thinned."""
-ROOM = 2048
+MAX_POINTS = 2048
 """The points at which a curve is thinned."""
 _CELLS = 400
 
@@ -23,7 +23,7 @@ def height(loss: float) -> float:
     return math.inf if math.isnan(loss) else loss
 
 
-def worth_keeping(curve: Mapping[int, tuple[int, float]]) -> set[int]:
+def ends_and_extremes(curve: Mapping[int, tuple[int, float]]) -> set[int]:
     """Return the outer steps of a curve's ends, and of the lowest and the highest loss of each stretch of steps.
 
     Args:
@@ -39,12 +39,19 @@ def worth_keeping(curve: Mapping[int, tuple[int, float]]) -> set[int]:
     return {min(curve), max(curve), *(end(cell, key=cell.__getitem__) for cell in cells.values() for end in (min, max))}
 
 
+class TrainingLoss(NamedTuple):
+    """The training loss at both ends of a log."""
+
+    first: float
+    last: float
+
+
 class OuterStepTotal(NamedTuple):
     """An outer step, over the replicas that have logged it."""
 
     inner_step: int = 0
     tokens: int = 0
-    of_all: bool = False
+    is_total: bool = False
     """Whether an event gave the total; otherwise `tokens` sums the replicas' own counts."""
     t: float | None = None
     loss: float | None = None
@@ -56,11 +63,11 @@ class OuterSteps:
     def __init__(self) -> None:
         self.tokens = 0
         self.inner_step = 0
-        """Of the latest one, or of the checkpoint that the run went back to."""
+        """The inner step of the latest outer step, or of the checkpoint that the run went back to."""
         self.latest: SyncRecord | None = None
         """The newest commit since the run began or went back."""
         self.by_number: dict[int, OuterStepTotal] = {}
-        """The recent ones, and those of the older ones that are `worth_keeping`."""
+        """The recent ones, and the older ones' `ends_and_extremes`."""
         # Any older one may have a checkpoint, so each keeps its number and the tokens up to it: 16 bytes.
         self._older = array("q")
         self._older_tokens = array("d")
@@ -68,21 +75,21 @@ class OuterSteps:
     def __bool__(self) -> bool:
         return bool(self.by_number)
 
-    def add(self, outer_step: int, tokens: int, of_all: int | None = None) -> None:
-        """Add one replica's tokens to an outer step, or set the total `of_all` if the event has it.
+    def add(self, outer_step: int, tokens: int, all_tokens: int | None = None) -> None:
+        """Add one replica's tokens to an outer step, or set the total `all_tokens` if the event has it.
 
         The total includes a replica that died before it logged its commit, or that learned of the commit later.
         """
         if self._is_older(outer_step):
             return
         before = self.by_number.get(outer_step, OuterStepTotal())
-        if of_all is not None:
-            now = before._replace(tokens=of_all, of_all=True)
+        if all_tokens is not None:
+            after = before._replace(tokens=all_tokens, is_total=True)
         else:
-            now = before if before.of_all else before._replace(tokens=before.tokens + tokens)
-        self.tokens += now.tokens - before.tokens
-        self.by_number[outer_step] = now
-        if len(self.by_number) > ROOM:
+            after = before if before.is_total else before._replace(tokens=before.tokens + tokens)
+        self.tokens += after.tokens - before.tokens
+        self.by_number[outer_step] = after
+        if len(self.by_number) > MAX_POINTS:
             self._thin()
 
     def commit(self, sync: SyncRecord, event: Record) -> None:
@@ -92,7 +99,7 @@ class OuterSteps:
             return
         step = self.by_number[sync.outer_step]
         loss = number(event, "loss") if step.loss is None else step.loss
-        self.by_number[sync.outer_step] = OuterStepTotal(sync.inner_step, step.tokens, step.of_all, sync.t, loss)
+        self.by_number[sync.outer_step] = OuterStepTotal(sync.inner_step, step.tokens, step.is_total, sync.t, loss)
         self.inner_step = max(self.inner_step, sync.inner_step)
         if self.latest is None or sync.outer_step > self.latest.outer_step:
             self.latest = sync
@@ -102,8 +109,8 @@ class OuterSteps:
         self.inner_step, self.latest = inner_step, None
         self.tokens = self.tokens_until(outer_step)
         self.by_number = {k: step for k, step in self.by_number.items() if k <= outer_step}
-        place = bisect_right(self._older, outer_step)
-        del self._older[place:], self._older_tokens[place:]
+        index = bisect_right(self._older, outer_step)
+        del self._older[index:], self._older_tokens[index:]
 
     def tokens_of(self, outer_step: int) -> int:
         if self._is_older(outer_step):
@@ -130,18 +137,18 @@ class OuterSteps:
         return next((step.t for step in reversed(self.by_number.values()) if step.t is not None), None)
 
     @property
-    def losses(self) -> tuple[float, float] | None:
+    def losses(self) -> TrainingLoss | None:
         """The mean loss of the first and of the latest interval; None if the log has none."""
         first = next((step.loss for step in self.by_number.values() if step.loss is not None), None)
         last = next((step.loss for step in reversed(self.by_number.values()) if step.loss is not None), None)
-        return None if first is None or last is None else (first, last)
+        return None if first is None or last is None else TrainingLoss(first, last)
 
     def _is_older(self, outer_step: int) -> bool:
         return bool(self._older) and outer_step <= self._older[-1]
 
     def _older_until(self, outer_step: int) -> int:
-        place = bisect_right(self._older, outer_step)
-        return int(self._older_tokens[place - 1]) if place else 0
+        index = bisect_right(self._older, outer_step)
+        return int(self._older_tokens[index - 1]) if index else 0
 
     def _thin(self) -> None:
         older = list(self.running_totals())[:-RECENT]
@@ -150,5 +157,5 @@ class OuterSteps:
                 self._older.append(k)
                 self._older_tokens.append(tokens)
         curve = {k: (step.inner_step, step.loss) for k, _ in older if (step := self.by_number[k]).loss is not None}
-        kept = worth_keeping(curve) | {older[0][0]}
+        kept = ends_and_extremes(curve) | {older[0][0]}
         self.by_number = {k: step for k, step in self.by_number.items() if k in kept or not self._is_older(k)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
@@ -128,7 +128,7 @@ class CheckpointRecord:
 
 def by_source(record: Record) -> dict[str, Record]:
     """Return the entries of the field `sources` by name, without the bytes of a file's name that are no text."""
-    return {each["name"].encode(errors="replace").decode(): each for each in record.get("sources", ())}
+    return {source["name"].encode(errors="replace").decode(): source for source in record.get("sources", ())}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -149,9 +149,9 @@ class Validation:
     inner_step: int
     loss: float
     tokens: int | None = None
-    """Held-out ones."""
+    """The held-out tokens that were evaluated."""
     sources: tuple[SourceLoss, ...] = ()
-    """Of a mixture."""
+    """The loss of each source; empty unless the data is a mixture."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -193,7 +193,7 @@ class ResourceUse:
     @classmethod
     def of(cls, record: Record) -> Self:
         """Read a record of metrics.jsonl that has a host."""
-        figures = {each.name: number(record, each.name) for each in fields(cls) if each.name != "host"}
+        figures = {declared.name: number(record, declared.name) for declared in fields(cls) if declared.name != "host"}
         return cls(host=record["host"], **figures)
 
 
@@ -205,7 +205,7 @@ class ReplicaView:
     state: ReplicaState = ReplicaState.PENDING
     incarnation: int = 0
     hosts: tuple[str, ...] = ()
-    """Of its latest allocation."""
+    """The hosts of its latest allocation."""
     pids: tuple[int, ...] = ()
     step: int = 0
     outer_step: int = 0
@@ -218,7 +218,7 @@ class ReplicaView:
     tps: float | None = None
     """Tokens per second of one rank."""
     tokens_per_s: float | None = None
-    """Of all its ranks."""
+    """Tokens per second of all its ranks."""
     tokens: int = 0
     """Trained by this incarnation, committed or not."""
     last_sync: SyncRecord | None = None
@@ -311,8 +311,8 @@ class SlotRecord:
         self.retry_s = 0.0
         self.trains = False
 
-    def committed(self, sync: SyncRecord) -> None:
-        """Take in a commit of the current incarnation."""
+    def on_committed(self, sync: SyncRecord) -> None:
+        """Apply a commit of the current incarnation."""
         last_sync = self.view.last_sync
         if self.fault is not None and last_sync is not None and last_sync.t > self.fault.t:
             # Two commits later, the incarnation has survived the fault. A later failure has another cause.
@@ -323,24 +323,24 @@ class SlotRecord:
             self.timeline.move(sync.t, sync.reduce_s, "sync")
             self.timeline.move(sync.t, sync.wait_s, "wait")
 
-    def retried(self, t: float, lost_s: float) -> None:
-        """Take in a failed attempt at a sync."""
+    def on_retried(self, t: float, lost_s: float) -> None:
+        """Apply a failed attempt at a sync."""
         if self.timeline.is_in("train"):
             self.timeline.move(t, lost_s, "wait")
             self.retry_s += lost_s
 
-    def finished(self, event: Record) -> None:
-        """Take in a replica_finished event. A replica that caught up with its peers has no commit of the last step."""
+    def on_finished(self, event: Record) -> None:
+        """Apply a replica_finished event. A replica that caught up with its peers has no commit of the last step."""
         step, outer_step = event.get("inner_step", self.view.step), event.get("outer_step", self.view.outer_step)
         self.view = replace(self.view, finished=True, step=step, outer_step=outer_step)
 
-    def evaluated(self, t: float, seconds: float) -> None:
-        """Take in an evaluation. That of the starting weights may come before the replica counts as training."""
+    def on_validated(self, t: float, seconds: float) -> None:
+        """Apply an evaluation. That of the starting weights may come before the replica counts as training."""
         if self.timeline.is_in("train") or self.timeline.is_in("wait"):
             self.timeline.move(t, seconds, EVALUATE)
 
-    def failed(self, t: float, t_fault: float | None) -> None:
-        """Take in the failure of the current incarnation, which was detected at `t`."""
+    def on_failed(self, t: float, t_fault: float | None) -> None:
+        """Apply the failure of the current incarnation, which was detected at `t`."""
         self.timeline.move(t, 0.0 if t_fault is None else t - t_fault, "down")
         self.timeline.switch(t, "down")
         self.timeline.end_start(t)
@@ -367,21 +367,21 @@ class WaitTracker:
 
     def start(self, slot: SlotRecord, t: float, event: Record, *, has_failed: bool) -> bool:
         """Apply a wait_started event of the current incarnation. Return whether it is only an echo."""
-        what, rank = event["what"], event.get("rank")
-        ranks = slot.waiting.get(what, [])
+        awaited, rank = event["what"], event.get("rank")
+        ranks = slot.waiting.get(awaited, [])
         # The event may arrive after the failure. If several ranks wait for one thing, only the first counts.
         if has_failed or (ranks and ranks[0] != rank):
             if ranks and rank not in ranks:
                 ranks.append(rank)
             return True
         # While a data hub is down, every replica repeats this event.
-        is_echo = bool(ranks) and t - self._shown.get(what, t) < _WAIT_ECHO_S
+        is_echo = bool(ranks) and t - self._shown.get(awaited, t) < _WAIT_ECHO_S
         if not is_echo:
-            self._shown[what] = t
-        slot.waiting[what] = ranks or [rank]
-        others = tuple(wait for wait in slot.view.waits if wait.what != what)
-        since = next((wait.since for wait in slot.view.waits if wait.what == what), t)
-        wait = Wait(what=what, reason=event.get("reason", ""), since=since)
+            self._shown[awaited] = t
+        slot.waiting[awaited] = ranks or [rank]
+        others = tuple(wait for wait in slot.view.waits if wait.what != awaited)
+        since = next((wait.since for wait in slot.view.waits if wait.what == awaited), t)
+        wait = Wait(what=awaited, reason=event.get("reason", ""), since=since)
         slot.view = replace(slot.view, waits=(*others, wait))
         if slot.timeline.is_in("train"):
             slot.timeline.move(t, event.get("waited_s", 0.0), "wait")
@@ -390,15 +390,15 @@ class WaitTracker:
 
     def end(self, slot: SlotRecord, t: float, event: Record) -> bool:
         """Apply a wait_ended event of the current incarnation. Return whether it is only an echo."""
-        what, rank = event["what"], event.get("rank")
-        ranks = slot.waiting.get(what, [])
+        awaited, rank = event["what"], event.get("rank")
+        ranks = slot.waiting.get(awaited, [])
         if rank in ranks:
             ranks.remove(rank)
-        if ranks or what not in slot.waiting:
+        if ranks or awaited not in slot.waiting:
             return True
-        del slot.waiting[what]
-        slot.view = replace(slot.view, waits=tuple(wait for wait in slot.view.waits if wait.what != what))
-        self._count(what, event.get("duration_s", 0.0))
+        del slot.waiting[awaited]
+        slot.view = replace(slot.view, waits=tuple(wait for wait in slot.view.waits if wait.what != awaited))
+        self._count(awaited, event.get("duration_s", 0.0))
         slot.timeline.switch(t, slot.bucket)
         return False
 
@@ -409,8 +409,8 @@ class WaitTracker:
         slot.waiting.clear()
         slot.view = replace(slot.view, waits=())
 
-    def _count(self, what: str, seconds: float) -> None:
-        self.waited[what] = self.waited.get(what, Waited()).plus(seconds)
+    def _count(self, awaited: str, seconds: float) -> None:
+        self.waited[awaited] = self.waited.get(awaited, Waited()).plus(seconds)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -486,27 +486,27 @@ class RecoveryTracker:
     """The recoveries of a run, and how long other replicas waited because of them. `RunState` feeds it."""
 
     def __init__(self) -> None:
-        self.by_key: dict[tuple[int, int], Recovery] = {}
+        self.by_key: dict[IncarnationKey, Recovery] = {}
         """By replica and new incarnation, in the order of detection."""
-        self._absent: set[tuple[int, int]] = set()
+        self._absent: set[IncarnationKey] = set()
         self._waits: dict[int, dict[int, float]] = {}
-        self._joins: dict[int, list[tuple[int, int]]] = {}
+        self._joins: dict[int, list[IncarnationKey]] = {}
 
     def begin(
-        self, event: Record, failed_key: tuple[int, int], *, t: float, t_fault: float | None, fault: Fault | None
+        self, event: Record, failed_key: IncarnationKey, *, t: float, t_fault: float | None, fault: Fault | None
     ) -> None:
         """Open a recovery for a failure_detected event, unless that failure already has one."""
-        replica, failed = failed_key
-        if (replica, failed + 1) in self.by_key:
+        key = IncarnationKey(failed_key.replica, failed_key.incarnation + 1)
+        if key in self.by_key:
             return
-        before = self.by_key.get((replica, failed))
+        before = self.by_key.get(failed_key)
         if before is not None and before.t_first_step is None:
-            self.update((replica, failed), t_failed_again=t)
-        self._absent.discard((replica, failed))
+            self.update(failed_key, t_failed_again=t)
+        self._absent.discard(failed_key)
 
-        self.by_key[replica, failed + 1] = Recovery(
-            replica=replica,
-            incarnation=failed + 1,
+        self.by_key[key] = Recovery(
+            replica=key.replica,
+            incarnation=key.incarnation,
             cause=event["cause"],
             detail=_detail(event),
             rank=event.get("rank"),
@@ -518,22 +518,22 @@ class RecoveryTracker:
             t_fault=t_fault,
             t_detected=t,
         )
-        self._absent.add((replica, failed + 1))
+        self._absent.add(key)
 
-    def reach(self, key: tuple[int, int], milestone: str, t: float) -> None:
+    def reach(self, key: IncarnationKey, milestone: str, t: float) -> None:
         """Record the first time that a recovery reached a milestone."""
         recovery = self.by_key.get(key)
         if recovery is not None and getattr(recovery, milestone) is None:
             self.update(key, **{milestone: t})
 
-    def update(self, key: tuple[int, int], **changes: Any) -> None:
+    def update(self, key: IncarnationKey, **changes: Any) -> None:
         recovery = self.by_key.get(key)
         if recovery is not None:
             self.by_key[key] = replace(recovery, **changes)
 
     def hand_over(self, replica: int, incarnation: int) -> None:
         """Pass an unfinished recovery to `incarnation`, which replaces a recovering one that did not fail."""
-        before, after = (replica, incarnation - 1), (replica, incarnation)
+        before, after = IncarnationKey(replica, incarnation - 1), IncarnationKey(replica, incarnation)
         recovery = self.by_key.get(before)
         if recovery is None or recovery.t_first_step is not None or after in self.by_key:
             return
@@ -545,7 +545,7 @@ class RecoveryTracker:
 
     def retire(self, replica: int) -> None:
         """Stop charging waits to a replica that was given up."""
-        self._absent = {key for key in self._absent if key[0] != replica}
+        self._absent = {key for key in self._absent if key.replica != replica}
 
     def rewind(self, outer_step: int) -> None:
         """Forget the waits after `outer_step`, which a restore has superseded."""
@@ -554,7 +554,7 @@ class RecoveryTracker:
 
     def charge_wait(self, view: ReplicaView, sync: SyncRecord, wait_s: float, latest_outer_step: int) -> None:
         """Charge a replica's wait at an outer step to the recoveries in progress."""
-        key = (view.slot, view.incarnation)
+        key = IncarnationKey(view.slot, view.incarnation)
         if key in self._absent:
             self._absent.discard(key)
             self.update(key, join_outer_step=sync.outer_step)
@@ -563,7 +563,7 @@ class RecoveryTracker:
             for absent in self._absent:
                 recovery = self.by_key[absent]
                 longest_s = -1.0 if recovery.outage_wait_s is None else recovery.outage_wait_s
-                if absent[0] not in sync.participants and sync.t >= recovery.t_origin and wait_s > longest_s:
+                if absent.replica not in sync.participants and sync.t >= recovery.t_origin and wait_s > longest_s:
                     self.update(absent, outage_wait_s=wait_s)
         self._waits.setdefault(sync.outer_step, {})[view.slot] = wait_s
         self._charge_joins(sync.outer_step)
@@ -594,3 +594,10 @@ def _detail(failure: Record) -> str:
 def _last_line(text: str) -> str:
     lines = text.strip().splitlines()
     return lines[-1].strip() if lines else ""
+
+
+class IncarnationKey(NamedTuple):
+    """Identifies one incarnation within a log."""
+
+    replica: int
+    incarnation: int

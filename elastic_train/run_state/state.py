@@ -14,10 +14,11 @@ from typing import Self
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.run_state.learning import Learning, LearningHistory, Subject
-from elastic_train.run_state.outer_steps import OuterSteps
+from elastic_train.run_state.outer_steps import OuterSteps, TrainingLoss
 from elastic_train.run_state.records import (
     CheckpointRecord,
     Fault,
+    IncarnationKey,
     MeanAtStep,
     QuorumRecord,
     Recovery,
@@ -112,10 +113,10 @@ class RunState:
         return self._last_loss.mean if self._final_loss is None else self._final_loss
 
     @property
-    def losses(self) -> tuple[float, float] | None:
+    def losses(self) -> TrainingLoss | None:
         """The mean loss of the first and the latest interval. Until a sync reports one, that of single steps."""
         first, last = self.first_loss, self.last_loss
-        return self.outer_steps.losses or (None if first is None or last is None else (first, last))
+        return self.outer_steps.losses or (None if first is None or last is None else TrainingLoss(first, last))
 
     @property
     def waited(self) -> dict[str, Waited]:
@@ -136,7 +137,7 @@ class RunState:
     @property
     def validations(self) -> list[Validation]:
         """The evaluations of the global model in this log that no restore superseded, in order; thinned if many."""
-        return [each for _, each in sorted(self.learning.validations.items())]
+        return [validation for _, validation in sorted(self.learning.validations.items())]
 
     @property
     def validation(self) -> Validation | None:
@@ -169,7 +170,7 @@ class RunState:
 
     def recovery(self, replica: int, incarnation: int) -> Recovery | None:
         """Return the recovery in which `incarnation` of `replica` replaced a failed one, if any."""
-        return self._recoveries.by_key.get((replica, incarnation))
+        return self._recoveries.by_key.get(IncarnationKey(replica, incarnation))
 
     def wall_s(self, now: float | None = None) -> float:
         """Return the seconds from the first event to the run's end, else to the later of `now` and the last event."""
@@ -197,7 +198,7 @@ class RunState:
 
     def stretches(self, replica: int, now: float | None = None) -> list[Stretch]:
         """Return `lane` by buckets; the lengths add up to `buckets(replica, now)`."""
-        return [each._replace(bucket=bucket_of(each.bucket)) for each in self.lane(replica, now)]
+        return [stretch._replace(bucket=bucket_of(stretch.bucket)) for stretch in self.lane(replica, now)]
 
     def efficiency(self, now: float | None = None) -> float | None:
         """Return the share of all replicas' time spent in inner steps, with the start; None if no time has passed."""
@@ -221,7 +222,7 @@ class RunState:
 
     def apply(self, event: Record) -> None:
         """Apply one event. An event without a handler only advances the time."""
-        t = self._observe(event["t"])
+        t = self._advance_time(event["t"])
         self.clock_offset_s = event["t"] - event.get("clock_t", event["t"])
         self.is_echo = False
         handler = getattr(self, f"_on_{event['event']}", None)
@@ -231,22 +232,22 @@ class RunState:
 
     def apply_metrics(self, record: Record) -> None:
         """Apply one record of metrics.jsonl."""
-        self._observe(record["t"])
-        slot, current = self._slot_of(record)
+        self._advance_time(record["t"])
+        slot, is_current = self._enter_incarnation(record)
         step = record["step"]
         self.inner_step = max(self.inner_step, step)
         loss = number(record, "loss")
         if loss is not None:
             self._first_loss.add(step, loss)
             self._last_loss.add(step, loss)
-        if current:
+        if is_current:
             slot.view = slot.view.after_step(record, self.procs_per_replica)
         self._note_progress(record["t"])
 
-    def thin_lanes(self, room: int) -> None:
-        """Keep about `room` stretches of each lane (`Timeline.thin`)."""
+    def thin_lanes(self, max_stretches: int) -> None:
+        """Keep about `max_stretches` stretches of each lane (`Timeline.thin`)."""
         for slot in self._slots.values():
-            slot.timeline.thin(room)
+            slot.timeline.thin(max_stretches)
 
     def _on_run_started(self, t: float, event: Record) -> None:
         self.status = "running"
@@ -261,10 +262,10 @@ class RunState:
         self._step_tokens = event.get("step_tokens", event["tokens"] // event["steps"] if is_even else None)
         self.learning.subject = Subject.of(event)
         for replica in range(event["replicas"]):
-            self._slot(replica)
+            self._ensure_slot(replica)
 
     def _on_run_resumed(self, t: float, event: Record) -> None:
-        self.learning.go_on_from(LearningHistory.of(event))
+        self.learning.resume_from(LearningHistory.of(event))
         self._on_run_restored(t, event)
 
     def _on_run_restored(self, t: float, event: Record) -> None:
@@ -294,8 +295,8 @@ class RunState:
         self.ended_t = self._last_t
 
     def _on_replica_state(self, t: float, event: Record) -> None:
-        slot, current = self._slot_of(event)
-        if current:
+        slot, is_current = self._enter_incarnation(event)
+        if is_current:
             state = ReplicaState(event["to"])
             slot.view = replace(slot.view, state=state)
             slot.stopped_t = t if state is ReplicaState.STOPPED else None
@@ -305,17 +306,17 @@ class RunState:
             self._switch(slot, t)
 
     def _on_allocation_granted(self, t: float, event: Record) -> None:
-        slot = self._slot(event["replica"])
+        slot = self._ensure_slot(event["replica"])
         slot.view = replace(slot.view, hosts=tuple(map(str, event.get("hosts", ()))))
 
     def _on_replica_finished(self, t: float, event: Record) -> None:
-        slot, current = self._slot_of(event)
-        if current:
-            slot.finished(event)
+        slot, is_current = self._enter_incarnation(event)
+        if is_current:
+            slot.on_finished(event)
 
     def _on_procs_started(self, t: float, event: Record) -> None:
-        slot, current = self._slot_of(event)
-        if current:
+        slot, is_current = self._enter_incarnation(event)
+        if is_current:
             # Each host of the replica writes one such event.
             slot.view = replace(slot.view, pids=(*slot.view.pids, *event.get("pids", ())))
         self._recoveries.update(self._key(event), standby=bool(event.get("standby")))
@@ -331,36 +332,36 @@ class RunState:
             self.quorum = QuorumRecord(quorum_id=event["quorum_id"], participants=tuple(event["participants"]), t=t)
 
     def _on_sync_committed(self, t: float, event: Record) -> None:
-        slot, current = self._slot_of(event)
+        slot, is_current = self._enter_incarnation(event)
         sync = SyncRecord.of(t, event)
         self.outer_step = max(self.outer_step, sync.outer_step)
         self.inner_step = max(self.inner_step, sync.inner_step)
         self.outer_steps.commit(sync, event)
-        if not current:
+        if not is_current:
             return
-        slot.committed(sync)
+        slot.on_committed(sync)
         self._recoveries.charge_wait(slot.view, sync, sync.wait_s + slot.retry_s, self.outer_step)
         slot.retry_s = 0.0
 
     def _on_sync_retried(self, t: float, event: Record) -> None:
         self.sync_retries += 1
-        slot, current = self._slot_of(event)
-        if current:
-            slot.retried(t, event.get("duration_s", 0.0))
+        slot, is_current = self._enter_incarnation(event)
+        if is_current:
+            slot.on_retried(t, event.get("duration_s", 0.0))
 
     def _on_wait_started(self, t: float, event: Record) -> None:
-        slot, current = self._slot_of(event)
+        slot, is_current = self._enter_incarnation(event)
         has_failed = (slot.view.slot, slot.view.incarnation + 1) in self._recoveries.by_key
-        self.is_echo = not current or self._waits.start(slot, t, event, has_failed=has_failed)
+        self.is_echo = not is_current or self._waits.start(slot, t, event, has_failed=has_failed)
 
     def _on_wait_ended(self, t: float, event: Record) -> None:
-        slot, current = self._slot_of(event)
-        self.is_echo = not current or self._waits.end(slot, t, event)
+        slot, is_current = self._enter_incarnation(event)
+        self.is_echo = not is_current or self._waits.end(slot, t, event)
 
     def _on_caught_up(self, t: float, event: Record) -> None:
-        slot, current = self._slot_of(event)
+        slot, is_current = self._enter_incarnation(event)
         self.outer_steps.add(event["outer_step"], event.get("tokens", 0))
-        if current:
+        if is_current:
             slot.view = replace(slot.view, outer_step=event["outer_step"])
 
     def _on_fault_injected(self, t: float, event: Record) -> None:
@@ -369,30 +370,30 @@ class RunState:
         if fault.replica is None:
             return
         replica, incarnation = self._key(event)
-        recovery = self._recoveries.by_key.get((replica, incarnation + 1))
+        recovery = self._recoveries.by_key.get(IncarnationKey(replica, incarnation + 1))
         if recovery is None:
-            self._slot(replica).fault = replace(fault, incarnation=incarnation)
+            self._ensure_slot(replica).fault = replace(fault, incarnation=incarnation)
         elif not recovery.fault and t <= recovery.t_detected:
-            self._recoveries.update((replica, incarnation + 1), t_fault=t, fault=fault.name)
+            self._recoveries.update(IncarnationKey(replica, incarnation + 1), t_fault=t, fault=fault.name)
 
     def _on_failure_detected(self, t: float, event: Record) -> None:
-        slot, current = self._slot_of(event)
+        slot, is_current = self._enter_incarnation(event)
         failed = event.get("incarnation", slot.view.incarnation)
         fault = slot.fault if slot.fault is not None and slot.fault.incarnation == failed else None
         if fault is not None:
             slot.fault = None
         t_fault = fault.t if fault is not None else t - event["detect_s"] if "detect_s" in event else None
-        if current:
+        if is_current:
             self._waits.end_all(slot, t)
-            slot.failed(t, t_fault)
-        self._recoveries.begin(event, (slot.view.slot, failed), t=t, t_fault=t_fault, fault=fault)
+            slot.on_failed(t, t_fault)
+        self._recoveries.begin(event, IncarnationKey(slot.view.slot, failed), t=t, t_fault=t_fault, fault=fault)
 
     def _on_restart_scheduled(self, t: float, event: Record) -> None:
         # The event names the next incarnation, which becomes current only when it starts.
         replica, incarnation = event["replica"], event.get("incarnation", 0)
         if event["level"] == "restore":
             self._recoveries.hand_over(replica, incarnation)
-        self._recoveries.update((replica, incarnation), level=event["level"])
+        self._recoveries.update(IncarnationKey(replica, incarnation), level=event["level"])
 
     def _on_replica_retired(self, t: float, event: Record) -> None:
         self.retired[event["replica"]] = event.get("cause", "")
@@ -402,8 +403,8 @@ class RunState:
         self._recoveries.update(self._key(event), donors=distinct(event["donors"]))
 
     def _on_heal_finished(self, t: float, event: Record) -> None:
-        slot, current = self._slot_of(event)
-        if current:
+        slot, is_current = self._enter_incarnation(event)
+        if is_current:
             slot.view = replace(slot.view, outer_step=event["outer_step"])
         self._recoveries.update(
             self._key(event),
@@ -419,8 +420,8 @@ class RunState:
         self._recoveries.reach(self._key(event), "t_joined", t)
 
     def _on_first_step(self, t: float, event: Record) -> None:
-        slot, current = self._advance_step(event)
-        if current:
+        slot, is_current = self._advance_step(event)
+        if is_current:
             slot.trains = True
             self._switch(slot, t)
         self._recoveries.reach(self._key(event), "t_first_step", t)
@@ -429,24 +430,24 @@ class RunState:
         self.checkpoint = CheckpointRecord.of(t, event)
 
     def _on_validated(self, t: float, event: Record) -> None:
-        self.learning.evaluated(t, event)
-        slot, current = self._slot_of(event)
-        if current:
-            slot.evaluated(t, event.get("duration_s", 0.0))
+        self.learning.on_validated(t, event)
+        slot, is_current = self._enter_incarnation(event)
+        if is_current:
+            slot.on_validated(t, event.get("duration_s", 0.0))
 
     def _on_data_read(self, t: float, event: Record) -> None:
-        self.learning.read(event)
+        self.learning.on_data_read(event)
 
     def _on_data_repeats(self, t: float, event: Record) -> None:
-        self.is_echo = self.learning.repeats(event["source"])
+        self.is_echo = self.learning.on_data_repeats(event["source"])
 
     def _on_fenced(self, t: float, event: Record) -> None:
-        self.learning.fenced(t, event)
+        self.learning.on_fenced(t, event)
 
     def _on_loss_spiked(self, t: float, event: Record) -> None:
-        self.is_echo = self.learning.spiked(t, event)
+        self.is_echo = self.learning.on_loss_spiked(t, event)
 
-    def _observe(self, t: float) -> float:
+    def _advance_time(self, t: float) -> float:
         """Advance the time. Return `t`, or the run's end if that is earlier."""
         if self.started_t is None:
             self.started_t = self._last_t = t
@@ -459,8 +460,8 @@ class RunState:
         slot.timeline.switch(t, slot.bucket)
         if self.training_t is None and (slot.trains or slot.bucket == "train"):
             self.training_t = t
-            for each in self._slots.values():
-                each.before_training = each.activities(t)
+            for other_slot in self._slots.values():
+                other_slot.before_training = other_slot.activities(t)
 
     def _note_progress(self, t: float) -> None:
         if self.inner_step:
@@ -471,31 +472,31 @@ class RunState:
             return self.ended_t
         return self._last_t if now is None else max(self._last_t, now)
 
-    def _slot(self, replica: int) -> SlotRecord:
+    def _ensure_slot(self, replica: int) -> SlotRecord:
         if replica not in self._slots:
             start = self._last_t if self.started_t is None else self.started_t
             self._slots[replica] = SlotRecord(ReplicaView(slot=replica), Timeline(start, keep=self._keep_stretches))
         return self._slots[replica]
 
-    def _slot_of(self, record: Record) -> tuple[SlotRecord, bool]:
-        """Return the record's slot, and whether the record is from the newest known incarnation."""
-        slot = self._slot(record["replica"])
-        known = slot.view.incarnation
-        incarnation = record.get("incarnation", known)
-        if incarnation > known:
+    def _enter_incarnation(self, record: Record) -> tuple[SlotRecord, bool]:
+        """Move the record's slot on to its incarnation. Return the slot, and whether that incarnation is the newest."""
+        slot = self._ensure_slot(record["replica"])
+        newest = slot.view.incarnation
+        incarnation = record.get("incarnation", newest)
+        if incarnation > newest:
             self._waits.end_all(slot, self._last_t)
             slot.renew(incarnation)
-        return slot, incarnation >= known
+        return slot, incarnation >= newest
 
     def _advance_step(self, event: Record) -> tuple[SlotRecord, bool]:
-        slot, current = self._slot_of(event)
+        slot, is_current = self._enter_incarnation(event)
         step = event["inner_step"]
         self.inner_step = max(self.inner_step, step)
-        if current:
+        if is_current:
             slot.view = replace(slot.view, step=max(slot.view.step, step))
-        return slot, current
+        return slot, is_current
 
-    def _key(self, event: Record) -> tuple[int, int]:
+    def _key(self, event: Record) -> IncarnationKey:
         """Return the replica and the incarnation of an event."""
-        slot, _ = self._slot_of(event)
-        return slot.view.slot, event.get("incarnation", slot.view.incarnation)
+        slot, _ = self._enter_incarnation(event)
+        return IncarnationKey(slot.view.slot, event.get("incarnation", slot.view.incarnation))

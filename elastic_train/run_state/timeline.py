@@ -23,7 +23,7 @@ EVALUATE = "evaluate"
 AWAY = ("down", "heal")
 """These always show in a lane, however short they were."""
 
-_REMEMBERED = 100
+_PACE_STEPS = 100
 """Steps over which the pace is measured: enough to smooth one slow interval, few enough to follow a change."""
 
 SET_BACK_S = 60.0
@@ -41,6 +41,13 @@ class Stretch(NamedTuple):
     @property
     def seconds(self) -> float:
         return self.end - self.start
+
+
+class ReplicaCount(NamedTuple):
+    """From time `t` on, this many replicas take part."""
+
+    t: float
+    replicas: int
 
 
 def cell_width(span: float, cells: int) -> float:
@@ -103,18 +110,18 @@ class Timeline:
         """Return all stretches until `now`, in order and without gaps. Raise ValueError if they were not kept."""
         if self._kept is None:
             raise ValueError("only the sums were kept: create the timeline with keep=True")
-        return _appended(list(self._kept), Stretch(self._bucket, self._cursor, max(now, self._cursor)))
+        return _append_stretch(list(self._kept), Stretch(self._bucket, self._cursor, max(now, self._cursor)))
 
-    def thin(self, room: int) -> None:
-        """Sum up the older stretches if there are more than `room`. Those of failures come on top.
+    def thin(self, max_stretches: int) -> None:
+        """Sum up the older stretches if there are more than `max_stretches`. Those of failures come on top.
 
         Time is cut into cells, and a cell gets one stretch for each bucket. So the sums stay exact, and so do the times
         at which the replica went away and trained again.
         """
         kept = self._kept
-        if kept is None or len(kept) <= max(room, self._thinned_to + room // 4):
+        if kept is None or len(kept) <= max(max_stretches, self._thinned_to + max_stretches // 4):
             return
-        older, width = kept[: -room // 4], cell_width(self._cursor - self._start, room // 8)
+        older, width = kept[: -max_stretches // 4], cell_width(self._cursor - self._start, max_stretches // 8)
         self._kept, is_back = [], False
 
         def cell(stretch: Stretch) -> object:
@@ -122,11 +129,11 @@ class Timeline:
             is_back = stretch.bucket == "train" or (is_back and stretch.bucket not in AWAY)
             return stretch.start // width if is_back else stretch
 
-        for _, those in groupby(older, cell):
-            for stretch in _summed(list(those)):
-                _appended(self._kept, stretch)
+        for _, cell_stretches in groupby(older, cell):
+            for stretch in _summed(list(cell_stretches)):
+                _append_stretch(self._kept, stretch)
         for stretch in kept[len(older) :]:
-            _appended(self._kept, stretch)
+            _append_stretch(self._kept, stretch)
         self._thinned_to = len(self._kept)
 
     def is_in(self, bucket: str) -> bool:
@@ -135,7 +142,7 @@ class Timeline:
     def _advance(self, t: float) -> None:
         elapsed = max(0.0, t - self._cursor)
         if self._kept is not None:
-            _appended(self._kept, Stretch(self._bucket, self._cursor, self._cursor + elapsed))
+            _append_stretch(self._kept, Stretch(self._bucket, self._cursor, self._cursor + elapsed))
         self._cursor += elapsed
         self._movable += elapsed
         self._seconds[self._bucket] += elapsed
@@ -156,7 +163,7 @@ class Timeline:
             else:
                 later.append(stretch)
         for stretch in reversed(later):
-            _appended(kept, stretch)
+            _append_stretch(kept, stretch)
 
 
 def bucket_of(activity: str) -> str:
@@ -185,7 +192,7 @@ def _summed(stretches: list[Stretch]) -> list[Stretch]:
     return list(map(Stretch, seconds, borders, borders[1:]))
 
 
-def _appended(stretches: list[Stretch], stretch: Stretch) -> list[Stretch]:
+def _append_stretch(stretches: list[Stretch], stretch: Stretch) -> list[Stretch]:
     """Append a stretch that begins where the last one ends, merging the two if they share a bucket."""
     if stretch.seconds <= 0:
         return stretches
@@ -195,18 +202,23 @@ def _appended(stretches: list[Stretch], stretch: Stretch) -> list[Stretch]:
     return stretches
 
 
+class _ReachedStep(NamedTuple):
+    t: float
+    step: int
+
+
 class Progress:
     """The times at which a run reached its latest steps."""
 
     def __init__(self) -> None:
-        self._reached: deque[tuple[float, int]] = deque(maxlen=_REMEMBERED)
+        self._reached: deque[_ReachedStep] = deque(maxlen=_PACE_STEPS)
 
     def reach(self, t: float, step: int) -> None:
         """Record that the run is at `step`. Going back to an earlier step restarts the measurement."""
-        if self._reached and step < self._reached[-1][1]:
+        if self._reached and step < self._reached[-1].step:
             self._reached.clear()
-        if not self._reached or step > self._reached[-1][1]:
-            self._reached.append((t, step))
+        if not self._reached or step > self._reached[-1].step:
+            self._reached.append(_ReachedStep(t, step))
 
     def seconds_left(self, steps: int, now: float) -> float | None:
         """Return the seconds until `steps` at the recent pace, stalls included; None before there is a pace."""
@@ -227,15 +239,15 @@ class SteadyTime:
         self._offsets = [0.0]
         self._latest: dict[str, float] = {}
 
-    def shifted(self, record: dict[str, Any], stream: str) -> dict[str, Any]:
+    def shift(self, record: dict[str, Any], stream: str) -> dict[str, Any]:
         """Return the next record of `stream`. If its `t` is shifted, `clock_t` has the time that was logged."""
         t = record["t"]
         latest = self._latest.get(stream, t)
-        place = bisect_left(self._offsets, latest - SET_BACK_S - t)
-        offset = self._offsets[place] if place < len(self._offsets) else math.inf
+        index = bisect_left(self._offsets, latest - SET_BACK_S - t)
+        offset = self._offsets[index] if index < len(self._offsets) else math.inf
         if offset and t + offset > latest + SET_BACK_S:
             offset = latest - t
             if len(self._offsets) < _OFFSETS_KEPT:
-                self._offsets.insert(place, offset)
+                self._offsets.insert(index, offset)
         self._latest[stream] = max(latest, t + offset)
         return {**record, "t": t + offset, "clock_t": t} if offset else record

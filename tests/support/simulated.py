@@ -35,14 +35,14 @@ LOCKSTEP = SyncSchedule(steps=1, is_lockstep=True)
 
 
 def config(*, replicas: int = 4, **sections: Any) -> RunConfig:
-    made: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "model": ModelConfig(flavor="tiny"),
         "orchestrator": OrchestratorConfig(replicas=replicas),
         "diloco": DilocoConfig(sync_every=20),
         "lighthouse": LighthouseConfig(heartbeat_timeout_ms=5000),
         "recovery": RecoveryConfig(backoff_initial_s=0.0),
     }
-    return RunConfig(**(made | sections))
+    return RunConfig(**(defaults | sections))
 
 
 def inputs(**seconds: float) -> Inputs:
@@ -51,7 +51,7 @@ def inputs(**seconds: float) -> Inputs:
 
 
 def simulated(
-    strikes: Iterable[SimulatedFailure] = (),
+    failures: Iterable[SimulatedFailure] = (),
     *,
     of: RunConfig | None = None,
     schedule: SyncSchedule = DILOCO,
@@ -64,7 +64,7 @@ def simulated(
     cluster = Cluster(
         of or config(),
         inputs(**seconds),
-        iter(strikes),
+        iter(failures),
         schedule=schedule,
         seed=seed,
         steps=steps if hours is None else None,

@@ -171,7 +171,7 @@ def mixed_events(code: str = "code") -> list[Record]:
         data_read(13.1, 3, **{"web": (560, 0.0, None), code: (240, 2.04, 2.3)}),
         validated(13.2, 3, **{"web": 5.0, code: 4.0}),
     ]
-    return sorted([*events(), *more], key=lambda each: each["t"])
+    return sorted([*events(), *more], key=lambda record: record["t"])
 
 
 def metrics_records() -> list[Record]:

@@ -17,13 +17,13 @@ def emitted() -> Iterator[tuple[str, set[str]]]:
                     yield name, {field.arg for field in fields if field.arg is not None}
 
 
-def test_what_the_package_writes_is_among_the_event_types():
+def test_emitted_events_use_only_declared_fields():
     written = list(emitted())
     assert len(written) > 30
     unknown = {name: extra for name, fields in written if (extra := fields - EVENTS[name].fields.keys() - EVERYWHERE)}
     assert unknown == {}
 
 
-def test_what_a_log_holds_is_among_the_event_types():
+def test_walkthrough_events_use_only_declared_fields():
     for event in walkthrough.mixed_events():
         assert event.keys() <= EVENTS[event["event"]].fields.keys() | EVERYWHERE

@@ -82,7 +82,7 @@ def test_an_unknown_event_is_refused(path: Path, clock: ManualClock) -> None:
 
 
 @pytest.mark.parametrize("name", ["t", "seq", "event"])
-def test_what_the_log_sets_itself_cannot_be_given(path: Path, clock: ManualClock, name: str) -> None:
+def test_reserved_fields_are_refused(path: Path, clock: ManualClock, name: str) -> None:
     writer = EventWriter(path, clock)
     with pytest.raises(ValueError, match=name):
         writer.emit("note", **{name: 1})
@@ -206,12 +206,12 @@ def test_subscribers_get_events_at_once_and_the_file_when_there_is_room(
     path: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("elastic_train.storage.line_file._RETRY_S", 0.01)
-    log, told = EventLog(path, clock), list[Record]()
-    log.subscribe(told.append)
+    log, received = EventLog(path, clock), list[Record]()
+    log.subscribe(received.append)
     with disk_of(10):
         event = log.emit("note", text="x")
         is_written = bool(read_all(path))
-    assert (told, is_written) == ([event], False)
+    assert (received, is_written) == ([event], False)
     wait_until(lambda: read_all(path) == [event])
 
 
@@ -252,30 +252,30 @@ def test_a_torn_tail_is_never_returned_and_never_lost(
     assert offset == len(written)
 
 
-def test_the_log_numbers_and_tells(path: Path, clock: ManualClock) -> None:
+def test_event_log_numbers_events_and_notifies_subscribers(path: Path, clock: ManualClock) -> None:
     log = EventLog(path, clock)
-    told: list[int] = []
-    log.subscribe(lambda event: told.append(event["seq"]))
+    received: list[int] = []
+    log.subscribe(lambda event: received.append(event["seq"]))
     first = log.append({"t": 5.0, "event": "joined", "replica": 1})
     second = log.emit("note", text="x")
     assert first == {"t": 5.0, "event": "joined", "replica": 1, "seq": 1}
     assert second == {"t": 1000.0, "event": "note", "text": "x", "seq": 2}
     assert read_all(path) == [first, second]
-    assert told == [1, 2]
+    assert received == [1, 2]
 
 
-def test_the_log_knows_the_event_types_too(path: Path, clock: ManualClock) -> None:
+def test_event_log_refuses_an_unknown_event(path: Path, clock: ManualClock) -> None:
     with pytest.raises(ValueError, match="nonsense"):
         EventLog(path, clock).emit("nonsense")
 
 
 def test_a_failing_subscriber_does_no_harm(path: Path, clock: ManualClock, caplog: pytest.LogCaptureFixture) -> None:
     log = EventLog(path, clock)
-    told: list[str] = []
+    received: list[str] = []
     log.subscribe(lambda event: event["no such field"])
-    log.subscribe(lambda event: told.append(event["event"]))
+    log.subscribe(lambda event: received.append(event["event"]))
     log.emit("note", text="x")
-    assert told == ["note"]
+    assert received == ["note"]
     assert len(read_all(path)) == 1
     assert "subscriber" in caplog.text
 

@@ -73,7 +73,7 @@ def test_a_replica_may_fail_before_its_first_incarnation(path: Path) -> None:
     assert read_all(path) == [failure]
 
 
-def test_whole_numbers_may_have_a_point(path: Path) -> None:
+def test_integral_floats_are_read_as_integers(path: Path) -> None:
     path.write_bytes(lines(NOTE | {"replica": 1.0, "participants": [0.0, 1.0]}))
     assert lines(*read_all(path)) == lines(NOTE | {"replica": 1, "participants": [0, 1]})
 
@@ -85,7 +85,7 @@ def test_a_last_line_is_read_once_if_its_end_comes_later(path: Path) -> None:
     assert (first, read_records(path, offset)[0]) == ([NOTE], [second])
 
 
-def test_utf_16_is_named(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_utf_16_log_is_skipped_with_a_warning(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path.write_bytes(lines(*LOG).decode().encode("utf-16"))
     assert read_all(path) == []
     assert caplog.messages == [f"{path} is saved as UTF-16, and is not read: save it as UTF-8"]
@@ -128,7 +128,7 @@ def test_values_that_readers_cannot_use_are_replaced(path: Path) -> None:
 
 @fuzz()
 @given(line=damaged(lines(LOG[0])) | st.binary(max_size=60), limit=st.integers(1, 200))
-def test_no_bytes_hide_the_lines_around_them(path: Path, line: bytes, limit: int) -> None:
+def test_arbitrary_bytes_do_not_hide_neighbouring_lines(path: Path, line: bytes, limit: int) -> None:
     path.write_bytes(lines(NOTE) + line + b"\n" + lines(LOG[-1]))
     records, offset = list[Record](), 0
     while offset < path.stat().st_size:
@@ -180,7 +180,7 @@ def test_status_and_dashboard_show_any_log(
 
     state = PageState(tmp_path, CLOCK)
     state.read()
-    json.dumps([state.whole(), state.take_changes(), state.status(), state.window(0.0, 15.0)])
+    json.dumps([state.full_state(), state.take_changes(), state.status(), state.window(0.0, 15.0)])
     assert generate_latest(registry_of(state))
 
 

@@ -44,14 +44,14 @@ def test_an_object_comes_back_with_its_types(value: object) -> None:
     assert repr(stored_and_read(value)) == repr(value)
 
 
-def test_one_object_stays_one_and_equal_ones_stay_two() -> None:
+def test_json_round_trip_preserves_object_identity() -> None:
     shared = Stretch("train", 0.0, 1.0)
     first, same, equal = stored_and_read([shared, Waited(times=shared), Stretch(*shared)])  # type: ignore[arg-type]
     assert first is same.times
     assert first is not equal
 
 
-def test_other_classes_are_refused() -> None:
+def test_unlisted_classes_are_neither_stored_nor_read() -> None:
     with pytest.raises(TypeError, match="Waited cannot be stored"):
         to_json([Waited()], [Stretch])
     with pytest.raises(ValueError, match="no stored object"):

@@ -33,10 +33,10 @@ class Access:
     """The accepted host names. Any IP address is accepted too."""
 
     @classmethod
-    def to(cls, run_dir: Path, host: str) -> Access:
+    def create(cls, run_dir: Path, host: str) -> Access:
         """Return the rules for that run's dashboard at `host`. All dashboards of a run share one token."""
         names = {"localhost", gethostname(), getfqdn(), host}
-        return cls(_token_of(run_dir), frozenset(name.lower() for name in names))
+        return cls(_ensure_token(run_dir), frozenset(name.lower() for name in names))
 
     def knows(self, host: str) -> bool:
         """Return whether the Host header `host`, with or without a port, means this server."""
@@ -62,7 +62,7 @@ class Access:
         return url
 
 
-def _token_of(run_dir: Path) -> str:
+def _ensure_token(run_dir: Path) -> str:
     """Read or create the run's token; empty if the folder cannot store it, as when another user owns it."""
     path = run_dir / FILE
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):

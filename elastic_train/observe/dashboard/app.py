@@ -40,7 +40,7 @@ _MAX_QUEUED = 64
 Messages = asyncio.Queue[bytes | None]
 """The send queue of one browser; None ends it."""
 
-Ask = Callable[[Path, dict[str, Any]], dict[str, Any]]
+SendRequest = Callable[[Path, dict[str, Any]], dict[str, Any]]
 """Sends a request to the live run in a folder. Returns `ok` and `text`, or raises EnvironmentProblem."""
 
 _STATIC = Path(__file__).parent / "static"
@@ -77,7 +77,7 @@ class Subscribers:
         """Add a browser and return its queue, which starts with the full state."""
         self.broadcast_changes()
         queue: Messages = asyncio.Queue(_MAX_QUEUED)
-        queue.put_nowait(_event("whole", self._page_state.whole()))
+        queue.put_nowait(_event("whole", self._page_state.full_state()))
         self._queues.add(queue)
         return queue
 
@@ -138,18 +138,18 @@ def _end(queue: Messages) -> None:
     queue.put_nowait(None)
 
 
-def make_app(run_dir: Path, access: Access, ask: Ask, clock: Clock) -> web.Application:
+def make_app(run_dir: Path, access: Access, send_request: SendRequest, clock: Clock) -> web.Application:
     """Create the application for the run in that folder."""
-    return Dashboard(run_dir, access, ask, clock).app()
+    return Dashboard(run_dir, access, send_request, clock).app()
 
 
 class Dashboard:
     """The request handlers for one run."""
 
-    def __init__(self, run_dir: Path, access: Access, ask: Ask, clock: Clock) -> None:
+    def __init__(self, run_dir: Path, access: Access, send_request: SendRequest, clock: Clock) -> None:
         self._run_dir = run_dir
         self._access = access
-        self._ask = ask
+        self._send_request = send_request
         self._page_state = PageState(run_dir, clock)
         self._page_state.read()
         self._subscribers = Subscribers(self._page_state)
@@ -163,17 +163,17 @@ class Dashboard:
         app.cleanup_ctx.append(self._poll_log)
         app.add_routes(
             [
-                web.get("/", self._page),
-                web.get("/palette.css", _palette),
-                web.get("/vocabulary.js", _vocabulary),
-                web.get("/healthz", self._health),
-                web.get("/metrics", self._metrics),
-                web.get("/api/status", self._status),
-                web.get("/api/history", self._history),
-                web.get("/api/window", self._window),
-                web.get("/api/live", self._live),
-                web.get("/api/control", self._fault_options),
-                web.post("/api/control", self._control),
+                web.get("/", self._get_page),
+                web.get("/palette.css", _get_palette),
+                web.get("/vocabulary.js", _get_vocabulary),
+                web.get("/healthz", self._get_health),
+                web.get("/metrics", self._get_metrics),
+                web.get("/api/status", self._get_status),
+                web.get("/api/history", self._get_history),
+                web.get("/api/window", self._get_window),
+                web.get("/api/live", self._stream_updates),
+                web.get("/api/control", self._get_fault_options),
+                web.post("/api/control", self._forward_control),
                 web.static("/static", _STATIC),
             ]
         )
@@ -186,33 +186,33 @@ class Dashboard:
             raise web.HTTPMisdirectedRequest(text=text)
         return await handler(request)
 
-    async def _page(self, _: web.Request) -> web.StreamResponse:
+    async def _get_page(self, _: web.Request) -> web.StreamResponse:
         return web.FileResponse(_STATIC / "index.html")
 
-    async def _health(self, _: web.Request) -> web.StreamResponse:
+    async def _get_health(self, _: web.Request) -> web.StreamResponse:
         return web.json_response({"ok": True, "run": self._page_state.history.run_state.status})
 
-    async def _metrics(self, request: web.Request) -> web.StreamResponse:
+    async def _get_metrics(self, request: web.Request) -> web.StreamResponse:
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
         return web.Response(body=encode(self._registry), headers={"Content-Type": content_type})
 
-    async def _status(self, _: web.Request) -> web.StreamResponse:
+    async def _get_status(self, _: web.Request) -> web.StreamResponse:
         self._page_state.read()
         return web.json_response(self._page_state.status())
 
-    async def _history(self, _: web.Request) -> web.StreamResponse:
+    async def _get_history(self, _: web.Request) -> web.StreamResponse:
         self._page_state.read()
         self._subscribers.broadcast_changes()
-        return web.json_response(self._page_state.whole())
+        return web.json_response(self._page_state.full_state())
 
-    async def _window(self, request: web.Request) -> web.StreamResponse:
+    async def _get_window(self, request: web.Request) -> web.StreamResponse:
         try:
             since, until = (float(request.query[name]) for name in ("since", "until"))
         except (KeyError, ValueError):
             return _refused(400, "a window needs since and until, in seconds from the start of the run")
         return web.json_response(self._page_state.window(since, until))
 
-    async def _live(self, request: web.Request) -> web.StreamResponse:
+    async def _stream_updates(self, request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
         await response.prepare(request)
         messages = self._subscribers.join()
@@ -225,22 +225,22 @@ class Dashboard:
             self._subscribers.leave(messages)
         return response
 
-    async def _fault_options(self, request: web.Request) -> web.StreamResponse:
+    async def _get_fault_options(self, request: web.Request) -> web.StreamResponse:
         """Check the caller's token and return the options for injecting a fault."""
         if not self._access.allows(request.headers.get("Authorization", "")):
             return _refused(401, _NEEDS_TOKEN)
         ranks = range(self._page_state.history.run_state.procs_per_replica)
         return web.json_response({"rank": list(ranks), "kind": KINDS, "point": POINTS})
 
-    async def _control(self, request: web.Request) -> web.StreamResponse:
+    async def _forward_control(self, request: web.Request) -> web.StreamResponse:
         if not self._access.allows(request.headers.get("Authorization", "")):
             return _refused(401, _NEEDS_TOKEN)
         try:
-            body = _checked(await request.json())
+            body = _validate_request(await request.json())
         except (ValueError, LookupError, RecursionError) as error:
             return _refused(400, f"invalid request: {error}")
         try:
-            reply = await from_storage(self._ask, self._run_dir, body)
+            reply = await from_storage(self._send_request, self._run_dir, body)
         except EnvironmentProblem as problem:
             return _refused(503, str(problem))
         return web.json_response(reply, status=200 if reply["ok"] else 409)
@@ -259,12 +259,12 @@ class Dashboard:
         self._subscribers.dismiss()
 
 
-async def _palette(_: web.Request) -> web.StreamResponse:
+async def _get_palette(_: web.Request) -> web.StreamResponse:
     light, dark = palette.variables(dark=False), palette.variables(dark=True)
     return web.Response(text=f':root {{ {light} }}\n:root[data-theme="dark"] {{ {dark} }}\n', content_type="text/css")
 
 
-async def _vocabulary(_: web.Request) -> web.StreamResponse:
+async def _get_vocabulary(_: web.Request) -> web.StreamResponse:
     shared = {
         "ACTIVITIES": vocabulary.ACTIVITIES,
         "PHASES": vocabulary.PHASES,
@@ -284,7 +284,7 @@ def _refused(status: int, text: str) -> web.Response:
     return web.json_response({"ok": False, "text": text}, status=status)
 
 
-def _checked(body: Any) -> dict[str, Any]:
+def _validate_request(body: Any) -> dict[str, Any]:
     """Return the request with only its required fields. Raise ValueError if it is invalid."""
     fields = _REQUESTS.get(str(body.get("op"))) if isinstance(body, dict) else None
     if fields is None:
@@ -296,7 +296,13 @@ def _checked(body: Any) -> dict[str, Any]:
 
 
 def serve(
-    run_dir: Path, *, host: str, port: int, ask: Ask, announce: Callable[[str], None], while_open: bool = False
+    run_dir: Path,
+    *,
+    host: str,
+    port: int,
+    send_request: SendRequest,
+    announce: Callable[[str], None],
+    while_open: bool = False,
 ) -> None:
     """Serve the dashboard of the run in `run_dir` until it is interrupted.
 
@@ -310,8 +316,8 @@ def serve(
     folder = find_run(run_dir)
     # On a machine that trains, training comes first.
     os.nice(_NICE)
-    access = Access.to(folder, host)
-    app = make_app(folder, access, ask, SystemClock())
+    access = Access.create(folder, host)
+    app = make_app(folder, access, send_request, SystemClock())
     asyncio.run(_serve(app, host, port, lambda address: announce(access.announce(folder, address)), while_open))
 
 
@@ -327,13 +333,13 @@ async def _serve(app: web.Application, host: str, port: int, announce: Callable[
             await web.TCPSite(runner, host, port).start()
         except OSError as error:
             # An unknown host name has a negative errno. For other errors, asyncio's text is too long.
-            why = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
+            reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
             raise EnvironmentProblem(
-                f"the dashboard cannot listen at {host}:{port} ({why}): choose another address, or port 0 for any"
+                f"the dashboard cannot listen at {host}:{port} ({reason}): choose another address, or port 0 for any"
             ) from error
-        listens = runner.addresses[0]
-        shown = f"[{host}]" if ":" in host else host
-        announce(f"http://{shown}:{listens[1]}/")
+        bound_address = runner.addresses[0]
+        url_host = f"[{host}]" if ":" in host else host
+        announce(f"http://{url_host}:{bound_address[1]}/")
         if while_open:
             loop.add_reader(sys.stdin.fileno(), _end_with_input, end)
         await end.wait()

@@ -7,33 +7,33 @@ import sys
 import threading
 
 from elastic_train.events import Record
-from elastic_train.observe.cache_keeper import WithCache
+from elastic_train.observe.cache_keeper import CacheKeepingView
 from elastic_train.observe.dashboard.access import FILE
 
 _END_S = 5.0
 
 
-class WithDashboard(WithCache):
+class WithDashboard(CacheKeepingView):
     """A console that also starts the dashboard and prints its address."""
 
     def __init__(self, *, host: str, port: int) -> None:
         super().__init__()
-        self._where = ("--host", host, "--port", str(port))
+        self._address_flags = ("--host", host, "--port", str(port))
         self._server: subprocess.Popen[str] | None = None
 
     def on_event(self, event: Record) -> None:
         super().on_event(event)
         if event["event"] == "run_started":
-            self._guarded(lambda: self._open(event["run_dir"]))
+            self._call_guarded(lambda: self._open(event["run_dir"]))
 
     def stop(self) -> None:
-        self._guarded(self._close)
+        self._call_guarded(self._close)
         super().stop()
 
     def _open(self, run_dir: str) -> None:
         # Use a new session: Ctrl-C is meant for the run, which takes a while to end.
         self._server = server = subprocess.Popen(
-            [sys.executable, "-P", "-m", "elastic_train", "dashboard", run_dir, *self._where, "--while_open"],
+            [sys.executable, "-P", "-m", "elastic_train", "dashboard", run_dir, *self._address_flags, "--while_open"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -62,27 +62,28 @@ def next_quorum(history: RunHistory, config: RunConfig | None, now: float | None
             f"No quorum follows: the run has {'been ' if run_state.status == 'interrupted' else ''}{run_state.status}."
         )
         return NextQuorum(ready=False, text=text, at_step=None, replicas=statuses)
-    there, trains, joins, missed, away = (
-        [each for each in statuses if each.part == part] for part in ("there", "trains", "joins", "missed", "away")
+    arrived, training, joining, missed, away = (
+        [status for status in statuses if status.part == part]
+        for part in ("there", "trains", "joins", "missed", "away")
     )
-    least = 1 if config is None else config.lighthouse.min_replicas
-    coming = len(there) + len(trains) + len(joins)
-    ready = coming >= least and not trains and not missed
-    waiting = f" {_capital(_named(there, 'waits', 'wait'))}." if there else ""
+    min_replicas = 1 if config is None else config.lighthouse.min_replicas
+    coming = len(arrived) + len(training) + len(joining)
+    ready = coming >= min_replicas and not training and not missed
+    waiting = f" {_capital(_named(arrived, 'waits', 'wait'))}." if arrived else ""
     if not coming:
         text = "Not ready: no replica trains." if run_state.outer_step else "Training has not begun."
-    elif coming < least:
-        text = f"Not ready: {_are(coming)} there, and lighthouse.min_replicas requires {least}."
+    elif coming < min_replicas:
+        text = f"Not ready: {_are(coming)} there, and lighthouse.min_replicas requires {min_replicas}."
     elif ready:
-        text = f"Ready: {_named(there or joins, 'is', 'are')} there."
-    elif trains:
-        last = min(run_state.replicas[each.replica].step for each in trains)
+        text = f"Ready: {_named(arrived or joining, 'is', 'are')} there."
+    elif training:
+        last = min(run_state.replicas[status.replica].step for status in training)
         where = "" if at_step is None else f" it comes at step {at_step}, and"
-        text = f"Not yet:{where} {_named(trains, 'trains', 'train')} towards it, the last at step {last}.{waiting}"
+        text = f"Not yet:{where} {_named(training, 'trains', 'train')} towards it, the last at step {last}.{waiting}"
     else:
         text = f"Not yet: {_named(missed, 'has', 'have')} failed, but its heartbeat may not have timed out.{waiting}"
     if coming and away:
-        text += f" The quorum does not wait for {messages.slots(each.replica for each in away)}."
+        text += f" The quorum does not wait for {messages.slots(status.replica for status in away)}."
     return NextQuorum(ready=ready, text=text, at_step=at_step, replicas=statuses)
 
 
@@ -124,12 +125,12 @@ def _status(
     return QuorumStatus(replica=slot, part="trains", text=f"trains at step {view.step}{leaves}")
 
 
-def _named(statuses: Sequence[QuorumStatus], one: str, several: str) -> str:
+def _named(statuses: Sequence[QuorumStatus], singular: str, plural: str) -> str:
     """`replica 1 waits`, or `60 replicas wait`."""
-    verb = one if len(statuses) == 1 else several
+    verb = singular if len(statuses) == 1 else plural
     if len(statuses) > _NAMED:
         return f"{len(statuses)} replicas {verb}"
-    return f"{messages.slots(each.replica for each in statuses)} {verb}"
+    return f"{messages.slots(status.replica for status in statuses)} {verb}"
 
 
 def _are(number: int) -> str:

@@ -15,12 +15,12 @@ from elastic_train.clock import Clock
 from elastic_train.observe import data_use, headline, messages
 from elastic_train.observe.commits import Commit
 from elastic_train.observe.dashboard.next_quorum import next_quorum
-from elastic_train.observe.dashboard.series import LANE_ACTIVITIES, LaneNews, Lanes, Rows, Series
+from elastic_train.observe.dashboard.series import LANE_ACTIVITIES, Lanes, LaneUpdate, Rows, Series
 from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.logged_steps import FIGURES, LoggedStep
-from elastic_train.observe.status import Controller, as_dict, lasts_until, past, present, read_controller
+from elastic_train.observe.status import Controller, as_dict, live_time, past, present, read_controller
 from elastic_train.run_state import lineage
-from elastic_train.run_state.timeline import BUCKETS, EVALUATE, bucket_of
+from elastic_train.run_state.timeline import BUCKETS, EVALUATE, ReplicaCount, bucket_of
 from elastic_train.storage.line_file import to_json_value
 
 Message = dict[str, Any]
@@ -40,7 +40,7 @@ class PageState:
     """The page's view of a run folder. Times in messages are seconds since the start of the run."""
 
     def __init__(self, run_dir: Path, clock: Clock) -> None:
-        self.history, self._log = RunHistory.following(run_dir)
+        self.history, self._log = RunHistory.follow(run_dir)
         self.version = 0
         """Increases with every change."""
         self._run_dir = run_dir
@@ -54,7 +54,7 @@ class PageState:
         self._logged: dict[int, int] = {}
         """How many of the logged steps of each replica are in the series."""
         self._committed: Sequence[Commit] = ()
-        self._active: list[tuple[float, int]] = []
+        self._active: list[ReplicaCount] = []
         self._sent = 0
         """The number of event messages sent so far."""
         self._past: tuple[object, ...] = ()
@@ -77,7 +77,7 @@ class PageState:
     @property
     def now(self) -> float | None:
         """The current unix time; None if the run has ended or its controller is gone."""
-        return lasts_until(self.history.run_state, self._controller, self._clock)
+        return live_time(self.history.run_state, self._controller, self._clock)
 
     def status(self) -> Message:
         """Return the fields of `status --json`, and what the next quorum waits for."""
@@ -86,8 +86,8 @@ class PageState:
     def take_changes(self) -> Message:
         """Return the changes since the last call."""
         start = self._start
-        self._take_steps(start)
-        self._take_commits(start)
+        self._update_steps(start)
+        self._update_commits(start)
         message = self._present()
         run_state = self.history.run_state
         learning = run_state.learning
@@ -99,7 +99,7 @@ class PageState:
         if (learned_at := (run_state.outer_step, run_state.tokens_in_model, evaluated)) != self._learned_at:
             self._learned_at, self._learned = learned_at, self._learning_curves()
             message["learning"] = self._learned
-        sent, self._sent = self._sent, self.history.messages_told
+        sent, self._sent = self._sent, self.history.message_count
         if sent < self._sent:
             message["happenings"] = self._event_messages(max(sent, self._sent - SHOWN))
         # Include the stretch that began with the last event: the page extends the last piece to the present.
@@ -107,7 +107,7 @@ class PageState:
         lanes = self._lanes.take_changes({slot: run_state.lane(slot, until) for slot in run_state.replicas}, start)
         message["lanes"] = _lanes(lanes)
         if any(lane.comes_or_goes for lane in lanes.values()):
-            self._active = [(t - start, count) for t, count in active(self.history)]
+            self._active = [ReplicaCount(t - start, count) for t, count in active(self.history)]
             message["active"] = self._replicas_active()
         for name, series in self._series:
             rows = series.take_changes()
@@ -115,14 +115,14 @@ class PageState:
                 message[name] = _rows(rows)
         return message
 
-    def whole(self) -> Message:
-        """Return the full state as of the last call of `news`."""
+    def full_state(self) -> Message:
+        """Return the full state as of the last call of `take_changes`."""
         message = self._present() | past(self.history.run_state, SHOWN)
         message["happenings"] = self._event_messages(max(0, self._sent - SHOWN))
-        message["lanes"] = _lanes(self._lanes.whole())
+        message["lanes"] = _lanes(self._lanes.full_state())
         message["learning"] = self._learned
         message["active"] = self._replicas_active()
-        return message | {name: _rows(series.whole()) for name, series in self._series}
+        return message | {name: _rows(series.full_state()) for name, series in self._series}
 
     def window(self, since: float, until: float) -> Message:
         """Return the curves and lanes between two times, at the highest resolution that can be drawn."""
@@ -135,14 +135,16 @@ class PageState:
             syncs.add(commit.t - start, _columns(commit))
         lanes = {
             slot: [
-                each for each in history.run_state.lane(slot) if start + since < each.end and each.start < start + until
+                stretch
+                for stretch in history.run_state.lane(slot)
+                if start + since < stretch.end and stretch.start < start + until
             ]
             for slot in history.run_state.replicas
         }
         return {
             "lanes": _lanes(Lanes().take_changes(lanes, start)),
-            **{name: _rows(series.whole()) for name, series in curves.items()},
-            "syncs": _rows(syncs.whole()),
+            **{name: _rows(series.full_state()) for name, series in curves.items()},
+            "syncs": _rows(syncs.full_state()),
         }
 
     @property
@@ -186,7 +188,7 @@ class PageState:
 
     def _event_messages(self, first: int) -> list[Message]:
         start, kept = self._start, list(self.history.event_messages)
-        dropped = self.history.messages_told - len(kept)
+        dropped = self.history.message_count - len(kept)
         return [
             sent._asdict() | {"t": round(sent.t - start, 3)}
             for sent in kept[max(0, first - dropped) : max(0, self._sent - dropped)]
@@ -196,9 +198,9 @@ class PageState:
         series = Series()
         for t, count in self._active:
             series.add(t, {0: count})
-        return _rows(series.whole())
+        return _rows(series.full_state())
 
-    def _take_steps(self, start: float) -> None:
+    def _update_steps(self, start: float) -> None:
         """Update the curves of the logged steps. Make them anew if steps were thinned that they lack."""
         logged = self.history.steps
         if any(steps.appended - self._logged.get(slot, 0) > steps.recent for slot, steps in logged.items()):
@@ -208,7 +210,7 @@ class PageState:
                 _add(self._curves, slot, step, start)
             self._logged[slot] = steps.appended
 
-    def _take_commits(self, start: float) -> None:
+    def _update_commits(self, start: float) -> None:
         """Update the series of outer steps. The latest ones change until all participants have logged them."""
         commits = self.history.commits
         same = min(len(commits), len(self._committed))
@@ -234,17 +236,17 @@ def _rows(rows: Rows) -> Message:
     return {"since": rows.since, "rows": rows.rows}
 
 
-def _lanes(lanes: Mapping[int, LaneNews]) -> Message:
+def _lanes(lanes: Mapping[int, LaneUpdate]) -> Message:
     return {str(slot): _lane(lane) for slot, lane in lanes.items()}
 
 
-def _lane(lane: LaneNews) -> Message:
+def _lane(lane: LaneUpdate) -> Message:
     """Programs know only the buckets, so an evaluation is a piece of "wait" that a second list points to."""
     named = [(LANE_ACTIVITIES[number], end) for number, end in lane.pieces]
     return {
         "since": lane.since,
         "pieces": [(BUCKETS.index(bucket_of(activity)), end) for activity, end in named],
-        "evaluating": [place for place, (activity, _) in enumerate(named) if activity == EVALUATE],
+        "evaluating": [index for index, (activity, _) in enumerate(named) if activity == EVALUATE],
     }
 
 
@@ -257,6 +259,6 @@ def _columns(commit: Commit) -> dict[int, float | None]:
 
 def _between(records: Sequence[Timed], since: float, until: float) -> Sequence[Timed]:
     """Return the records between two times, plus one on each side so that a curve reaches the edges."""
-    first = bisect_left(records, since, key=lambda each: each.t)
-    last = bisect_right(records, until, key=lambda each: each.t)
+    first = bisect_left(records, since, key=lambda record: record.t)
+    last = bisect_right(records, until, key=lambda record: record.t)
     return records[max(0, first - 1) : last + 1]

@@ -151,7 +151,7 @@ class RunCollector(Collector):
         )
         saved = 0 if run_state.checkpoint is None else run_state.checkpoint.outer_step
         saved_step = max(
-            (each.inner_step for each in commits if each.outer_step <= saved), default=run_state.first_step
+            (commit.inner_step for commit in commits if commit.outer_step <= saved), default=run_state.first_step
         )
         yield _gauge(
             "unsaved_steps",
@@ -182,8 +182,8 @@ class RunCollector(Collector):
         }
         for slot, view in run_state.replicas.items():
             retired.add_metric([str(slot)], float(slot in run_state.retired))
-            for each in ReplicaState:
-                state.add_metric([str(slot), each], float(view.state is each))
+            for replica_state in ReplicaState:
+                state.add_metric([str(slot), replica_state], float(view.state is replica_state))
             for bucket, spent in run_state.buckets(slot, now).items():
                 seconds.add_metric([str(slot), bucket], spent)
             evaluating.add_metric([str(slot)], run_state.activities(slot, now)[EVALUATE])
@@ -200,12 +200,12 @@ class RunCollector(Collector):
             name: GaugeMetricFamily(f"elastic_train_replica_{name}", text, labels=labels)
             for name, text in _RESOURCES.items()
         }
-        lives = self._page_state.now is not None
+        is_live = self._page_state.now is not None
         for slot, view in self._page_state.history.run_state.replicas.items():
             for host in dict.fromkeys(view.hosts):
                 hosts.add_metric([str(slot), host], 1)
             # The last figures of a replica that is down would keep an alert firing.
-            if lives and view.resources is not None and not view.state.is_end and view.state not in _WITHOUT_RANKS:
+            if is_live and view.resources is not None and not view.state.is_end and view.state not in _WITHOUT_RANKS:
                 for name, family in families.items():
                     if (value := getattr(view.resources, name)) is not None:
                         family.add_metric([str(slot), view.resources.host], value)
@@ -233,7 +233,9 @@ class RunCollector(Collector):
             ("sync_reduce_seconds", "Longest reduction of an outer step", totals.reductions),
         ):
             yield _histogram(name, text, durations, totals.commits, SYNC_BOUNDS_S)
-        recovered = [each.recovered_s for each in history.run_state.recoveries if each.recovered_s is not None]
+        recovered = [
+            recovery.recovered_s for recovery in history.run_state.recoveries if recovery.recovered_s is not None
+        ]
         text, durations = "Time from a failure to the next inner step", Durations.of(recovered, _RECOVERY_S)
         yield _histogram("recovery_seconds", text, durations, len(recovered), _RECOVERY_S)
 

@@ -11,6 +11,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
+from typing import NamedTuple
 
 from elastic_train.run_state.timeline import AWAY, BUCKETS, EVALUATE, Stretch
 
@@ -31,8 +32,13 @@ PIECES = 20_000
 
 LANE_ACTIVITIES = (*BUCKETS, EVALUATE)
 
-Piece = tuple[int, float]
-"""The number of an activity in LANE_ACTIVITIES, and when it ends; it begins where the one before ends."""
+
+class LanePiece(NamedTuple):
+    """A part of a lane. It begins where the one before ends."""
+
+    activity: int
+    """An index into `LANE_ACTIVITIES`."""
+    end: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,17 +101,19 @@ class Series:
         if self._changed == math.inf:
             return None
         since, self._changed = self._changed, math.inf
-        return replace(self.whole(since), since=since)
+        return replace(self.full_state(since), since=since)
 
-    def whole(self, since: float = 0.0) -> Rows:
+    def full_state(self, since: float = 0.0) -> Rows:
         """Return all rows from `since` on."""
         rows: list[Row] = []
         for number in sorted(other for other in self._cells if other * self._width >= since):
             cell = self._cells[number]
-            rows.append(self._row(number, {column: each.first for column, each in cell.items()}))
-            seconds = {column: each.second for column, each in cell.items() if each.second != each.first}
-            if seconds:
-                rows.append(self._row(number + 0.5, seconds))
+            rows.append(self._row(number, {column: extremes.first for column, extremes in cell.items()}))
+            second_values = {
+                column: extremes.second for column, extremes in cell.items() if extremes.second != extremes.first
+            }
+            if second_values:
+                rows.append(self._row(number + 0.5, second_values))
         return Rows(since, rows)
 
     def _row(self, number: float, values: Mapping[int, float]) -> Row:
@@ -128,11 +136,11 @@ def _short(value: float | None) -> float | None:
 
 
 @dataclass(frozen=True, slots=True)
-class LaneNews:
+class LaneUpdate:
     """The replacement for a lane from `since` on."""
 
     since: float
-    pieces: list[Piece]
+    pieces: list[LanePiece]
     comes_or_goes: bool = False
     """Whether the replica went down or came back in the new part."""
 
@@ -147,29 +155,29 @@ class Lanes:
         """The width of a cell; 0 while nothing is downsampled."""
         self._seen: dict[int, list[Stretch]] = {}
 
-    def take_changes(self, lanes: Mapping[int, list[Stretch]], start: float) -> dict[int, LaneNews]:
+    def take_changes(self, lanes: Mapping[int, list[Stretch]], start: float) -> dict[int, LaneUpdate]:
         """Return the changes by replica, given all stretches of each. Times count from the run's `start`."""
         self._start = start
         before, self._seen = self._seen, dict(lanes)
-        is_wider = self._needs_cells(lanes)
-        news: dict[int, LaneNews] = {}
+        is_wider = self._widen_cells(lanes)
+        updates: dict[int, LaneUpdate] = {}
         for slot, stretches in lanes.items():
             seen = before.get(slot, [])
             index = _first_change(seen, stretches)
             if index == len(stretches) == len(seen) and not is_wider:
                 continue
             tail = max(0, index - 1)
-            news[slot] = replace(
+            updates[slot] = replace(
                 self._since(stretches, 0 if is_wider else index),
                 comes_or_goes=_borders(seen[tail:]) != _borders(stretches[tail:]),
             )
-        return news
+        return updates
 
-    def whole(self) -> dict[int, LaneNews]:
-        """Return all lanes as of the last call of `news`."""
+    def full_state(self) -> dict[int, LaneUpdate]:
+        """Return all lanes as of the last call of `take_changes`."""
         return {slot: self._since(stretches, 0) for slot, stretches in self._seen.items()}
 
-    def _needs_cells(self, lanes: Mapping[int, list[Stretch]]) -> bool:
+    def _widen_cells(self, lanes: Mapping[int, list[Stretch]]) -> bool:
         """Widen the cells if there are too many. Return whether the width changed."""
         if sum(map(len, lanes.values())) <= self._most:
             return False
@@ -181,20 +189,23 @@ class Lanes:
         is_wider, self._width = width > self._width, width
         return is_wider
 
-    def _since(self, stretches: Sequence[Stretch], index: int) -> LaneNews:
+    def _since(self, stretches: Sequence[Stretch], index: int) -> LaneUpdate:
         if index >= len(stretches):
-            return LaneNews(stretches[-1].end - self._start if stretches else 0.0, [])
+            return LaneUpdate(stretches[-1].end - self._start if stretches else 0.0, [])
         since = stretches[index].start - self._start
         if not self._width:
             later = stretches[index:]
-            pieces = [(LANE_ACTIVITIES.index(each.bucket), round(each.end - self._start, 3)) for each in later]
-            return LaneNews(round(since, 3), pieces)
+            pieces = [
+                LanePiece(LANE_ACTIVITIES.index(stretch.bucket), round(stretch.end - self._start, 3))
+                for stretch in later
+            ]
+            return LaneUpdate(round(since, 3), pieces)
         cell = math.floor(since / self._width)
         while index > 0 and stretches[index - 1].end - self._start > cell * self._width:
             index -= 1
-        return LaneNews(cell * self._width, self._joined(stretches[index:], cell))
+        return LaneUpdate(cell * self._width, self._joined(stretches[index:], cell))
 
-    def _joined(self, stretches: Sequence[Stretch], cell: int) -> list[Piece]:
+    def _joined(self, stretches: Sequence[Stretch], cell: int) -> list[LanePiece]:
         spent: dict[int, dict[str, float]] = {}
         for stretch in stretches:
             start, end = stretch.start - self._start, stretch.end - self._start
@@ -205,11 +216,11 @@ class Lanes:
                 buckets[stretch.bucket] = buckets.get(stretch.bucket, 0.0) + inside
                 number += 1
         ends = stretches[-1].end - self._start
-        pieces: list[Piece] = []
+        pieces: list[LanePiece] = []
         for number, buckets in sorted(spent.items()):
             shown = next((name for name in AWAY if name in buckets), max(buckets, key=lambda b: buckets[b]))
-            piece = (LANE_ACTIVITIES.index(shown), round(min(ends, (number + 1) * self._width), 3))
-            if pieces and pieces[-1][0] == piece[0]:
+            piece = LanePiece(LANE_ACTIVITIES.index(shown), round(min(ends, (number + 1) * self._width), 3))
+            if pieces and pieces[-1].activity == piece.activity:
                 pieces.pop()
             pieces.append(piece)
         return pieces

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from elastic_train.observe.data_use import source_fields
 from elastic_train.observe.headline import held_out_fields
 from elastic_train.observe.history import RunHistory, active
-from elastic_train.run_state.timeline import BUCKETS, EVALUATE, in_buckets
+from elastic_train.run_state.timeline import BUCKETS, EVALUATE, ReplicaCount, in_buckets
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,9 +41,9 @@ class Figures:
     trained_s: float
     """From the first inner step to the last sync. Participants and tokens per minute are measured over this time."""
     loss: float | None
-    """Over the last interval; of the last logged step if the outer syncs have no loss."""
+    """The mean loss of the last interval; that of the last logged step if the outer syncs have no loss."""
     held_out_loss: float | None
-    """Of the global model, when it was last evaluated in this run folder."""
+    """The global model's loss when it was last evaluated in this run folder."""
     held_out: Mapping[str, Any] | None
     """The same from its first evaluation to its last, over all resumes."""
     sources: Sequence[Mapping[str, Any]]
@@ -53,11 +53,11 @@ class Figures:
     faults: int
     """Injected on purpose."""
     failures: int
-    """Of replicas, whatever the cause."""
+    """Failures of replicas, whatever the cause."""
     efficiency: float | None
     """The share of all replicas' time that went into inner steps, the start included."""
     shares: Mapping[str, float]
-    """Of all replicas' time since training began, by activity."""
+    """Each activity's share of all replicas' time since training began."""
     evaluating_share: float | None
     """The part of the share "wait" that went into evaluations."""
     buckets: Mapping[str, float]
@@ -67,19 +67,19 @@ class Figures:
     unaccounted_s: float
     """By how much the times of a replica fail to add up to wall_s, at worst."""
     participants_mean: float | None
-    """Over the time from when all replicas first took part, or any if they never did."""
+    """The mean number of active replicas since all first took part, or since any if they never did."""
     participants_least: int | None
     syncs_committed: int
     syncs_attempted: int
     committed_share: float | None
     sync_participants_mean: float | None
-    """Over the outer steps."""
+    """The mean number of participants of an outer step."""
     tokens: int
     """Committed to the global model."""
     tokens_in_model: int
     """The same, with those before the run was resumed."""
     tokens_planned: int | None
-    """Of all steps, if no replica fails."""
+    """The tokens of all steps, if no replica fails."""
     tokens_per_s: float | None
     """Committed, from the beginning of training to the last sync."""
     tokens_a_minute: float | None
@@ -158,13 +158,13 @@ def participation(history: RunHistory, now: float | None = None) -> dict[int, fl
     return shares_of_time(counts, Span(full, span.end))
 
 
-def shares_of_time(counts: Sequence[tuple[float, int]], span: Span) -> dict[int, float]:
+def shares_of_time(counts: Sequence[ReplicaCount], span: Span) -> dict[int, float]:
     """Return the share of the span for each number in `counts`, lowest number first.
 
     `counts` holds (time, number) for each change. Before the first change the number is 0.
     """
     seconds: dict[int, float] = {}
-    starts = [(span.start, 0), *counts]
+    starts = [ReplicaCount(span.start, 0), *counts]
     ends = [*(t for t, _ in counts), span.end]
     for (start, count), end in zip(starts, ends, strict=True):
         held = min(end, span.end) - max(start, span.start)
@@ -184,5 +184,5 @@ def spread(values: Iterable[float | None]) -> Spread:
 def spreads(recoveries: Sequence[Mapping[str, float]]) -> dict[str, Spread]:
     """Return the spread of each milestone over the recoveries that reached it, earliest first."""
     names = dict.fromkeys(name for phases in recoveries for name in phases)
-    found = {name: spread(phases.get(name) for phases in recoveries) for name in names}
-    return dict(sorted(found.items(), key=lambda item: item[1].median_s or 0.0))
+    by_milestone = {name: spread(phases.get(name) for phases in recoveries) for name in names}
+    return dict(sorted(by_milestone.items(), key=lambda item: item[1].median_s or 0.0))

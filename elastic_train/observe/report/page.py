@@ -61,26 +61,30 @@ class Row:
     values: Sequence[str]
 
 
-def published(runs: Sequence[Run]) -> list[Row]:
+def comparison_rows(runs: Sequence[Run]) -> list[Row]:
     """Return the rows of the table that compares the runs."""
     rows = [
         Row(name=name, meaning=meaning, values=[value(run.figures) for run in runs])
-        for name, meaning, value in _PUBLISHED
+        for name, meaning, value in _COMPARISON_ROWS
     ]
     return [row for row in rows if any(value != _NONE for value in row.values)]
 
 
 def tiles(runs: Sequence[Run]) -> list[Tile]:
     """Return the headline figures of the first run."""
-    mine, replicas = runs[0].figures, len(runs[0].history.run_state.replicas)
+    figures, replicas = runs[0].figures, len(runs[0].history.run_state.replicas)
     reference = next((run.figures for run in runs[1:] if run.is_reference), None)
 
     def tile(name: str, value: Callable[[Figures], str], *, compared: bool = True) -> Tile:
         beside = f"{value(reference)} without failures" if compared and reference is not None else ""
-        return Tile(value=value(mine), name=name, beside=beside)
+        return Tile(value=value(figures), name=name, beside=beside)
 
     shown = [
-        *([tile(f"held-out loss{_since(mine.held_out)}", lambda f: _held_out(f, "loss"))] if mine.held_out else []),
+        *(
+            [tile(f"held-out loss{_since(figures.held_out)}", lambda f: _held_out(f, "loss"))]
+            if figures.held_out
+            else []
+        ),
         tile("training loss, mean of the last interval", lambda f: _number(f.loss, ".4f")),
         tile(RATE, lambda f: _number(f.tokens_per_s, ",.0f")),
         tile("efficiency since training began", lambda f: _number(f.shares.get("train"), ".1%")),
@@ -89,7 +93,7 @@ def tiles(runs: Sequence[Run]) -> list[Tile]:
             lambda f: _number(f.participants_mean, ".2f"),
         ),
     ]
-    if mine.recovered.median_s is not None:
+    if figures.recovered.median_s is not None:
         back = tile(
             "from a failure to training again, median", lambda f: _seconds(f.recovered.median_s), compared=False
         )
@@ -103,8 +107,8 @@ def _since(held_out: Mapping[str, Any]) -> str:
         return f" {when}"
     if not held_out["is_comparable"]:
         return ", on other data than before"
-    way = {"fell": "down from", "rose": "up from", "stayed": "the same as"}.get(held_out["trend"], "from")
-    return f", {way} {held_out['first_loss']:.4f} {when}"
+    direction = {"fell": "down from", "rose": "up from", "stayed": "the same as"}.get(held_out["trend"], "from")
+    return f", {direction} {held_out['first_loss']:.4f} {when}"
 
 
 def _held_out(figures: Figures, name: str, form: str = ".4f") -> str:
@@ -137,7 +141,9 @@ def facts(run: Run) -> str:
 
 def recovery(figures: Figures) -> list[tuple[str, str, str]]:
     """Return each recovery phase with its median and worst time."""
-    return [(PHASES[name], _seconds(each.median_s), _seconds(each.worst_s)) for name, each in figures.phases.items()]
+    return [
+        (PHASES[name], _seconds(spread.median_s), _seconds(spread.worst_s)) for name, spread in figures.phases.items()
+    ]
 
 
 def differences(runs: Sequence[Run]) -> list[Row]:
@@ -156,9 +162,9 @@ def _flat(settings: Mapping[str, Any], path: str = "") -> Iterator[tuple[str, An
         if path or key not in _NO_TRAINING:
             if isinstance(value, dict):
                 yield from _flat(value, f"{path}{key}.")
-            elif isinstance(value, list) and value and all(isinstance(each, dict) for each in value):
-                for number, each in enumerate(value):
-                    yield from _flat(each, f"{path}{key}[{number}].")
+            elif isinstance(value, list) and value and all(isinstance(table, dict) for table in value):
+                for number, table in enumerate(value):
+                    yield from _flat(table, f"{path}{key}[{number}].")
             else:
                 yield f"{path}{key}", without_values(f"{path}{key}", value)
 
@@ -177,7 +183,7 @@ def _number(value: float | None, form: str) -> str:
     return _NONE if value is None else format(value, form)
 
 
-_PUBLISHED: Sequence[tuple[str, str, Callable[[Figures], str]]] = (
+_COMPARISON_ROWS: Sequence[tuple[str, str, Callable[[Figures], str]]] = (
     ("Held-out loss", "of the shared model, at its last evaluation", lambda f: _held_out(f, "loss")),
     (
         "First held-out loss",
@@ -253,7 +259,7 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
         title=run_state.name or run.folder.name,
         light=palette.variables(dark=False),
         dark=palette.variables(dark=True),
-        pictures={name: (_inline(each.svg), _inline(each.narrow_svg)) for name, each in pictures.items()},
+        pictures={name: (_inline(picture.svg), _inline(picture.narrow_svg)) for name, picture in pictures.items()},
         held_out=headline.held_out(run_state),
         subject=headline.subject(run_state),
         sources=data_use.rows(run_state),
@@ -263,7 +269,7 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
         tiles=tiles(runs),
         setup=setup(run),
         min_step_s=run.settings.get("debug", {}).get("min_step_s", 0),
-        published=published(runs),
+        comparison_rows=comparison_rows(runs),
         phases=recovery(run.figures),
         differences=differences(runs),
         activities=ACTIVITIES,
@@ -273,7 +279,7 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
         failures=[_failure(recovery, run) for recovery in shown],
         failed=len(run_state.recoveries),
         seconds=messages.seconds,
-        made=messages.date_and_time(made_at),
+        made_at=messages.date_and_time(made_at),
         version=__version__,
     )
 
@@ -306,7 +312,7 @@ def _failure(recovery: Recovery, run: Run) -> dict[str, str]:
     return {
         "at": messages.seconds(recovery.t_origin - run.start),
         "clock": messages.time_of_day(run.history.clock_t(recovery.t_origin)),
-        "what": messages.failure_message(recovery),
+        "message": messages.failure_message(recovery),
         "fault": recovery.fault,
         "state": "" if recovery.t_healed is None else messages.origin(recovery.source, recovery.donors),
         "back": "not back" if back is None else messages.seconds(back),
@@ -341,7 +347,11 @@ def write(run_dirs: Sequence[Path], clock: Clock) -> Written:
         drawn["recoveries"] = pictures.recoveries(runs[0])
     # These are on the page only: programs rely on the list of files.
     more = {"learning": pictures.learning(runs), "training": pictures.training(runs[0])}
-    page = render(runs, drawn | {name: each for name, each in more.items() if each is not None}, clock.now())
+    page = render(
+        runs,
+        drawn | {name: optional_picture for name, optional_picture in more.items() if optional_picture is not None},
+        clock.now(),
+    )
     folder = runs[0].folder / FOLDER
     try:
         folder.mkdir(exist_ok=True)

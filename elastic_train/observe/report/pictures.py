@@ -22,11 +22,19 @@ from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.palette import CURVES
 from elastic_train.observe.report.figures import training_span
 from elastic_train.observe.report.reported_run import Run
-from elastic_train.observe.report.style import Picture, TimeUnit, add_panels, is_narrow, legend, light, render_picture
+from elastic_train.observe.report.style import (
+    Picture,
+    TimeUnit,
+    add_panels,
+    draw_legend,
+    is_narrow,
+    light,
+    render_picture,
+)
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, RATE
 from elastic_train.run_state.learning import LossPoint
 from elastic_train.run_state.records import Recovery
-from elastic_train.run_state.timeline import AWAY, Stretch
+from elastic_train.run_state.timeline import AWAY, ReplicaCount, Stretch
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -58,16 +66,23 @@ class Loss(NamedTuple):
     loss: float
 
 
+class CurvePoint(NamedTuple):
+    """A value at a time; unix seconds."""
+
+    t: float
+    value: float
+
+
 def step_losses(history: RunHistory) -> list[Loss]:
     """Return the mean over the replicas for each logged step, at the time when the first replica logged it."""
-    by_step: dict[int, list[tuple[float, float]]] = {}
+    by_step: dict[int, list[CurvePoint]] = {}
     for steps in history.steps.values():
         for logged in steps.evenly(POINTS // 2 - 1):
             if logged.loss is not None:
-                by_step.setdefault(logged.step, []).append((logged.t, logged.loss))
+                by_step.setdefault(logged.step, []).append(CurvePoint(logged.t, logged.loss))
     return [
-        Loss(step, min(t for t, _ in those), statistics.fmean(loss for _, loss in those))
-        for step, those in sorted(by_step.items())
+        Loss(step, min(t for t, _ in samples), statistics.fmean(loss for _, loss in samples))
+        for step, samples in sorted(by_step.items())
     ]
 
 
@@ -77,8 +92,8 @@ def interval_losses(history: RunHistory) -> list[Loss]:
     first_step, first_t = history.run_state.first_step, training_span(history).start
     steps, times = [first_step, *(c.inner_step for c in commits)], [first_t, *(c.t for c in commits)]
     return [
-        Loss((steps[place] + c.inner_step) / 2, (times[place] + c.t) / 2, c.loss)
-        for place, c in enumerate(commits)
+        Loss((steps[index] + c.inner_step) / 2, (times[index] + c.t) / 2, c.loss)
+        for index, c in enumerate(commits)
         if c.loss is not None
     ]
 
@@ -93,30 +108,30 @@ def earlier_losses(run: Run) -> list[Loss]:
     ]
 
 
-def interrupted(curve: Sequence[tuple[float, float]], gaps: Sequence[float]) -> list[list[tuple[float, float]]]:
-    """Split (time, value) pairs into the parts between `gaps`, which are times in ascending order."""
-    parts: dict[int, list[tuple[float, float]]] = {}
+def interrupted(curve: Sequence[CurvePoint], gaps: Sequence[float]) -> list[list[CurvePoint]]:
+    """Split a curve into the parts between `gaps`, which are times in ascending order."""
+    parts: dict[int, list[CurvePoint]] = {}
     for point in curve:
-        parts.setdefault(bisect_right(gaps, point[0]), []).append(point)
+        parts.setdefault(bisect_right(gaps, point.t), []).append(point)
     return list(parts.values())
 
 
-def replica_curve(run: Run, slot: int, name: str) -> list[tuple[float, float]]:
+def replica_curve(run: Run, slot: int, name: str) -> list[CurvePoint]:
     """Return a logged figure of a replica by unix time, downsampled, with NaN where the replica was away."""
     steps = run.history.steps[slot].evenly(POINTS // 2 - 1) if slot in run.history.steps else ()
-    logged = [(each.t, value) for each in steps if (value := getattr(each, name)) is not None]
+    logged = [CurvePoint(step.t, value) for step in steps if (value := getattr(step, name)) is not None]
     long_s = max(1.0, _LONG_WAIT * run.figures.wall_s)
     gaps = [
-        (each.start + each.end) / 2
-        for each in run.history.run_state.lane(slot, run.now)
-        if each.bucket in AWAY or (each.bucket == "wait" and each.seconds >= long_s)
+        (stretch.start + stretch.end) / 2
+        for stretch in run.history.run_state.lane(slot, run.now)
+        if stretch.bucket in AWAY or (stretch.bucket == "wait" and stretch.seconds >= long_s)
     ]
-    size, curve = -(-len(logged) // POINTS), list[tuple[float, float]]()
+    size, curve = -(-len(logged) // POINTS), list[CurvePoint]()
     for part in interrupted(logged, gaps):
         for first in range(0, len(part), size):
             times, values = zip(*part[first : first + size], strict=True)
-            curve.append((sum(times) / len(times), sum(values) / len(values)))
-        curve.append((part[-1][0], math.nan))
+            curve.append(CurvePoint(sum(times) / len(times), sum(values) / len(values)))
+        curve.append(CurvePoint(part[-1].t, math.nan))
     return curve
 
 
@@ -126,7 +141,7 @@ def held_out_losses(history: RunHistory) -> list[Loss]:
     if history.outer_steps.is_thinned:
         # The recent ones are denser, and would take most of the curve's points.
         even = {point.outer_step for point in history.run_state.learning.full_history(None).evaluations}
-        validations = [each for each in validations if each.outer_step in even]
+        validations = [validation for validation in validations if validation.outer_step in even]
     return [Loss(v.inner_step, v.t, v.loss) for v in validations if math.isfinite(v.loss)]
 
 
@@ -172,11 +187,11 @@ def learning(runs: Sequence[Run]) -> Picture | None:
     """Draw the held-out and the training loss of each run by tokens, over all resumes; None if there is neither."""
     states = [run.history.run_state for run in runs]
     curves = [state.learning.full_history(state.tokens_before) for state in states]
-    if not (points := [point for each in curves for point in (*each.evaluations, *each.intervals)]):
+    if not (points := [point for history in curves for point in (*history.evaluations, *history.intervals)]):
         return None
     # The tokens before a resume may be unknown.
     by_tokens = all(point.tokens is not None for point in points)
-    is_evaluated = any(each.evaluations for each in curves)
+    is_evaluated = any(history.evaluations for history in curves)
 
     def line(points: Sequence[LossPoint]) -> tuple[list[float], list[float]]:
         return [(p.tokens or 0) if by_tokens else p.inner_step for p in points], [p.loss for p in points]
@@ -184,10 +199,10 @@ def learning(runs: Sequence[Run]) -> Picture | None:
     def paint(figure: Figure) -> None:
         (axes,) = add_panels(figure, 1, 1, top=0.3)
         faint: dict[str, Any] = {"lw": 1.0, "alpha": 0.45} if is_evaluated else {"lw": 1.8}
-        for run, each in reversed(list(zip(runs, curves, strict=True))):
-            marker = "o" if len(each.evaluations) <= _EVALUATIONS_SHOWN else "none"
-            axes.plot(*line(each.intervals), color=light(run.ink), **faint)
-            axes.plot(*line(each.evaluations), color=light(run.ink), lw=1.8, marker=marker, ms=3.5, zorder=3)
+        for run, history in reversed(list(zip(runs, curves, strict=True))):
+            marker = "o" if len(history.evaluations) <= _EVALUATIONS_SHOWN else "none"
+            axes.plot(*line(history.intervals), color=light(run.ink), **faint)
+            axes.plot(*line(history.evaluations), color=light(run.ink), lw=1.8, marker=marker, ms=3.5, zorder=3)
         ink = light("muted" if len(runs) > 1 else runs[0].ink)
         entries = [Line2D([], [], color=light(run.ink), lw=2, label=run.name) for run in runs if len(runs) > 1]
         entries += [Line2D([], [], color=ink, lw=1.8, marker="o", ms=3.5, label="held-out loss")] * is_evaluated
@@ -198,7 +213,7 @@ def learning(runs: Sequence[Run]) -> Picture | None:
         axes.set(xlabel="tokens in the model" if by_tokens else "inner step", ylabel="loss")
         axes.xaxis.set_major_locator(MaxNLocator(nbins=5, integer=True, steps=[1, 2, 5, 10]))
         axes.xaxis.set_major_formatter(lambda x, _: messages.amount(round(x)) if by_tokens else f"{x:,.0f}")
-        legend(axes, entries)
+        draw_legend(axes, entries)
 
     return _picture(3.3, paint)
 
@@ -223,7 +238,7 @@ def training(run: Run) -> Picture | None:
     unit = TimeUnit.for_span(run.figures.wall_s)
     scales = {"tps": run.history.run_state.procs_per_replica, "memory_bytes": 1e-9}
     is_many = len(slots) > CURVES
-    colours = {slot: light("run" if is_many else f"curve-{place}") for place, slot in enumerate(slots)}
+    colours = {slot: light("run" if is_many else f"curve-{index}") for index, slot in enumerate(slots)}
 
     def paint(figure: Figure) -> None:
         stacked = add_panels(figure, len(curves), 1, top=0.55)
@@ -239,7 +254,7 @@ def training(run: Run) -> Picture | None:
         stacked[-1].set(xlabel=f"{unit.name} since the start")
         labels = {slots[0]: "each replica"} if is_many else {slot: f"replica {slot}" for slot in slots}
         entries = [Line2D([], [], color=colours[slot], lw=2, label=label) for slot, label in labels.items()]
-        legend(stacked[0], entries, gap=0.3)
+        draw_legend(stacked[0], entries, gap=0.3)
 
     return _picture(0.7 + 1.2 * len(curves), paint)
 
@@ -295,7 +310,7 @@ def draw_losses(by_step: Axes, by_time: Axes | None, runs: Sequence[Run]) -> Non
             look |= {"marker": curve.marker, "zorder": depth if curve.strength == 1 else 2}
             by_step.plot([point.step for point in curve.points], [point.loss for point in curve.points], **look)
             # A replica that skips steps logs a later step before the others log an earlier one.
-            for part in interrupted(sorted((point.t, point.loss) for point in curve.points), outages):
+            for part in interrupted(sorted(CurvePoint(point.t, point.loss) for point in curve.points), outages):
                 if by_time is not None:
                     by_time.plot([(t - began) / unit.seconds for t, _ in part], [loss for _, loss in part], **look)
         if earlier := thinned(earlier_losses(run)):
@@ -310,7 +325,7 @@ def draw_losses(by_step: Axes, by_time: Axes | None, runs: Sequence[Run]) -> Non
     by_step.xaxis.set_major_locator(MaxNLocator(nbins=5, integer=True, steps=[1, 2, 5, 10]))
     if by_time is not None:
         by_time.set(xlabel=f"{unit.name} since training began")
-    legend(by_step, entries)
+    draw_legend(by_step, entries)
 
 
 class _Curve(NamedTuple):
@@ -322,21 +337,21 @@ class _Curve(NamedTuple):
 
 def _curves(run: Run, *, with_steps: bool) -> list[_Curve]:
     """Return a strong line for the intervals, a dotted one for held-out data, and perhaps a faint one for the steps."""
-    whole = thinned(interval_losses(run.history))
+    intervals = thinned(interval_losses(run.history))
     curves = [
-        _Curve(whole, 1.8, 1.0, "none"),
+        _Curve(intervals, 1.8, 1.0, "none"),
         _Curve(thinned(held_out_losses(run.history), _EVALUATIONS_SHOWN), 0.8, 1.0, "o"),
     ]
-    if with_steps or len(whole) < 2:
-        curves.append(_Curve(thinned(step_losses(run.history)), 0.8, 0.3 if len(whole) > 1 else 1.0, "none"))
+    if with_steps or len(intervals) < 2:
+        curves.append(_Curve(thinned(step_losses(run.history)), 0.8, 0.3 if len(intervals) > 1 else 1.0, "none"))
     return curves
 
 
 def draw_participants(axes: Axes, run: Run) -> None:
     """Draw the number of active replicas over time, with a mark for each failure."""
     unit = TimeUnit.for_span(run.figures.wall_s)
-    curve = [(run.start, 0), *active(run.history, run.now)]
-    curve.append((run.end, curve[-1][1]))
+    curve = [ReplicaCount(run.start, 0), *active(run.history, run.now)]
+    curve.append(ReplicaCount(run.end, curve[-1].replicas))
     times = [(t - run.start) / unit.seconds for t, _ in curve]
     counts = [count for _, count in curve]
     colour = light("run")
@@ -362,7 +377,7 @@ def draw_participants(axes: Axes, run: Run) -> None:
     axes.set(xlabel=f"{unit.name} since the start", ylabel="replicas", xlim=(0, times[-1] or 1), ylim=(0, total * 1.02))
     axes.yaxis.set_major_locator(MaxNLocator(integer=True, nbins=5))
     curve_entry = Line2D([], [], color=colour, lw=2, label="replicas that take part")
-    legend(axes, [curve_entry, marks] if failures else [curve_entry], gap=0.17)
+    draw_legend(axes, [curve_entry, marks] if failures else [curve_entry], gap=0.17)
 
 
 def failed_at(run: Run) -> list[float]:
@@ -371,24 +386,32 @@ def failed_at(run: Run) -> list[float]:
     return sorted({fault.t for fault in run_state.faults} | {recovery.t_origin for recovery in run_state.recoveries})
 
 
+class _Bar(NamedTuple):
+    row: int
+    start_s: float
+    seconds: float
+
+
 def _draw_lanes(axes: Axes, run: Run) -> None:
     unit = TimeUnit.for_span(run.figures.wall_s)
     slots = list(run.history.run_state.replicas)
-    bars: dict[str, list[tuple[int, float, float]]] = {bucket: [] for bucket in ACTIVITIES}
-    for place, slot in enumerate(slots):
+    bars: dict[str, list[_Bar]] = {bucket: [] for bucket in ACTIVITIES}
+    for row, slot in enumerate(slots):
         stretches = run.history.run_state.lane(slot, run.now)
         spent = run.history.run_state.activities(slot, run.now)
         begun, stopped = run.start + spent["start"], run.end - spent["stop"]
-        bars["start"].append((place, 0.0, spent["start"]))
-        bars["stop"].append((place, stopped - run.start, spent["stop"]))
-        between = [Stretch(each.bucket, max(begun, each.start), min(stopped, each.end)) for each in stretches]
-        later = [each for each in between if each.seconds > _ROUNDING_S]
+        bars["start"].append(_Bar(row, 0.0, spent["start"]))
+        bars["stop"].append(_Bar(row, stopped - run.start, spent["stop"]))
+        between = [
+            Stretch(stretch.bucket, max(begun, stretch.start), min(stopped, stretch.end)) for stretch in stretches
+        ]
+        later = [stretch for stretch in between if stretch.seconds > _ROUNDING_S]
         for stretch in lane(later, run.start, run.end):
-            bars[stretch.bucket].append((place, stretch.start - run.start, stretch.seconds))
-    many = sum(len(those) for those in bars.values()) > _BARS_KEPT
+            bars[stretch.bucket].append(_Bar(row, stretch.start - run.start, stretch.seconds))
+    many = sum(len(bucket_bars) for bucket_bars in bars.values()) > _BARS_KEPT
     half = (0.72 if len(slots) <= 32 else 0.86) / 2
-    for bucket, those in bars.items():
-        ends = [(place, start / unit.seconds, (start + seconds) / unit.seconds) for place, start, seconds in those]
+    for bucket, bucket_bars in bars.items():
+        ends = [(row, start / unit.seconds, (start + seconds) / unit.seconds) for row, start, seconds in bucket_bars]
         corners = [[(x0, y - half), (x1, y - half), (x1, y + half), (x0, y + half)] for y, x0, x1 in ends]
         # One artist for each bar would take most of a long run's report.
         axes.add_collection(PolyCollection(corners, color=light(bucket), lw=0, rasterized=many))
@@ -401,26 +424,26 @@ def _draw_lanes(axes: Axes, run: Run) -> None:
         xlim=(0, run.figures.wall_s / unit.seconds or 1),
         ylim=(len(slots) - 0.5, -0.5),
     )
-    legend(axes, _buckets())
+    draw_legend(axes, _buckets())
 
 
 def _draw_shares(axes: Axes, runs: Sequence[Run]) -> None:
-    for place, run in enumerate(runs):
+    for row, run in enumerate(runs):
         run_state = run.history.run_state
-        each_spent = [run_state.activities(slot, run.now) for slot in run_state.replicas]
-        spent = {name: sum(each[name] for each in each_spent) for name in ACTIVITIES}
+        spent_by_replica = [run_state.activities(slot, run.now) for slot in run_state.replicas]
+        spent = {name: sum(activities[name] for activities in spent_by_replica) for name in ACTIVITIES}
         total, left = sum(spent.values()) or 1.0, 0.0
         for bucket in ACTIVITIES:
             share = spent[bucket] / total
-            axes.barh(place, share, left=left, height=0.5, color=light(bucket), lw=0)
+            axes.barh(row, share, left=left, height=0.5, color=light(bucket), lw=0)
             if share * axes.bbox.width > _LABEL_PX:
                 colour = light("paper" if bucket == "sync" else "on-deep" if bucket in AWAY else "on-pale")
-                axes.text(left + share / 2, place, f"{share:.0%}", ha="center", va="center_baseline", color=colour)
+                axes.text(left + share / 2, row, f"{share:.0%}", ha="center", va="center_baseline", color=colour)
             left += share
-        axes.text(0, place - 0.32, run.name, color=light("muted"), va="bottom")
+        axes.text(0, row - 0.32, run.name, color=light("muted"), va="bottom")
     axes.set(xlim=(0, 1), ylim=(len(runs) - 0.7, -0.7))
     axes.set_axis_off()
-    legend(axes, _buckets())
+    draw_legend(axes, _buckets())
 
 
 def _buckets() -> list[Patch]:
@@ -429,25 +452,25 @@ def _buckets() -> list[Patch]:
 
 def _draw_recoveries(axes: Axes, shown: Sequence[Recovery]) -> None:
     longest = 0.0
-    for place, recovery in enumerate(shown):
+    for row, recovery in enumerate(shown):
         left = 0.0
         for name, after in recovery.phases().items():
             ink = light(f"phase-{list(PHASES).index(name) + 1}")
-            axes.barh(place, after - left, left=left, height=0.66, color=ink, lw=0)
+            axes.barh(row, after - left, left=left, height=0.66, color=ink, lw=0)
             left = max(left, after)
         longest = max(longest, left)
         label = messages.seconds(left) if recovery.recovered_s is not None else f"{messages.seconds(left)}, not back"
-        axes.annotate(label, (left, place), (5, 0), textcoords="offset points", va="center", color=light("muted"))
+        axes.annotate(label, (left, row), (5, 0), textcoords="offset points", va="center", color=light("muted"))
     # The label of the longest bar must fit too.
     letters = 8 if all(recovery.recovered_s is not None for recovery in shown) else 18
     room = 1 / max(0.3, 1 - 7.5 * letters / axes.bbox.width)
-    axes.set_yticks(range(len(shown)), [_which(recovery) for recovery in shown])
+    axes.set_yticks(range(len(shown)), [_recovery_label(recovery) for recovery in shown])
     axes.grid(visible=False, axis="y")
     axes.grid(visible=True, axis="x")
     axes.set(xlabel="seconds since the failure", ylim=(len(shown) - 0.4, -0.6), xlim=(0, room * longest or 1))
-    legend(axes, [Patch(color=light(f"phase-{n}"), lw=0, label=name) for n, name in enumerate(PHASES.values(), 1)])
+    draw_legend(axes, [Patch(color=light(f"phase-{n}"), lw=0, label=name) for n, name in enumerate(PHASES.values(), 1)])
 
 
-def _which(recovery: Recovery) -> str:
+def _recovery_label(recovery: Recovery) -> str:
     step = "" if recovery.step is None else f", step {recovery.step}"
     return f"replica {recovery.replica}{step}"

@@ -13,7 +13,7 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.observe import messages, vocabulary
 from elastic_train.observe.history import RunHistory
 from elastic_train.observe.report.figures import Figures, figures_of
-from elastic_train.observe.status import Controller, find_run, is_abandoned, lasts_until, read_controller, whether_alive
+from elastic_train.observe.status import Controller, controller_line, find_run, is_abandoned, live_time, read_controller
 from elastic_train.observe.terminal import printable
 from elastic_train.run_state import lineage
 from elastic_train.run_state.state import RunState
@@ -48,7 +48,7 @@ class Run:
             raise EnvironmentProblem(f"{folder}: the log is still empty; try again in a moment")
         lineage.complete(history.run_state)
         controller = read_controller(folder)
-        now = lasts_until(history.run_state, controller, clock)
+        now = live_time(history.run_state, controller, clock)
         return cls(
             folder=folder,
             name=printable(folder.name),
@@ -107,7 +107,7 @@ def _standing(run_state: RunState, controller: Controller | None, now: float | N
     text = f"{status}, {steps}, {run_state.outer_step} outer steps, {messages.seconds(run_state.wall_s(now))}"
     if run_state.cause:
         text += f": {messages.cause(run_state.cause)}"
-    return text if run_state.ended_t is not None else f"{text}; {whether_alive(controller)}"
+    return text if run_state.ended_t is not None else f"{text}; {controller_line(controller)}"
 
 
 def _settings(folder: Path) -> dict[str, Any]:

@@ -38,12 +38,12 @@ _LEFT, _RIGHT = 0.62, 0.18
 
 def light(name: str) -> str:
     """Return the colour for a white background."""
-    return INKS[name][0]
+    return INKS[name].light
 
 
 def as_variables(svg: str) -> str:
     """Replace the light colours in an SVG with the page's CSS variables."""
-    return re.sub(r"#[0-9a-f]{6}\b", lambda found: _variable(found[0]), svg)
+    return re.sub(r"#[0-9a-f]{6}\b", lambda match: _variable(match[0]), svg)
 
 
 def _variable(colour: str) -> str:
@@ -162,17 +162,17 @@ def add_panels(
         wspace=0.06,
         hspace=0.5,
     )
-    made = grid.subplots(sharey=sharey, squeeze=False)
-    return [axes for row in made for axes in row]
+    rows_of_axes = grid.subplots(sharey=sharey, squeeze=False)
+    return [axes for row in rows_of_axes for axes in row]
 
 
-def legend(axes: Axes, entries: Sequence[Line2D | Patch], gap: float = 0.08) -> None:
+def draw_legend(axes: Axes, entries: Sequence[Line2D | Patch], gap: float = 0.08) -> None:
     """Draw a legend `gap` inches above the axes: in one line, or in as many as a narrow figure needs."""
     figure, columns, left = axes.get_figure(root=True), len(entries), 0.0
     if figure is not None and is_narrow(figure):
         columns = max(1, _LEGEND_LETTERS // (5 + max(len(str(entry.get_label())) for entry in entries)))
-        place = axes.get_position()
-        left = -place.x0 / place.width
+        position = axes.get_position()
+        left = -position.x0 / position.width
     axes.legend(
         handles=entries,
         ncols=columns,

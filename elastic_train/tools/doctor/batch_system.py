@@ -37,7 +37,7 @@ _SKEW_S = 1.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class SchedulerReply:
+class HostReply:
     """A host's reply over the remote shell."""
 
     host: str
@@ -51,8 +51,8 @@ class SchedulerReply:
 def judge_scheduler(config: RunConfig | None, which: Callable[[str], str | None] = shutil.which) -> Iterator[Finding]:
     """Check that the scheduler is available."""
     if config is None:
-        found = [name for names in _COMMANDS.values() for name in names if which(name)]
-        yield ok(f"commands found: {', '.join(found) or 'none of a batch system'}")
+        commands = [name for names in _COMMANDS.values() for name in names if which(name)]
+        yield ok(f"commands found: {', '.join(commands) or 'none of a batch system'}")
         return
     kind = config.scheduler.kind
     if note := unset_variables_note(config):
@@ -85,56 +85,56 @@ def judge_job(config: RunConfig | None) -> Iterator[Finding]:
         yield ok("a replica's job would be taken")
 
 
-def ask_hosts(config: RunConfig, clock: Clock, within_s: float = _ANSWER_S) -> list[SchedulerReply]:
+def ask_hosts(config: RunConfig, clock: Clock, within_s: float = _ANSWER_S) -> list[HostReply]:
     """Query the time and version of all ``scheduler.hosts`` in parallel."""
-    answers: dict[str, SchedulerReply] = {}
+    replies: dict[str, HostReply] = {}
     shell = RemoteShell(config.scheduler.ssh_command)
 
     def ask_one(host: str) -> None:
-        answers[host] = _ask(config, shell, host, clock, within_s)
+        replies[host] = _ask(config, shell, host, clock, within_s)
 
-    asking = [threading.Thread(target=ask_one, args=(host,), daemon=True) for host in config.scheduler.hosts]
-    for each in asking:
-        each.start()
-    for each in asking:
-        each.join()
-    return [answers[host] for host in config.scheduler.hosts]
+    threads = [threading.Thread(target=ask_one, args=(host,), daemon=True) for host in config.scheduler.hosts]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    return [replies[host] for host in config.scheduler.hosts]
 
 
-def judge_hosts(answers: Sequence[SchedulerReply], needs: str = __version__) -> Iterator[Finding]:
+def judge_hosts(replies: Sequence[HostReply], needs: str = __version__) -> Iterator[Finding]:
     """Check each host's reachability, version and clock."""
-    fine = [each for each in answers if not each.failure]
-    for each in answers:
-        if each.failure:
+    reachable = [reply for reply in replies if not reply.failure]
+    for reply in replies:
+        if reply.failure:
             yield error(
-                f"{each.host}: {each.failure}",
+                f"{reply.host}: {reply.failure}",
                 "check that scheduler.ssh_command logs in without a prompt, and that scheduler.python exists",
             )
-        elif each.version != needs:
+        elif reply.version != needs:
             yield error(
-                f"{each.host} has elastic_train {each.version}, but this machine has {needs}",
+                f"{reply.host} has elastic_train {reply.version}, but this machine has {needs}",
                 "install the same version",
             )
-        elif abs(each.skew_s) > _SKEW_S:
+        elif abs(reply.skew_s) > _SKEW_S:
             yield warning(
-                f"the clock of {each.host} is {abs(each.skew_s):.1f} s {'ahead' if each.skew_s > 0 else 'behind'}",
+                f"the clock of {reply.host} is {abs(reply.skew_s):.1f} s {'ahead' if reply.skew_s > 0 else 'behind'}",
                 "run chrony or systemd-timesyncd there: each host logs with its own clock",
             )
-    if fine:
-        yield ok(f"{len(fine)} of {len(answers)} hosts answer")
+    if reachable:
+        yield ok(f"{len(reachable)} of {len(replies)} hosts answer")
 
 
-def _ask(config: RunConfig, shell: RemoteShell, host: str, clock: Clock, within_s: float) -> SchedulerReply:
+def _ask(config: RunConfig, shell: RemoteShell, host: str, clock: Clock, within_s: float) -> HostReply:
     words = [*shell.login(host), remote_command(config, [*python_command(config), "-c", _ASK])]
     asked = clock.now()
     try:
         reply = run_program(words, within_s, remote_input(config))
     except NoAnswer as no_answer:
-        return SchedulerReply(host=host, failure=str(no_answer))
+        return HostReply(host=host, failure=str(no_answer))
     match reply.output.split():
         case [*_, seconds, version] if reply.code == 0:
-            return SchedulerReply(host=host, version=version, skew_s=_skew(float(seconds), asked, clock.now()))
-    return SchedulerReply(host=host, failure=reply.end)
+            return HostReply(host=host, version=version, skew_s=_skew(float(seconds), asked, clock.now()))
+    return HostReply(host=host, failure=reply.end)
 
 
 def _skew(reply: float, asked: float, received: float) -> float:

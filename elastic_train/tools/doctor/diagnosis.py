@@ -45,24 +45,24 @@ class Checked:
     finding: Finding
 
 
-class Probing:
+class SharedProbe:
     """Runs the library probe once and shares the result among the checks."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._found: Probe | ProbeFailed | None = None
+        self._result: Probe | ProbeFailed | None = None
 
     def result(self) -> Probe:
         """Return the probe's result, or raise ``ProbeFailed``."""
         with self._lock:
-            if self._found is None:
+            if self._result is None:
                 try:
-                    self._found = run_probe(PROBE_S)
+                    self._result = run_probe(PROBE_S)
                 except ProbeFailed as failure:
-                    self._found = failure
-        if isinstance(self._found, ProbeFailed):
-            raise self._found
-        return self._found
+                    self._result = failure
+        if isinstance(self._result, ProbeFailed):
+            raise self._result
+        return self._result
 
     def result_or_empty(self) -> Probe:
         """Return an empty result if the probe failed. The library check reports that failure."""
@@ -72,19 +72,23 @@ class Probing:
             return Probe(failures={})
 
 
-def checks_of(config: RunConfig | None, clock: Clock | None = None, *, probing: Probing | None = None) -> list[Check]:
+def checks_of(
+    config: RunConfig | None, clock: Clock | None = None, *, shared_probe: SharedProbe | None = None
+) -> list[Check]:
     """Return the checks for a config, or general ones without a config."""
-    probing = probing or Probing()
-    found = [
-        ("versions", lambda: versions.judge_installation(versions.wanted())),
-        ("libraries", lambda: versions.judge_imports(probing.result())),
+    shared_probe = shared_probe or SharedProbe()
+    checks = [
+        ("versions", lambda: versions.judge_installation(versions.read_requirements())),
+        ("libraries", lambda: versions.judge_imports(shared_probe.result())),
         (
             "accelerators",
-            lambda: hardware.judge_accelerators(visible_devices.find(os.environ), probing.result_or_empty(), config),
+            lambda: hardware.judge_accelerators(
+                visible_devices.find(os.environ), shared_probe.result_or_empty(), config
+            ),
         ),
-        ("rdma", lambda: hardware.judge_rdma(hardware.rdma_ports(), probing.result_or_empty(), config)),
-        ("device memory", lambda: hardware.judge_device(config, probing.result_or_empty())),
-        ("host memory", lambda: hardware.judge_host(config, probing.result_or_empty(), usable_memory())),
+        ("rdma", lambda: hardware.judge_rdma(hardware.rdma_ports(), shared_probe.result_or_empty(), config)),
+        ("device memory", lambda: hardware.judge_device(config, shared_probe.result_or_empty())),
+        ("host memory", lambda: hardware.judge_host(config, shared_probe.result_or_empty(), usable_memory())),
         ("shared memory", lambda: machine.judge_shared_memory(machine.shared_memory_bytes(), config)),
         ("system calls", machine.judge_system_calls),
         ("limits", lambda: machine.judge_limits(machine.limits(), has_rdma=bool(hardware.rdma_ports()))),
@@ -95,7 +99,7 @@ def checks_of(config: RunConfig | None, clock: Clock | None = None, *, probing: 
         ("environment", machine.judge_environment),
         (
             "compile cache",
-            lambda: machine.judge_compile_cache(config, accelerated=bool(probing.result_or_empty().accelerators)),
+            lambda: machine.judge_compile_cache(config, accelerated=bool(shared_probe.result_or_empty().accelerators)),
         ),
         ("scheduler", lambda: batch_system.judge_scheduler(config)),
         ("job", lambda: batch_system.judge_job(config)),
@@ -108,7 +112,7 @@ def checks_of(config: RunConfig | None, clock: Clock | None = None, *, probing: 
         ("run folder", lambda: _folder(config)),
         ("store", lambda: paths.judge_store(config)),
     ]
-    return [Check(name=name, examine=examine) for name, examine in found]
+    return [Check(name=name, examine=examine) for name, examine in checks]
 
 
 def run_checks(checks: Sequence[Check], *, timeout_s: float = TIMEOUT_S, clock: Clock | None = None) -> list[Checked]:
@@ -117,28 +121,30 @@ def run_checks(checks: Sequence[Check], *, timeout_s: float = TIMEOUT_S, clock: 
     ends_at = clock.monotonic() + timeout_s
     results: dict[str, list[Finding]] = {}
 
-    def make(check: Check) -> None:
+    def run_check(check: Check) -> None:
         try:
             results[check.name] = list(check.examine())
         except Exception as failure:
             results[check.name] = [error(_failure_text(failure))]
 
-    threads = [threading.Thread(target=make, args=(check,), name=check.name, daemon=True) for check in checks]
+    threads = [threading.Thread(target=run_check, args=(check,), name=check.name, daemon=True) for check in checks]
     for thread in threads:
         thread.start()
-    found = []
+    findings = []
     for check, thread in zip(checks, threads, strict=True):
         thread.join(max(ends_at - clock.monotonic(), 0.0))
         late = [error(f"did not end within {timeout_s:g} s", "look for a hanging file system, driver or DNS lookup")]
-        found += [Checked(check=check.name, finding=finding) for finding in results.get(check.name, late)]
-    return found
+        findings += [Checked(check=check.name, finding=finding) for finding in results.get(check.name, late)]
+    return findings
 
 
-def without_config(found: Iterable[Checked]) -> list[Checked]:
+def without_config(findings: Iterable[Checked]) -> list[Checked]:
     """Turn errors into warnings. Without a config, the requirements are unknown."""
     return [
-        replace(each, finding=replace(each.finding, level=Level.WARNING)) if each.finding.level is Level.ERROR else each
-        for each in found
+        replace(checked, finding=replace(checked.finding, level=Level.WARNING))
+        if checked.finding.level is Level.ERROR
+        else checked
+        for checked in findings
     ]
 
 
@@ -158,41 +164,41 @@ def _failure_text(failure: Exception) -> str:
     return f"the check itself failed: {type(failure).__name__}: {failure}"
 
 
-def lines(found: Sequence[Checked]) -> Iterator[str]:
+def lines(findings: Sequence[Checked]) -> Iterator[str]:
     """Yield a line for each finding and remedy, then the totals."""
-    width = max((len(each.check) for each in found), default=0)
-    for each in found:
-        finding = each.finding
-        yield f"{finding.level:<{_LEVEL_WIDTH}}  {each.check:<{width}}  {' '.join(finding.text.split())}"
+    width = max((len(checked.check) for checked in findings), default=0)
+    for checked in findings:
+        finding = checked.finding
+        yield f"{finding.level:<{_LEVEL_WIDTH}}  {checked.check:<{width}}  {' '.join(finding.text.split())}"
         if finding.remedy:
             yield f"{'':<{_LEVEL_WIDTH}}  {'':<{width}}  -> {finding.remedy}"
-    yield ", ".join(_sums(found)) or "nothing is wrong"
+    yield ", ".join(_sums(findings)) or "nothing is wrong"
 
 
-def as_dict(found: Sequence[Checked], config: Path | None) -> dict[str, Any]:
+def as_dict(findings: Sequence[Checked], config: Path | None) -> dict[str, Any]:
     """Return the findings as a JSON object."""
     return {
         "config": None if config is None else str(config),
-        "errors": count(found, Level.ERROR),
-        "warnings": count(found, Level.WARNING),
+        "errors": count(findings, Level.ERROR),
+        "warnings": count(findings, Level.WARNING),
         "findings": [
             {
-                "check": each.check,
-                "level": str(each.finding.level),
-                "text": each.finding.text,
-                "remedy": each.finding.remedy,
+                "check": checked.check,
+                "level": str(checked.finding.level),
+                "text": checked.finding.text,
+                "remedy": checked.finding.remedy,
             }
-            for each in found
+            for checked in findings
         ],
     }
 
 
-def count(found: Sequence[Checked], level: Level) -> int:
-    return sum(each.finding.level is level for each in found)
+def count(findings: Sequence[Checked], level: Level) -> int:
+    return sum(checked.finding.level is level for checked in findings)
 
 
-def _sums(found: Sequence[Checked]) -> Iterator[str]:
-    for level, what in ((Level.ERROR, "error"), (Level.WARNING, "warning")):
-        number = count(found, level)
+def _sums(findings: Sequence[Checked]) -> Iterator[str]:
+    for level, noun in ((Level.ERROR, "error"), (Level.WARNING, "warning")):
+        number = count(findings, level)
         if number:
-            yield f"{number} {what}" if number == 1 else f"{number} {what}s"
+            yield f"{number} {noun}" if number == 1 else f"{number} {noun}s"

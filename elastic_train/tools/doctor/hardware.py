@@ -50,28 +50,29 @@ def rdma_ports(cards: Path = _CARDS) -> tuple[RdmaPort, ...]:
     )
 
 
-def judge_accelerators(found: Accelerators, probe: Probe, config: RunConfig | None) -> Iterator[Finding]:
+def judge_accelerators(accelerators: Accelerators, probe: Probe, config: RunConfig | None) -> Iterator[Finding]:
     """
     Args:
-        found: what the environment and the kernel show.
+        accelerators: what the environment and the kernel show.
         probe: what torch sees.
     """
     seen = probe.accelerators
-    here = config is not None and config.scheduler.kind in ON_THIS_MACHINE
-    if here and config is not None and (reason := machine_problem(config, accelerated=bool(seen))):
+    is_local = config is not None and config.scheduler.kind in ON_THIS_MACHINE
+    if is_local and config is not None and (reason := machine_problem(config, accelerated=bool(seen))):
         yield error(reason)
-    if len(seen) < len(found.ids):
+    if len(seen) < len(accelerators.ids):
         yield error(
-            f"torch sees {len(seen)} of {len(found.ids)} accelerators ({found.variable}, or the kernel's devices)",
+            f"torch sees {len(seen)} of {len(accelerators.ids)} accelerators "
+            f"({accelerators.variable}, or the kernel's devices)",
             f"this torch is built for {probe.build}: install the build that fits the driver, and check whether other "
             "tools (nvidia-smi, rocm-smi) see them",
         )
     if not seen:
-        if here and config is not None and config.diloco.backend == "nccl":
+        if is_local and config is not None and config.diloco.backend == "nccl":
             yield error(
                 'none, but diloco.backend = "nccl"', 'use "auto" or "gloo", or run where there are accelerators'
             )
-        elif config is None or here:
+        elif config is None or is_local:
             yield ok("none: a run on this machine trains on its CPU")
         else:
             yield ok("none here; each host of the run checks its own")
@@ -85,9 +86,9 @@ def judge_accelerators(found: Accelerators, probe: Probe, config: RunConfig | No
             'install torch 2.14 or newer with NCCL 2.28 or newer, or use "gloo"',
         )
     orchestrator = config.orchestrator
-    if here:
+    if is_local:
         try:
-            found.check(orchestrator.replicas, orchestrator.procs_per_replica)
+            accelerators.check(orchestrator.replicas, orchestrator.procs_per_replica)
         except EnvironmentProblem as refusal:
             yield problem(refusal)
         return
@@ -118,8 +119,8 @@ def judge_rdma(ports: Sequence[RdmaPort], probe: Probe, config: RunConfig | None
 
 
 def _counted(accelerators: Sequence[Accelerator]) -> Iterator[str]:
-    for each, same in groupby(sorted(accelerators, key=lambda one: (one.name, one.memory))):
-        yield f"{len(list(same))} x {each.name} with {messages.size(each.memory)}"
+    for accelerator, same in groupby(sorted(accelerators, key=lambda device: (device.name, device.memory))):
+        yield f"{len(list(same))} x {accelerator.name} with {messages.size(accelerator.memory)}"
 
 
 def _read(file: Path) -> str:
@@ -139,39 +140,47 @@ def judge_device(config: RunConfig | None, probe: Probe) -> Iterator[Finding]:
         if config.scheduler.kind not in ON_THIS_MACHINE:
             yield ok(f"{text} on its accelerator")
         return
-    has = min(each.memory for each in probe.accelerators)
+    device_bytes = min(accelerator.memory for accelerator in probe.accelerators)
     remedy = (
         "shard over more ranks (orchestrator.procs_per_replica), recompute more (activation_checkpoint.mode = "
         '"full"), or lower training.local_batch_size or training.seq_len'
     )
-    if needed > has:
-        text = f"{text}, and an accelerator here has {messages.size(has)}"
+    if needed > device_bytes:
+        text = f"{text}, and an accelerator here has {messages.size(device_bytes)}"
         yield error(text, remedy) if config.scheduler.kind in ON_THIS_MACHINE else warning(text, remedy)
-    elif needed > _TIGHT * has:
-        yield warning(f"{text} of {messages.size(has)}, which is tight for an estimate", remedy)
+    elif needed > _TIGHT * device_bytes:
+        yield warning(f"{text} of {messages.size(device_bytes)}, which is tight for an estimate", remedy)
     else:
-        yield ok(f"{text} of {messages.size(has)}")
+        yield ok(f"{text} of {messages.size(device_bytes)}")
 
 
-def judge_host(config: RunConfig | None, probe: Probe, has: HostMemory) -> Iterator[Finding]:
+def judge_host(config: RunConfig | None, probe: Probe, host_memory: HostMemory) -> Iterator[Finding]:
     """Check host memory for all ranks on the host, with one replica serving a slow peer."""
     if config is None:
         return
-    here = config.scheduler.kind in ON_THIS_MACHINE
-    needed = needed_on_host(config, accelerated=bool(probe.accelerators) or not here)
+    is_local = config.scheduler.kind in ON_THIS_MACHINE
+    needed = needed_on_host(config, accelerated=bool(probe.accelerators) or not is_local)
     remedy = (
         "lower peer_ckpt.snapshots to 1, set recovery.standby = false, use more "
         "hosts for a replica, or fewer replicas on a host"
     )
-    if not here:
-        yield ok(f"a host needs about {messages.size(needed)}; {has.owner} has {messages.size(has.total)}")
-    elif needed > has.total:
-        yield error(f"{messages.size(needed)} are needed, and {has.owner} has {messages.size(has.total)}", remedy)
-    elif needed > has.available:
+    if not is_local:
+        yield ok(
+            f"a host needs about {messages.size(needed)}; {host_memory.owner} has {messages.size(host_memory.total)}"
+        )
+    elif needed > host_memory.total:
+        yield error(
+            f"{messages.size(needed)} are needed, and {host_memory.owner} has {messages.size(host_memory.total)}",
+            remedy,
+        )
+    elif needed > host_memory.available:
         yield warning(
-            f"{messages.size(needed)} are needed, and {messages.size(has.available)} of "
-            f"{messages.size(has.total)} are free",
+            f"{messages.size(needed)} are needed, and {messages.size(host_memory.available)} of "
+            f"{messages.size(host_memory.total)} are free",
             remedy,
         )
     else:
-        yield ok(f"about {messages.size(needed)} of {messages.size(has.total)}" + (f" in {has.owner}" * has.is_limited))
+        yield ok(
+            f"about {messages.size(needed)} of {messages.size(host_memory.total)}"
+            + (f" in {host_memory.owner}" * host_memory.is_limited)
+        )

@@ -58,13 +58,13 @@ def limits() -> Limits:
     )
 
 
-def shared_memory_bytes(place: Path = Path("/dev/shm")) -> int | None:
+def shared_memory_bytes(path: Path = Path("/dev/shm")) -> int | None:
     """Return what the shared memory file system can hold, or None if it is missing. Its files count as memory."""
     try:
-        found = os.statvfs(place)
+        stats = os.statvfs(path)
     except OSError:
         return None
-    return min(found.f_blocks * found.f_frsize, usable_memory().total)
+    return min(stats.f_blocks * stats.f_frsize, usable_memory().total)
 
 
 def is_clock_synced() -> bool | None:
@@ -93,26 +93,26 @@ def judge_system_calls() -> Iterator[Finding]:
         yield ok(f"Linux {os.uname().release} allows pidfds and files in memory")
 
 
-def judge_limits(has: Limits, *, has_rdma: bool) -> Iterator[Finding]:
+def judge_limits(soft_limits: Limits, *, has_rdma: bool) -> Iterator[Finding]:
     fine = True
-    if _less(has.open_files, _OPEN_FILES):
+    if _less(soft_limits.open_files, _OPEN_FILES):
         fine = False
         yield warning(
-            f"{has.open_files} open files for a process are too few for many peers",
+            f"{soft_limits.open_files} open files for a process are too few for many peers",
             "ulimit -n 65536 before the run, and LimitNOFILE where a service starts it",
         )
-    if _less(has.threads, _THREADS):
+    if _less(soft_limits.threads, _THREADS):
         fine = False
-        yield warning(f"{has.threads} threads for all processes of a user may be too few", "ulimit -u 65536")
-    if has_rdma and has.locked_bytes != UNLIMITED:
+        yield warning(f"{soft_limits.threads} threads for all processes of a user may be too few", "ulimit -u 65536")
+    if has_rdma and soft_limits.locked_bytes != UNLIMITED:
         fine = False
         yield warning(
-            f"locked memory is limited to {messages.size(has.locked_bytes)}, and RDMA locks its send buffers",
+            f"locked memory is limited to {messages.size(soft_limits.locked_bytes)}, and RDMA locks its send buffers",
             "ulimit -l unlimited; in a container also CAP_IPC_LOCK",
         )
     if fine:
-        files = "any number of" if has.open_files == UNLIMITED else has.open_files
-        yield ok(f"{files} open files; locked memory {_limit_text(has.locked_bytes)}")
+        files = "any number of" if soft_limits.open_files == UNLIMITED else soft_limits.open_files
+        yield ok(f"{files} open files; locked memory {_limit_text(soft_limits.locked_bytes)}")
 
 
 def judge_shared_memory(size: int | None, config: RunConfig | None) -> Iterator[Finding]:
@@ -151,8 +151,8 @@ def judge_clock(is_synced: bool | None, config: RunConfig | None) -> Iterator[Fi
         yield warning(text, "run chrony or systemd-timesyncd on all hosts: each host logs with its own clock")
 
 
-def _less(has: int, needs: int) -> bool:
-    return has != UNLIMITED and has < needs
+def _less(limit: int, minimum: int) -> bool:
+    return limit != UNLIMITED and limit < minimum
 
 
 def _limit_text(size: int) -> str:
@@ -191,12 +191,12 @@ def judge_lighthouse(config: RunConfig | None) -> Iterator[Finding]:
     """Check that the external Lighthouse answers, if there is one."""
     if config is None or not (address := config.lighthouse.address):
         return
-    if not (found := lighthouse_problem(address)):
+    if not (failure := lighthouse_problem(address)):
         yield ok(f"{address} answers")
     elif config.scheduler.kind == "kubernetes":
-        yield warning(found, "a controller in a pod may still reach it: run the doctor there")
+        yield warning(failure, "a controller in a pod may still reach it: run the doctor there")
     else:
-        yield error(found)
+        yield error(failure)
 
 
 def judge_ports(ports: Path = _RANGE) -> Iterator[Finding]:
@@ -228,14 +228,14 @@ def judge_compile_cache(
     """Check that a rank can load the libraries that it compiles. On an accelerator it always compiles."""
     if not (accelerated or (config is not None and (config.compile.enable or asks_for_accelerators(config)))):
         return
-    settled = dict(environ)
-    choose_temporary_folder(settled)
+    rank_environ = dict(environ)
+    choose_temporary_folder(rank_environ)
     refusal = error if config is None or config.scheduler.kind in ON_THIS_MACHINE else warning
-    names = ["TORCHINDUCTOR_CACHE_DIR" if settled.get("TORCHINDUCTOR_CACHE_DIR") else "TMPDIR"]
-    if accelerated and settled.get("TRITON_CACHE_DIR"):
+    names = ["TORCHINDUCTOR_CACHE_DIR" if rank_environ.get("TORCHINDUCTOR_CACHE_DIR") else "TMPDIR"]
+    if accelerated and rank_environ.get("TRITON_CACHE_DIR"):
         names.append("TRITON_CACHE_DIR")
     for name in names:
-        folder = Path(settled[name]).absolute()
+        folder = Path(rank_environ[name]).absolute()
         existing = next(filter(os.path.exists, (folder, *folder.parents)))
         if os.statvfs(existing).f_flag & os.ST_NOEXEC:
             yield refusal(

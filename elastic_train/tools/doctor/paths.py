@@ -49,24 +49,24 @@ class FolderFacts:
     """Properties of a folder, or of its nearest existing ancestor."""
 
     wanted: Path
-    there: Path
+    existing: Path
     is_writable: bool
     free_bytes: int
     filesystem: str
-    """Its type."""
+    """The type of its file system."""
 
 
 def folder_facts(wanted: Path, mounts: Path = _MOUNTS) -> FolderFacts:
     """Read the folder's permissions, free space and file system."""
     absolute = wanted.expanduser().absolute()
-    there = next(folder for folder in (absolute, *absolute.parents) if folder.exists())
-    room = os.statvfs(there)
+    existing = next(folder for folder in (absolute, *absolute.parents) if folder.exists())
+    stats = os.statvfs(existing)
     return FolderFacts(
         wanted=absolute,
-        there=there,
-        is_writable=there.is_dir() and os.access(there, os.W_OK | os.X_OK),
-        free_bytes=room.f_bavail * room.f_frsize,
-        filesystem=filesystem_of(there.resolve(), mounts),
+        existing=existing,
+        is_writable=existing.is_dir() and os.access(existing, os.W_OK | os.X_OK),
+        free_bytes=stats.f_bavail * stats.f_frsize,
+        filesystem=filesystem_of(existing.resolve(), mounts),
     )
 
 
@@ -86,17 +86,17 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
     """Check that the data sets exist, without contacting a hub."""
     if config is None:
         return
-    found: dict[str, Source] = {}
-    for section, settings in sections_read(config).items():
+    sources: dict[str, Source] = {}
+    for section, source_config in sections_read(config).items():
         try:
-            source = source_of(settings, section)
+            source = source_of(source_config, section)
             check_source(source)
             check_all_encodings(source)
             held_out = holdout_notes(config, source)
         except EnvironmentProblem as refusal:
             yield problem(refusal)
             continue
-        found[section], dataset = source, settings.dataset
+        sources[section], dataset = source, source_config.dataset
         if source.kind == "hub" or (source.kind == "torchtitan" and not source.path and dataset != "c4_test"):
             yield ok(
                 f"{section}: {dataset} is on a hub, which was not contacted; hosts must reach it, or have it cached"
@@ -106,9 +106,9 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
             hosts = ", which each host fetches into its cache" if source.is_on_store else _everywhere(config)
             yield ok(f"{section}: {dataset}{read}{hosts}")
         yield from map(ok, held_out)
-    notes = source_warnings(config, list(found.values()))
-    if validation := found.pop(VALIDATION, None):
-        notes += validation_warnings(config, list(found.values()), validation)
+    notes = source_warnings(config, list(sources.values()))
+    if validation := sources.pop(VALIDATION, None):
+        notes += validation_warnings(config, list(sources.values()), validation)
     for note in notes:
         fact, _, remedy = note.rpartition(": ")
         yield warning(fact, remedy)
@@ -134,10 +134,10 @@ def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:
     if config is None:
         return
     texts, sources = dict[str, str](), list[Source]()
-    for section, settings in sections_read(config).items():
+    for section, source_config in sections_read(config).items():
         # judge_data reports these problems.
         with contextlib.suppress(EnvironmentProblem):
-            check_source(source := source_of(settings, section))
+            check_source(source := source_of(source_config, section))
             sources.append(source)
             texts |= trial_texts([source] if section != VALIDATION else [])
     try:
@@ -145,8 +145,8 @@ def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:
     except EnvironmentProblem as refusal:
         yield problem(refusal)
         return
-    place = config.model.hf_assets_path
-    yield ok(f"{place}{_everywhere(config)}" if place else "the embedded one")
+    assets_path = config.model.hf_assets_path
+    yield ok(f"{assets_path}{_everywhere(config)}" if assets_path else "the embedded one")
     for note in notes:
         yield warning(note, "use a tokenizer that was trained on such text")
     for source in sources:
@@ -194,7 +194,7 @@ def judge_folder(folder: FolderFacts, config: RunConfig) -> Iterator[Finding]:
     """Check that the run folder is writable, large enough, and visible to all hosts."""
     if not folder.is_writable:
         yield error(
-            f"{folder.wanted} cannot be written: {folder.there} is not writable",
+            f"{folder.wanted} cannot be written: {folder.existing} is not writable",
             "set job.dump_folder to a folder that you may write",
         )
         return

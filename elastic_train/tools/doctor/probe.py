@@ -47,8 +47,8 @@ class ProgramResult:
         return f"{how}: {self.complaint or 'no error output'}"
 
 
-def run_program(words: Sequence[str], within_s: float, given: bytes = b"") -> ProgramResult:
-    """Run a program to its end, with ``given`` as its input.
+def run_program(words: Sequence[str], within_s: float, stdin: bytes = b"") -> ProgramResult:
+    """Run a program to its end, with ``stdin`` as its input.
 
     Raises:
         NoAnswer: it does not end in time, or does not start.
@@ -64,14 +64,14 @@ def run_program(words: Sequence[str], within_s: float, given: bytes = b"") -> Pr
     except OSError as error:
         raise NoAnswer(f"{words[0]} cannot be started ({error.strerror})") from error
     try:
-        output, complaints = process.communicate(given, timeout=within_s)
+        output, stderr = process.communicate(stdin, timeout=within_s)
     except subprocess.TimeoutExpired as late:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.communicate(timeout=_REST_S)
         raise NoAnswer(f"no answer within {within_s:g} s") from late
-    last = last_words(complaints.decode(errors="replace"))
+    last = last_words(stderr.decode(errors="replace"))
     return ProgramResult(code=process.returncode, output=output.decode(errors="replace"), complaint=last)
 
 
@@ -127,13 +127,13 @@ def run_probe(within_s: float) -> Probe:
         raise ProbeFailed(f"a process that imports the libraries and lists accelerators: {no_answer}") from no_answer
     if reply.code:
         raise ProbeFailed(f"a process that imports the libraries ended with {reply.end}")
-    return parsed(reply.output)
+    return parse_probe(reply.output)
 
 
-def parsed(text: str) -> Probe:
+def parse_probe(text: str) -> Probe:
     """Parse the probe's last output line. Libraries may have printed earlier ones."""
     reply = json.loads(text.strip().splitlines()[-1])
-    accelerators = tuple(Accelerator(**each) for each in reply.pop("accelerators"))
+    accelerators = tuple(Accelerator(**fields) for fields in reply.pop("accelerators"))
     return Probe(**reply, accelerators=accelerators)
 
 
@@ -165,8 +165,12 @@ def _torch() -> dict[str, Any]:
         "collectives": ".".join(map(str, collectives)),
         "reconfigurable": bool(count) and can_reconfigure(),
         "accelerators": [
-            {"name": each.name, "memory": each.total_memory, "architecture": _architecture(each, torch.version.hip)}
-            for each in properties
+            {
+                "name": device.name,
+                "memory": device.total_memory,
+                "architecture": _architecture(device, torch.version.hip),
+            }
+            for device in properties
         ],
     }
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import platform
 from collections.abc import Iterator, Mapping, Sequence
 from importlib.metadata import PackageNotFoundError, metadata, requires, version
+from typing import NamedTuple
 
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
@@ -18,52 +19,65 @@ _SHOWN = ("torch", "torchft", "torchtitan", "torchmonarch")
 """Libraries whose versions are always shown."""
 
 
+class Requirements(NamedTuple):
+    """What the package declares that it needs."""
+
+    python: str
+    libraries: list[Requirement]
+
+
 def installed(names: Sequence[str]) -> dict[str, str | None]:
     """Return versions by name, with None for a missing package."""
-    found: dict[str, str | None] = {}
+    versions: dict[str, str | None] = {}
     for name in names:
         try:
-            found[name] = version(name)
+            versions[name] = version(name)
         except PackageNotFoundError:
-            found[name] = None
-    return found
+            versions[name] = None
+    return versions
 
 
-def wanted() -> tuple[str, list[Requirement]] | None:
+def read_requirements() -> Requirements | None:
     """Return the required Python and libraries, or None if the package is not installed."""
     try:
         python = metadata(PACKAGE)["Requires-Python"]
-        found = [Requirement(text) for text in requires(PACKAGE) or []]
+        declared = [Requirement(text) for text in requires(PACKAGE) or []]
     except PackageNotFoundError:
         return None
-    return python, [each for each in found if each.marker is None or each.marker.evaluate({"extra": ""})]
+    return Requirements(
+        python, [library for library in declared if library.marker is None or library.marker.evaluate({"extra": ""})]
+    )
 
 
-def judge_python(needs: str, has: str = platform.python_version()) -> Iterator[Finding]:
-    if SpecifierSet(needs).contains(has, prereleases=True):
-        yield ok(f"{has} on {platform.machine()}")
+def judge_python(required: str, running: str = platform.python_version()) -> Iterator[Finding]:
+    if SpecifierSet(required).contains(running, prereleases=True):
+        yield ok(f"{running} on {platform.machine()}")
     else:
-        yield error(f"{has}, but elastic_train needs {needs}", "install it with another Python")
+        yield error(f"{running}, but elastic_train needs {required}", "install it with another Python")
 
 
-def judge_libraries(needs: Sequence[Requirement], has: Mapping[str, str | None]) -> Iterator[Finding]:
+def judge_libraries(libraries: Sequence[Requirement], versions: Mapping[str, str | None]) -> Iterator[Finding]:
     """
     Args:
-        has: versions of all that are needed, by name.
+        versions: versions of all that are needed, by name.
     """
     wrong = False
-    for each in needs:
-        there = has[each.name]
+    for library in libraries:
+        installed_version = versions[library.name]
         # Builds for one accelerator or another are the same version.
-        fits = there is not None and each.specifier.contains(there.partition("+")[0], prereleases=True)
+        fits = installed_version is not None and library.specifier.contains(
+            installed_version.partition("+")[0], prereleases=True
+        )
         if not fits:
             wrong = True
             yield error(
-                f"{each.name} is not installed" if there is None else f"{each.name} {there} is not {each.specifier}",
-                f"pip install '{each.name}{each.specifier}'",
+                f"{library.name} is not installed"
+                if installed_version is None
+                else f"{library.name} {installed_version} is not {library.specifier}",
+                f"pip install '{library.name}{library.specifier}'",
             )
     if not wrong:
-        yield ok(", ".join(f"{name} {has[name]}" for name in _SHOWN if has.get(name)))
+        yield ok(", ".join(f"{name} {versions[name]}" for name in _SHOWN if versions.get(name)))
 
 
 def judge_imports(probe: Probe) -> Iterator[Finding]:
@@ -78,14 +92,14 @@ def judge_imports(probe: Probe) -> Iterator[Finding]:
         )
 
 
-def judge_installation(needs: tuple[str, list[Requirement]] | None) -> Iterator[Finding]:
+def judge_installation(requirements: Requirements | None) -> Iterator[Finding]:
     """Check the versions without importing the libraries."""
-    if needs is None:
+    if requirements is None:
         yield warning(
             f"{PACKAGE} is not installed as a package, so the versions of its libraries cannot be checked",
             "pip install -c constraints.txt -e .",
         )
         return
-    python, libraries = needs
+    python, libraries = requirements
     yield from judge_python(python)
-    yield from judge_libraries(libraries, installed([each.name for each in libraries]))
+    yield from judge_libraries(libraries, installed([library.name for library in libraries]))

@@ -47,31 +47,31 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
     Raises:
         EnvironmentProblem: data or a tokenizer is there, and cannot be used.
     """
-    notes, found = list[str](), dict[str, Source]()
+    notes, sources = list[str](), dict[str, Source]()
     kept = {source.selection.section: source for source in resumed.data.sources} if resumed else {}
-    for section, settings in sections_read(config).items():
+    for section, source_config in sections_read(config).items():
         try:
-            source = kept.get(section) or source_of(settings, section)
+            source = kept.get(section) or source_of(source_config, section)
         except EnvironmentProblem as problem:
-            place = settings.dataset_path if is_url(settings.dataset_path) else settings.dataset
-            notes.append(_unless_present(place, problem))
+            path = source_config.dataset_path if is_url(source_config.dataset_path) else source_config.dataset
+            notes.append(_unless_present(path, problem))
             continue
         check_source(source)
-        found[section] = source
+        sources[section] = source
         if source.is_local:
             notes.append(f"{source.selection.key} reads {describe_source(source)}")
         notes += holdout_notes(config, source)
-    notes += source_warnings(config, list(found.values()))
-    training = [source for section, source in found.items() if section != VALIDATION]
-    if VALIDATION in found:
-        notes += validation_warnings(config, training, found[VALIDATION])
+    notes += source_warnings(config, list(sources.values()))
+    training = [source for section, source in sources.items() if section != VALIDATION]
+    if VALIDATION in sources:
+        notes += validation_warnings(config, training, sources[VALIDATION])
     texts = trial_texts(training)
     try:
         notes += check_tokenizer(config.model.hf_assets_path, config.model, texts)
     except EnvironmentProblem as problem:
         notes.append(_unless_present(config.model.hf_assets_path, problem))
         return notes
-    notes += [note for source in found.values() for note in check_tokens(config, source)]
+    notes += [note for source in sources.values() for note in check_tokens(config, source)]
     return notes + (_epochs_notes(config, training, resumed) if len(training) == len(training_sources(config)) else [])
 
 
@@ -80,8 +80,8 @@ def _epochs_notes(config: RunConfig, training: Sequence[Source], resumed: Resume
     from elastic_train.data.size_estimate import estimated_tokens
 
     sources = [
-        replace(source, holdout=config.validation.holdout, weights=settings.weights)
-        for source, settings in zip(training, training_sources(config).values(), strict=True)
+        replace(source, holdout=config.validation.holdout, weights=source_config.weights)
+        for source, source_config in zip(training, training_sources(config).values(), strict=True)
     ]
     try:
         folder = tokenizer_folder(config.model.hf_assets_path)

@@ -73,13 +73,13 @@ def dry_run_job(config: RunConfig) -> None:
 
 
 def _job(config: RunConfig) -> Request:
-    queue, request, stands = _example(config)
+    queue, request, placeholders = _example(config)
     try:
         text = queue.describe(request).rstrip()
     except (JobRefused, QueueUnreachable) as failure:
         raise EnvironmentProblem(f"cannot build the request for {config.scheduler.kind}: {failure}") from failure
     return Request(
-        title=f"the job of replica 0; those of the others have their own name ({', '.join(stands)})",
+        title=f"the job of replica 0; those of the others have their own name ({', '.join(placeholders)})",
         text=text,
     )
 
@@ -99,9 +99,9 @@ def _example(config: RunConfig) -> tuple[BatchQueue, JobRequest, list[str]]:
         call=f"{bracketed(address)}:{config.scheduler.port or _ANY_PORT}",
         token="",
     )
-    stands = [f"{_MARK} stands for a mark of the run"]
+    placeholders = [f"{_MARK} stands for a mark of the run"]
     if not config.scheduler.port:
-        stands.append(f"{_ANY_PORT} for a free port of the controller")
+        placeholders.append(f"{_ANY_PORT} for a free port of the controller")
     if address == _UNKNOWN:
-        stands.append(f"{_UNKNOWN} for its address")
-    return queue, request, stands
+        placeholders.append(f"{_UNKNOWN} for its address")
+    return queue, request, placeholders

@@ -32,7 +32,13 @@ def machine_notes(config: RunConfig) -> list[str]:
     """Return a note if the ranks would not fit."""
     if config.scheduler.kind not in ("local", "process"):
         return []
-    needed, has = needed_on_host(config, accelerated=bool(visible_devices.find(os.environ).ids)), usable_memory()
-    if needed <= has.total:
+    needed, host_memory = (
+        needed_on_host(config, accelerated=bool(visible_devices.find(os.environ).ids)),
+        usable_memory(),
+    )
+    if needed <= host_memory.total:
         return []
-    return [f"the ranks need about {messages.size(needed)} of memory, and {has.owner} has {messages.size(has.total)}"]
+    return [
+        f"the ranks need about {messages.size(needed)} of memory, "
+        f"and {host_memory.owner} has {messages.size(host_memory.total)}"
+    ]

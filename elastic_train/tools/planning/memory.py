@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from importlib.metadata import version
+from typing import NamedTuple
 
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import loss_chunks
@@ -40,7 +41,7 @@ _PASSING_BUCKETS = 6
 _WORKING_BUCKETS = 6
 """The temporaries of an accelerator that encodes one bucket, and makes the outer step of another."""
 _CODEC_BUCKETS = 5
-"""Its further ones with compression."""
+"""The additional temporaries with compression."""
 _HASH_BYTES, _HASHED_AT_ONCE = 16, 1 << 22
 """Temporaries of the hash on an accelerator: bytes for each number, and how many numbers at most."""
 _CHANNEL_BYTES = 2 * (16 << 20)
@@ -92,28 +93,34 @@ def share_of(config: RunConfig) -> Share:
     return max((_share(config, stage) for stage in stages), key=lambda share: share.numel)
 
 
+class _Elements(NamedTuple):
+    """The elements of a weight in a rank's shard, and those that FSDP gathers."""
+
+    shard: int
+    gathered: int
+
+
 def _share(config: RunConfig, units: dict[str, list[Weight]]) -> Share:
     tensor, expert = config.parallelism.tensor_parallel_degree, config.parallelism.expert_parallel_degree
     shards = config.data_parallel_shard_degree * config.parallelism.context_parallel_degree
 
-    def sizes(weight: Weight) -> tuple[int, int]:
-        """Return the elements of the shard, and those that FSDP gathers."""
+    def sizes(weight: Weight) -> _Elements:
         if weight.is_routed and expert > 1:
-            own = replace(weight, split=0)
-            return own.shard(expert, expert_ranks(config) // expert), own.gathered(expert)
-        return weight.shard(tensor, shards), weight.gathered(tensor)
+            by_expert = replace(weight, split=0)
+            return _Elements(by_expert.shard(expert, expert_ranks(config) // expert), by_expert.gathered(expert))
+        return _Elements(weight.shard(tensor, shards), weight.gathered(tensor))
 
-    gathered = {name: sum(sizes(weight)[1] for weight in unit) for name, unit in units.items()}
+    gathered = {name: sum(sizes(weight).gathered for weight in unit) for name, unit in units.items()}
     layers = [size for name, size in gathered.items() if name.startswith("layers.")]
     matrices = [w for name, unit in units.items() if name.startswith("layers.") for w in unit if w.is_matrix]
     return Share(
         layers=len(layers),
-        numel=sum(sizes(weight)[0] for unit in units.values() for weight in unit),
+        numel=sum(sizes(weight).shard for unit in units.values() for weight in unit),
         gathered=sum(gathered.values()),
         largest_unit=max(gathered.values(), default=0),
         largest_layer=max(layers, default=0),
-        matrices=sum(sizes(weight)[0] for weight in matrices),
-        largest_matrix=max((max(sizes(w)[0], w.shape[-2] * w.shape[-1]) for w in matrices), default=0),
+        matrices=sum(sizes(weight).shard for weight in matrices),
+        largest_matrix=max((max(sizes(w).shard, w.shape[-2] * w.shape[-1]) for w in matrices), default=0),
     )
 
 
@@ -155,12 +162,12 @@ def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
     if not accelerated:
         config = replace(config, training=replace(config.training, mixed_precision_param="float32"))
     trained, outer = tuple(_trained(config, share, accelerated)), tuple(_outer_sync(config, share, accelerated))
-    offloads, at_wire = config.training.enable_cpu_offload, config.diloco.backend == "nccl"
+    offloads, exchanges_on_device = config.training.enable_cpu_offload, config.diloco.backend == "nccl"
     states, work = trained[:3], trained[3:]
     device = (
         *(() if offloads else states),
         *work,
-        *(outer if at_wire else ()),
+        *(outer if exchanges_on_device else ()),
         *(_sync_on_device(config, share) if accelerated else ()),
         *_outer_state(config, share, "device"),
         *beside_the_rank(config, "device"),
@@ -168,7 +175,7 @@ def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
     host = (
         *(states if offloads else ()),
         *_outer_state(config, share, "host"),
-        *(() if at_wire else outer),
+        *(() if exchanges_on_device else outer),
         *beside_the_rank(config, "host"),
         Item(
             name="Python, torch and libraries (assumed)",

@@ -55,9 +55,9 @@ class Tokens:
     """Token counts of a run."""
 
     replica_step: int
-    """In one inner step of one replica."""
+    """Tokens in one inner step of one replica."""
     step: int
-    """In one inner step of all of them."""
+    """Tokens in one inner step of all of them."""
     sync: int
     """From one sync to the next."""
     run: int
@@ -115,8 +115,8 @@ def plan_of(config: RunConfig) -> RunPlan:
 
 
 def _ranks(procs: int, hosts: int) -> tuple[range, ...]:
-    each = procs // hosts
-    return tuple(range(host * each, (host + 1) * each) for host in range(hosts))
+    per_host = procs // hosts
+    return tuple(range(host * per_host, (host + 1) * per_host) for host in range(hosts))
 
 
 def _degrees(config: RunConfig) -> tuple[Degree, ...]:
@@ -148,7 +148,7 @@ def plan_lines(config: RunConfig, plan: RunPlan, requests: Sequence[Request]) ->
     return [
         *_model(plan),
         "",
-        *_places(config, plan),
+        *_layout(config, plan),
         "",
         *_training(plan),
         "",
@@ -165,7 +165,7 @@ def _model(plan: RunPlan) -> Iterator[str]:
     yield f"{plan.model}, {plan.parameters:,} parameters{used}; nothing was started"
 
 
-def _places(config: RunConfig, plan: RunPlan) -> Iterator[str]:
+def _layout(config: RunConfig, plan: RunPlan) -> Iterator[str]:
     replicas, procs = len(plan.allocations), config.orchestrator.procs_per_replica
     hosts = config.orchestrator.hosts_per_replica
     yield f"{_count(replicas, 'replica')} of {_count(procs, 'rank')}: {plan.processes} processes"
@@ -282,5 +282,5 @@ def _times(size: int) -> str:
     return f"{', '.join(times)}, if nothing else is slower"
 
 
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}" if number == 1 else f"{number} {what}s"
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

@@ -100,10 +100,10 @@ def sync_seconds(numel: int, *, replicas: int, compression: str, cores: float, r
 
     The stages share the cores, and gloo has one for each connection. The link is taken to keep up.
     """
-    wire = rates.gloo * sent_bytes(compression, replicas) / 4
+    gloo_ns = rates.gloo * sent_bytes(compression, replicas) / 4
     codec = rates.codecs[compression] if replicas > 1 else 0.0
-    shared = (rates.pseudo_gradient + codec + wire + rates.outer_step) / cores
-    return numel * (max(wire / gloo_connections(replicas, int(cores)), shared) + rates.new_parameters / cores) / 1e9
+    shared = (rates.pseudo_gradient + codec + gloo_ns + rates.outer_step) / cores
+    return numel * (max(gloo_ns / gloo_connections(replicas, int(cores)), shared) + rates.new_parameters / cores) / 1e9
 
 
 def accelerated_sync_seconds(
@@ -111,14 +111,14 @@ def accelerated_sync_seconds(
 ) -> float:
     """Return the same for a rank whose accelerator computes. Only gloo and the copies to that device take time."""
     anchor = 4 if diloco.anchor_device == "host" else 0
-    passing, wire = 2.0 * anchor, 0.0
+    copied_bytes, gloo_ns = 2.0 * anchor, 0.0
     if diloco.backend != "nccl":
         compression = diloco.compression if replicas > 1 else "none"
         # Two members decode both messages. Error feedback lies on the host too.
-        passing += _ENCODED_BYTES[compression] * (2 if replicas == 2 else 1) + (0 if compression == "none" else 4)
-        wire = rates.gloo * sent_bytes(compression, replicas) / 4 / gloo_connections(replicas, cores)
+        copied_bytes += _ENCODED_BYTES[compression] * (2 if replicas == 2 else 1) + (0 if compression == "none" else 4)
+        gloo_ns = rates.gloo * sent_bytes(compression, replicas) / 4 / gloo_connections(replicas, cores)
     # Before the buckets the anchor is copied to measure the update, and after them as the new parameters.
-    return numel * (max(wire, passing / BUS_GB_S) + 2 * anchor / BUS_GB_S) / 1e9
+    return numel * (max(gloo_ns, copied_bytes / BUS_GB_S) + 2 * anchor / BUS_GB_S) / 1e9
 
 
 def interval_seconds(config: RunConfig) -> float:

@@ -11,7 +11,7 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
-from elastic_train.observe.report.style import TimeUnit, add_panels, legend, light, render_picture
+from elastic_train.observe.report.style import TimeUnit, add_panels, draw_legend, light, render_picture
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.tools.simulation.comparison import ELASTIC, LOCKSTEP, RELOAD, Comparison
 
@@ -37,15 +37,15 @@ def draw(comparisons: Sequence[Comparison], path: Path) -> None:
 
 
 def _draw_shares(axes: Axes, comparisons: Sequence[Comparison]) -> None:
-    for number, (way, ink) in enumerate(_INKS.items()):
-        places = [size + (_BAR + 0.02) * (number - 1) for size in range(len(comparisons))]
-        shares = [100 * comparison.outcomes[way].useful for comparison in comparisons]
-        bars = axes.bar(places, shares, width=_BAR, color=light(ink))
+    for number, (method, ink) in enumerate(_INKS.items()):
+        positions = [size + (_BAR + 0.02) * (number - 1) for size in range(len(comparisons))]
+        shares = [100 * comparison.outcomes[method].useful for comparison in comparisons]
+        bars = axes.bar(positions, shares, width=_BAR, color=light(ink))
         axes.bar_label(bars, fmt="%.1f", fontsize="small", color=light("muted"), padding=2)
     axes.set_xticks(range(len(comparisons)), [f"{comparison.hosts:,} hosts" for comparison in comparisons])
     # A single group of bars would fill the whole width.
     axes.set(ylabel="% of time that counts", ylim=(0, 108), xlim=(-1, len(comparisons)))
-    legend(axes, [Patch(color=light(ink), label=way) for way, ink in _INKS.items()])
+    draw_legend(axes, [Patch(color=light(ink), label=method) for method, ink in _INKS.items()])
 
 
 def _draw_participants(axes: Axes, comparison: Comparison) -> None:
@@ -53,7 +53,7 @@ def _draw_participants(axes: Axes, comparison: Comparison) -> None:
     if outcome.participants:
         unit = TimeUnit.for_span(outcome.seconds)
         times = [*(t / unit.seconds for t, _ in outcome.participants), outcome.seconds / unit.seconds]
-        counts = [*(count for _, count in outcome.participants), outcome.participants[-1][1]]
+        counts = [*(count for _, count in outcome.participants), outcome.participants[-1].replicas]
         # With very many replicas the few that are away would not show on an axis that begins at zero.
         fewest = 0 if comparison.replicas <= 2 * (comparison.replicas - outcome.fewest) + 16 else outcome.fewest - 1
         axes.fill_between(times, counts, fewest, step="post", color=light("run"), alpha=0.14, lw=0)
@@ -62,4 +62,4 @@ def _draw_participants(axes: Axes, comparison: Comparison) -> None:
     axes.yaxis.set_major_locator(MaxNLocator(integer=True, nbins=5))
     axes.yaxis.set_major_formatter("{x:,.0f}")
     label = f"participants, of {comparison.replicas:,} replicas of this program"
-    legend(axes, [Line2D([], [], color=light("run"), lw=2, label=label)])
+    draw_legend(axes, [Line2D([], [], color=light("run"), lw=2, label=label)])

@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import simpy
 
@@ -57,8 +57,13 @@ class _Progress:
     commits: int = 0
     step: int = 0
     trained_s: float = 0.0
-    """Of all replicas together."""
+    """Training seconds of all replicas together."""
     tokens: float = 0.0
+
+
+class _RestoreRequest(NamedTuple):
+    cause: str
+    reason: str
 
 
 class Cluster:
@@ -68,7 +73,7 @@ class Cluster:
         self,
         config: RunConfig,
         inputs: Inputs,
-        strikes: Iterator[SimulatedFailure],
+        failures: Iterator[SimulatedFailure],
         *,
         schedule: SyncSchedule,
         seed: int,
@@ -78,37 +83,36 @@ class Cluster:
         Args:
             steps: length of the run; None runs until the time limit.
         """
-        self._config, self._inputs, self._strikes, self._schedule, self._steps = (
+        self._config, self._inputs, self._scheduled_failures, self._schedule, self._steps = (
             config,
             inputs,
-            strikes,
+            failures,
             schedule,
             steps,
         )
-        self._chance = random.Random(f"{seed} cluster")
+        self._rng = random.Random(f"{seed} cluster")
         self._tokens = plan_of(config).tokens.replica_step
         self._env = simpy.Environment()
         self._replicas = [Replica(slot=slot) for slot in range(config.orchestrator.replicas)]
         self._membership = Members(len(self._replicas))
         self._progress = self._saved = _Progress()
-        self._failures = self._retired = 0
+        self._failure_count = self._retired = 0
         self._end = ""
 
-        self._own_s: dict[int, float] = {}
+        self._joiner_trained_s: dict[int, float] = {}
         """Training seconds of members that joined during this interval."""
         self._quota, self._step_s, self._began = schedule.steps, 1.0, 0.0
-        self._restore_request: tuple[str, str] | None = None
-        """Cause and reason of a pending restore."""
-        self._struck, self._changed, self._lost = self._env.event(), self._env.event(), self._env.event()
+        self._restore_request: _RestoreRequest | None = None
+        self._member_failed, self._changed, self._lost = self._env.event(), self._env.event(), self._env.event()
 
     def run(self, most_s: float) -> Outcome:
         """Simulate to the end of the run, or for at most ``most_s`` seconds."""
         env = self._env
-        whole = env.process(self._run_attempts())
-        env.run(until=whole | env.timeout(most_s))
+        process = env.process(self._run_attempts())
+        env.run(until=process | env.timeout(most_s))
         # With a fixed duration, the time after an early end still counts.
         seconds = most_s if self._steps is None else env.now
-        if self._steps is not None and whole.is_alive:
+        if self._steps is not None and process.is_alive:
             self._end = f"time limit reached at step {self._progress.step} of {self._steps}"
         return Outcome(
             seconds=seconds,
@@ -118,7 +122,7 @@ class Cluster:
             commits=self._progress.commits,
             steps=self._progress.step,
             tokens=round(self._progress.tokens),
-            failures=self._failures,
+            failures=self._failure_count,
             retired=self._retired,
             end=self._end,
         )
@@ -130,10 +134,10 @@ class Cluster:
         env, recovery = self._env, self._config.recovery
         for replica in self._replicas:
             replica.lifecycle.apply(Trigger.ALLOCATED)
-        yield env.timeout(self._inputs.start_s.draw(self._chance))
+        yield env.timeout(self._inputs.start_s.draw(self._rng))
         self._release(self._replicas)
         env.process(self._inject_failures())
-        losses: list[RunFailure] = []
+        run_failures: list[RunFailure] = []
         while True:
             began = env.now
             training = env.process(self._train())
@@ -143,18 +147,18 @@ class Cluster:
             training.interrupt()
             assert self._restore_request is not None
             cause, reason = self._restore_request
-            loss = RunFailure(
+            run_failure = RunFailure(
                 cause=cause,
                 reason=reason,
                 outer_step=self._saved.commits or None,
                 no_checkpoint_reason="there is no checkpoint to go back to",
                 healthy_s=env.now - began,
             )
-            decision = decide_restore(loss, losses, recovery=recovery, jitter=self._chance.random())
+            decision = decide_restore(run_failure, run_failures, recovery=recovery, jitter=self._rng.random())
             if isinstance(decision, Stop):
                 self._stop(decision.reason)
                 return
-            losses.append(loss)
+            run_failures.append(run_failure)
             self._progress = self._saved
             yield env.timeout(decision.delay_s)
             yield from self._restore()
@@ -165,16 +169,16 @@ class Cluster:
         beginning = [replica for replica in self._replicas if replica.lifecycle.allows(Trigger.RESTORE)]
         takes_s = 0.0
         for replica in beginning:
-            takes_s = max(takes_s, self._start_s(replica, has_standby=True))
+            takes_s = max(takes_s, self._draw_start_s(replica, has_standby=True))
             replica.interrupt()
             self._membership.leave(env.now, replica)
             replica.lifecycle.apply(Trigger.RESTORE)
             replica.incarnation += 1
-            replica.lives = True
+            replica.is_alive = True
         yield env.timeout(takes_s)
         self._restore_request, self._lost = None, env.event()
-        self._membership.forget_the_dead()
-        self._release([replica for replica in beginning if replica.lives and replica.recovery_process is None])
+        self._membership.clear_missing()
+        self._release([replica for replica in beginning if replica.is_alive and replica.recovery_process is None])
         if not self._membership.members:
             self._request_restore("start_timeout", "no replica survived the start")
 
@@ -191,11 +195,11 @@ class Cluster:
         for replica in self._replicas:
             replica.interrupt()
             self._membership.leave(self._env.now, replica)
-            replica.lives = False
+            replica.is_alive = False
 
     def _request_restore(self, cause: str, reason: str) -> None:
         if not self._lost.triggered:
-            self._restore_request = (cause, reason)
+            self._restore_request = _RestoreRequest(cause, reason)
             self._lost.succeed()
 
     # -- training ----------------------------------------------------------------------------------------------------
@@ -203,24 +207,24 @@ class Cluster:
     def _train(self) -> _Steps:
         try:
             while self._steps is None or self._progress.step < self._steps:
-                yield from self._interval()
+                yield from self._train_interval()
                 while not (yield from self._sync()):
                     if self._schedule.is_lockstep:
                         break
         except simpy.Interrupt:
             return
 
-    def _interval(self) -> _Steps:
+    def _train_interval(self) -> _Steps:
         steps = self._schedule.steps
         self._quota = steps if self._steps is None else min(steps, self._steps - self._progress.step)
-        self._step_s = self._inputs.step_s.draw(self._chance)
+        self._step_s = self._inputs.step_s.draw(self._rng)
         self._began = self._env.now
-        self._own_s.clear()
-        self._struck = self._env.event()
+        self._joiner_trained_s.clear()
+        self._member_failed = self._env.event()
         self._membership.switch(self._env.now, "train")
         yield self._env.timeout(self._quota * self._step_s)
         self._membership.switch(self._env.now, "wait")
-        wait_s = self._inputs.wait_s.draw(self._chance)
+        wait_s = self._inputs.wait_s.draw(self._rng)
         if self._schedule.is_lockstep:
             wait_s *= self._quota / self._config.diloco.sync_every
         wait_s += self._schedule.wait_s
@@ -233,14 +237,14 @@ class Cluster:
         self._membership.switch(self._env.now, "wait")
         yield from self._wait_for_quorum()
         if self._schedule.is_lockstep:
-            exchange_s = inputs.exchange_s.draw(self._chance)
+            exchange_s = inputs.exchange_s.draw(self._rng)
         else:
             beside_s = self._config.diloco.overlap_steps * self._step_s
-            exchange_s = max(0.0, inputs.sync_s.draw(self._chance) - beside_s)
+            exchange_s = max(0.0, inputs.sync_s.draw(self._rng) - beside_s)
         self._membership.switch(self._env.now, "sync")
-        if exchange_s and not self._struck.triggered:
-            yield env.timeout(exchange_s) | self._struck
-        if self._struck.triggered:
+        if exchange_s and not self._member_failed.triggered:
+            yield env.timeout(exchange_s) | self._member_failed
+        if self._member_failed.triggered:
             return False
         self._commit()
         return True
@@ -255,36 +259,38 @@ class Cluster:
                 yield self._changed
             else:
                 yield self._changed | env.timeout(max(changes_at - env.now, lighthouse.quorum_tick_ms / 1000))
-        self._membership.forget_the_dead()
+        self._membership.clear_missing()
         if not self._schedule.is_lockstep:
             # A member's death fails only an exchange in progress. The others keep their training.
-            self._struck = env.event()
+            self._member_failed = env.event()
         joining = list(self._membership.joiners)
         if not joining:
             return
-        yield env.timeout(self._joining_s(len(joining)))
+        yield env.timeout(self._draw_joining_s(len(joining)))
         for slot in joining:
             if slot in self._membership.joiners:
                 self._admit(self._replicas[slot])
 
-    def _joining_s(self, joiners: int) -> float:
+    def _draw_joining_s(self, joiners: int) -> float:
         """Return how long members wait for the joiners."""
         if self._schedule.is_lockstep:
-            slowest = max(self._inputs.transfer_s.draw(self._chance) for _ in range(joiners))
+            slowest = max(self._inputs.transfer_s.draw(self._rng) for _ in range(joiners))
             return max(0.0, slowest - self._step_s)
         # Each joiner finishes its current inner step.
-        return self._step_s * max(self._chance.random() for _ in range(joiners))
+        return self._step_s * max(self._rng.random() for _ in range(joiners))
 
     def _admit(self, replica: Replica) -> None:
         now = self._env.now
-        self._own_s[replica.slot] = 0.0 if self._schedule.is_lockstep else now - self._membership.joiners[replica.slot]
+        self._joiner_trained_s[replica.slot] = (
+            0.0 if self._schedule.is_lockstep else now - self._membership.joiners[replica.slot]
+        )
         replica.lifecycle.apply(Trigger.JOINED)
         replica.running_since = now
         self._membership.enter(now, replica)
 
     def _commit(self) -> None:
-        whole = len(self._membership.members) - len(self._own_s)
-        trained_s = whole * self._quota * self._step_s + sum(self._own_s.values())
+        full_members = len(self._membership.members) - len(self._joiner_trained_s)
+        trained_s = full_members * self._quota * self._step_s + sum(self._joiner_trained_s.values())
         before = self._progress
         self._progress = _Progress(
             commits=before.commits + 1,
@@ -305,26 +311,26 @@ class Cluster:
 
     def _inject_failures(self) -> _Steps:
         released = self._env.now
-        for strike in self._strikes:
-            yield self._env.timeout(max(0.0, released + strike.t - self._env.now))
-            replica = self._replicas[strike.replica]
-            if replica.lives and (replica.slot in self._membership.members or not strike.on_purpose):
-                self._fail(replica, KINDS[strike.kind])
+        for failure in self._scheduled_failures:
+            yield self._env.timeout(max(0.0, released + failure.t - self._env.now))
+            replica = self._replicas[failure.replica]
+            if replica.is_alive and (replica.slot in self._membership.members or not failure.is_injected):
+                self._fail(replica, KINDS[failure.kind])
 
     def _fail(self, replica: Replica, kind: FailureKind) -> None:
         env, slot, membership = self._env, replica.slot, self._membership
-        unnoticed_s = kind.unnoticed_s(self._config.recovery, self._inputs.detect_s.draw(self._chance))
+        unnoticed_s = kind.unnoticed_s(self._config.recovery, self._inputs.detect_s.draw(self._rng))
         step = self._step() if slot in membership.members or slot in membership.joiners else 0
-        if slot in membership.members and not self._struck.triggered:
-            self._struck.succeed()
-        self._failures += 1
-        self._own_s.pop(slot, None)
+        if slot in membership.members and not self._member_failed.triggered:
+            self._member_failed.succeed()
+        self._failure_count += 1
+        self._joiner_trained_s.pop(slot, None)
         replica.interrupt()
         beats_s = self._config.lighthouse.heartbeat_timeout_ms / 1000 + (unnoticed_s if kind.beats else 0.0)
         if kind.cause != "host_lost" and not self._schedule.is_lockstep:
             beats_s = min(beats_s, unnoticed_s + self._config.known_death_ms / 1000)
         membership.leave(env.now, replica, beats_until=env.now + beats_s)
-        replica.lives = False
+        replica.is_alive = False
         replica.recovery_process = env.process(self._recover(replica, kind, step, unnoticed_s))
         self._notify()
         if not self._has_state():
@@ -362,7 +368,7 @@ class Cluster:
             live=len(self._replicas) - self._retired - 1,
             min_replicas=config.lighthouse.min_replicas,
             recovery=config.recovery,
-            jitter=self._chance.random(),
+            jitter=self._rng.random(),
         )
         replica.failures.append(failure)
         match decision:
@@ -382,25 +388,25 @@ class Cluster:
                     yield env.timeout(config.recovery.isolation_timeout_s)
                 yield env.timeout(decision.delay_s)
                 lifecycle.apply(Trigger.REALLOCATE)
-                yield env.timeout(self._inputs.allocate_s.draw(self._chance))
+                yield env.timeout(self._inputs.allocate_s.draw(self._rng))
                 lifecycle.apply(Trigger.ALLOCATED)
         has_standby = kind.keeps_standby and isinstance(decision, RestartInPlace)
-        takes_s = self._start_s(replica, has_standby=has_standby)
+        takes_s = self._draw_start_s(replica, has_standby=has_standby)
         replica.incarnation += 1
-        replica.lives = True
+        replica.is_alive = True
         replica.running_since = None
         yield env.timeout(takes_s)
         lifecycle.apply(Trigger.READY)
         return True
 
-    def _start_s(self, replica: Replica, *, has_standby: bool) -> float:
+    def _draw_start_s(self, replica: Replica, *, has_standby: bool) -> float:
         """Return the time from the decision to built trainers. Wait for the standby if that beats a cold start."""
-        inputs, chance = self._inputs, self._chance
-        cold_s = inputs.cold_restart_s.draw(chance)
+        inputs, rng = self._inputs, self._rng
+        cold_s = inputs.cold_restart_s.draw(rng)
         if not (self._config.recovery.standby and has_standby) or replica.running_since is None:
             return cold_s
-        warms_s = max(0.0, inputs.standby_s.draw(chance) - (self._env.now - replica.running_since))
-        return min(cold_s, warms_s + inputs.restart_s.draw(chance))
+        warms_s = max(0.0, inputs.standby_s.draw(rng) - (self._env.now - replica.running_since))
+        return min(cold_s, warms_s + inputs.restart_s.draw(rng))
 
     def _join(self, replica: Replica) -> _Steps:
         """Fetch a donor's state, request the quorum, and train until the next sync."""
@@ -411,10 +417,10 @@ class Cluster:
         lifecycle.apply(Trigger.HEAL_STARTED)
         if not self._schedule.is_lockstep:
             membership.spend(env.now, replica, "heal")
-            yield env.timeout(self._inputs.transfer_s.draw(self._chance))
+            yield env.timeout(self._inputs.transfer_s.draw(self._rng))
             lifecycle.apply(Trigger.HEAL_FINISHED)
             membership.spend(env.now, replica, "wait")
-        membership.ask(env.now, replica)
+        membership.request_quorum(env.now, replica)
         self._notify()
         if not self._schedule.is_lockstep:
             # The log of a run counts it as training from the end of its first step on.

@@ -12,9 +12,16 @@ from dataclasses import dataclass, replace
 from statistics import NormalDist
 
 from elastic_train.config import ConfigError, RunConfig
+from elastic_train.run_state.timeline import ReplicaCount
 from elastic_train.tools.planning.plan import plan_of
 from elastic_train.tools.simulation.cluster import Cluster, SyncSchedule
-from elastic_train.tools.simulation.failure_rates import KINDS, FailureRates, SimulatedFailure, mean_gap_s, strikes
+from elastic_train.tools.simulation.failure_rates import (
+    KINDS,
+    FailureRates,
+    SimulatedFailure,
+    draw_failures,
+    mean_gap_s,
+)
 from elastic_train.tools.simulation.inputs import Inputs
 from elastic_train.tools.simulation.outcome import Outcome
 
@@ -56,10 +63,10 @@ class Comparison:
 
 def sized(config: RunConfig, hosts: int) -> RunConfig:
     """Return the config resized to ``hosts`` hosts. Raises ConfigError."""
-    each = config.orchestrator.hosts_per_replica
-    if hosts < each or hosts % each:
-        raise ConfigError(f"--hosts {hosts}: a replica has {each} hosts (orchestrator.hosts_per_replica)")
-    replicas = hosts // each
+    hosts_per_replica = config.orchestrator.hosts_per_replica
+    if hosts < hosts_per_replica or hosts % hosts_per_replica:
+        raise ConfigError(f"--hosts {hosts}: a replica has {hosts_per_replica} hosts (orchestrator.hosts_per_replica)")
+    replicas = hosts // hosts_per_replica
     if replicas < config.lighthouse.min_replicas:
         raise ConfigError(
             f"--hosts {hosts}: these are {replicas} replicas, fewer than lighthouse.min_replicas = "
@@ -80,18 +87,20 @@ def compare(config: RunConfig, inputs: Inputs, scenario: Scenario) -> Comparison
     replicas, spread_s = config.orchestrator.replicas, scenario.jitter * inputs.step_s.mean
     slowest_s = spread_s * slowest_of(replicas)
     schedule = SyncSchedule(steps=interval, wait_s=math.sqrt(interval) * slowest_s)
-    elastic = Cluster(config, inputs, strikes(config, rates, seed), schedule=schedule, seed=seed, steps=steps).run(
-        most_s
-    )
+    elastic = Cluster(
+        config, inputs, draw_failures(config, rates, seed), schedule=schedule, seed=seed, steps=steps
+    ).run(most_s)
     schedule = SyncSchedule(steps=1, wait_s=slowest_s, is_lockstep=True)
-    lockstep = Cluster(config, inputs, strikes(config, rates, seed), schedule=schedule, seed=seed).run(elastic.seconds)
+    lockstep = Cluster(config, inputs, draw_failures(config, rates, seed), schedule=schedule, seed=seed).run(
+        elastic.seconds
+    )
     every_s = scenario.checkpoint_every_s
     if every_s is None:
         every_s = best_interval_s(inputs.checkpoint_s.mean, mean_gap_s(config, rates))
     reload = stop_and_reload(
         config,
         inputs,
-        strikes(config, rates, seed),
+        draw_failures(config, rates, seed),
         slowest_s=slowest_s,
         every_s=every_s,
         seed=seed,
@@ -120,7 +129,7 @@ def best_interval_s(checkpoint_s: float, mean_gap_s: float) -> float:
 def stop_and_reload(
     config: RunConfig,
     inputs: Inputs,
-    strikes: Iterator[SimulatedFailure],
+    failures: Iterator[SimulatedFailure],
     *,
     slowest_s: float,
     every_s: float,
@@ -135,30 +144,30 @@ def stop_and_reload(
     """
     replicas = config.orchestrator.replicas
     pause_s = inputs.checkpoint_s.mean
-    stretches = list(_stretches(config, inputs, strikes, random.Random(f"{seed} job"), most_s))
+    stretches = list(_stretches(config, inputs, failures, random.Random(f"{seed} job"), most_s))
     worked_s = kept_s = 0.0
     saves = 0
     for began, ended in stretches:
-        whole = 0 if math.isinf(every_s) else int((ended - began) / (every_s + pause_s))
-        rest_s = ended - began - (whole * (every_s + pause_s) if whole else 0.0)
-        saves += whole
-        worked_s += min(rest_s, every_s) + (whole * every_s if whole else 0.0)
-        kept_s += (whole * every_s if whole else 0.0) + (min(rest_s, every_s) if ended == most_s else 0.0)
+        checkpoints = 0 if math.isinf(every_s) else int((ended - began) / (every_s + pause_s))
+        rest_s = ended - began - (checkpoints * (every_s + pause_s) if checkpoints else 0.0)
+        saves += checkpoints
+        worked_s += min(rest_s, every_s) + (checkpoints * every_s if checkpoints else 0.0)
+        kept_s += (checkpoints * every_s if checkpoints else 0.0) + (min(rest_s, every_s) if ended == most_s else 0.0)
     present_s = sum(ended - began for began, ended in stretches)
     step_s, wait_s = inputs.step_s.mean, inputs.wait_s.mean / config.diloco.sync_every + slowest_s
-    whole_step_s = step_s + wait_s + inputs.exchange_s.mean
-    steps = int(kept_s / whole_step_s)
+    total_step_s = step_s + wait_s + inputs.exchange_s.mean
+    steps = int(kept_s / total_step_s)
     spent = {
-        "train": worked_s * step_s / whole_step_s,
-        "wait": worked_s * wait_s / whole_step_s + present_s - worked_s,
-        "sync": worked_s * inputs.exchange_s.mean / whole_step_s,
+        "train": worked_s * step_s / total_step_s,
+        "wait": worked_s * wait_s / total_step_s + present_s - worked_s,
+        "sync": worked_s * inputs.exchange_s.mean / total_step_s,
         "heal": 0.0,
         "down": most_s - present_s,
     }
     return Outcome(
         seconds=most_s,
         spent={bucket: replicas * seconds for bucket, seconds in spent.items()},
-        useful_s=replicas * kept_s * step_s / whole_step_s,
+        useful_s=replicas * kept_s * step_s / total_step_s,
         participants=_participants(stretches, replicas, most_s),
         commits=saves,
         steps=steps,
@@ -168,31 +177,31 @@ def stop_and_reload(
 
 
 def _stretches(
-    config: RunConfig, inputs: Inputs, strikes: Iterator[SimulatedFailure], chance: random.Random, most_s: float
+    config: RunConfig, inputs: Inputs, failures: Iterator[SimulatedFailure], rng: random.Random, most_s: float
 ) -> Iterator[tuple[float, float]]:
     """Yield start and end of each training period. A failure during a restart yields an empty period."""
-    released = began = min(most_s, inputs.start_s.draw(chance))
-    for strike in strikes:
-        t = released + strike.t
+    released = began = min(most_s, inputs.start_s.draw(rng))
+    for failure in failures:
+        t = released + failure.t
         if t >= most_s:
             break
-        if t < began and strike.on_purpose:
+        if t < began and failure.is_injected:
             continue
         yield min(began, t), t
-        kind = KINDS[strike.kind]
-        away_s = kind.unnoticed_s(config.recovery, inputs.detect_s.draw(chance))
+        kind = KINDS[failure.kind]
+        away_s = kind.unnoticed_s(config.recovery, inputs.detect_s.draw(rng))
         if kind.cause in _NEEDS_ANOTHER_HOST:
-            away_s += inputs.allocate_s.draw(chance)
-        away_s += inputs.cold_restart_s.draw(chance) + inputs.checkpoint_s.draw(chance)
+            away_s += inputs.allocate_s.draw(rng)
+        away_s += inputs.cold_restart_s.draw(rng) + inputs.checkpoint_s.draw(rng)
         began = min(most_s, max(began, t + away_s))
     yield began, most_s
 
 
-def _participants(stretches: list[tuple[float, float]], replicas: int, most_s: float) -> list[tuple[float, int]]:
+def _participants(stretches: list[tuple[float, float]], replicas: int, most_s: float) -> list[ReplicaCount]:
     changes = []
     for began, ended in stretches:
         if ended > began:
-            changes.append((began, replicas))
+            changes.append(ReplicaCount(began, replicas))
             if ended < most_s:
-                changes.append((ended, 0))
+                changes.append(ReplicaCount(ended, 0))
     return changes

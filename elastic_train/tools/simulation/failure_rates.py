@@ -19,7 +19,7 @@ class FailureKind:
     cause: str
     """One of elastic_train.event_types.CAUSES."""
     error: str
-    found_after: str = ""
+    timeout_key: str = ""
     """The `[recovery]` timeout that detects it; empty if it is detected like a dead process."""
     beats: bool = False
     """Whether its heartbeats go on until it is noticed."""
@@ -28,7 +28,7 @@ class FailureKind:
 
     def unnoticed_s(self, recovery: RecoveryConfig, detect_s: float) -> float:
         """Return the time until detection."""
-        return float(getattr(recovery, self.found_after)) if self.found_after else detect_s
+        return float(getattr(recovery, self.timeout_key)) if self.timeout_key else detect_s
 
 
 KINDS: Mapping[str, FailureKind] = MappingProxyType(
@@ -39,10 +39,10 @@ KINDS: Mapping[str, FailureKind] = MappingProxyType(
         "exception": FailureKind(cause="exception", error="an exception"),
         "comms": FailureKind(cause="comm_error", error="a collective failed"),
         "replica_actor": FailureKind(cause="signal", error="its ReplicaActor died", keeps_standby=False),
-        "hang": FailureKind(cause="hang", error="no Python code runs", found_after="silence_timeout_s", beats=True),
-        "stop": FailureKind(cause="hang", error="no Python code runs", found_after="silence_timeout_s"),
+        "hang": FailureKind(cause="hang", error="no Python code runs", timeout_key="silence_timeout_s", beats=True),
+        "stop": FailureKind(cause="hang", error="no Python code runs", timeout_key="silence_timeout_s"),
         "host": FailureKind(
-            cause="host_lost", error="its host is gone", found_after="host_timeout_s", keeps_standby=False
+            cause="host_lost", error="its host is gone", timeout_key="host_timeout_s", keeps_standby=False
         ),
         "device": FailureKind(cause="device_error", error="its accelerator failed", keeps_standby=False),
     }
@@ -60,7 +60,7 @@ class SimulatedFailure:
     """Seconds since all began to train."""
     replica: int
     kind: str
-    on_purpose: bool = False
+    is_injected: bool = False
     """Injected by `[faults]`. Such a failure hits only a training replica."""
 
 
@@ -76,15 +76,15 @@ class FailureRates:
     """Fraction that are accelerator failures. The rest are process deaths."""
 
 
-def strikes(config: RunConfig, rates: FailureRates, seed: int) -> Iterator[SimulatedFailure]:
+def draw_failures(config: RunConfig, rates: FailureRates, seed: int) -> Iterator[SimulatedFailure]:
     """Return the failures in time order, usually as an endless iterator. Raises ConfigError."""
     for kind in config.faults.kinds:
         if kind not in KINDS:
             known = ", ".join(name for name in KINDS if name != DEVICE)
             raise ConfigError(f'faults.kinds: "{kind}" cannot be simulated, only {known} can')
-    on_purpose = [_injected(config)] if config.faults.every_s > 0 else []
-    by_itself = [_spontaneous(config, rates, seed)] if rates.mtbf_hours > 0 else []
-    return heapq.merge(*on_purpose, *by_itself, key=lambda strike: strike.t)
+    injected = [_injected(config)] if config.faults.every_s > 0 else []
+    spontaneous = [_spontaneous(config, rates, seed)] if rates.mtbf_hours > 0 else []
+    return heapq.merge(*injected, *spontaneous, key=lambda failure: failure.t)
 
 
 def mean_gap_s(config: RunConfig, rates: FailureRates) -> float:
@@ -97,20 +97,22 @@ def mean_gap_s(config: RunConfig, rates: FailureRates) -> float:
 
 
 def _spontaneous(config: RunConfig, rates: FailureRates, seed: int) -> Iterator[SimulatedFailure]:
-    chance = random.Random(f"{seed} wear")
+    rng = random.Random(f"{seed} wear")
     replicas = config.orchestrator.replicas
-    each_s = 3600 * rates.mtbf_hours / (replicas * config.orchestrator.hosts_per_replica)
+    gap_s = 3600 * rates.mtbf_hours / (replicas * config.orchestrator.hosts_per_replica)
     shares = (rates.host_share, rates.device_share, 1 - rates.host_share - rates.device_share)
     t = 0.0
     while True:
-        t += chance.expovariate(1 / each_s)
-        (kind,) = chance.choices((HOST, DEVICE, PROCESS), shares)
-        yield SimulatedFailure(t=t, replica=chance.randrange(replicas), kind=kind)
+        t += rng.expovariate(1 / gap_s)
+        (kind,) = rng.choices((HOST, DEVICE, PROCESS), shares)
+        yield SimulatedFailure(t=t, replica=rng.randrange(replicas), kind=kind)
 
 
 def _injected(config: RunConfig) -> Iterator[SimulatedFailure]:
-    settings = config.orchestrator
+    orchestrator = config.orchestrator
     t = 0.0
-    for after_s, fault in random_faults(config.faults, replicas=settings.replicas, ranks=settings.procs_per_replica):
+    for after_s, fault in random_faults(
+        config.faults, replicas=orchestrator.replicas, ranks=orchestrator.procs_per_replica
+    ):
         t += after_s
-        yield SimulatedFailure(t=t, replica=fault.replica, kind=fault.kind, on_purpose=True)
+        yield SimulatedFailure(t=t, replica=fault.replica, kind=fault.kind, is_injected=True)

@@ -54,20 +54,20 @@ class Duration:
     def parse(cls, text: str, source: str) -> Duration:
         """Parse `30`, or a range such as `60:1800`. Raises ValueError."""
         least, _, most = text.partition(":")
-        made = cls(least=float(least), most=float(most or least), source=source)
-        if not 0 <= made.least <= made.most < float("inf"):
+        duration = cls(least=float(least), most=float(most or least), source=source)
+        if not 0 <= duration.least <= duration.most < float("inf"):
             raise ValueError(text)
-        return made
+        return duration
 
     @property
     def mean(self) -> float:
         return statistics.fmean(self.values) if self.values else (self.least + self.most) / 2
 
-    def draw(self, chance: random.Random) -> float:
+    def draw(self, rng: random.Random) -> float:
         """Draw one duration."""
         if self.values:
-            return chance.choice(self.values)
-        return self.least if self.least == self.most else chance.uniform(self.least, self.most)
+            return rng.choice(self.values)
+        return self.least if self.least == self.most else rng.uniform(self.least, self.most)
 
     def __str__(self) -> str:
         if self.least == self.most:
@@ -97,7 +97,7 @@ class Inputs:
     def by_name(self) -> dict[str, Duration]:
         return {field.name: getattr(self, field.name) for field in fields(self)}
 
-    def but(self, durations: Mapping[str, Duration]) -> Inputs:
+    def with_durations(self, durations: Mapping[str, Duration]) -> Inputs:
         """Return a copy with these durations replaced."""
         return replace(self, **durations)
 

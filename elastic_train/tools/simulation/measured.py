@@ -12,15 +12,15 @@ from pathlib import Path
 
 from elastic_train.events import Record
 from elastic_train.observe.status import find_run
-from elastic_train.run_state.records import Recovery
+from elastic_train.run_state.records import IncarnationKey, Recovery
 from elastic_train.run_state.run_log import RunLog
 from elastic_train.run_state.state import RunState
 from elastic_train.tools.simulation.inputs import Duration
 
 _SYNC_EVENTS = 20_000
-"""Of a long run, the latest intervals are measured."""
-_OF_SYNCS = ("sync_committed", "sync_retried", "caught_up", "fenced")
-_OF_STARTS = (
+"""In a long run, only this many of the latest sync events are measured."""
+_SYNC_EVENT_NAMES = ("sync_committed", "sync_retried", "caught_up", "fenced")
+_START_EVENT_NAMES = (
     *("run_started", "allocation_requested", "allocation_granted", "replica_state", "replica_ready", "first_step"),
     *("standby_ready", "failure_detected", "restart_scheduled"),
 )
@@ -41,44 +41,48 @@ def measured(run_dir: Path) -> dict[str, Duration]:
     folder = find_run(run_dir)
     run_state, events, syncs = RunState(), list[Record](), deque[Record](maxlen=_SYNC_EVENTS)
 
-    def take(event: Record) -> None:
+    def on_event(event: Record) -> None:
         run_state.apply(event)
-        if event["event"] in _OF_SYNCS:
+        if event["event"] in _SYNC_EVENT_NAMES:
             syncs.append(event)
-        elif event["event"] in _OF_STARTS:
+        elif event["event"] in _START_EVENT_NAMES:
             events.append(event)
 
-    RunLog(folder, on_event=take, on_metrics=None).read()
+    RunLog(folder, on_event=on_event, on_metrics=None).read()
     recoveries = run_state.recoveries
     intervals = list(_intervals(syncs))
-    calm = [interval for interval in intervals if not any(_disturbs(recovery, interval) for recovery in recoveries)]
+    undisturbed = [
+        interval for interval in intervals if not any(_disturbs(recovery, interval) for recovery in recoveries)
+    ]
     step_s = sum(interval.step_s for interval in intervals) / len(intervals) if intervals else 0.0
     warm = _warm(events)
-    back = [recovery for recovery in recoveries if recovery.t_ready is not None]
+    restarted = [recovery for recovery in recoveries if recovery.t_ready is not None]
     delays_s = {
-        (event["replica"], event.get("incarnation", 0)): event.get("delay_s", 0.0)
+        IncarnationKey(event["replica"], event.get("incarnation", 0)): event.get("delay_s", 0.0)
         for event in events
         if event["event"] == "restart_scheduled"
     }
-    cold = [_restart_s(recovery, delays_s) for recovery in back if _failed_incarnation(recovery) not in warm]
-    seen = {
+    cold = [_restart_s(recovery, delays_s) for recovery in restarted if _failed_incarnation(recovery) not in warm]
+    samples = {
         "step_s": [interval.step_s for interval in intervals],
-        "wait_s": [interval.wait_s for interval in calm],
+        "wait_s": [interval.wait_s for interval in undisturbed],
         "sync_s": [interval.sync_s for interval in intervals],
         "start_s": _start_s(events),
         "detect_s": [recovery.t_detected - recovery.t_fault for recovery in recoveries if recovery.t_fault is not None],
-        "restart_s": [_restart_s(recovery, delays_s) for recovery in back if _failed_incarnation(recovery) in warm],
+        "restart_s": [
+            _restart_s(recovery, delays_s) for recovery in restarted if _failed_incarnation(recovery) in warm
+        ],
         # If every restart used a standby, the first starts are the best estimate.
         "cold_restart_s": cold or list(_first_starts(events)),
         "standby_s": list(warm.values()),
         "allocate_s": list(_allocate_s(events)),
         "transfer_s": [
             max(0.0, recovery.t_first_step - recovery.t_ready - step_s)
-            for recovery in back
+            for recovery in restarted
             if recovery.t_first_step is not None and recovery.t_ready is not None
         ],
     }
-    return {name: Duration.measured(values, _times(len(values))) for name, values in seen.items() if values}
+    return {name: Duration.measured(values, _times(len(values))) for name, values in samples.items() if values}
 
 
 def _times(count: int) -> str:
@@ -87,13 +91,13 @@ def _times(count: int) -> str:
 
 def _intervals(events: Iterable[Record]) -> Iterator[_Interval]:
     """Yield the intervals between two commits of one incarnation that had no failed attempt."""
-    last: dict[tuple[int, int], Record] = {}
+    last: dict[IncarnationKey, Record] = {}
     for event in events:
-        life = (event.get("replica", -1), event.get("incarnation", 0))
+        key = IncarnationKey(event.get("replica", -1), event.get("incarnation", 0))
         if event["event"] != "sync_committed":
-            last.pop(life, None)
+            last.pop(key, None)
             continue
-        before, last[life] = last.get(life), event
+        before, last[key] = last.get(key), event
         if before is None or (steps := event["inner_step"] - before["inner_step"]) <= 0:
             continue
         wait_s, sync_s = event.get("wait_s", 0.0), event.get("reduce_s", 0.0)
@@ -108,30 +112,30 @@ def _disturbs(recovery: Recovery, interval: _Interval) -> bool:
     return recovery.t_origin <= interval.t <= ended + interval.sync_s + 1
 
 
-def _failed_incarnation(recovery: Recovery) -> tuple[int, int]:
+def _failed_incarnation(recovery: Recovery) -> IncarnationKey:
     """Return the failed incarnation, whose standby the new one could use."""
-    return recovery.replica, recovery.incarnation - 1
+    return IncarnationKey(recovery.replica, recovery.incarnation - 1)
 
 
-def _warm(events: Iterable[Record]) -> dict[tuple[int, int], float]:
+def _warm(events: Iterable[Record]) -> dict[IncarnationKey, float]:
     """Return the time from first step to warm standby, for each incarnation that had one."""
-    began: dict[tuple[int, int], float] = {}
+    began: dict[IncarnationKey, float] = {}
     warm = {}
     for event in events:
-        life = (event.get("replica", -1), event.get("incarnation", 0))
+        key = IncarnationKey(event.get("replica", -1), event.get("incarnation", 0))
         if event["event"] == "first_step":
-            began[life] = event["t"]
-        elif event["event"] == "standby_ready" and life in began:
-            warm[life] = event["t"] - began[life]
+            began[key] = event["t"]
+        elif event["event"] == "standby_ready" and key in began:
+            warm[key] = event["t"] - began[key]
         elif event["event"] == "failure_detected":
-            began.pop(life, None)
+            began.pop(key, None)
     return warm
 
 
-def _restart_s(recovery: Recovery, delays_s: Mapping[tuple[int, int], float]) -> float:
+def _restart_s(recovery: Recovery, delays_s: Mapping[IncarnationKey, float]) -> float:
     """Return the time from detection to built trainers, without the policy's backoff."""
     assert recovery.t_ready is not None
-    delay_s = delays_s.get((recovery.replica, recovery.incarnation), 0.0)
+    delay_s = delays_s.get(IncarnationKey(recovery.replica, recovery.incarnation), 0.0)
     return max(0.0, recovery.t_ready - recovery.t_detected - delay_s)
 
 
@@ -158,11 +162,11 @@ def _start_s(events: Sequence[Record]) -> list[float]:
 def _allocate_s(events: Iterable[Record]) -> Iterator[float]:
     """Yield the duration of each allocation after a replica's first."""
     asked: dict[int, float] = {}
-    had: set[int] = set()
+    allocated: set[int] = set()
     for event in events:
         if event["event"] == "allocation_requested":
             asked[event["replica"]] = event["t"]
         elif event["event"] == "allocation_granted":
-            if event["replica"] in had and event["replica"] in asked:
+            if event["replica"] in allocated and event["replica"] in asked:
                 yield event["t"] - asked[event["replica"]]
-            had.add(event["replica"])
+            allocated.add(event["replica"])

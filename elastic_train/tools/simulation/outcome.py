@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from elastic_train.run_state.timeline import BUCKETS
+from elastic_train.run_state.timeline import BUCKETS, ReplicaCount
 
 
 class TimeAccount:
@@ -45,14 +45,14 @@ class Outcome:
     """Seconds of all replicas together, by the buckets of elastic_train.run_state.timeline."""
     useful_s: float
     """Seconds of `train` that reached the final model: neither lost with a replica nor rolled back."""
-    participants: Sequence[tuple[float, int]]
+    participants: Sequence[ReplicaCount]
     """Time and participant count at each change."""
     commits: int
     """Committed outer steps, steps or checkpoints, depending on the method."""
     steps: int
     """Nominal inner steps."""
     tokens: int
-    """In the model at the end."""
+    """Tokens in the model at the end."""
     failures: int
     """Failures that hit a replica."""
     retired: int = 0

@@ -13,6 +13,7 @@ import simpy
 from elastic_train.config import LighthouseConfig
 from elastic_train.lifecycle import ReplicaLifecycle
 from elastic_train.orchestrator.restart_policy import Failure
+from elastic_train.run_state.timeline import ReplicaCount
 from elastic_train.tools.simulation.failure_rates import FailureKind
 from elastic_train.tools.simulation.outcome import TimeAccount
 
@@ -25,7 +26,7 @@ class Replica:
     lifecycle: ReplicaLifecycle = field(default_factory=ReplicaLifecycle)
     incarnation: int = 0
     failures: list[Failure] = field(default_factory=list)
-    lives: bool = True
+    is_alive: bool = True
     """Whether it has processes that may fail."""
     bucket: str = "down"
     """Where its time goes, unless it trains in step with the others."""
@@ -80,7 +81,7 @@ class Members:
 
     def __init__(self, replicas: int) -> None:
         self.account = TimeAccount(replicas, "down")
-        self.participants: list[tuple[float, int]] = []
+        self.participants: list[ReplicaCount] = []
         """Time and member count at each change."""
         self.members: set[int] = set()
         """Slots that train in step with each other: those of the last quorum, less the dead."""
@@ -110,7 +111,7 @@ class Members:
         self.members.add(replica.slot)
         self._count(t)
 
-    def ask(self, t: float, replica: Replica) -> None:
+    def request_quorum(self, t: float, replica: Replica) -> None:
         """Record a joiner's quorum request and mark it alive."""
         self.joiners[replica.slot] = t
         self._missing.discard(replica.slot)
@@ -131,7 +132,7 @@ class Members:
             self.account.move(t, replica.bucket, "down")
         replica.bucket = "down"
 
-    def forget_the_dead(self) -> None:
+    def clear_missing(self) -> None:
         """Stop waiting for dead members once a quorum has formed."""
         self._missing.clear()
 
@@ -155,6 +156,6 @@ class Members:
         return min([asked, *self.joiners.values()])
 
     def _count(self, t: float) -> None:
-        if self.participants and self.participants[-1][0] == t:
+        if self.participants and self.participants[-1].t == t:
             self.participants.pop()
-        self.participants.append((t, len(self.members)))
+        self.participants.append(ReplicaCount(t, len(self.members)))

@@ -56,19 +56,19 @@ def simulate(
     )
     inputs = assumed(sizes[-1], link_gbit_s)
     if run_dir is not None:
-        inputs = inputs.but(measured(run_dir))
-    inputs = inputs.but(given(durations))
+        inputs = inputs.with_durations(measured(run_dir))
+    inputs = inputs.with_durations(given(durations))
     for note in _left_out(config):
         click.echo(f"note: {note}", err=True)
     comparisons = [compare(size, inputs, scenario) for size in sizes]
-    told = json.dumps(as_dict(comparisons, inputs, scenario, cost_per_hour))
-    for line in [told] if as_json else lines(comparisons, inputs, scenario, cost_per_hour):
+    json_text = json.dumps(as_dict(comparisons, inputs, scenario, cost_per_hour))
+    for line in [json_text] if as_json else lines(comparisons, inputs, scenario, cost_per_hour):
         click.echo(line)
     if out is not None:
         from elastic_train.tools.simulation.chart import draw
 
         draw(comparisons, out / "simulation.png")
-        write_atomically(out / "simulation.json", f"{told}\n".encode())
+        write_atomically(out / "simulation.json", f"{json_text}\n".encode())
         click.echo(f"written to {out}: simulation.png and simulation.json", err=True)
     return 0
 
@@ -96,7 +96,7 @@ def as_dict(
     comparisons: Sequence[Comparison], inputs: Inputs, scenario: Scenario, cost_per_hour: float | None
 ) -> dict[str, Any]:
     """Return inputs and results as strict JSON values."""
-    told: dict[str, Any] = to_json_value(
+    result: dict[str, Any] = to_json_value(
         {
             "inputs": {
                 name: {
@@ -119,15 +119,15 @@ def as_dict(
                     "accelerators": comparison.accelerators,
                     "checkpoint_every_s": comparison.checkpoint_every_s,
                     "ways": {
-                        way: _outcome(outcome, comparison.accelerators, cost_per_hour)
-                        for way, outcome in comparison.outcomes.items()
+                        method: _outcome(outcome, comparison.accelerators, cost_per_hour)
+                        for method, outcome in comparison.outcomes.items()
                     },
                 }
                 for comparison in comparisons
             ],
         }
     )
-    return told
+    return result
 
 
 def wasted_hours(outcome: Outcome, accelerators: int) -> float:
@@ -154,24 +154,26 @@ def _table(comparison: Comparison, cost_per_hour: float | None) -> Iterator[str]
         f"{comparison.hosts:,} hosts, {comparison.replicas:,} replicas, {comparison.accelerators:,} accelerators, "
         f"{messages.seconds(first.seconds)}; {first.failures:,} failures; checkpoints {checkpoints}"
     )
-    told = [_row(way, outcome, comparison.accelerators, cost_per_hour) for way, outcome in outcomes.items()]
-    rows = [_COLUMNS, *told]
+    method_rows = [
+        _row(method, outcome, comparison.accelerators, cost_per_hour) for method, outcome in outcomes.items()
+    ]
+    rows = [_COLUMNS, *method_rows]
     widths = [max(len(row[column]) for row in rows) for column in range(len(_COLUMNS))]
     for row in rows:
         name, *cells = row
         yield "  " + "  ".join([name.ljust(widths[0]), *(c.rjust(w) for c, w in zip(cells, widths[1:], strict=True))])
-    for way, outcome in outcomes.items():
+    for method, outcome in outcomes.items():
         if outcome.retired:
-            yield f"  {way}: {outcome.retired:,} replicas were given up"
+            yield f"  {method}: {outcome.retired:,} replicas were given up"
         if outcome.end:
-            yield f"  {way} ended early: {outcome.end}"
+            yield f"  {method} ended early: {outcome.end}"
 
 
-def _row(way: str, outcome: Outcome, accelerators: int, cost_per_hour: float | None) -> tuple[str, ...]:
+def _row(method: str, outcome: Outcome, accelerators: int, cost_per_hour: float | None) -> tuple[str, ...]:
     wasted = wasted_hours(outcome, accelerators)
     cost = "" if cost_per_hour is None else f", costs {wasted * cost_per_hour:,.0f}"
     return (
-        way,
+        method,
         f"{outcome.efficiency:.1%}",
         f"{outcome.useful:.1%}",
         _participants(outcome),

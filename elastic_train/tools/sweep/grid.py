@@ -22,7 +22,7 @@ SEED = "debug.seed"
 # Compared runs must start alike, so they cannot each draw a seed.
 _SEED_IF_NONE = 0
 # A trial's length, seed, folder and faults do not carry over to the recommended config.
-_OF_THE_TRIAL = ("training.steps", SEED, "job.", "faults.")
+_TRIAL_KEYS = ("training.steps", SEED, "job.", "faults.")
 _EVALUATE = "validation.enable"
 _HOLDOUT = "validation.holdout"
 _SHARE = 0.01
@@ -96,10 +96,16 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
             problems |= dict.fromkeys(str(error).split("\n"))
             continue
         notes |= dict.fromkeys(loaded.with_outer_note().notes)
-        ours = {key: chosen[key] for key in swept}
-        name = _folder_name(len(points) + 1, ours)
+        swept_values = {key: chosen[key] for key in swept}
+        name = _folder_name(len(points) + 1, swept_values)
         points.append(
-            Point(name=name, values=ours, config=_with_seed(loaded.config), to_use=to_use, left_open=loaded.left_open)
+            Point(
+                name=name,
+                values=swept_values,
+                config=_with_seed(loaded.config),
+                to_use=to_use,
+                left_open=loaded.left_open,
+            )
         )
     if problems:
         raise ConfigError("\n".join(problems))
@@ -167,7 +173,7 @@ def _can_hold_out(config: RunConfig) -> bool:
 
 
 def _to_use(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> RunConfig:
-    lasting = {key: text for key, text in chosen.items() if not key.startswith(_OF_THE_TRIAL)}
+    lasting = {key: text for key, text in chosen.items() if not key.startswith(_TRIAL_KEYS)}
     config = load_config(path, lasting | _WITHOUT_FAULTS, environ).config
     return replace(config, faults=FaultsConfig())
 
@@ -180,7 +186,7 @@ def _with_seed(config: RunConfig) -> RunConfig:
 
 def _parts(text: str) -> Iterator[str]:
     begin, quote, open_brackets, escaped = 0, "", list[str](), False
-    for place, letter in enumerate(text):
+    for index, letter in enumerate(text):
         if quote:
             # A backslash escapes in double quotes alone.
             ends = letter == quote and not escaped
@@ -194,8 +200,8 @@ def _parts(text: str) -> Iterator[str]:
             if letter == open_brackets[-1]:
                 open_brackets.pop()
         elif letter == ",":
-            yield text[begin:place]
-            begin = place + 1
+            yield text[begin:index]
+            begin = index + 1
     yield text[begin:]
 
 

@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import EngFormatter, LogLocator, NullLocator
 
-from elastic_train.observe.report.style import add_panels, legend, light, render_picture
+from elastic_train.observe.report.style import add_panels, draw_legend, light, render_picture
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.tools.sweep.recommendation import Recommendation, SweepSetting
 from elastic_train.tools.sweep.results import Trial, TrialFigures
@@ -71,7 +71,7 @@ def draw(
         _count_in_powers(costs[0])
         costs[0].set(ylabel="loss at the end")
         ring = Line2D([], [], marker="o", ms=9, mfc="none", mec=light("failure"), mew=1.4, lw=0, label="recommended")
-        legend(costs[0], [ring, Line2D([], [], lw=0, label=f"loss at the end: {loss}")])
+        draw_legend(costs[0], [ring, Line2D([], [], lw=0, label=f"loss at the end: {loss}")])
 
     write_atomically(path, render_picture(_HEIGHT, paint).png)
 
@@ -86,17 +86,17 @@ def _draw_curves(axes: Axes, trials: Mapping[str, Sequence[Trial]], colours: Map
     axes.set(xlabel="committed tokens", ylabel="training loss")
     _count_in_powers(axes)
     if len(colours) <= _NAMED:
-        legend(axes, [Line2D([], [], color=colour, lw=2, label=name) for name, colour in colours.items()])
+        draw_legend(axes, [Line2D([], [], color=colour, lw=2, label=name) for name, colour in colours.items()])
 
 
 def _draw_setting(axes: Axes, setting: SweepSetting, cost: Callable[[TrialFigures], float], colour: _Colour) -> None:
     """Plot the mean of a setting's runs, and each run as a small dot."""
     if len(setting.runs) > 1:
         axes.plot([cost(run) for run in setting.runs], [run.loss for run in setting.runs], "o", color=colour, ms=3)
-    place = cost(setting.mean), setting.mean.loss
-    axes.plot(*place, "o", color=colour, ms=7)
+    position = cost(setting.mean), setting.mean.loss
+    axes.plot(*position, "o", color=colour, ms=7)
     short = ", ".join(setting.values.values())
-    axes.annotate(short, place, xytext=(8, 6), textcoords="offset points", color=light("muted"))
+    axes.annotate(short, position, xytext=(8, 6), textcoords="offset points", color=light("muted"))
 
 
 def _count_in_powers(axes: Axes) -> None:

@@ -64,20 +64,20 @@ def recommend(settings: Sequence[SweepSetting], tolerance: float) -> Recommendat
     Args:
         tolerance: by what part of the lowest loss another may be higher and still count as equal.
     """
-    known = [setting for setting in settings if math.isfinite(setting.mean.loss)]
-    if not known:
+    finite = [setting for setting in settings if math.isfinite(setting.mean.loss)]
+    if not finite:
         return None
-    time_s = least_time(known)
-    losses = {setting.name: loss_after(setting.mean, time_s) for setting in known}
-    best = min(known, key=lambda setting: losses[setting.name])
-    equal = [setting for setting in known if losses[setting.name] <= losses[best.name] * (1 + tolerance)]
+    time_s = least_time(finite)
+    losses = {setting.name: loss_after(setting.mean, time_s) for setting in finite}
+    best = min(finite, key=lambda setting: losses[setting.name])
+    equal = [setting for setting in finite if losses[setting.name] <= losses[best.name] * (1 + tolerance)]
     fewest = min(setting.mean.bytes_per_token for setting in equal)
     light = [setting for setting in equal if setting.mean.bytes_per_token <= fewest * _AS_FEW_BYTES]
     chosen = min(light, key=lambda setting: losses[setting.name])
     sentences = [
-        _why(chosen, best, losses, tolerance),
-        _how_sure(chosen, known, losses, time_s),
-        *_at_the_edge(chosen, settings),
+        _choice_reason(chosen, best, losses, tolerance),
+        _confidence_text(chosen, finite, losses, time_s),
+        *_edge_warnings(chosen, settings),
         *(f"{setting.name} has no finite loss." for setting in settings if not math.isfinite(setting.mean.loss)),
     ]
     return Recommendation(setting=chosen, reason=" ".join(sentences))
@@ -85,8 +85,8 @@ def recommend(settings: Sequence[SweepSetting], tolerance: float) -> Recommendat
 
 def least_time(settings: Sequence[SweepSetting]) -> float:
     """Return the duration of the fastest setting. One that diverged counts only if all did."""
-    known = [setting for setting in settings if math.isfinite(setting.mean.loss)]
-    return min(setting.mean.seconds for setting in known or settings)
+    finite = [setting for setting in settings if math.isfinite(setting.mean.loss)]
+    return min(setting.mean.seconds for setting in finite or settings)
 
 
 def loss_after(figures: TrialFigures, time_s: float) -> float:
@@ -101,37 +101,39 @@ def loss_after(figures: TrialFigures, time_s: float) -> float:
 
 def seed_std(settings: Sequence[SweepSetting], time_s: float) -> float | None:
     """The standard deviation of the loss between runs that differ in their seed alone; None if there are none."""
-    squares, free = 0.0, 0
+    squares, degrees_of_freedom = 0.0, 0
     for setting in settings:
         if len(setting.runs) > 1:
             losses = [loss_after(run, time_s) for run in setting.runs]
             squares += statistics.variance(losses) * (len(losses) - 1)
-            free += len(losses) - 1
-    return math.sqrt(squares / free) if free else None
+            degrees_of_freedom += len(losses) - 1
+    return math.sqrt(squares / degrees_of_freedom) if degrees_of_freedom else None
 
 
-def _why(chosen: SweepSetting, best: SweepSetting, losses: Mapping[str, float], tolerance: float) -> str:
+def _choice_reason(chosen: SweepSetting, best: SweepSetting, losses: Mapping[str, float], tolerance: float) -> str:
     loss, lowest = losses[chosen.name], losses[best.name]
     if chosen is best:
         return f"{chosen.name} has the lowest loss after the same time, {loss:.4f}."
     sent = chosen.mean.bytes_per_token
     fewer = f"{best.mean.bytes_per_token / sent:.1f} times fewer bytes for a token" if sent else "nothing"
-    said = (
+    text = (
         f"After the same time {best.name} has the lowest loss, {lowest:.4f}; that of {chosen.name} is {loss:.4f}, "
         f"{loss / lowest - 1:.2%} higher, which counts as equal (tolerance {tolerance:.2%}), and it sends "
         f"{fewer}."
     )
     if chosen.mean.gain > 0:
         more = 2 ** ((loss - lowest) / chosen.mean.gain) - 1
-        said += f" The price: {more:.1%} more training for the same loss."
-    return said
+        text += f" The price: {more:.1%} more training for the same loss."
+    return text
 
 
-def _how_sure(chosen: SweepSetting, known: Sequence[SweepSetting], losses: Mapping[str, float], time_s: float) -> str:
-    others = [setting for setting in known if setting is not chosen]
+def _confidence_text(
+    chosen: SweepSetting, finite: Sequence[SweepSetting], losses: Mapping[str, float], time_s: float
+) -> str:
+    others = [setting for setting in finite if setting is not chosen]
     if not others:
         return "There is nothing to compare it with: no other setting has a loss."
-    deviation = seed_std(known, time_s)
+    deviation = seed_std(finite, time_s)
     if deviation is None:
         return "Each setting ran once, so how much of the differences is chance is not known: sweep debug.seed as well."
     alike = [
@@ -146,17 +148,17 @@ def _how_sure(chosen: SweepSetting, known: Sequence[SweepSetting], losses: Mappi
     return f"Its difference to every other setting is more than chance: {runs}."
 
 
-def _at_the_edge(chosen: SweepSetting, settings: Sequence[SweepSetting]) -> list[str]:
+def _edge_warnings(chosen: SweepSetting, settings: Sequence[SweepSetting]) -> list[str]:
     """Warn of chosen values at the edge of the grid. A better one may lie beyond."""
-    said = []
+    warnings = []
     for key, text in chosen.values.items():
         tried = {number for setting in settings if (number := _number(setting.values[key])) is not None}
         value = _number(text)
         if value is None or len(tried) < 2 or min(tried) < value < max(tried):
             continue
         end, beyond = ("smallest", "smaller") if value == min(tried) else ("largest", "larger")
-        said.append(f"{text} is the {end} {key} that was tried: {beyond} ones may be better.")
-    return said
+        warnings.append(f"{text} is the {end} {key} that was tried: {beyond} ones may be better.")
+    return warnings
 
 
 def _number(text: str) -> float | None:
@@ -182,33 +184,35 @@ def settings_of(grid: Grid, trials: Mapping[str, Trial]) -> list[SweepSetting]:
 
 def by_setting(grid: Grid) -> dict[str, list[Point]]:
     """Points by the name of their setting."""
-    found: dict[str, list[Point]] = {}
+    points: dict[str, list[Point]] = {}
     for point in grid.points:
-        found.setdefault(label(setting_values(point)) or grid.name, []).append(point)
-    return found
+        points.setdefault(label(setting_values(point)) or grid.name, []).append(point)
+    return points
 
 
 def setting_values(point: Point) -> dict[str, str]:
     return {key: text for key, text in point.values.items() if key != SEED}
 
 
-def table(settings: Sequence[SweepSetting], recommendation: Recommendation | None, what: str) -> Table:
+def table(settings: Sequence[SweepSetting], recommendation: Recommendation | None, loss_name: str) -> Table:
     """A row for each setting, the recommended one marked.
 
     Args:
-        what: which loss it is.
+        loss_name: which loss it is.
     """
     keys = tuple(settings[0].values) if settings else ()
-    made = Table(box=None, pad_edge=False, header_style="dim", caption=_caption(settings, what), caption_justify="left")
-    made.add_column("")
+    results_table = Table(
+        box=None, pad_edge=False, header_style="dim", caption=_caption(settings, loss_name), caption_justify="left"
+    )
+    results_table.add_column("")
     for name in short_names(keys):
-        made.add_column(name, justify="right")
+        results_table.add_column(name, justify="right")
     for name in ("loss", "in time", "tokens", "tokens/s", "bytes/token", "sync+wait", "efficiency", "failures", "wall"):
-        made.add_column(name, justify="right", no_wrap=True)
+        results_table.add_column(name, justify="right", no_wrap=True)
     time_s = least_time(settings) if settings else 0.0
     for setting in settings:
         mean, chosen = setting.mean, recommendation is not None and setting is recommendation.setting
-        made.add_row(
+        results_table.add_row(
             ">" if chosen else "",
             *map(Text, setting.values.values()),
             f"{mean.loss:.4f}",
@@ -222,13 +226,13 @@ def table(settings: Sequence[SweepSetting], recommendation: Recommendation | Non
             messages.seconds(mean.wall_s),
             style="bold" if chosen else None,
         )
-    return made
+    return results_table
 
 
 def as_dict(settings: Sequence[SweepSetting], recommendation: Recommendation | None, **more: Any) -> dict[str, Any]:
     """Return the table as JSON values, merged with `more`."""
     time_s = least_time(settings) if settings else 0.0
-    found: dict[str, Any] = to_json_value(
+    result: dict[str, Any] = to_json_value(
         {
             "settings": [
                 {
@@ -246,7 +250,7 @@ def as_dict(settings: Sequence[SweepSetting], recommendation: Recommendation | N
             **more,
         }
     )
-    return found
+    return result
 
 
 def config_text(config: RunConfig, reason: str, left_open: Collection[str] = ()) -> str:
@@ -260,17 +264,17 @@ def _toml_lines(config: RunConfig, left_open: Collection[str]) -> Iterator[str]:
     values = changed(config) | {key: value_of(config, key) for key in OPEN_KEYS}
     values = {key: value for key, value in values.items() if key not in (*left_open, SOURCES)}
     for section in sections().values():
-        told = [f"{key.field} = {value_text(values[key.path])}" for key in section.keys if key.path in values]
-        if told:
-            yield from ("", f"[{section.path}]", *told)
+        lines = [f"{key.field} = {value_text(values[key.path])}" for key in section.keys if key.path in values]
+        if lines:
+            yield from ("", f"[{section.path}]", *lines)
         if section.path == "training":
             yield from (line for source in config.training.sources for line in source_lines(source))
 
 
-def _caption(settings: Sequence[SweepSetting], what: str) -> str:
+def _caption(settings: Sequence[SweepSetting], loss_name: str) -> str:
     repeated = max((len(setting.runs) for setting in settings), default=1)
     means = f"; means of up to {repeated} runs" if repeated > 1 else ""
     return (
-        f"loss: {what}{means}; in time: the loss when the fastest setting finished\n"
+        f"loss: {loss_name}{means}; in time: the loss when the fastest setting finished\n"
         "tokens/s, sync+wait and efficiency count from the first step; wall includes the start"
     )

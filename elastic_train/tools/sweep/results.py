@@ -44,7 +44,7 @@ class IntervalFigures:
     """The training that one outer step committed."""
 
     tokens: int
-    """Of all replicas and all outer steps up to this one."""
+    """Tokens of all replicas and all outer steps up to this one."""
     loss: float
     """Mean training loss of this outer step; NaN if unknown."""
     seconds: float
@@ -61,7 +61,7 @@ class Trial:
     bytes: int
     """Sent by all ranks for the outer sync."""
     shares: Mapping[str, float]
-    """Of the replicas' time, by bucket."""
+    """Each bucket's share of the replicas' time."""
     failures: int
     wall_s: float
     """Including startup and shutdown."""
@@ -149,7 +149,7 @@ def figures_of(trials: Sequence[Trial]) -> list[TrialFigures]:
 
     The training loss of all is averaged over the same part of their tokens, no less than the longest interval of any.
     It falls within an interval and rises after the sync, so parts of intervals could not be compared. The loss on
-    held-out data is taken in its place if all runs have it.
+    held-out data is taken instead if all runs have it.
     """
     window = max([LEAST_WINDOW, *(trial.longest_interval for trial in trials)])
     evaluated = all(trial.validation_loss is not None for trial in trials)
@@ -199,7 +199,7 @@ def _logged_loss(history: RunHistory, after: int, upto: int) -> float:
 
 
 def _shares(history: RunHistory, began: float, ended: float) -> dict[str, float]:
-    """Return each bucket's share of all replicas' time from ``began`` to ``ended``."""
+    """Return each bucket's share of all replicas' time from ``on_started`` to ``on_ended``."""
     spent = dict.fromkeys(BUCKETS, 0.0)
     for replica in history.run_state.replicas:
         for stretch in history.run_state.stretches(replica):
@@ -217,23 +217,23 @@ class SweepFolder:
             EnvironmentProblem: the folder belongs to another grid, or cannot be written.
         """
         self.path = path
-        self._described = path / "sweep.json"
+        self._manifest = path / "sweep.json"
         try:
             path.mkdir(parents=True, exist_ok=True)
-            if self._described.exists():
+            if self._manifest.exists():
                 self._check(grid)
             elif any(path.iterdir()):
                 raise EnvironmentProblem(f"{path} is not empty and holds no sweep: choose another --out")
             else:
-                self._describe(grid)
+                self._write_manifest(grid)
             for point in grid.points:
-                self._of(point).mkdir(exist_ok=True)
+                self._point_folder(point).mkdir(exist_ok=True)
                 self.config(point).write_text(to_toml(point.config), encoding="utf-8")
         except OSError as error:
             raise EnvironmentProblem(f"cannot write the sweep's folder {path}: {error.strerror}") from error
 
     @contextmanager
-    def held(self) -> Iterator[None]:
+    def lock(self) -> Iterator[None]:
         """Lock the folder against other sweeps.
 
         Raises:
@@ -247,7 +247,7 @@ class SweepFolder:
 
     def config(self, point: Point) -> Path:
         """The config file that its runs are started with."""
-        return self._of(point) / f"{point.name}.toml"
+        return self._point_folder(point) / f"{point.name}.toml"
 
     def succeeded(self, point: Point) -> Path | None:
         """Its run that trained to the end, if there is one."""
@@ -255,37 +255,37 @@ class SweepFolder:
 
     def next_run(self, point: Point) -> Path:
         """Return an unused folder path for the point's next run. Earlier runs are kept."""
-        return self._of(point) / f"run-{len(self._runs(point)) + 1}"
+        return self._point_folder(point) / f"run-{len(self._runs(point)) + 1}"
 
     def make_latest(self, run_dir: Path) -> None:
         """Point `latest` in the sweep's folder, and beside it, to a run."""
         for folder in (self.path, self.path.parent):
             point_latest(folder, run_dir)
 
-    def _of(self, point: Point) -> Path:
+    def _point_folder(self, point: Point) -> Path:
         return self.path / point.name
 
     def _runs(self, point: Point) -> list[Path]:
-        return sorted(path for path in self._of(point).glob("run-*") if path.is_dir())
+        return sorted(path for path in self._point_folder(point).glob("run-*") if path.is_dir())
 
     def _check(self, grid: Grid) -> None:
         try:
-            found = json.loads(self._described.read_bytes())["digest"]
+            digest = json.loads(self._manifest.read_bytes())["digest"]
         except (ValueError, KeyError, TypeError):
-            found = None
-        if found != grid.digest:
+            digest = None
+        if digest != grid.digest:
             raise EnvironmentProblem(
-                f"{self.path} holds another sweep (see {self._described.name}): repeat that one as it was, or choose "
+                f"{self.path} holds another sweep (see {self._manifest.name}): repeat that one as it was, or choose "
                 "another --out"
             )
 
-    def _describe(self, grid: Grid) -> None:
+    def _write_manifest(self, grid: Grid) -> None:
         described = {
             "name": grid.name,
             "digest": grid.digest,
             "points": {point.name: dict(point.values) for point in grid.points},
         }
-        write_atomically(self._described, f"{json.dumps(described, indent=2)}\n".encode())
+        write_atomically(self._manifest, f"{json.dumps(described, indent=2)}\n".encode())
 
 
 def _has_succeeded(run_dir: Path) -> bool:

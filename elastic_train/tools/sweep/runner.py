@@ -41,7 +41,7 @@ _POLL_S = 1.0
 _PROGRESS_PARTS = 10
 """Lines of progress for each run, where the output is no terminal."""
 
-_HERE = ("local", "process")
+_LOCAL_SCHEDULERS = ("local", "process")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,18 +58,20 @@ def command(config: Path, run_dir: Path) -> tuple[str, ...]:
     return (sys.executable, "-P", "-m", "elastic_train", "run", str(config), "--run_dir", str(run_dir))
 
 
-def run_missing(grid: Grid, folder: SweepFolder, places: Sequence[Mapping[str, str]], console: Console) -> SweepResult:
+def run_missing(
+    grid: Grid, folder: SweepFolder, environments: Sequence[Mapping[str, str]], console: Console
+) -> SweepResult:
     """Run all points that have not succeeded yet.
 
     Args:
-        places: as for :class:`~elastic_train.tools.sweep.runner.Launcher`.
+        environments: as for :class:`~elastic_train.tools.sweep.runner.Launcher`.
 
     Raises:
         EnvironmentProblem: another sweep is at work in the folder, or this machine cannot run the config.
     """
-    with folder.held():
+    with folder.lock():
         missing = [point for point in grid.points if folder.succeeded(point) is None]
-        interrupted = asyncio.run(_run(missing, len(grid.points), folder, places, console)) if missing else False
+        interrupted = asyncio.run(_run(missing, len(grid.points), folder, environments, console)) if missing else False
         runs = {point.name: run for point in grid.points if (run := folder.succeeded(point)) is not None}
     return SweepResult(runs=runs, interrupted=interrupted)
 
@@ -92,31 +94,30 @@ class Launch:
 class Listener(Protocol):
     """Receives the launcher's progress."""
 
-    def began(self, launch: Launch) -> None: ...
+    def on_started(self, launch: Launch) -> None: ...
 
-    def ended(self, launch: Launch, code: int) -> None:
+    def on_ended(self, launch: Launch, code: int) -> None:
         """
         Args:
             code: its exit code; negative for a signal that killed it.
         """
 
-    def interrupted(self, living: int) -> None:
+    def on_interrupted(self, living: int) -> None:
         """Report that ``living`` commands were interrupted."""
 
 
 class Launcher:
     """Runs commands in parallel. It starts no more after an interrupt, or after a command could not start."""
 
-    def __init__(self, places: Sequence[Mapping[str, str]], listener: Listener) -> None:
+    def __init__(self, environments: Sequence[Mapping[str, str]], listener: Listener) -> None:
         """
         Args:
-            places: one for each command that runs at the same time, with the variables that it gets there besides those
-                of this process.
+            environments: the additional variables of each command that runs at the same time.
         """
         self.interrupted = False
-        self._places = places
+        self._environments = environments
         self._listener = listener
-        self._starts = True
+        self._may_start = True
         self._living: set[asyncio.subprocess.Process] = set()
 
     async def run(self, launches: Sequence[Launch]) -> dict[str, int]:
@@ -131,13 +132,13 @@ class Launcher:
         waiting = list(reversed(launches))
         codes: dict[str, int] = {}
 
-        async def work(place: Mapping[str, str]) -> None:
-            while waiting and self._starts:
+        async def work(environment: Mapping[str, str]) -> None:
+            while waiting and self._may_start:
                 launch = waiting.pop()
-                codes[launch.name] = await self._run(launch, place)
+                codes[launch.name] = await self._run(launch, environment)
 
         try:
-            await asyncio.gather(*(work(place) for place in self._places))
+            await asyncio.gather(*(work(environment) for environment in self._environments))
         finally:
             for number in _SIGNALS:
                 loop.remove_signal_handler(number)
@@ -148,38 +149,38 @@ class Launcher:
     def interrupt(self) -> None:
         """Start no more commands, and send SIGINT to the running ones."""
         self.interrupted = True
-        self._starts = False
+        self._may_start = False
         for process in self._living:
             _interrupt(process)
-        self._listener.interrupted(len(self._living))
+        self._listener.on_interrupted(len(self._living))
 
     def _hang_up(self) -> None:
         """A closing terminal may send several SIGHUPs. They must not force the shutdown."""
         if not self.interrupted:
             self.interrupt()
 
-    async def _run(self, launch: Launch, place: Mapping[str, str]) -> int:
+    async def _run(self, launch: Launch, environment: Mapping[str, str]) -> int:
         with launch.console.open("wb") as console:
             process = await asyncio.create_subprocess_exec(
                 *launch.command,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=console,
                 stderr=asyncio.subprocess.STDOUT,
-                env=os.environ | place,
+                env=os.environ | environment,
                 process_group=0,
                 # The run shuts down gracefully if the sweep is killed.
                 preexec_fn=partial(end_with, os.getpid(), signal.SIGTERM),
             )
         self._living.add(process)
-        self._listener.began(launch)
+        self._listener.on_started(launch)
         if self.interrupted:
             # The interrupt arrived while the process was starting.
             _interrupt(process)
         code = await process.wait()
         self._living.discard(process)
         if code == CANNOT_START:
-            self._starts = False
-        self._listener.ended(launch, code)
+            self._may_start = False
+        self._listener.on_ended(launch, code)
         return code
 
 
@@ -189,7 +190,7 @@ def _interrupt(process: asyncio.subprocess.Process) -> None:
         process.send_signal(signal.SIGINT)
 
 
-class _Followed:
+class _FollowedRun:
     """A running run, followed through its log."""
 
     def __init__(self, run_dir: Path, steps: int, task: TaskID) -> None:
@@ -223,10 +224,10 @@ class SweepProgress:
             disable=not console.is_interactive,
         )
         self._points = self._bars.add_task("sweep", total=total, completed=done, unit="points")
-        self._runs: dict[str, _Followed] = {}
+        self._runs: dict[str, _FollowedRun] = {}
 
     @contextmanager
-    def shown(self) -> Iterator[None]:
+    def show(self) -> Iterator[None]:
         """Show the bars within the context. Needs a running event loop."""
         following = asyncio.get_running_loop().create_task(self._follow())
         try:
@@ -235,11 +236,11 @@ class SweepProgress:
         finally:
             following.cancel()
 
-    def began(self, name: str, run_dir: Path, steps: int) -> None:
+    def on_started(self, name: str, run_dir: Path, steps: int) -> None:
         self.show_line(f"{name}: {run_dir}")
-        self._runs[name] = _Followed(run_dir, steps, self._bars.add_task(name, total=steps, unit="steps"))
+        self._runs[name] = _FollowedRun(run_dir, steps, self._bars.add_task(name, total=steps, unit="steps"))
 
-    def ended(self, name: str, problem: str) -> None:
+    def on_ended(self, name: str, problem: str) -> None:
         """
         Args:
             problem: why it does not count; empty if it does.
@@ -276,19 +277,19 @@ class _ProgressListener:
     """Forwards progress to the console, and collects startup errors."""
 
     def __init__(self, progress: SweepProgress, steps: Mapping[str, int]) -> None:
-        self.wrong: list[str] = []
+        self.start_errors: list[str] = []
         self._progress = progress
         self._steps = steps
 
-    def began(self, launch: Launch) -> None:
-        self._progress.began(launch.name, launch.console.with_suffix(""), self._steps[launch.name])
+    def on_started(self, launch: Launch) -> None:
+        self._progress.on_started(launch.name, launch.console.with_suffix(""), self._steps[launch.name])
 
-    def ended(self, launch: Launch, code: int) -> None:
+    def on_ended(self, launch: Launch, code: int) -> None:
         if code == CANNOT_START:
-            self.wrong.append(launch.last_line())
-        self._progress.ended(launch.name, _problem(launch, code))
+            self.start_errors.append(launch.last_line())
+        self._progress.on_ended(launch.name, _problem(launch, code))
 
-    def interrupted(self, living: int) -> None:
+    def on_interrupted(self, living: int) -> None:
         self._progress.show_line(f"interrupted: {living} running, shutting down; interrupt again to force it")
 
 
@@ -299,7 +300,7 @@ def _problem(launch: Launch, code: int) -> str:
 
 
 async def _run(
-    missing: list[Point], total: int, folder: SweepFolder, places: Sequence[Mapping[str, str]], console: Console
+    missing: list[Point], total: int, folder: SweepFolder, environments: Sequence[Mapping[str, str]], console: Console
 ) -> bool:
     launches = []
     for point in missing:
@@ -313,15 +314,15 @@ async def _run(
         )
     progress = SweepProgress(total, total - len(missing), console, folder.make_latest)
     reporter = _ProgressListener(progress, {point.name: point.config.training.steps for point in missing})
-    launcher = Launcher(places, reporter)
-    with progress.shown():
+    launcher = Launcher(environments, reporter)
+    with progress.show():
         await launcher.run(launches)
-    if reporter.wrong:
-        raise EnvironmentProblem(reporter.wrong[0].removeprefix("elastic-train: "))
+    if reporter.start_errors:
+        raise EnvironmentProblem(reporter.start_errors[0].removeprefix("elastic-train: "))
     return launcher.interrupted
 
 
-def runs_that_fit(configs: Sequence[RunConfig], found: Accelerators, *, cores: int, memory: int) -> int:
+def runs_that_fit(configs: Sequence[RunConfig], accelerators: Accelerators, *, cores: int, memory: int) -> int:
     """Return how many runs fit at once, with a core, memory and an accelerator for each rank.
 
     At least one, since a run checks its own needs. Where hosts come from a scheduler, it is one.
@@ -329,31 +330,32 @@ def runs_that_fit(configs: Sequence[RunConfig], found: Accelerators, *, cores: i
     Args:
         memory: free bytes.
     """
-    return max(1, min(_fit(config, found, cores, memory) for config in configs))
+    return max(1, min(_fit(config, accelerators, cores, memory) for config in configs))
 
 
-def places(configs: Sequence[RunConfig], found: Accelerators, jobs: int) -> list[dict[str, str]]:
+def job_environments(configs: Sequence[RunConfig], accelerators: Accelerators, jobs: int) -> list[dict[str, str]]:
     """Return an environment with separate accelerators for each of ``jobs`` parallel runs.
 
     Raises:
         EnvironmentProblem: there are not enough.
     """
     needed = max(_ranks(config) for config in configs)
-    if jobs == 1 or configs[0].scheduler.kind not in _HERE:
+    if jobs == 1 or configs[0].scheduler.kind not in _LOCAL_SCHEDULERS:
         return [{} for _ in range(jobs)]
-    if found.ids and jobs * needed > len(found.ids):
+    if accelerators.ids and jobs * needed > len(accelerators.ids):
         raise EnvironmentProblem(
-            f"--jobs {jobs} needs {jobs * needed} accelerators, {needed} for each run, and there are {len(found.ids)}"
+            f"--jobs {jobs} needs {jobs * needed} accelerators, {needed} for each run, "
+            f"and there are {len(accelerators.ids)}"
         )
-    return [found.share(job, needed) for job in range(jobs)]
+    return [accelerators.share(job, needed) for job in range(jobs)]
 
 
-def _fit(config: RunConfig, found: Accelerators, cores: int, memory: int) -> int:
-    if config.scheduler.kind not in _HERE:
+def _fit(config: RunConfig, accelerators: Accelerators, cores: int, memory: int) -> int:
+    if config.scheduler.kind not in _LOCAL_SCHEDULERS:
         return 1
-    ranks, needs = _ranks(config), memory_of(config, accelerated=bool(found.ids))
-    if found.ids:
-        return min(len(found.ids) // ranks, cores // ranks, memory // (ranks * needs.on_host))
+    ranks, needs = _ranks(config), memory_of(config, accelerated=bool(accelerators.ids))
+    if accelerators.ids:
+        return min(len(accelerators.ids) // ranks, cores // ranks, memory // (ranks * needs.on_host))
     return min(cores // ranks, memory // (ranks * (needs.on_host + needs.on_device)))
 
 

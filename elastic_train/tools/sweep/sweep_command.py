@@ -21,7 +21,7 @@ from elastic_train.tools.sweep import recommendation as report
 from elastic_train.tools.sweep.grid import Grid
 from elastic_train.tools.sweep.recommendation import Recommendation, SweepSetting, recommend
 from elastic_train.tools.sweep.results import SweepFolder, Trial, read_trial
-from elastic_train.tools.sweep.runner import INTERRUPTED, SweepResult, places, run_missing, runs_that_fit
+from elastic_train.tools.sweep.runner import INTERRUPTED, SweepResult, job_environments, run_missing, runs_that_fit
 
 _LEAST_WIDTH = 120
 """Width of a table written to a file."""
@@ -94,8 +94,8 @@ def _which_loss(grid: Grid, trials: Mapping[str, Trial]) -> str:
 
 def _evaluates_training_data(config: RunConfig) -> bool:
     validation = config.validation
-    places = {(source.dataset, source.dataset_path) for source in training_sources(config).values()}
-    return (validation.dataset, validation.dataset_path) in places and not validation.holdout
+    datasets = {(source.dataset, source.dataset_path) for source in training_sources(config).values()}
+    return (validation.dataset, validation.dataset_path) in datasets and not validation.holdout
 
 
 def _draw(
@@ -135,10 +135,10 @@ def _folder_of(grid: Grid) -> Path:
 
 
 def _environments(grid: Grid, jobs: int | None) -> list[dict[str, str]]:
-    configs, found = [point.config for point in grid.points], visible_devices.find(os.environ)
+    configs, accelerators = [point.config for point in grid.points], visible_devices.find(os.environ)
     cores, memory = usable_cores(), usable_memory().available
-    wanted = jobs or runs_that_fit(configs, found, cores=cores, memory=memory)
-    return places(configs, found, min(wanted, len(configs)))
+    wanted = jobs or runs_that_fit(configs, accelerators, cores=cores, memory=memory)
+    return job_environments(configs, accelerators, min(wanted, len(configs)))
 
 
 def _resume_hint(missing: Sequence[str], sweep_result: SweepResult, folder: SweepFolder) -> str:

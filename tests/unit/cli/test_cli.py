@@ -3,11 +3,12 @@ import sys
 import types
 from contextlib import nullcontext
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 from elastic_train.cli import cli, train_commands
-from elastic_train.config import ConfigError, EnvironmentProblem
+from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.keys import keys, sections
 from elastic_train.observe import live  # noqa: F401 - imported later, it would keep a stand-in of summary_lines
 from elastic_train.orchestrator.run_end import RunResult
@@ -47,13 +48,21 @@ def stand_in(monkeypatch, name: str, **functions: object) -> None:
     monkeypatch.setitem(sys.modules, name, module)
 
 
-class Runs(list):
-    """What `run` was called with: config, notes, run_dir, name, resume."""
+class RunCall(NamedTuple):
+    config: RunConfig
+    notes: tuple[str, ...]
+    run_dir: Path | None
+    name: str
+    resume: Path | None
+
+
+class Runs(list[RunCall]):
+    """Stands in for `run`, and records its calls."""
 
     end = RunResult(status="succeeded")
 
     def run(self, config, notes, *, name, run_dir, resume, view, job):
-        self.append((config, notes, run_dir, name, resume))
+        self.append(RunCall(config, notes, run_dir, name, resume))
         return self.end
 
 
@@ -66,25 +75,25 @@ def runs(monkeypatch):
 
 
 def test_help_comes_without_heavy_imports():
-    done = command("run", "--help")
-    assert (done.returncode, done.stderr) == (0, "")
-    assert "--diloco.sync_every VALUE" in done.stdout
+    process = command("run", "--help")
+    assert (process.returncode, process.stderr) == (0, "")
+    assert "--diloco.sync_every VALUE" in process.stdout
 
 
 def test_a_config_error_comes_without_heavy_imports(config):
     config.write_text("[diloco]\nsync_step = 5\n")
-    done = command("run", config)
-    assert done.returncode == 2
-    assert done.stdout == ""
-    assert done.stderr == (
+    process = command("run", config)
+    assert process.returncode == 2
+    assert process.stdout == ""
+    assert process.stderr == (
         f"elastic-train: {config}:2: diloco.sync_step is not a known key, did you mean diloco.sync_every?\n"
     )
 
 
 def test_a_sweep_is_checked_before_anything_heavy_is_imported(config):
-    done = command("sweep", config, "--diloco.sync_every", "5,0", "--diloco.outer_lr", "0.4,0.7")
-    assert (done.returncode, done.stdout) == (2, "")
-    assert done.stderr == ("elastic-train: --diloco.sync_every wants an integer of at least 1, got 0 (integer)\n")
+    process = command("sweep", config, "--diloco.sync_every", "5,0", "--diloco.outer_lr", "0.4,0.7")
+    assert (process.returncode, process.stdout) == (2, "")
+    assert process.stderr == ("elastic-train: --diloco.sync_every wants an integer of at least 1, got 0 (integer)\n")
 
 
 def test_help_shows_every_key_with_meaning_and_default(call):
@@ -126,19 +135,19 @@ def test_flags_reach_the_config(call, config, runs):
 
 
 def test_a_dry_run_needs_nothing_and_imports_nothing_heavy(config, tmp_path):
-    there = sorted(tmp_path.iterdir())
+    files_before = sorted(tmp_path.iterdir())
     config.write_text(
         '[model]\nflavor = "8B"\nhf_assets_path = "/no/tokenizer"\n[training]\ndataset = "/no/data"\n'
         '[orchestrator]\nprocs_per_replica = 8\n[scheduler]\nkind = "ssh"\nhosts = ["10.0.0.1", "10.0.0.2"]\n'
         '[job]\ndump_folder = "/no/outputs"\n[fault_tolerance]\nenable = true\nsemi_sync_method = "diloco"\n'
     )
-    done = command("run", config, "--dry_run")
+    process = command("run", config, "--dry_run")
 
-    assert (done.returncode, done.stderr) == (0, "")
-    assert "2 replicas of 8 ranks: 16 processes" in done.stdout
-    assert " -o BatchMode=yes 10.0.0.1 'exec env " in done.stdout
-    assert "note: fault_tolerance.sync_steps is not set" in done.stdout
-    assert sorted(tmp_path.iterdir()) == there
+    assert (process.returncode, process.stderr) == (0, "")
+    assert "2 replicas of 8 ranks: 16 processes" in process.stdout
+    assert " -o BatchMode=yes 10.0.0.1 'exec env " in process.stdout
+    assert "note: fault_tolerance.sync_steps is not set" in process.stdout
+    assert sorted(tmp_path.iterdir()) == files_before
 
 
 def test_a_dry_run_of_a_wrong_config_says_what_is_wrong(call, config):
@@ -150,29 +159,29 @@ def test_a_dry_run_of_a_wrong_config_says_what_is_wrong(call, config):
 @pytest.mark.parametrize("flag", ["--diloco.sync-every", "--diloco.sync_every"])
 def test_dashes_and_underscores_are_equal(call, config, runs, flag):
     assert call("run", flag, "50", config) == (0, "", "")
-    assert runs[0][0].diloco.sync_every == 50
+    assert runs[0].config.diloco.sync_every == 50
 
 
-def test_a_negative_number_is_a_value(call, config, runs):
+def test_negative_number_is_parsed_as_a_flag_value(call, config, runs):
     assert call("run", config, "--training.global_batch_size", "-1") == (0, "", "")
 
 
 @pytest.mark.parametrize("flag", ["--run_dir", "--run-dir"])
-def test_the_run_folder_may_be_named(call, config, runs, flag):
+def test_run_dir_flag_is_passed_as_an_absolute_path(call, config, runs, flag):
     call("run", config, flag, "some/folder")
-    assert runs[0][2] == Path("some/folder").resolve()
+    assert runs[0].run_dir == Path("some/folder").resolve()
 
 
-def test_a_run_may_go_on_from_another(call, config, runs):
+def test_resume_flag_is_passed_as_an_absolute_path(call, config, runs):
     call("run", config, "--resume", "some/folder")
-    assert runs[0][4] == Path("some/folder").resolve()
+    assert runs[0].resume == Path("some/folder").resolve()
 
 
 def test_notes_reach_the_run(call, config, runs, monkeypatch):
     monkeypatch.setenv("TORCHFT_TIMEOUT_SEC", "30")
     call("run", config)
-    assert runs[0][0].diloco.timeout_s == 30.0
-    assert len([note for note in runs[0][1] if not note.startswith("chosen for")]) == 1
+    assert runs[0].config.diloco.timeout_s == 30.0
+    assert len([note for note in runs[0].notes if not note.startswith("chosen for")]) == 1
 
 
 @pytest.mark.parametrize(
@@ -184,13 +193,13 @@ def test_notes_reach_the_run(call, config, runs, monkeypatch):
         (RunResult(status="failed", cause="config_error", reason="no"), 2, "elastic-train: config_error: no\n"),
     ],
 )
-def test_the_exit_code_is_the_runs(call, config, runs, end, code, last_line):
+def test_exit_code_follows_the_run_result(call, config, runs, end, code, last_line):
     runs.end = end
     assert call("run", config) == (code, "", last_line)
 
 
-@pytest.mark.parametrize(("status", "told"), [("interrupted", True), ("failed", True), ("succeeded", False)])
-def test_a_run_that_ends_early_says_how_to_go_on(call, config, runs, monkeypatch, status, told):
+@pytest.mark.parametrize(("status", "has_hint"), [("interrupted", True), ("failed", True), ("succeeded", False)])
+def test_a_run_that_ends_early_says_how_to_go_on(call, config, runs, monkeypatch, status, has_hint):
     def run(*_, view, **__):
         view.run_state.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": "my run"})
         view.run_state.apply({"t": 1.0, "event": "checkpoint_saved", "outer_step": 1, "path": "p"})
@@ -198,10 +207,10 @@ def test_a_run_that_ends_early_says_how_to_go_on(call, config, runs, monkeypatch
 
     stand_in(monkeypatch, "elastic_train.orchestrator.run", run=run)
     line = "to go on: elastic-train run --resume 'my run'\n"
-    assert call("run", config)[1] == (line if told else "")
+    assert call("run", config)[1] == (line if has_hint else "")
 
 
-def test_a_run_has_succeeded_even_if_there_is_no_room_for_a_second_format(call, config, monkeypatch, tmp_path):
+def test_failed_hf_export_does_not_fail_the_run(call, config, monkeypatch, tmp_path):
     def run(*_, view, **__):
         view.run_state.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": str(tmp_path)})
         return RunResult(status="succeeded")
@@ -214,8 +223,8 @@ def test_a_run_has_succeeded_even_if_there_is_no_room_for_a_second_format(call, 
     stand_in(monkeypatch, "elastic_train.replica.weights.export", export=export)
     # It would leave a handler behind that writes to what pytest has closed.
     monkeypatch.setattr(train_commands, "stderr_to", nullcontext)
-    told = f"elastic-train: no space left; to try again: elastic-train export {tmp_path} --out DIR\n"
-    assert call("run", config, "--checkpoint.last_save_in_hf", "true") == (0, "", told)
+    message = f"elastic-train: no space left; to try again: elastic-train export {tmp_path} --out DIR\n"
+    assert call("run", config, "--checkpoint.last_save_in_hf", "true") == (0, "", message)
 
 
 def test_an_environment_problem_is_one_line(call, config, monkeypatch):
@@ -324,12 +333,12 @@ WRONG = {
 }
 
 
-@pytest.mark.parametrize(("arguments", "said"), WRONG.values(), ids=WRONG.keys())
-def test_what_is_wrong_is_one_line_and_exit_code_2(call, runs, tmp_path, monkeypatch, arguments, said):
+@pytest.mark.parametrize(("arguments", "message"), WRONG.values(), ids=WRONG.keys())
+def test_usage_error_is_one_line_and_exit_code_2(call, runs, tmp_path, monkeypatch, arguments, message):
     monkeypatch.chdir(tmp_path)
     code, out, err = call(*arguments)
     assert (code, out, err.count("\n")) == (2, "", 1)
-    assert err.replace(str(tmp_path), "HERE").startswith(f"elastic-train: {said}")
+    assert err.replace(str(tmp_path), "HERE").startswith(f"elastic-train: {message}")
 
 
 def test_without_a_command_the_help_is_shown(call):
@@ -396,18 +405,18 @@ def test_inject_and_drain_ask_the_run_and_print_its_answer(call, tmp_path, monke
     ]
 
 
-@pytest.mark.parametrize("looks", ["watch", "dashboard"])
-def test_a_folder_without_a_run_cannot_be_watched(call, tmp_path, looks):
-    code, out, err = call(looks, tmp_path)
+@pytest.mark.parametrize("command_name", ["watch", "dashboard"])
+def test_a_folder_without_a_run_cannot_be_watched(call, tmp_path, command_name):
+    code, out, err = call(command_name, tmp_path)
     assert (code, out) == (2, "")
     assert err.startswith(f"elastic-train: {tmp_path}: no events.jsonl, so no run; ")
 
 
-def test_version(call):
+def test_version_flag_prints_the_version(call):
     assert call("--version") == (0, "elastic-train, version 0.1.0\n", "")
 
 
-def test_a_file_that_cannot_be_read_is_said_in_a_line(call, tmp_path):
+def test_unreadable_file_is_reported_in_one_line(call, tmp_path):
     (tmp_path / "events.jsonl").write_text("")
     (tmp_path / "metrics.jsonl").mkdir()
     code, out, err = call("status", tmp_path)
@@ -436,7 +445,7 @@ def test_help_shows_fifteen_keys_and_names_the_rest(call, name):
 )
 def test_a_boolean_needs_no_value(call, config, runs, words, value):
     assert call("run", *(config if word == "CONFIG" else word for word in words.split()))[0] == 0
-    assert runs[0][0].checkpoint.enable is value
+    assert runs[0].config.checkpoint.enable is value
 
 
 def test_a_wrong_boolean_is_not_taken_for_true(call, config, runs):
@@ -466,10 +475,10 @@ def test_a_file_wins_over_the_example_of_its_name(call, runs, tmp_path, monkeypa
     call("run", "llama3_debug")
     Path("llama3_debug").write_text("[training]\nsteps = 7\n")
     call("run", "llama3_debug")
-    assert [run[0].training.steps for run in runs] == [70, 7]
+    assert [run.config.training.steps for run in runs] == [70, 7]
 
 
-def test_folders_are_settled_and_the_name_is_the_typed_one(call, config, runs, tmp_path, monkeypatch):
+def test_folders_are_resolved_and_the_run_keeps_the_typed_name(call, config, runs, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "mine.toml").symlink_to(config)
     (tmp_path / "latest").symlink_to("first")
@@ -481,8 +490,8 @@ def test_resuming_without_a_config_takes_the_runs_own(call, runs, tmp_path):
     walkthrough.write(tmp_path / "first")
     (tmp_path / "first" / "config.toml").write_text("[training]\nsteps = 777\n")
     assert call("run", "--resume", tmp_path / "first")[0] == 0
-    assert (runs[0][0].training.steps, runs[0][4]) == (777, tmp_path / "first")
-    assert runs[0][3] != "config"
+    assert (runs[0].config.training.steps, runs[0].resume) == (777, tmp_path / "first")
+    assert runs[0].name != "config"
 
 
 @pytest.mark.parametrize("words", ["status", "watch", "report", "stop"])

@@ -19,7 +19,7 @@ def file(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("found", "scheduler", "notes"),
+    ("device_ids", "scheduler", "notes"),
     [
         ((), {}, ("set, but not in force on a CPU: training.dataloader.pin_memory",)),
         (("0", "1"), {}, ()),
@@ -28,25 +28,25 @@ def file(tmp_path):
     ],
     ids=["no accelerator", "accelerators", "other hosts"],
 )
-def test_what_a_cpu_passes_over_is_noted_where_one_trains(file, monkeypatch, found, scheduler, notes):
-    monkeypatch.setattr(visible_devices, "find", lambda environ: Accelerators("CUDA_VISIBLE_DEVICES", found))
+def test_keys_that_a_cpu_ignores_are_noted_only_for_local_cpu_runs(file, monkeypatch, device_ids, scheduler, notes):
+    monkeypatch.setattr(visible_devices, "find", lambda environ: Accelerators("CUDA_VISIBLE_DEVICES", device_ids))
     loaded = load(file, NOTHING | PINNED | scheduler)
     assert loaded.notes == (*notes, loaded.outer_note)
     assert "diloco.outer_lr = " in loaded.outer_note
 
 
 @pytest.mark.parametrize(
-    ("flag", "said"),
+    ("flag", "expected"),
     [
         ("--training.compile", "--training.compile: training.compile is compile.enable now"),
         ("--profiler.profile-freq", "--profiler.profile_freq: profiler.profile_freq is profiling.profile_freq now"),
         ("--model.norm_type", "--model.norm_type: model.norm_type is gone: leave it out, as all models "),
     ],
 )
-def test_a_flag_of_another_torchtitan_release_is_answered_with_todays(file, flag, said):
+def test_flag_of_another_torchtitan_release_names_its_replacement(file, flag, expected):
     with pytest.raises(ConfigError) as caught:
         cli.main(["run", str(file), flag, "1"], standalone_mode=False)
-    assert str(caught.value).startswith(said)
+    assert str(caught.value).startswith(expected)
 
 
 def test_the_help_of_a_flag_says_what_it_needs():

@@ -38,13 +38,13 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("make", BROKEN.values(), ids=BROKEN)
-def test_a_console_that_cannot_be_written(tmp_path, make):
+def test_run_succeeds_and_exports_with_an_unwritable_console(tmp_path, make):
     with open(make(), "wb") as console:
         done = subprocess.run([sys.executable, "-c", PROGRAM, tmp_path], stdout=console, stderr=console, check=False)
     assert (done.returncode, (tmp_path / "hf").is_dir()) == (0, True)
 
 
-def test_no_console_at_all(tmp_path):
+def test_run_succeeds_and_exports_with_closed_standard_streams(tmp_path):
     command = ["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", sys.executable, "-c", PROGRAM, tmp_path]
     assert (subprocess.run(command, check=False).returncode, (tmp_path / "hf").is_dir()) == (0, True)
 

@@ -12,31 +12,28 @@ from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.config.model.schema import shape_of
 from tests.support.token_files import write_flat
 
-
-@pytest.fixture(autouse=True)
-def here(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
 
-def texts(name: str = "texts") -> str:
+def write_texts(name: str = "texts") -> str:
     Path(name).mkdir()
     Path(name, "a.txt").write_text("Some words.\n")
     return name
 
 
-def tokenizer(size: int) -> str:
+def write_tokenizer(size: int) -> str:
     words = ["</s>", *pre_tokenizers.ByteLevel.alphabet()]
     words += [f"w{number}" for number in range(size - len(words))]
-    made = Tokenizer(models.BPE({word: number for number, word in enumerate(words)}, []))
-    made.pre_tokenizer, made.decoder = pre_tokenizers.ByteLevel(), decoders.ByteLevel()
-    made.add_special_tokens(["</s>"])
+    bpe = Tokenizer(models.BPE({word: number for number, word in enumerate(words)}, []))
+    bpe.pre_tokenizer, bpe.decoder = pre_tokenizers.ByteLevel(), decoders.ByteLevel()
+    bpe.add_special_tokens(["</s>"])
     Path("tokenizer").mkdir()
-    made.save("tokenizer/tokenizer.json")
+    bpe.save("tokenizer/tokenizer.json")
     Path("tokenizer/tokenizer_config.json").write_text(json.dumps({"eos_token": "</s>"}))
     return "tokenizer"
 
 
-def written(name: str = "my_run.toml") -> RunConfig:
+def written_config(name: str = "my_run.toml") -> RunConfig:
     return load_config(Path(name), {}, {}).config
 
 
@@ -47,10 +44,10 @@ def test_the_config_is_short_and_the_printed_command_takes_it(call):
     assert call(*shlex.split(out.splitlines()[-1].partition("elastic-train")[2]), "--dry_run")[0] == 0
 
 
-def test_the_run_shows_its_learning_and_can_be_trained_further(call):
+def test_default_config_evaluates_and_saves_full_checkpoints(call):
     assert call("init")[0] == 0
 
-    config = written()
+    config = written_config()
     assert (config.validation.holdout, config.validation.enable) == (0.01, True)
     assert not config.optimizer.decay_norms_and_embeddings
     assert not config.checkpoint.last_save_model_only
@@ -60,21 +57,21 @@ def test_the_run_shows_its_learning_and_can_be_trained_further(call):
 def test_evaluations_and_checkpoints_fall_on_syncs(call):
     assert call("init", "--steps", "80")[0] == 0
 
-    config = written()
+    config = written_config()
     assert (config.diloco.sync_every, config.validation.freq, config.checkpoint.interval) == (10, 20, 20)
 
 
 def test_nothing_is_held_out_of_a_single_document(call):
-    code, out, _ = call("init", "--data", texts())
+    code, out, _ = call("init", "--data", write_texts())
 
-    assert (code, written().validation.holdout, written().validation.enable) == (0, 0, False)
+    assert (code, written_config().validation.holdout, written_config().validation.enable) == (0, 0, False)
     assert "too few documents" in out
 
 
-def test_a_name_stays_text(call, tmp_path):
-    name = texts('Größe "x"\\\n[faults] # \x7f')
+def test_dataset_name_with_toml_syntax_is_escaped(call, tmp_path):
+    name = write_texts('Größe "x"\\\n[faults] # \x7f')
     assert call("init", "--data", name)[0] == 0
-    assert written().training.dataset == str(tmp_path / name)
+    assert written_config().training.dataset == str(tmp_path / name)
 
 
 @pytest.mark.parametrize(
@@ -89,14 +86,14 @@ def test_a_name_stays_text(call, tmp_path):
     ],
 )
 def test_the_model_suits_tokenizer_and_machines(call, size, flags, flavor, vocabulary):
-    assert call("init", "--tokenizer", tokenizer(size), *flags.split())[0] == 0
-    assert (written().model.flavor, shape_of(written().model).vocabulary) == (flavor, vocabulary)
+    assert call("init", "--tokenizer", write_tokenizer(size), *flags.split())[0] == 0
+    assert (written_config().model.flavor, shape_of(written_config().model).vocabulary) == (flavor, vocabulary)
 
 
 @pytest.mark.parametrize(("name", "size"), [(name, size) for name, sizes in FLAVORS.items() for size in sizes])
 def test_every_size_gives_a_config(call, name, size):
     assert call("init", "--model", name, "--size", size.upper(), "--steps", 1)[0] == 0
-    assert (written().model.name, written().model.flavor) == (name, size)
+    assert (written_config().model.name, written_config().model.flavor) == (name, size)
 
 
 @pytest.mark.parametrize(
@@ -111,18 +108,18 @@ def test_every_size_gives_a_config(call, name, size):
 )
 def test_a_cluster_may_have_files_that_this_machine_lacks(call, flags):
     code, out, _ = call("init", "--data", "/no/data", "--scheduler", *flags.split())
-    assert (code, written().scheduler.kind) == (0, flags.split()[0])
+    assert (code, written_config().scheduler.kind) == (0, flags.split()[0])
     assert "note: /no/data does not exist on this machine" in out
 
 
 @pytest.mark.parametrize(("replicas", "has_window"), [(2, False), (3, True)])
 def test_a_cluster_gets_a_grace_window_if_a_majority_can_leave_a_replica_out(call, replicas, has_window):
     assert call("init", "--data", "/no/data", "--scheduler", "slurm", "--replicas", replicas)[0] == 0
-    assert (written().diloco.grace_s is not None) == has_window
+    assert (written_config().diloco.grace_s is not None) == has_window
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "expected"),
     [
         ("--data /no/data", "/no/data"),
         ("--tokenizer texts", "tokenizer.json"),
@@ -142,11 +139,11 @@ def test_a_cluster_gets_a_grace_window_if_a_majority_can_leave_a_replica_out(cal
     ],
     ids=ascii,
 )
-def test_wrong_answers_write_nothing(call, flags, said):
-    texts(), tokenizer(3000)
+def test_wrong_answers_write_nothing(call, flags, expected):
+    write_texts(), write_tokenizer(3000)
     code, _, err = call("init", *flags.split())
     assert (code, Path("my_run.toml").exists()) == (2, False)
-    assert said in err
+    assert expected in err
 
 
 def test_the_column_is_a_flag_or_a_further_question(call, monkeypatch):
@@ -156,15 +153,15 @@ def test_the_column_is_a_flag_or_a_further_question(call, monkeypatch):
     monkeypatch.setattr(init_command, "_is_interactive", lambda: True)
     monkeypatch.setattr("sys.stdin", io.StringIO("\na.jsonl\nbody\n\n\n\n"))
     assert call("init")[0] == 0
-    assert written() == written("flags.toml")
-    assert written().training.dataset_column == "body"
+    assert written_config() == written_config("flags.toml")
+    assert written_config().training.dataset_column == "body"
 
 
 def test_several_datasets_give_a_mixture(call, tmp_path):
     Path("posts.jsonl").write_text("".join(f'{{"text": "Post {number}."}}\n' for number in range(50)))
     code, out, _ = call("init", "--data", "posts.jsonl", "--data", "org/name", "--data", "./posts.jsonl")
 
-    config = written()
+    config = written_config()
     assert (code, config.training.steps, config.validation.holdout) == (0, 300, 0.01)
     assert [(source.dataset, source.weight) for source in config.training.sources] == [
         (str(tmp_path / "posts.jsonl"), 1),
@@ -184,18 +181,20 @@ def test_several_datasets_give_a_mixture(call, tmp_path):
 )
 def test_a_selecting_flag_holds_for_all_datasets_or_for_one_each(call, flags, subsets):
     code, out, _ = call("init", *flags.split())
-    assert (code, [source.dataset_subset for source in written().training.sources]) == (0, subsets)
+    assert (code, [source.dataset_subset for source in written_config().training.sources]) == (0, subsets)
     assert ("--subset holds for each of them" in out) == (subsets == ["en", "en"])
 
 
 def test_the_same_dataset_twice_is_no_mixture(call, tmp_path):
-    assert call("init", "--data", texts(), "--dataset", "texts/")[0] == 0
-    assert (written().training.dataset, written().training.sources) == (str(tmp_path / "texts"), ())
+    assert call("init", "--data", write_texts(), "--dataset", "texts/")[0] == 0
+    assert (written_config().training.dataset, written_config().training.sources) == (str(tmp_path / "texts"), ())
 
 
-def test_it_says_what_is_read_of_each_dataset(call):
-    Path(texts(), "test.txt").write_text("Held out.\n")
-    out = call("init", "--data", "texts", "--data", texts("more"), "--data", "/no/data", "--scheduler", "slurm")[1]
+def test_init_prints_the_files_read_of_each_dataset(call):
+    Path(write_texts(), "test.txt").write_text("Held out.\n")
+    out = call("init", "--data", "texts", "--data", write_texts("more"), "--data", "/no/data", "--scheduler", "slurm")[
+        1
+    ]
     assert "reads texts: 1 file, 12 B; not read: 1 file of the split test (test.txt)" in out
     assert "reads more: 1 file, 12 B\n" in out
     assert "texts has too few documents" in out
@@ -205,16 +204,28 @@ def test_it_says_what_is_read_of_each_dataset(call):
 def test_a_file_is_overwritten_only_on_request(call):
     Path("my_run.toml").write_text("# mine")
     assert (call("init")[0], Path("my_run.toml").read_text()) == (2, "# mine")
-    assert (call("init", "--force", "--steps", 9)[0], written().training.steps) == (0, 9)
+    assert (call("init", "--force", "--steps", 9)[0], written_config().training.steps) == (0, 9)
 
 
 def test_a_terminal_is_asked_again_after_a_wrong_answer(call, monkeypatch, tmp_path):
-    answers = ["ssh", "no/such/data", texts(), tokenizer(300), "", "3", "0", "a, b c", "", "bucket", "gs://b/run"]
+    answers = [
+        "ssh",
+        "no/such/data",
+        write_texts(),
+        write_tokenizer(300),
+        "",
+        "3",
+        "0",
+        "a, b c",
+        "",
+        "bucket",
+        "gs://b/run",
+    ]
     monkeypatch.setattr(init_command, "_is_interactive", lambda: True)
     monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(answers) + "\n"))
     code, out, _ = call("init")
     assert (code, "no/such/data" in out) == (0, True)
-    config = written()
+    config = written_config()
     assert (config.training.dataset, config.model.flavor) == (str(tmp_path / "texts"), "tiny")
     assert (config.orchestrator.replicas, config.scheduler.hosts) == (3, ("a", "b", "c"))
     assert config.checkpoint.folder == "gs://b/run"
@@ -230,9 +241,9 @@ def test_a_terminal_is_asked_again_after_a_wrong_answer(call, monkeypatch, tmp_p
         ("--data weights.bin", "select the token files with --files"),
     ],
 )
-def test_remedies_can_be_typed(call, flags, remedy):
-    texts()
-    Path(texts("raw"), "a.txt").rename("raw/chapter")
+def test_data_errors_name_flags_instead_of_config_keys(call, flags, remedy):
+    write_texts()
+    Path(write_texts("raw"), "a.txt").rename("raw/chapter")
     Path("weights.bin").write_text("Some words, and no ids. " * 100)
 
     assert remedy in call("init", *flags.split())[2]
@@ -241,13 +252,13 @@ def test_remedies_can_be_typed(call, flags, remedy):
 def test_too_few_tokens_leave_the_holdout_out(call):
     code, out, _ = call("init", "--data", str(write_flat(Path("train"), [range(50)])))
 
-    assert (code, written().validation.holdout) == (0, 0)
+    assert (code, written_config().validation.holdout) == (0, 0)
     assert "too few tokens" in out
 
 
 @pytest.mark.parametrize("more", ["", "--scheduler slurm --data /only/on/the/cluster"])
 def test_mistyped_paths_and_shared_files_are_notes(call, more):
-    code, out, _ = call("init", "--data", texts(), "--data", "texts/a.txt", "--data", "texts/a", *more.split())
+    code, out, _ = call("init", "--data", write_texts(), "--data", "texts/a.txt", "--data", "texts/a", *more.split())
 
     assert code == 0
     assert out.count("both read a.txt") == out.count('"texts/a" is taken as a name on the Hugging Face hub') == 1

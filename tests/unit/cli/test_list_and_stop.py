@@ -31,7 +31,7 @@ asyncio.run(main(Path(sys.argv[1]), sys.argv[2]))
 """
 
 
-def begun(folder: Path, **controller: object) -> Path:
+def write_started_run(folder: Path, **controller: object) -> Path:
     folder.mkdir()
     (folder / "events.jsonl").write_text('{"t": 1.0, "event": "run_started", "replicas": 1, "name": "mine"}\n')
     if controller:
@@ -39,7 +39,7 @@ def begun(folder: Path, **controller: object) -> Path:
     return folder
 
 
-def controller_of(folder: Path, manner: str) -> subprocess.Popen[str]:
+def start_controller(folder: Path, manner: str) -> subprocess.Popen[str]:
     command = [sys.executable, "-c", CONTROLLER, folder, manner]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert process.stdout.readline() == "up\n"
@@ -55,8 +55,8 @@ def bystander():
 
 
 def test_stop_waits_for_the_end_and_may_be_repeated(call, tmp_path):
-    folder = begun(tmp_path / "run")
-    with controller_of(folder, "quick") as process:
+    folder = write_started_run(tmp_path / "run")
+    with start_controller(folder, "quick") as process:
         code, out, _ = call("stop", folder)
         assert (code, process.poll()) == (0, 0)
     assert out.endswith("run mine interrupted at step 0\n")
@@ -64,8 +64,8 @@ def test_stop_waits_for_the_end_and_may_be_repeated(call, tmp_path):
 
 
 def test_a_second_stop_does_not_force_the_end(tmp_path):
-    folder = begun(tmp_path / "run")
-    with controller_of(folder, "slow") as process:
+    folder = write_started_run(tmp_path / "run")
+    with start_controller(folder, "slow") as process:
         request_stop(folder)
         assert process.stdout.readline() == "SIGTERM\n"
         request_stop(folder)
@@ -73,14 +73,14 @@ def test_a_second_stop_does_not_force_the_end(tmp_path):
 
 
 def test_a_pid_without_the_socket_gets_no_signal(call, tmp_path, bystander):
-    folder = begun(tmp_path / "run", pid=bystander.pid, socket=str(tmp_path / "gone.sock"))
+    folder = write_started_run(tmp_path / "run", pid=bystander.pid, socket=str(tmp_path / "gone.sock"))
     code, _, err = call("stop", folder)
     assert (code, "no living run" in err) == (2, True)
 
 
 def test_a_pid_that_does_not_own_the_socket_gets_no_signal(call, tmp_path, bystander):
-    folder = begun(tmp_path / "run")
-    with controller_of(folder, "slow") as process:
+    folder = write_started_run(tmp_path / "run")
+    with start_controller(folder, "slow") as process:
         address = json.loads((folder / "controller.json").read_text())
         (folder / "controller.json").write_text(json.dumps(address | {"pid": bystander.pid}))
         assert call("stop", folder)[0] == 2
@@ -89,7 +89,7 @@ def test_a_pid_that_does_not_own_the_socket_gets_no_signal(call, tmp_path, bysta
 
 @pytest.mark.parametrize("words", [["stop"], ["drain", "--replica", "0"]])
 def test_a_controller_on_another_host_is_named(call, tmp_path, bystander, words):
-    folder = begun(tmp_path / "run", pid=bystander.pid, host="login7", socket=str(tmp_path / "gone.sock"))
+    folder = write_started_run(tmp_path / "run", pid=bystander.pid, host="login7", socket=str(tmp_path / "gone.sock"))
     code, _, err = call(*words, folder)
     assert (code, "runs on login7" in err) == (2, True)
 
@@ -102,8 +102,8 @@ def test_list_shows_each_run_once(call, tmp_path, monkeypatch):
     (outputs / "latest").symlink_to("a")
     with subprocess.Popen(["true"]) as dead:
         dead.wait()
-    begun(outputs / "b", pid=dead.pid)
-    (begun(outputs / "c") / "events.jsonl").write_text("")
+    write_started_run(outputs / "b", pid=dead.pid)
+    (write_started_run(outputs / "c") / "events.jsonl").write_text("")
     (outputs / "notes").mkdir()
     (outputs / "notes.txt").touch()
 

@@ -32,18 +32,26 @@ def pins(monkeypatch):
 def needed_by_a_run() -> set[str]:
     waiting, seen = [Requirement(text) for text in PROJECT["dependencies"]], set()
     while waiting:
-        each = waiting.pop()
-        for key in {(canonicalize_name(each.name), extra) for extra in ("", *each.extras)} - seen:
+        requirement = waiting.pop()
+        for key in {(canonicalize_name(requirement.name), extra) for extra in ("", *requirement.extras)} - seen:
             seen.add(key)
-            found = map(Requirement, requires(each.name) or [])
-            waiting += [one for one in found if one.marker is None or one.marker.evaluate({"extra": key[1]})]
+            dependencies = map(Requirement, requires(requirement.name) or [])
+            waiting += [
+                dependency
+                for dependency in dependencies
+                if dependency.marker is None or dependency.marker.evaluate({"extra": key[1]})
+            ]
     return {name for name, _ in seen}
 
 
-def test_each_range_holds_the_tested_version():
+def test_each_dependency_range_contains_the_pinned_version():
     texts = [*PROJECT["dependencies"], *(text for extra in PROJECT["optional-dependencies"].values() for text in extra)]
-    wanted = [each for each in map(Requirement, texts) if each.name != PROJECT["name"]]
-    assert [str(each) for each in wanted if PINS.get(canonicalize_name(each.name), "0") not in each.specifier] == []
+    wanted = [requirement for requirement in map(Requirement, texts) if requirement.name != PROJECT["name"]]
+    assert [
+        str(requirement)
+        for requirement in wanted
+        if PINS.get(canonicalize_name(requirement.name), "0") not in requirement.specifier
+    ] == []
 
 
 def test_a_wheel_pins_all_that_a_run_needs_and_no_tool(pins):
@@ -54,5 +62,5 @@ def test_a_wheel_pins_all_that_a_run_needs_and_no_tool(pins):
     assert f"kubernetes=={PINS['kubernetes']}; extra == 'kubernetes'" in pins()
 
 
-def test_a_torch_of_ones_own_is_left_in_place(pins):
+def test_own_torch_drops_only_the_torch_and_triton_pins(pins):
     assert pins() - pins(own_torch=True) == {f"torch=={PINS['torch']}", f"triton=={PINS['triton']}"}

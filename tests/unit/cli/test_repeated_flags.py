@@ -33,7 +33,7 @@ def two_values(option: click.Option) -> list[str]:
     return ["0.25", "0.5"] if isinstance(option.type, click.types.FloatParamType) else ["1", "2"]
 
 
-def test_every_flag_of_every_command_is_refused_or_adds_up(call):
+def test_every_single_valued_flag_refuses_two_values(call):
     tried = set()
     for name, option in OPTIONS:
         # A pair such as --a/--no-a would have two values without taking one.
@@ -48,7 +48,7 @@ def test_every_flag_of_every_command_is_refused_or_adds_up(call):
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "expected"),
     [
         ("--training.seq-len 64 --training.seq_len=32", "--training.seq_len is given twice, as 64 and 32"),
         ("--checkpoint.enable --checkpoint.no-enable", "--checkpoint.enable is given twice, as true and false"),
@@ -57,9 +57,9 @@ def test_every_flag_of_every_command_is_refused_or_adds_up(call):
         ("--faults.at [] --faults.at '[\"0.0@5:kill\"]'", "with all values in one array"),
     ],
 )
-def test_other_spellings_are_the_same_flag(call, trained, flags, said):
+def test_other_spellings_are_the_same_flag(call, trained, flags, expected):
     code, _, err = call("run", *shlex.split(flags))
-    assert (code, trained, said in err) == (2, [], True), err
+    assert (code, trained, expected in err) == (2, [], True), err
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_the_remedy_for_two_datasets_trains_on_both(call, trained):
     assert [source.dataset for source in trained[0].training.sources] == ["org/a", "org/b"]
 
 
-def test_a_sweep_is_told_how_to_try_both(call):
+def test_repeated_sweep_flag_suggests_a_comma_list(call):
     err = call("sweep", "llama3_tiny", "--diloco.sync_every", "5", "--diloco.sync_every", "10")[2]
     assert "write --diloco.sync_every 5,10" in err
 

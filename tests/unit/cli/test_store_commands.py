@@ -40,8 +40,8 @@ def config(**flags):
 
 
 def doctor(config, name):
-    found = run_checks([check for check in checks_of(config) if check.name == name])
-    return [(each.finding.level, each.finding.text) for each in found]
+    findings = run_checks([check for check in checks_of(config) if check.name == name])
+    return [(checked.finding.level, checked.finding.text) for checked in findings]
 
 
 @pytest.mark.parametrize(
@@ -82,17 +82,17 @@ def test_a_dry_run_needs_no_store(call):
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "expected"),
     [
         ((), "does not get this machine's values of AWS_ACCESS_KEY_ID, "),
         (("--scheduler.environment", "[]"), "the pods need credentials"),
         (("--scheduler.kubernetes.environment_from", '["keys"]'), ""),
     ],
 )
-def test_manifests_hold_no_credentials_and_say_where_to_put_them(call, flags, said):
+def test_manifests_hold_no_credentials_and_say_where_to_put_them(call, flags, expected):
     init(call, KUBERNETES)
 
     code, out, err = call("manifests", "my_run.toml", *flags)
 
-    assert (code, said in err, "into a Secret" in err) == (0, True, bool(said))
+    assert (code, expected in err, "into a Secret" in err) == (0, True, bool(expected))
     assert "hunter" not in out + err

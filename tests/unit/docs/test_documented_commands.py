@@ -22,7 +22,7 @@ def shown(program: str) -> Iterator[tuple[str, list[str]]]:
             yield page.name, shlex.split(re.split(r"\s{2,}", line)[0], comments=True)
 
 
-def test_elastic_train_knows_what_is_shown():
+def test_documented_commands_and_flags_exist():
     assert isinstance(cli, click.Group)
     flags = {
         name: {flag for parameter in command.params for flag in parameter.opts}
@@ -41,7 +41,7 @@ def test_elastic_train_knows_what_is_shown():
     assert unknown == []
 
 
-def test_scripts_that_are_shown_are_there():
+def test_documented_scripts_exist():
     names = {words[0] for _, words in shown("python -m")}
     names |= set(re.findall(r"`python -m (scripts(?:\.\w+)+)", "".join(page.read_text() for page in PAGES)))
     assert len(names) > 10

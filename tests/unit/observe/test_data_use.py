@@ -83,7 +83,7 @@ def test_all_views_show_the_epochs_of_one_dataset(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("made", "planned", "told"),
+    ("epochs", "planned", "expected"),
     [
         (0.0, 10.0, "0 of 10 epochs"),
         (0.000312, 0.05, "0.00031 of 0.05 epochs"),
@@ -92,8 +92,8 @@ def test_all_views_show_the_epochs_of_one_dataset(tmp_path: Path) -> None:
         (0.0, None, ""),
     ],
 )
-def test_epochs_in_words(made: float, planned: float | None, told: str) -> None:
-    assert data_use.epochs(RunState.of([data_read(1.0, 1, texts=(1, made, planned))])) == told
+def test_epochs_are_formatted_with_significant_digits(epochs: float, planned: float | None, expected: str) -> None:
+    assert data_use.epochs(RunState.of([data_read(1.0, 1, texts=(1, epochs, planned))])) == expected
 
 
 def test_a_log_without_sources_shows_none(tmp_path: Path) -> None:
@@ -102,19 +102,19 @@ def test_a_log_without_sources_shows_none(tmp_path: Path) -> None:
     assert not any(word in on_console(folder) + on_report(folder) for word in ("epoch", "Sources"))
 
 
-def test_a_repeat_is_told_once_for_each_source_and_a_count_never(tmp_path: Path) -> None:
+def test_second_epoch_is_announced_once_and_data_read_is_silent(tmp_path: Path) -> None:
     log = [*mixed_events()[:-1], event(13.9, "data_repeats", 0, source="web")]
     feed = RunHistory.of(folder_of(tmp_path, log)).event_messages
-    told = [f"{name} begins its second epoch: its data repeats from here on" for name in ("code", "web")]
-    assert [each.text for each in feed if each.event.startswith("data_")] == told
-    assert [on_live_view(log)[0].count(text) for text in told] == [1, 1]
+    expected = [f"{name} begins its second epoch: its data repeats from here on" for name in ("code", "web")]
+    assert [message.text for message in feed if message.event.startswith("data_")] == expected
+    assert [on_live_view(log)[0].count(text) for text in expected] == [1, 1]
 
 
 def test_a_late_count_is_ignored_but_a_restore_goes_back() -> None:
     run_state, seen = RunState(), []
     counts = {k: data_read(1.0, k, texts=(100 * k, 0.0, None)) for k in (2, 3, 4)}
-    for each in (counts[4], counts[3], event(2.0, "run_restored", outer_step=1), counts[2]):
-        run_state.apply(each)
+    for record in (counts[4], counts[3], event(2.0, "run_restored", outer_step=1), counts[2]):
+        run_state.apply(record)
         seen.append([source.tokens for source in run_state.learning.sources])
     assert seen == [[400], [400], [], [200]]
 
@@ -178,7 +178,7 @@ def test_many_sources_leave_the_live_view_within_the_screen() -> None:
     assert len(written_to(view.console).splitlines()) <= 30
 
 
-def test_a_name_is_only_text(tmp_path: Path) -> None:
+def test_source_name_is_escaped_in_every_view(tmp_path: Path) -> None:
     log = mixed_events(f"<b>[red]{HOSTILE}")
     folder = folder_of(tmp_path, log)
     for text in (*on_live_view(log), on_console(folder), on_report(folder)):

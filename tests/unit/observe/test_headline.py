@@ -37,15 +37,15 @@ def evaluated(outer_step: int, loss: float | None, **fields: Any) -> Record:
 def on_live_view(log: list[Record]) -> tuple[str, str]:
     """What a pipe gets, and what a terminal shows in the end."""
     view, screen = LiveView(console=Console(file=io.StringIO())), Console(file=io.StringIO(), width=300)
-    for each in log:
-        view.on_event(each)
+    for record in log:
+        view.on_event(record)
     view.on_metrics(metrics(10.5, 0, 70, 5.2))
     screen.print(view.render())
     return written_to(view.console), written_to(screen)
 
 
 @pytest.mark.parametrize(
-    ("log", "told"),
+    ("log", "expected"),
     [
         ([evaluated(0, 8.0)], "is 8.0000 at the start"),
         ([evaluated(0, 8.0), evaluated(2, 6.0)], "fell from 8.0000 at the start to 6.0000 at step 20"),
@@ -75,8 +75,8 @@ def on_live_view(log: list[Record]) -> tuple[str, str]:
         ),
     ],
 )
-def test_the_held_out_loss_in_words(log: list[Record], told: str) -> None:
-    assert summary_lines(RunState.of(log))[1] == f"held-out loss {told}"
+def test_summary_describes_the_trend_of_the_held_out_loss(log: list[Record], expected: str) -> None:
+    assert summary_lines(RunState.of(log))[1] == f"held-out loss {expected}"
 
 
 def test_other_held_out_data_after_a_resume_is_named() -> None:
@@ -86,7 +86,7 @@ def test_other_held_out_data_after_a_resume_is_named() -> None:
     assert "different held-out data" in headline.held_out(RunState.of(log))
 
 
-def test_only_a_run_that_does_not_evaluate_is_told_how_to() -> None:
+def test_only_a_run_without_evaluation_gets_the_holdout_hint() -> None:
     started = event(0.0, "run_started", replicas=1)
     assert "validation.holdout" in headline.held_out(RunState.of([started]))
     started |= {"held_out_data": "texts"}
@@ -128,7 +128,7 @@ def test_all_views_of_a_resumed_run_count_from_the_start(tmp_path: Path, capsys:
     assert all(word in drawn.svg for word in ("tokens in the model", "held-out loss", "resumed"))
 
 
-def test_people_see_evaluations_apart_and_programs_as_waits(tmp_path: Path) -> None:
+def test_evaluations_are_separate_in_text_and_count_as_waits_in_json(tmp_path: Path) -> None:
     folder = folder_of(tmp_path, [*resumed_events(), FINISHED])
     status, scraped, run = on_dashboard(folder), scrape(folder), Run.read(folder, CLOCK)
     (replica,) = status["replicas"]
@@ -139,7 +139,7 @@ def test_people_see_evaluations_apart_and_programs_as_waits(tmp_path: Path) -> N
     assert (status["shares"]["wait"], status["evaluating_share"]) == (0.2, 0.2)
     assert (scraped["replica_seconds,wait,0"], scraped["replica_evaluating_seconds,0"]) == (2, 2)
     assert (run.figures.buckets["wait"], run.figures.shares["wait"]) == (2, 0.2)
-    assert [lane["pieces"][place] for place in lane["evaluating"]] == [[1, 10.0]]
+    assert [lane["pieces"][index] for index in lane["evaluating"]] == [[1, 10.0]]
 
 
 SPIKE = event(10.2, "loss_spiked", 0, outer_step=3, inner_step=60, loss=7.25, usual_loss=3.25, checkpoint="a b/step-40")
@@ -148,7 +148,7 @@ FENCE = event(10.2, "fenced", 0, cause="outlier", outer_step=3, norm=500.0, usua
 
 @pytest.mark.parametrize("is_over", [False, True])
 @pytest.mark.parametrize(
-    ("incident", "metric", "told"),
+    ("incident", "metric", "expected"),
     [
         (FENCE, "fences_total,outlier", "0 was excluded from the average after outer step 3: its update was 250 times"),
         (
@@ -160,28 +160,28 @@ FENCE = event(10.2, "fenced", 0, cause="outlier", outer_step=3, norm=500.0, usua
     ],
 )
 def test_fences_and_spikes_are_shown_everywhere(
-    tmp_path: Path, incident: Record, metric: str, told: str, is_over: bool
+    tmp_path: Path, incident: Record, metric: str, expected: str, is_over: bool
 ) -> None:
     log = [event(0.0, "run_started", replicas=1), incident, *[FINISHED] * is_over]
     folder = folder_of(tmp_path, log)
     for text in (*on_live_view(log), on_console(folder), on_report(folder), *served(folder, "/api/history")):
-        assert told in text
+        assert expected in text
         assert "nothing failed" not in text
     assert scrape(folder)[metric] == 1
     assert len(on_dashboard(folder)["fences"] + on_dashboard(folder)["spikes"]) == 1
 
 
-def test_the_way_back_from_a_spike() -> None:
-    def told(*log: Record) -> str:
+def test_spike_message_says_how_to_return_to_a_good_checkpoint() -> None:
+    def spike_line(*log: Record) -> str:
         (line,) = [line for line in summary_lines(RunState.of(log)) if "spiked" in line]
         return line
 
-    command = told(SPIKE, SPIKE | {"replica": 1}).rpartition(": ")[2]
+    command = spike_line(SPIKE, SPIKE | {"replica": 1}).rpartition(": ")[2]
     assert shlex.split(command) == ["elastic-train", "run", "--resume", "a b/step-40"]
-    assert told(SPIKE | {"checkpoint": ""}).endswith(
+    assert spike_line(SPIKE | {"checkpoint": ""}).endswith(
         "none was written (checkpoint.enable, checkpoint.interval), or checkpoint.keep_latest_k has removed it"
     )
-    assert told(SPIKE, event(11.0, "run_restored", outer_step=2)).endswith("gone back to a checkpoint before it")
+    assert spike_line(SPIKE, event(11.0, "run_restored", outer_step=2)).endswith("gone back to a checkpoint before it")
 
 
 @given(st.integers(1, 3000), st.integers(1, 500), st.data())

@@ -17,7 +17,7 @@ def history(tmp_path: Path) -> RunHistory:
     return RunHistory.of(walkthrough.write(tmp_path))
 
 
-def test_an_outer_step_is_one_over_all_its_participants(history: RunHistory) -> None:
+def test_commits_of_all_participants_merge_into_one_outer_step(history: RunHistory) -> None:
     assert [(c.outer_step, c.participants, c.tokens, c.bytes) for c in history.commits] == [
         (1, (0, 1, 2), 300, 12288),
         (2, (1, 2), 200, 8192),
@@ -34,7 +34,7 @@ def test_commits_above_a_restored_checkpoint_do_not_count(history: RunHistory) -
     assert [(c.outer_step, c.participants) for c in history.commits] == [(1, (0, 1, 2)), (2, (2,))]
 
 
-def test_what_replicas_did_when_adds_up_to_the_buckets(history: RunHistory) -> None:
+def test_replica_stretches_add_up_to_its_buckets(history: RunHistory) -> None:
     for slot in history.run_state.replicas:
         stretches = history.run_state.stretches(slot)
         assert (stretches[0].start, stretches[-1].end) == (START, START + 14.0)
@@ -47,7 +47,7 @@ def test_a_replica_is_active_from_when_it_trains_until_it_is_down(history: RunHi
     assert active(history) == [(START + 5.0, 3), (START + 8.0, 2), (START + 11.8, 3)]
 
 
-def test_a_quorum_is_told_once_and_steps_are_kept_by_replica(history: RunHistory) -> None:
+def test_history_has_one_message_per_quorum_and_steps_per_replica(history: RunHistory) -> None:
     assert [h.text for h in history.event_messages if h.event == "quorum_changed"] == [
         "3 of 3 replicas take part",
         "2 of 3 replicas take part, without replica 0",
@@ -56,7 +56,7 @@ def test_a_quorum_is_told_once_and_steps_are_kept_by_replica(history: RunHistory
     assert [(s.step, s.loss) for s in history.steps[0]] == [(1, 8.0), (20, 7.0), (60, 5.4)]
 
 
-def test_kept_steps_are_what_was_logged() -> None:
+def test_logged_steps_read_back_as_appended() -> None:
     logged = [LoggedStep(START + n, 10 * n, None if n == 1 else 1 / (n + 1), 5.0 if n else None) for n in range(4)]
     kept = LoggedSteps()
     for step in logged:
@@ -73,8 +73,8 @@ def test_a_damaged_step_leaves_no_trace(damaged: dict[str, Any]) -> None:
     assert len(kept) == 0
 
 
-def test_a_living_run_is_read_on(tmp_path: Path) -> None:
-    history, log = RunHistory.following(tmp_path)
+def test_followed_history_reads_new_records(tmp_path: Path) -> None:
+    history, log = RunHistory.follow(tmp_path)
     assert not log.read()
     walkthrough.write(tmp_path)
     assert log.read()
@@ -83,8 +83,8 @@ def test_a_living_run_is_read_on(tmp_path: Path) -> None:
 
 
 def test_a_record_that_cannot_be_understood_hides_no_other(run_dir: Path) -> None:
-    whole = RunHistory.of(walkthrough.write(run_dir)).event_messages
+    undamaged = RunHistory.of(walkthrough.write(run_dir)).event_messages
     first, *others = (run_dir / "events.jsonl").read_text().splitlines()
     strange = ('{"a": 1}', '{"t": 1000, "event": "sync_committed"}', '{"t": "soon", "event": "note"}')
     (run_dir / "events.jsonl").write_text("\n".join([first, *strange, *others, ""]))
-    assert RunHistory.of(run_dir).event_messages == whole
+    assert RunHistory.of(run_dir).event_messages == undamaged

@@ -13,25 +13,25 @@ from tests.support.walkthrough import event, events, sync
 Check = Callable[[Sequence[Record]], Iterator[str]]
 
 
-def test_a_sound_run_keeps_them_all() -> None:
+def test_sound_run_violates_no_invariant() -> None:
     names = ("I1", "I3", "I4", "I6", "I7", "quorum", "evaluation", "last_commit")
     assert invariants.violations(events()) == {name: [] for name in names}
 
 
 def without(name: str, replica: int = 0) -> list[Record]:
-    return [each for each in events() if each["event"] != name or each.get("replica") != replica]
+    return [record for record in events() if record["event"] != name or record.get("replica") != replica]
 
 
 def changed(name: str, replica: int = 0, **fields: object) -> list[Record]:
     """The sound log with the last such event of a replica changed."""
     log = events()
-    index = max(i for i, each in enumerate(log) if each["event"] == name and each.get("replica") == replica)
+    index = max(i for i, record in enumerate(log) if record["event"] == name and record.get("replica") == replica)
     log[index] = {key: value for key, value in (log[index] | fields).items() if value is not None}
     return log
 
 
 @pytest.mark.parametrize(
-    ("check", "log", "found"),
+    ("check", "log", "expected"),
     [
         (
             invariants.anchors_agree,
@@ -110,22 +110,24 @@ def changed(name: str, replica: int = 0, **fields: object) -> list[Record]:
         ),
     ],
 )
-def test_a_breach_is_found(check: Check, log: list[Record], found: list[str]) -> None:
-    assert list(check(log)) == found
+def test_each_invariant_reports_its_violation(check: Check, log: list[Record], expected: list[str]) -> None:
+    assert list(check(log)) == expected
 
 
-def test_the_model_of_an_outer_step_is_evaluated_once_by_one_that_has_it() -> None:
+def test_outer_step_must_be_evaluated_once_by_a_replica_that_has_it() -> None:
     first, again, other = (event(9.0, "validated", slot, outer_step=k) for slot, k in ((1, 2), (2, 2), (0, 2)))
     restored = event(9.5, "run_restored", outer_step=1, path="x")
 
-    def found(*log: Record) -> list[str]:
+    def violations(*log: Record) -> list[str]:
         return list(invariants.one_evaluates_for_all([*events(), *log]))
 
-    assert found(first) == found(first, restored, again) == []
-    assert found(first, again) == ["outer step 2: replica 2 incarnation 0 evaluated it, as replica 1 incarnation 0 did"]
+    assert violations(first) == violations(first, restored, again) == []
+    assert violations(first, again) == [
+        "outer step 2: replica 2 incarnation 0 evaluated it, as replica 1 incarnation 0 did"
+    ]
     # It was away then.
-    assert found(other) == ["outer step 2: replica 0 incarnation 0 evaluated it without having it"]
-    assert found(other | {"incarnation": 1}) == found(other | {"outer_step": 0}) == []
+    assert violations(other) == ["outer step 2: replica 0 incarnation 0 evaluated it without having it"]
+    assert violations(other | {"incarnation": 1}) == violations(other | {"outer_step": 0}) == []
 
 
 def test_a_catch_up_counts_like_a_commit() -> None:
@@ -142,7 +144,7 @@ def test_a_catch_up_counts_like_a_commit() -> None:
             event(1.0, "failure_detected", 1, cause="signal", signal="SIGKILL"),
             *changed("replica_finished", 1, tokens=7),
         ],
-        [each for each in changed("sync_committed", 1, tokens=90) if each["event"] != "replica_finished"],
+        [record for record in changed("sync_committed", 1, tokens=90) if record["event"] != "replica_finished"],
         [*changed("replica_finished", 1, tokens=None)],
     ],
     ids=["restarted", "kept out", "failed", "did not finish", "does not tell"],
@@ -162,7 +164,7 @@ def test_healing_twice_before_joining_is_one_too_many() -> None:
     assert list(invariants.one_heal_per_join([heal, heal, joined])) == ["replica 0 incarnation 1 joined after 2 heals"]
 
 
-def test_a_restart_before_the_release_needs_no_peer() -> None:
+def test_restart_before_the_start_barrier_needs_no_donor() -> None:
     log = [
         event(1.0, "procs_started", 0, 0, pids=[1]),
         event(2.0, "failure_detected", 0, 0, cause="signal", signal="SIGKILL"),
@@ -174,7 +176,7 @@ def test_a_restart_before_the_release_needs_no_peer() -> None:
 
 
 @pytest.mark.parametrize("standby", [False, True])
-def test_a_replica_that_starts_after_the_release_needs_a_peer_also_in_a_standby(standby: bool) -> None:
+def test_start_after_the_barrier_needs_a_donor_also_in_a_standby(standby: bool) -> None:
     log = [
         event(1.0, "procs_started", 0, 0, pids=[1], standby=False),
         event(2.0, "first_step", 0, 0, inner_step=1),
@@ -187,14 +189,14 @@ def test_a_replica_that_starts_after_the_release_needs_a_peer_also_in_a_standby(
     ]
 
 
-def test_an_incarnation_whose_start_is_not_told_is_judged_by_its_number() -> None:
+def test_incarnation_without_a_logged_start_is_judged_by_its_number() -> None:
     log = [event(1.0, "first_step", 0, 0, inner_step=1), event(9.0, "first_step", 0, 1, inner_step=1)]
     assert list(invariants.no_joiner_starts_from_scratch(log)) == [
         "replica 0 incarnation 1 made its first step without a peer's state"
     ]
 
 
-def test_all_may_begin_again_from_a_checkpoint_together() -> None:
+def test_replicas_that_restore_a_checkpoint_need_no_donor() -> None:
     log = [
         event(1.0, "first_step", 0, 0, inner_step=1),
         event(2.0, "procs_started", 0, 1, standby=False),
@@ -271,13 +273,13 @@ HELD = "replica {} incarnation {} held outer step 2 and was not killed"
 )
 def test_the_last_commit_is_lost_only_with_all_its_holders(then: list[Record], although: str | None) -> None:
     log = [*TWO_COMMITS, *then]
-    for outer_step, found in ((1, [although] if although else []), (2, [])):
+    for outer_step, expected in ((1, [although] if although else []), (2, [])):
         restored = event(9.0, "run_restored", outer_step=outer_step)
         assert invariants.violations([*log, restored])["last_commit"] == [
-            f"the run went on from outer step 1, although {text}" for text in found
+            f"the run went on from outer step 1, although {text}" for text in expected
         ]
         assert list(invariants.last_commit_is_stored(log, outer_step)) == [
-            f"the run ended with outer step 1 on storage, although {text}" for text in found
+            f"the run ended with outer step 1 on storage, although {text}" for text in expected
         ]
 
 
@@ -301,12 +303,12 @@ ACTOR_DIES = [killed(1), struck(1, "replica_actor")]
         pytest.param({}, [killed(0), *ACTOR_DIES], False, id="an earlier release"),
     ],
 )
-def test_the_ranks_of_a_dead_replica_actor_answer_for_their_commit(started, then: list[Record], is_lost: bool) -> None:
+def test_orphans_must_write_a_commit_that_only_they_hold(started, then: list[Record], is_lost: bool) -> None:
     log = [event(0.0, "run_started", **started), *TWO_COMMITS, *then, event(9.0, "run_restored", outer_step=1)]
     assert bool(invariants.violations(log)["last_commit"]) == is_lost
 
 
-def test_a_resumed_run_answers_for_its_own_commits() -> None:
+def test_resumed_run_must_store_its_own_commits() -> None:
     first = [*TWO_COMMITS, killed(0), killed(1), RESUMED, event(7.0, "run_restored", outer_step=1)]
     assert list(invariants.last_commit_is_stored(first, 1)) == []
     assert list(invariants.last_commit_is_stored(first, 0)) == [
@@ -317,7 +319,7 @@ def test_a_resumed_run_answers_for_its_own_commits() -> None:
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_runs_of_the_releases_keep_them_all(release: str, tmp_path: Path) -> None:
+def test_stored_runs_of_releases_violate_no_invariant(release: str, tmp_path: Path) -> None:
     log = read_all(unpack_run(release, tmp_path) / "events.jsonl")
     assert log
     assert not any(invariants.violations(log).values())

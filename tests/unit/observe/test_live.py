@@ -43,8 +43,8 @@ def frame(view: LiveView) -> str:
 
 
 def walk_through(view: LiveView, upto: float = 99.0) -> None:
-    log: list[tuple[float, bool, Record]] = [(each["t"], False, each) for each in events()]
-    log += [(each["t"], True, each) for each in metrics_records()]
+    log: list[tuple[float, bool, Record]] = [(item["t"], False, item) for item in events()]
+    log += [(item["t"], True, item) for item in metrics_records()]
     for t, is_metrics, record in sorted(log, key=lambda entry: entry[:2]):
         if t <= START + upto:
             (view.on_metrics if is_metrics else view.on_event)(record)
@@ -142,7 +142,7 @@ def test_a_dumb_terminal_gets_plain_lines() -> None:
     assert "0.0 s  step 3/?  replica 0  loss:  2.50000" in output(console)
 
 
-def test_what_it_cannot_read_is_logged_once_and_does_no_harm(caplog: pytest.LogCaptureFixture) -> None:
+def test_malformed_record_is_logged_once_and_the_view_continues(caplog: pytest.LogCaptureFixture) -> None:
     console = plain_console()
     with LiveView(console=console) as view:
         view.on_event({"event": "joined"})
@@ -184,7 +184,7 @@ def test_a_console_that_fails_does_no_harm(
 
 
 @pytest.mark.parametrize("gone", ["terminal", "pipe", "disk"])
-def test_nothing_is_left_to_fail_at_exit(gone: str) -> None:
+def test_broken_output_can_still_be_flushed_at_exit(gone: str) -> None:
     """Python flushes its output at exit, and exits with 120 if that fails."""
     reader, writer = os.openpty() if gone == "terminal" else os.pipe()
     with open(writer, "w", encoding="utf-8") as lost, open("/dev/full", "w", encoding="utf-8") as full:
@@ -197,7 +197,7 @@ def test_nothing_is_left_to_fail_at_exit(gone: str) -> None:
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
-def test_a_legacy_locale_gets_what_it_can_show(is_terminal: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_characters_outside_a_legacy_locale_are_replaced(is_terminal: bool, caplog: pytest.LogCaptureFixture) -> None:
     raw = io.BytesIO()
     file = io.TextIOWrapper(raw, encoding="latin-1")
     with LiveView(console=Console(file=file, force_terminal=is_terminal, _environ={"TERM": "xterm"})) as view:
@@ -217,20 +217,20 @@ def test_a_start_does_not_read_as_a_failure() -> None:
     assert "down" not in shown
 
 
-def test_a_small_screen_shows_those_in_trouble() -> None:
+def test_small_screen_prefers_replicas_that_are_not_training() -> None:
     view = LiveView(console=Console(file=io.StringIO(), width=110, height=24))
     view.on_event(event(0.0, "run_started", replicas=30))
     for slot in range(30):
         path = ["JOINING", "RUNNING", "BACKOFF"] if slot == 29 else ["JOINING", "RUNNING"]
-        for each in states(1.0, slot, 0, *path):
-            view.on_event(each)
+        for record in states(1.0, slot, 0, *path):
+            view.on_event(record)
     text = frame(view)
     assert text.count("training") == 4
     assert "29  down" in text
     assert "and 25 more" in text
 
 
-def test_only_the_last_happenings_are_kept_on_the_screen() -> None:
+def test_only_the_latest_messages_stay_on_the_screen() -> None:
     view = LiveView(console=terminal())
     for number in range(20):
         view.on_event(event(number, "note", text=f"note number {number}"))
@@ -239,13 +239,13 @@ def test_only_the_last_happenings_are_kept_on_the_screen() -> None:
     assert "note number 11" not in shown
 
 
-def test_it_shows_what_replicas_wait_for_and_since_when() -> None:
+def test_live_view_shows_external_waits_with_their_duration() -> None:
     clock = ManualClock(START)
     view = LiveView(console=terminal(), clock=clock)
     view.on_event(event(0.0, "run_started", replicas=2))
     for slot in range(2):
-        for each in states(1.0, slot, 0, "JOINING", "RUNNING"):
-            view.on_event(each)
+        for record in states(1.0, slot, 0, "JOINING", "RUNNING"):
+            view.on_event(record)
         view.on_event(event(5.0, "wait_started", slot, rank=0, what="the data hub", reason="HTTP 503 " * 30))
     clock.advance(25.0)
     assert "replicas 0 1 wait for the data hub, for 20.0 s now: HTTP 503" in frame(view)
@@ -255,13 +255,13 @@ def test_it_shows_what_replicas_wait_for_and_since_when() -> None:
     assert "wait for the data hub" not in frame(view)
 
 
-def test_a_loss_that_is_no_number_is_shown_as_such() -> None:
+def test_step_line_shows_a_non_finite_loss_as_nan() -> None:
     assert step_line(metrics(1.0, 0, 3, None), RunState()) == (
         "step 3/?  replica 0  loss:      nan  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234"
     )
 
 
-def test_every_event_can_be_told() -> None:
+def test_every_shown_event_has_a_message() -> None:
     """The sentences only use fields that the contract promises."""
     run_state = LiveView(console=plain_console()).run_state
     fields: dict[str, dict[str, Any]] = {
@@ -303,11 +303,11 @@ def test_every_event_can_be_told() -> None:
         "data_repeats": {"source": "web"},
         "note": {"text": "t"},
     }
-    untold = {"first_step"}
+    silent = {"first_step"}
     for name in sorted(messages.SHOWN_EVENTS):
-        each = walkthrough.event(1.0, name, 0, **fields.get(name, {}))
-        run_state.apply(each)
-        assert (messages.event_message(each, run_state) is None) == (name in untold), name
+        record = walkthrough.event(1.0, name, 0, **fields.get(name, {}))
+        run_state.apply(record)
+        assert (messages.event_message(record, run_state) is None) == (name in silent), name
 
 
 @pytest.mark.parametrize(("within_s", "when"), [(60.0, "at its next sync"), (0.0, "now")])
@@ -333,7 +333,7 @@ def test_progress_of_the_preparation_takes_one_line() -> None:
     assert second.endswith("…")
 
 
-def test_progress_elsewhere_is_a_line_every_few_seconds() -> None:
+def test_progress_without_a_terminal_is_a_line_every_few_seconds() -> None:
     clock = ManualClock(START)
     view = LiveView(console=plain_console(), clock=clock)
     for percent in range(11):

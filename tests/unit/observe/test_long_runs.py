@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 from prometheus_client import generate_latest
 from rich.console import Console
+from tests.support.event_logs import named
 
 from elastic_train.clock import ManualClock
 from elastic_train.events import Record, read_all
@@ -46,18 +47,18 @@ SYNCS = 400
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (outer_steps, learning, history):
-        monkeypatch.setattr(module, "ROOM", 48)
+        monkeypatch.setattr(module, "MAX_POINTS", 48)
         monkeypatch.setattr(module, "RECENT", 12)
     monkeypatch.setattr(outer_steps, "_CELLS", 8)
     monkeypatch.setattr(learning, "CURVE_CELLS", 4)
     monkeypatch.setattr(commits, "_CELLS", 8)
-    monkeypatch.setattr(history, "STEPS_ROOM", 256)
-    monkeypatch.setattr(history, "_LEAST_ROOM", 64)
+    monkeypatch.setattr(history, "MAX_STEPS", 256)
+    monkeypatch.setattr(history, "_MIN_STEPS_PER_REPLICA", 64)
     monkeypatch.setattr(history, "KEPT", 20)
     monkeypatch.setattr(run_log, "TAIL_BYTES", 20_000)
 
 
-def written(run_dir: Path, syncs: int = SYNCS, *, seed: int = 0, fails: float = 0.01) -> LongLog:
+def write_long_log(run_dir: Path, syncs: int = SYNCS, *, seed: int = 0, fails: float = 0.01) -> LongLog:
     log = LongLog(replicas=4, intervals=10_000, start=START, fails=fails, seed=seed)
     log.extend(run_dir, range(1, syncs + 1))
     return log
@@ -77,22 +78,22 @@ def shown(run_dir: Path) -> list[str]:
     resumed = read_events_state(run_dir, RunState)
     views = (
         status.as_dict(status.read_run_state(run_dir), None),
-        page_state.whole(),
+        page_state.full_state(),
         page_state.window(1000, 3000),
         generate_latest(registry_of(page_state)),
         figures_of(page_state.history),
-        resumed.learning.of_this_log(0),
+        resumed.learning.history_of_log(0),
         resumed.tokens_until(50),
         # What later records would show.
-        to_json(run_log.before_tail(run_dir, RunHistory), log_cache._classes()),
+        to_json(run_log.load_state_before_tail(run_dir, RunHistory), log_cache._classes()),
     )
     return repr(views).split(", ")
 
 
 def records_read(monkeypatch: pytest.MonkeyPatch, read: Callable[[], object]) -> int:
-    passed, pass_on = list[object](), RunLog._pass
+    passed, pass_on = list[object](), RunLog._dispatch
     with monkeypatch.context() as patch:
-        patch.setattr(RunLog, "_pass", lambda *arguments: passed.append(pass_on(*arguments)))
+        patch.setattr(RunLog, "_dispatch", lambda *arguments: passed.append(pass_on(*arguments)))
         read()
     return len(passed)
 
@@ -100,21 +101,21 @@ def records_read(monkeypatch: pytest.MonkeyPatch, read: Callable[[], object]) ->
 @pytest.mark.parametrize("seed", range(4))
 def test_a_saved_state_changes_no_result(tmp_path: Path, seed: int) -> None:
     """The log grows by pieces that end anywhere, with a restore, damaged lines and a clock that is set back."""
-    chance, whole, live = random.Random(seed), tmp_path / "whole", tmp_path / "live"
-    log = written(whole, 110, seed=seed)
-    append(whole, "run_restored", 110, inner_step=100 * SYNC_EVERY, replicas=[0, 1, 2, 3])
-    append(whole, "loss_spiked", 110, inner_step=110 * SYNC_EVERY, loss=None)
-    append(whole, "sync_retried", 110, replica=1, duration_s=3.0)
-    append(whole, "wait_started", 110, replica=2, what="the hub")
-    append(whole, "sync_committed", 110, replica="damaged")
-    append(whole, "sync_committed", 110, replica=0)
+    rng, complete, live = random.Random(seed), tmp_path / "whole", tmp_path / "live"
+    log = write_long_log(complete, 110, seed=seed)
+    append(complete, "run_restored", 110, inner_step=100 * SYNC_EVERY, replicas=[0, 1, 2, 3])
+    append(complete, "loss_spiked", 110, inner_step=110 * SYNC_EVERY, loss=None)
+    append(complete, "sync_retried", 110, replica=1, duration_s=3.0)
+    append(complete, "wait_started", 110, replica=2, what="the hub")
+    append(complete, "sync_committed", 110, replica="damaged")
+    append(complete, "sync_committed", 110, replica=0)
     log.start -= 200 * (seed % 2)
-    log.extend(whole, range(111, 200))
+    log.extend(complete, range(111, 200))
     live.mkdir()
-    for share in (*sorted(chance.random() for _ in range(5)), 1.0):
-        for path in whole.iterdir():
+    for share in (*sorted(rng.random() for _ in range(5)), 1.0):
+        for path in complete.iterdir():
             content = path.read_bytes()
-            lag = chance.randrange(2000) if share < 1 else 0
+            lag = rng.randrange(2000) if share < 1 else 0
             (live / path.name).write_bytes(content[: max(0, int(share * len(content)) - lag)])
         cache_keeper.renew(live)
     assert len(list(live.glob("cache/*"))) == 2
@@ -125,24 +126,25 @@ def test_a_saved_state_changes_no_result(tmp_path: Path, seed: int) -> None:
 
 
 def test_the_state_after_every_kind_of_event_can_be_saved(tmp_path: Path) -> None:
-    whole = RunHistory()
+    full_history = RunHistory()
     for event in walkthrough.mixed_events():
-        whole.apply(event)
-        log_cache.save(tmp_path, whole, log_cache.Bookmark())
+        full_history.apply(event)
+        log_cache.save(tmp_path, full_history, log_cache.Bookmark())
         loaded, _ = log_cache.load(tmp_path, RunHistory) or (None, None)
-        assert to_json(loaded, log_cache._classes()) == to_json(whole, log_cache._classes())
+        assert to_json(loaded, log_cache._classes()) == to_json(full_history, log_cache._classes())
 
 
-def finished(run_dir: Path) -> None:
+def finish_and_watch(run_dir: Path) -> None:
     append(run_dir, "run_finished", SYNCS, status="succeeded")
     assert watch(run_dir, console=Console(file=io.StringIO()), clock=CLOCK)
 
 
 @pytest.mark.parametrize(
-    "read", [status.read_run_state, RunHistory.of, lambda run_dir: read_events_state(run_dir, RunState), finished]
+    "read",
+    [status.read_run_state, RunHistory.of, lambda run_dir: read_events_state(run_dir, RunState), finish_and_watch],
 )
 def test_a_reader_reads_only_the_tail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, read: Any) -> None:
-    written(tmp_path / "run")
+    write_long_log(tmp_path / "run")
     cache_keeper.renew(tmp_path / "run")
     copy = shutil.copytree(tmp_path / "run", tmp_path / "copy")
     assert 0 < records_read(monkeypatch, lambda: read(copy)) < 200
@@ -155,7 +157,7 @@ def change_content(path: Path, change: Callable[[bytes], bytes]) -> None:
 def replace_log(path: Path, syncs: int) -> None:
     for file in path.parent.parent.glob("*.jsonl"):
         file.unlink()
-    written(path.parent.parent, syncs, seed=1)
+    write_long_log(path.parent.parent, syncs, seed=1)
 
 
 DAMAGES: dict[str, Callable[[Path], object]] = {
@@ -172,11 +174,11 @@ DAMAGES: dict[str, Callable[[Path], object]] = {
 
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_a_saved_state_that_does_not_fit_is_made_again(tmp_path: Path, damage: str) -> None:
-    written(tmp_path, 100)
+    write_long_log(tmp_path, 100)
     status.read_run_state(tmp_path)
     DAMAGES[damage](*tmp_path.glob("cache/*"))
     assert log_cache.load(tmp_path, RunState) is None
-    commit = [event for event in read_all(tmp_path / "events.jsonl") if event["event"] == "data_read"][-1]
+    commit = named(tmp_path, "data_read")[-1]
     assert status.read_run_state(tmp_path).tokens_committed == commit["sources"][0]["tokens"]
     assert log_cache.load(tmp_path, RunState) is not None
 
@@ -200,7 +202,7 @@ def test_a_slow_read_says_why_and_a_short_run_saves_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(run_log, "_SLOW_BYTES", 50_000)
-    log = written(tmp_path, 5)
+    log = write_long_log(tmp_path, 5)
     status.read_run_state(tmp_path)
     assert not (tmp_path / "cache").exists()
     log.extend(tmp_path, range(6, 100))
@@ -211,78 +213,84 @@ def test_a_slow_read_says_why_and_a_short_run_saves_nothing(
 
 
 def unthinned(run_dir: Path, monkeypatch: pytest.MonkeyPatch) -> RunHistory:
-    whole = RunHistory(thins=False)
+    full_history = RunHistory(thins=False)
     with monkeypatch.context() as patch:
         for module in (outer_steps, learning):
-            patch.setattr(module, "ROOM", 10**9)
-        RunLog(run_dir, on_event=whole.apply, on_metrics=whole.apply_metrics).read()
-    return whole
+            patch.setattr(module, "MAX_POINTS", 10**9)
+        RunLog(run_dir, on_event=full_history.apply, on_metrics=full_history.apply_metrics).read()
+    return full_history
 
 
 def numbers(value: Any) -> list[Any]:
     values = value.values() if isinstance(value, dict) else value
-    return [each for part in values for each in numbers(part)] if isinstance(value, dict | list | tuple) else [value]
+    return (
+        [number for part in values for number in numbers(part)] if isinstance(value, dict | list | tuple) else [value]
+    )
 
 
 @pytest.mark.parametrize("back_to", [None, 100])
 def test_thinning_keeps_totals_and_extremes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, back_to: int | None
 ) -> None:
-    written(tmp_path)
+    write_long_log(tmp_path)
     if back_to:
         append(tmp_path, "run_restored", back_to, inner_step=back_to * SYNC_EVERY, replicas=[0, 1, 2, 3])
-    thinned, whole = RunHistory.of(tmp_path), unthinned(tmp_path, monkeypatch)
-    mine, exact = thinned.run_state, whole.run_state
-    assert len(thinned.commits) < len(whole.commits) / 2
-    assert list(map(mine.tokens_until, range(SYNCS + 2))) == list(map(exact.tokens_until, range(SYNCS + 2)))
-    assert numbers(thinned.outer_steps.totals()) == pytest.approx(numbers(whole.outer_steps.totals()))
-    assert active(thinned) == active(whole)
+    thinned, full_history = RunHistory.of(tmp_path), unthinned(tmp_path, monkeypatch)
+    thinned_state, exact = thinned.run_state, full_history.run_state
+    assert len(thinned.commits) < len(full_history.commits) / 2
+    assert list(map(thinned_state.tokens_until, range(SYNCS + 2))) == list(map(exact.tokens_until, range(SYNCS + 2)))
+    assert numbers(thinned.outer_steps.totals()) == pytest.approx(numbers(full_history.outer_steps.totals()))
+    assert active(thinned) == active(full_history)
     if not back_to:
-        assert numbers(asdict(figures_of(thinned))) == pytest.approx(numbers(asdict(figures_of(whole))), abs=1e-3)
-        assert mine.learning.full_history(0) == exact.learning.full_history(0)
+        assert numbers(asdict(figures_of(thinned))) == pytest.approx(
+            numbers(asdict(figures_of(full_history))), abs=1e-3
+        )
+        assert thinned_state.learning.full_history(0) == exact.learning.full_history(0)
     for end in (min, max):
         for name in ("loss", "wait_s", "bytes"):
-            assert len({end(getattr(commit, name) for commit in each.commits) for each in (thinned, whole)}) == 1
+            assert len({end(getattr(commit, name) for commit in kept.commits) for kept in (thinned, full_history)}) == 1
         for slot in range(4):
-            assert len({end(step.grad_norm or 0 for step in each.steps[slot]) for each in (thinned, whole)}) == 1
+            assert len({end(step.grad_norm or 0 for step in kept.steps[slot]) for kept in (thinned, full_history)}) == 1
     for slot in range(4):
-        stretches = mine.stretches(slot)
+        stretches = thinned_state.stretches(slot)
         assert all(before.end == after.start for before, after in pairwise(stretches))
         for bucket, seconds in exact.buckets(slot).items():
-            assert sum(each.seconds for each in stretches if each.bucket == bucket) == pytest.approx(seconds, abs=1e-3)
+            assert sum(stretch.seconds for stretch in stretches if stretch.bucket == bucket) == pytest.approx(
+                seconds, abs=1e-3
+            )
 
 
 def test_the_state_does_not_grow_with_the_run(tmp_path: Path) -> None:
     sizes = []
     for syncs in (SYNCS, 4 * SYNCS):
-        written(tmp_path / str(syncs), syncs, fails=0)
+        write_long_log(tmp_path / str(syncs), syncs, fails=0)
         sizes.append(len(json.dumps(to_json(RunHistory.of(tmp_path / str(syncs)), log_cache._classes()))))
     # The tokens of each outer step are 22 bytes of JSON. Without thinning, one adds 2,000.
     assert sizes[1] - sizes[0] < 3 * SYNCS * 40
 
 
 @pytest.mark.parametrize("every", [1, 150])
-def test_a_page_gets_the_extremes_however_rarely_it_is_told(tmp_path: Path, every: int) -> None:
-    log = written(tmp_path, 1)
+def test_page_gets_the_extremes_however_rarely_it_is_updated(tmp_path: Path, every: int) -> None:
+    log = write_long_log(tmp_path, 1)
     page_state, messages = PageState(tmp_path, CLOCK), list[Record]()
     for first in range(2, 152, every):
         log.extend(tmp_path, range(first, first + every))
         page_state.read()
         messages += page_state.take_changes().get("happenings", [])
     logged = [record["grad_norm"] for record in read_all(tmp_path / "metrics.jsonl")]
-    drawn = [value for row in page_state.whole()["grad_norm"]["rows"] for value in row[1:] if value is not None]
+    drawn = [value for row in page_state.full_state()["grad_norm"]["rows"] for value in row[1:] if value is not None]
     assert (min(drawn), max(drawn)) == (min(logged), max(logged))
-    assert messages[-20:] == page_state.whole()["happenings"]
+    assert messages[-20:] == page_state.full_state()["happenings"]
 
 
 def test_a_report_is_drawn_of_a_thinned_run(tmp_path: Path) -> None:
-    written(tmp_path, 200)
+    write_long_log(tmp_path, 200)
     assert page.write([tmp_path], CLOCK).runs[0].figures.syncs_committed == 200
 
 
 def test_a_run_has_its_states_saved_and_never_waits_for_that(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # The process that saves has the real limits.
-    written(tmp_path, 2000)
+    write_long_log(tmp_path, 2000)
     disk_answers, popen, started = threading.Event(), subprocess.Popen, list[object]()
 
     def stalled(*arguments: Any, **options: Any) -> Any:
@@ -292,7 +300,7 @@ def test_a_run_has_its_states_saved_and_never_waits_for_that(tmp_path: Path, mon
 
     monkeypatch.setattr(subprocess, "Popen", stalled)
     monkeypatch.setattr(cache_keeper, "RECORDS", 3)
-    view = cache_keeper.WithCache()
+    view = cache_keeper.CacheKeepingView()
     view.on_event({"t": START, "event": "run_started", "replicas": 4, "run_dir": str(tmp_path)})
     for step in range(20):
         view.on_metrics({"t": START, "replica": 0, "step": step})

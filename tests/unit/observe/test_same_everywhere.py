@@ -70,7 +70,7 @@ def on_dashboard(folder: Path) -> Any:
     return json.loads(served(folder, "/api/status")[0])
 
 
-def test_loss_throughput_and_efficiency_are_the_same(tmp_path: Path) -> None:
+def test_all_views_agree_on_loss_throughput_and_efficiency(tmp_path: Path) -> None:
     log = [e | {"loss": 9.0 - e["outer_step"]} if e["event"] == "sync_committed" else e for e in walkthrough.events()]
     folder = folder_of(tmp_path, log, walkthrough.metrics_records())
     console, report, dashboard = on_console(folder), on_report(folder), on_dashboard(folder)
@@ -89,22 +89,22 @@ def test_the_rate_of_a_replica_is_that_of_all_its_ranks() -> None:
     assert messages.training_figures(run_state).endswith("memory 2.5 GB")
 
 
-def test_a_replica_that_is_down_at_the_end_has_no_good_word(tmp_path: Path) -> None:
-    log = [each for each in walkthrough.events() if each.get("replica") != 0 or each["t"] <= START + 8.5]
+def test_replica_that_is_down_at_the_end_is_not_shown_as_finished(tmp_path: Path) -> None:
+    log = [record for record in walkthrough.events() if record.get("replica") != 0 or record["t"] <= START + 8.5]
     folder = folder_of(tmp_path, [*log[:-1], *states(13.9, 0, 1, "STARTING", "SUCCEEDED"), log[-1]])
 
     down, *others = on_dashboard(folder)["replicas"]
     assert (down["state"], down["condition"]) == ("SUCCEEDED", {"word": "down at the end", "ink": "down"})
     assert (down["starting_s"], down["seconds"]["down"]) == pytest.approx((4.0, 10.0))
-    assert [each["condition"]["word"] for each in others] == ["finished", "finished"]
+    assert [replica["condition"]["word"] for replica in others] == ["finished", "finished"]
     assert "0  down at the end" in on_console(folder)
     assert 'var(--down)"></span>down at the end' in on_report(folder)
 
 
-def test_each_moment_of_a_recovery_has_its_word() -> None:
+def test_replica_condition_follows_each_phase_of_a_recovery() -> None:
     run_state, seen = RunState(), list[vocabulary.ReplicaCondition]()
-    for each in walkthrough.events():
-        run_state.apply(each)
+    for record in walkthrough.events():
+        run_state.apply(record)
         now = vocabulary.condition(run_state.replicas[0], run_state)
         seen += [] if seen[-1:] == [now] else [now]
     assert ", ".join(word for word, _ in seen) == (
@@ -163,8 +163,8 @@ def test_control_characters_are_never_passed_on(tmp_path: Path, is_over: bool) -
     ]
     folder, console = folder_of(tmp_path, log), Console(file=io.StringIO(), width=200)
     with LiveView(console=console, notes=[HOSTILE], clock=CLOCK) as view:
-        for each in log:
-            view.on_event(each)
+        for record in log:
+            view.on_event(record)
         view.say(HOSTILE)
         view.show_progress(HOSTILE)
         console.print(view.render())
@@ -176,13 +176,13 @@ def test_control_characters_are_never_passed_on(tmp_path: Path, is_over: bool) -
 @pytest.mark.parametrize("after", [8.1, 10.5, 12.0])
 def test_a_clock_that_is_set_back_costs_only_the_time_between_two_records(tmp_path: Path, after: float) -> None:
     def set_back(records: list[Record]) -> list[Record]:
-        return [each | {"t": each["t"] - 600} if each["t"] > START + after else each for each in records]
+        return [record | {"t": record["t"] - 600} if record["t"] > START + after else record for record in records]
 
     log = set_back(walkthrough.events())
     history = RunHistory.of(folder_of(tmp_path, log, set_back(walkthrough.metrics_records())))
     view = LiveView(console=Console(file=io.StringIO()))
-    for each in log:
-        view.on_event(each)
+    for record in log:
+        view.on_event(record)
 
     for run_state in (history.run_state, view.run_state):
         assert run_state.wall_s() == pytest.approx(14.0, abs=1.2)
@@ -194,4 +194,4 @@ def test_a_clock_that_is_set_back_costs_only_the_time_between_two_records(tmp_pa
 
 def test_a_late_record_does_not_shift_the_others() -> None:
     time = SteadyTime()
-    assert [time.shifted({"t": t}, "events")["t"] for t in (0, 500, 490, 100, 501, 900)] == [0, 500, 490, 500, 501, 900]
+    assert [time.shift({"t": t}, "events")["t"] for t in (0, 500, 490, 100, 501, 900)] == [0, 500, 490, 500, 501, 900]

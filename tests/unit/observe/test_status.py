@@ -3,8 +3,6 @@
 import io
 import json
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -16,6 +14,7 @@ from elastic_train.observe import status
 from elastic_train.run_state.state import RunState
 from tests.support import walkthrough
 from tests.support.consoles import written_to
+from tests.support.programs import dead_pid
 
 
 def shown(run_dir: Path, as_json: bool = False) -> str:
@@ -24,18 +23,11 @@ def shown(run_dir: Path, as_json: bool = False) -> str:
     return written_to(console)
 
 
-def dead_pid() -> int:
-    """The number of a process that has ended."""
-    process = subprocess.Popen([sys.executable, "-c", ""])
-    process.wait()
-    return process.pid
-
-
 def name_controller(run_dir: Path, pid: int) -> None:
     (run_dir / "controller.json").write_text(json.dumps({"pid": pid, "socket": "control.sock"}))
 
 
-def test_a_living_run(run_dir: Path) -> None:
+def test_status_of_a_live_run_shows_controller_replicas_and_failures(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.0)
     name_controller(run_dir, os.getpid())
     text = shown(run_dir)
@@ -73,8 +65,8 @@ def test_a_run_that_was_killed_before_its_first_sync_had_nothing_to_write(run_di
     assert "it has logged no commit" in shown(run_dir)
 
 
-@pytest.mark.parametrize("place", ["", "replica_1.0"], ids=["this host", "another host"])
-def test_the_checkpoint_that_replicas_wrote_without_their_controller_is_named(run_dir: Path, place: str) -> None:
+@pytest.mark.parametrize("subfolder", ["", "replica_1.0"], ids=["this host", "another host"])
+def test_the_checkpoint_that_replicas_wrote_without_their_controller_is_named(run_dir: Path, subfolder: str) -> None:
     walkthrough.write(run_dir, upto=12.0)
     name_controller(run_dir, dead_pid())
 
@@ -82,7 +74,7 @@ def test_the_checkpoint_that_replicas_wrote_without_their_controller_is_named(ru
         fields = {"outer_step": step // 20, "inner_step": step, "path": f"/store/step-{step}", "resumable": True}
         return json.dumps(walkthrough.event(after, "checkpoint_saved", replica, **fields))
 
-    segment = run_dir / "segments" / place / "replica_1.events.jsonl"
+    segment = run_dir / "segments" / subfolder / "replica_1.events.jsonl"
     segment.parent.mkdir(parents=True, exist_ok=True)
     damaged = ['{"t": 2000, "event": "checkpoint_saved"}', saved(14.0, 60)[:-9]]
     # The clock was set back before the last write. Replica 0 has been restarted since its own.
@@ -97,26 +89,26 @@ def test_a_replica_that_the_others_have_left_out_does_not_take_part_until_it_has
     run_state = RunState.of(
         [
             event(0.0, "run_started", replicas=3),
-            *(each for slot in range(3) for each in walkthrough.states(1.0, slot, 0, "JOINING", "RUNNING")),
+            *(record for slot in range(3) for record in walkthrough.states(1.0, slot, 0, "JOINING", "RUNNING")),
             *(sync(2.0, slot, 1, [0, 1, 2], 0.0) for slot in range(3)),
             *(sync(3.0, slot, 2, [0, 1], 0.0) for slot in range(2)),
         ]
     )
 
-    def told():
+    def participation():
         fields = status.as_dict(run_state, None)
         return fields["taking_part"], [replica["condition"]["word"] for replica in fields["replicas"]]
 
-    assert told() == ([0, 1], ["training", "training", "left out"])
+    assert participation() == ([0, 1], ["training", "training", "left out"])
     run_state.apply(event(4.0, "caught_up", 2, outer_step=2))
-    assert told() == ([0, 1, 2], ["training"] * 3)
+    assert participation() == ([0, 1, 2], ["training"] * 3)
     run_state.apply(sync(5.0, 0, 3, [0, 2], 0.0))
-    assert told() == ([0, 2], ["training", "left out", "training"])
+    assert participation() == ([0, 2], ["training", "left out", "training"])
     run_state.apply(event(6.0, "run_restored", outer_step=1, inner_step=20))
-    assert told() == ([0, 1, 2], ["training"] * 3)
+    assert participation() == ([0, 1, 2], ["training"] * 3)
 
 
-def test_a_number_that_a_later_process_got_is_not_the_controller(run_dir: Path) -> None:
+def test_reused_pid_is_not_taken_for_the_controller(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.0)
     name_controller(run_dir, os.getpid())
     os.utime(run_dir / "controller.json", (1e9, 1e9))
@@ -124,23 +116,23 @@ def test_a_number_that_a_later_process_got_is_not_the_controller(run_dir: Path) 
 
 
 @pytest.mark.parametrize("content", [None, "", "{}", "[]", '{"pid": null}'])
-def test_a_folder_that_does_not_name_its_controller(run_dir: Path, content: str | None) -> None:
+def test_missing_or_damaged_controller_file_is_reported(run_dir: Path, content: str | None) -> None:
     walkthrough.write(run_dir, upto=12.0)
     if content is not None:
         (run_dir / "controller.json").write_text(content)
     assert "names no controller" in shown(run_dir)
 
 
-def test_json_holds_the_same(run_dir: Path) -> None:
+def test_json_status_has_steps_replicas_and_recoveries(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.0)
-    told = json.loads(shown(run_dir, as_json=True))
-    assert (told["status"], told["inner_step"], told["outer_step"]) == ("running", 41, 2)
-    assert told["controller"] is None
-    assert told["quorum"]["participants"] == [1, 2]
-    assert [replica["state"] for replica in told["replicas"]] == ["JOINING", "RUNNING", "RUNNING"]
-    assert told["recoveries"][0]["phases"]["first step"] == pytest.approx(3.8)
-    assert sum(told["replicas"][0]["seconds"].values()) == pytest.approx(told["wall_s"])
-    assert (told["validation_loss"], told["validations"]) == (None, [])
+    fields = json.loads(shown(run_dir, as_json=True))
+    assert (fields["status"], fields["inner_step"], fields["outer_step"]) == ("running", 41, 2)
+    assert fields["controller"] is None
+    assert fields["quorum"]["participants"] == [1, 2]
+    assert [replica["state"] for replica in fields["replicas"]] == ["JOINING", "RUNNING", "RUNNING"]
+    assert fields["recoveries"][0]["phases"]["first step"] == pytest.approx(3.8)
+    assert sum(fields["replicas"][0]["seconds"].values()) == pytest.approx(fields["wall_s"])
+    assert (fields["validation_loss"], fields["validations"]) == (None, [])
 
 
 def test_links_and_folders_of_runs_are_followed(tmp_path: Path) -> None:
@@ -157,8 +149,8 @@ def test_a_moved_folder_is_named_where_it_is(tmp_path: Path) -> None:
     assert "outputs/tiny" not in text
     assert f"elastic-train report '{folder}'" in text
     assert f"last state: {folder}/last" in text
-    told = json.loads(shown(folder, as_json=True))
-    assert (told["run_dir"], told["folder"]) == ("outputs/tiny", str(folder))
+    fields = json.loads(shown(folder, as_json=True))
+    assert (fields["run_dir"], fields["folder"]) == ("outputs/tiny", str(folder))
 
 
 def test_a_missing_folder_is_one_line_that_says_what_to_do(tmp_path: Path) -> None:

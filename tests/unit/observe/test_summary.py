@@ -10,7 +10,7 @@ from tests.support.walkthrough import START, event, events, metrics_records, sta
 NO_EVALUATION = "no held-out loss: a run with validation.holdout = 0.01 evaluates on that share of its data"
 
 
-def test_the_walk_through_in_words() -> None:
+def test_summary_of_the_walkthrough_has_the_expected_lines() -> None:
     run_state = RunState.of(events())
     for record in metrics_records():
         run_state.apply_metrics(record)
@@ -63,7 +63,7 @@ def test_only_the_checkpoint_that_is_sure_to_stay_gets_a_command():
     assert second.endswith("elastic-train run --resume /run/step-30")
 
 
-def test_the_command_keeps_the_config_wherever_the_checkpoint_is():
+def test_spike_command_names_the_config_for_another_runs_checkpoint():
     for checkpoint, words in [
         ("/my run/step-9", "--resume '/my run/step-9'"),
         ("/earlier/step-9", "'/my run/config.toml' --resume /earlier/step-9"),
@@ -102,9 +102,9 @@ def test_a_run_that_ended_at_once_has_a_summary() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ends", "said"), [(False, "it is not back yet"), (True, "it was not back when the run ended")]
+    ("ends", "expected"), [(False, "it is not back yet"), (True, "it was not back when the run ended")]
 )
-def test_a_replica_on_its_way_back_is_not_given_up(ends: bool, said: str) -> None:
+def test_a_replica_on_its_way_back_is_not_given_up(ends: bool, expected: str) -> None:
     log = [
         event(0.0, "run_started", replicas=2),
         *states(1.0, 1, 0, "PENDING", "STARTING", "JOINING", "RUNNING"),
@@ -113,23 +113,23 @@ def test_a_replica_on_its_way_back_is_not_given_up(ends: bool, said: str) -> Non
     ]
     if ends:
         log.append(event(10.0, "run_finished", status="succeeded"))
-    assert any(line.endswith(said) for line in summary_lines(RunState.of(log)))
+    assert any(line.endswith(expected) for line in summary_lines(RunState.of(log)))
 
 
-def test_it_says_where_the_stacks_of_a_failure_are() -> None:
+def test_failure_message_names_the_stack_trace_folder() -> None:
     log = [
         event(0.0, "run_started", replicas=2, run_dir="/runs/a"),
         event(6.0, "failure_detected", 1, cause="hang", error="no step for 5 s", stacks="stacks/replica_1.0"),
         event(7.0, "failure_detected", 0, cause="signal", signal="SIGKILL"),
     ]
 
-    told = [line.strip() for line in summary_lines(RunState.of(log)) if "stack traces" in line]
+    lines = [line.strip() for line in summary_lines(RunState.of(log)) if "stack traces" in line]
 
-    assert told == ["stack traces: /runs/a/stacks/replica_1.0"]
+    assert lines == ["stack traces: /runs/a/stacks/replica_1.0"]
     run_state, sentences = RunState(), []
-    for each in log:
-        run_state.apply(each)
-        sentences.append(messages.event_message(each, run_state))
+    for record in log:
+        run_state.apply(record)
+        sentences.append(messages.event_message(record, run_state))
     assert sentences[1:] == [
         "replica 1 failed: no progress: no step for 5 s; stack traces: stacks/replica_1.0",
         "replica 0 failed: killed by SIGKILL",
@@ -150,7 +150,7 @@ def test_a_replica_that_was_given_up_is_named() -> None:
     assert "replica 1 was given up: no progress" in lines
 
 
-def test_a_failure_on_the_way_back_is_told() -> None:
+def test_summary_reports_a_failure_during_recovery() -> None:
     log = [
         event(0.0, "run_started", replicas=1),
         event(2.0, "failure_detected", 0, 0, cause="signal", signal="SIGKILL"),
@@ -164,7 +164,7 @@ def test_a_failure_on_the_way_back_is_told() -> None:
     assert "    cost: replica 0 not training for 4.00 s, 50.0% of the replicas' time" in lines
 
 
-def test_of_many_failures_the_last_are_told_and_all_are_counted() -> None:
+def test_summary_lists_the_last_ten_failures_and_counts_all() -> None:
     log = [event(0.0, "run_started", replicas=1)]
     for n in range(25):
         log.append(event(10.0 * n, "failure_detected", 0, n, cause="signal", signal="SIGKILL", step=n))
@@ -246,21 +246,23 @@ def test_amounts_are_readable(count: int, text: str) -> None:
         ),
     ],
 )
-def test_what_a_sync_met_with_is_a_sentence(name: str, fields: dict[str, object], sentence: str) -> None:
-    told = event(1.0, name, 2, **fields)
-    assert messages.event_message(told, RunState.of([told])) == sentence
+def test_sync_and_evaluation_events_have_the_expected_messages(
+    name: str, fields: dict[str, object], sentence: str
+) -> None:
+    record = event(1.0, name, 2, **fields)
+    assert messages.event_message(record, RunState.of([record])) == sentence
 
 
 @pytest.mark.parametrize(
-    ("standby", "said", "how"),
+    ("standby", "expected", "how"),
     [
         (False, "replica 0 has processes again, 0.50 s after its failure", "after its failure:"),
         (True, "replica 0 switches to its standby, 0.50 s after its failure", "after its failure, in its standby:"),
     ],
 )
-def test_it_is_said_whether_a_replica_goes_on_in_its_standby(standby: bool, said: str, how: str) -> None:
+def test_restart_message_says_whether_a_standby_was_used(standby: bool, expected: str, how: str) -> None:
     started = event(2.5, "procs_started", 0, 1, pids=[2], standby=standby)
     log = [event(0.0, "run_started", replicas=1), event(2.0, "failure_detected", 0, 0, cause="hang"), started]
     run_state = RunState.of(log)
-    assert messages.event_message(started, run_state) == said
+    assert messages.event_message(started, run_state) == expected
     assert any(how in line for line in summary_lines(run_state))

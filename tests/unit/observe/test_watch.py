@@ -24,14 +24,14 @@ def watched(run_dir: Path) -> tuple[bool, str]:
     return ended, written_to(console)
 
 
-def test_a_run_that_is_over_is_told_to_its_end(run_dir: Path) -> None:
+def test_watch_prints_events_and_summary_of_a_finished_run(run_dir: Path) -> None:
     ended, text = watched(walkthrough.write(run_dir))
     assert ended
     assert "replica 0 trains again at step 41, 3.80 s after its failure" in text
     assert "run tiny succeeded: 60 of 60 steps" in text
 
 
-def test_it_ends_when_the_run_does(run_dir: Path) -> None:
+def test_watch_ends_when_the_run_ends(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.0)
     name_controller(run_dir, os.getpid())
     seen: list[tuple[bool, str]] = []
@@ -49,7 +49,7 @@ def test_it_ends_when_the_run_does(run_dir: Path) -> None:
     assert text.count("run succeeded") == 1
 
 
-def test_a_killed_controller_is_told(run_dir: Path) -> None:
+def test_watch_reports_a_killed_controller(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.0)
     pid = dead_pid()
     name_controller(run_dir, pid)
@@ -71,7 +71,7 @@ class Deaf(io.StringIO):
         raise OSError(errno.EPIPE, "Broken pipe")
 
 
-def test_it_ends_when_its_output_has_no_reader(run_dir: Path) -> None:
+def test_watch_ends_when_its_output_has_no_reader(run_dir: Path) -> None:
     """As in `watch | head`, of a run that goes on."""
     walkthrough.write(run_dir, upto=12.0)
     name_controller(run_dir, os.getpid())

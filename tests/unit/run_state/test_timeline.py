@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from elastic_train.run_state.timeline import BUCKETS, EVALUATE, Stretch, Timeline
 
 
-def test_what_a_sync_took_is_cut_out_of_the_end_of_the_training_before_it() -> None:
+def test_sync_time_is_cut_from_the_end_of_the_preceding_training() -> None:
     line = Timeline(100.0, keep=True)
     line.switch(110.0, "train")
     line.move(130.0, 1.0, "sync")
@@ -30,7 +30,7 @@ def test_no_more_is_moved_than_was_spent_since_the_last_switch() -> None:
     assert line.stretches(12.0) == [Stretch("down", 0.0, 10.0), Stretch("wait", 10.0, 12.0)]
 
 
-def test_stretches_that_were_not_kept_are_not_made_up() -> None:
+def test_stretches_raise_unless_they_were_kept() -> None:
     with pytest.raises(ValueError, match="only the sums were kept"):
         Timeline(0.0).stretches(1.0)
 

@@ -72,7 +72,7 @@ function ofSyncs(model, column) {
 }
 
 function heldOut({ validations, start }) {
-  const data = curve(validations.map((each) => each.t - start), validations.map((each) => each.loss));
+  const data = curve(validations.map((validation) => validation.t - start), validations.map((validation) => validation.loss));
   return validations.length ? [{ label: "held-out loss", ink: "other-2", width: 2, dots: true, data }] : [];
 }
 
@@ -136,7 +136,7 @@ export class Charts {
   #drawn = [];
   // A chart outside the viewport is drawn when it scrolls into view.
   #sight = new IntersectionObserver((entries) => {
-    for (const { target, isIntersecting } of entries) this.#drawn.find((chart) => chart.place === target)?.see(isIntersecting);
+    for (const { target, isIntersecting } of entries) this.#drawn.find((chart) => chart.element === target)?.see(isIntersecting);
   }, { rootMargin: "80px" });
 
   constructor(model, range) {
@@ -149,12 +149,12 @@ export class Charts {
 
   // Rebuild the charts when the colours or the number of curves change.
   remake() {
-    const place = document.getElementById("charts");
-    place.replaceChildren();
+    const container = document.getElementById("charts");
+    container.replaceChildren();
     this.#sight.disconnect();
     for (const { plot } of this.#drawn) plot.destroy();
-    this.#drawn = CHARTS.map((chart) => new Chart(chart, place, this.#model, this.#range));
-    for (const chart of this.#drawn) this.#sight.observe(chart.place);
+    this.#drawn = CHARTS.map((chart) => new Chart(chart, container, this.#model, this.#range));
+    for (const chart of this.#drawn) this.#sight.observe(chart.element);
   }
 
   draw() {
@@ -176,14 +176,14 @@ class Chart {
   #pointed = null;
   #isSeen = true;
 
-  constructor(chart, place, model, range) {
+  constructor(chart, container, model, range) {
     this.#chart = chart;
     this.#model = model;
     this.#range = range;
-    this.place = place.appendChild(document.createElement("div"));
-    this.place.className = "chart";
+    this.element = container.appendChild(document.createElement("div"));
+    this.element.className = "chart";
     this.#lines = chart.lines(model, range.of(model));
-    this.place.hidden = Boolean(chart.isOptional) && !this.#lines.length;
+    this.element.hidden = Boolean(chart.isOptional) && !this.#lines.length;
     this.#makeHead();
     const gutter = parseFloat(style("--gutter"));
     const grid = { stroke: colour("rule"), width: 1 };
@@ -221,15 +221,15 @@ class Chart {
         ],
       },
     };
-    this.plot = new uPlot(options, joined(this.#lines), this.place);
+    this.plot = new uPlot(options, joined(this.#lines), this.element);
     this.plot.root.setAttribute("aria-hidden", "true");
     this.#showValues();
   }
 
-  // The title, and a legend with a place for each line's value.
+  // The title, and a legend with a cell for each line's value.
   #makeHead() {
     const add = (parent, tag) => parent.appendChild(document.createElement(tag));
-    const head = add(this.place, "header"), legend = document.createElement("ul");
+    const head = add(this.element, "header"), legend = document.createElement("ul");
     add(head, "h3").textContent = this.#chart.title;
     legend.className = "legend";
     head.append(legend);
@@ -240,7 +240,7 @@ class Chart {
       item.append(label);
       return add(item, "b");
     });
-    this.#moment = add(this.place, "time");
+    this.#moment = add(this.element, "time");
   }
 
   // The values under the pointer, or else the latest ones that are shown.
@@ -255,7 +255,7 @@ class Chart {
   }
 
   get #width() {
-    return Math.max(200, this.place.clientWidth);
+    return Math.max(200, this.element.clientWidth);
   }
 
   see(isSeen) {
@@ -266,7 +266,7 @@ class Chart {
 
   // False if it was made for other curves.
   draw() {
-    if (!this.#isSeen && !this.place.hidden) return true;
+    if (!this.#isSeen && !this.element.hidden) return true;
     const lines = this.#chart.lines(this.#model, this.#range.of(this.#model));
     if (lines.length !== this.#lines.length || lines[0]?.isBand !== this.#lines[0]?.isBand) return false;
     this.#lines = lines;

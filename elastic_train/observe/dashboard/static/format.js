@@ -19,9 +19,9 @@ export function approximate(value) {
 
 // A moment of the run: 4:07, or 1:04:07.
 export function moment(value) {
-  const whole = Math.max(0, Math.floor(value));
-  const hours = Math.floor(whole / 3600), minutes = Math.floor(whole / 60) % 60;
-  return hours ? `${hours}:${pad(minutes)}:${pad(whole % 60)}` : `${minutes}:${pad(whole % 60)}`;
+  const total = Math.max(0, Math.floor(value));
+  const hours = Math.floor(total / 3600), minutes = Math.floor(total / 60) % 60;
+  return hours ? `${hours}:${pad(minutes)}:${pad(total % 60)}` : `${minutes}:${pad(total % 60)}`;
 }
 
 // Unix seconds in the browser's time zone: 14:03:07.
@@ -51,7 +51,7 @@ export function significant(value) {
   return rounded && Math.abs(rounded) < 1e-3 ? rounded.toExponential() : String(rounded);
 }
 
-// Like `places.listed`: hosts or pids.
+// Like `vocabulary.listed`: hosts or pids.
 export function listed(values, most = 2) {
   return `${values.slice(0, most).join(" ")}${values.length > most ? ` +${values.length - most}` : ""}` || "–";
 }

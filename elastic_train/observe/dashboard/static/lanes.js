@@ -57,7 +57,7 @@ export class Lanes {
     const [from, to] = this.#range.of(model), left = this.gutter, right = width - RIGHT;
     const x = (t) => left + ((t - from) / (to - from)) * (right - left);
     const y = (slot) => AXIS + slot * pitch;
-    this.place = { x, y, pitch, gap, from, to, left, right, count };
+    this.geometry = { x, y, pitch, gap, from, to, left, right, count };
 
     this.#drawAxis(pen, height);
     pen.save();
@@ -84,7 +84,7 @@ export class Lanes {
   }
 
   #drawAxis(pen, height) {
-    const { x, y, pitch, gap, from, to, left, right, count } = this.place;
+    const { x, y, pitch, gap, from, to, left, right, count } = this.geometry;
     pen.font = `12px ${getComputedStyle(document.body).fontFamily}`;
     pen.fillStyle = this.#colours.muted;
     pen.textBaseline = "middle";
@@ -105,7 +105,7 @@ export class Lanes {
   // Draw by colour: a lane may have hundreds of pieces, and changing the colour costs more than a rectangle.
   #drawLane(pen, slot, lane, top, height) {
     const started = this.#model.startedAt(slot), stopped = this.#model.stoppedAt(slot);
-    const { x, from, to, left, right } = this.place, last = lane.ends.length - 1;
+    const { x, from, to, left, right } = this.geometry, last = lane.ends.length - 1;
     const pieces = Object.fromEntries(Object.keys(ACTIVITIES).map((activity) => [activity, []]));
     const add = (activity, start, end) => {
       if (end - start > 0.002 && end >= from && start <= to) pieces[activity].push(Math.max(left, x(start)), Math.min(right, x(end)));
@@ -136,20 +136,20 @@ export class Lanes {
 
   #failedIn(slot, since, until) {
     const { recoveries, start } = this.#model;
-    return recoveries.some((each) => each.replica === slot && each.t_detected - start >= since - 0.01 && each.t_detected - start <= until);
+    return recoveries.some((recovery) => recovery.replica === slot && recovery.t_detected - start >= since - 0.01 && recovery.t_detected - start <= until);
   }
 
   #drawDonors(pen) {
-    const { x, y, pitch, gap, from, to } = this.place, { start, recoveries } = this.#model, tall = pitch - gap;
-    const shown = recoveries.filter((each) => (each.t_joined ?? Infinity) - start >= from && each.t_detected - start <= to);
+    const { x, y, pitch, gap, from, to } = this.geometry, { start, recoveries } = this.#model, tall = pitch - gap;
+    const shown = recoveries.filter((recovery) => (recovery.t_joined ?? Infinity) - start >= from && recovery.t_detected - start <= to);
     if (shown.length > ARROWS) return;
     pen.strokeStyle = pen.fillStyle = this.#colours.heal;
     pen.lineWidth = 1.5;
-    for (const each of shown) {
-      if (each.t_healed === null) continue;
-      for (const donor of each.donors) {
-        const begins = x(each.t_healed - start - (each.heal_s ?? 0)), ends = x(each.t_healed - start);
-        const down = each.replica > donor, source = y(donor) + tall / 2, target = y(each.replica) + (down ? 0 : tall);
+    for (const recovery of shown) {
+      if (recovery.t_healed === null) continue;
+      for (const donor of recovery.donors) {
+        const begins = x(recovery.t_healed - start - (recovery.heal_s ?? 0)), ends = x(recovery.t_healed - start);
+        const down = recovery.replica > donor, source = y(donor) + tall / 2, target = y(recovery.replica) + (down ? 0 : tall);
         const bend = Math.max(10, (ends - begins) / 2);
         pen.beginPath();
         pen.moveTo(begins, source);
@@ -170,9 +170,9 @@ export class Lanes {
 
   #listen() {
     const canvas = this.#canvas;
-    const time = (at) => this.place.from + ((at - this.place.left) / (this.place.right - this.place.left)) * (this.place.to - this.place.from);
+    const time = (at) => this.geometry.from + ((at - this.geometry.left) / (this.geometry.right - this.geometry.left)) * (this.geometry.to - this.geometry.from);
     canvas.addEventListener("pointermove", (event) => {
-      if (!this.place) return;
+      if (!this.geometry) return;
       if (this.#drag) this.#drag.at = event.offsetX;
       const t = time(event.offsetX);
       this.#range.point(t, this);
@@ -194,7 +194,7 @@ export class Lanes {
   }
 
   #showHint(t, event) {
-    const slot = Math.floor((event.offsetY - AXIS) / this.place.pitch), lane = this.#model.shown.lanes.get(slot);
+    const slot = Math.floor((event.offsetY - AXIS) / this.geometry.pitch), lane = this.#model.shown.lanes.get(slot);
     this.#hint.hidden = !lane || t < 0 || t > this.#model.now;
     if (this.#hint.hidden) return;
     let index = lane.ends.findIndex((end) => end > t);
@@ -206,7 +206,7 @@ export class Lanes {
     const since = `${timeOfDay(this.#model.clock(began))} (${moment(began)} after the start)`;
     const lines = [`: ${ACTIVITIES[activity]} for ${seconds(lane.ends[index] - began)}, from ${since}`];
     const failure = this.#model.recoveries.find(
-      (each) => each.replica === slot && Math.abs((each.t_fault ?? each.t_detected) - this.#model.start - began) < 1.5,
+      (recovery) => recovery.replica === slot && Math.abs((recovery.t_fault ?? recovery.t_detected) - this.#model.start - began) < 1.5,
     );
     if (failure && activity === "down") lines.push(`. It failed${failure.step === null ? "" : ` at step ${failure.step}`}: ${failure.detail || failure.cause}.`);
     this.#hint.replaceChildren(name, ...lines);

@@ -13,7 +13,7 @@ const LINES = [
 const STEP = 0, TOKENS = 1, LOSS = 2;
 
 export class LearningChart {
-  #place = document.getElementById("learning");
+  #element = document.getElementById("learning");
   #legend = document.getElementById("learning-legend");
   #model;
   #plot = null;
@@ -29,8 +29,8 @@ export class LearningChart {
     // The tokens before a resume may be unknown.
     this.#along = points.flat().some((point) => point[TOKENS] === null) ? STEP : TOKENS;
     this.#curves = points.map((those) => ({ data: curve(those.map((point) => point[this.#along]), those.map((point) => point[LOSS])) }));
-    this.#place.hidden = this.#legend.hidden = !points.flat().length;
-    if (this.#place.hidden) return;
+    this.#element.hidden = this.#legend.hidden = !points.flat().length;
+    if (this.#element.hidden) return;
     if (this.#plot) this.#plot.setData(joined(this.#curves), true);
     else this.#plot = this.#make();
     this.#showValues(null);
@@ -47,7 +47,7 @@ export class LearningChart {
   }
 
   get #width() {
-    return Math.max(200, this.#place.parentElement.clientWidth);
+    return Math.max(200, this.#element.parentElement.clientWidth);
   }
 
   #named(x) {
@@ -72,7 +72,7 @@ export class LearningChart {
         setCursor: [({ cursor, data }) => this.#showValues(data[0][cursor.idx] ?? null)],
         draw: [(drawn) => this.#markResume(drawn)],
       },
-    }, joined(this.#curves), this.#place);
+    }, joined(this.#curves), this.#element);
     plot.root.setAttribute("aria-hidden", "true");
     return plot;
   }

@@ -49,8 +49,8 @@ class Picture {
       lane.buckets.pop();
     }
     const evaluations = new Set(evaluating);
-    for (const [place, [logged, end]] of pieces.entries()) {
-      const bucket = evaluations.has(place) ? EVALUATE : logged;
+    for (const [index, [logged, end]] of pieces.entries()) {
+      const bucket = evaluations.has(index) ? EVALUATE : logged;
       if (lane.buckets.at(-1) === bucket) lane.ends[lane.ends.length - 1] = end;
       else {
         lane.buckets.push(bucket);
@@ -68,20 +68,20 @@ export class Model {
   faults = [];
   validations = [];
   run = null;
-  #whole = new Picture();
+  #overview = new Picture();
   #zoomed = null;
   #received = 0;
 
   apply(message, isWhole) {
     if (isWhole) {
-      this.#whole = new Picture();
+      this.#overview = new Picture();
       this.happenings = [];
     }
     for (const name of ["run", "start", "failures", "lives", "recoveries", "faults", "validations", "fences", "spikes", "learning", "sentences", "next_quorum", "wall_s", "clock_shifts"]) {
       if (name in message) this[name] = message[name];
     }
     this.#received = performance.now();
-    this.#whole.apply(message);
+    this.#overview.apply(message);
     if (message.active) this.active.replace({ ...message.active, since: 0 });
     if (message.happenings) this.happenings = [...this.happenings, ...message.happenings].slice(-KEPT);
   }
@@ -92,7 +92,7 @@ export class Model {
   }
 
   get shown() {
-    return this.#zoomed ?? this.#whole;
+    return this.#zoomed ?? this.#overview;
   }
 
   // Seconds since the start of the run, extrapolated between the server's messages.
@@ -108,13 +108,13 @@ export class Model {
 
   // Until when a replica was in its first start. Its lane has that time as "down".
   startedAt(slot) {
-    const view = this.replicas.find((each) => each.slot === slot);
+    const view = this.replicas.find((replica) => replica.slot === slot);
     return view?.condition.ink === "start" ? Infinity : (view?.starting_s ?? 0);
   }
 
   // Since when a replica has been stopped on purpose. Its lane has that time as "down" too.
   stoppedAt(slot) {
-    const view = this.replicas.find((each) => each.slot === slot);
+    const view = this.replicas.find((replica) => replica.slot === slot);
     return view?.state === "STOPPED" ? this.wall_s - view.stopped_s : Infinity;
   }
 

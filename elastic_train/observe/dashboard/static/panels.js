@@ -76,7 +76,7 @@ function drawSources(rows) {
     body.replaceChildren(...rows.map(() => make("tr")));
     for (const row of body.children) for (const column of columns) row.appendChild(make("td")).dataset.label = capital(column);
   }
-  rows.forEach((row, index) => columns.forEach((column, place) => write(body.children[index].cells[place], row[column])));
+  rows.forEach((row, index) => columns.forEach((column, columnIndex) => write(body.children[index].cells[columnIndex], row[column])));
 }
 
 export function drawTimes(model) {
@@ -88,10 +88,10 @@ export function drawTimes(model) {
 
 // The replicas that wait for the next quorum, or keep others waiting, and since when.
 function drawStandings({ next_quorum, start, now }) {
-  const told = next_quorum.replicas.filter((each) => each.since !== null && each.part !== "ended").slice(0, FIRST);
-  writeList(at("standings"), told.map((each) => {
-    const lasted = seconds(Math.max(0, start + now - each.since));
-    return `Replica ${each.replica} ${each.text}, ${each.part === "there" ? `${lasted} ago` : `for ${lasted} now`}`;
+  const statuses = next_quorum.replicas.filter((status) => status.since !== null && status.part !== "ended").slice(0, FIRST);
+  writeList(at("standings"), statuses.map((status) => {
+    const lasted = seconds(Math.max(0, start + now - status.since));
+    return `Replica ${status.replica} ${status.text}, ${status.part === "there" ? `${lasted} ago` : `for ${lasted} now`}`;
   }));
 }
 
@@ -100,13 +100,13 @@ function heldOut({ held_out: losses, subject }) {
   const when = (step) => (step ? `at step ${count(step)}` : "at the start");
   if (losses.first_step === losses.step) return [figure(losses.loss), when(losses.step)];
   if (!losses.is_comparable) return [figure(losses.loss), `${when(losses.step)}, on other data than before`];
-  const way = { fell: "down from", rose: "up from", stayed: "the same as" }[losses.trend] ?? "from";
-  return [figure(losses.loss), `${way} ${figure(losses.first_loss)} ${when(losses.first_step)}`];
+  const direction = { fell: "down from", rose: "up from", stayed: "the same as" }[losses.trend] ?? "from";
+  return [figure(losses.loss), `${direction} ${figure(losses.first_loss)} ${when(losses.first_step)}`];
 }
 
 function drawFigures({ run, failures, recoveries, start }) {
   const isOver = run.condition !== "running" && run.condition !== "starting", isStarting = run.training_t === null;
-  const took = recoveries.map((each) => each.phases["first step"]).filter((value) => value !== undefined).sort((a, b) => a - b);
+  const took = recoveries.map((recovery) => recovery.phases["first step"]).filter((value) => value !== undefined).sort((a, b) => a - b);
   const members = isOver ? (run.quorum?.participants ?? []) : run.taking_part;
   const absent = run.replicas.map((view) => view.slot).filter((slot) => !members.includes(slot));
   const before = isOver ? "training never began" : ACTIVITIES.start;
@@ -122,16 +122,16 @@ function drawFigures({ run, failures, recoveries, start }) {
   ];
   const list = at("figures");
   figures.forEach(([name, value, note, of = ""], index) => {
-    let place = list.children[index];
-    if (!place) {
-      place = list.appendChild(make("div"));
-      place.append(make("dt", name), make("dd", "", "value"), make("dd", "", "note"));
-      place.children[1].append(make("span"), make("small"));
+    let tile = list.children[index];
+    if (!tile) {
+      tile = list.appendChild(make("div"));
+      tile.append(make("dt", name), make("dd", "", "value"), make("dd", "", "note"));
+      tile.children[1].append(make("span"), make("small"));
     }
-    write(place.children[0], name);
-    write(place.children[1].children[0], value);
-    write(place.children[1].children[1], of);
-    write(place.children[2], note);
+    write(tile.children[0], name);
+    write(tile.children[1].children[0], value);
+    write(tile.children[1].children[1], of);
+    write(tile.children[2], note);
   });
 }
 
@@ -139,18 +139,18 @@ export function drawFeed(model) {
   const { happenings } = model;
   const feed = at("feed"), atTop = feed.scrollTop < 8;
   const newest = Number(feed.firstElementChild?.dataset.seq ?? -1);
-  if (newest >= 0 && !happenings.some((told) => told.seq === newest)) feed.replaceChildren();
+  if (newest >= 0 && !happenings.some((message) => message.seq === newest)) feed.replaceChildren();
   const last = Number(feed.firstElementChild?.dataset.seq ?? -1);
-  for (const told of happenings) {
-    if (told.seq <= last) continue;
+  for (const message of happenings) {
+    if (message.seq <= last) continue;
     // The progress of a transfer has one row, until the replica's next message.
-    if (told.replica !== null) feed.querySelector(`[data-transfer="${told.replica}"]`)?.remove();
+    if (message.replica !== null) feed.querySelector(`[data-transfer="${message.replica}"]`)?.remove();
     const item = make("li");
-    item.dataset.seq = told.seq;
-    item.title = told.text;
-    if (told.event === "transfer_progress") item.dataset.transfer = told.replica;
-    item.dataset.kind = BAD.has(told.event) ? "bad" : GOOD.has(told.event) ? "good" : "";
-    item.append(when(model, told.t), make("span", told.text));
+    item.dataset.seq = message.seq;
+    item.title = message.text;
+    if (message.event === "transfer_progress") item.dataset.transfer = message.replica;
+    item.dataset.kind = BAD.has(message.event) ? "bad" : GOOD.has(message.event) ? "good" : "";
+    item.append(when(model, message.t), make("span", message.text));
     feed.prepend(item);
   }
   while (feed.children.length > 300) feed.lastElementChild.remove();
@@ -168,8 +168,8 @@ export function drawPhases() {
 
 export function drawRecoveries(model, all) {
   const list = at("recoveries"), latest = [...model.recoveries].reverse(), shown = all ? latest : latest.slice(0, FIRST);
-  const longest = Math.max(...shown.map((each) => Math.max(0, ...Object.values(each.phases))), 1);
-  list.replaceChildren(...shown.map((each) => recovery(each, model, longest)));
+  const longest = Math.max(...shown.map((recovery) => Math.max(0, ...Object.values(recovery.phases))), 1);
+  list.replaceChildren(...shown.map((recovery) => recoveryItem(recovery, model, longest)));
   const isCalm = !model.fences.length && !model.spikes.length;
   const none = `${isCalm && !model.run.first_step ? "Nothing has failed" : "No replica had to restart"}${model.run.first_step ? " since the run was resumed" : ""}.`;
   if (!shown.length) list.append(make("li", none, "none"));
@@ -177,32 +177,32 @@ export function drawRecoveries(model, all) {
   write(at("more"), `Show the last ${latest.length}`);
 }
 
-function recovery(each, model, longest) {
-  const item = make("li"), what = make("div", "", "what"), way = make("div", "", "way");
-  const cause = each.cause === "signal" ? `killed by ${each.detail}` : each.detail || each.cause.replaceAll("_", " ");
-  const host = ["", "localhost"].includes(each.host) ? "" : ` on ${each.host}`;
-  what.append(make("span", `Replica ${each.replica}${host}: ${cause}`));
-  const from = each.source === "memory" ? "state from its host's memory" : each.donors.length ? `state from ${replicas(each.donors)}` : "";
-  const notes = [each.record ? `while it read ${each.record}` : "", each.fault ? "injected" : "", each.standby ? "in its standby" : "", from, each.bytes ? `${size(each.bytes)} in ${seconds(each.heal_s ?? 0)}` : ""];
-  what.append(make("small", notes.filter(Boolean).join(", ")));
+function recoveryItem(recovery, model, longest) {
+  const item = make("li"), summary = make("div", "", "what"), phaseBar = make("div", "", "way");
+  const cause = recovery.cause === "signal" ? `killed by ${recovery.detail}` : recovery.detail || recovery.cause.replaceAll("_", " ");
+  const host = ["", "localhost"].includes(recovery.host) ? "" : ` on ${recovery.host}`;
+  summary.append(make("span", `Replica ${recovery.replica}${host}: ${cause}`));
+  const from = recovery.source === "memory" ? "state from its host's memory" : recovery.donors.length ? `state from ${replicas(recovery.donors)}` : "";
+  const notes = [recovery.record ? `while it read ${recovery.record}` : "", recovery.fault ? "injected" : "", recovery.standby ? "in its standby" : "", from, recovery.bytes ? `${size(recovery.bytes)} in ${seconds(recovery.heal_s ?? 0)}` : ""];
+  summary.append(make("small", notes.filter(Boolean).join(", ")));
   let before = 0;
-  const told = [];
-  for (const [name, after] of Object.entries(each.phases)) {
+  const milestones = [];
+  for (const [name, after] of Object.entries(recovery.phases)) {
     const part = make("i"), number = Object.keys(PHASES).indexOf(name) + 1;
     part.style.width = `${(100 * Math.max(0, after - before)) / longest}%`;
     part.style.setProperty("--c", `var(--phase-${number})`);
-    told.push(`${PHASES[name]} after ${seconds(after)}`);
-    if (before >= each.phases["first step"]) part.className = "after";
-    way.append(part);
+    milestones.push(`${PHASES[name]} after ${seconds(after)}`);
+    if (before >= recovery.phases["first step"]) part.className = "after";
+    phaseBar.append(part);
     before = Math.max(before, after);
   }
-  way.title = told.join("\n");
-  way.setAttribute("role", "img");
-  way.setAttribute("aria-label", told.join(", "));
-  const end = each.t_failed_again !== null ? "failed again" : each.phases["first step"] === undefined ? "not back" : seconds(each.phases["first step"]);
+  phaseBar.title = milestones.join("\n");
+  phaseBar.setAttribute("role", "img");
+  phaseBar.setAttribute("aria-label", milestones.join(", "));
+  const end = recovery.t_failed_again !== null ? "failed again" : recovery.phases["first step"] === undefined ? "not back" : seconds(recovery.phases["first step"]);
   const until = make("span", end, "took");
   until.title = "from the failure to the next inner step";
-  item.append(when(model, (each.t_fault ?? each.t_detected) - model.start), what, way, until);
+  item.append(when(model, (recovery.t_fault ?? recovery.t_detected) - model.start), summary, phaseBar, until);
   return item;
 }
 

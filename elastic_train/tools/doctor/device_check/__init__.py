@@ -12,4 +12,4 @@
 """
 
 CHECKS = ("codecs", "reduce_gloo", "reduce_nccl", "publication", "transfer", "channel", "model", "survival")
-"""In their order, the simplest first."""
+"""The checks in their order, the simplest first."""

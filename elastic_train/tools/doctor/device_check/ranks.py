@@ -67,7 +67,7 @@ def on_each_device(trial: DeviceTrial, function: str, *, count: int, state_bytes
     words = (function, trial.folder, count, state_bytes, limit_s)
     with ExitStack() as stack:
         trees = [
-            stack.enter_context(trial.started(f"rank_{number}", __name__, number, *words, variables=threads))
+            stack.enter_context(trial.start_module(f"rank_{number}", __name__, number, *words, variables=threads))
             for number in range(count)
         ]
 
@@ -75,12 +75,12 @@ def on_each_device(trial: DeviceTrial, function: str, *, count: int, state_bytes
             return [_answer(trial.folder, number, tree.process.poll()) for number, tree in enumerate(trees)]
 
         # The others may be waiting for a rank that has failed.
-        has_ended = trial.wait_until(lambda: None not in (known := answers_so_far()) or _failed(known))
+        has_ended = trial.wait_until(lambda: None not in (so_far := answers_so_far()) or _failed(so_far))
         trial.timeout_s = min(trial.timeout_s, trial.seconds + _AFTER_FAILURE_S)
         trial.wait_until(lambda: None not in answers_so_far())
-        known = answers_so_far()
+        so_far = answers_so_far()
     late = {"stopped": "another rank had failed"} if has_ended else {"error": f"it did not end within {limit_s:g} s"}
-    answers = [late if answer is None else answer for answer in known]
+    answers = [late if answer is None else answer for answer in so_far]
     if all("skipped" in answer for answer in answers):
         raise CheckSkipped(answers[0]["skipped"])
     trial.figures["ranks"] = answers
@@ -116,11 +116,13 @@ def _examine(function: str, folder: Path, number: int, count: int, state_bytes: 
 
     from elastic_train.device import detect
 
-    found = detect()
+    platform = detect()
     device = (
-        torch.device("cpu") if found.kind == "cpu" else torch.device(found.type, number % torch.cuda.device_count())
+        torch.device("cpu")
+        if platform.kind == "cpu"
+        else torch.device(platform.type, number % torch.cuda.device_count())
     )
-    found.module.set_device(device)
+    platform.module.set_device(device)
     store = dist.FileStore(str(folder / "store"), count)
     module, _, name = function.partition(".")
     check = getattr(importlib.import_module(f"{__package__}.{module}"), name)
@@ -128,7 +130,7 @@ def _examine(function: str, folder: Path, number: int, count: int, state_bytes: 
         CheckedRank(number=number, count=count, device=device, store=store, state_bytes=state_bytes)
     )
     # An accelerator's errors surface only here.
-    found.module.synchronize(device)
+    platform.module.synchronize(device)
     return figures
 
 

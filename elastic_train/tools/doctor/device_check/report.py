@@ -32,7 +32,7 @@ _TAIL_BYTES = 12_000
 _MOST_LOGS = 9
 """The console and the ranks of one host."""
 _DRIVERS = (Path("/proc/driver/nvidia/version"), Path("/sys/module/amdgpu/version"))
-_OF_LIBRARIES = re.compile(r"(NCCL|RCCL|GLOO|CUDA|HIP|HSA|ROCR|PYTORCH|TORCH|TORCHINDUCTOR|OMP)_\w+")
+_LIBRARY_VARIABLE = re.compile(r"(NCCL|RCCL|GLOO|CUDA|HIP|HSA|ROCR|PYTORCH|TORCH|TORCHINDUCTOR|OMP)_\w+")
 _SECRET_NAME = re.compile("TOKEN(?!IZER)|SECRET|PASS|CREDENTIAL|AUTH|KEY|COOKIE", re.IGNORECASE)
 _SHORTEST_SECRET = 6
 """Hiding every "1" or "true" would leave no log."""
@@ -70,24 +70,26 @@ class DeviceReport:
             OSError: the file cannot be written.
         """
         self._file = file
-        shown = {name for name in environment if _OF_LIBRARIES.fullmatch(name) and not _SECRET_NAME.search(name)}
+        shown = {name for name in environment if _LIBRARY_VARIABLE.fullmatch(name) and not _SECRET_NAME.search(name)}
         hidden = {*private, *filter(_SECRET_NAME.search, environment)} - shown
         values = {environment.get(name, "") for name in hidden}
         lines = {line for value in values for line in value.splitlines() if len(line) >= _SHORTEST_SECRET}
         # The longest first, as one may contain another.
         self._secrets = sorted(lines, key=len, reverse=True)
-        needs = versions.wanted()
+        requirements = versions.read_requirements()
         self.content: Figures = {
             "elastic_train": __version__,
             "failed": [],
             "complete": False,
             "checks": {},
             "python": platform.python_version(),
-            "packages": versions.installed([canonicalize_name(each.name) for each in needs[1]] if needs else []),
+            "packages": versions.installed(
+                [canonicalize_name(library.name) for library in requirements.libraries] if requirements else []
+            ),
             "system": platform.platform(),
             "cores": usable_cores(),
             "host_memory_bytes": usable_memory().total,
-            "driver": next(filter(None, (_tail(path).partition("\n")[0] for path in _DRIVERS)), ""),
+            "driver": next(filter(None, (_read_last_lines(path).partition("\n")[0] for path in _DRIVERS)), ""),
             "environment": {name: environment[name] for name in sorted(shown)},
         }
         self._write()
@@ -103,8 +105,8 @@ class DeviceReport:
 
     def add(self, name: str, result: Figures, logs: Mapping[str, Path]) -> Figures:
         """Add a check's result, with the ends of these logs. Return it as the file has it."""
-        tails = {label: _tail(path).splitlines() for label, path in list(logs.items())[:_MOST_LOGS]}
-        self.content["checks"][name] = cleaned = self._cleaned(result | ({"logs": tails} if tails else {}))
+        tails = {label: _read_last_lines(path).splitlines() for label, path in list(logs.items())[:_MOST_LOGS]}
+        self.content["checks"][name] = cleaned = self._redacted(result | ({"logs": tails} if tails else {}))
         if not result["ok"]:
             self.content["failed"].append(name)
         self._write()
@@ -116,16 +118,16 @@ class DeviceReport:
         self.content |= {key: survival.get(key) for key in ("survivors_kept", "sync_s", "recovery_s")}
         self.content["complete"] = True
         self._write()
-        return dict(self._cleaned(self.content))
+        return dict(self._redacted(self.content))
 
     def _write(self) -> None:
-        write_atomically(self._file, json.dumps(to_json_value(self._cleaned(self.content)), indent=2).encode() + b"\n")
+        write_atomically(self._file, json.dumps(to_json_value(self._redacted(self.content)), indent=2).encode() + b"\n")
 
-    def _cleaned(self, value: Any) -> Any:
+    def _redacted(self, value: Any) -> Any:
         if isinstance(value, Mapping):
-            return {key: self._cleaned(each) for key, each in value.items()}
+            return {key: self._redacted(item) for key, item in value.items()}
         if isinstance(value, list | tuple):
-            return [self._cleaned(each) for each in value]
+            return [self._redacted(item) for item in value]
         if not isinstance(value, str):
             return value
         for secret in self._secrets:
@@ -133,7 +135,7 @@ class DeviceReport:
         return _LABELLED_SECRET.sub(rf"\1{HIDDEN}", without_secrets(value))
 
 
-def _tail(path: Path) -> str:
+def _read_last_lines(path: Path) -> str:
     """Return the last whole lines of a file; nothing if it cannot be read. A cut line might hold half a secret."""
     with suppress(OSError), path.open("rb") as file:
         start = max(0, os.fstat(file.fileno()).st_size - _TAIL_BYTES)

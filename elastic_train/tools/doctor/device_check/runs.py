@@ -53,7 +53,7 @@ class _WatchedRun:
         self._tree = tree
         self._log = RunLog(self.folder, on_event=self._on_event, on_metrics=self.steps.append)
 
-    def wait_for(self, what: str, has_happened: Callable[[], object]) -> None:
+    def wait_for(self, description: str, has_happened: Callable[[], object]) -> None:
         """
         Raises:
             CheckFailed: a replica failed, the run ended, or the check's time was up first.
@@ -73,7 +73,7 @@ class _WatchedRun:
 
         if not self._trial.wait_until(is_over):
             self._trial.logs += sorted(self.folder.glob("logs/replica_*/rank_0.log"))
-            raise CheckFailed(f"{what} did not come within {self._trial.timeout_s:g} s")
+            raise CheckFailed(f"{description} did not come within {self._trial.timeout_s:g} s")
 
     def wait_for_sync_of_all(self) -> None:
         seen = len(self.commits)
@@ -96,13 +96,13 @@ class _WatchedRun:
 
 
 @contextmanager
-def _running(
+def _start_run(
     trial: DeviceTrial, config: RunConfig, variables: Mapping[str, str] | None = None
 ) -> Iterator[_WatchedRun]:
     file = trial.folder / "config.toml"
     file.write_text(to_toml(config), encoding="utf-8")
     words = ("elastic_train", "run", file, "--run_dir", trial.folder / "run")
-    with trial.started("console", *words, variables=variables) as tree:
+    with trial.start_module("console", *words, variables=variables) as tree:
         trial.logs.append(tree.console)
         yield _WatchedRun(trial, tree)
 
@@ -129,7 +129,7 @@ def check_model(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None
             f"{shape_of(config.model).layers} of {shape_of(given.model).layers} layers"
         )
     last = _INTERVALS * config.diloco.sync_every + 1
-    with _running(trial, config) as run:
+    with _start_run(trial, config) as run:
         run.wait_for(
             f"step {last}", lambda: len({step["replica"] for step in run.steps if step["step"] >= last}) == replicas
         )
@@ -145,19 +145,19 @@ def check_model(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None
         "tokens_per_s": round(statistics.median(step["tps"] for step in run.steps if step["step"] > 1)),
         "losses": [step["loss"] for step in run.steps if step["replica"] == 0][:last],
     }
-    took = f"a rank took {size(peak)}"
+    usage_text = f"a rank took {size(peak)}"
     if replicas > 1:
         trial.figures |= run.sync_figures()
     elif assumed := sum(item.size for item in beside_the_rank(config, "device")):
         # One replica exchanges nothing, so its peak lacks what the library takes for that.
         trial.figures["assumed_exchange_bytes"] = assumed
         peak += assumed
-        took += f" and needs about {size(peak)} with an exchange"
-        has = min(step.get("accelerator_memory_limit_bytes", peak) for step in run.steps)
-        if peak > has:
-            warnings.append(f"{took}, more than the accelerator's {size(has)}")
+        usage_text += f" and needs about {size(peak)} with an exchange"
+        limit_bytes = min(step.get("accelerator_memory_limit_bytes", peak) for step in run.steps)
+        if peak > limit_bytes:
+            warnings.append(f"{usage_text}, more than the accelerator's {size(limit_bytes)}")
     if peak > estimate:
-        warnings.append(f"{took}, more than the dry run's estimate of {size(estimate)}")
+        warnings.append(f"{usage_text}, more than the dry run's estimate of {size(estimate)}")
 
 
 def within_host_memory(tried: RunConfig, given: RunConfig, *, accelerated: bool) -> RunConfig:
@@ -167,15 +167,15 @@ def within_host_memory(tried: RunConfig, given: RunConfig, *, accelerated: bool)
         CheckFailed: it does not hold one replica of ``given``.
         CheckSkipped: it does not hold one that was reduced, which says little about the real one.
     """
-    has, procs = usable_memory(), tried.orchestrator.procs_per_replica
+    host_memory, procs = usable_memory(), tried.orchestrator.procs_per_replica
     for replicas in range(tried.orchestrator.replicas, 0, -1):
         config = with_replicas(tried, replicas)
-        if (needed := needed_on_host(config, accelerated=accelerated)) <= has.total:
+        if (needed := needed_on_host(config, accelerated=accelerated)) <= host_memory.total:
             return config
     verdict = CheckSkipped if procs < given.orchestrator.procs_per_replica else CheckFailed
     raise verdict(
-        f"one replica of {procs} ranks needs about {size(needed)} of host memory, and {has.owner} has "
-        f"{size(has.total)}: use a host with more, or give a smaller model by flags"
+        f"one replica of {procs} ranks needs about {size(needed)} of host memory, and {host_memory.owner} has "
+        f"{size(host_memory.total)}: use a host with more, or give a smaller model by flags"
     )
 
 
@@ -185,15 +185,17 @@ def _beside_tensors(steps: Sequence[Record]) -> int:
     return max([0, *(int(step[key] - step["memory_bytes"]) for step in steps if key in step)])
 
 
-def check_survival(trial: DeviceTrial, backend: Literal["gloo", "nccl"], found: Accelerators, hold_s: float) -> None:
+def check_survival(
+    trial: DeviceTrial, backend: Literal["gloo", "nccl"], accelerators: Accelerators, hold_s: float
+) -> None:
     """Kill a replica at each of ``POINTS``. The others must train on, also for ``hold_s``: watchdogs strike late."""
     variables = {}
-    if 0 < len(found.ids) < SURVIVAL_REPLICAS:
+    if 0 < len(accelerators.ids) < SURVIVAL_REPLICAS:
         # The launcher hands out the entries of the variable, so replicas share an accelerator.
-        shared = ",".join(itertools.islice(itertools.cycle(found.ids), SURVIVAL_REPLICAS))
-        variables = {found.variable: shared, "NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1"}
+        shared = ",".join(itertools.islice(itertools.cycle(accelerators.ids), SURVIVAL_REPLICAS))
+        variables = {accelerators.variable: shared, "NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1"}
     trial.figures["backend"] = backend
-    with _running(trial, survival_config(backend, len(found.ids)), variables) as run:
+    with _start_run(trial, survival_config(backend, len(accelerators.ids)), variables) as run:
         run.wait_for_sync_of_all()
         try:
             for point in POINTS:
@@ -203,13 +205,13 @@ def check_survival(trial: DeviceTrial, backend: Literal["gloo", "nccl"], found: 
             run.wait_for("the end of the wait", lambda: trial.seconds >= until)
             run.wait_for_sync_of_all()
         finally:
-            trial.figures["survivors_kept"] = all(each.replica == _VICTIM for each in run.state.recoveries)
+            trial.figures["survivors_kept"] = all(recovery.replica == _VICTIM for recovery in run.state.recoveries)
     milestones = _medians([recovery.phases() for recovery in run.state.recoveries])
     trial.figures |= {**run.sync_figures(), "recovery_s": milestones["first step"], "milestones_s": milestones}
     trial.figures["compilations"] = [
-        {key: each[key] for key in ("incarnation", "cached", "duration_s")}
-        for each in run.compilations
-        if each["replica"] == _VICTIM
+        {key: event[key] for key in ("incarnation", "cached", "duration_s")}
+        for event in run.compilations
+        if event["replica"] == _VICTIM
     ]
 
 
@@ -226,5 +228,7 @@ def _kill(run: _WatchedRun, point: str) -> None:
     run.wait_for_sync_of_all()
 
 
-def _medians(rows: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    return {name: round(statistics.median(row[name] for row in rows if name in row), 3) for name in rows[0]}
+def _medians(samples: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    return {
+        name: round(statistics.median(sample[name] for sample in samples if name in sample), 3) for name in samples[0]
+    }

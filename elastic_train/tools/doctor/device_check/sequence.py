@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig
@@ -27,7 +27,7 @@ from elastic_train.tools.doctor.device_check.trial_configs import SMALL
 from elastic_train.tools.doctor.finding import Level
 from elastic_train.tools.doctor.probe import Probe
 
-_OF_DOCTOR = ("libraries", "accelerators", "rdma", "shared memory", "system calls", "limits", "compile cache")
+_DOCTOR_CHECKS = ("libraries", "accelerators", "rdma", "shared memory", "system calls", "limits", "compile cache")
 _STAGE_S = 300.0
 _RUN_S = 1800.0
 """A large model compiles and tunes its kernels for many minutes."""
@@ -44,6 +44,11 @@ class DeviceCheckOptions:
     mib: int = 256
     hold_s: float | None = None
     timeout_s: float | None = None
+
+
+class _TimedCheck(NamedTuple):
+    run: Callable[[DeviceTrial], None]
+    timeout_s: float
 
 
 def check_device(config: RunConfig | None, options: DeviceCheckOptions, say: Callable[[str], None]) -> Figures:
@@ -64,7 +69,7 @@ def check_device(config: RunConfig | None, options: DeviceCheckOptions, say: Cal
     environment = {name: value for name, value in os.environ.items() if not name.startswith("TORCHFT_")}
     # A killed run leaves its sockets behind. All traffic stays on this machine.
     environment |= {"TMPDIR": str(folder), "GLOO_SOCKET_IFNAME": "lo"}
-    probing = diagnosis.Probing()
+    shared_probe = diagnosis.SharedProbe()
 
     def attempt(name: str, check: Callable[[DeviceTrial], None], timeout_s: float) -> None:
         if timeout_s == _RUN_S:
@@ -73,15 +78,15 @@ def check_device(config: RunConfig | None, options: DeviceCheckOptions, say: Cal
         trial = DeviceTrial(
             folder=folder / name, environment=environment, timeout_s=options.timeout_s or timeout_s, clock=SystemClock()
         )
-        result = _result(check, trial)
+        result = _run_check(check, trial)
         logs = {} if result["ok"] else {str(path.relative_to(trial.folder)): path for path in trial.logs}
         for line in _lines(name, report.add(name, result, logs)):
             say(line)
 
     try:
         with treat_signals_as_ctrl_c():
-            attempt("machine", partial(_check_machine, probing, report), _STAGE_S)
-            for name, (check, timeout_s) in _checks(config, probing.result_or_empty(), options).items():
+            attempt("machine", partial(_check_machine, shared_probe, report), _STAGE_S)
+            for name, (check, timeout_s) in _checks(config, shared_probe.result_or_empty(), options).items():
                 if name in options.only or not options.only:
                     attempt(name, check, timeout_s)
     finally:
@@ -92,22 +97,21 @@ def check_device(config: RunConfig | None, options: DeviceCheckOptions, say: Cal
     return report.finish()
 
 
-def _checks(
-    config: RunConfig | None, probe: Probe, options: DeviceCheckOptions
-) -> dict[str, tuple[Callable[[DeviceTrial], None], float]]:
+def _checks(config: RunConfig | None, probe: Probe, options: DeviceCheckOptions) -> dict[str, _TimedCheck]:
     """Return the checks with their time limits, in the order of ``CHECKS``."""
     count = len(probe.accelerators)
-    found = visible_devices.find(os.environ)
-    found = replace(found, ids=found.ids[:count])
+    accelerators = visible_devices.find(os.environ)
+    accelerators = replace(accelerators, ids=accelerators.ids[:count])
     has_nccl = bool(count and (probe.rocm or probe.reconfigurable))
     wants_nccl = has_nccl if config is None else bool(count) and config.diloco.backend == "nccl"
     backend: Literal["gloo", "nccl"] = "nccl" if wants_nccl else "gloo"
     hold_s = (_HOLD_S if count else 0.0) if options.hold_s is None else options.hold_s
 
-    def stage(function: str, *, fewest: int = 1) -> tuple[Callable[[DeviceTrial], None], float]:
-        return partial(
-            on_each_device, function=function, count=max(count, fewest), state_bytes=options.mib << 20
-        ), _STAGE_S
+    def stage(function: str, *, fewest: int = 1) -> _TimedCheck:
+        return _TimedCheck(
+            partial(on_each_device, function=function, count=max(count, fewest), state_bytes=options.mib << 20),
+            _STAGE_S,
+        )
 
     return {
         "codecs": stage("stages.check_codecs"),
@@ -116,27 +120,29 @@ def _checks(
         "publication": stage("snapshots.check_publication"),
         "transfer": stage("snapshots.check_transfer"),
         "channel": stage("snapshots.check_channel", fewest=2),
-        "model": (partial(runs.check_model, given=config or SMALL, accelerators=count), _RUN_S),
-        "survival": (partial(runs.check_survival, backend=backend, found=found, hold_s=hold_s), _RUN_S),
+        "model": _TimedCheck(partial(runs.check_model, given=config or SMALL, accelerators=count), _RUN_S),
+        "survival": _TimedCheck(
+            partial(runs.check_survival, backend=backend, accelerators=accelerators, hold_s=hold_s), _RUN_S
+        ),
     }
 
 
-def _check_machine(probing: diagnosis.Probing, report: DeviceReport, trial: DeviceTrial) -> None:
+def _check_machine(shared_probe: diagnosis.SharedProbe, report: DeviceReport, trial: DeviceTrial) -> None:
     """Take doctor's findings on libraries and hardware. Accelerators that torch does not see are an error."""
-    found = diagnosis.run_checks(
-        [check for check in diagnosis.checks_of(None, probing=probing) if check.name in _OF_DOCTOR]
+    results = diagnosis.run_checks(
+        [check for check in diagnosis.checks_of(None, shared_probe=shared_probe) if check.name in _DOCTOR_CHECKS]
     )
-    report.describe(probing.result_or_empty())
+    report.describe(shared_probe.result_or_empty())
     texts: dict[Level, list[str]] = {level: [] for level in Level}
-    for each in found:
-        remedy = f": {each.finding.remedy}" if each.finding.remedy else ""
-        texts[each.finding.level].append(f"{each.check}: {each.finding.text}{remedy}")
+    for result in results:
+        remedy = f": {result.finding.remedy}" if result.finding.remedy else ""
+        texts[result.finding.level].append(f"{result.check}: {result.finding.text}{remedy}")
     trial.figures |= {"findings": texts[Level.OK], "warnings": texts[Level.WARNING]}
     if texts[Level.ERROR]:
         raise CheckFailed("; ".join(texts[Level.ERROR]))
 
 
-def _result(check: Callable[[DeviceTrial], None], trial: DeviceTrial) -> Figures:
+def _run_check(check: Callable[[DeviceTrial], None], trial: DeviceTrial) -> Figures:
     verdict: Figures = {}
     try:
         check(trial)

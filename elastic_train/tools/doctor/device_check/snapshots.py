@@ -36,7 +36,7 @@ def check_publication(rank: CheckedRank) -> Figures:
     for outer_device in dict.fromkeys((CPU, device)):
         trainer = _Trainer(device, rank.numel)
         fragments = flatten([trainer.model], device=outer_device, pin_memory=pin, allocate=memory.allocate)
-        with _served() as server:
+        with _serve() as server:
             publisher = SnapshotPublisher(server, fragments, cast(TrainerHooks, trainer), memory=memory)
             for turn in range(1, 4):
                 trainer.keep_busy()
@@ -49,11 +49,11 @@ def check_publication(rank: CheckedRank) -> Figures:
                 trainer.compute(-turn)
                 publisher.wait_until_published()
                 # The one before is still there, in memory of its own.
-                for shown in server.shown[-2:]:
-                    _check_moments(shown)
-                _check_outer(server.shown[-1])
+                for snapshot in server.snapshots[-2:]:
+                    _check_moments(snapshot)
+                _check_outer(server.snapshots[-1])
                 if pin:
-                    _check_pinned(server.shown[-1])
+                    _check_pinned(server.snapshots[-1])
     return {"anchors_on": ["cpu"] if device.type == "cpu" else ["cpu", device.type]}
 
 
@@ -62,19 +62,19 @@ def check_transfer(rank: CheckedRank) -> Figures:
     device = rank.device
     donor, joiner = _Trainer(device, rank.numel), _Trainer(device, rank.numel)
     pin = device.type == "cuda"
-    [given] = flatten([donor.model], device=CPU, pin_memory=pin)
-    [taken] = flatten([joiner.model], device=CPU, pin_memory=pin)
+    [donor_fragment] = flatten([donor.model], device=CPU, pin_memory=pin)
+    [joiner_fragment] = flatten([joiner.model], device=CPU, pin_memory=pin)
     donor.randomize()
-    given.committed.momentum.uniform_()
-    given.read_parameters(given.committed.anchor)
-    rank_hash = given.committed.hash()
-    with _served() as server:
-        publisher = SnapshotPublisher(server, [given], cast(TrainerHooks, donor))
+    donor_fragment.committed.momentum.uniform_()
+    donor_fragment.read_parameters(donor_fragment.committed.anchor)
+    rank_hash = donor_fragment.committed.hash()
+    with _serve() as server:
+        publisher = SnapshotPublisher(server, [donor_fragment], cast(TrainerHooks, donor))
         header = {"outer_step": 1, "rank_hash": rank_hash, "state_hash": rank_hash, "history": {}}
         began = time.perf_counter()
         publisher.publish(header)
         publisher.wait_until_published()
-        shown_s = time.perf_counter() - began
+        published_s = time.perf_counter() - began
         began = time.perf_counter()
         fetched = PeerClient(_TOKEN).fetch(
             [Donor(slot=0, incarnation=1, address=server.address)],
@@ -88,19 +88,19 @@ def check_transfer(rank: CheckedRank) -> Figures:
     began = time.perf_counter()
     sections = fetched.snapshot.sections
     load_tensors(joiner.moments().items(), sections[INNER])
-    taken.stage(sections[OUTER]["0.anchor"], sections[OUTER]["0.momentum"])
-    taken.adopt(carry=False)
+    joiner_fragment.stage(sections[OUTER]["0.anchor"], sections[OUTER]["0.momentum"])
+    joiner_fragment.adopt(carry=False)
     if device.type == "cuda":
         torch.cuda.synchronize(device)
     loaded_s = time.perf_counter() - began
-    joined_hash = whole_hash(taken.committed.hash(), joiner.moments())
+    joined_hash = whole_hash(joiner_fragment.committed.hash(), joiner.moments())
     if not fetched.snapshot.header["whole_hash"] == joined_hash == whole_hash(rank_hash, donor.moments()):
         raise CheckFailed("the joiner's state has another hash than the donor's")
     require_same(joiner.model.weight, donor.model.weight, "parameters")
     moved = sum(tensor.nbytes for section in sections.values() for tensor in section.values())
     return {
         "bytes": moved,
-        "shown_s": round(shown_s, 3),
+        "shown_s": round(published_s, 3),
         "gb_s": round(moved / 1e9 / fetched_s, 3),
         "loaded_s": round(loaded_s, 3),
     }
@@ -135,11 +135,11 @@ def check_channel(rank: CheckedRank) -> Figures:
                 )
                 seconds = time.perf_counter() - began
         rank.wait_for_all("fetched")
-    given = state_of(donor)
-    if fetched.by_channel != given.nbytes:
-        raise CheckFailed(f"{fetched.by_channel} of {given.nbytes} bytes came by process groups")
-    require_same(fetched.snapshot.sections[OUTER]["state"], given, f"the state of rank {donor}")
-    return {"library": library_of(device), "bytes": given.nbytes, "with_set_up_s": round(seconds, 3)}
+    donor_state = state_of(donor)
+    if fetched.by_channel != donor_state.nbytes:
+        raise CheckFailed(f"{fetched.by_channel} of {donor_state.nbytes} bytes came by process groups")
+    require_same(fetched.snapshot.sections[OUTER]["state"], donor_state, f"the state of rank {donor}")
+    return {"library": library_of(device), "bytes": donor_state.nbytes, "with_set_up_s": round(seconds, 3)}
 
 
 class _Trainer:
@@ -182,21 +182,21 @@ class _Trainer:
             tensor.uniform_()
 
 
-class _Keeping(PeerServer):
+class _RecordingServer(PeerServer):
     """Records the published snapshots."""
 
     def __init__(self) -> None:
         super().__init__(LOOPBACK, _TOKEN, lambda attempt, dead: {})
-        self.shown: list[Snapshot] = []
+        self.snapshots: list[Snapshot] = []
 
     def publish(self, snapshot: Snapshot) -> None:
-        self.shown.append(snapshot)
+        self.snapshots.append(snapshot)
         super().publish(snapshot)
 
 
 @contextlib.contextmanager
-def _served() -> Iterator[_Keeping]:
-    server = _Keeping()
+def _serve() -> Iterator[_RecordingServer]:
+    server = _RecordingServer()
     try:
         yield server
     finally:

@@ -46,31 +46,39 @@ def check_codecs(rank: CheckedRank) -> Figures:
     for method in ("bf16", "int8", "int4"):
         for numel in _SIZES:
             for kind, values in _hard_numbers(numel, generator).items():
-                there, here = _encoded_and_decoded(method, values.to(rank.device)), _encoded_and_decoded(method, values)
-                for stage, got, expected in zip(("encoded", "decoded"), there, here, strict=True):
-                    require_same(got, expected, f"{method}, {numel} {kind} numbers, {stage}")
-    found, expected_probe = probe(rank.device), probe(CPU)
-    if found != expected_probe:
-        raise CheckFailed(f"the probe of the sync's arithmetic is {found}, and {expected_probe} on the CPU")
-    return {"probe": found}
+                on_device, on_cpu = (
+                    _encoded_and_decoded(method, values.to(rank.device)),
+                    _encoded_and_decoded(method, values),
+                )
+                for stage, actual, expected in zip(("encoded", "decoded"), on_device, on_cpu, strict=True):
+                    require_same(actual, expected, f"{method}, {numel} {kind} numbers, {stage}")
+    device_probe, expected_probe = probe(rank.device), probe(CPU)
+    if device_probe != expected_probe:
+        raise CheckFailed(f"the probe of the sync's arithmetic is {device_probe}, and {expected_probe} on the CPU")
+    return {"probe": device_probe}
 
 
 def check_reduce_gloo(rank: CheckedRank) -> Figures:
     """The ranks average parameters over gloo. All get the weighted mean, with the same bits as on CPUs."""
-    with _connected(rank, None, CPU) as wire:
+    with _connect(rank, None, CPU) as peer_group:
         errors = {}
         for method in _RELATIVE_ERROR:
-            anchor = _synced(wire, method, rank.device)
-            errors[method] = _error_of(wire, method, anchor)
-            require_same(anchor, _synced(wire, method, CPU), f"{method}: the anchor with parameters on the CPU")
-        return {"relative_errors": errors, "gb_s": _speed(wire, rank)}
+            anchor = _run_syncs(peer_group, method, rank.device)
+            errors[method] = _check_anchor(peer_group, method, anchor)
+            require_same(
+                anchor, _run_syncs(peer_group, method, CPU), f"{method}: the anchor with parameters on the CPU"
+            )
+        return {"relative_errors": errors, "gb_s": _measure_speed(peer_group, rank)}
 
 
 def check_reduce_nccl(rank: CheckedRank) -> Figures:
     """The ranks average parameters over NCCL or RCCL, in the groups that replicas use. All get the weighted mean."""
-    with _connected(rank, library_for(rank.device), rank.device) as wire:
-        errors = {method: _error_of(wire, method, _synced(wire, method, rank.device)) for method in _RELATIVE_ERROR}
-        return {"relative_errors": errors, "gb_s": _speed(wire, rank)}
+    with _connect(rank, library_for(rank.device), rank.device) as peer_group:
+        errors = {
+            method: _check_anchor(peer_group, method, _run_syncs(peer_group, method, rank.device))
+            for method in _RELATIVE_ERROR
+        }
+        return {"relative_errors": errors, "gb_s": _measure_speed(peer_group, rank)}
 
 
 def library_for(device: torch.device) -> Library:
@@ -86,11 +94,11 @@ def library_for(device: torch.device) -> Library:
         raise CheckSkipped(str(reason)) from None
 
 
-def require_same(tensor: torch.Tensor, expected: torch.Tensor, what: str) -> None:
+def require_same(tensor: torch.Tensor, expected: torch.Tensor, description: str) -> None:
     """Raise ``CheckFailed`` if a bit differs."""
-    got, wanted = (one.detach().cpu().reshape(-1).view(torch.uint8) for one in (tensor, expected))
-    if not torch.equal(got, wanted):
-        raise CheckFailed(f"{what}: {int((got != wanted).sum())} of {got.numel()} bytes differ")
+    actual, wanted = (operand.detach().cpu().reshape(-1).view(torch.uint8) for operand in (tensor, expected))
+    if not torch.equal(actual, wanted):
+        raise CheckFailed(f"{description}: {int((actual != wanted).sum())} of {actual.numel()} bytes differ")
 
 
 def _hard_numbers(numel: int, generator: torch.Generator) -> dict[str, torch.Tensor]:
@@ -112,14 +120,14 @@ def _encoded_and_decoded(method: str, values: torch.Tensor) -> tuple[torch.Tenso
     return message, decoded
 
 
-def _drawn(seed: int, scale: float = 1.0) -> list[torch.Tensor]:
+def _random_tensors(seed: int, scale: float = 1.0) -> list[torch.Tensor]:
     generator = torch.Generator().manual_seed(seed)
     return [scale * torch.randn(shape, generator=generator) for shape in _SHAPES]
 
 
 def _moves(rank: int) -> list[torch.Tensor]:
     """Return the decrement of each of a rank's parameters per interval."""
-    return _drawn(1 + rank, 1e-2)
+    return _random_tensors(1 + rank, 1e-2)
 
 
 def _weights(count: int) -> list[float]:
@@ -130,15 +138,15 @@ def _flat(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
     return torch.cat([tensor.double().reshape(-1) for tensor in tensors])
 
 
-def _synced(wire: PeerGroup, method: str, device: torch.device) -> torch.Tensor:
+def _run_syncs(peer_group: PeerGroup, method: str, device: torch.device) -> torch.Tensor:
     """Return this rank's anchor after the syncs, with parameters on ``device``."""
-    parameters = nn.ParameterList(value.to(device) for value in _drawn(0))
+    parameters = nn.ParameterList(value.to(device) for value in _random_tensors(0))
     fragment = FlatFragment(parameters, device=CPU, pin_memory=device.type != "cpu")
-    averager, feedback = Averager(Reducer(wire, make_codec(method)), _SMALL_BUCKET_BYTES), ErrorFeedback()
+    averager, feedback = Averager(Reducer(peer_group, make_codec(method)), _SMALL_BUCKET_BYTES), ErrorFeedback()
     for _ in range(_SYNCS):
-        for parameter, move in zip(parameters, _moves(wire.rank), strict=True):
+        for parameter, move in zip(parameters, _moves(peer_group.rank), strict=True):
             parameter.detach().sub_(move.to(device))
-        averager.run(fragment, _OUTER, _weights(wire.world), feedback=feedback)
+        averager.run(fragment, _OUTER, _weights(peer_group.world), feedback=feedback)
         fragment.swap()
         fragment.write_parameters()
         feedback.commit()
@@ -147,12 +155,12 @@ def _synced(wire: PeerGroup, method: str, device: torch.device) -> torch.Tensor:
     return fragment.committed.anchor
 
 
-def _error_of(wire: PeerGroup, method: str, anchor: torch.Tensor) -> float:
+def _check_anchor(peer_group: PeerGroup, method: str, anchor: torch.Tensor) -> float:
     """Return the relative error of an anchor, which must be small and the same on all ranks."""
-    for number, other in enumerate(wire.all_gather(anchor, metadata=True)):
+    for number, other in enumerate(peer_group.all_gather(anchor, metadata=True)):
         require_same(anchor, other, f"{method}: the anchor of rank {number}")
-    start = exact = _flat(_drawn(0))
-    mean = torch.stack([weight * _flat(_moves(rank)) for rank, weight in enumerate(_weights(wire.world))]).sum(0)
+    start = exact = _flat(_random_tensors(0))
+    mean = torch.stack([weight * _flat(_moves(rank)) for rank, weight in enumerate(_weights(peer_group.world))]).sum(0)
     momentum = torch.zeros_like(mean)
     for _ in range(_SYNCS):
         momentum = _OUTER.momentum * momentum + mean
@@ -163,32 +171,32 @@ def _error_of(wire: PeerGroup, method: str, anchor: torch.Tensor) -> float:
     return float(f"{error:.2g}")
 
 
-def _speed(wire: PeerGroup, rank: CheckedRank) -> float:
+def _measure_speed(peer_group: PeerGroup, rank: CheckedRank) -> float:
     """Return the gigabytes of parameters that an uncompressed sync passes in a second."""
     parameters = nn.ParameterList([torch.ones(rank.numel, device=rank.device)])
     fragment = FlatFragment(parameters, device=CPU, pin_memory=rank.device.type != "cpu")
-    averager = Averager(Reducer(wire, None), _BUCKET_BYTES)
+    averager = Averager(Reducer(peer_group, None), _BUCKET_BYTES)
     for _ in range(_SYNCS):
-        wire.gather_ints([0])
+        peer_group.gather_ints([0])
         began = time.perf_counter()
-        averager.run(fragment, _OUTER, _weights(wire.world))
+        averager.run(fragment, _OUTER, _weights(peer_group.world))
     return round(4 * fragment.numel / 1e9 / (time.perf_counter() - began), 3)
 
 
 @contextlib.contextmanager
-def _connected(rank: CheckedRank, library: Library | None, device: torch.device) -> Iterator[PeerGroup]:
+def _connect(rank: CheckedRank, library: Library | None, device: torch.device) -> Iterator[PeerGroup]:
     """Yield this rank's connection to the others, as if each were a replica."""
     if rank.number == 0:
-        meeting = open_store(LOOPBACK, timedelta(seconds=TIMEOUT_S))
-        rank.store.set("port", str(meeting.port))
+        store = open_store(LOOPBACK, timedelta(seconds=TIMEOUT_S))
+        rank.store.set("port", str(store.port))
     rank.wait_for_all("started")
     group = Group(connect_s=TIMEOUT_S, timeout_s=TIMEOUT_S, library=library, device=device)
-    wire = PeerGroup(group, pin_memory=rank.device.type != "cpu")
+    peer_group = PeerGroup(group, pin_memory=rank.device.type != "cpu")
     try:
         group.configure(f"{LOOPBACK}:{int(rank.store.get('port'))}/check", str(rank.number), rank.number, rank.count)
-        wire.set_members(rank.number, rank.count)
-        yield wire
+        peer_group.set_members(rank.number, rank.count)
+        yield peer_group
         # An abort would fail the last operation of a slower rank.
         rank.wait_for_all("synced")
     finally:
-        wire.abort()
+        peer_group.abort()

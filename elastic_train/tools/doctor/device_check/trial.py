@@ -52,7 +52,9 @@ class DeviceTrial:
         return self.clock.monotonic() - self._began
 
     @contextmanager
-    def started(self, name: str, *words: object, variables: Mapping[str, str] | None = None) -> Iterator[ProcessTree]:
+    def start_module(
+        self, name: str, *words: object, variables: Mapping[str, str] | None = None
+    ) -> Iterator[ProcessTree]:
         """Run a module of Python with arguments. Kill what is left of it after the block."""
         command = [sys.executable, "-P", "-m", *map(str, words)]
         # If this process is killed, a run would otherwise keep the accelerators for days.

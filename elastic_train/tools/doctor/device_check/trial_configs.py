@@ -48,9 +48,9 @@ def model_config(config: RunConfig, accelerators: int) -> RunConfig:
     Raises:
         CheckSkipped: its other degrees need more accelerators too.
     """
-    own = _on_this_machine(config)
+    local_config = _on_this_machine(config)
     procs = config.orchestrator.procs_per_replica
-    candidates = [own] if procs <= accelerators or not accelerators else _smaller(own, accelerators)
+    candidates = [local_config] if procs <= accelerators or not accelerators else _smaller(local_config, accelerators)
     problems = []
     for candidate in candidates:
         ranks = candidate.orchestrator.procs_per_replica
@@ -59,9 +59,9 @@ def model_config(config: RunConfig, accelerators: int) -> RunConfig:
             with_replicas(candidate, replicas),
             training=replace(candidate.training, global_batch_size=_batch(config, candidate)),
         )
-        if not (found := check(filled)):
+        if not (candidate_problems := check(filled)):
             return filled
-        problems += found
+        problems += candidate_problems
     raise CheckSkipped(
         f"a replica of {procs} ranks does not fit {accelerators} accelerators, also not with fewer ranks "
         f"({problems[0].text}): give a smaller layout by flags"

@@ -21,23 +21,23 @@ def append(path: Path, *records: Record) -> None:
 def test_host_figures_last_until_the_replica_is_down(tmp_path: Path) -> None:
     live_run(tmp_path)
     append(tmp_path / "metrics.jsonl", walkthrough.metrics(12.0, 1, 42, 6.0))
-    told = scrape(tmp_path)
-    assert told["replica_host,node-2,2"] == 1
-    assert {name: told[f"replica_{name},node-1,1"] for name in RESOURCES} == RESOURCES
-    assert told["replica_retired,1"] == 0
+    samples = scrape(tmp_path)
+    assert samples["replica_host,node-2,2"] == 1
+    assert {name: samples[f"replica_{name},node-1,1"] for name in RESOURCES} == RESOURCES
+    assert samples["replica_retired,1"] == 0
 
     retired = walkthrough.event(12.0, "replica_retired", 1, cause="signal")
     append(tmp_path / "events.jsonl", *walkthrough.states(12.0, 1, 0, "RUNNING", "FAILED"), retired)
-    told = scrape(tmp_path)
-    assert "replica_host_memory_used_bytes,node-1,1" not in told
-    assert told["replica_retired,1"] == 1
+    samples = scrape(tmp_path)
+    assert "replica_host_memory_used_bytes,node-1,1" not in samples
+    assert samples["replica_retired,1"] == 1
 
 
-def test_progress_and_checkpoints(tmp_path: Path) -> None:
+def test_sync_age_and_unsaved_steps_follow_commits_and_checkpoints(tmp_path: Path) -> None:
     live_run(tmp_path)
-    told = scrape(tmp_path, after=100.0)
-    assert told["sync_age_seconds"] == pytest.approx(90.0)
-    assert (told["unsaved_steps"], told["checkpoint_interval_steps"]) == (40, 20)
+    samples = scrape(tmp_path, after=100.0)
+    assert samples["sync_age_seconds"] == pytest.approx(90.0)
+    assert (samples["unsaved_steps"], samples["checkpoint_interval_steps"]) == (40, 20)
 
     append(tmp_path / "events.jsonl", walkthrough.event(12.0, "checkpoint_saved", outer_step=1, path="step-20"))
     assert scrape(tmp_path)["unsaved_steps"] == 20
@@ -49,9 +49,9 @@ def test_progress_and_checkpoints(tmp_path: Path) -> None:
 def test_a_resumed_run_counts_from_its_checkpoint(tmp_path: Path) -> None:
     restored = walkthrough.event(1.0, "run_restored", outer_step=5, inner_step=100, path="step-100")
     append(tmp_path / "events.jsonl", walkthrough.events()[0], restored, walkthrough.sync(7.0, 0, 6, [0], 0.1))
-    told = scrape(tmp_path)
-    assert told["unsaved_steps"] == 20
-    assert "checkpoint_interval_steps" not in told
+    samples = scrape(tmp_path)
+    assert samples["unsaved_steps"] == 20
+    assert "checkpoint_interval_steps" not in samples
 
 
 def test_a_loss_that_is_not_finite_is_nan(tmp_path: Path) -> None:

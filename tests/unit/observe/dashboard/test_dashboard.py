@@ -48,7 +48,7 @@ class Run:
 
 def visit(run_dir: Path, look: Callable[[TestClient], Awaitable[None]], run: Run | None = None) -> None:
     async def visiting() -> None:
-        access = Access.to(run_dir, "127.0.0.1")
+        access = Access.create(run_dir, "127.0.0.1")
         app = make_app(run_dir, access, (run or Run()).ask, ManualClock(START + 12.0))
         async with TestClient(TestServer(app)) as client:
             await look(client)
@@ -62,7 +62,7 @@ def token_of(run_dir: Path) -> str:
     return token
 
 
-def told_lanes(lanes: dict[str, Any]) -> dict[int, dict[str, float]]:
+def seconds_by_bucket(lanes: dict[str, Any]) -> dict[int, dict[str, float]]:
     """Seconds by bucket, from the pieces of each lane."""
     totals = {}
     for slot, lane in lanes.items():
@@ -75,7 +75,7 @@ def told_lanes(lanes: dict[str, Any]) -> dict[int, dict[str, float]]:
 
 
 @pytest.mark.parametrize("upto", [4.5, 9.0, 12.0, 99.0])
-def test_its_numbers_are_those_of_the_log(run_dir: Path, upto: float) -> None:
+def test_status_and_history_routes_match_the_log(run_dir: Path, upto: float) -> None:
     walkthrough.write(run_dir, upto)
     run_state, history = read_run_state(run_dir), RunHistory.of(run_dir)
 
@@ -83,29 +83,31 @@ def test_its_numbers_are_those_of_the_log(run_dir: Path, upto: float) -> None:
         status = await (await client.get("/api/status")).json()
         assert status.pop("next_quorum")["text"]
         assert status == json.loads(json.dumps(as_dict(run_state, None)))
-        told = await (await client.get("/api/history")).json()
-        for slot, spent in told_lanes(told["lanes"]).items():
+        body = await (await client.get("/api/history")).json()
+        for slot, spent in seconds_by_bucket(body["lanes"]).items():
             assert spent == pytest.approx(run_state.buckets(slot), abs=0.01)
-        losses = {(slot, row[slot + 1]) for row in told["loss"]["rows"] for slot in range(len(row) - 1)}
+        losses = {(slot, row[slot + 1]) for row in body["loss"]["rows"] for slot in range(len(row) - 1)}
         assert {(slot, loss) for slot, loss in losses if loss is not None} == {
             (slot, step.loss) for slot, steps in history.steps.items() for step in steps
         }
         column = COMMIT_COLUMNS.index("bytes") + 1
-        assert [row[column] for row in told["syncs"]["rows"]] == [commit.bytes for commit in history.commits]
-        assert [each["text"] for each in told["happenings"]] == [each.text for each in history.event_messages]
+        assert [row[column] for row in body["syncs"]["rows"]] == [commit.bytes for commit in history.commits]
+        assert [event_message["text"] for event_message in body["happenings"]] == [
+            event_message.text for event_message in history.event_messages
+        ]
 
     visit(run_dir, look)
 
 
-def test_a_part_of_the_run_can_be_had_alone(run_dir: Path) -> None:
+def test_window_route_returns_only_the_requested_time_range(run_dir: Path) -> None:
     walkthrough.write(run_dir)
 
     async def look(client: TestClient) -> None:
-        told = await (await client.get("/api/window?since=8&until=11")).json()
+        body = await (await client.get("/api/window?since=8&until=11")).json()
         # One more on each side, so that the curves reach the edges.
-        assert [row[0] for row in told["syncs"]["rows"]] == [7.0, 10.0, 13.0]
-        assert {row[0] for row in told["loss"]["rows"]} == {7.0, 10.0, 13.0}
-        (down, *_) = [end for bucket, end in told["lanes"]["0"]["pieces"] if BUCKETS[bucket] == "down"]
+        assert [row[0] for row in body["syncs"]["rows"]] == [7.0, 10.0, 13.0]
+        assert {row[0] for row in body["loss"]["rows"]} == {7.0, 10.0, 13.0}
+        (down, *_) = [end for bucket, end in body["lanes"]["0"]["pieces"] if BUCKETS[bucket] == "down"]
         assert down == 11.0
         assert (await client.get("/api/window?since=8")).status == 400
 
@@ -115,40 +117,42 @@ def test_a_part_of_the_run_can_be_had_alone(run_dir: Path) -> None:
 def test_the_changes_add_up_to_what_a_new_browser_gets(run_dir: Path) -> None:
     """Event by event, also where the log says later what an earlier time was spent on."""
     run_dir.mkdir()
-    records = [("events.jsonl", each) for each in walkthrough.events()]
-    records += [("metrics.jsonl", each) for each in walkthrough.metrics_records()]
+    records = [("events.jsonl", entry) for entry in walkthrough.events()]
+    records += [("metrics.jsonl", entry) for entry in walkthrough.metrics_records()]
     page_state = PageState(run_dir, ManualClock(START))
     known: dict[str, Any] = {"happenings": [], "lanes": {}}
-    for name, record in sorted(records, key=lambda each: each[1]["t"]):
+    for name, record in sorted(records, key=lambda entry: entry[1]["t"]):
         lines = LineFile(run_dir / name)
         lines.append(record)
         lines.close()
         page_state.read()
-        news = json.loads(json.dumps(page_state.take_changes()))
-        known["happenings"] += news.pop("happenings", [])
-        for slot, lane in news.pop("lanes").items():
+        changes = json.loads(json.dumps(page_state.take_changes()))
+        known["happenings"] += changes.pop("happenings", [])
+        for slot, lane in changes.pop("lanes").items():
             known["lanes"][slot] = extended(known["lanes"].get(slot, []), lane)
         for series in (*FIGURES, "syncs"):
-            if rows := news.pop(series, None):
+            if rows := changes.pop(series, None):
                 kept = [row for row in known.get(series, []) if row[0] < rows["since"]]
                 known[series] = kept + rows["rows"]
-        known |= news
-    whole = json.loads(json.dumps(page_state.whole()))
-    whole["lanes"] = {slot: extended([], lane) for slot, lane in whole["lanes"].items()}
-    whole |= {series: whole[series]["rows"] for series in (*FIGURES, "syncs")}
-    known |= {series: [padded(row, whole[series]) for row in known.get(series, [])] for series in (*FIGURES, "syncs")}
-    assert known == whole
+        known |= changes
+    full_state = json.loads(json.dumps(page_state.full_state()))
+    full_state["lanes"] = {slot: extended([], lane) for slot, lane in full_state["lanes"].items()}
+    full_state |= {series: full_state[series]["rows"] for series in (*FIGURES, "syncs")}
+    known |= {
+        series: [padded(row, full_state[series]) for row in known.get(series, [])] for series in (*FIGURES, "syncs")
+    }
+    assert known == full_state
 
 
-def extended(lane: list[list[float]], news: dict[str, Any]) -> list[list[float]]:
+def extended(lane: list[list[float]], changes: dict[str, Any]) -> list[list[float]]:
     """Pieces with their ends, as the page puts them together."""
     kept: list[list[float]] = []
     start = 0.0
     for bucket, end in lane:
-        if start < news["since"]:
-            kept.append([bucket, min(end, news["since"])])
+        if start < changes["since"]:
+            kept.append([bucket, min(end, changes["since"])])
         start = end
-    for bucket, end in news["pieces"]:
+    for bucket, end in changes["pieces"]:
         if kept and kept[-1][0] == bucket:
             kept.pop()
         kept.append([bucket, end])
@@ -160,7 +164,7 @@ def padded(row: list[float], rows: list[list[float]]) -> list[float | None]:
     return [*row, *[None] * (len(rows[0]) - len(row))]
 
 
-def test_a_browser_gets_everything_and_then_the_news(run_dir: Path) -> None:
+def test_live_stream_sends_the_full_state_and_then_changes(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.0)
 
     async def message(response: Any) -> tuple[str, dict[str, Any]]:
@@ -171,14 +175,17 @@ def test_a_browser_gets_everything_and_then_the_news(run_dir: Path) -> None:
 
     async def look(client: TestClient) -> None:
         async with client.get("/api/live") as response:
-            name, whole = await message(response)
-            assert (name, whole["run"]["status"], len(whole["lanes"])) == ("whole", "running", 3)
+            name, full_state = await message(response)
+            assert (name, full_state["run"]["status"], len(full_state["lanes"])) == ("whole", "running", 3)
             log = LineFile(run_dir / "events.jsonl")
             log.append(walkthrough.event(12.5, "note", text="something new"))
             log.close()
-            name, news = await message(response)
-            assert (name, [each["text"] for each in news["happenings"]]) == ("news", ["something new"])
-            assert "loss" not in news
+            name, changes = await message(response)
+            assert (name, [event_message["text"] for event_message in changes["happenings"]]) == (
+                "news",
+                ["something new"],
+            )
+            assert "loss" not in changes
 
     visit(run_dir, look)
 
@@ -198,9 +205,9 @@ def test_control_requests_need_the_token(run_dir: Path) -> None:
             assert (await client.get("/api/control", headers=header)).status == 401
             assert (await client.post("/api/control", json=INJECT, headers=header)).status == 401
         assert run.asked == []
-        mine = {"Authorization": f"Bearer {token_of(run_dir)}"}
-        assert "kill" in (await (await client.get("/api/control", headers=mine)).json())["kind"]
-        answer = await client.post("/api/control", json=INJECT | {"more": 1}, headers=mine)
+        authorized = {"Authorization": f"Bearer {token_of(run_dir)}"}
+        assert "kill" in (await (await client.get("/api/control", headers=authorized)).json())["kind"]
+        answer = await client.post("/api/control", json=INJECT | {"more": 1}, headers=authorized)
         assert (answer.status, await answer.json()) == (200, {"ok": True, "text": "it will"})
         assert run.asked == [INJECT]
         refused: list[Any] = [
@@ -212,28 +219,30 @@ def test_control_requests_need_the_token(run_dir: Path) -> None:
             [],
         ]
         for wrong in refused:
-            assert (await client.post("/api/control", json=wrong, headers=mine)).status == 400
+            assert (await client.post("/api/control", json=wrong, headers=authorized)).status == 400
         for damaged in (b"{", b"\xff", b"[" * 100_000):
-            assert (await client.post("/api/control", data=damaged, headers=mine)).status == 400
+            assert (await client.post("/api/control", data=damaged, headers=authorized)).status == 400
         assert len(run.asked) == 1
 
     visit(run_dir, look, run)
 
 
 @pytest.mark.parametrize(("reply", "status"), [({"ok": False, "text": "not now"}, 409), (None, 503)])
-def test_a_request_that_the_run_does_not_take(run_dir: Path, reply: dict[str, Any] | None, status: int) -> None:
+def test_refused_or_unanswered_control_request_gets_an_error_status(
+    run_dir: Path, reply: dict[str, Any] | None, status: int
+) -> None:
     walkthrough.write(run_dir)
 
     async def look(client: TestClient) -> None:
-        mine = {"Authorization": f"Bearer {token_of(run_dir)}"}
-        answer = await client.post("/api/control", json={"op": "drain", "replica": 0}, headers=mine)
+        authorized = {"Authorization": f"Bearer {token_of(run_dir)}"}
+        answer = await client.post("/api/control", json={"op": "drain", "replica": 0}, headers=authorized)
         assert answer.status == status
         assert (await answer.json())["text"]
 
     visit(run_dir, look, Run(reply))
 
 
-def test_a_foreign_name_that_points_here_is_not_answered(run_dir: Path) -> None:
+def test_foreign_host_header_gets_421(run_dir: Path) -> None:
     walkthrough.write(run_dir)
 
     async def look(client: TestClient) -> None:
@@ -247,33 +256,33 @@ def test_a_foreign_name_that_points_here_is_not_answered(run_dir: Path) -> None:
 @pytest.mark.parametrize(
     "host", ["127.0.0.1", "127.0.0.1:80", "[::1]:80", "[::1]", "10.1.2.3:80", "LocalHost", "node7:1"]
 )
-def test_addresses_and_own_names_are_known(host: str) -> None:
+def test_ip_addresses_and_own_host_names_are_accepted(host: str) -> None:
     assert Access("", frozenset({"localhost", "node7"})).knows(host)
 
 
 @pytest.mark.parametrize("host", ["", "evil.example", "127.0.0.1.evil.example", "node7.evil.example", "[evil]:80"])
-def test_other_names_are_not(host: str) -> None:
+def test_foreign_host_names_are_rejected(host: str) -> None:
     assert not Access("", frozenset({"localhost", "node7"})).knows(host)
 
 
-def test_without_a_secret_no_client_may_act() -> None:
+def test_empty_token_allows_no_control_request() -> None:
     assert not Access("", frozenset()).allows("Bearer ")
 
 
-def test_what_is_no_text_is_no_token() -> None:
+def test_undecodable_token_is_rejected() -> None:
     assert not Access("secret", frozenset()).allows("Bearer \udcff")
 
 
-def test_the_secret_is_the_owners_and_stays(tmp_path: Path) -> None:
-    first = Access.to(tmp_path, "127.0.0.1")
+def test_token_file_is_private_and_the_token_is_reused(tmp_path: Path) -> None:
+    first = Access.create(tmp_path, "127.0.0.1")
     url = first.announce(tmp_path, "http://127.0.0.1:1/")
     assert url == f"http://127.0.0.1:1/#token={first.token}"
     assert stat.S_IMODE((tmp_path / FILE).stat().st_mode) == 0o600
-    assert Access.to(tmp_path, "127.0.0.1").token == first.token
+    assert Access.create(tmp_path, "127.0.0.1").token == first.token
     assert first.token not in repr(first)
 
 
-def test_every_answer_forbids_what_is_not_from_here(run_dir: Path) -> None:
+def test_responses_allow_only_same_origin_content(run_dir: Path) -> None:
     walkthrough.write(run_dir)
 
     async def look(client: TestClient) -> None:
@@ -294,27 +303,27 @@ def samples_of(text: str) -> dict[str, float]:
     }
 
 
-def test_prometheus_gets_the_same_figures(run_dir: Path) -> None:
+def test_prometheus_metrics_match_the_run_state(run_dir: Path) -> None:
     walkthrough.write(run_dir)
     run_state = read_run_state(run_dir)
 
     async def look(client: TestClient) -> None:
-        told = samples_of(await (await client.get("/metrics")).text())
-        assert told["elastic_train_run,tiny,succeeded"] == 1
-        assert told["elastic_train_inner_step"] == 60
-        assert told["elastic_train_efficiency_ratio"] == pytest.approx(run_state.efficiency())
-        assert told["elastic_train_failures_total,signal"] == 1
-        assert {told[f"elastic_train_failures_total,{cause}"] for cause in CAUSES - {"signal"}} == {0}
-        assert told["elastic_train_replica_loss,1"] == 5.1
-        assert told["elastic_train_replica_seconds,down,0"] == pytest.approx(run_state.buckets(0)["down"])
-        assert told["elastic_train_sync_wait_seconds_count"] == 3
-        assert told["elastic_train_recovery_seconds_sum"] == pytest.approx(3.8)
-        assert not any(math.isnan(value) for value in told.values())
+        samples = samples_of(await (await client.get("/metrics")).text())
+        assert samples["elastic_train_run,tiny,succeeded"] == 1
+        assert samples["elastic_train_inner_step"] == 60
+        assert samples["elastic_train_efficiency_ratio"] == pytest.approx(run_state.efficiency())
+        assert samples["elastic_train_failures_total,signal"] == 1
+        assert {samples[f"elastic_train_failures_total,{cause}"] for cause in CAUSES - {"signal"}} == {0}
+        assert samples["elastic_train_replica_loss,1"] == 5.1
+        assert samples["elastic_train_replica_seconds,down,0"] == pytest.approx(run_state.buckets(0)["down"])
+        assert samples["elastic_train_sync_wait_seconds_count"] == 3
+        assert samples["elastic_train_recovery_seconds_sum"] == pytest.approx(3.8)
+        assert not any(math.isnan(value) for value in samples.values())
 
     visit(run_dir, look)
 
 
-def test_what_began_with_the_last_event_shows(run_dir: Path) -> None:
+def test_lane_shows_the_activity_that_the_last_event_began(run_dir: Path) -> None:
     """All replicas may wait for long, and no event comes meanwhile."""
     walkthrough.write(run_dir, upto=12.95)
     page_state = PageState(run_dir, ManualClock(START + 100.0))
@@ -327,7 +336,7 @@ def test_what_began_with_the_last_event_shows(run_dir: Path) -> None:
     assert BUCKETS[pieces[-1][0]] == "wait"
 
 
-def test_grafanas_panels_and_the_docs_name_metrics_that_there_are(run_dir: Path) -> None:
+def test_grafana_panels_and_docs_match_the_served_metrics(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.0)
     panels = json.loads((ROOT / "configs" / "grafana.json").read_text())["panels"]
     asked = " ".join(target["expr"] for panel in panels for target in panel.get("targets", []))
@@ -345,7 +354,7 @@ def test_grafanas_panels_and_the_docs_name_metrics_that_there_are(run_dir: Path)
     visit(run_dir, look)
 
 
-def test_a_folder_that_cannot_be_read_for_a_moment_is_read_on(
+def test_polling_survives_a_briefly_unreadable_folder(
     run_dir: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(app_module, "_POLL_S", 0)

@@ -17,7 +17,7 @@ def test_no_spike_is_lost_however_few_rows_there_are(points: list[tuple[float, i
     series = Series(cells=8)
     for t, value in points:
         series.add(t, {0: value})
-    rows = series.whole().rows
+    rows = series.full_state().rows
     values = [row[1] for row in rows if row[1] is not None]
     assert (min(values), max(values)) == (min(value for _, value in points), max(value for _, value in points))
     assert len(rows) <= 16
@@ -25,10 +25,10 @@ def test_no_spike_is_lost_however_few_rows_there_are(points: list[tuple[float, i
     assert times == sorted(times)
 
 
-def test_what_is_no_number_is_left_out() -> None:
+def test_series_skips_nan_and_none() -> None:
     series = Series()
     series.add(1.0, {0: math.nan, 1: None})
-    assert series.whole().rows == []
+    assert series.full_state().rows == []
 
 
 def test_two_values_of_one_cell_keep_their_order() -> None:
@@ -36,8 +36,8 @@ def test_two_values_of_one_cell_keep_their_order() -> None:
     for t, value in ((1.0, 5.0), (1.01, 2.0)):
         falls.add(t, {0: value})
         rises.add(t, {0: -value})
-    assert [row[1] for row in falls.whole().rows] == [5.0, 2.0]
-    assert [row[1] for row in rises.whole().rows] == [-5.0, -2.0]
+    assert [row[1] for row in falls.full_state().rows] == [5.0, 2.0]
+    assert [row[1] for row in rises.full_state().rows] == [-5.0, -2.0]
 
 
 def intervals(count: int, *, away: int) -> list[Stretch]:

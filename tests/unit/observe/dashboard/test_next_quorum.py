@@ -50,19 +50,21 @@ def at(run_dir: Path, seconds: float, *, at_the_end: tuple[int, ...] = (), least
         (20.0, (), "No quorum follows: the run has succeeded."),
     ],
 )
-def test_what_it_waits_for(run_dir: Path, seconds: float, at_the_end: tuple[int, ...], text: str) -> None:
-    told = at(run_dir, seconds, at_the_end=at_the_end)
-    assert told.text == text
-    assert told.ready is text.startswith("Ready")
+def test_next_quorum_names_the_replicas_that_it_waits_for(
+    run_dir: Path, seconds: float, at_the_end: tuple[int, ...], text: str
+) -> None:
+    quorum = at(run_dir, seconds, at_the_end=at_the_end)
+    assert quorum.text == text
+    assert quorum.ready is text.startswith("Ready")
 
 
-def test_too_few(run_dir: Path) -> None:
-    told = at(run_dir, 11.2, at_the_end=(1, 2), least=3)
-    assert told.text.startswith("Not ready: 2 replicas are there, and lighthouse.min_replicas requires 3.")
-    assert not told.ready
+def test_quorum_is_not_ready_below_min_replicas(run_dir: Path) -> None:
+    quorum = at(run_dir, 11.2, at_the_end=(1, 2), least=3)
+    assert quorum.text.startswith("Not ready: 2 replicas are there, and lighthouse.min_replicas requires 3.")
+    assert not quorum.ready
 
 
-def test_since_when(run_dir: Path) -> None:
+def test_replica_status_has_its_activity_and_start_time(run_dir: Path) -> None:
     away, waits, _ = at(run_dir, 11.2, at_the_end=(1,)).replicas
     assert (away.part, away.text) == ("away", "is fetching state")
     assert (waits.part, waits.since) == ("there", START + 11.2)

@@ -59,7 +59,7 @@ def page(written: Written) -> Page:
     return Page(written.page)
 
 
-def test_the_page_needs_nothing_else(page: Page) -> None:
+def test_report_page_is_self_contained(page: Page) -> None:
     assert {"svg", "style", "table"} <= page.tags
     assert not page.tags & {"script", "link", "img", "iframe"}
     assert all(target.startswith(("#", "data:")) for target in page.targets)
@@ -81,11 +81,11 @@ def test_every_colour_of_a_picture_follows_the_page(page: Page) -> None:
 
 
 def test_the_run_without_failures_is_the_reference(written: Written, page: Page) -> None:
-    told = as_dict(written)
-    assert [run["is_reference"] for run in told["runs"]] == [False, True]
+    fields = as_dict(written)
+    assert [run["is_reference"] for run in fields["runs"]] == [False, True]
     assert "calm, without failures" in page.text
-    assert told["runs"][0]["failures"] == 1
-    json.dumps(told, allow_nan=False)
+    assert fields["runs"][0]["failures"] == 1
+    json.dumps(fields, allow_nan=False)
 
 
 def test_runs_are_told_apart_by_name_and_colour(tmp_path: Path) -> None:
@@ -93,8 +93,8 @@ def test_runs_are_told_apart_by_name_and_colour(tmp_path: Path) -> None:
         return Run.read(walkthrough.write(tmp_path / folder, upto=upto), ManualClock(START))
 
     calm, struck, again, other = run("calm", 7.5), run("one/run"), run("two/run"), run("calm too", 7.5)
-    told = [(run.name, run.ink) for run in with_distinct_labels([calm, struck, again, other])]
-    assert told == [
+    labels = [(run.name, run.ink) for run in with_distinct_labels([calm, struck, again, other])]
+    assert labels == [
         ("calm, without failures", "run"),
         (str(struck.folder), "other-1"),
         (str(again.folder), "other-2"),
@@ -118,8 +118,8 @@ def test_a_curve_has_a_gap_where_its_replica_was_away(written: Written) -> None:
 def test_a_resumed_run_goes_on_where_the_other_one_stopped(tmp_path: Path) -> None:
     def write_log(name: str, outer_steps: range, *first: Record) -> Path:
         log = LineFile(tmp_path / name / "events.jsonl")
-        for each in (walkthrough.event(0.0, "run_started", replicas=1), *first):
-            log.append(each)
+        for record in (walkthrough.event(0.0, "run_started", replicas=1), *first):
+            log.append(record)
         for k in outer_steps:
             log.append(walkthrough.sync(float(k), 0, k, [0], 0.0) | {"loss": 10.0 - k})
         log.close()
@@ -129,8 +129,8 @@ def test_a_resumed_run_goes_on_where_the_other_one_stopped(tmp_path: Path) -> No
     restored = walkthrough.event(1.0, "run_restored", outer_step=2, inner_step=40, path=str(checkpoint))
     run = Run.read(write_log("second", range(3, 5), restored), ManualClock(START))
 
-    assert [(each.step, each.loss) for each in pictures.earlier_losses(run)] == [(10, 9.0), (30, 8.0)]
-    assert [(each.step, each.loss) for each in pictures.interval_losses(run.history)] == [(50, 7.0), (70, 6.0)]
+    assert [(point.step, point.loss) for point in pictures.earlier_losses(run)] == [(10, 9.0), (30, 8.0)]
+    assert [(point.step, point.loss) for point in pictures.interval_losses(run.history)] == [(50, 7.0), (70, 6.0)]
     assert "resumed at step 40" in run.standing
     # This log does not say how many tokens came before it.
     drawn = pictures.learning([run])
@@ -141,8 +141,8 @@ def test_a_resumed_run_goes_on_where_the_other_one_stopped(tmp_path: Path) -> No
 def test_the_loss_over_time_never_runs_backwards(tmp_path: Path) -> None:
     """Replica 1 has skipped steps, so it logs step 59 before replica 0 logs step 50."""
     log = LineFile(walkthrough.write(tmp_path) / "metrics.jsonl")
-    for each in (walkthrough.metrics(12.0, 1, 59, 5.5), walkthrough.metrics(12.5, 0, 50, 5.6, 1)):
-        log.append(each)
+    for record in (walkthrough.metrics(12.0, 1, 59, 5.5), walkthrough.metrics(12.5, 0, 50, 5.6, 1)):
+        log.append(record)
     log.close()
     by_step, by_time = Figure().subplots(1, 2)
     pictures.draw_losses(by_step, by_time, [Run.read(tmp_path, ManualClock(START))])
@@ -151,7 +151,7 @@ def test_the_loss_over_time_never_runs_backwards(tmp_path: Path) -> None:
     assert list(times) == sorted(times)
 
 
-def test_pictures_show_something(written: Written) -> None:
+def test_each_chart_is_written_with_its_colour(written: Written) -> None:
     assert [path.name for path in written.pictures] == [
         "loss.png",
         "participants.png",
@@ -177,7 +177,7 @@ def test_letters_that_the_font_lacks_are_no_warning() -> None:
     render_picture(1.0, paint)
 
 
-def test_where_nothing_has_happened_there_is_nothing_to_report(tmp_path: Path) -> None:
+def test_report_refuses_a_missing_or_empty_log(tmp_path: Path) -> None:
     with pytest.raises(EnvironmentProblem, match=r"no events\.jsonl"):
         report([tmp_path])
     (tmp_path / "events.jsonl").touch()
@@ -186,5 +186,5 @@ def test_where_nothing_has_happened_there_is_nothing_to_report(tmp_path: Path) -
 
 
 def _has_colour(path: Path, colour: str) -> bool:
-    wanted = [int(colour[place : place + 2], 16) / 255 for place in (1, 3, 5)]
+    wanted = [int(colour[index : index + 2], 16) / 255 for index in (1, 3, 5)]
     return bool((abs(imread(path)[:, :, :3] - wanted).max(axis=2) < 0.01).any())

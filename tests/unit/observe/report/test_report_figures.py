@@ -22,7 +22,7 @@ def figures(history: RunHistory) -> Figures:
     return figures_of(history)
 
 
-def test_they_are_those_of_the_run_state(history: RunHistory, figures: Figures) -> None:
+def test_report_figures_match_the_run_state(history: RunHistory, figures: Figures) -> None:
     run_state = history.run_state
     assert (figures.wall_s, figures.efficiency, figures.tokens) == (
         14.0,
@@ -42,7 +42,7 @@ def test_the_times_of_each_replica_add_up_to_the_run(figures: Figures) -> None:
     assert figures.starting_s == pytest.approx(3 * 4.0)
 
 
-def test_rates_are_over_the_time_in_which_it_trained(history: RunHistory, figures: Figures) -> None:
+def test_rates_are_measured_over_the_training_span(history: RunHistory, figures: Figures) -> None:
     assert training_span(history) == Span(START + 5.0, START + 13.5)
     assert figures.tokens_a_minute == pytest.approx(60 * 800 / 8.5)
     assert figures.participants_mean == pytest.approx((3 * 3.0 + 2 * 3.8 + 3 * 1.7) / 8.5)
@@ -76,7 +76,7 @@ def test_a_run_that_has_just_begun_has_no_figures_yet() -> None:
     assert figures.participants_mean is figures.tokens_a_minute is figures.committed_share is figures.loss is None
 
 
-def test_shares_count_what_holds_within_the_span() -> None:
+def test_time_shares_count_only_the_span() -> None:
     counts = [(0.0, 1), (2.0, 2), (6.0, 1), (8.0, 2)]
     assert shares_of_time(counts, Span(2.0, 12.0)) == {1: 0.2, 2: 0.8}
     assert shares_of_time(counts, Span(-2.0, 2.0)) == {0: 0.5, 1: 0.5}

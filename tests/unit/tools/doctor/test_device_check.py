@@ -36,7 +36,7 @@ def reloaded(config: RunConfig, folder: Path) -> RunConfig:
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in CONFIGS.glob("*.toml")))
-def test_every_example_is_tried_as_it_computes_on_all_accelerators(name: str, tmp_path: Path) -> None:
+def test_trial_config_keeps_each_examples_layout_and_fills_the_accelerators(name: str, tmp_path: Path) -> None:
     config = loaded(name)
 
     tried = reloaded(model_config(config, 8), tmp_path)
@@ -48,7 +48,7 @@ def test_every_example_is_tried_as_it_computes_on_all_accelerators(name: str, tm
     assert tried.orchestrator.replicas * tried.orchestrator.procs_per_replica == 8
 
 
-def test_nothing_of_the_users_is_read_or_written() -> None:
+def test_trial_config_has_none_of_the_users_paths_or_services() -> None:
     config = loaded(
         "llama3_8b_slurm_h100",
         training__dataset="/private/data",
@@ -103,25 +103,29 @@ def test_three_replicas_share_out_the_accelerators(accelerators: int, ranks: int
     assert reloaded(survival_config("nccl", accelerators), tmp_path).orchestrator.procs_per_replica == ranks
 
 
-def test_one_replica_is_judged_after_its_syncs_and_with_what_an_exchange_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peak_memory_of_a_single_replica_is_judged_with_an_assumed_exchange(monkeypatch: pytest.MonkeyPatch) -> None:
     config = loaded("llama3_8b_slurm_h100")
-    has = memory_of(model_config(config, 8)).on_device
+    limit_bytes = memory_of(model_config(config, 8)).on_device
     steps: list[dict[str, Any]] = []
 
-    def wait_for(what: str, has_happened: Any) -> None:
+    def wait_for(description: str, has_happened: Any) -> None:
         while not has_happened():
             steps.append({"replica": 0, "step": len(steps) + 1, "memory_bytes": 1, "tps": 1, "loss": 1})
-            if used := {1: 2, 50: has - 1}.get(len(steps)):
-                steps[-1] |= {"host": "a", "accelerator_memory_used_bytes": used, "accelerator_memory_limit_bytes": has}
+            if used := {1: 2, 50: limit_bytes - 1}.get(len(steps)):
+                steps[-1] |= {
+                    "host": "a",
+                    "accelerator_memory_used_bytes": used,
+                    "accelerator_memory_limit_bytes": limit_bytes,
+                }
 
     run = SimpleNamespace(steps=steps, commits=[{}], wait_for=wait_for, sync_figures=lambda: {"sync_s": 1})
     trial: Any = SimpleNamespace(figures={})
-    monkeypatch.setattr(runs, "_running", lambda *_: nullcontext(run))
+    monkeypatch.setattr(runs, "_start_run", lambda *_: nullcontext(run))
     monkeypatch.setattr(runs, "usable_memory", lambda: SimpleNamespace(total=10**15))
 
     runs.check_model(trial, config, 8)
 
-    assert trial.figures["peak_bytes"] == has - 1
+    assert trial.figures["peak_bytes"] == limit_bytes - 1
     assert "sync_s" not in trial.figures
     of_accelerator, of_estimate = trial.figures["warnings"]
     assert "with an exchange, more than the accelerator's" in of_accelerator
@@ -200,18 +204,18 @@ def test_fuzz_no_part_of_a_secret_survives_the_cut_of_a_log(tmp_path_factory, be
     assert "zq7" not in json.dumps(content) or "zq7" in before + after
 
 
-def test_a_bit_that_differs_is_found() -> None:
+def test_require_same_detects_a_single_differing_bit() -> None:
     with pytest.raises(CheckFailed, match="here: 1 of 12 bytes"):
         stages.require_same(torch.zeros(3), torch.tensor([0.0, -0.0, 0.0]), "here")
 
 
 def test_an_anchor_that_has_not_moved_or_differs_between_ranks_is_found() -> None:
-    start = stages._flat(stages._drawn(0)).float()
+    start = stages._flat(stages._random_tensors(0)).float()
 
-    def wire(other: torch.Tensor) -> Any:
+    def peer_group(other: torch.Tensor) -> Any:
         return SimpleNamespace(world=2, all_gather=lambda anchor, metadata: [anchor, other])
 
     with pytest.raises(CheckFailed, match="off by 1 of what it moved"):
-        stages._error_of(wire(start), "int4", start)
+        stages._check_anchor(peer_group(start), "int4", start)
     with pytest.raises(CheckFailed, match="the anchor of rank 1"):
-        stages._error_of(wire(start + 1), "int4", start)
+        stages._check_anchor(peer_group(start + 1), "int4", start)

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from elastic_train import __version__
-from elastic_train.cli import main
 from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig, load_config
 from elastic_train.tools.doctor import diagnosis, probe
@@ -32,19 +31,7 @@ def probed(monkeypatch):
     monkeypatch.setattr(diagnosis, "run_probe", lambda within_s: Probe(failures={}, torch="2.13.0+cpu"))
 
 
-@pytest.fixture
-def call(capsys):
-    def call(*arguments: object) -> tuple[int, str, str]:
-        with pytest.raises(SystemExit) as caught:
-            main([str(argument) for argument in arguments])
-        captured = capsys.readouterr()
-        assert isinstance(caught.value.code, int)
-        return caught.value.code, captured.out, captured.err
-
-    return call
-
-
-def test_a_sound_machine_ends_with_0(call, config, probed):
+def test_doctor_exits_with_0_on_a_sound_machine(call, config, probed):
     code, out, err = call("doctor", config, "--json")
     result = json.loads(out)
     assert (code, err, result["errors"]) == (0, "", 0)
@@ -54,7 +41,7 @@ def test_a_sound_machine_ends_with_0(call, config, probed):
     assert all(finding.keys() == {"check", "level", "text", "remedy"} for finding in result["findings"])
 
 
-def test_an_error_of_the_config_ends_with_1(call, config, probed):
+def test_doctor_exits_with_1_for_missing_data(call, config, probed):
     code, out, _ = call("doctor", config, "--training.dataset", "/no/data")
     assert code == 1
     assert "error    data" in out
@@ -71,7 +58,7 @@ def test_without_a_config_nothing_is_an_error(call, monkeypatch):
 
 
 @pytest.mark.parametrize("arguments", [["/no/config.toml"], ["--diloco.sync_every", "5"]])
-def test_wrong_use_ends_with_2(call, arguments):
+def test_doctor_exits_with_2_for_a_usage_error(call, arguments):
     code, out, err = call("doctor", *arguments)
     assert (code, out) == (2, "")
     assert len(err.splitlines()) == 1
@@ -85,19 +72,19 @@ def test_a_check_that_fails_is_an_error_line_of_that_check():
         yield ok("so far")
         raise OSError("gone")
 
-    found = run_checks(
+    findings = run_checks(
         [
             Check(name="a", examine=fails),
             Check(name="b", examine=begins_and_fails),
             Check(name="c", examine=lambda: [ok("fine")]),
         ]
     )
-    assert [(each.check, each.finding.level) for each in found] == [
+    assert [(checked.check, checked.finding.level) for checked in findings] == [
         ("a", Level.ERROR),
         ("b", Level.ERROR),
         ("c", Level.OK),
     ]
-    assert found[0].finding.text == "the check itself failed: ZeroDivisionError: by zero"
+    assert findings[0].finding.text == "the check itself failed: ZeroDivisionError: by zero"
 
 
 def test_a_check_that_hangs_is_an_error_line_of_that_check():
@@ -108,16 +95,16 @@ def test_a_check_that_hangs_is_an_error_line_of_that_check():
         return []
 
     try:
-        found = run_checks(
+        findings = run_checks(
             [Check(name="a", examine=hangs), Check(name="b", examine=lambda: [ok("fine")])], timeout_s=1.0
         )
     finally:
         let_go.set()
-    assert [(each.check, each.finding.level) for each in found] == [("a", Level.ERROR), ("b", Level.OK)]
-    assert found[0].finding.text == "did not end within 1 s"
+    assert [(checked.check, checked.finding.level) for checked in findings] == [("a", Level.ERROR), ("b", Level.OK)]
+    assert findings[0].finding.text == "did not end within 1 s"
 
 
-def test_libraries_that_end_their_process_are_told_once(monkeypatch, tmp_path):
+def test_crashed_probe_runs_and_is_reported_once(monkeypatch, tmp_path):
     asked = []
 
     def fails(within_s: float) -> Probe:
@@ -125,36 +112,39 @@ def test_libraries_that_end_their_process_are_told_once(monkeypatch, tmp_path):
         raise ProbeFailed("a process that imports the libraries ended with signal 11: no error output")
 
     monkeypatch.setattr(diagnosis, "run_probe", fails)
-    found = run_checks(checks_of(None))
-    told = [each for each in found if "signal 11" in each.finding.text]
-    assert [each.check for each in told] == ["libraries"]
+    findings = run_checks(checks_of(None))
+    crashes = [checked for checked in findings if "signal 11" in checked.finding.text]
+    assert [checked.check for checked in crashes] == ["libraries"]
     assert len(asked) == 1
 
 
 def test_errors_become_warnings_without_a_config():
-    found = [Checked(check="a", finding=error("x", "y")), Checked(check="b", finding=ok("z"))]
-    changed = without_config(found)
-    assert [each.finding.level for each in changed] == [Level.WARNING, Level.OK]
+    findings = [Checked(check="a", finding=error("x", "y")), Checked(check="b", finding=ok("z"))]
+    changed = without_config(findings)
+    assert [checked.finding.level for checked in changed] == [Level.WARNING, Level.OK]
     assert (changed[0].finding.text, changed[0].finding.remedy) == ("x", "y")
 
 
 def test_findings_are_lines_with_what_to_do_below():
-    found = [Checked(check="ports", finding=ok("enough")), Checked(check="clock", finding=warning("runs", "stop it"))]
-    assert list(lines(found)) == [
+    findings = [
+        Checked(check="ports", finding=ok("enough")),
+        Checked(check="clock", finding=warning("runs", "stop it")),
+    ]
+    assert list(lines(findings)) == [
         "ok       ports  enough",
         "warning  clock  runs",
         "                -> stop it",
         "1 warning",
     ]
-    assert list(lines(found[:1]))[-1] == "nothing is wrong"
-    assert as_dict(found, None)["warnings"] == 1
+    assert list(lines(findings[:1]))[-1] == "nothing is wrong"
+    assert as_dict(findings, None)["warnings"] == 1
 
 
-def test_the_libraries_of_this_machine_answer():
-    found = run_probe(within_s=120.0)
-    assert found.failures == {}
-    assert found.torch.startswith(version("torch"))
-    assert found.build == "CPU" or found.accelerators
+def test_probe_imports_the_installed_libraries():
+    result = run_probe(within_s=120.0)
+    assert result.failures == {}
+    assert result.torch.startswith(version("torch"))
+    assert result.build == "CPU" or result.accelerators
 
 
 def test_a_probe_that_hangs_is_ended(monkeypatch):
@@ -177,7 +167,7 @@ def test_a_program_that_is_not_there_gives_no_answer():
         run_program(["/no/such/program"], within_s=5.0)
 
 
-def test_a_program_is_told_by_its_last_words():
+def test_program_result_has_exit_code_and_last_error_line():
     reply = run_program(["sh", "-c", "echo out; echo first >&2; echo last >&2; exit 3"], within_s=20.0)
     assert (reply.code, reply.output, reply.end) == (3, "out\n", "code 3: last")
 
@@ -197,14 +187,14 @@ class TestHosts:
         )
         return load_config(file, {}, {}).config
 
-    def test_each_says_its_time_and_version(self, tmp_path: Path) -> None:
+    def test_each_host_reports_its_time_and_version(self, tmp_path: Path) -> None:
         # As ssh does: the host, then one command for the shell there.
         config = self.config(tmp_path, 'test "$2" = two && exit 255; exec sh -c "$3"')
-        one, two = ask_hosts(config, SystemClock(), within_s=60.0)
-        assert (one.host, one.version, one.failure) == ("one", __version__, "")
-        assert abs(one.skew_s) < 1.0
-        assert (two.host, two.failure) == ("two", "code 255: no error output")
+        first, second = ask_hosts(config, SystemClock(), within_s=60.0)
+        assert (first.host, first.version, first.failure) == ("one", __version__, "")
+        assert abs(first.skew_s) < 1.0
+        assert (second.host, second.failure) == ("two", "code 255: no error output")
 
-    def test_one_that_hangs_is_given_up(self, tmp_path: Path) -> None:
+    def test_hanging_host_times_out(self, tmp_path: Path) -> None:
         answers = ask_hosts(self.config(tmp_path, "sleep 600"), SystemClock(), within_s=0.5)
         assert [answer.failure for answer in answers] == ["no answer within 0.5 s"] * 2

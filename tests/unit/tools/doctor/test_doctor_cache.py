@@ -18,13 +18,13 @@ def judged(cache: Path, monkeypatch: pytest.MonkeyPatch) -> Finding:
     return finding
 
 
-def test_a_new_cache_is_not_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_check_creates_no_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert judged(tmp_path / "new" / "cache", monkeypatch).level is Level.OK
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize("name", ["file", "file/cache", "link"])
-def test_a_cache_that_cannot_be_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_cache_that_cannot_be_created_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     (tmp_path / "file").touch()
     (tmp_path / "link").symlink_to("gone")
 
@@ -35,7 +35,7 @@ def test_a_cache_that_cannot_be_made(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("part", ["", "data"])
-def test_a_read_only_cache_may_be_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: str) -> None:
+def test_read_only_cache_is_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: str) -> None:
     (tmp_path / "data").mkdir()
     create = tempfile.TemporaryFile
 

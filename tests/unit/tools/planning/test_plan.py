@@ -22,7 +22,7 @@ def shown(config: RunConfig, requests: Any = ()) -> str:
     return "\n".join(plan_lines(config, plan_of(config), requests))
 
 
-def test_the_8b_model_on_four_replicas_of_eight():
+def test_plan_of_the_8b_example_has_its_ranks_tokens_and_syncs():
     plan = plan_of(config())
 
     assert [allocation.name for allocation in plan.allocations] == ["replica_0", "replica_1", "replica_2", "replica_3"]
@@ -53,17 +53,17 @@ def test_ranks_that_share_a_sequence_read_it_once():
     assert plan.tokens.replica_step == 2 * 8192
 
 
-def test_fragments_sync_more_often_and_each_of_them_as_often():
+def test_fragments_shorten_the_interval_between_syncs():
     plan = plan_of(config(**{"diloco.fragments": "4", "diloco.sync_every": "20"}))
     assert plan.schedule.interval == 5
     assert plan.tokens.sync == 5 * 4 * 8 * 8192
     assert plan.schedule.outer_steps == 200 + 3
 
 
-def test_it_is_told_in_lines():
+def test_plan_text_has_layout_memory_and_traffic():
     text = shown(config())
 
-    for told in (
+    for expected in (
         "8,030,261,248 parameters; nothing was started",
         "4 replicas of 8 ranks: 32 processes",
         "replica_0 to replica_3: host 0 ranks 0 to 7",
@@ -74,23 +74,23 @@ def test_it_is_told_in_lines():
         "sends 6.0 GB from a rank, 48.2 GB from a replica (uncompressed)",
         "takes 128.5 GB from its peers",
     ):
-        assert told in text
+        assert expected in text
 
 
-def test_what_takes_nothing_is_not_told():
+def test_plan_text_omits_items_without_memory():
     text = shown(config(**{"recovery.standby": "false"}))
     assert "standby" not in text
     assert "error feedback" not in text
 
 
-def test_the_outer_state_is_told_where_it_is():
+def test_outer_state_is_listed_under_the_anchor_device():
     lines = shown(config(**{"diloco.anchor_device": '"device"'})).splitlines()
     host = next(number for number, line in enumerate(lines) if line.startswith("memory of a rank on its host"))
     assert "anchor and outer momentum" in "\n".join(lines[:host])
     assert "anchor and outer momentum" not in "\n".join(lines[host:])
 
 
-def test_a_run_alone_sends_nothing():
+def test_single_replica_sends_nothing():
     alone = config(**{"orchestrator.replicas": "1"})
     plan = plan_of(alone)
     assert plan.traffic.sync_rank == 0
@@ -141,19 +141,19 @@ def test_with_an_accelerator_only_gloo_and_copies_take_time(settings, cores, sec
 
 
 @pytest.mark.parametrize(
-    ("build", "said"),
+    ("build", "expected"),
     [("2.13.0+cpu", ["a run would", "the memory is"]), ("2.14.1+cu130", ["the memory is"]), ("2.14.1+rocm7.0", [])],
 )
-def test_it_says_what_follows_from_the_installed_torch(monkeypatch, build, said):
+def test_torch_notes_depend_on_the_installed_build(monkeypatch, build, expected):
     for module in ("machine_fit", "memory"):
         monkeypatch.setattr(f"elastic_train.tools.planning.{module}.version", lambda _: build)
 
     notes = torch_notes(load_config(CONFIGS / "llama3_8b_slurm_h100.toml", {}, {}).config)
 
-    assert [" ".join(note.split()[:3]) for note in notes] == said
+    assert [" ".join(note.split()[:3]) for note in notes] == expected
 
 
-def test_it_warns_when_a_state_cannot_arrive_within_two_intervals():
+def test_plan_warns_when_a_state_cannot_arrive_within_two_intervals():
     def plan(sync_every):
         return shown(config(**{"scheduler.kind": "slurm", "diloco.sync_every": str(sync_every)}))
 

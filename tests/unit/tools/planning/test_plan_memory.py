@@ -24,8 +24,8 @@ def config(**sections: dict[str, Any]) -> RunConfig:
     return dataclasses.replace(base, **changed)
 
 
-def size(config: RunConfig, what: str, place: str = "device") -> int:
-    return sum(item.size for item in getattr(memory_of(config), place) if item.name == what)
+def size(config: RunConfig, name: str, location: str = "device") -> int:
+    return sum(item.size for item in getattr(memory_of(config), location) if item.name == name)
 
 
 def kept_by_autograd(mode: str, layers: int) -> int:
@@ -77,11 +77,11 @@ def test_a_layer_keeps_what_autograd_keeps(mode):
 
 def test_states_of_adamw_in_float32_are_16_bytes_for_each_parameter():
     shard = share_of(config()).numel
-    states = [size(config(), what) for what in ("parameters", "gradients", "moments of the inner optimizer")]
+    states = [size(config(), name) for name in ("parameters", "gradients", "moments of the inner optimizer")]
     assert states == [4 * shard, 4 * shard, 8 * shard]
 
 
-def test_in_bfloat16_they_are_half():
+def test_bfloat16_halves_the_optimizer_moments():
     halved = config(training={"dtype": "bfloat16"})
     assert size(halved, "moments of the inner optimizer") * 2 == size(config(), "moments of the inner optimizer")
 
@@ -104,8 +104,8 @@ def test_offloaded_states_are_on_the_host():
 def test_the_outer_sync_takes_what_the_documentation_says(keys, on_host, on_device):
     kinds = ("anchor and outer momentum", "candidate for both", "snapshots for peers")
     shard = share_of(config()).numel
-    assert sum(size(config(**keys), what, "host") for what in kinds) == on_host * shard
-    assert sum(size(config(**keys), what, "device") for what in kinds) == on_device * shard
+    assert sum(size(config(**keys), name, "host") for name in kinds) == on_host * shard
+    assert sum(size(config(**keys), name, "device") for name in kinds) == on_device * shard
 
 
 def test_overlap_and_compression_take_memory_where_the_group_has_its_tensors():
@@ -137,11 +137,14 @@ def test_page_locked_error_feedback_is_rounded_up_as_torch_allocates_it():
 def test_nccl_between_replicas_takes_memory_in_other_processes(monkeypatch, torch_version, keys, on_device, on_host):
     monkeypatch.setattr("elastic_train.tools.planning.memory.version", lambda _: torch_version)
 
-    def assumed(backend: str, place: str) -> int:
-        items = getattr(memory_of(config(diloco={**keys, "backend": backend})), place)
+    def assumed(backend: str, location: str) -> int:
+        items = getattr(memory_of(config(diloco={**keys, "backend": backend})), location)
         return sum(item.size for item in items if item.name.endswith("(assumed)"))
 
-    assert [assumed("nccl", place) - assumed("gloo", place) for place in ("device", "host")] == [on_device, on_host]
+    assert [assumed("nccl", location) - assumed("gloo", location) for location in ("device", "host")] == [
+        on_device,
+        on_host,
+    ]
 
 
 @pytest.mark.parametrize(("snapshots", "per_parameter"), [(2, 8), (1, 0)])
@@ -151,11 +154,11 @@ def test_a_donor_may_keep_one_more_outer_state(snapshots, per_parameter):
 
 
 def test_activations_grow_with_the_batch_and_shrink_with_the_ranks_that_share_them():
-    one = size(config(), "activations")
-    assert size(config(training={"local_batch_size": 2}), "activations") == 2 * one
+    baseline = size(config(), "activations")
+    assert size(config(training={"local_batch_size": 2}), "activations") == 2 * baseline
     for degrees in ({"tensor_parallel_degree": 2}, {"context_parallel_degree": 2}):
         shared = config(parallelism={"data_parallel_shard_degree": 4, **degrees})
-        assert size(shared, "activations") == one // 2
+        assert size(shared, "activations") == baseline // 2
 
 
 def test_recomputing_everything_keeps_the_inputs_of_layers_and_one_layer():
@@ -167,11 +170,11 @@ def test_recomputing_everything_keeps_the_inputs_of_layers_and_one_layer():
 
 def test_the_first_stage_of_a_pipeline_has_a_micro_batch_for_each_stage_behind_it():
     pipeline = {"data_parallel_shard_degree": 4, "pipeline_parallel_degree": 2}
-    one = size(config(parallelism=pipeline), "activations")
+    baseline = size(config(parallelism=pipeline), "activations")
     more = size(config(parallelism=pipeline, training={"local_batch_size": 8}), "activations")
     assert config(parallelism=pipeline).parallelism.pipeline_parallel_microbatch_size == 1
     kept = activations_per_token(FLAVORS["llama3"]["8B"], "selective")
-    assert more - one == 8192 * kept * share_of(config(parallelism=pipeline)).layers
+    assert more - baseline == 8192 * kept * share_of(config(parallelism=pipeline)).layers
 
 
 def test_without_reshard_fsdp_keeps_the_whole_stage_gathered():

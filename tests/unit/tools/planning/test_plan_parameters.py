@@ -23,8 +23,10 @@ def config(flavor: Flavor = "8B", procs: int = 8, **degrees: Any) -> RunConfig:
     )
 
 
-@pytest.mark.parametrize(("name", "flavor"), [(name, flavor) for name, each in FLAVORS.items() for flavor in each])
-def test_as_many_as_the_model_has_in_the_same_shapes(name, flavor):
+@pytest.mark.parametrize(
+    ("name", "flavor"), [(name, flavor) for name, flavors in FLAVORS.items() for flavor in flavors]
+)
+def test_counted_parameters_match_the_built_model(name, flavor):
     from elastic_train.replica.titan.models import model_spec
 
     shape = FLAVORS[name][flavor]
@@ -56,7 +58,7 @@ def test_expert_parallel_ranks_gather_only_their_own_experts():
     assert plain.largest_layer - dealt.largest_layer == (128 - 32) * 3 * 2048 * 768
 
 
-def test_fsdp_divides_all_of_it():
+def test_fsdp_shards_all_parameters():
     assert share_of(config()).numel == total(LLAMA_8B) // 8
 
 
@@ -65,7 +67,7 @@ def test_context_parallel_ranks_share_the_parameters_too():
     assert share_of(together).numel == total(LLAMA_8B) // 8
 
 
-def test_hsdp_copies_have_them_all_again():
+def test_hsdp_replicates_the_shards():
     copies = config(data_parallel_replicate_degree=2, data_parallel_shard_degree=4)
     assert share_of(copies).numel == total(LLAMA_8B) // 4
 
@@ -78,7 +80,7 @@ def test_tensor_parallel_ranks_all_have_the_norms():
     assert share.gathered == share.numel
 
 
-def test_what_fsdp_gathers_at_once_is_the_output_layer():
+def test_largest_fsdp_unit_is_the_output_layer():
     shape = LLAMA_8B
     share = share_of(config())
     assert share.largest_unit == shape.vocabulary * shape.dim + shape.dim

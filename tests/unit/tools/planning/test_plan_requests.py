@@ -30,7 +30,7 @@ def make(tmp_path):
     return make
 
 
-def test_this_machine_is_asked_for_nothing(make):
+def test_local_scheduler_has_no_requests(make):
     assert requests_of(make()) == ()
 
 
@@ -94,7 +94,7 @@ def test_a_batch_system_describes_the_job_of_the_first_replica(make, sheet):
     assert not request.text.endswith("\n")
 
 
-def test_what_a_run_chooses_has_a_stand_in(make, sheet, monkeypatch):
+def test_unknown_address_and_port_get_placeholders(make, sheet, monkeypatch):
     def unknown(config: RunConfig) -> RunConfig:
         raise EnvironmentProblem("no address but loopback")
 

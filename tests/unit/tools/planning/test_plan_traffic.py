@@ -37,7 +37,7 @@ def test_encoded_numbers_take_what_their_codec_says(compression, replicas):
     assert sent == pytest.approx(2 * encoded * shard * (replicas - 1) / replicas, abs=1)
 
 
-def test_a_fragment_is_a_part():
+def test_fragments_divide_the_bytes_of_a_sync():
     assert traffic_of(config(fragments=4)).sync_rank == traffic_of(config()).sync_rank // 4
 
 
@@ -47,5 +47,5 @@ def test_a_replica_sends_what_its_ranks_do():
     assert traffic.state_rank == 16 * share_of(config(procs=4)).numel
 
 
-def test_a_link_takes_its_time():
+def test_transfer_time_is_size_over_link_speed():
     assert seconds(12_500_000_000, gbit_s=100) == 1.0

@@ -27,17 +27,17 @@ def simulate(tmp_path, capsys):
     return simulate
 
 
-def test_each_size_is_told_in_all_ways(simulate):
+def test_each_cluster_size_is_simulated_with_all_three_methods(simulate):
     code, out, _ = simulate("--hosts", "4,1000", "--step_s", 1, "--hours", 1, "--mtbf_hours", 500, "--json")
     assert code == 0
-    told = json.loads(out)
-    assert told["inputs"]["step_s"] == {"mean_s": 1.0, "least_s": 1.0, "most_s": 1.0, "source": "given"}
-    assert [size["replicas"] for size in told["sizes"]] == [4, 1000]
-    ways = told["sizes"][1]["ways"]
+    result = json.loads(out)
+    assert result["inputs"]["step_s"] == {"mean_s": 1.0, "least_s": 1.0, "most_s": 1.0, "source": "given"}
+    assert [size["replicas"] for size in result["sizes"]] == [4, 1000]
+    ways = result["sizes"][1]["ways"]
     assert set(ways) == {"this program", "per-step elastic", "checkpoint and restart"}
-    for way in ways.values():
-        assert sum(way["shares"].values()) == pytest.approx(1)
-        assert way["failures"] > 0
+    for method in ways.values():
+        assert sum(method["shares"].values()) == pytest.approx(1)
+        assert method["failures"] > 0
     assert ways["this program"]["useful"] > ways["checkpoint and restart"]["useful"]
 
 
@@ -48,7 +48,7 @@ def test_without_hours_the_run_is_simulated_to_its_end(simulate):
     assert ways["this program"]["seconds"] == pytest.approx(110, abs=1)
 
 
-def test_people_get_inputs_and_a_table(simulate):
+def test_text_output_has_the_inputs_and_a_table(simulate):
     code, out, _ = simulate("--restart_s", "60:1800", "--cost_per_hour", 2, "--hours", 1)
     assert code == 0
     assert "restart_s       15 min 30 s on average, 1 min 00 s to 30 min 00 s  given" in out
@@ -56,21 +56,21 @@ def test_people_get_inputs_and_a_table(simulate):
     assert "h, costs " in out
 
 
-def test_a_picture_and_its_numbers(simulate, tmp_path):
+def test_out_flag_writes_a_png_and_json(simulate, tmp_path):
     code, _, _ = simulate("--hosts", "2,4", "--hours", 1, "--out", tmp_path / "made")
     assert code == 0
     assert (tmp_path / "made/simulation.png").read_bytes().startswith(b"\x89PNG")
     assert len(json.loads((tmp_path / "made/simulation.json").read_text())["sizes"]) == 2
 
 
-def test_what_is_left_out_is_told(simulate):
+def test_ignored_setting_gets_a_note(simulate):
     code, _, err = simulate("--faults.at", '["0.0@5:kill"]', "--hours", 1)
     assert code == 0
     assert err == "note: faults.at is left out; faults.every_s is not\n"
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "message"),
     [
         (("--hosts", "4,many"), "4,many is not a list of host counts"),
         (("--hosts", "0"), "--hosts 0"),
@@ -83,10 +83,10 @@ def test_what_is_left_out_is_told(simulate):
         (("--from", "nowhere"), "nowhere: no such folder"),
     ],
 )
-def test_what_is_wrong_is_said_in_a_line(simulate, arguments, told):
+def test_wrong_simulation_flag_is_one_line_and_exit_code_2(simulate, arguments, message):
     code, out, err = simulate(*arguments)
     assert (code, out) == (2, "")
-    assert told in err
+    assert message in err
     assert len(err.splitlines()) == 1
 
 
@@ -99,7 +99,7 @@ def test_a_size_must_fit_the_replicas():
         sized(config(lighthouse=LighthouseConfig(min_replicas=3)), 2)
 
 
-def test_the_slowest_of_more_is_slower():
+def test_slowest_of_approximates_the_expected_maximum():
     assert slowest_of(1) == 0
     # Known means of the greatest of normal values.
     assert slowest_of(2) == pytest.approx(0.564, abs=0.03)

@@ -22,7 +22,7 @@ def test_a_last_interval_may_be_short():
     assert (run.commits, run.steps, run.seconds) == (3, 50, 60)
 
 
-def test_one_that_dies_in_time_costs_the_others_at_most_a_step_when_it_joins():
+def test_early_death_costs_survivors_at_most_one_step():
     calm, struck = simulated(), simulated([SimulatedFailure(t=45, replica=1, kind="kill")])
     assert calm.seconds <= struck.seconds <= calm.seconds + 1
     # Five steps of its interval are gone with it, and it is away for 1 + 2 + 3 s.
@@ -30,14 +30,14 @@ def test_one_that_dies_in_time_costs_the_others_at_most_a_step_when_it_joins():
     assert (struck.failures, struck.fewest, struck.most) == (1, 3, 4)
 
 
-def test_one_that_dies_right_before_a_sync_is_waited_for_until_its_end_is_known():
+def test_death_just_before_a_sync_delays_it_until_detection():
     # Its standby is not warm yet, so it does not come back in the meantime.
     run = simulated([SimulatedFailure(t=19, replica=1, kind="kill")], steps=20)
     assert run.seconds == pytest.approx(10 + 19 + 1.3, abs=0.2)
     assert run.steps == 20
 
 
-def test_one_that_is_back_before_its_heartbeats_are_old_ends_the_wait():
+def test_return_before_the_heartbeat_timeout_ends_the_wait():
     external = config(lighthouse=LighthouseConfig(address="http://lighthouse:1"))
     run = simulated(
         [SimulatedFailure(t=59, replica=1, kind="kill")], of=external, steps=60, transfer_s=0.5, restart_s=0.5
@@ -45,27 +45,27 @@ def test_one_that_is_back_before_its_heartbeats_are_old_ends_the_wait():
     assert 10 + 59 + 2 <= run.seconds <= 10 + 59 + 3 + 0.2
 
 
-def test_a_sync_in_which_one_dies_is_made_again_and_nothing_is_lost():
+def test_death_during_a_sync_retries_it_without_losing_survivors_work():
     run = simulated([SimulatedFailure(t=21, replica=1, kind="kill")], steps=20, sync_s=4.0)
     # After one second of it; then 1.3 until the Lighthouse knows of the death; then the whole sync.
     assert run.seconds == pytest.approx(10 + 20 + 1 + 1.3 + 4, abs=0.2)
     assert run.useful_s == pytest.approx(3 * 20)
 
 
-def test_a_step_in_which_one_dies_is_lost_for_all_in_lockstep():
+def test_death_in_lockstep_costs_all_replicas_the_step():
     run = simulated([SimulatedFailure(t=10.5, replica=1, kind="kill")], schedule=LOCKSTEP, steps=20)
     assert run.seconds == pytest.approx(10 + 20 + 1 + 4.5, abs=0.2)
     assert run.spent["train"] - run.useful_s == pytest.approx(3 + 0.5)
 
 
-def test_in_lockstep_all_wait_for_the_state_of_one_that_is_back():
-    strike = [SimulatedFailure(t=10.5, replica=1, kind="kill")]
-    quick, slow = (simulated(strike, schedule=LOCKSTEP, steps=60, transfer_s=seconds) for seconds in (0.0, 9.0))
+def test_all_replicas_in_lockstep_wait_for_a_joiners_transfer():
+    failure = [SimulatedFailure(t=10.5, replica=1, kind="kill")]
+    quick, slow = (simulated(failure, schedule=LOCKSTEP, steps=60, transfer_s=seconds) for seconds in (0.0, 9.0))
     assert slow.seconds - quick.seconds == pytest.approx(9 - 1)
     assert (slow.fewest, slow.participants[-1][1]) == (3, 4)
 
 
-def test_a_warm_standby_is_what_makes_a_return_quick():
+def test_warm_standby_shortens_the_downtime():
     late, early = (
         simulated(
             [SimulatedFailure(t=t, replica=1, kind="kill")],
@@ -79,8 +79,8 @@ def test_a_warm_standby_is_what_makes_a_return_quick():
 
 def test_a_crash_loop_is_given_up_by_the_policy():
     recovery = RecoveryConfig(restarts_in_place=2, reallocations=1, backoff_initial_s=0.0)
-    strikes = [SimulatedFailure(t=t, replica=1, kind="kill") for t in range(30, 2000, 15)]
-    run = simulated(strikes, of=config(recovery=recovery), hours=1, allocate_s=1.0)
+    failures = [SimulatedFailure(t=t, replica=1, kind="kill") for t in range(30, 2000, 15)]
+    run = simulated(failures, of=config(recovery=recovery), hours=1, allocate_s=1.0)
     assert run.retired == 1
     # Its first failure, and as many as the budget allows; then there is no replica left to strike.
     assert run.failures == 4
@@ -88,10 +88,10 @@ def test_a_crash_loop_is_given_up_by_the_policy():
     assert run.end == ""
 
 
-def test_the_same_crash_is_borne_where_the_budget_allows_it():
+def test_crash_loop_within_the_restart_budget_retires_no_replica():
     recovery = RecoveryConfig(restarts_in_place=1000, same_error_limit=1000, backoff_initial_s=0.0)
-    strikes = [SimulatedFailure(t=t, replica=1, kind="kill") for t in range(30, 2000, 15)]
-    run = simulated(strikes, of=config(recovery=recovery), hours=1)
+    failures = [SimulatedFailure(t=t, replica=1, kind="kill") for t in range(30, 2000, 15)]
+    run = simulated(failures, of=config(recovery=recovery), hours=1)
     assert run.retired == 0
     assert run.participants[-1][1] == 4
 
@@ -102,19 +102,19 @@ def test_a_lost_host_is_replaced():
     assert lost.spent["down"] - killed.spent["down"] == pytest.approx((10 + 25 + 50 + 20) - (1 + 2))
 
 
-def test_all_at_once_end_a_run_without_checkpoints():
-    strikes = [SimulatedFailure(t=45 + slot / 10, replica=slot, kind="kill") for slot in range(4)]
-    run = simulated(strikes, hours=1)
+def test_death_of_all_replicas_ends_a_run_without_checkpoints():
+    failures = [SimulatedFailure(t=45 + slot / 10, replica=slot, kind="kill") for slot in range(4)]
+    run = simulated(failures, hours=1)
     assert "there is no checkpoint" in run.end
     assert run.steps == 40
     assert run.shares["down"] > 0.95
     assert sum(run.spent.values()) == pytest.approx(4 * 3600)
 
 
-def test_all_at_once_go_back_to_the_last_checkpoint():
-    strikes = [SimulatedFailure(t=65 + slot / 10, replica=slot, kind="kill") for slot in range(4)]
+def test_death_of_all_replicas_restores_the_last_checkpoint():
+    failures = [SimulatedFailure(t=65 + slot / 10, replica=slot, kind="kill") for slot in range(4)]
     of = config(checkpoint=CheckpointConfig(enable=True, interval=40))
-    run = simulated(strikes, of=of, steps=100)
+    run = simulated(failures, of=of, steps=100)
     assert run.end == ""
     assert (run.steps, run.commits) == (100, 5)
     # They trained to step 60 and a little further, but only 40 of it remained.
@@ -130,34 +130,36 @@ def test_too_few_replicas_wait_for_another():
     assert run.steps == 60
 
 
-def random_strikes(seed: int) -> list[SimulatedFailure]:
-    chance = random.Random(seed)
-    t, strikes = 0.0, []
+def random_failures(seed: int) -> list[SimulatedFailure]:
+    rng = random.Random(seed)
+    t, failures = 0.0, []
     for _ in range(300):
-        t += chance.expovariate(1 / 30)
-        kind = chance.choice(("kill", "hang", "stop", "host", "device", "comms", "replica_actor"))
-        strikes.append(SimulatedFailure(t=t, replica=chance.randrange(6), kind=kind, on_purpose=chance.random() < 0.5))
-    return strikes
+        t += rng.expovariate(1 / 30)
+        kind = rng.choice(("kill", "hang", "stop", "host", "device", "comms", "replica_actor"))
+        failures.append(SimulatedFailure(t=t, replica=rng.randrange(6), kind=kind, is_injected=rng.random() < 0.5))
+    return failures
 
 
 @pytest.mark.parametrize("schedule", [DILOCO, LOCKSTEP], ids=["diloco", "lockstep"])
 @pytest.mark.parametrize("seed", range(8))
 def test_whatever_fails_every_second_is_accounted_for_once(schedule, seed):
     of = config(replicas=6, checkpoint=CheckpointConfig(enable=True, interval=40))
-    run = simulated(random_strikes(seed), of=of, schedule=schedule, hours=3, seed=seed, sync_s=1.5, wait_s=0.5)
+    run = simulated(random_failures(seed), of=of, schedule=schedule, hours=3, seed=seed, sync_s=1.5, wait_s=0.5)
     assert sum(run.spent.values()) == pytest.approx(6 * 3 * 3600)
     assert min(run.spent.values()) >= 0
     assert 0 < run.useful_s <= run.spent["train"] + 6 * run.failures
     assert 0 <= run.fewest <= run.mean <= run.most <= 6
 
 
-def test_a_seed_decides_everything():
-    one, again, other = (simulated(random_strikes(1), hours=3, seed=seed, of=config(replicas=6)) for seed in (5, 5, 6))
-    assert one == again
-    assert one != other
+def test_same_seed_gives_the_same_outcome():
+    first, again, other = (
+        simulated(random_failures(1), hours=3, seed=seed, of=config(replicas=6)) for seed in (5, 5, 6)
+    )
+    assert first == again
+    assert first != other
 
 
-def test_a_run_that_does_not_get_on_is_not_waited_for():
+def test_stalled_run_ends_at_the_time_limit():
     of = config(replicas=2, lighthouse=LighthouseConfig(min_replicas=2))
     run = simulated([SimulatedFailure(t=45, replica=1, kind="host")], of=of, steps=60, allocate_s=1e9)
     assert run.end == "time limit reached at step 40 of 60"

@@ -11,8 +11,8 @@ from elastic_train.tools.simulation.failure_rates import (
     PROCESS,
     FailureRates,
     SimulatedFailure,
+    draw_failures,
     mean_gap_s,
-    strikes,
 )
 from tests.support.simulated import config
 
@@ -21,7 +21,7 @@ CALM = FailureRates(mtbf_hours=0, host_share=0.2, device_share=0.6)
 
 
 def first(count: int, of=None, rates: FailureRates = WEAR, seed: int = 0) -> list[SimulatedFailure]:
-    return list(itertools.islice(strikes(of or config(replicas=50), rates, seed), count))
+    return list(itertools.islice(draw_failures(of or config(replicas=50), rates, seed), count))
 
 
 def test_the_mean_time_between_failures_is_that_of_one_host():
@@ -36,7 +36,7 @@ def test_a_replica_of_two_hosts_fails_twice_as_often():
 
 
 def test_kinds_come_as_often_as_their_shares_say():
-    kinds = [strike.kind for strike in first(20_000)]
+    kinds = [failure.kind for failure in first(20_000)]
     for kind, share in ((HOST, 0.2), (DEVICE, 0.6), (PROCESS, 0.2)):
         assert kinds.count(kind) / 20_000 == pytest.approx(share, abs=0.02)
 
@@ -50,22 +50,22 @@ def test_injected_faults_are_those_of_a_real_run():
     faults = FaultsConfig(every_s=20.0, kinds=("kill", "comms"), seed=7)
     simulated = first(10, config(replicas=3, faults=faults), CALM)
     t = 0.0
-    for strike, (after_s, fault) in zip(simulated, random_faults(faults, replicas=3, ranks=1), strict=False):
+    for failure, (after_s, fault) in zip(simulated, random_faults(faults, replicas=3, ranks=1), strict=False):
         t += after_s
-        assert strike == SimulatedFailure(t=t, replica=fault.replica, kind=fault.kind, on_purpose=True)
+        assert failure == SimulatedFailure(t=t, replica=fault.replica, kind=fault.kind, is_injected=True)
 
 
-def test_both_come_in_the_order_of_their_time():
+def test_injected_and_spontaneous_failures_are_merged_by_time():
     both = first(200, config(replicas=50, faults=FaultsConfig(every_s=3600.0)))
-    assert {strike.on_purpose for strike in both} == {True, False}
-    assert [strike.t for strike in both] == sorted(strike.t for strike in both)
+    assert {failure.is_injected for failure in both} == {True, False}
+    assert [failure.t for failure in both] == sorted(failure.t for failure in both)
 
 
-def test_nothing_fails_where_nothing_is_to_fail():
+def test_zero_rates_give_no_failures():
     assert first(1, rates=CALM) == []
     assert mean_gap_s(config(), CALM) == math.inf
 
 
 def test_a_fault_that_cannot_be_simulated_is_refused():
     with pytest.raises(ConfigError, match='"nan" cannot be simulated, only kill, exit'):
-        strikes(config(faults=FaultsConfig(every_s=20.0, kinds=("kill", "nan"))), CALM, 0)
+        draw_failures(config(faults=FaultsConfig(every_s=20.0, kinds=("kill", "nan"))), CALM, 0)

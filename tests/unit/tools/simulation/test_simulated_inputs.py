@@ -13,11 +13,11 @@ from tests.support.simulated import inputs
 CONFIGS = Path(__file__).parents[4] / "configs"
 
 
-def test_every_input_has_its_meaning():
+def test_every_input_has_a_help_text():
     assert list(inputs().by_name()) == list(MEANING)
 
 
-def test_what_a_run_measured(tmp_path):
+def test_durations_are_measured_from_a_run_log(tmp_path):
     seen = measured(walkthrough.write(tmp_path))
     assert {name: round(duration.mean, 6) for name, duration in seen.items()} == {
         "start_s": 5.0,
@@ -38,38 +38,38 @@ def test_a_folder_without_a_run_has_measured_nothing(tmp_path):
         measured(tmp_path)
 
 
-def test_what_is_drawn_is_what_was_seen_or_lies_in_the_range():
-    chance = random.Random(0)
+def test_drawn_duration_is_a_measured_value_or_within_the_range():
+    rng = random.Random(0)
     seen = Duration.measured([3.0, 1.0, 1.0], "here")
-    assert {seen.draw(chance) for _ in range(50)} == {1.0, 3.0}
+    assert {seen.draw(rng) for _ in range(50)} == {1.0, 3.0}
     assert (seen.least, seen.most) == (1.0, 3.0)
     assert seen.mean == pytest.approx(5 / 3)
     between = Duration.parse("60:1800", "here")
-    assert all(60 <= between.draw(chance) <= 1800 for _ in range(50))
+    assert all(60 <= between.draw(rng) <= 1800 for _ in range(50))
     assert between.mean == 930
-    assert Duration.parse("2.5", "here").draw(chance) == 2.5
+    assert Duration.parse("2.5", "here").draw(rng) == 2.5
 
 
 @pytest.mark.parametrize("text", ["", "soon", "2:1", "-1", "nan", "inf", "1:2:3"])
-def test_what_is_no_duration_is_refused(text):
+def test_malformed_duration_is_refused(text):
     with pytest.raises(ConfigError, match="give seconds, or a range"):
         given({"restart_s": text})
 
 
-def test_a_step_takes_time():
+def test_step_time_of_zero_is_refused():
     with pytest.raises(ConfigError, match="more than 0 s"):
         given({"step_s": "0:1"})
 
 
-def test_what_is_given_holds_over_what_is_assumed():
+def test_given_durations_override_assumed_ones():
     config = load_config(CONFIGS / "llama3_8b.toml", {}, {}).config
-    both = assumed(config, 400).but(given({"restart_s": "7", "sync_s": None}))
+    both = assumed(config, 400).with_durations(given({"restart_s": "7", "sync_s": None}))
     assert isinstance(both, Inputs)
     assert (both.restart_s.mean, both.restart_s.source) == (7, "given")
     assert both.sync_s.source.startswith("assumed: 400 Gbit/s")
 
 
-def test_a_slow_link_shows_in_what_goes_over_it():
+def test_slow_link_lengthens_sync_and_transfer_but_not_steps():
     config = load_config(CONFIGS / "llama3_8b.toml", {}, {}).config
     fast, slow = assumed(config, 400), assumed(config, 40)
     assert slow.sync_s.mean == pytest.approx(10 * fast.sync_s.mean)

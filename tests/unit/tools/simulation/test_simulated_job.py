@@ -10,9 +10,9 @@ from elastic_train.tools.simulation.outcome import Outcome
 from tests.support.simulated import config, inputs
 
 
-def job(*strikes: SimulatedFailure, every_s: float = 100.0, most_s: float = 1010.0, slowest_s: float = 0.0) -> Outcome:
+def job(*failures: SimulatedFailure, every_s: float = 100.0, most_s: float = 1010.0, slowest_s: float = 0.0) -> Outcome:
     return stop_and_reload(
-        config(), inputs(), iter(strikes), slowest_s=slowest_s, every_s=every_s, seed=0, most_s=most_s
+        config(), inputs(), iter(failures), slowest_s=slowest_s, every_s=every_s, seed=0, most_s=most_s
     )
 
 
@@ -25,7 +25,7 @@ def test_without_failures_only_start_and_checkpoints_cost_anything():
     assert run.useful == run.efficiency == pytest.approx(955 / 1010)
 
 
-def test_a_failure_takes_what_came_after_the_last_checkpoint_and_the_time_of_all():
+def test_failure_stops_all_replicas_and_loses_the_work_since_the_checkpoint():
     # Two checkpoints by then, and 40 s more; back 1 + 20 + 5 s later, for another 724 s.
     run = job(SimulatedFailure(t=250, replica=2, kind="kill"))
     again = 1000 - 250 - 26
@@ -42,14 +42,14 @@ def test_a_lost_host_must_be_replaced_first():
     assert run.spent["down"] == pytest.approx(4 * (10 + 10 + 50 + 20 + 5))
 
 
-def test_a_failure_on_the_way_back_begins_it_anew_but_an_injected_one_misses():
+def test_only_a_spontaneous_failure_hits_a_restarting_job():
     first = SimulatedFailure(t=250, replica=2, kind="kill")
-    worn, injected = (SimulatedFailure(t=260, replica=0, kind="kill", on_purpose=purpose) for purpose in (False, True))
+    worn, injected = (SimulatedFailure(t=260, replica=0, kind="kill", is_injected=purpose) for purpose in (False, True))
     assert job(first, worn).spent["down"] == pytest.approx(4 * (10 + 10 + 26))
     assert job(first, injected) == job(first)
 
 
-def test_without_checkpoints_a_failure_takes_all():
+def test_failure_without_checkpoints_loses_all_work():
     run = job(SimulatedFailure(t=999, replica=0, kind="kill"), every_s=math.inf)
     assert (run.useful_s, run.steps, run.commits) == (0, 0, 0)
 
@@ -61,8 +61,8 @@ def test_all_wait_for_the_slowest_at_each_step():
 
 
 def test_youngs_interval_loses_the_least():
-    strikes = [SimulatedFailure(t=t, replica=0, kind="kill") for t in range(977, 100_000, 1013)]
+    failures = [SimulatedFailure(t=t, replica=0, kind="kill") for t in range(977, 100_000, 1013)]
     best = best_interval_s(5.0, 1000.0)
     assert best == 100
-    kept = {every_s: job(*strikes, every_s=every_s, most_s=100_000).steps for every_s in (best / 4, best, 4 * best)}
+    kept = {every_s: job(*failures, every_s=every_s, most_s=100_000).steps for every_s in (best / 4, best, 4 * best)}
     assert max(kept, key=lambda every_s: kept[every_s]) == best

@@ -22,6 +22,6 @@ LIGHTHOUSE = LighthouseConfig(min_replicas=2, join_timeout_ms=60_000, heartbeat_
         pytest.param(3, 4, None, 0.0, False, id="the first quorum, and one is late"),
     ],
 )
-def test_the_rules_of_the_lighthouse(asked, beating, missing, waited_s, complete):
+def test_quorum_completes_by_the_rules_of_the_lighthouse(asked, beating, missing, waited_s, complete):
     quorum_view = QuorumView(asked=asked, beating=beating, missing=missing, waited_s=waited_s)
     assert is_complete(quorum_view, LIGHTHOUSE) is complete

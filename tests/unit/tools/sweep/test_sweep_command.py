@@ -40,60 +40,60 @@ def call(config, out, capsys):
         with pytest.raises(SystemExit) as ended:
             main(["sweep", str(config), *flags, "--out", str(out), *more])
         assert isinstance(ended.value.code, int)
-        told = capsys.readouterr()
-        assert told.err.startswith("note: the models are compared with validation.holdout = 0.01")
-        return ended.value.code, told.out
+        captured = capsys.readouterr()
+        assert captured.err.startswith("note: the models are compared with validation.holdout = 0.01")
+        return ended.value.code, captured.out
 
     return call
 
 
-def test_it_shows_a_table_and_writes_a_picture_and_a_config_to_use(call, out, config):
-    code, told = call()
+def test_sweep_prints_a_table_and_writes_a_plot_and_a_config(call, out, config):
+    code, output = call()
     assert code == 0
-    lines = told.splitlines()
+    lines = output.splitlines()
     assert lines[0].split()[:3] == ["sync_every", "loss", "in"]
     assert [line.lstrip("> ").split()[0] for line in lines[1:3]] == ["5", "20"]
     assert sum(line.startswith(">") for line in lines) == 1
-    assert "recommended: sync_every" in told
+    assert "recommended: sync_every" in output
     assert (out / "sweep.png").read_bytes().startswith(b"\x89PNG")
 
     recommended = out / "recommended.toml"
-    assert f"elastic-train run {recommended}" in told
+    assert f"elastic-train run {recommended}" in output
     used = load_config(recommended, {}, {}).config
     assert used in [point.to_use for point in make_grid(config, FLAGS, {}).points]
     assert (used.training.steps, used.optimizer.lr, used.faults.every_s) == (5000, 0.002, 0.0)
 
 
 @pytest.mark.parametrize(
-    ("more", "said"),
+    ("more", "expected"),
     [
         ({}, "on held-out data"),
         ({"validation.dataset": "stdlib"}, "on training data"),
         ({"validation.dataset": "c4"}, "on held-out data"),
     ],
 )
-def test_only_other_data_is_called_held_out(config, out, more, said):
+def test_only_other_data_is_called_held_out(config, out, more, expected):
     grid = make_grid(config, FLAGS | ({"validation.enable": "true", **more} if more else {}), {})
     trial = read_trial(next(out.glob("*/run-1")))
-    assert _which_loss(grid, {"one": dataclasses.replace(trial, validation_loss=5.0)}).endswith(said)
+    assert _which_loss(grid, {"one": dataclasses.replace(trial, validation_loss=5.0)}).endswith(expected)
 
 
-def test_json_is_one_object(call, out):
-    code, told = call("--json")
-    found = json.loads(told)
+def test_sweep_json_has_settings_and_recommendation(call, out):
+    code, output = call("--json")
+    result = json.loads(output)
     assert code == 0
-    assert [(one["values"], one["runs"]) for one in found["settings"]] == [
+    assert [(setting["values"], setting["runs"]) for setting in result["settings"]] == [
         ({"diloco.sync_every": "5"}, 2),
         ({"diloco.sync_every": "20"}, 2),
     ]
-    first = found["settings"][0]
+    first = result["settings"][0]
     assert first["bytes_per_token"] == pytest.approx(8 * 4096 / 800)
     assert first["tokens_per_s"] == pytest.approx(800 / 7.8)
-    assert found["recommended"].keys() == {"diloco.sync_every"}
-    assert found["config"] == str(out / "recommended.toml")
-    assert found["missing"] == []
+    assert result["recommended"].keys() == {"diloco.sync_every"}
+    assert result["config"] == str(out / "recommended.toml")
+    assert result["missing"] == []
 
 
-def test_no_more_places_are_made_than_there_are_runs(call):
+def test_jobs_are_capped_at_the_number_of_runs(call):
     code, _ = call("--jobs", str(10**15))
     assert code == 0

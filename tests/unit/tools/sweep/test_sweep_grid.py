@@ -29,23 +29,23 @@ def config(tmp_path):
         ("", ("",)),
     ],
 )
-def test_commas_part_values_but_not_inside_one(text, values):
+def test_values_split_at_commas_outside_quotes_and_brackets(text, values):
     assert split_values("x.y", text) == values
 
 
 @pytest.mark.parametrize(
-    ("text", "said"), [("5,,10", "a value is missing"), ("5,", "missing"), ("5,7,5", "5 is there")]
+    ("text", "expected"), [("5,,10", "a value is missing"), ("5,", "missing"), ("5,7,5", "5 is there")]
 )
-def test_a_value_that_is_missing_or_there_twice_is_refused(text, said):
-    with pytest.raises(ConfigError, match=said):
+def test_a_value_that_is_missing_or_there_twice_is_refused(text, expected):
+    with pytest.raises(ConfigError, match=expected):
         split_values("x.y", text)
 
 
 def test_every_combination_is_a_point(config):
     flags = {"diloco.sync_every": "5,10", "diloco.outer_lr": "0.4,0.7,0.9", "training.steps": "40", "faults.at": "[]"}
     grid = make_grid(config, flags, {})
-    found = [(p.config.diloco.sync_every, p.config.diloco.outer_lr) for p in grid.points]
-    assert found == [(5, 0.4), (5, 0.7), (5, 0.9), (10, 0.4), (10, 0.7), (10, 0.9)]
+    combinations = [(p.config.diloco.sync_every, p.config.diloco.outer_lr) for p in grid.points]
+    assert combinations == [(5, 0.4), (5, 0.7), (5, 0.9), (10, 0.4), (10, 0.7), (10, 0.9)]
     assert grid.swept == ("diloco.sync_every", "diloco.outer_lr")
     assert {p.config.training.steps for p in grid.points} == {40}
     assert {p.config.model.flavor for p in grid.points} == {"tiny"}
@@ -65,14 +65,16 @@ def test_the_model_is_evaluated_at_the_end_unless_told_otherwise(config):
         grid = make_grid(config, {"diloco.sync_every": "5,10"} | flags, {})
         return grid.points[0], grid.notes
 
-    found, notes = point()
-    validation = found.config.validation
+    first_point, notes = point()
+    validation = first_point.config.validation
     assert (validation.enable, validation.holdout, validation.freq) == (True, 0.01, 900)
-    assert (found.to_use.validation.enable, found.to_use.validation.holdout) == (False, 0)
+    assert (first_point.to_use.validation.enable, first_point.to_use.validation.holdout) == (False, 0)
     assert any("compared with validation.holdout = 0.01" in note for note in notes)
     assert not point(**{"validation.enable": "false"})[0].config.validation.enable
-    found, _ = point(**{"validation.enable": "true", "validation.dataset": "c4_validation", "validation.freq": "50"})
-    assert (found.config.validation.dataset, found.config.validation.freq) == ("c4_validation", 50)
+    first_point, _ = point(
+        **{"validation.enable": "true", "validation.dataset": "c4_validation", "validation.freq": "50"}
+    )
+    assert (first_point.config.validation.dataset, first_point.config.validation.freq) == ("c4_validation", 50)
 
 
 def test_nothing_is_held_out_of_a_single_document(config, tmp_path):
@@ -97,7 +99,7 @@ def test_the_recommended_config_names_the_outer_optimizer_only_if_the_user_did(c
     assert bool(recommended.left_open) == is_open
 
 
-def test_what_is_to_be_used_is_free_of_the_trial(config):
+def test_recommended_config_drops_the_trials_length_seed_and_faults(config):
     flags = {
         "diloco.sync_every": "5,10",
         "diloco.outer_momentum": "0.8",
@@ -113,7 +115,7 @@ def test_what_is_to_be_used_is_free_of_the_trial(config):
     assert used.faults == FaultsConfig()
 
 
-def test_what_is_wrong_with_a_point_is_said_by_the_configs_own_checks(config):
+def test_invalid_point_is_refused_once_by_the_config_checks(config):
     with pytest.raises(ConfigError, match=r"--diloco.sync_every wants an integer of at least 1, got 0") as caught:
         make_grid(config, {"diloco.sync_every": "5,0", "diloco.outer_lr": "0.4,0.7", "faults.at": "[]"}, {})
     assert str(caught.value).count("got 0") == 1
@@ -126,7 +128,7 @@ def test_one_point_is_no_sweep(config):
         make_grid(config, {"diloco.sync_every": "5"}, {})
 
 
-def test_the_digest_tells_sweeps_apart_but_not_places(config):
+def test_grid_digest_depends_on_settings_but_not_on_the_output_folder(config):
     def digest(**flags):
         return make_grid(config, {"diloco.sync_every": "5,10"} | flags, {}).digest
 

@@ -26,9 +26,9 @@ def setting(every, *losses, **more):
 
 
 def choice(*settings, tolerance=TOLERANCE):
-    found = recommend(settings, tolerance)
-    assert found is not None
-    return found.setting.values["diloco.sync_every"], found.reason
+    recommendation = recommend(settings, tolerance)
+    assert recommendation is not None
+    return recommendation.setting.values["diloco.sync_every"], recommendation.reason
 
 
 def test_the_lowest_loss_is_taken():
@@ -37,7 +37,7 @@ def test_the_lowest_loss_is_taken():
     assert "sync_every 10 has the lowest loss after the same time, 5.0000" in reason
 
 
-def test_of_losses_within_the_tolerance_the_fewest_bytes_are_taken_and_the_price_is_told():
+def test_fewest_bytes_win_within_the_tolerance_and_the_cost_is_stated():
     chosen, reason = choice(setting(5, 5.00, sent=40), setting(10, 5.02, sent=20), setting(20, 5.04), setting(50, 5.3))
     assert chosen == "20"
     assert "0.80% higher, which counts as equal (tolerance 1.00%)" in reason
@@ -47,7 +47,7 @@ def test_of_losses_within_the_tolerance_the_fewest_bytes_are_taken_and_the_price
     assert choice(setting(5, 5.00, sent=40), setting(20, 5.04), tolerance=0.0)[0] == "5"
 
 
-def test_a_setting_that_takes_longer_has_its_loss_of_the_same_time():
+def test_slower_setting_is_compared_by_its_loss_after_equal_time():
     slow = figures(5.0, gain=0.5, seconds=200.0)
     assert loss_after(slow, 100.0) == 5.5
     assert loss_after(slow, 200.0) == loss_after(slow, 300.0) == 5.0
@@ -58,7 +58,7 @@ def test_among_settings_that_send_as_much_the_loss_decides():
     assert choice(setting(5, 5.02, sent=10.0), setting(6, 5.00, sent=10.3), setting(7, 5.01, sent=10.1))[0] == "6"
 
 
-def test_a_difference_within_the_scatter_is_said_to_be_one():
+def test_difference_within_seed_variance_is_called_chance():
     near, far = setting(10, 5.02, 5.08), setting(20, 6.0, 6.05)
     _, reason = choice(setting(5, 4.97, 5.03), near, far, tolerance=0.0)
     assert "Its difference to sync_every 10 may be chance" in reason
@@ -66,7 +66,7 @@ def test_a_difference_within_the_scatter_is_said_to_be_one():
     assert "is more than chance" in reason
 
 
-def test_runs_that_were_not_repeated_say_nothing_of_chance():
+def test_single_runs_get_the_advice_to_sweep_the_seed():
     assert "is not known: sweep debug.seed" in choice(setting(5, 5.0), setting(10, 5.1))[1]
 
 
