@@ -20,19 +20,19 @@ from elastic_train.run_state import lineage
 from elastic_train.run_state.learning import CURVE_CELLS, Subject
 from elastic_train.run_state.state import RunState
 from tests.support import walkthrough
-from tests.support.consoles import written_to
 from tests.support.scraped_run import scrape
-from tests.support.walkthrough import data_read, event, mixed_events, validated
-from tests.unit.observe.test_headline import on_live_view
-from tests.unit.observe.test_same_everywhere import (
+from tests.support.views import (
     CLOCK,
     HOSTILE,
     folder_of,
     on_console,
     on_dashboard,
+    on_live_view,
     on_report,
     served,
+    written_to,
 )
+from tests.support.walkthrough import data_read, event, mixed_events, validated
 
 STARTED = event(0.0, "run_started", replicas=1, held_out_key="holdout 0.01")
 TABLE = """\

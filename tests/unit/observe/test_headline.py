@@ -1,30 +1,22 @@
 """Every view leads with the held-out loss, and none hides what harmed the model."""
 
-import io
 import json
-import math
 import shlex
 from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
-from rich.console import Console
 
 from elastic_train.cli.run_list import show_runs
 from elastic_train.events import Record
 from elastic_train.observe import headline
-from elastic_train.observe.live import LiveView
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.reported_run import Run
 from elastic_train.observe.summary import summary_lines
-from elastic_train.run_state.learning import CURVE_CELLS, LossPoint, thin
 from elastic_train.run_state.state import RunState
-from tests.support.consoles import written_to
 from tests.support.scraped_run import scrape
-from tests.support.walkthrough import event, metrics, resumed_events
-from tests.unit.observe.test_same_everywhere import CLOCK, folder_of, on_console, on_dashboard, on_report, served
+from tests.support.views import CLOCK, folder_of, on_console, on_dashboard, on_live_view, on_report, served
+from tests.support.walkthrough import event, resumed_events
 
 FELL = "fell from 8.0000 at the start to 5.0000 at step 60"
 FINISHED = event(11.0, "run_finished", status="succeeded")
@@ -32,16 +24,6 @@ FINISHED = event(11.0, "run_finished", status="succeeded")
 
 def evaluated(outer_step: int, loss: float | None, **fields: Any) -> Record:
     return event(1.0, "validated", 0, outer_step=outer_step, inner_step=10 * outer_step, loss=loss, **fields)
-
-
-def on_live_view(log: list[Record]) -> tuple[str, str]:
-    """What a pipe gets, and what a terminal shows in the end."""
-    view, screen = LiveView(console=Console(file=io.StringIO())), Console(file=io.StringIO(), width=300)
-    for record in log:
-        view.on_event(record)
-    view.on_metrics(metrics(10.5, 0, 70, 5.2))
-    screen.print(view.render())
-    return written_to(view.console), written_to(screen)
 
 
 @pytest.mark.parametrize(
@@ -182,14 +164,3 @@ def test_spike_message_says_how_to_return_to_a_good_checkpoint() -> None:
         "none was written (checkpoint.enable, checkpoint.interval), or checkpoint.keep_latest_k has removed it"
     )
     assert spike_line(SPIKE, event(11.0, "run_restored", outer_step=2)).endswith("gone back to a checkpoint before it")
-
-
-@given(st.integers(1, 3000), st.integers(1, 500), st.data())
-def test_a_thinned_curve_keeps_its_ends_and_extremes(count: int, interval: int, data: st.DataObject) -> None:
-    low, high = (data.draw(st.integers(0, count - 1)) for _ in range(2))
-    special = {low: 1.0, high: math.inf}
-    points = [LossPoint(k, k * interval, special.get(k, 5.0 + math.sin(k))) for k in range(count)]
-    kept = thin(points)
-    assert len(kept) <= CURVE_CELLS + 3
-    assert kept == sorted(kept)
-    assert {points[0], points[-1], points[low], points[high]} <= set(kept)

@@ -16,8 +16,7 @@ from elastic_train.observe import messages, table
 from elastic_train.observe.live import LiveView, step_line
 from elastic_train.observe.summary import summary_lines
 from elastic_train.run_state.state import RunState
-from tests.support import walkthrough
-from tests.support.consoles import written_to
+from tests.support.views import written_to
 from tests.support.walkthrough import START, event, events, metrics, metrics_records, states
 
 SHOW_CURSOR, HIDE_CURSOR = "\x1b[?25h", "\x1b[?25l"
@@ -259,61 +258,6 @@ def test_step_line_shows_a_non_finite_loss_as_nan() -> None:
     assert step_line(metrics(1.0, 0, 3, None), RunState()) == (
         "step 3/?  replica 0  loss:      nan  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234"
     )
-
-
-def test_every_shown_event_has_a_message() -> None:
-    """The sentences only use fields that the contract promises."""
-    run_state = LiveView(console=plain_console()).run_state
-    fields: dict[str, dict[str, Any]] = {
-        "run_started": {"replicas": 2, "config_digest": "d"},
-        "run_degraded": {"live": 1},
-        "run_restored": {"outer_step": 1, "path": "p"},
-        "run_finished": {"status": "failed", "inner_step": 1, "outer_step": 0},
-        "lighthouse_started": {"address": "http://a:1", "pid": 1, "restarts": 1},
-        "lighthouse_lost": {"cause": "proc_exit"},
-        "allocation_lost": {"cause": "host_lost"},
-        "procs_started": {"pids": [1], "standby": False},
-        "standby_ready": {"duration_s": 1.5},
-        "quorum_changed": {"quorum_id": 1, "participants": [0]},
-        "sync_retried": {"outer_step": 1, "attempt": 2, "cause": "comm_error"},
-        "doubt_settled": {"outer_step": 1, "outcome": "commit"},
-        "fenced": {"cause": "diverged", "outer_step": 1},
-        "loss_spiked": {"outer_step": 1, "inner_step": 20},
-        "run_resumed": {"outer_step": 1, "evaluations": [{"outer_step": 0, "inner_step": 0, "loss": 8.0}]},
-        "caught_up": {"outer_step": 1, "tokens": 3},
-        "failure_detected": {"cause": "signal", "signal": "SIGKILL"},
-        "wait_started": {"what": "the data hub"},
-        "wait_ended": {"what": "the data hub"},
-        "restart_scheduled": {"level": "reallocate", "delay_s": 1.5},
-        "replica_retired": {"cause": "hang"},
-        "compiled": {"duration_s": 2.0, "cached": True},
-        "prefetch_started": {"donors": [1], "outer_step": 1},
-        "donor_selected": {"donors": [1], "outer_step": 1},
-        "transfer_progress": {"bytes": 1, "total_bytes": 3},
-        "heal_finished": {"donors": [1], "outer_step": 1},
-        "heal_failed": {"cause": "heal_failed"},
-        "joined": {"outer_step": 1, "inner_step": 20},
-        "first_step": {"inner_step": 1},
-        "drain_started": {"within_s": 60.0},
-        "replica_left": {"inner_step": 20, "outer_step": 1},
-        "checkpoint_saved": {"outer_step": 1, "path": "p", "duration_s": 0.1},
-        "validated": {"outer_step": 1, "inner_step": 20, "loss": None},
-        "fault_injected": {"kind": "kill", "point": "step"},
-        "control": {"request": "inject", "rank": 0, "kind": "kill"},
-        "data_repeats": {"source": "web"},
-        "note": {"text": "t"},
-    }
-    silent = {"first_step"}
-    for name in sorted(messages.SHOWN_EVENTS):
-        record = walkthrough.event(1.0, name, 0, **fields.get(name, {}))
-        run_state.apply(record)
-        assert (messages.event_message(record, run_state) is None) == (name in silent), name
-
-
-@pytest.mark.parametrize(("within_s", "when"), [(60.0, "at its next sync"), (0.0, "now")])
-def test_a_drain_says_when_the_replica_leaves(within_s: float, when: str) -> None:
-    started = event(1.0, "drain_started", 1, within_s=within_s)
-    assert messages.event_message(started, RunState()) == f"replica 1 leaves {when}"
 
 
 def test_progress_of_the_preparation_takes_one_line() -> None:

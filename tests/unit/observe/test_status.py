@@ -13,18 +13,14 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.observe import status
 from elastic_train.run_state.state import RunState
 from tests.support import walkthrough
-from tests.support.consoles import written_to
 from tests.support.programs import dead_pid
+from tests.support.views import name_controller, written_to
 
 
 def shown(run_dir: Path, as_json: bool = False) -> str:
     console = Console(file=io.StringIO(), width=80)
     status.show(run_dir, as_json, console=console, clock=ManualClock(walkthrough.START + 12.0))
     return written_to(console)
-
-
-def name_controller(run_dir: Path, pid: int) -> None:
-    (run_dir / "controller.json").write_text(json.dumps({"pid": pid, "socket": "control.sock"}))
 
 
 def test_status_of_a_live_run_shows_controller_replicas_and_failures(run_dir: Path) -> None:

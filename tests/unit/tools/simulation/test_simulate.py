@@ -1,10 +1,10 @@
 """The command as a whole: sizes, the three ways, and how they are told."""
 
 import json
+from functools import partial
 
 import pytest
 
-from elastic_train.cli import main
 from elastic_train.config import ConfigError, LighthouseConfig, OrchestratorConfig
 from elastic_train.tools.simulation.comparison import sized, slowest_of
 from tests.support.simulated import config
@@ -13,18 +13,11 @@ TINY = '[model]\nflavor = "tiny"\n[orchestrator]\nreplicas = 3\n[training]\nstep
 
 
 @pytest.fixture
-def simulate(tmp_path, capsys):
+def simulate(tmp_path, call):
     """Simulates the tiny run with these flags; gives exit code, stdout and stderr."""
     file = tmp_path / "tiny.toml"
     file.write_text(TINY)
-
-    def simulate(*arguments: object) -> tuple[object, str, str]:
-        with pytest.raises(SystemExit) as caught:
-            main(["simulate", str(file), *map(str, arguments)])
-        out, err = capsys.readouterr()
-        return caught.value.code, out, err
-
-    return simulate
+    return partial(call, "simulate", file)
 
 
 def test_each_cluster_size_is_simulated_with_all_three_methods(simulate):

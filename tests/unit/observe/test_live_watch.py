@@ -13,9 +13,9 @@ from elastic_train.clock import ManualClock
 from elastic_train.observe.live import watch
 from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
-from tests.support.consoles import written_to
+from tests.support.programs import dead_pid
+from tests.support.views import name_controller, written_to
 from tests.support.walkthrough import START
-from tests.unit.observe.test_status import dead_pid, name_controller
 
 
 def watched(run_dir: Path) -> tuple[bool, str]:

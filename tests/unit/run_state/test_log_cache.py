@@ -4,6 +4,7 @@ import contextlib
 import json
 from array import array
 from collections import deque
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.run_state import log_cache
 from elastic_train.run_state.log_cache import from_json, to_json
 from elastic_train.run_state.records import Waited
 from elastic_train.run_state.timeline import Stretch
@@ -65,3 +67,10 @@ def test_unlisted_classes_are_neither_stored_nor_read() -> None:
 def test_any_json_gives_an_object_or_a_value_error(value: Any) -> None:
     with contextlib.suppress(ValueError):
         from_json(value, CLASSES)
+
+
+def test_cache_version_covers_every_module_that_computes_the_run_state() -> None:
+    modules = {f"run_state.{path.stem}" for path in Path(log_cache.__file__).parent.glob("[!_]*.py")}
+    # lineage completes a state only after it was loaded.
+    assert modules - set(log_cache._MODULES) == {"run_state.lineage"}
+    assert log_cache._version()

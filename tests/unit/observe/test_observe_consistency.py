@@ -1,73 +1,28 @@
 """Dashboard, report and console tell of one log in the same words, colours and figures, whatever the log holds."""
 
-import asyncio
 import io
 import json
 import re
 import unicodedata
-from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 import pytest
-from aiohttp.test_utils import TestClient, TestServer
 from rich.console import Console
 
 from elastic_train import observe
-from elastic_train.clock import ManualClock
 from elastic_train.events import Record
-from elastic_train.observe import messages, palette, status, vocabulary
-from elastic_train.observe.dashboard.access import Access
-from elastic_train.observe.dashboard.app import make_app
+from elastic_train.observe import messages, palette, vocabulary
 from elastic_train.observe.history import RunHistory
 from elastic_train.observe.live import LiveView
-from elastic_train.observe.report.page import render
-from elastic_train.observe.report.reported_run import Run
-from elastic_train.observe.report.style import Picture
 from elastic_train.observe.terminal import printable
 from elastic_train.run_state.state import RunState
-from elastic_train.run_state.timeline import BUCKETS, EVALUATE, SteadyTime
-from elastic_train.storage.line_file import LineFile
+from elastic_train.run_state.timeline import BUCKETS, EVALUATE
 from tests.support import walkthrough
-from tests.support.consoles import written_to
+from tests.support.views import CLOCK, HOSTILE, folder_of, on_console, on_dashboard, on_report, served, written_to
 from tests.support.walkthrough import START, event, states
 
-CLOCK = ManualClock(START + 20)
 PACKAGE = Path(observe.__file__).parent
 PAGES = [*(PACKAGE / "dashboard" / "static").glob("*.*[sl]"), PACKAGE / "report" / "page.html"]
-
-
-def folder_of(folder: Path, events: Iterable[Record], metrics: Iterable[Record] = ()) -> Path:
-    for name, records in (("events.jsonl", events), ("metrics.jsonl", metrics)):
-        lines = LineFile(folder / name)
-        for record in records:
-            lines.append(record)
-        lines.close()
-    return folder
-
-
-def on_console(folder: Path) -> str:
-    console = Console(file=io.StringIO(), width=120)
-    status.show(folder, console=console, clock=CLOCK)
-    return written_to(console)
-
-
-def on_report(folder: Path) -> str:
-    blank = dict.fromkeys(("loss", "participants", "replicas", "time", "recoveries"), Picture(png=b"", svg=""))
-    return render([Run.read(folder, CLOCK)], blank, START)
-
-
-def served(folder: Path, *paths: str) -> list[str]:
-    async def get() -> list[str]:
-        app = make_app(folder, Access("", frozenset()), lambda *_: {}, CLOCK)
-        async with TestClient(TestServer(app)) as client:
-            return [await (await client.get(path)).text() for path in paths]
-
-    return asyncio.run(get())
-
-
-def on_dashboard(folder: Path) -> Any:
-    return json.loads(served(folder, "/api/status")[0])
 
 
 def test_all_views_agree_on_loss_throughput_and_efficiency(tmp_path: Path) -> None:
@@ -142,9 +97,6 @@ def test_the_pages_have_no_colours_and_no_words_for_activities_of_their_own(tmp_
         assert palette.variables(dark=dark) in on_report(folder)
 
 
-HOSTILE = "a\x1b[31mb\x1b]0;title\x07c\x9b2J\x08\r\u202e\ud83dz"
-
-
 def test_printable_text_keeps_its_letters() -> None:
     assert printable(HOSTILE) == "abc?2J? ??z"
     assert printable("Größe 训练 [b]") == "Größe 训练 [b]"
@@ -190,8 +142,3 @@ def test_a_clock_that_is_set_back_costs_only_the_time_between_two_records(tmp_pa
     assert [step.t - START for step in history.steps[1]] == pytest.approx([5.2, 7, 10, 13], abs=1.2)
     assert history.clock_t(history.event_messages[-1].t) == pytest.approx(log[-1]["t"])
     assert written_to(view.console).splitlines()[-1].startswith(messages.time_of_day(log[-1]["t"]))
-
-
-def test_a_late_record_does_not_shift_the_others() -> None:
-    time = SteadyTime()
-    assert [time.shift({"t": t}, "events")["t"] for t in (0, 500, 490, 100, 501, 900)] == [0, 500, 490, 500, 501, 900]

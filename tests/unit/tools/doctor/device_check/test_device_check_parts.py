@@ -23,7 +23,7 @@ from elastic_train.tools.doctor.device_check.trial_configs import model_config, 
 from elastic_train.tools.planning.memory import memory_of, needed_on_host, share_of
 from tests.support.mutations import fuzz
 
-CONFIGS = Path(__file__).parents[4] / "configs"
+CONFIGS = Path(__file__).parents[5] / "configs"
 
 
 def loaded(name: str, **flags: str) -> RunConfig:

@@ -1,0 +1,142 @@
+"""Events and figures as sentences."""
+
+from typing import Any
+
+import pytest
+
+from elastic_train.observe import messages
+from elastic_train.run_state.state import RunState
+from tests.support import walkthrough
+from tests.support.walkthrough import event
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        (0.0, "0.00 s"),
+        (9.994, "9.99 s"),
+        (9.996, "10.0 s"),
+        (12.34, "12.3 s"),
+        (59.97, "1 min 00 s"),
+        (320.0, "5 min 20 s"),
+        (11220.0, "3 h 07 min"),
+    ],
+)
+def test_seconds_are_readable(value: float, text: str) -> None:
+    assert messages.seconds(value) == text
+
+
+@pytest.mark.parametrize(
+    ("count", "text"),
+    [(0, "0 B"), (999, "999 B"), (1500, "1.5 kB"), (16_060_000_000, "16.1 GB"), (2 * 10**15, "2000.0 TB")],
+)
+def test_sizes_are_readable(count: int, text: str) -> None:
+    assert messages.size(count) == text
+
+
+@pytest.mark.parametrize(
+    ("count", "text"),
+    [
+        (0, "0"),
+        (999, "999"),
+        (63_488, "63.5 k"),
+        (999_500, "1 M"),
+        (1_836_000, "1.84 M"),
+        (15_600_000_000_000, "15.6 T"),
+    ],
+)
+def test_amounts_are_readable(count: int, text: str) -> None:
+    assert messages.amount(count) == text
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "sentence"),
+    [
+        (
+            "fenced",
+            {"cause": "non_finite", "outer_step": 4},
+            "replica 2 was excluded from the average after outer step 4: values are not finite",
+        ),
+        (
+            "doubt_settled",
+            {"outer_step": 5, "outcome": "commit", "duration_s": 0.25},
+            "replica 2 saw no vote on outer step 5 pass; its peers report after 0.25 s: it was committed",
+        ),
+        (
+            "doubt_settled",
+            {"outer_step": 5, "outcome": "abort"},
+            "replica 2 saw no vote on outer step 5 pass; its peers report: no replica committed it",
+        ),
+        (
+            "caught_up",
+            {"outer_step": 5, "tokens": 0, "donor": 1},
+            "replica 2 caught up to outer step 5 with the state of replica 1",
+        ),
+        ("caught_up", {"outer_step": 5, "tokens": 0}, "replica 2 caught up to outer step 5"),
+        (
+            "validated",
+            {"outer_step": 5, "inner_step": 100, "loss": 5.25, "tokens": 256, "duration_s": 1.5},
+            "held-out loss is 5.2500 at step 100; evaluated by replica 2 in 1.50 s",
+        ),
+    ],
+)
+def test_sync_and_evaluation_events_have_the_expected_messages(
+    name: str, fields: dict[str, object], sentence: str
+) -> None:
+    record = event(1.0, name, 2, **fields)
+    assert messages.event_message(record, RunState.of([record])) == sentence
+
+
+def test_every_shown_event_has_a_message() -> None:
+    """The sentences only use fields that the contract promises."""
+    run_state = RunState()
+    fields: dict[str, dict[str, Any]] = {
+        "run_started": {"replicas": 2, "config_digest": "d"},
+        "run_degraded": {"live": 1},
+        "run_restored": {"outer_step": 1, "path": "p"},
+        "run_finished": {"status": "failed", "inner_step": 1, "outer_step": 0},
+        "lighthouse_started": {"address": "http://a:1", "pid": 1, "restarts": 1},
+        "lighthouse_lost": {"cause": "proc_exit"},
+        "allocation_lost": {"cause": "host_lost"},
+        "procs_started": {"pids": [1], "standby": False},
+        "standby_ready": {"duration_s": 1.5},
+        "quorum_changed": {"quorum_id": 1, "participants": [0]},
+        "sync_retried": {"outer_step": 1, "attempt": 2, "cause": "comm_error"},
+        "doubt_settled": {"outer_step": 1, "outcome": "commit"},
+        "fenced": {"cause": "diverged", "outer_step": 1},
+        "loss_spiked": {"outer_step": 1, "inner_step": 20},
+        "run_resumed": {"outer_step": 1, "evaluations": [{"outer_step": 0, "inner_step": 0, "loss": 8.0}]},
+        "caught_up": {"outer_step": 1, "tokens": 3},
+        "failure_detected": {"cause": "signal", "signal": "SIGKILL"},
+        "wait_started": {"what": "the data hub"},
+        "wait_ended": {"what": "the data hub"},
+        "restart_scheduled": {"level": "reallocate", "delay_s": 1.5},
+        "replica_retired": {"cause": "hang"},
+        "compiled": {"duration_s": 2.0, "cached": True},
+        "prefetch_started": {"donors": [1], "outer_step": 1},
+        "donor_selected": {"donors": [1], "outer_step": 1},
+        "transfer_progress": {"bytes": 1, "total_bytes": 3},
+        "heal_finished": {"donors": [1], "outer_step": 1},
+        "heal_failed": {"cause": "heal_failed"},
+        "joined": {"outer_step": 1, "inner_step": 20},
+        "first_step": {"inner_step": 1},
+        "drain_started": {"within_s": 60.0},
+        "replica_left": {"inner_step": 20, "outer_step": 1},
+        "checkpoint_saved": {"outer_step": 1, "path": "p", "duration_s": 0.1},
+        "validated": {"outer_step": 1, "inner_step": 20, "loss": None},
+        "fault_injected": {"kind": "kill", "point": "step"},
+        "control": {"request": "inject", "rank": 0, "kind": "kill"},
+        "data_repeats": {"source": "web"},
+        "note": {"text": "t"},
+    }
+    silent = {"first_step"}
+    for name in sorted(messages.SHOWN_EVENTS):
+        record = walkthrough.event(1.0, name, 0, **fields.get(name, {}))
+        run_state.apply(record)
+        assert (messages.event_message(record, run_state) is None) == (name in silent), name
+
+
+@pytest.mark.parametrize(("within_s", "when"), [(60.0, "at its next sync"), (0.0, "now")])
+def test_a_drain_says_when_the_replica_leaves(within_s: float, when: str) -> None:
+    started = event(1.0, "drain_started", 1, within_s=within_s)
+    assert messages.event_message(started, RunState()) == f"replica 1 leaves {when}"
