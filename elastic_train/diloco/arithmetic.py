@@ -27,7 +27,7 @@ from elastic_train.host_kernels import NOTHING, Floats, in_parallel
 from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.tensor_hash import hash_sum
 
-_PROBED = 4099
+_PROBE_NUMEL = 4099
 """Numbers in the probe: more than two rows, and no whole number of blocks."""
 
 
@@ -38,29 +38,29 @@ def encode(
     message: torch.Tensor,
     *,
     factor: float = 1.0,
-    kept: torch.Tensor | None = None,
-    held: torch.Tensor | None = None,
+    old_error: torch.Tensor | None = None,
+    new_error: torch.Tensor | None = None,
 ) -> None:
-    """Encode differences * factor + kept into ``message``, and write what the encoding lost into ``held``.
+    """Encode differences * factor + old_error into ``message``, and write the rounding error into ``new_error``.
 
     Args:
         differences: ``n`` numbers in all, in order. Each begins at a block. Their device does the work.
         message: uint8, at least ``codec.encoded_size(n)`` bytes.
-        kept, held: float32 ``[n]``, where ``message`` lies.
+        old_error, new_error: float32 ``[n]``, where ``message`` lies.
     """
     if not differences:
         return
     if codec.kernel_bits is None or not differences[0].minuend.is_cpu:
-        _encode_by_torch(codec, differences, message, factor, kept, held)
+        _encode_by_torch(codec, differences, message, factor, old_error, new_error)
         return
     total, at, bits = sum(difference.numel for difference in differences), 0, codec.kernel_bits
-    _require(message.numel() >= codec.encoded_size(total), total, kept, held)
+    _require(message.numel() >= codec.encoded_size(total), total, old_error, new_error)
 
     def encode_span(difference: Difference, at: int, span: slice) -> None:
-        place = slice(at + span.start, at + span.stop)
+        target = slice(at + span.start, at + span.stop)
         numbers = _array(difference.minuend, span), _array(difference.subtrahend, span)
-        errors = _array(kept, place), _array(held, place)
-        host_kernels.encode(*numbers, factor, *errors, bits, message.numpy(), total, place.start)
+        errors = _array(old_error, target), _array(new_error, target)
+        host_kernels.encode(*numbers, factor, *errors, bits, message.numpy(), total, target.start)
 
     for difference in differences:
         _require(at % host_kernels.BLOCK == 0, difference.numel, difference.subtrahend)
@@ -73,22 +73,22 @@ def _encode_by_torch(
     differences: Sequence[Difference],
     message: torch.Tensor,
     factor: float,
-    kept: torch.Tensor | None,
-    held: torch.Tensor | None,
+    old_error: torch.Tensor | None,
+    new_error: torch.Tensor | None,
 ) -> None:
     pieces = [left if right is None else left - right for left, right in differences]
     values = pieces[0] if len(pieces) == 1 else torch.cat(pieces)
     if factor != 1:
         values = values * factor
-    if kept is not None:
-        values = values + kept.to(values.device, non_blocking=True)
+    if old_error is not None:
+        values = values + old_error.to(values.device, non_blocking=True)
     encoded = message if message.device == values.device else torch.empty_like(message, device=values.device)
     for span in codec.spans(values):
         codec.encode_span(values, encoded, span)
     message.copy_(encoded, non_blocking=True)
-    if held is not None:
+    if new_error is not None:
         decoded = _decode(codec, encoded, torch.empty_like(values))
-        held.copy_(torch.sub(values, decoded, out=decoded), non_blocking=True)
+        new_error.copy_(torch.sub(values, decoded, out=decoded), non_blocking=True)
 
 
 @dataclass(frozen=True)
@@ -114,10 +114,12 @@ class WeightedSum:
             terms = self.kernel_arguments()
             in_parallel(lambda span: host_kernels.weighted_sum(*terms, span.start, _array(out, span)), self.numel)
             return
-        counted = [(message, weight) for message, weight in zip(self.messages, self.weights, strict=True) if weight > 0]
-        if not counted:
+        weighted_messages = [
+            (message, weight) for message, weight in zip(self.messages, self.weights, strict=True) if weight > 0
+        ]
+        if not weighted_messages:
             out.fill_(-0.0)
-        for number, (message, weight) in enumerate(counted):
+        for number, (message, weight) in enumerate(weighted_messages):
             term = torch.empty_like(out) if number else out
             _decode(self.codec, message.to(out.device, non_blocking=True), term)
             if weight != 1:
@@ -156,17 +158,17 @@ def outer_step(
     settings = np.float32(outer.lr), np.float32(outer.momentum), outer.nesterov, np.float32(outer.weight_decay)
 
     def step_span(piece: WeightedSum, at: int, span: slice) -> CandidatePiece:
-        place = slice(at + span.start, at + span.stop)
-        old = _array(before.anchor, place), _array(before.momentum, place)
-        new = _array(after.anchor, place), _array(after.momentum, place)
+        target = slice(at + span.start, at + span.stop)
+        old = _array(before.anchor, target), _array(before.momentum, target)
+        new = _array(after.anchor, target), _array(after.momentum, target)
         terms = piece.kernel_arguments()
-        return CandidatePiece(*host_kernels.outer_step(*terms, span.start, settings, *old, *new, start + place.start))
+        return CandidatePiece(*host_kernels.outer_step(*terms, span.start, settings, *old, *new, start + target.start))
 
-    checked, at = [], 0
+    candidate_pieces, at = [], 0
     for piece in mean:
-        checked += in_parallel(partial(step_span, piece, at), piece.numel)
+        candidate_pieces += in_parallel(partial(step_span, piece, at), piece.numel)
         at += piece.numel
-    return checked
+    return candidate_pieces
 
 
 def _step_by_torch(
@@ -175,8 +177,8 @@ def _step_by_torch(
     values = torch.empty_like(before.anchor)
     for piece, out in zip(mean, values.split_with_sizes([piece.numel for piece in mean]), strict=True):
         piece.write(out)
-    is_near = after.anchor.device == values.device
-    anchor, momentum = (after.anchor, after.momentum) if is_near else (values, torch.empty_like(values))
+    is_on_device = after.anchor.device == values.device
+    anchor, momentum = (after.anchor, after.momentum) if is_on_device else (values, torch.empty_like(values))
     outer.step(values, before.anchor, before.momentum, anchor_out=anchor, momentum_out=momentum)
     after.anchor.copy_(anchor, non_blocking=True)
     after.momentum.copy_(momentum, non_blocking=True)
@@ -189,23 +191,25 @@ def probe(device: torch.device) -> int:
 
     The numbers range from subnormal ones, which some devices flush to zero, to about 1.
     """
-    drawn = np.frombuffer(hashlib.shake_128(b"probe").digest(4 * 8 * _PROBED), "<i4").reshape(8, _PROBED)
-    exponents = np.arange(_PROBED, dtype=np.int32) // host_kernels.BLOCK * 4
+    random_words = np.frombuffer(hashlib.shake_128(b"probe").digest(4 * 8 * _PROBE_NUMEL), "<i4").reshape(
+        8, _PROBE_NUMEL
+    )
+    exponents = np.arange(_PROBE_NUMEL, dtype=np.int32) // host_kernels.BLOCK * 4
     # Sign and mantissa are random. Numbers of a block have similar sizes, so that every operation rounds.
-    bits = drawn & ~np.int32(0x7F800000) | np.maximum(exponents - (drawn >> 23 & 3), 0) << 23
+    bits = random_words & ~np.int32(0x7F800000) | np.maximum(exponents - (random_words >> 23 & 3), 0) << 23
     anchor, momentum, *others = torch.from_numpy(bits.view(np.float32)).to(device)
     before = OuterState(anchor=anchor, momentum=momentum)
     outer = OuterOptimizer(lr=0.7, momentum=0.9, nesterov=True, weight_decay=0.3)
     weights, sums = [0.1, 0.6, 0.3], []
     for name in ("none", "bf16", "int8", "int4"):
         codec = make_codec(name) or FLOAT32
-        messages = torch.zeros(len(weights), codec.encoded_size(_PROBED), dtype=torch.uint8, device=device)
-        held = torch.empty_like(anchor)
-        for message, parameters, kept in zip(messages, others[:3], others[3:], strict=True):
-            encode(codec, [Difference(anchor, parameters)], message, kept=kept, held=held)
+        messages = torch.zeros(len(weights), codec.encoded_size(_PROBE_NUMEL), dtype=torch.uint8, device=device)
+        new_error = torch.empty_like(anchor)
+        for message, parameters, old_error in zip(messages, others[:3], others[3:], strict=True):
+            encode(codec, [Difference(anchor, parameters)], message, old_error=old_error, new_error=new_error)
         after = OuterState(anchor=torch.empty_like(anchor), momentum=torch.empty_like(anchor))
-        (checked,) = outer_step(outer, [WeightedSum(codec, messages, weights, _PROBED)], before, after, 0)
-        sums += [*checked, hash_sum(held)]
+        (candidate_piece,) = outer_step(outer, [WeightedSum(codec, messages, weights, _PROBE_NUMEL)], before, after, 0)
+        sums += [*candidate_piece, hash_sum(new_error)]
     return combine(map(int, sums))
 
 
@@ -219,7 +223,7 @@ def _array(tensor: torch.Tensor | None, span: slice) -> Floats:
     return NOTHING if tensor is None else tensor.numpy()[span]
 
 
-def _require(holds: bool, numel: int, *tensors: torch.Tensor | None) -> None:
+def _require(condition: bool, numel: int, *tensors: torch.Tensor | None) -> None:
     """A kernel would write past the end of a tensor that is too short."""
-    if not holds or any(tensor is not None and tensor.shape != (numel,) for tensor in tensors):
+    if not condition or any(tensor is not None and tensor.shape != (numel,) for tensor in tensors):
         raise ValueError(f"the tensors do not fit {numel} numbers")

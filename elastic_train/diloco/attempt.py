@@ -47,9 +47,9 @@ class Contribution:
     """A replica's input to a sync. It is captured once and reused in every attempt."""
 
     fragment: int
-    row: MemberReport
+    report: MemberReport
     """The replica's metadata, the same on all its ranks."""
-    trained: int
+    trained_tokens: int
     """Tokens that the replica had trained in this incarnation when it was captured."""
     progress: torch.Tensor
     """int64 ``[virtual_shards, 7]``: what the replica read since the last commit."""
@@ -63,12 +63,12 @@ class Contribution:
 class AttemptResult:
     """The result of an attempt on this rank, partial if the attempt failed."""
 
-    formed: Quorum | None = None
-    rows: list[MemberReport] = field(default_factory=list)
+    quorum: Quorum | None = None
+    reports: list[MemberReport] = field(default_factory=list)
     statuses: list[MemberStatus] = field(default_factory=list)
     progress: torch.Tensor | None = None
     """The sum of the participants' ``Contribution.progress``."""
-    candidate: int = 0
+    candidate_hash: int = 0
     """Hash of this rank's part of the candidate."""
     complete: bool = False
     """Whether all data has arrived and, on a participant, the candidate is computed."""
@@ -80,32 +80,32 @@ class AttemptResult:
     @property
     def status(self) -> MemberStatus:
         """This replica's status."""
-        assert self.formed is not None
-        return self.statuses[self.formed.rank]
+        assert self.quorum is not None
+        return self.statuses[self.quorum.rank]
 
     @property
-    def counted(self) -> list[MemberReport]:
+    def participants(self) -> list[MemberReport]:
         """The reports of the participants: the members that count in the average."""
-        return self._having(MemberStatus.OK)
+        return self._with_status(MemberStatus.OK)
 
     @property
     def compared(self) -> list[MemberReport]:
         """The reports of participants and outliers: the members with the newest anchor and a finite update."""
-        return self._having(MemberStatus.OK, MemberStatus.OUTLIER)
+        return self._with_status(MemberStatus.OK, MemberStatus.OUTLIER)
 
     @property
     def excess(self) -> Excess:
         """How this replica's update compares with the usual."""
-        assert self.formed is not None
-        return excess(self.rows[self.formed.rank], self.compared)
+        assert self.quorum is not None
+        return excess(self.reports[self.quorum.rank], self.compared)
 
     @property
-    def newest(self) -> int:
+    def outer_step(self) -> int:
         """The participants' outer step."""
-        return max(row.outer_step for row in self.rows)
+        return max(report.outer_step for report in self.reports)
 
-    def _having(self, *wanted: MemberStatus) -> list[MemberReport]:
-        return [row for row, status in zip(self.rows, self.statuses, strict=True) if status in wanted]
+    def _with_status(self, *wanted: MemberStatus) -> list[MemberReport]:
+        return [report for report, status in zip(self.reports, self.statuses, strict=True) if status in wanted]
 
 
 class AttemptRunner:
@@ -114,9 +114,9 @@ class AttemptRunner:
     def __init__(
         self,
         *,
-        quorum: QuorumRequest,
-        count: QuorumNumbering,
-        wire: PeerGroup,
+        request: QuorumRequest,
+        numbering: QuorumNumbering,
+        peer_group: PeerGroup,
         reducer: Reducer,
         outer: OuterOptimizer,
         fragments: Sequence[FlatFragment],
@@ -132,80 +132,82 @@ class AttemptRunner:
             guard: receives the members' reports, and raises :class:`LiveMemberMissing` to prevent the commit.
             on_quorum: receives the quorum's display number and the reports, after the guard and before any data.
         """
-        self._quorum = quorum
-        self._count = count
-        self._wire = wire
+        self._request = request
+        self._numbering = numbering
+        self._peer_group = peer_group
         self._outer = outer
         self._fragments = fragments
         self._weighting = weighting
         self._averager = Averager(reducer, bucket_bytes)
-        self._at_point = on_fault_point
+        self._on_fault_point = on_fault_point
         self._guard = guard
         self._on_quorum = on_quorum
 
-    def run(self, mine: Contribution, feedback: ErrorFeedback | None) -> AttemptResult:
+    def run(self, contribution: Contribution, feedback: ErrorFeedback | None) -> AttemptResult:
         """Take the requested quorum, exchange reports and data, and compute the candidate."""
-        attempted = AttemptResult()
+        attempt = AttemptResult()
         try:
-            attempted.formed = self._quorum.take()
-            self._wire.set_members(attempted.formed.rank, len(attempted.formed.replica_ids))
-            self._exchange_metadata(mine, attempted)
-            self._reduce(mine, feedback, attempted)
-            attempted.complete = True
+            attempt.quorum = self._request.take()
+            self._peer_group.set_members(attempt.quorum.rank, len(attempt.quorum.replica_ids))
+            self._exchange_metadata(contribution, attempt)
+            self._reduce(contribution, feedback, attempt)
+            attempt.complete = True
         except IncompatibleReplica:
             raise
         except Exception as error:
-            logger.info("the attempt at outer step %d failed: %s", mine.row.outer_step + 1, error)
-            attempted.error = error
+            logger.info("the attempt at outer step %d failed: %s", contribution.report.outer_step + 1, error)
+            attempt.error = error
             # Closing the connections releases the peers that wait for this rank.
-            self._wire.abort()
-        return attempted
+            self._peer_group.abort()
+        return attempt
 
-    def _exchange_metadata(self, mine: Contribution, attempted: AttemptResult) -> None:
-        assert attempted.formed is not None
-        self._count.see(attempted.formed)
-        row = replace(mine.row, id_base=self._count.base)
-        attempted.rows = [MemberReport.from_ints(ints) for ints in self._wire.gather_ints(row.to_ints())]
+    def _exchange_metadata(self, contribution: Contribution, attempt: AttemptResult) -> None:
+        assert attempt.quorum is not None
+        self._numbering.record(attempt.quorum)
+        report = replace(contribution.report, id_base=self._numbering.base)
+        attempt.reports = [MemberReport.from_ints(ints) for ints in self._peer_group.gather_ints(report.to_ints())]
         # Include the incarnation, because torchft's replica id survives a restart.
-        self._wire.names = tuple(f"{row.slot}.{row.incarnation}" for row in attempted.rows)
-        number = self._count.agree([row.id_base for row in attempted.rows])
-        attempted.statuses = classify(attempted.rows)
+        self._peer_group.names = tuple(f"{report.slot}.{report.incarnation}" for report in attempt.reports)
+        number = self._numbering.agree([report.id_base for report in attempt.reports])
+        attempt.statuses = classify(attempt.reports)
         foreign = [
-            row.slot for row, s in zip(attempted.rows, attempted.statuses, strict=True) if s is MemberStatus.FOREIGN
+            report.slot
+            for report, status in zip(attempt.reports, attempt.statuses, strict=True)
+            if status is MemberStatus.FOREIGN
         ]
-        if mine.row.slot in foreign:
+        if contribution.report.slot in foreign:
             raise IncompatibleReplica(
-                f"replica {mine.row.slot} has another config or other parameter shapes than most of its peers "
-                f"({sorted({row.slot for row in attempted.rows} - set(foreign))}), or its device rounds otherwise "
+                f"replica {contribution.report.slot} has another config or other parameter shapes than most of its peers "
+                f"({sorted({report.slot for report in attempt.reports} - set(foreign))}), or its device rounds otherwise "
                 "or has another NCCL (compare `arithmetic` in the ranks' logs): start all replicas from one config"
             )
         if foreign:
             raise RuntimeError(f"replicas {foreign} run another config or model and are kept out")
-        self._guard(attempted.rows)
-        self._on_quorum(number, attempted.rows)
+        self._guard(attempt.reports)
+        self._on_quorum(number, attempt.reports)
 
-    def _reduce(self, mine: Contribution, feedback: ErrorFeedback | None, attempted: AttemptResult) -> None:
+    def _reduce(self, contribution: Contribution, feedback: ErrorFeedback | None, attempt: AttemptResult) -> None:
         # A member that is behind is due for another fragment. It sends zeros for the participants' fragment.
-        fragment = self._fragments[attempted.newest % len(self._fragments)]
-        counted = [status is MemberStatus.OK for status in attempted.statuses]
-        weights = averaging_weights([row.weight_tokens for row in attempted.rows], counted, self._weighting)  # type: ignore[arg-type]
-        counts = attempted.status is MemberStatus.OK
-        total = mine.progress.clone() if counts else torch.zeros_like(mine.progress)
-        self._wire.all_reduce(total, metadata=True)
-        attempted.progress = total
+        fragment = self._fragments[attempt.outer_step % len(self._fragments)]
+        participates = [status is MemberStatus.OK for status in attempt.statuses]
+        weights = averaging_weights([report.weight_tokens for report in attempt.reports], participates, self._weighting)  # type: ignore[arg-type]
+        is_participant = attempt.status is MemberStatus.OK
+        total = contribution.progress.clone() if is_participant else torch.zeros_like(contribution.progress)
+        self._peer_group.all_reduce(total, metadata=True)
+        attempt.progress = total
         candidate = self._averager.run(
             fragment,
-            self._outer.after(attempted.newest // len(self._fragments)) if counts else None,
+            self._outer.after(attempt.outer_step // len(self._fragments)) if is_participant else None,
             weights,
-            stored=mine.stored,
+            stored=contribution.stored,
             feedback=feedback,
-            after_first=lambda: self._at_point("reduce"),
+            on_first_exchange=lambda: self._on_fault_point("reduce"),
         )
         if not candidate.is_finite:
             # This replica or a peer reported finite data, and then sent non-finite data.
             raise NonFiniteMean("the average of the pseudo-gradients is not finite")
-        if counts:
-            attempted.candidate = candidate.hash
+        if is_participant:
+            attempt.candidate_hash = candidate.hash
 
 
 class StoredGradient:
@@ -214,12 +216,14 @@ class StoredGradient:
     A thread computes it during the next forward and backward pass, which only read the parameters.
     """
 
-    def __init__(self, wire: PeerGroup, numel: int, memory: SharedMemory | None = None) -> None:
-        if memory is not None and wire.device.type == "cpu":
+    def __init__(self, peer_group: PeerGroup, numel: int, memory: SharedMemory | None = None) -> None:
+        if memory is not None and peer_group.device.type == "cpu":
             self._buffer = memory.allocate((numel,), torch.float32)
         else:
             # Touch the pages now, so that no peer waits for page faults in the first sync.
-            self._buffer = torch.zeros(numel, dtype=torch.float32, device=wire.device, pin_memory=wire.pin_memory)
+            self._buffer = torch.zeros(
+                numel, dtype=torch.float32, device=peer_group.device, pin_memory=peer_group.pin_memory
+            )
         self._thread = ThreadPoolExecutor(1, "pseudo_gradient")
         self._computing: Future[None] | None = None
 
@@ -248,15 +252,19 @@ class BackgroundAttempt:
     _POLL_S = 0.05
 
     def __init__(
-        self, quorum: QuorumRequest, wire: PeerGroup, attempt: Callable[[], AttemptResult], device: torch.device
+        self,
+        request: QuorumRequest,
+        peer_group: PeerGroup,
+        run_attempt: Callable[[], AttemptResult],
+        device: torch.device,
     ) -> None:
         """The thread works on a stream of its own on ``device``."""
         self._device = device
-        self._quorum = quorum
-        self._wire = wire
-        self._attempt = attempt
+        self._request = request
+        self._peer_group = peer_group
+        self._run_attempt = run_attempt
         self._cancelled = threading.Event()
-        self._attempted: AttemptResult | None = None
+        self._result: AttemptResult | None = None
         self._error: BaseException | None = None
         self._lock = threading.Lock()
         self.began = False
@@ -273,22 +281,22 @@ class BackgroundAttempt:
         self._thread.join()
         return True
 
-    def wait(self, alive: Callable[[], None]) -> AttemptResult:
-        """Wait for the running attempt to end. Call ``alive`` whenever it makes progress."""
+    def wait(self, on_alive: Callable[[], None]) -> AttemptResult:
+        """Wait for the running attempt to end. Call ``on_alive`` whenever it makes progress."""
         seen = -1
         while self._thread.is_alive():
             self._thread.join(self._POLL_S)
-            if self._wire.operations != seen:
-                seen = self._wire.operations
-                alive()
+            if self._peer_group.operations != seen:
+                seen = self._peer_group.operations
+                on_alive()
         if self._error is not None:
             raise self._error
-        assert self._attempted is not None
-        return self._attempted
+        assert self._result is not None
+        return self._result
 
     def _run(self) -> None:
         try:
-            while not self._quorum.wait(self._POLL_S):
+            while not self._request.wait(self._POLL_S):
                 if self._cancelled.is_set():
                     return
             with self._lock:
@@ -296,6 +304,6 @@ class BackgroundAttempt:
                     return
                 self.began = True
             with side_stream(self._device):
-                self._attempted = self._attempt()
+                self._result = self._run_attempt()
         except BaseException as error:
             self._error = error

@@ -43,7 +43,7 @@ class Averager:
         *,
         stored: torch.Tensor | None = None,
         feedback: ErrorFeedback | None = None,
-        after_first: Callable[[], None] = lambda: None,
+        on_first_exchange: Callable[[], None] = lambda: None,
     ) -> CandidateWriter:
         """Average a fragment's pseudo-gradient with all members, and write its candidate.
 
@@ -51,26 +51,28 @@ class Averager:
             outer: None: this rank has weight 0 and computes no candidate, but it still passes data on.
             weights, feedback: as for ``Reducer.bucket``.
             stored: the pseudo-gradient. None: compute it from the parameters.
-            after_first: called once, after the first bucket's exchange.
+            on_first_exchange: called once, after the first bucket's exchange.
 
         Raises:
             ExchangeError: a peer failed.
         """
-        device, size = working_device(self._reducer.wire.device, fragment), self._bucket_numel
+        device, size = working_device(self._reducer.peer_group.device, fragment), self._bucket_numel
         writer = CandidateWriter(fragment, device, self._scratch, stored)
 
         def exchange(bucket: Bucket) -> None:
             bucket.exchange()
             if bucket.span.start == 0:
-                after_first()
+                on_first_exchange()
 
         # Every rank holds the model's buffers whole. Reduced apart and uncompressed, they get the same bits on all.
         for reducer, optimizer, start, stop in (
             (self._reducer, outer, 0, fragment.buffers_start),
-            (Reducer(self._reducer.wire, None), outer and PLAIN_MEAN, fragment.buffers_start, fragment.numel),
+            (Reducer(self._reducer.peer_group, None), outer and PLAIN_MEAN, fragment.buffers_start, fragment.numel),
         ):
             buckets = [
-                reducer.bucket(slice(at, min(at + size, stop)), weights, feedback=feedback, place=number % _BUFFERS)
+                reducer.bucket(
+                    slice(at, min(at + size, stop)), weights, feedback=feedback, buffer_index=number % _BUFFERS
+                )
                 for number, at in enumerate(range(start, stop, size))
             ]
             if optimizer is None:
@@ -78,14 +80,14 @@ class Averager:
             elif buckets:
                 run_stages(device, buckets, writer.fill, exchange, partial(writer.step, optimizer))
         if fragment.numel == 0:
-            after_first()
+            on_first_exchange()
         return writer
 
 
-def working_device(wire: torch.device, fragment: FlatFragment) -> torch.device:
+def working_device(group_device: torch.device, fragment: FlatFragment) -> torch.device:
     """Return the device that computes a fragment's sync: an accelerator, if it holds any of the numbers."""
-    places = (wire, fragment.committed.anchor.device, fragment.parameter_device)
-    return next((place for place in places if place.type != "cpu"), wire)
+    devices = (group_device, fragment.committed.anchor.device, fragment.parameter_device)
+    return next((device for device in devices if device.type != "cpu"), group_device)
 
 
 def run_stages(
@@ -121,8 +123,8 @@ def run_stages(
             stepped.append(stepper.submit(run, 2, number))
             if number + _BUFFERS < len(buckets):
                 filled.append(filler.submit(run, 0, number + _BUFFERS, stepped[number]))
-        for each in stepped:
-            each.result()
+        for future in stepped:
+            future.result()
 
 
 @cache
@@ -148,27 +150,27 @@ class CandidateWriter:
         self._scratch = scratch
         self._stored = stored
         self._before: dict[int, OuterState] = {}
-        """Anchor and momentum on the working device, by the place of their bucket.
+        """Anchor and momentum on the working device, by their bucket's ``buffer_index``.
 
-        Each is freed only when its place is filled again: until then the last stage's stream may still read it.
+        Each is freed only when its buffer is filled again: until then the last stage's stream may still read it.
         """
-        self._checked: list[CandidatePiece] = []
+        self._pieces: list[CandidatePiece] = []
 
     @property
     def hash(self) -> int:
         """``OuterState.hash`` of the candidate, valid after the last bucket."""
-        anchor_sum = sum(int(piece.anchor_sum) for piece in self._checked)
-        return state_hash(anchor_sum, sum(int(piece.momentum_sum) for piece in self._checked))
+        anchor_sum = sum(int(piece.anchor_sum) for piece in self._pieces)
+        return state_hash(anchor_sum, sum(int(piece.momentum_sum) for piece in self._pieces))
 
     @property
     def is_finite(self) -> bool:
-        return all(piece.is_finite for piece in self._checked)
+        return all(piece.is_finite for piece in self._pieces)
 
     def fill(self, bucket: Bucket) -> None:
         span, device = bucket.span, self._device
-        self._before.pop(bucket.place, None)
+        self._before.pop(bucket.buffer_index, None)
         # Both go to the device now, so that the last stage's copies use the bus in the other direction.
-        before = self._before[bucket.place] = self._fragment.committed.piece(span, device)
+        before = self._before[bucket.buffer_index] = self._fragment.committed.piece(span, device)
         if self._stored is not None:
             bucket.fill([Difference(self._stored[span].to(device, non_blocking=True))])
             return
@@ -180,5 +182,5 @@ class CandidateWriter:
             bucket.fill([Difference(values)])
 
     def step(self, outer: OuterOptimizer, bucket: Bucket) -> None:
-        span, before = bucket.span, self._before[bucket.place]
-        self._checked += outer_step(outer, bucket.mean(), before, self._fragment.candidate.piece(span), span.start)
+        span, before = bucket.span, self._before[bucket.buffer_index]
+        self._pieces += outer_step(outer, bucket.mean(), before, self._fragment.candidate.piece(span), span.start)

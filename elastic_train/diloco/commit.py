@@ -41,7 +41,7 @@ from elastic_train.lighthouse.members import Member, ReplicaProgress
 from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
-_OUTCOMES = (Resolution.COMMIT, Resolution.ABORT, Resolution.UNSETTLED)
+_RESOLUTIONS = (Resolution.COMMIT, Resolution.ABORT, Resolution.TIMED_OUT)
 _NOT_YET = -1
 
 _HISTORY = 8
@@ -62,16 +62,16 @@ class CommitOutcome(Enum):
 class CommitResult:
     """The end of an attempt, the same on all ranks of the replica."""
 
-    commit_outcome: CommitOutcome
-    candidate: int = 0
+    outcome: CommitOutcome
+    candidate_hash: int = 0
     """Hash over all ranks."""
     voted: bool = False
-    """Whether this replica voted for ``candidate``."""
-    why: str = ""
+    """Whether this replica voted for ``candidate_hash``."""
+    reason: str = ""
     """Why it was not committed."""
-    unbroken: bool = False
+    group_is_intact: bool = False
     """Whether the group can be used again."""
-    in_minority: bool = False
+    is_in_minority: bool = False
     """After a mismatch: whether the majority computed another candidate."""
     doubt: str | None = None
     """The resolution, if the attempt was in doubt."""
@@ -86,11 +86,11 @@ class CommitProtocol:
         *,
         slot: int,
         replica_group: ReplicaGroup,
-        wire: PeerGroup,
+        peer_group: PeerGroup,
         attempt_log: AttemptLog,
         peers: Peers,
         on_fault_point: FaultHook,
-        alive: Callable[[], None],
+        on_alive: Callable[[], None],
         doubt_timeout_s: float,
         combine: Callable[[list[int]], int],
     ) -> None:
@@ -100,99 +100,111 @@ class CommitProtocol:
         """
         self._slot = slot
         self._replica_group = replica_group
-        self._wire = wire
+        self._peer_group = peer_group
         self._attempt_log = attempt_log
         self._peers = peers
-        self._at_point = on_fault_point
-        self._alive = alive
+        self._on_fault_point = on_fault_point
+        self._on_alive = on_alive
         self._pause = threading.Event()
         self._doubt_timeout_s = doubt_timeout_s
         self._combine = combine
 
-    def run(self, attempted: AttemptResult, part: int) -> CommitResult:
+    def run(self, attempt: AttemptResult, rank_hash: int) -> CommitResult:
         """Vote on an attempt and return the outcome. Every rank must call this.
 
         Args:
-            part: hash of this rank's whole outer state, if the candidate becomes the anchor.
+            rank_hash: hash of this rank's whole outer state, if the candidate becomes the anchor.
 
         Raises:
             ReplicaBroken: another rank died, or the attempt stayed in doubt. The replica must restart.
         """
-        has_reports = bool(attempted.statuses)
-        status = attempted.status if has_reports else None
-        attempt = (
-            f"{attempted.formed.key:x}.{attempted.newest + 1}" if has_reports and attempted.formed is not None else None
+        has_reports = bool(attempt.statuses)
+        status = attempt.status if has_reports else None
+        attempt_id = (
+            f"{attempt.quorum.key:x}.{attempt.outer_step + 1}" if has_reports and attempt.quorum is not None else None
         )
-        if attempt is not None and status is MemberStatus.OK and self._replica_group.rank == 0:
-            self._attempt_log.open(attempt)
-        rows = self._replica_group.gather([int(attempted.complete), part, _fingerprint(attempted)])
-        whole = all(row[0] for row in rows) and len({row[2] for row in rows}) == 1
+        if attempt_id is not None and status is MemberStatus.OK and self._replica_group.rank == 0:
+            self._attempt_log.open(attempt_id)
+        reports = self._replica_group.gather([int(attempt.complete), rank_hash, _fingerprint(attempt)])
+        whole = all(report[0] for report in reports) and len({report[2] for report in reports}) == 1
         yes = whole and status is MemberStatus.OK
-        candidate = self._combine([row[1] for row in rows])
+        candidate_hash = self._combine([report[1] for report in reports])
         if not yes:
-            self._record(attempt if status is MemberStatus.OK else None, AttemptLog.novote)
+            self._record(attempt_id if status is MemberStatus.OK else None, AttemptLog.record_novote)
         choice = VoteChoice.YES if yes else VoteChoice.ABSTAIN if whole else VoteChoice.NO
-        votes, result = self._vote(attempted, Vote(choice=choice, candidate=candidate if yes else 0))
+        votes, result = self._vote(attempt, Vote(choice=choice, candidate=candidate_hash if yes else 0))
         seen = self._replica_group.gather(
             [int(result is wanted) for wanted in (VoteResult.PASSED, VoteResult.REFUSED, VoteResult.MISMATCH)]
         )
-        passed, refused, mismatch = (any(row[i] for row in seen) for i in range(3))
-        unbroken = all(row[0] for row in seen)
+        passed, refused, mismatch = (any(report[i] for report in seen) for i in range(3))
+        group_is_intact = all(report[0] for report in seen)
         if not yes:
             if whole:
                 return CommitResult(
-                    commit_outcome=CommitOutcome.LEFT_OUT, why="it was left out of the average", unbroken=unbroken
+                    outcome=CommitOutcome.LEFT_OUT,
+                    reason="it was left out of the average",
+                    group_is_intact=group_is_intact,
                 )
-            return CommitResult(commit_outcome=CommitOutcome.ABORTED, why="another rank of this replica lacks data")
-        assert attempt is not None
+            return CommitResult(outcome=CommitOutcome.ABORTED, reason="another rank of this replica lacks data")
+        assert attempt_id is not None
         if passed:
-            self._at_point("commit")
-            self._record(attempt, lambda attempt_log, name: attempt_log.committed(name, candidate))
+            self._on_fault_point("commit")
+            self._record(attempt_id, lambda attempt_log, name: attempt_log.record_committed(name, candidate_hash))
             return CommitResult(
-                commit_outcome=CommitOutcome.COMMITTED, candidate=candidate, voted=True, unbroken=unbroken
+                outcome=CommitOutcome.COMMITTED,
+                candidate_hash=candidate_hash,
+                voted=True,
+                group_is_intact=group_is_intact,
             )
         if mismatch:
-            self._record(attempt, AttemptLog.aborted)
-            mine = bool(votes) and self._slot in minority(votes, [row.slot for row in attempted.rows])
-            in_minority = any(row[0] for row in self._replica_group.gather([int(mine)]))
+            self._record(attempt_id, AttemptLog.record_aborted)
+            mine = bool(votes) and self._slot in minority(votes, [report.slot for report in attempt.reports])
+            is_in_minority = any(report[0] for report in self._replica_group.gather([int(mine)]))
             why = "replicas computed different candidates from the same data"
-            return CommitResult(commit_outcome=CommitOutcome.MISMATCH, why=why, in_minority=in_minority)
+            return CommitResult(outcome=CommitOutcome.MISMATCH, reason=why, is_in_minority=is_in_minority)
         if refused:
-            self._record(attempt, AttemptLog.aborted)
+            self._record(attempt_id, AttemptLog.record_aborted)
             return CommitResult(
-                commit_outcome=CommitOutcome.ABORTED, candidate=candidate, voted=True, why="a replica voted no"
+                outcome=CommitOutcome.ABORTED, candidate_hash=candidate_hash, voted=True, reason="a replica voted no"
             )
-        assert attempted.formed is not None
-        return self._resolve_in_doubt(attempt, candidate, attempted.rows, attempted.statuses, attempted.formed.rank)
+        assert attempt.quorum is not None
+        return self._resolve_in_doubt(
+            attempt_id, candidate_hash, attempt.reports, attempt.statuses, attempt.quorum.rank
+        )
 
-    def _vote(self, attempted: AttemptResult, mine: Vote) -> tuple[list[Vote], VoteResult | None]:
+    def _vote(self, attempt: AttemptResult, mine: Vote) -> tuple[list[Vote], VoteResult | None]:
         """Exchange votes in this rank's peer group. The result is None if the group broke."""
-        if not attempted.complete:
+        if not attempt.complete:
             return [], None
-        self._at_point("vote")
+        self._on_fault_point("vote")
         try:
-            votes = [Vote.from_ints(row) for row in self._wire.gather_ints(mine.to_ints())]
+            votes = [Vote.from_ints(report) for report in self._peer_group.gather_ints(mine.to_ints())]
         except ExchangeError:
-            self._wire.abort()
+            self._peer_group.abort()
             return [], None
-        return votes, count_votes(votes, attempted.statuses)
+        return votes, count_votes(votes, attempt.statuses)
 
     def _resolve_in_doubt(
-        self, attempt: str, candidate: int, rows: list[MemberReport], statuses: list[MemberStatus], place: int
+        self,
+        attempt_id: str,
+        candidate_hash: int,
+        reports: list[MemberReport],
+        statuses: list[MemberStatus],
+        quorum_rank: int,
     ) -> CommitResult:
         began = time.monotonic()
-        outcome = Resolution.UNSETTLED
+        resolution = Resolution.TIMED_OUT
         # Stagger the timeouts, so that the last replica to give up keeps the state.
-        timeout_s = self._doubt_timeout_s * (1 + place / 4)
+        timeout_s = self._doubt_timeout_s * (1 + quorum_rank / 4)
         if self._replica_group.rank == 0:
             incarnations = {
-                row.slot: row.incarnation
-                for row, status in zip(rows, statuses, strict=True)
-                if status is MemberStatus.OK and row.slot != self._slot
+                report.slot: report.incarnation
+                for report, status in zip(reports, statuses, strict=True)
+                if status is MemberStatus.OK and report.slot != self._slot
             }
-            outcome = resolve(
-                attempt,
-                candidate,
+            resolution = resolve(
+                attempt_id,
+                candidate_hash,
                 incarnations.keys(),
                 self._attempt_log,
                 ask=lambda slot, name, dead: self._peers.ask(slot, incarnations[slot], name, dead),
@@ -201,47 +213,47 @@ class CommitProtocol:
                 monotonic=time.monotonic,
                 wait=self._wait,
             )
-        while (code := self._replica_group.broadcast([_OUTCOMES.index(outcome)]).wait()[0]) == _NOT_YET:
-            self._alive()
-        outcome = _OUTCOMES[code]
-        if outcome is Resolution.UNSETTLED:
-            step = max(row.outer_step for row in rows) + 1
+        while (code := self._replica_group.broadcast([_RESOLUTIONS.index(resolution)]).wait()[0]) == _NOT_YET:
+            self._on_alive()
+        resolution = _RESOLUTIONS[code]
+        if resolution is Resolution.TIMED_OUT:
+            step = max(report.outer_step for report in reports) + 1
             raise ReplicaBroken(
                 f"whether outer step {step} was committed could not be settled with the peers within {timeout_s:g} s"
             )
-        commit_outcome = CommitOutcome.COMMITTED if outcome is Resolution.COMMIT else CommitOutcome.ABORTED
-        if commit_outcome is CommitOutcome.COMMITTED:
-            self._at_point("commit")
+        outcome = CommitOutcome.COMMITTED if resolution is Resolution.COMMIT else CommitOutcome.ABORTED
+        if outcome is CommitOutcome.COMMITTED:
+            self._on_fault_point("commit")
         return CommitResult(
-            commit_outcome=commit_outcome,
-            candidate=candidate,
+            outcome=outcome,
+            candidate_hash=candidate_hash,
             voted=True,
-            why="the vote broke off, and no replica had seen it pass",
-            doubt=outcome.value,
+            reason="the vote broke off, and no replica had seen it pass",
+            doubt=resolution.value,
             doubt_s=time.monotonic() - began,
         )
 
     def _wait(self, seconds: float) -> None:
         """Pause between two polls on rank 0. The broadcast keeps the other ranks waiting."""
         self._replica_group.broadcast([_NOT_YET]).wait()
-        self._alive()
+        self._on_alive()
         self._pause.wait(seconds)
 
-    def _record(self, attempt: str | None, what: Callable[[AttemptLog, str], None]) -> None:
-        if attempt is not None and self._replica_group.rank == 0:
-            what(self._attempt_log, attempt)
+    def _record(self, attempt_id: str | None, record: Callable[[AttemptLog, str], None]) -> None:
+        if attempt_id is not None and self._replica_group.rank == 0:
+            record(self._attempt_log, attempt_id)
 
 
-def failure_reason(replica_group: ReplicaGroup, attempted: AttemptResult, decided: CommitResult) -> tuple[bool, str]:
+def failure_reason(replica_group: ReplicaGroup, attempt: AttemptResult, decision: CommitResult) -> tuple[bool, str]:
     """Return whether the guard stopped the attempt (the same on all ranks), and the failure's message."""
-    guarded = replica_group.broadcast([int(isinstance(attempted.error, LiveMemberMissing))]).wait()[0]
-    return bool(guarded), decided.why if attempted.error is None else str(attempted.error)
+    guarded = replica_group.broadcast([int(isinstance(attempt.error, LiveMemberMissing))]).wait()[0]
+    return bool(guarded), decision.reason if attempt.error is None else str(attempt.error)
 
 
-def _fingerprint(attempted: AttemptResult) -> int:
+def _fingerprint(attempt: AttemptResult) -> int:
     """Return a checksum that differs between ranks with different quorums or reports."""
-    key = attempted.formed.key if attempted.formed is not None else 0
-    return zlib.crc32(repr((key, [row.to_ints() for row in attempted.rows])).encode())
+    key = attempt.quorum.key if attempt.quorum is not None else 0
+    return zlib.crc32(repr((key, [report.to_ints() for report in attempt.reports])).encode())
 
 
 class CommittedState:
@@ -257,7 +269,7 @@ class CommittedState:
             quorums_before: the highest quorum number displayed so far.
         """
         self.fragments = fragments
-        self.count = QuorumNumbering(quorums_before)
+        self.numbering = QuorumNumbering(quorums_before)
         self.members: list[tuple[int, int]] = []
         """Slot and incarnation of each participant of the last commit."""
         self.history: dict[int, int] = {}
@@ -267,7 +279,7 @@ class CommittedState:
         self.recent = RecentSyncs(len(fragments))
         self._hashes = [0 if fragment.began_blank else fragment.committed.hash() for fragment in fragments]
         self._staged: list[int] = []
-        self.state_hash = combine([row[0] for row in replica_group.gather([self.rank_hash])])
+        self.state_hash = combine([report[0] for report in replica_group.gather([self.rank_hash])])
         """Hash of the whole replica's current state, the same on all replicas."""
 
     @property
@@ -275,26 +287,37 @@ class CommittedState:
         """Hash of this rank's shard."""
         return combine(self._hashes)
 
-    def rank_hash_with(self, fragment: int, candidate: int) -> int:
+    def rank_hash_with(self, fragment: int, candidate_hash: int) -> int:
         """Return the ``rank_hash`` that results if ``fragment`` commits the candidate with that hash."""
-        return combine([candidate if i == fragment else agreed for i, agreed in enumerate(self._hashes)])
+        return combine(
+            [candidate_hash if i == fragment else committed_hash for i, committed_hash in enumerate(self._hashes)]
+        )
 
     def is_sound(self) -> bool:
         """Return whether the memory still matches the committed hashes."""
-        return all(f.committed.hash() == agreed for f, agreed in zip(self.fragments, self._hashes, strict=True))
+        return all(
+            fragment.committed.hash() == committed_hash
+            for fragment, committed_hash in zip(self.fragments, self._hashes, strict=True)
+        )
 
     def commit(
-        self, outer_step: int, fragment: int, *, part: int, state_hash: int, members: Sequence[tuple[int, int]]
+        self,
+        outer_step: int,
+        fragment: int,
+        *,
+        candidate_hash: int,
+        state_hash: int,
+        members: Sequence[tuple[int, int]],
     ) -> None:
         """Make a fragment's candidate its committed state.
 
         Args:
-            part: hash of this rank's candidate.
+            candidate_hash: hash of this rank's candidate.
             state_hash: hash of the whole replica's new state.
             members: slot and incarnation of each participant.
         """
         self.fragments[fragment].swap()
-        self._hashes[fragment] = part
+        self._hashes[fragment] = candidate_hash
         self.state_hash = state_hash
         self.members = list(members)
         self.history[outer_step] = state_hash
@@ -323,7 +346,7 @@ class CommittedState:
         self.members = [(slot, incarnation) for slot, incarnation in header["members"]]
         self.retired = tuple(header["retired"])
         self.recent = RecentSyncs(len(self.fragments), header["recent"])
-        self.count.follow(header["quorum_count"])
+        self.numbering.load(header["quorum_count"])
 
     def header(self, outer_step: int) -> Mapping[str, Any]:
         """Return the snapshot header of this state, as JSON values."""
@@ -335,7 +358,7 @@ class CommittedState:
             "members": self.members,
             "retired": self.retired,
             "recent": self.recent.to_list(),
-            "quorum_count": self.count.to_list(),
+            "quorum_count": self.numbering.to_list(),
         }
 
 
@@ -347,27 +370,27 @@ class MemberGuard:
         self._peers = peers
         self._rank = rank
 
-    def check(self, rows: list[MemberReport], outer_step: int) -> None:
+    def check(self, reports: list[MemberReport], outer_step: int) -> None:
         """Raise ``LiveMemberMissing`` on rank 0 if an absent member is alive at ``outer_step`` or a later one."""
         if self._rank != 0:
             return
-        for slot, incarnation in self._absent(rows):
+        for slot, incarnation in self._absent(reports):
             if self._peers.is_dead(slot, incarnation):
                 continue
-            there = self._peers.lives_on_at(slot, incarnation, outer_step)
-            if there is not None:
-                raise LiveMemberMissing(f"replica {slot} is not in this quorum but is alive at outer step {there}")
+            peer_step = self._peers.live_outer_step(slot, incarnation, outer_step)
+            if peer_step is not None:
+                raise LiveMemberMissing(f"replica {slot} is not in this quorum but is alive at outer step {peer_step}")
 
-    def still_training(self, rows: Sequence[MemberReport]) -> list[int]:
+    def still_training(self, reports: Sequence[MemberReport]) -> list[int]:
         """Return the slots of absent members that have not reached the sync yet."""
-        return self._peers.still_training(self._absent(rows))
+        return self._peers.still_training(self._absent(reports))
 
-    def is_surplus(self, rows: Sequence[MemberReport], slot: int) -> bool:
+    def is_surplus(self, reports: Sequence[MemberReport], slot: int) -> bool:
         """Return on rank 0 whether the absent members wait for a quorum, and make a majority with the lower slots."""
-        if self._rank != 0 or self.still_training(rows):
+        if self._rank != 0 or self.still_training(reports):
             return False
-        absent = sum(not self._peers.is_dead(*member) for member in self._absent(rows))
-        return absent > 0 and 2 * (absent + sum(row.slot < slot for row in rows)) > absent + len(rows)
+        absent = sum(not self._peers.is_dead(*member) for member in self._absent(reports))
+        return absent > 0 and 2 * (absent + sum(report.slot < slot for report in reports)) > absent + len(reports)
 
     def wait_reason(self) -> str:
         """Return why the quorum has not formed yet, for the log."""
@@ -376,9 +399,9 @@ class MemberGuard:
             return "a replica or the Lighthouse does not answer, or fewer than lighthouse.min_replicas have asked"
         return f"{f'replicas {slots} have' if ' ' in slots else f'replica {slots} has'} not reached the sync"
 
-    def _absent(self, rows: Sequence[MemberReport]) -> list[Member]:
+    def _absent(self, reports: Sequence[MemberReport]) -> list[Member]:
         """Return the last commit's members that sent no report. Before the first commit, consider all replicas."""
-        present = {row.slot for row in rows}
+        present = {report.slot for report in reports}
         return [
             member for member in self._committed_state.members or self._peers.registered() if member[0] not in present
         ]
@@ -387,32 +410,36 @@ class MemberGuard:
 class MajorityGuard(MemberGuard):
     """The guard with ``diloco.grace_s``. A quorum needs a majority of the last commit, or else every living replica."""
 
-    def check(self, rows: list[MemberReport], outer_step: int) -> None:
+    def check(self, reports: list[MemberReport], outer_step: int) -> None:
         """Raise ``LiveMemberMissing`` on rank 0 if it has neither."""
         members = self._committed_state.members
         # A member that is behind does not know the last commit, and has no vote.
-        if self._rank != 0 or outer_step < max(row.outer_step for row in rows) or has_majority(rows, len(members)):
+        if (
+            self._rank != 0
+            or outer_step < max(report.outer_step for report in reports)
+            or has_majority(reports, len(members))
+        ):
             return
-        slot = self._peers.may_commit_elsewhere({row.slot for row in rows}, members, outer_step)
+        slot = self._peers.may_commit_elsewhere({report.slot for report in reports}, members, outer_step)
         if slot is not None:
             raise LiveMemberMissing(f"this quorum lacks replica {slot}, and has no majority of the last commit")
 
-    def still_training(self, rows: Sequence[MemberReport]) -> list[int]:
+    def still_training(self, reports: Sequence[MemberReport]) -> list[int]:
         """Return the absent slots that have not reached the sync, silent ones too; none once a majority has."""
-        reports = self._peers.reports()
-        if majority_has_arrived(reports.values()):
+        progress_by_slot = self._peers.fetch_progress()
+        if majority_has_arrived(progress_by_slot.values()):
             return []
-        return sorted(slot for slot, _ in _needed(reports, rows) if not reports[slot].at_sync)
+        return sorted(slot for slot, _ in _needed(progress_by_slot, reports) if not progress_by_slot[slot].at_sync)
 
-    def _absent(self, rows: Sequence[MemberReport]) -> list[Member]:
-        return _needed(self._peers.reports(), rows)
+    def _absent(self, reports: Sequence[MemberReport]) -> list[Member]:
+        return _needed(self._peers.fetch_progress(), reports)
 
 
-def _needed(reports: Mapping[int, ReplicaProgress], rows: Sequence[MemberReport]) -> list[Member]:
+def _needed(progress_by_slot: Mapping[int, ReplicaProgress], reports: Sequence[MemberReport]) -> list[Member]:
     """Return the replicas that a quorum without a majority lacks: all that hold a state and have not left."""
-    present = {row.slot for row in rows}
+    present = {report.slot for report in reports}
     return [
-        (slot, report.incarnation)
-        for slot, report in reports.items()
-        if slot not in present and report.outer_step >= 0 and not report.left
+        (slot, progress.incarnation)
+        for slot, progress in progress_by_slot.items()
+        if slot not in present and progress.outer_step >= 0 and not progress.left
     ]

@@ -130,18 +130,18 @@ class BlockQuantizer(Codec):
         numel, count = values.numel(), _blocks(values.numel())
         scales, numbers = self._parts(out, total, span.start, numel)
         if numel % BLOCK:
-            whole = self._padded.take(count * BLOCK, values.device)
-            whole[:numel].copy_(values)
-            whole[numel:].zero_()
-            values = whole
+            extended = self._padded.take(count * BLOCK, values.device)
+            extended[:numel].copy_(values)
+            extended[numel:].zero_()
+            values = extended
         padded = self._values.take(count * BLOCK, values.device)
-        given, blocks = values.view(count, BLOCK), padded.view(count, BLOCK)
+        source, blocks = values.view(count, BLOCK), padded.view(count, BLOCK)
         # Magnitudes are ordered as their bits are, NaN last, and a CPU compares integers faster.
-        torch.amax(torch.abs(given, out=blocks).view(torch.int32), dim=1, out=scales.view(torch.int32))
+        torch.amax(torch.abs(source, out=blocks).view(torch.int32), dim=1, out=scales.view(torch.int32))
         # An accelerator would multiply by the reciprocal of a Python number.
         scales.div_(scales.new_full((1,), self._largest))
         # A block of zeros is divided by 1; the clamp is for scales so small that they are rounded themselves.
-        torch.div(given, (scales + (scales == 0)).unsqueeze(1), out=blocks)
+        torch.div(source, (scales + (scales == 0)).unsqueeze(1), out=blocks)
         blocks.round_().clamp_(-self._largest, self._largest)
         if self._per_byte == 1:
             numbers.view(torch.int8).copy_(padded[:numel])
@@ -152,7 +152,7 @@ class BlockQuantizer(Codec):
     @torch.no_grad()
     def decode_span(self, encoded: torch.Tensor, out: torch.Tensor, at: int, total: int) -> None:
         scales, numbers = self._parts(encoded, total, at, out.numel())
-        numel, whole = out.numel(), out.numel() // BLOCK
+        numel, full_blocks = out.numel(), out.numel() // BLOCK
         if self._per_byte == 1:
             out.copy_(numbers.view(torch.int8))
         else:
@@ -160,9 +160,9 @@ class BlockQuantizer(Codec):
             out[0::2].copy_(torch.bitwise_and(numbers, 15, out=halves))
             out[1::2].copy_(torch.bitwise_right_shift(numbers, 4, out=halves)[: numel // 2])
             out.sub_(self._largest + 1)
-        out[: whole * BLOCK].view(whole, BLOCK).mul_(scales[:whole].unsqueeze(1))
-        if numel > whole * BLOCK:
-            out[whole * BLOCK :].mul_(scales[whole])
+        out[: full_blocks * BLOCK].view(full_blocks, BLOCK).mul_(scales[:full_blocks].unsqueeze(1))
+        if numel > full_blocks * BLOCK:
+            out[full_blocks * BLOCK :].mul_(scales[full_blocks])
 
     def _parts(self, encoded: torch.Tensor, total: int, at: int, numel: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the scales, float32 ``[blocks]``, and bytes of ``numel`` numbers from ``at`` on, out of ``total``."""

@@ -23,12 +23,12 @@ from elastic_train.diloco.commit import (
     failure_reason,
 )
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind, SyncListener, TrainerHooks
-from elastic_train.diloco.fencing import Fences
+from elastic_train.diloco.fencing import Fencing
 from elastic_train.diloco.group_planner import GroupPlanner
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.interval import Interval, Trained
-from elastic_train.diloco.interval_length import Arrival, EmptyInterval, Pacer
+from elastic_train.diloco.interval_length import EmptyInterval, GraceTiming, JoinerTiming
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
 from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, PeerState
@@ -53,7 +53,7 @@ class ElasticEngine(OuterSync):
 
     def __init__(
         self,
-        identity: EngineSettings,
+        settings: EngineSettings,
         *,
         config: DilocoConfig,
         schedule: OuterSchedule,
@@ -78,45 +78,47 @@ class ElasticEngine(OuterSync):
             registry: this rank's client of ``identity.registry``; None: make one.
             group_planner: prepares ``group``'s next set-ups, for a joiner since before its state; None: make one.
         """
-        self._identity = identity
+        self._settings = settings
         self._config = config
         self._replica_group = replica_group
         self._make_quorum_request = make_quorum_request
         self._hooks = hooks
         self._sync_events = sync_events
         self._interval = Interval(schedule)
-        self._committed_state = CommittedState(fragments, replica_group, quorums_before=identity.quorums_before)
+        self._committed_state = CommittedState(fragments, replica_group, quorums_before=settings.quorums_before)
         if recent is not None:
             self._committed_state.recent = recent
-        registry = registry or RegistryClient(identity.registry, identity.token, tls=identity.tls)
+        registry = registry or RegistryClient(settings.registry, settings.token, tls=settings.tls)
         self._group_planner = group_planner or GroupPlanner(
             group.prepared,
             registry,
-            member=(identity.slot, identity.incarnation),
+            member=(settings.slot, settings.incarnation),
             rank=replica_group.rank,
-            host=identity.host,
+            host=settings.host,
             is_enabled=config.prepare_groups,
         )
         attempt_log = AttemptLog()
         self._peers = Peers(
-            identity.slot,
+            settings.slot,
             replica_group.rank,
             registry,
-            PeerClient(identity.token, channel_device=identity.channel_device, tls=identity.tls),
-            transfers=identity.transfers,
-            incarnation=identity.incarnation,
-            host=identity.host,
+            PeerClient(settings.token, channel_device=settings.channel_device, tls=settings.tls),
+            transfers=settings.transfers,
+            incarnation=settings.incarnation,
+            host=settings.host,
         )
-        self._peer_endpoint = PeerEndpoint(identity, replica_group, registry, attempt_log, sync_events, memory)
+        self._peer_endpoint = PeerEndpoint(settings, replica_group, registry, attempt_log, sync_events, memory)
         self._publisher = SnapshotPublisher(
             self._peer_endpoint.server,
             fragments,
             hooks,
-            snapshots=identity.snapshots,
+            snapshots=settings.snapshots,
             memory=memory,
-            on_shown=self._peer_endpoint.holds,
+            on_published=self._peer_endpoint.report_snapshot,
         )
-        self._waiter = QuorumWaiter(replica_group, lambda: self._peers.newest(self.outer_step + 1), self._waiting)
+        self._waiter = QuorumWaiter(
+            replica_group, lambda: self._peers.find_newest(self.outer_step + 1), self._on_quorum_wait
+        )
         self._healer = Healer(
             replica_group=replica_group,
             peers=self._peers,
@@ -125,17 +127,19 @@ class ElasticEngine(OuterSync):
             publisher=self._publisher,
             hooks=hooks,
             sync_events=sync_events,
-            timeout_s=identity.transfers.timeout_s,
+            timeout_s=settings.transfers.timeout_s,
             remains=memory.previous_snapshot if memory is not None else None,
         )
-        self._pacer: Pacer | None = None
+        self._grace_timing: GraceTiming | None = None
         if config.grace_s is not None:
-            self._pacer = Pacer(config.grace_s, self._interval, replica_group, self._peers, self._peer_endpoint)
-        self._guard = (MajorityGuard if self._pacer else MemberGuard)(
+            self._grace_timing = GraceTiming(
+                config.grace_s, self._interval, replica_group, self._peers, self._peer_endpoint
+            )
+        self._guard = (MajorityGuard if self._grace_timing else MemberGuard)(
             self._committed_state, self._peers, replica_group.rank
         )
         self._phases = SyncPhases(
-            identity,
+            settings,
             config=config,
             interval=self._interval,
             committed_state=self._committed_state,
@@ -146,19 +150,19 @@ class ElasticEngine(OuterSync):
             peer_endpoint=self._peer_endpoint,
             attempt_log=attempt_log,
             guard=self._guard,
-            pacer=self._pacer,
+            grace_timing=self._grace_timing,
             publisher=self._publisher,
             hooks=hooks,
             sync_events=sync_events,
             memory=memory,
         )
-        self._early = False
+        self._has_early_request = False
         """A quorum request is pending in mid-interval. The interval ends with the last step before the quorum."""
-        self._trains_first = False
+        self._joins_after_step = False
         """This joiner becomes a member only after its first inner step, which would end after its peers' arrival."""
-        self._arrival = Arrival(self._interval, replica_group, self._peers)
-        self._ahead: PeerState | None = None
-        self._fences = Fences(
+        self._joiner_timing = JoinerTiming(self._interval, replica_group, self._peers)
+        self._peer_ahead: PeerState | None = None
+        self._fencing = Fencing(
             replica_group=replica_group,
             committed_state=self._committed_state,
             interval=self._interval,
@@ -179,7 +183,7 @@ class ElasticEngine(OuterSync):
 
     @property
     def due(self) -> bool:
-        return self._interval.full or self._ahead is not None
+        return self._interval.full or self._peer_ahead is not None
 
     @property
     def steps_to_sync(self) -> int:
@@ -187,7 +191,7 @@ class ElasticEngine(OuterSync):
 
     @property
     def is_deserted(self) -> bool:
-        return self._pacer is not None and self._peers.have_deserted(self._committed_state.members)
+        return self._grace_timing is not None and self._peers.have_deserted(self._committed_state.members)
 
     @property
     def tokens(self) -> int:
@@ -207,12 +211,14 @@ class ElasticEngine(OuterSync):
         self._peer_endpoint.register_within(self._config.quorum_timeout_s, self._hooks.on_alive)
         healed = self._heal(0, None)
         if healed is None:
-            raise NoPeerState(f"no donor delivered a state within {self._identity.transfers.timeout_s:g} s")
+            raise NoPeerState(f"no donor delivered a state within {self._settings.transfers.timeout_s:g} s")
         if self.outer_step < self._interval.schedule.outer_steps:
             # A quorum that included this replica now would set up its group inside the sync.
             self._group_planner.await_group(self._replica_group, self._config.timeout_s, self._hooks.on_alive)
-            self._trains_first = self._pacer is None and not self._interval.full and self._arrival.is_near()
-            if self._trains_first:
+            self._joins_after_step = (
+                self._grace_timing is None and not self._interval.full and self._joiner_timing.peers_arrive_soon()
+            )
+            if self._joins_after_step:
                 return healed
             self.open_membership()
         return self._rejoin(healed)
@@ -224,18 +230,18 @@ class ElasticEngine(OuterSync):
     def step_ended(self, trained: Trained) -> None:
         interval, phases = self._interval, self._phases
         interval.add(trained)
-        if self._trains_first:
-            self._trains_first = False
+        if self._joins_after_step:
+            self._joins_after_step = False
             self.open_membership()
-            self._announce()
-        self._show_arrival()
-        if self._pacer is not None and not phases.in_background:
-            self._ahead = self._pacer.step_ended(has_quorum=phases.request.is_answered)
-            if self._ahead is not None:
+            self._request_quorum_early()
+        self._publish_next_sync()
+        if self._grace_timing is not None and not phases.in_background:
+            self._peer_ahead = self._grace_timing.on_step_ended(has_quorum=phases.request.is_answered)
+            if self._peer_ahead is not None:
                 return
-        if self._early and not phases.in_background:
-            fired, self._ahead = self._waiter.poll(phases.request, self.outer_step)
-            if self._ahead is None and (fired or self._arrival.is_near()):
+        if self._has_early_request and not phases.in_background:
+            has_quorum, self._peer_ahead = self._waiter.poll(phases.request, self.outer_step)
+            if self._peer_ahead is None and (has_quorum or self._joiner_timing.peers_arrive_soon()):
                 interval.end_after(phases.overlap_of(self.outer_step))
                 phases.start_in_background()
         elif not phases.in_background and interval.done == interval.quota - phases.overlap_of(self.outer_step):
@@ -254,9 +260,9 @@ class ElasticEngine(OuterSync):
         if self.outer_step == self._interval.schedule.outer_steps:
             # A peer that retries the last sync must not wait for this replica. It fetches the state instead.
             self._phases.close()
-        self._show_arrival()
+        self._publish_next_sync()
         self._publisher.publish(self._committed_state.header(self.outer_step))
-        self._peer_endpoint.show(self.outer_step, self._committed_state.state_hash)
+        self._peer_endpoint.set_state(self.outer_step, self._committed_state.state_hash)
 
     def anchor_hash(self, gather: Callable[[int], list[int]]) -> str:
         return hash_text(self._committed_state.state_hash)
@@ -305,54 +311,54 @@ class ElasticEngine(OuterSync):
     def _sync(self) -> Sync:
         # At the end of a run, syncs follow each other directly. The last snapshot may still be being copied.
         self.before_optimizer()
-        ahead, self._ahead = self._ahead, None
+        ahead, self._peer_ahead = self._peer_ahead, None
         if (
             ahead is not None
             and self._phases.cancel()
             and (caught_up := self._catch_up(DonorOffer.of(ahead))) is not None
         ):
             return self._rejoin(caught_up)
-        began, attempt, guarded_s = time.monotonic(), 0, 0.0
+        began, failures, guarded_s = time.monotonic(), 0, 0.0
         while True:
             arrived = time.monotonic()
-            attempted = self._attempt(began, is_retry=attempt > 0)
-            if isinstance(attempted, Sync):
-                return attempted
-            decided = self._phases.vote(attempted)
-            match decided.commit_outcome:
+            attempt = self._make_attempt(began, is_retry=failures > 0)
+            if isinstance(attempt, Sync):
+                return attempt
+            decision = self._phases.vote(attempt)
+            match decision.outcome:
                 case CommitOutcome.COMMITTED:
-                    attempted.wait_s += guarded_s
-                    self._fences.before_commit()
-                    return self._phases.commit(attempted, decided)
-                case CommitOutcome.LEFT_OUT if attempted.status is MemberStatus.OUTLIER and not attempted.counted:
-                    return self._train_again(attempted.excess)
+                    attempt.wait_s += guarded_s
+                    self._fencing.on_commit()
+                    return self._phases.commit(attempt, decision)
+                case CommitOutcome.LEFT_OUT if attempt.status is MemberStatus.OUTLIER and not attempt.participants:
+                    return self._train_again(attempt.excess)
                 case CommitOutcome.LEFT_OUT:
-                    sync = self._after_left_out(attempted, decided)
+                    sync = self._handle_left_out(attempt, decision)
                 case CommitOutcome.MISMATCH:
-                    sync = self._fences.after_mismatch(decided)
+                    sync = self._fencing.handle_mismatch(decision)
                 case _:
-                    sync = self._fences.after_abort(attempted)
+                    sync = self._fencing.handle_abort(attempt)
             if sync is not None:
                 return self._rejoin(sync)
             self._phases.recheck()
-            guarded, cause = failure_reason(self._replica_group, attempted, decided)
-            if guarded:
-                if guarded_s and self._replica_group.any(self._guard.is_surplus(attempted.rows, self._identity.slot)):
+            was_stopped_by_guard, cause = failure_reason(self._replica_group, attempt, decision)
+            if was_stopped_by_guard:
+                if guarded_s and self._replica_group.any(self._guard.is_surplus(attempt.reports, self._settings.slot)):
                     self._peer_endpoint.set_at_sync(False)
                     self._waiter.hold_back(min(time.monotonic() - arrived, self._config.connect_timeout_s))
                     self._peer_endpoint.set_at_sync(True)
-                if (sync := self._wait_for_absent(began, attempted.rows)) is not None:
+                if (sync := self._wait_for_absent(began, attempt.reports)) is not None:
                     return self._rejoin(sync)
                 guarded_s += time.monotonic() - arrived
                 continue
-            if self._replica_group.any(isinstance(attempted.error, EmptyInterval)):
+            if self._replica_group.any(isinstance(attempt.error, EmptyInterval)):
                 return self._postpone()
-            attempt += 1
-            self._sync_events.on_retry(self.outer_step + 1, attempt, cause, time.monotonic() - arrived)
+            failures += 1
+            self._sync_events.on_retry(self.outer_step + 1, failures, cause, time.monotonic() - arrived)
             # Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state.
-            place = attempted.formed.rank if attempted.formed is not None else 0
-            if self._replica_group.any(attempt > self._config.max_retries + place):
-                raise SyncFailed(f"{attempt} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
+            quorum_rank = attempt.quorum.rank if attempt.quorum is not None else 0
+            if self._replica_group.any(failures > self._config.max_retries + quorum_rank):
+                raise SyncFailed(f"{failures} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
             # The next quorum may come without a wait. An orphan would spoil each attempt, until its peers give up.
             self._hooks.on_quorum_wait()
 
@@ -363,22 +369,22 @@ class ElasticEngine(OuterSync):
         self._interval.begin(self.outer_step)
         return Sync(kind=SyncKind.POSTPONED, outer_step=self.outer_step)
 
-    def _attempt(self, began: float, *, is_retry: bool) -> AttemptResult | Sync:
+    def _make_attempt(self, began: float, *, is_retry: bool) -> AttemptResult | Sync:
         """Run an attempt up to its candidate. Return a ``Sync`` if the replica caught up with a peer instead."""
-        arrived, early, self._early = time.monotonic(), self._early, False
+        arrived, was_requested_early, self._has_early_request = time.monotonic(), self._has_early_request, False
         self._phases.start()
         if (caught_up := self._wait_for_quorum(began, is_retry=is_retry)) is not None:
             return self._rejoin(caught_up)
         self._hooks.on_alive()
         ready_at = time.monotonic()
-        attempted = self._phases.finish_attempt()
-        attempted.wait_s, attempted.ready_at = 0.0 if early else ready_at - arrived, ready_at
-        return attempted
+        attempt = self._phases.finish_attempt()
+        attempt.wait_s, attempt.ready_at = 0.0 if was_requested_early else ready_at - arrived, ready_at
+        return attempt
 
     def _wait_for_quorum(self, began: float, *, is_retry: bool) -> Sync | None:
         """Return None once the quorum is ready, or a ``Sync`` after catching up with a peer that got ahead."""
         # No quorum waits for a joiner, which may have just missed one.
-        self._waiter.start(FAST_POLL_S if is_retry or self._interval.is_hurried else SLOW_POLL_S)
+        self._waiter.start(FAST_POLL_S if is_retry or self._interval.is_shortened else SLOW_POLL_S)
         end = began + self._config.quorum_timeout_s
         try:
             while True:
@@ -395,49 +401,51 @@ class ElasticEngine(OuterSync):
         finally:
             self._waiter.stop()
 
-    def _show_arrival(self) -> None:
+    def _publish_next_sync(self) -> None:
         """Tell joiners when this replica reaches its sync, unless it is one itself."""
         interval = self._interval
-        follows = self._early if self._pacer is None else self._pacer.has_rejoined
+        follows = self._has_early_request if self._grace_timing is None else self._grace_timing.has_rejoined
         steps = interval.quota - self._phases.overlap_of(self.outer_step) - interval.done
         self._peer_endpoint.expect_sync(steps, 0.0 if follows else interval.pace_s)
 
-    def _waiting(self) -> None:
+    def _on_quorum_wait(self) -> None:
         self._sync_events.on_wait("the quorum", self._guard.wait_reason)
         self._hooks.on_quorum_wait()
 
     # -- a state from a peer ---------------------------------------------------------------------------------------
 
-    def _after_left_out(self, attempted: AttemptResult, decided: CommitResult) -> Sync | None:
+    def _handle_left_out(self, attempt: AttemptResult, decision: CommitResult) -> Sync | None:
         """Fetch the state of a participant after this replica was left out of the average."""
         # An outlier without participants returns to its last commit, which it still serves.
-        donors = [row.slot for row in attempted.counted or attempted.compared]
-        if attempted.status is not MemberStatus.BEHIND:
-            return self._fences.after_left_out(attempted, donors)
+        donors = [report.slot for report in attempt.participants or attempt.compared]
+        if attempt.status is not MemberStatus.BEHIND:
+            return self._fencing.handle_left_out(attempt, donors)
         # If the vote passed, the participants are about to replace their snapshots with the next outer step.
-        next_one = attempted.newest + int(decided.unbroken)
-        offer = self._healer.find_donors(next_one, donors) or self._healer.find_donors(attempted.newest, donors)
+        next_outer_step = attempt.outer_step + int(decision.group_is_intact)
+        offer = self._healer.find_donors(next_outer_step, donors) or self._healer.find_donors(
+            attempt.outer_step, donors
+        )
         return self._catch_up(offer) if offer is not None else None
 
     def _train_again(self, excess: Excess) -> Sync:
         """Return to the last commit, as an outlier that has no participant to heal from."""
-        if (healed := self._fences.after_lone_outlier(excess)) is not None:
+        if (healed := self._fencing.handle_lone_outlier(excess)) is not None:
             return self._rejoin(healed)
         self._peer_endpoint.set_at_sync(False)
         self.rewind()
         return Sync(kind=SyncKind.HEALED, outer_step=self.outer_step)
 
-    def _wait_for_absent(self, began: float, rows: Sequence[MemberReport]) -> Sync | None:
+    def _wait_for_absent(self, began: float, reports: Sequence[MemberReport]) -> Sync | None:
         """Wait while a member that the quorum lacked still trains. The guard would stop any earlier attempt.
 
         Returns:
             None if the caller should retry, or a ``Sync`` after catching up with a peer that was ahead.
         """
         while (offer := self._healer.find_donors(self.outer_step + 1, None)) is None:
-            self._waiting()
+            self._on_quorum_wait()
             if self._replica_group.any(time.monotonic() > began + self._config.quorum_timeout_s):
                 raise SyncFailed("a member of the last sync did not reach this one within diloco.quorum_timeout_s")
-            if not self._replica_group.any(self._replica_group.rank == 0 and bool(self._guard.still_training(rows))):
+            if not self._replica_group.any(self._replica_group.rank == 0 and bool(self._guard.still_training(reports))):
                 return None
         return self._catch_up(offer)
 
@@ -459,10 +467,10 @@ class ElasticEngine(OuterSync):
 
     def _rejoin(self, sync: Sync) -> Sync:
         if self.outer_step < self._interval.schedule.outer_steps:
-            self._announce()
+            self._request_quorum_early()
         return sync
 
-    def _announce(self) -> None:
+    def _request_quorum_early(self) -> None:
         """Request a quorum after loading a peer's state. Training goes on until the quorum arrives.
 
         With a grace window it requests one only at its sync, since a quorum would wait for its inner step.
@@ -470,10 +478,10 @@ class ElasticEngine(OuterSync):
         # The donors may have formed groups without this replica.
         self._phases.request.rebuild_group(broken=True)
         self._group_planner.enter(JoinStage.ANNOUNCED)
-        if self._pacer is not None:
+        if self._grace_timing is not None:
             self._phases.set_voters(0)
-            self._pacer.rejoined(has_requested=self._phases.request.pending)
+            self._grace_timing.on_state_loaded(has_requested=self._phases.request.pending)
             return
         self._phases.request_quorum()
-        self._early = True
+        self._has_early_request = True
         self._waiter.start(SLOW_POLL_S)

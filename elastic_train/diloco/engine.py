@@ -284,8 +284,8 @@ class SyncListener(Protocol):
     def on_quorum(self, number: int, participants: Sequence[int]) -> None:
         """Report a quorum and the slots of its members."""
 
-    def on_wait(self, what: str, explain: Callable[[], str]) -> None:
-        """Report that the replica waits, or still waits, for ``what``. Any thread may call ``explain`` for why."""
+    def on_wait(self, awaited: str, explain: Callable[[], str]) -> None:
+        """Report that the replica waits, or still waits, for ``awaited``. Any thread may call ``explain`` for why."""
 
     def on_wait_ended(self) -> None:
         """Report the end of a wait, if there was one. Any thread may call this."""

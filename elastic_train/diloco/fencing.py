@@ -19,7 +19,7 @@ _FORGIVEN_AFTER = 100
 """Outer steps after which a fence no longer counts towards ``_MAX_HEALS``, if the replica has committed since."""
 
 
-class Fences:
+class Fencing:
     """The fences of one rank. All ranks of a replica call each method together."""
 
     def __init__(
@@ -42,34 +42,34 @@ class Fences:
         self._phases = phases
         self._sync_events = sync_events
         self._heal = heal
-        self._fences: list[int] = []
+        self._fenced_steps: list[int] = []
         """The outer steps of this incarnation's fences that still count."""
         self._mismatches = 0
 
-    def before_commit(self) -> None:
+    def on_commit(self) -> None:
         self._mismatches = 0
-        self._fences = [step for step in self._fences if self._interval.outer_step - step < _FORGIVEN_AFTER]
+        self._fenced_steps = [step for step in self._fenced_steps if self._interval.outer_step - step < _FORGIVEN_AFTER]
 
-    def after_left_out(self, attempted: AttemptResult, donors: Sequence[int]) -> Sync:
+    def handle_left_out(self, attempt: AttemptResult, donors: Sequence[int]) -> Sync:
         """Heal from ``donors``, after the members have found this replica's state or update invalid."""
-        match attempted.status:
+        match attempt.status:
             case MemberStatus.NON_FINITE | MemberStatus.OUTLIER if donors and not self._is_sound():
                 # The pseudo-gradient was measured against a corrupt anchor.
-                return self._heal_in_place("diverged", Diverged, attempted.newest, donors)
+                return self._heal_in_place("diverged", Diverged, attempt.outer_step, donors)
             case MemberStatus.OUTLIER:
                 self._phases.expect_rereading()
-                return self._heal_in_place("outlier", Outlier, attempted.newest, donors, attempted.excess)
+                return self._heal_in_place("outlier", Outlier, attempt.outer_step, donors, attempt.excess)
             case MemberStatus.NON_FINITE:
                 if not donors:
                     raise NonFinite(
                         f"no replica's parameters are finite at step {self._interval.next_step - 1}: the training has "
                         "diverged; lower optimizer.lr or lengthen lr_scheduler.warmup_steps"
                     )
-                return self._heal_in_place("non_finite", NonFinite, attempted.newest, donors)
+                return self._heal_in_place("non_finite", NonFinite, attempt.outer_step, donors)
             case _:
-                return self._heal_in_place("diverged", Diverged, attempted.newest, donors)
+                return self._heal_in_place("diverged", Diverged, attempt.outer_step, donors)
 
-    def after_lone_outlier(self, excess: Excess) -> Sync | None:
+    def handle_lone_outlier(self, excess: Excess) -> Sync | None:
         """Fence an outlier that has no participant to heal from. Return None if it must train its interval again."""
         if (healed := self._heal_if_corrupt()) is not None:
             return healed
@@ -85,16 +85,16 @@ class Fences:
         self._phases.repeated = outer_step
         return None
 
-    def after_abort(self, attempted: AttemptResult) -> Sync | None:
+    def handle_abort(self, attempt: AttemptResult) -> Sync | None:
         """Heal if the mean was not finite and this replica's anchor is corrupt, which may be the cause."""
-        return self._heal_if_corrupt() if self._replica_group.any(isinstance(attempted.error, NonFiniteMean)) else None
+        return self._heal_if_corrupt() if self._replica_group.any(isinstance(attempt.error, NonFiniteMean)) else None
 
-    def after_mismatch(self, decided: CommitResult) -> Sync | None:
+    def handle_mismatch(self, decision: CommitResult) -> Sync | None:
         """Handle different candidates from the same data: one replica's outer state is corrupt."""
         if (healed := self._heal_if_corrupt()) is not None:
             return healed
         self._mismatches += 1
-        if self._mismatches > 1 and decided.in_minority:
+        if self._mismatches > 1 and decision.is_in_minority:
             step = self._interval.outer_step + 1
             raise Diverged(f"the candidate for outer step {step} differs from that of most replicas")
         return None
@@ -116,9 +116,9 @@ class Fences:
     ) -> Sync:
         """Replace this replica's invalid state with a peer's, without a restart."""
         self._sync_events.on_fenced(cause, self._interval.outer_step, excess)
-        self._fences.append(self._interval.outer_step)
-        if len(self._fences) > _MAX_HEALS:
-            times = f"{len(self._fences)} times since outer step {self._fences[0]}"
+        self._fenced_steps.append(self._interval.outer_step)
+        if len(self._fenced_steps) > _MAX_HEALS:
+            times = f"{len(self._fenced_steps)} times since outer step {self._fenced_steps[0]}"
             self._give_up(cause, error, f"this replica was fenced {times}: check its host's memory")
         healed = self._heal(at_least, among)
         if healed is None:

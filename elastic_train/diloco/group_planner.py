@@ -32,7 +32,7 @@ Members = tuple[Member, ...]
 
 _UNPLANNED_S = 1.0
 """How long a joiner waits for a plan to be posted."""
-_SETTLE_S = 0.1
+_DEBOUNCE_S = 0.1
 """Before a plan that no joiner waits for. Replicas often die or leave together, and each would cause another plan."""
 _FIRST_PAUSE_S = 2.0
 _LONGEST_PAUSE_S = 300.0
@@ -40,23 +40,29 @@ _LONGEST_PAUSE_S = 300.0
 _POLL_S = 0.005
 
 
-def planner_of(reports: Mapping[int, Readiness]) -> int | None:
-    return min((slot for slot, report in reports.items() if report.stage is JoinStage.MEMBER), default=None)
+def planner_of(readiness_by_slot: Mapping[int, Readiness]) -> int | None:
+    return min(
+        (slot for slot, readiness in readiness_by_slot.items() if readiness.stage is JoinStage.MEMBER), default=None
+    )
 
 
-def likely_quorums(reports: Mapping[int, Readiness], last: Collection[Member]) -> tuple[Members, Members, Members]:
+def likely_quorums(
+    readiness_by_slot: Mapping[int, Readiness], last: Collection[Member]
+) -> tuple[Members, Members, Members]:
     """Return what is left of the ``last`` quorum, all that may be in the next, and those with the next joiners.
 
     Joiners that have their state do not share a group with those that still build, which may take minutes.
     """
-    announced = _from_stage(reports, JoinStage.ANNOUNCED)
-    waiting = _from_stage(reports, JoinStage.WAITING)
-    joined = waiting if waiting != announced else _from_stage(reports, JoinStage.BUILDING)
+    announced = _from_stage(readiness_by_slot, JoinStage.ANNOUNCED)
+    waiting = _from_stage(readiness_by_slot, JoinStage.WAITING)
+    joined = waiting if waiting != announced else _from_stage(readiness_by_slot, JoinStage.BUILDING)
     return _in_order(set(announced).intersection(last)), announced, joined
 
 
-def _from_stage(reports: Mapping[int, Readiness], stage: JoinStage) -> Members:
-    return _in_order((slot, report.incarnation) for slot, report in reports.items() if report.stage >= stage)
+def _from_stage(readiness_by_slot: Mapping[int, Readiness], stage: JoinStage) -> Members:
+    return _in_order(
+        (slot, readiness.incarnation) for slot, readiness in readiness_by_slot.items() if readiness.stage >= stage
+    )
 
 
 def _in_order(members: Iterable[Member]) -> Members:
@@ -89,9 +95,9 @@ class GroupPlanner:
         self._member = member
         self._rank = rank
         self._host = host
-        self._report = Readiness(incarnation=member[1], number=0, stage=JoinStage.ABSENT)
+        self._readiness = Readiness(incarnation=member[1], number=0, stage=JoinStage.ABSENT)
         self._stage = JoinStage.ABSENT
-        self._last: Members = ()
+        self._last_quorum: Members = ()
         self._is_intact = False
         self._is_syncing = False
         self._stores: dict[GroupPlan, TCPStore] = {}
@@ -99,47 +105,49 @@ class GroupPlanner:
         self._pauses: dict[Members, tuple[float, float]] = {}
         """For each wanted group: the earliest time of a plan (monotonic clock), and the seconds after its failure."""
         self._is_closed = False
-        self._seen = 0
-        self._guard = threading.Lock()
+        self._seen_version = 0
+        self._lock = threading.Lock()
         self._changed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="next_groups", daemon=True)
-        registry.state.on_change = self._on_news
+        registry.state.on_change = self._on_bulletin
         self._thread.start()
 
     def enter(self, stage: JoinStage) -> None:
-        with self._guard:
+        with self._lock:
             self._stage = stage
         self._changed.set()
 
-    def sync_began(self) -> None:
+    def on_sync_started(self) -> None:
         """Until the commit, plan no group that the sync sets up itself, and withdraw none that a rank may yet offer."""
-        with self._guard:
+        with self._lock:
             self._is_syncing = True
 
-    def committed(self, members: Iterable[Member], *, is_intact: bool) -> None:
+    def on_commit(self, members: Iterable[Member], *, is_intact: bool) -> None:
         """Record the quorum of a commit, and whether its group can be used again."""
-        with self._guard:
+        with self._lock:
             self._stage, self._is_syncing = JoinStage.MEMBER, False
-            self._last, self._is_intact = _in_order(members), is_intact
+            self._last_quorum, self._is_intact = _in_order(members), is_intact
         self._changed.set()
 
-    def await_group(self, replica_group: ReplicaGroup, timeout_s: float, alive: Callable[[], None]) -> None:
+    def await_group(self, replica_group: ReplicaGroup, timeout_s: float, on_alive: Callable[[], None]) -> None:
         """Wait until this joiner's group is connected, has failed, or is not planned. Every rank must call this."""
         self.enter(JoinStage.WAITING)
         began = planned_at = time.monotonic()
         pause = threading.Event()
         while True:
-            now, reports = time.monotonic(), self._reports()
-            _, _, joined = likely_quorums(reports, ())
+            now, readiness_by_slot = time.monotonic(), self._readiness_by_slot()
+            _, _, joined = likely_quorums(readiness_by_slot, ())
             states = self._prepared.states
-            own = {states.get(self._part_of(plan)) for plan in _plans_in(reports) if plan.members == joined} - {None}
-            if own:
+            own_states = {
+                states.get(self._address_of(plan)) for plan in _plans_in(readiness_by_slot) if plan.members == joined
+            } - {None}
+            if own_states:
                 planned_at = now
-            is_expected = planner_of(reports) is not None and now < planned_at + _UNPLANNED_S
-            waits = own == {PreparedState.CONNECTING} if own else is_expected
+            is_expected = planner_of(readiness_by_slot) is not None and now < planned_at + _UNPLANNED_S
+            waits = own_states == {PreparedState.CONNECTING} if own_states else is_expected
             if not replica_group.any(waits and now < began + timeout_s):
                 return
-            alive()
+            on_alive()
             pause.wait(_POLL_S)
 
     def close(self) -> None:
@@ -148,19 +156,19 @@ class GroupPlanner:
         self.enter(JoinStage.ABSENT)
         self._thread.join()
 
-    def _on_news(self) -> None:
+    def _on_bulletin(self) -> None:
         # Most news are of progress, and would wake every rank for every replica in every sync.
-        if self._registry.state.membership_version != self._seen:
+        if self._registry.state.membership_version != self._seen_version:
             self._changed.set()
 
-    def _reports(self) -> dict[int, Readiness]:
+    def _readiness_by_slot(self) -> dict[int, Readiness]:
         """Return the replicas' reports. This replica's stage may not have come back from the registry yet."""
-        reports, (slot, incarnation) = dict(self._registry.state.readiness), self._member
-        plans = reports[slot].plans if slot in reports else ()
+        readiness_by_slot, (slot, incarnation) = dict(self._registry.state.readiness), self._member
+        plans = readiness_by_slot[slot].plans if slot in readiness_by_slot else ()
         stage = self._stage if self._is_enabled else JoinStage.ABSENT
-        return {**reports, slot: Readiness(incarnation=incarnation, number=0, stage=stage, plans=plans)}
+        return {**readiness_by_slot, slot: Readiness(incarnation=incarnation, number=0, stage=stage, plans=plans)}
 
-    def _part_of(self, plan: GroupPlan) -> str:
+    def _address_of(self, plan: GroupPlan) -> str:
         """Return the address of this rank's group."""
         return f"{plan.address}/{self._rank}"
 
@@ -171,27 +179,27 @@ class GroupPlanner:
             self._changed.wait(None if due is None else due - time.monotonic())
             self._changed.clear()
             now = time.monotonic()
-            with self._guard:
+            with self._lock:
                 is_last = self._is_closed
-                self._seen = self._registry.state.membership_version
-                reports, last, is_syncing = self._reports(), self._last, self._is_syncing
-                present = last if self._is_intact else None
+                self._seen_version = self._registry.state.membership_version
+                readiness_by_slot, last, is_syncing = self._readiness_by_slot(), self._last_quorum, self._is_syncing
+                reusable = last if self._is_intact else None
             if self._rank == 0:
-                self._plan(reports, last, present, is_syncing=is_syncing)
-                self._post(reports[self._member[0]].stage)
-            self._follow({} if is_last else reports)
+                self._plan(readiness_by_slot, last, reusable, is_syncing=is_syncing)
+                self._post(readiness_by_slot[self._member[0]].stage)
+            self._follow_plans({} if is_last else readiness_by_slot)
         self._store_in_use = None
 
     def _plan(
-        self, reports: Mapping[int, Readiness], last: Members, present: Members | None, *, is_syncing: bool
+        self, readiness_by_slot: Mapping[int, Readiness], last: Members, reusable: Members | None, *, is_syncing: bool
     ) -> None:
-        """Open and close the stores of this replica's plans. ``present`` has a group that can be used again."""
-        left, announced, joined = likely_quorums(reports, last)
-        is_planner = planner_of(reports) == self._member[0] and not self._is_closed
-        wanted = {members for members in (left, announced, joined) if is_planner and members != present}
+        """Open and close the stores of this replica's plans. ``reusable`` has a group that can be used again."""
+        survivors, announced, joined = likely_quorums(readiness_by_slot, last)
+        is_planner = planner_of(readiness_by_slot) == self._member[0] and not self._is_closed
+        wanted = {members for members in (survivors, announced, joined) if is_planner and members != reusable}
         states, now = self._prepared.states, time.monotonic()
         for plan in list(self._stores):
-            state = states.get(self._part_of(plan))
+            state = states.get(self._address_of(plan))
             if state is PreparedState.SPENT and is_syncing and is_planner:
                 continue
             if state is PreparedState.SPENT:
@@ -204,8 +212,8 @@ class GroupPlanner:
                 self._pause(plan.members, now)
         self._pauses = {members: pause for members, pause in self._pauses.items() if members in wanted}
         for members in wanted - {plan.members for plan in self._stores}:
-            has_joiners = members not in (left, announced)
-            due, _ = self._pauses.setdefault(members, (now if has_joiners else now + _SETTLE_S, _FIRST_PAUSE_S))
+            has_joiners = members not in (survivors, announced)
+            due, _ = self._pauses.setdefault(members, (now if has_joiners else now + _DEBOUNCE_S, _FIRST_PAUSE_S))
             if due <= now and (has_joiners or not is_syncing):
                 self._open(members, now)
 
@@ -224,26 +232,26 @@ class GroupPlanner:
         self._pauses[members] = now + pause_s, min(2 * pause_s, _LONGEST_PAUSE_S)
 
     def _post(self, stage: JoinStage) -> None:
-        plans, last = tuple(self._stores), self._report
+        plans, last = tuple(self._stores), self._readiness
         if (stage, plans) != (last.stage, last.plans):
-            self._report = Readiness(incarnation=last.incarnation, number=last.number + 1, stage=stage, plans=plans)
-            self._registry.report_readiness(self._member[0], self._report)
+            self._readiness = Readiness(incarnation=last.incarnation, number=last.number + 1, stage=stage, plans=plans)
+            self._registry.report_readiness(self._member[0], self._readiness)
 
-    def _follow(self, reports: Mapping[int, Readiness]) -> None:
+    def _follow_plans(self, readiness_by_slot: Mapping[int, Readiness]) -> None:
         """Hold a group for each plan that names this replica and no dead one."""
         is_dead = self._registry.membership.is_dead
         plans = {
-            self._part_of(plan): plan.members
-            for plan in _plans_in(reports)
+            self._address_of(plan): plan.members
+            for plan in _plans_in(readiness_by_slot)
             if self._member in plan.members and not any(is_dead(*member) for member in plan.members)
         }
-        known = self._prepared.states.keys()
-        for address in known - plans.keys():
+        addresses = self._prepared.states.keys()
+        for address in addresses - plans.keys():
             self._prepared.abandon(address)
-        for address in plans.keys() - known:
+        for address in plans.keys() - addresses:
             names = [replica_name(slot) for slot, _ in plans[address]]
             self._prepared.start(address, names, plans[address].index(self._member), self._changed.set)
 
 
-def _plans_in(reports: Mapping[int, Readiness]) -> list[GroupPlan]:
-    return [plan for report in reports.values() for plan in report.plans]
+def _plans_in(readiness_by_slot: Mapping[int, Readiness]) -> list[GroupPlan]:
+    return [plan for readiness in readiness_by_slot.values() for plan in readiness.plans]

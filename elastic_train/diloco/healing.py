@@ -1,6 +1,6 @@
 """Loads a peer's state: the full state to heal, or only the outer state to catch up.
 
-A joiner first looks in its host's memory (``remains``), and fetches only what it lacks.
+A joiner first looks in its host's memory (``state_in_memory``), and fetches only what it lacks.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.peers import DonorOffer, Peers
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher, whole_hash
-from elastic_train.diloco.state_fetcher import Fetcher
-from elastic_train.diloco.state_in_memory import Remains, StatePart, have_moments, have_outer
+from elastic_train.diloco.state_fetcher import StateFetcher
+from elastic_train.diloco.state_in_memory import StateInMemory, StatePart, have_moments, have_outer
 from elastic_train.peer_ckpt.client import Fetched
 from elastic_train.peer_ckpt.shards import StateMismatch, combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
@@ -58,8 +58,8 @@ class Healer:
         self._hooks = hooks
         self._sync_events = sync_events
         self._timeout_s = timeout_s
-        self._fetcher = Fetcher(replica_group, peers, sync_events, alive=hooks.on_alive, timeout_s=timeout_s)
-        self._remains = Remains.of(remains)
+        self._fetcher = StateFetcher(replica_group, peers, sync_events, on_alive=hooks.on_alive, timeout_s=timeout_s)
+        self._state_in_memory = StateInMemory.of(remains)
 
     def find_donors(self, at_least: int, among: Sequence[int] | None) -> DonorOffer | None:
         """As ``Fetcher.find_donors``."""
@@ -71,13 +71,13 @@ class Healer:
         Raises:
             NoPeerState: the loaded state differs from the donor's.
         """
-        end = time.monotonic() + self._timeout_s
+        deadline = time.monotonic() + self._timeout_s
         self._fetcher.begin_search()
         while True:
             offer = self.find_donors(at_least, among)
             if offer is not None and (healed := self._heal(offer)) is not None:
                 return healed
-            if self._replica_group.broadcast([int(time.monotonic() > end)]).wait()[0]:
+            if self._replica_group.broadcast([int(time.monotonic() > deadline)]).wait()[0]:
                 return None
 
     def catch_up(self, offer: DonorOffer, voted: tuple[int, int, Contribution] | None) -> Sync | None:
@@ -99,53 +99,55 @@ class Healer:
         included = voted[2] if voted is not None and history.get(voted[0]) == voted[1] else None
         count = len(self._committed_state.fragments)
         # A fragment's local updates matter only if it syncs again before the run ends.
-        to_come = {step % count for step in range(offer.outer_step, interval.schedule.outer_steps)[:count]}
-        own = {included.fragment} if included is not None else set()
-        self._adopt(snapshot, carried=to_come - own)
+        fragments_to_sync = {step % count for step in range(offer.outer_step, interval.schedule.outer_steps)[:count]}
+        included_fragments = {included.fragment} if included is not None else set()
+        self._adopt(snapshot, carried=fragments_to_sync - included_fragments)
         self._hooks.load_positions(snapshot, included=included is not None)
         before = interval.pending_tokens
         if included is not None:
-            interval.settle(included.fragment, included.trained, included.row.lr_sum)
-        if not to_come:
+            interval.mark_averaged(included.fragment, included.trained_tokens, included.report.lr_sum)
+        if not fragments_to_sync:
             interval.clear_pending()
         interval.begin(offer.outer_step)
-        settled = before - interval.pending_tokens
-        self._sync_events.on_caught_up(offer.outer_step, settled, fetched.primary.slot)
+        averaged = before - interval.pending_tokens
+        self._sync_events.on_caught_up(offer.outer_step, averaged, fetched.primary.slot)
         carried = interval.pending_tokens
-        return Sync(kind=SyncKind.CAUGHT_UP, outer_step=offer.outer_step, tokens=settled, carried=carried)
+        return Sync(kind=SyncKind.CAUGHT_UP, outer_step=offer.outer_step, tokens=averaged, carried=carried)
 
     def _heal(self, offer: DonorOffer) -> Sync | None:
         """Load the full state. Return None if the transfer failed on any rank."""
         self._sync_events.on_heal_started(offer.slots, offer.outer_step)
         began = time.monotonic()
-        remains = self._remains_for(offer)
-        has_outer = remains is not None and have_outer(remains, offer, self._replica_group)
-        confirmer = self._confirmer(offer) if has_outer else _NO_SLOT
+        state_in_memory = self._verify_moments(offer)
+        has_outer = state_in_memory is not None and have_outer(state_in_memory, offer, self._replica_group)
+        confirmer = self._find_confirmer(offer) if has_outer else _NO_SLOT
         if has_outer and confirmer == _NO_SLOT:
             # The registry learns of a commit only once its snapshot is published.
             if (newer := self.find_donors(offer.outer_step + 1, None)) is not None:
                 return self._heal(newer)
             logger.info("outer step %d in this host's memory is stale: no peer confirms it", offer.outer_step)
-        if (parts := self._complete(remains, offer, is_confirmed=confirmer != _NO_SLOT)) is None:
+        if (parts := self._fetch_missing(state_in_memory, offer, is_confirmed=confirmer != _NO_SLOT)) is None:
             return None
-        self._remains = None
+        self._state_in_memory = None
         self._load(parts[0].snapshot, parts[-1].snapshot)
         self._report(parts, confirmer, time.monotonic() - began)
         self._interval.clear_pending()
         self._interval.begin(offer.outer_step)
         return Sync(kind=SyncKind.HEALED, outer_step=offer.outer_step)
 
-    def _complete(self, remains: Remains | None, offer: DonorOffer, *, is_confirmed: bool) -> list[StatePart] | None:
+    def _fetch_missing(
+        self, state_in_memory: StateInMemory | None, offer: DonorOffer, *, is_confirmed: bool
+    ) -> list[StatePart] | None:
         """Fetch what the remains lack, and stage the outer state. Return None if a transfer failed on any rank."""
-        if remains is None:
+        if state_in_memory is None:
             fetched = self._fetch(offer, [INNER, OUTER])
             return None if fetched is None else [StatePart.of(fetched)]
-        if is_confirmed and remains.outer is not None and self._stage_outer(remains.outer, offer):
-            return [remains.moments, remains.outer]
+        if is_confirmed and state_in_memory.outer is not None and self._stage_outer(state_in_memory.outer, offer):
+            return [state_in_memory.moments, state_in_memory.outer]
         # This overwrites the outer state in memory. The moments stay for the next offer, if it fails.
-        self._remains = replace(remains, outer=None)
+        self._state_in_memory = replace(state_in_memory, outer=None)
         fetched = self._fetch(offer, [OUTER])
-        return None if fetched is None else [remains.moments, StatePart.of(fetched)]
+        return None if fetched is None else [state_in_memory.moments, StatePart.of(fetched)]
 
     def _load(self, moments: Snapshot, outer: Snapshot) -> None:
         """Load the staged outer state, and moments of its outer step or an earlier one.
@@ -165,21 +167,21 @@ class Healer:
 
     def _report(self, parts: Sequence[StatePart], confirmer: int, duration_s: float) -> None:
         """Tell the donors and the log of a finished heal. The first part has the moments, the last the outer state."""
-        moments, given = parts[0], Counter[int]()
+        moments, donor_bytes = parts[0], Counter[int]()
         for part in parts:
-            given.update(part.given)
-        primary = self._peers.slot if given else confirmer
-        if given and moments.primary is not None:
+            donor_bytes.update(part.donor_bytes)
+        primary = self._peers.slot if donor_bytes else confirmer
+        if donor_bytes and moments.primary is not None:
             primary = moments.primary.slot
-            self._peers.taken(moments.primary, moments.outer_step)
-        self._peers.released()
+            self._peers.notify_loaded(moments.primary, moments.outer_step)
+        self._peers.release_donors()
         self._sync_events.on_heal_finished(
             primary,
-            given or {confirmer: 0},
+            donor_bytes or {confirmer: 0},
             parts[-1].outer_step,
             duration_s + sum(part.duration_s for part in parts),
             moments.snapshot.header["whole_hash"],
-            StateSource.PEERS if given else StateSource.MEMORY,
+            StateSource.PEERS if donor_bytes else StateSource.MEMORY,
         )
 
     def _fetch(self, offer: DonorOffer, sections: Sequence[str]) -> Fetched | None:
@@ -195,22 +197,22 @@ class Healer:
 
     # -- the state in this host's memory -----------------------------------------------------------------------------
 
-    def _remains_for(self, offer: DonorOffer) -> Remains | None:
+    def _verify_moments(self, offer: DonorOffer) -> StateInMemory | None:
         """Return the remains if all ranks have sound moments for the offered state. Otherwise drop them."""
-        if have_moments(self._remains, offer, self._replica_group):
-            assert self._remains is not None
-            moments = self._remains.moments.snapshot
+        if have_moments(self._state_in_memory, offer, self._replica_group):
+            assert self._state_in_memory is not None
+            moments = self._state_in_memory.moments.snapshot
             is_sound = whole_hash(moments.header["rank_hash"], moments.sections[INNER]) == moments.header["whole_hash"]
             self._hooks.on_alive()
             if self._replica_group.all(is_sound):
-                return self._remains
+                return self._state_in_memory
             logger.warning("the moments in this host's memory are damaged on some rank")
-        self._remains = None
+        self._state_in_memory = None
         return None
 
-    def _confirmer(self, offer: DonorOffer) -> int:
+    def _find_confirmer(self, offer: DonorOffer) -> int:
         """Return the slot of a donor that says itself that the offered state is current."""
-        confirmer = self._peers.confirms(offer) if self._replica_group.rank == 0 else None
+        confirmer = self._peers.find_confirming_donor(offer) if self._replica_group.rank == 0 else None
         return self._replica_group.broadcast([confirmer[0] if confirmer is not None else _NO_SLOT]).wait()[0]
 
     def _stage_outer(self, outer: StatePart, offer: DonorOffer) -> bool:

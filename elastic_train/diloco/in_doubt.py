@@ -43,7 +43,7 @@ class AttemptState(StrEnum):
     COMMITTED = "committed"
 
 
-_AFTER: dict[AttemptState, frozenset[AttemptState]] = {
+_TRANSITIONS: dict[AttemptState, frozenset[AttemptState]] = {
     AttemptState.OPEN: frozenset(
         {AttemptState.NOVOTE, AttemptState.DOUBT, AttemptState.ABORTED, AttemptState.COMMITTED}
     ),
@@ -62,13 +62,13 @@ class IllegalAttemptState(RuntimeError):
 class AttemptReply:
     """One member's reply about one attempt."""
 
-    word: AttemptState
+    state: AttemptState
     candidate: int = 0
     """Hash of the state committed, a signed 64-bit integer; 0 unless committed."""
 
     def as_mapping(self) -> dict[str, str | int]:
         """Return the reply as JSON values."""
-        return {"word": self.word.value, "candidate": self.candidate}
+        return {"word": self.state.value, "candidate": self.candidate}
 
     @classmethod
     def from_mapping(cls, values: Mapping[str, object]) -> AttemptReply:
@@ -77,13 +77,13 @@ class AttemptReply:
         Raises:
             ValueError: the reply is malformed.
         """
-        word, candidate = values.get("word"), values.get("candidate")
-        if not isinstance(word, str) or type(candidate) is not int or not -_INT64 <= candidate < _INT64:
+        state, candidate = values.get("word"), values.get("candidate")
+        if not isinstance(state, str) or type(candidate) is not int or not -_INT64 <= candidate < _INT64:
             raise ValueError(f"invalid reply about an attempt: {dict(values)}")
-        return cls(word=AttemptState(word), candidate=candidate)
+        return cls(state=AttemptState(state), candidate=candidate)
 
 
-_UNKNOWN = AttemptReply(word=AttemptState.UNKNOWN)
+_UNKNOWN = AttemptReply(state=AttemptState.UNKNOWN)
 
 
 class Resolution(StrEnum):
@@ -91,13 +91,13 @@ class Resolution(StrEnum):
 
     COMMIT = "commit"
     ABORT = "abort"
-    UNSETTLED = "unsettled"
+    TIMED_OUT = "timed out"
     """Timed out. The replica must restart and heal; it must neither commit nor continue."""
 
 
 @dataclass(kw_only=True)
 class _Entry:
-    answer: AttemptReply = field(default_factory=lambda: AttemptReply(word=AttemptState.OPEN))
+    reply: AttemptReply = field(default_factory=lambda: AttemptReply(state=AttemptState.OPEN))
     ignored: set[int] = field(default_factory=set)
 
 
@@ -132,27 +132,27 @@ class AttemptLog:
         with self._lock:
             if attempt in self._entries:
                 raise IllegalAttemptState(
-                    f"attempt {attempt} was opened before: it is {self._entries[attempt].answer.word}"
+                    f"attempt {attempt} was opened before: it is {self._entries[attempt].reply.state}"
                 )
             self._entries[attempt] = _Entry()
             while len(self._entries) > self._keep:
                 del self._entries[next(iter(self._entries))]
 
-    def novote(self, attempt: str) -> None:
+    def record_novote(self, attempt: str) -> None:
         """Record that this replica will never vote yes. Like the next methods, it may raise IllegalAttemptState."""
-        self._record(attempt, AttemptReply(word=AttemptState.NOVOTE))
+        self._record(attempt, AttemptReply(state=AttemptState.NOVOTE))
 
-    def doubt(self, attempt: str) -> None:
+    def record_doubt(self, attempt: str) -> None:
         """Record that the vote is over on every rank, and that no rank saw its result."""
-        self._record(attempt, AttemptReply(word=AttemptState.DOUBT))
+        self._record(attempt, AttemptReply(state=AttemptState.DOUBT))
 
-    def aborted(self, attempt: str) -> None:
+    def record_aborted(self, attempt: str) -> None:
         """Record that the vote was refused, or that the attempt was resolved as aborted."""
-        self._record(attempt, AttemptReply(word=AttemptState.ABORTED))
+        self._record(attempt, AttemptReply(state=AttemptState.ABORTED))
 
-    def committed(self, attempt: str, candidate: int) -> None:
+    def record_committed(self, attempt: str, candidate: int) -> None:
         """Record that a rank saw the vote pass for ``candidate``."""
-        self._record(attempt, AttemptReply(word=AttemptState.COMMITTED, candidate=candidate))
+        self._record(attempt, AttemptReply(state=AttemptState.COMMITTED, candidate=candidate))
 
     def accept(self, attempt: str, member: int, candidate: int) -> bool:
         """Commit an attempt in doubt, because ``member`` has committed ``candidate``.
@@ -163,7 +163,7 @@ class AttemptLog:
         with self._lock:
             if member in self._entry(attempt).ignored:
                 return False
-            self._write(attempt, AttemptReply(word=AttemptState.COMMITTED, candidate=candidate))
+            self._write(attempt, AttemptReply(state=AttemptState.COMMITTED, candidate=candidate))
             return True
 
     def answer(self, attempt: str, dead: Collection[int]) -> AttemptReply:
@@ -173,19 +173,19 @@ class AttemptLog:
             if entry is None:
                 return _UNKNOWN
             entry.ignored.update(dead)
-            return entry.answer
+            return entry.reply
 
-    def _record(self, attempt: str, answer: AttemptReply) -> None:
+    def _record(self, attempt: str, reply: AttemptReply) -> None:
         with self._lock:
-            self._write(attempt, answer)
+            self._write(attempt, reply)
 
-    def _write(self, attempt: str, answer: AttemptReply) -> None:
+    def _write(self, attempt: str, reply: AttemptReply) -> None:
         entry = self._entry(attempt)
-        if answer == entry.answer:
+        if reply == entry.reply:
             return
-        if answer.word not in _AFTER[entry.answer.word]:
-            raise IllegalAttemptState(f"attempt {attempt} is {entry.answer.word} and cannot become {answer.word}")
-        entry.answer = answer
+        if reply.state not in _TRANSITIONS[entry.reply.state]:
+            raise IllegalAttemptState(f"attempt {attempt} is {entry.reply.state} and cannot become {reply.state}")
+        entry.reply = reply
 
     def _entry(self, attempt: str) -> _Entry:
         if attempt not in self._entries:
@@ -228,8 +228,8 @@ def resolve(
     Raises:
         IllegalAttemptState: the log has another outcome for the attempt.
     """
-    attempt_log.doubt(attempt)
-    end = monotonic() + timeout_s
+    attempt_log.record_doubt(attempt)
+    deadline = monotonic() + timeout_s
     dead: frozenset[int] = frozenset()
     answered_under: dict[int, frozenset[int]] = {}
     while True:
@@ -240,22 +240,22 @@ def resolve(
             if is_dead(peer):
                 dead |= {peer}
                 continue
-            answer = ask(peer, attempt, dead)
-            if answer is None:
+            reply = ask(peer, attempt, dead)
+            if reply is None:
                 continue
-            if answer == AttemptReply(word=AttemptState.COMMITTED, candidate=candidate) and attempt_log.accept(
+            if reply == AttemptReply(state=AttemptState.COMMITTED, candidate=candidate) and attempt_log.accept(
                 attempt, peer, candidate
             ):
                 return Resolution.COMMIT
-            if answer.word is AttemptState.NOVOTE:
-                attempt_log.aborted(attempt)
+            if reply.state is AttemptState.NOVOTE:
+                attempt_log.record_aborted(attempt)
                 return Resolution.ABORT
-            if answer.word in (AttemptState.DOUBT, AttemptState.ABORTED):
+            if reply.state in (AttemptState.DOUBT, AttemptState.ABORTED):
                 answered_under[peer] = dead
         if all(peer in dead or answered_under.get(peer) == dead for peer in peers):
-            attempt_log.aborted(attempt)
+            attempt_log.record_aborted(attempt)
             return Resolution.ABORT
-        if monotonic() >= end:
-            return Resolution.UNSETTLED
+        if monotonic() >= deadline:
+            return Resolution.TIMED_OUT
         if dead == before:
             wait(PAUSE_S)

@@ -50,14 +50,14 @@ class Interval:
         """Inner steps since the last outer step."""
         self.quota = schedule.quota(schedule.first)
         """Inner steps after which this interval ends at the latest."""
-        self.is_hurried = False
+        self.is_shortened = False
         """Whether the quota is what fits before the peers' sync. Then no inner step overlaps with that sync."""
         self.pace_s = 0.0
         """``step_s`` of the last interval that had an inner step."""
         self.tokens = 0
         """Tokens that this replica has trained in this incarnation."""
-        self._settled = 0
-        self._settled_by_fragment = [0] * schedule.fragments
+        self._averaged = 0
+        self._averaged_by_fragment = [0] * schedule.fragments
         self._steps: list[_Step] = []
         """The steps that some fragment's anchor does not include."""
         self._unsummed: list[_Step] = []
@@ -104,11 +104,11 @@ class Interval:
     @property
     def pending_tokens(self) -> int:
         """Tokens that no sync of any fragment has included yet."""
-        return self.tokens - self._settled
+        return self.tokens - self._averaged
 
     def pending_tokens_of(self, fragment: int) -> int:
         """Return the tokens trained since that fragment's last sync."""
-        return self.tokens - self._settled_by_fragment[fragment]
+        return self.tokens - self._averaged_by_fragment[fragment]
 
     def labels_in(self, tokens: int) -> int:
         """Return the labels of the last ``tokens`` tokens, which some fragment's anchor must not include yet."""
@@ -146,9 +146,9 @@ class Interval:
         """End this interval ``steps`` inner steps from now."""
         self.quota = self.done + steps
 
-    def hurry(self, steps: int) -> None:
+    def shorten_to(self, steps: int) -> None:
         """Give the interval that has just begun at most ``steps`` inner steps, and no overlap."""
-        self.quota, self.is_hurried = min(self.quota, steps), True
+        self.quota, self.is_shortened = min(self.quota, steps), True
 
     def leave_out(self, steps: int, at_least: int = 1) -> None:
         """Shorten this interval by ``steps`` inner steps, to no fewer than ``at_least``."""
@@ -159,22 +159,22 @@ class Interval:
         nominal = self.schedule.quota(outer_step)
         self.outer_step = outer_step
         self.quota = nominal if quota is None or nominal == 0 else quota
-        self.done, self.is_hurried = 0, False
+        self.done, self.is_shortened = 0, False
         self._seconds, self._timed = 0.0, 0
         self._losses.clear()
         self._grad_norm = None
 
-    def settle(self, fragment: int, tokens: int, lr_sum: float = 0.0) -> None:
+    def mark_averaged(self, fragment: int, tokens: int, lr_sum: float = 0.0) -> None:
         """Record that the fragment's anchor includes the first ``tokens`` tokens, and so ``lr_sum`` more."""
         self.lr_sums[fragment] -= lr_sum
-        self._settled = self._settled_by_fragment[fragment] = tokens
-        everywhere = min(self._settled_by_fragment)
-        self._steps = [step for step in self._steps if step.end > everywhere]
+        self._averaged = self._averaged_by_fragment[fragment] = tokens
+        in_all_fragments = min(self._averaged_by_fragment)
+        self._steps = [step for step in self._steps if step.end > in_all_fragments]
 
     def clear_pending(self) -> None:
         """Mark all tokens so far as settled: they are in the anchor, or lost."""
-        self._settled = self.tokens
-        self._settled_by_fragment = [self.tokens] * self.schedule.fragments
+        self._averaged = self.tokens
+        self._averaged_by_fragment = [self.tokens] * self.schedule.fragments
         self._steps.clear()
         self._unsummed.clear()
         self.lr_sums = [0.0] * self.schedule.fragments

@@ -17,7 +17,7 @@ from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
 
 
-class Arrival:
+class JoinerTiming:
     """One rank's estimate of when its peers reach their sync. A wrong one costs a wait, on either side."""
 
     def __init__(
@@ -34,11 +34,13 @@ class Arrival:
         self._asks_at = (-1, 0.0)
         """The outer step of the last answer, and the time from which to ask again."""
 
-    def is_near(self) -> bool:
+    def peers_arrive_soon(self) -> bool:
         """Return whether the peers would arrive during another inner step. Every rank must call this."""
-        return bool(self._replica_group.broadcast([int(self._replica_group.rank == 0 and self._is_near())]).wait()[0])
+        return bool(
+            self._replica_group.broadcast([int(self._replica_group.rank == 0 and self._peers_arrive_soon())]).wait()[0]
+        )
 
-    def _is_near(self) -> bool:
+    def _peers_arrive_soon(self) -> bool:
         outer_step, now = self._interval.outer_step, self._monotonic()
         if (outer_step, now) < self._asks_at:
             return False
@@ -57,46 +59,53 @@ class EmptyInterval(RuntimeError):
     """No participant has trained. A commit would skip the interval's steps, and move the model by its momentum."""
 
 
-def has_majority(rows: Sequence[MemberReport], voters: int) -> bool:
+def has_majority(reports: Sequence[MemberReport], voters: int) -> bool:
     """Return whether a quorum's participants include a strict majority of the last commit's ``voters``.
 
     A member that abstains does not count: it would not learn of the commit, and could be part of a second majority.
     """
-    statuses = classify(rows)
-    present = sum(row.is_voter for row, status in zip(rows, statuses, strict=True) if status is MemberStatus.OK)
+    statuses = classify(reports)
+    present = sum(
+        report.is_voter for report, status in zip(reports, statuses, strict=True) if status is MemberStatus.OK
+    )
     return 0 < voters < 2 * present
 
 
-def is_idle(rows: Sequence[MemberReport], slot: int) -> bool:
+def is_idle(reports: Sequence[MemberReport], slot: int) -> bool:
     """Return whether ``slot`` is a participant, and no participant has trained since the last commit."""
-    counted = [row for row, status in zip(rows, classify(rows), strict=True) if status is MemberStatus.OK]
-    return any(row.slot == slot for row in counted) and not any(row.tokens for row in counted)
+    participants = [
+        report for report, status in zip(reports, classify(reports), strict=True) if status is MemberStatus.OK
+    ]
+    return any(report.slot == slot for report in participants) and not any(report.tokens for report in participants)
 
 
 def steps_in_time(
-    step_s: Sequence[float], quotas: Sequence[int], mine: int, *, overlap: int, grace_s: float
+    step_s: Sequence[float], quotas: Sequence[int], own_index: int, *, overlap: int, grace_s: float
 ) -> int | None:
     """Return how many inner steps bring a slow member to the next sync by the time that the majority is there.
 
     Args:
         step_s: each member's seconds per inner step; 0 where unknown.
         quotas: each member's inner steps, of which the last ``overlap`` come after its arrival.
-        mine: the member's index.
+        own_index: the member's index.
 
     Returns:
         None if its whole quota makes it late by at most half of the window. The other half is for jitter.
     """
     timed = [(seconds, quota) for seconds, quota in zip(step_s, quotas, strict=True) if seconds]
-    if not step_s[mine]:
+    if not step_s[own_index]:
         return None
-    last = len(timed) // 2
-    if step_s[mine] * quotas[mine] <= sorted(seconds * quota for seconds, quota in timed)[last] + grace_s / 2:
+    median = len(timed) // 2
+    if (
+        step_s[own_index] * quotas[own_index]
+        <= sorted(seconds * quota for seconds, quota in timed)[median] + grace_s / 2
+    ):
         return None
-    arrival_s = sorted(seconds * (quota - overlap) for seconds, quota in timed)[last]
-    return min(int(arrival_s / step_s[mine]), quotas[mine])
+    arrival_s = sorted(seconds * (quota - overlap) for seconds, quota in timed)[median]
+    return min(int(arrival_s / step_s[own_index]), quotas[own_index])
 
 
-class Pacer:
+class GraceTiming:
     """Fits one rank's intervals to its peers' syncs. All ranks of a replica call each method together."""
 
     def __init__(
@@ -114,39 +123,39 @@ class Pacer:
         self._peers_sync: tuple[float, float] | None = None
         """From then on, on rank 0: when the peers reach their sync (monotonic clock), and their seconds per step."""
 
-    def committed(self, step_s: Sequence[float], quotas: Sequence[int], mine: int, overlap: int) -> None:
+    def on_commit(self, step_s: Sequence[float], quotas: Sequence[int], own_index: int, overlap: int) -> None:
         """Shorten the interval that has just begun, if this replica would be late. As for ``steps_in_time``."""
         interval, self._peers_sync = self._interval, None
         self._is_joiner = self.has_rejoined = False
-        steps = steps_in_time(step_s, quotas, mine, overlap=overlap, grace_s=self._grace_s)
+        steps = steps_in_time(step_s, quotas, own_index, overlap=overlap, grace_s=self._grace_s)
         if steps is not None:
             # A step that outlasts an interval misses syncs, which could be those of the same fragment every time.
-            owes = any(map(interval.pending_tokens_of, range(interval.schedule.fragments)))
-            interval.hurry(steps or int(not owes))
+            has_pending_tokens = any(map(interval.pending_tokens_of, range(interval.schedule.fragments)))
+            interval.shorten_to(steps or int(not has_pending_tokens))
 
-    def check_trained(self, rows: Sequence[MemberReport], slot: int) -> None:
+    def check_trained(self, reports: Sequence[MemberReport], slot: int) -> None:
         """Raise ``EmptyInterval`` if all participants have hurried to a sync with peers that did not come."""
         interval = self._interval
-        if interval.is_hurried and interval.schedule.quota(interval.outer_step) and is_idle(rows, slot):
+        if interval.is_shortened and interval.schedule.quota(interval.outer_step) and is_idle(reports, slot):
             raise EmptyInterval("no participant has trained since the last commit")
 
-    def step_ended(self, *, has_quorum: bool) -> PeerState | None:
+    def on_step_ended(self, *, has_quorum: bool) -> PeerState | None:
         """Return a peer that has gone on without this replica, if one has reported so.
 
         The interval after a peer's state ends here if no further step fits, or if its request has got a quorum.
         """
-        at_least, found = self._interval.outer_step + 1, None
-        if self._replica_group.rank == 0 and self._peers.is_reported(at_least):
-            found = self._peers.newest(at_least)
-        is_timed = self._interval.is_hurried and self._peers_sync is not None
+        at_least, newest = self._interval.outer_step + 1, None
+        if self._replica_group.rank == 0 and self._peers.has_reached(at_least):
+            newest = self._peers.find_newest(at_least)
+        is_timed = self._interval.is_shortened and self._peers_sync is not None
         is_over = is_timed and (has_quorum or not self._steps_that_fit())
-        ends, *row = self._replica_group.broadcast([int(is_over), *(found or NO_PEER).to_ints()]).wait()
+        ends, *ints = self._replica_group.broadcast([int(is_over), *(newest or NO_PEER).to_ints()]).wait()
         if ends:
             self._interval.end_after(0)
-        ahead = PeerState.from_ints(row)
+        ahead = PeerState.from_ints(ints)
         return ahead if ahead != NO_PEER else None
 
-    def rejoined(self, *, has_requested: bool) -> None:
+    def on_state_loaded(self, *, has_requested: bool) -> None:
         """After loading a peer's state, end the interval before the peers end theirs: they will not wait.
 
         It gets no inner step if the last such estimate has failed, or if a quorum would wait for that step because a
@@ -156,7 +165,7 @@ class Pacer:
         if self._replica_group.rank == 0 and (self._is_joiner if has_requested else not self.has_rejoined):
             left_s, step_s = self._peers.time_to_sync(self._interval.outer_step)
             self._peers_sync = (time.monotonic() + left_s, step_s) if step_s else None
-        self._interval.hurry(self._replica_group.broadcast([self._steps_that_fit()]).wait()[0])
+        self._interval.shorten_to(self._replica_group.broadcast([self._steps_that_fit()]).wait()[0])
         self.has_rejoined = True
         self._peer_endpoint.set_at_sync(has_requested)
 

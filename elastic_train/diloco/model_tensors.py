@@ -9,16 +9,16 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-Named = list[tuple[str, torch.Tensor]]
+NamedTensors = list[tuple[str, torch.Tensor]]
 
 
-def persistent_buffers(module: nn.Module, *, recurse: bool = True) -> Named:
+def persistent_buffers(module: nn.Module, *, recurse: bool = True) -> NamedTensors:
     """Return the buffers that ``state_dict`` has. That method is avoided because its hooks may run collectives.
 
     Raises:
         ValueError: one holds no floating-point numbers, so it has no mean.
     """
-    found: Named = []
+    buffers: NamedTensors = []
     for name, buffer in module.named_buffers(recurse=recurse):
         owner, _, own_name = name.rpartition(".")
         if own_name in module.get_submodule(owner)._non_persistent_buffers_set:
@@ -28,10 +28,10 @@ def persistent_buffers(module: nn.Module, *, recurse: bool = True) -> Named:
                 f"the model's buffer {name} is {buffer.dtype}, which replicas cannot average: "
                 "give it a floating-point type, or register it with persistent=False"
             )
-        found.append((name, buffer))
-    return found
+        buffers.append((name, buffer))
+    return buffers
 
 
-def synced_tensors(module: nn.Module) -> Named:
+def synced_tensors(module: nn.Module) -> NamedTensors:
     """Return the parameters, then the persistent buffers. A tied tensor comes once, under its first name."""
     return [*module.named_parameters(), *persistent_buffers(module)]

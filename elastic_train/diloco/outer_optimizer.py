@@ -45,7 +45,7 @@ class OuterOptimizer:
     @torch.no_grad()
     def step(
         self,
-        d: torch.Tensor,
+        gradient: torch.Tensor,
         anchor: torch.Tensor,
         momentum: torch.Tensor,
         *,
@@ -54,24 +54,24 @@ class OuterOptimizer:
     ) -> None:
         """Compute the candidate for the next outer step. Each product and each sum rounds by itself.
 
-        With g = d + weight_decay * anchor and mu the momentum factor: m' = mu m + g, and anchor' = anchor - lr * x,
+        With g = gradient + weight_decay * anchor and mu the momentum factor: m' = mu m + g and anchor' = anchor - lr x,
         where x is g + mu m' with Nesterov (as Sutskever and torch write it) and m' without.
 
         Args:
-            d: the averaged pseudo-gradient (anchor minus parameters). Overwritten.
+            gradient: the averaged pseudo-gradient (anchor minus parameters). Overwritten.
             anchor: only read.
             momentum: only read; zeros before the first step.
-            anchor_out: receives anchor'. It may be ``d``, and shares no memory with the others.
+            anchor_out: receives anchor'. It may be ``gradient``, and shares no memory with the others.
             momentum_out: receives m'. Shares no memory with the others.
 
         All are flat float32 tensors of one size, on one device.
         """
         if self.weight_decay:
-            d.add_(anchor * self.weight_decay)
+            gradient.add_(anchor * self.weight_decay)
         torch.mul(momentum, self.momentum, out=momentum_out)
-        momentum_out.add_(d)
-        direction = d.add_(momentum_out * self.momentum) if self.nesterov else momentum_out
-        torch.sub(anchor, torch.mul(direction, self.lr, out=d), out=anchor_out)
+        momentum_out.add_(gradient)
+        direction = gradient.add_(momentum_out * self.momentum) if self.nesterov else momentum_out
+        torch.sub(anchor, torch.mul(direction, self.lr, out=gradient), out=anchor_out)
 
 
 PLAIN_MEAN = OuterOptimizer(lr=1.0, momentum=0.0, nesterov=False, weight_decay=0.0)

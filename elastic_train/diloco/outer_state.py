@@ -49,24 +49,24 @@ def split(model_parts: Sequence[nn.Module], fragments: int) -> list[nn.Module]:
     layers = [layer for part in model_parts for layer in part.layers.values()]  # type: ignore[operator]
     if fragments > len(layers):
         raise ValueError(f"diloco.fragments = {fragments}, but the model has {len(layers)} layers")
-    around: list[nn.Module] = []
+    other_modules: list[nn.Module] = []
     for part in model_parts:
-        around += [child for name, child in part.named_children() if name != "layers"]
+        other_modules += [child for name, child in part.named_children() if name != "layers"]
         # Parameters of the model itself: left out, they would never be averaged.
-        around += [nn.ParameterList([parameter]) for parameter in part.parameters(recurse=False)]
+        other_modules += [nn.ParameterList([parameter]) for parameter in part.parameters(recurse=False)]
         for name, buffer in persistent_buffers(part, recurse=False):
-            around.append(nn.Module())
-            around[-1].register_buffer(name, buffer)
-    around.sort(key=lambda module: sum(p.numel() for p in module.parameters()), reverse=True)
-    groups = _Groups(fragments)
+            other_modules.append(nn.Module())
+            other_modules[-1].register_buffer(name, buffer)
+    other_modules.sort(key=lambda module: sum(p.numel() for p in module.parameters()), reverse=True)
+    assignment = _FragmentAssignment(fragments)
     for number, layer in enumerate(layers):
-        groups.add(layer, number % fragments)
-    for module in around:
-        groups.add(module)
-    return [nn.ModuleList(group) for group in groups.modules]
+        assignment.add(layer, number % fragments)
+    for module in other_modules:
+        assignment.add(module)
+    return [nn.ModuleList(group) for group in assignment.modules]
 
 
-class _Groups:
+class _FragmentAssignment:
     """Assigns modules to fragments."""
 
     def __init__(self, fragments: int) -> None:
@@ -104,7 +104,7 @@ class OuterState:
 
     def piece(self, span: slice, device: torch.device | None = None) -> OuterState:
         """Return a range: as views, or as copies that are queued on the current stream if ``device`` is another."""
-        anchor, momentum = (each[span].to(device, non_blocking=True) for each in (self.anchor, self.momentum))
+        anchor, momentum = (tensor[span].to(device, non_blocking=True) for tensor in (self.anchor, self.momentum))
         return OuterState(anchor=anchor, momentum=momentum)
 
 
@@ -169,7 +169,9 @@ class FlatFragment:
         self._allocate = allocate if device.type == "cpu" else None
         self.began_blank = blank
         self.committed = self.new_state()
-        if [(each.device, each.dtype, each.shape) for each in received] == [(device, torch.float32, (self.numel,))] * 2:
+        if [(tensor.device, tensor.dtype, tensor.shape) for tensor in received] == [
+            (device, torch.float32, (self.numel,))
+        ] * 2:
             self.candidate = OuterState(anchor=received[0], momentum=received[1])
         else:
             self.candidate = self.new_state()
@@ -224,13 +226,13 @@ class FlatFragment:
         Only what no kernel can read in place is computed into ``scratch``: blocks that span two parameters, and
         parameters of another type.
         """
-        found: list[Difference] = []
+        differences: list[Difference] = []
         done, numel = 0, scratch.numel()
 
         def compute_until(end: int) -> None:
             if end > done:
                 self.write_pseudo_gradient(scratch[done:end], start + done)
-                found.append(Difference(scratch[done:end]))
+                differences.append(Difference(scratch[done:end]))
 
         for view, at, piece in self._pieces(start, start + numel):
             end = at + piece.stop - piece.start
@@ -238,10 +240,10 @@ class FlatFragment:
             if last > first and self._suits_kernels(view):
                 compute_until(first)
                 anchor = self.committed.anchor[start + first : start + last]
-                found.append(Difference(anchor, view[piece][first - at : last - at]))
+                differences.append(Difference(anchor, view[piece][first - at : last - at]))
                 done = last
         compute_until(numel)
-        return found
+        return differences
 
     @torch.no_grad()
     def update_size(self) -> tuple[float, float]:
@@ -371,7 +373,7 @@ def flatten(
     Args:
         received: the outer section of a snapshot, whose memory the candidates take over.
     """
-    held = received or {}
+    tensors = received or {}
     return [
         FlatFragment(
             fragment,
@@ -379,7 +381,7 @@ def flatten(
             pin_memory=pin_memory,
             allocate=allocate,
             blank=blank,
-            received=[held[name] for name in (f"{index}.anchor", f"{index}.momentum") if name in held],
+            received=[tensors[name] for name in (f"{index}.anchor", f"{index}.momentum") if name in tensors],
             from_rounded=from_rounded,
         )
         for index, fragment in enumerate(fragments)

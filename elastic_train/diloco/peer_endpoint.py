@@ -43,7 +43,7 @@ class PeerEndpoint:
 
     def __init__(
         self,
-        identity: EngineSettings,
+        settings: EngineSettings,
         replica_group: ReplicaGroup,
         registry: RegistryClient,
         attempt_log: AttemptLog,
@@ -54,7 +54,7 @@ class PeerEndpoint:
         Args:
             memory: shared memory that may hold the served tensors.
         """
-        self._identity = identity
+        self._settings = settings
         self._replica_group = replica_group
         self._registry = registry
         self._attempt_log = attempt_log
@@ -69,14 +69,14 @@ class PeerEndpoint:
         """The last that was sent to the registry."""
         self._notifying = threading.Lock()
         self.server = PeerServer(
-            identity.host,
-            identity.token,
-            self._status,
-            self._served,
-            keep=identity.snapshots,
+            settings.host,
+            settings.token,
+            self._answer_status,
+            self._on_state_served,
+            keep=settings.snapshots,
             memory=memory,
-            channels=None if identity.channel_device is None else Channels(identity.host, identity.channel_device),
-            tls=identity.tls,
+            channels=None if settings.channel_device is None else Channels(settings.host, settings.channel_device),
+            tls=settings.tls,
         )
 
     def register(self) -> bool:
@@ -92,19 +92,19 @@ class PeerEndpoint:
         addresses = self._replica_group.gather_texts(self.server.address)
         registered = False
         if self._replica_group.rank == 0:
-            registered = self._registry.register(self._identity.slot, self._identity.incarnation, addresses)
+            registered = self._registry.register(self._settings.slot, self._settings.incarnation, addresses)
         return bool(self._replica_group.broadcast([int(registered)]).wait()[0])
 
-    def register_within(self, timeout_s: float, alive: Callable[[], None]) -> None:
+    def register_within(self, timeout_s: float, on_alive: Callable[[], None]) -> None:
         """As ``register``, but retry while the registry is down. Raises RegistryUnreachable."""
-        end, pause = time.monotonic() + timeout_s, threading.Event()
+        deadline, pause = time.monotonic() + timeout_s, threading.Event()
         while not self.register():
-            alive()
-            if self._replica_group.any(time.monotonic() > end):
+            on_alive()
+            if self._replica_group.any(time.monotonic() > deadline):
                 raise RegistryUnreachable("the registry did not answer within diloco.quorum_timeout_s")
             pause.wait(_RETRY_S)
 
-    def show(self, outer_step: int, state_hash: int) -> None:
+    def set_state(self, outer_step: int, state_hash: int) -> None:
         """Set the state that status responses report. Before the first call they report none."""
         self._reported = (outer_step, state_hash)
         self._report_progress()
@@ -122,7 +122,7 @@ class PeerEndpoint:
         """Show that the replica will reach its next sync after ``steps`` inner steps of ``step_s`` each."""
         self._expected = (time.monotonic() + steps * step_s, step_s)
 
-    def holds(self, header: Mapping[str, Any]) -> None:
+    def report_snapshot(self, header: Mapping[str, Any]) -> None:
         """Notify the registry that all ranks serve this state, or are about to. Runs in a background thread.
 
         Skip the notification while the previous one is unanswered.
@@ -131,11 +131,11 @@ class PeerEndpoint:
             return
         try:
             self._registry.report_state(
-                self._identity.slot,
-                self._identity.incarnation,
+                self._settings.slot,
+                self._settings.incarnation,
                 outer_step=header["outer_step"],
                 state_hash=header["state_hash"],
-                host=self._identity.host,
+                host=self._settings.host,
                 load=self.server.load,
             )
         finally:
@@ -151,19 +151,19 @@ class PeerEndpoint:
 
     def _report_progress(self) -> None:
         progress = ReplicaProgress(
-            self._identity.incarnation, self._reported[0], self._at_sync, self._left, self._voters
+            self._settings.incarnation, self._reported[0], self._at_sync, self._left, self._voters
         )
         if self._replica_group.rank == 0 and progress != self._progress:
             self._progress = progress
-            self._registry.report_progress(self._identity.slot, progress)
+            self._registry.report_progress(self._settings.slot, progress)
 
-    def _status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
+    def _answer_status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
         """Called in a thread of the server."""
         outer_step, state_hash = self._reported
         sync_at, step_s = self._expected
         status = status_of(
-            slot=self._identity.slot,
-            incarnation=self._identity.incarnation,
+            slot=self._settings.slot,
+            incarnation=self._settings.incarnation,
             outer_step=outer_step,
             state_hash=state_hash,
             left=self._left,
@@ -176,6 +176,6 @@ class PeerEndpoint:
             "step_us": round(step_s * 1e6),
         }
 
-    def _served(self, header: Mapping[str, Any], joiner: str) -> None:
+    def _on_state_served(self, header: Mapping[str, Any], joiner: str) -> None:
         """Called in a thread of the server."""
         self._sync_events.on_state_served(header["outer_step"], header["whole_hash"])

@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 MAX_DONORS = 8
 _STATUS_TIMEOUT_S = 5.0
-_ASKED = 4
+_MAX_QUERIED = 4
 """Peers that one search asks, however many there are. Callers repeat a search until it succeeds."""
 
 Progress = Callable[[int, int, Mapping[int, int]], None]
@@ -75,14 +75,14 @@ class DonorOffer:
 
     def to_ints(self) -> list[int]:
         """Encode the offer, padded to the length of ``NO_OFFER``."""
-        row = [self.outer_step, self.state_hash, len(self.donors)]
-        row += [number for donor in self.donors for number in donor]
-        return row + [0] * (len(NO_OFFER) - len(row))
+        ints = [self.outer_step, self.state_hash, len(self.donors)]
+        ints += [number for donor in self.donors for number in donor]
+        return ints + [0] * (len(NO_OFFER) - len(ints))
 
     @classmethod
-    def from_ints(cls, row: Sequence[int]) -> DonorOffer | None:
+    def from_ints(cls, ints: Sequence[int]) -> DonorOffer | None:
         """Invert ``to_ints``. Return None for ``NO_OFFER``."""
-        outer_step, state_hash, count, *members = row
+        outer_step, state_hash, count, *members = ints
         donors = tuple(zip(members[: 2 * count : 2], members[1 : 2 * count : 2], strict=True))
         return cls(outer_step=outer_step, state_hash=state_hash, donors=donors) if donors else None
 
@@ -161,15 +161,15 @@ class Peers:
         self._client = client
         self._transfers = transfers
 
-    def newest(self, at_least: int, among: Collection[int] | None = None) -> PeerState | None:
+    def find_newest(self, at_least: int, among: Collection[int] | None = None) -> PeerState | None:
         """Return the newest peer from outer step ``at_least`` on, optionally one of the slots ``among``.
 
         The next slot after this one wins a tie, which spreads concurrent joiners over the peers.
         """
-        found = self._newest_peers(at_least, among, (), 1)
-        return found[0] if found else None
+        states = self._newest_peers(at_least, among, (), 1)
+        return states[0] if states else None
 
-    def offer(
+    def find_donors(
         self, at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()
     ) -> DonorOffer | None:
         """Return donors of the newest state from outer step ``at_least`` on, optionally of the slots ``among``.
@@ -185,7 +185,7 @@ class Peers:
             at_least, among, avoid, count
         )
 
-    def lives_on_at(self, slot: int, incarnation: int, at_least: int) -> int | None:
+    def live_outer_step(self, slot: int, incarnation: int, at_least: int) -> int | None:
         """Return the outer step of that incarnation, if it continues the run from ``at_least`` or later.
 
         Returns:
@@ -209,11 +209,13 @@ class Peers:
         has no state or has left without a later one. Silence proves nothing.
         """
         # One version of the membership: a joiner registers before its donor dies.
-        roll = self._registry.fetch_membership()
-        for slot, incarnation in sorted({*members, *((slot, entry.incarnation) for slot, entry in roll.peers.items())}):
-            if slot in present or roll.is_dead(slot, incarnation):
+        membership = self._registry.fetch_membership()
+        for slot, incarnation in sorted(
+            {*members, *((slot, entry.incarnation) for slot, entry in membership.peers.items())}
+        ):
+            if slot in present or membership.is_dead(slot, incarnation):
                 continue
-            entry = roll.peers.get(slot)
+            entry = membership.peers.get(slot)
             status = self._client.replica_status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S) if entry else None
             if status is None or status["incarnation"] != incarnation:
                 return slot
@@ -221,31 +223,37 @@ class Peers:
                 return slot
         return None
 
-    def reports(self) -> Mapping[int, ReplicaProgress]:
+    def fetch_progress(self) -> Mapping[int, ReplicaProgress]:
         """Return the progress that the replicas have reported; none if the registry does not answer."""
         return self._registry.state.progress if self._registry.refresh() else {}
 
-    def is_reported(self, at_least: int) -> bool:
+    def has_reached(self, at_least: int) -> bool:
         """Return whether a replica has reported outer step ``at_least`` or a later one; sends no request."""
-        return any(report.outer_step >= at_least for report in self._registry.state.progress.values())
+        return any(progress.outer_step >= at_least for progress in self._registry.state.progress.values())
 
     def have_deserted(self, members: Collection[Member]) -> bool:
         """Return whether the last commit had other ``members``, of which none trains on; sends no request."""
         if all(slot == self.slot for slot, _ in members):
             return False
-        reports = self._registry.state.progress
+        progress_by_slot = self._registry.state.progress
         # This replica's own report sets the newest outer step too, but must not count.
-        own = [reports[self.slot]._replace(voters=0)] if self.slot in reports else []
-        return not newest_voters([*own, *(report for slot, report in reports.items() if slot != self.slot)])
+        own = [progress_by_slot[self.slot]._replace(voters=0)] if self.slot in progress_by_slot else []
+        return not newest_voters(
+            [*own, *(progress for slot, progress in progress_by_slot.items() if slot != self.slot)]
+        )
 
     def time_to_sync(self, outer_step: int) -> tuple[float, float]:
         """Return the seconds until a peer at ``outer_step`` reaches its sync, and of its inner step; 0 if unknown."""
-        reports, known = self.reports(), self._registry.membership.peers
-        level = [slot for slot, report in reports.items() if report.outer_step == outer_step and not report.left]
-        others = [slot for slot in level if slot != self.slot and slot in known]
+        progress_by_slot, entries = self.fetch_progress(), self._registry.membership.peers
+        at_same_step = [
+            slot
+            for slot, progress in progress_by_slot.items()
+            if progress.outer_step == outer_step and not progress.left
+        ]
+        others = [slot for slot in at_same_step if slot != self.slot and slot in entries]
         # Voters open the grace window. Without a window there are none.
-        for slot in _some([slot for slot in others if reports[slot].voters] or others, _ASKED):
-            status = self._client.replica_status(known[slot].addresses[0]) or {}
+        for slot in _sample([slot for slot in others if progress_by_slot[slot].voters] or others, _MAX_QUERIED):
+            status = self._client.replica_status(entries[slot].addresses[0]) or {}
             left_us, step_us = status.get("sync_in_us"), status.get("step_us")
             if status.get("outer_step") == outer_step and type(left_us) is type(step_us) is int and step_us:
                 return left_us / 1e6, step_us / 1e6
@@ -261,26 +269,30 @@ class Peers:
         Args:
             confirm: return only members that answer. Otherwise a report to the registry is enough.
         """
-        reports, known = self.reports(), self._registry.membership.peers
-        living = [slot for slot, incarnation in members if slot in known and known[slot].incarnation == incarnation]
-        training = [slot for slot in living if slot in reports and not (reports[slot].at_sync or reports[slot].left)]
-        unreported = [slot for slot in living if slot not in reports]
+        progress_by_slot, entries = self.fetch_progress(), self._registry.membership.peers
+        living = [slot for slot, incarnation in members if slot in entries and entries[slot].incarnation == incarnation]
+        training = [
+            slot
+            for slot in living
+            if slot in progress_by_slot and not (progress_by_slot[slot].at_sync or progress_by_slot[slot].left)
+        ]
+        unreported = [slot for slot in living if slot not in progress_by_slot]
         slots, doubtful = ([], training + unreported) if confirm else (training, unreported)
-        for slot in _some(doubtful, _ASKED):
-            status = self._client.replica_status(known[slot].addresses[0])
+        for slot in _sample(doubtful, _MAX_QUERIED):
+            status = self._client.replica_status(entries[slot].addresses[0])
             if (
                 status
-                and status["incarnation"] == known[slot].incarnation
+                and status["incarnation"] == entries[slot].incarnation
                 and not (status["at_sync"] or status["left"])
             ):
                 slots.append(slot)
         return sorted(slots)
 
-    def confirms(self, offer: DonorOffer) -> Member | None:
+    def find_confirming_donor(self, offer: DonorOffer) -> Member | None:
         """Return a donor that confirms the offer as its current state, or None."""
-        known = self._registry.fetch_peers()
+        entries = self._registry.fetch_peers()
         for slot, incarnation in offer.donors:
-            entry = known.get(slot)
+            entry = entries.get(slot)
             if slot == self.slot or entry is None or entry.incarnation != incarnation:
                 continue
             status = self._client.replica_status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S)
@@ -339,11 +351,14 @@ class Peers:
         def others(lost: Collection[Donor]) -> list[Donor]:
             avoid = {(donor.slot, donor.incarnation) for donor in lost} | set(offer.donors)
             step, count = offer.outer_step, self._transfers.donors
-            found = self._offer_from_registry(step, step, None, avoid, count) or self._offer_from_peers(
+            replacement = self._offer_from_registry(step, step, None, avoid, count) or self._offer_from_peers(
                 step, None, avoid, count
             )
-            same = found is not None and (found.outer_step, found.state_hash) == (step, offer.state_hash)
-            return self._locate(found.donors) if found is not None and same else []
+            same = replacement is not None and (replacement.outer_step, replacement.state_hash) == (
+                step,
+                offer.state_hash,
+            )
+            return self._locate(replacement.donors) if replacement is not None and same else []
 
         return self._client.fetch(
             donors,
@@ -355,16 +370,16 @@ class Peers:
             streams=self._transfers.streams,
             idle_s=self._transfers.idle_s,
             replace=others,
-            on_progress=lambda received, total, given: on_progress(received, total, by_slot(given)),
+            on_progress=lambda received, total, donor_bytes: on_progress(received, total, by_slot(donor_bytes)),
             alive=alive,
             destination=into,
         )
 
-    def taken(self, primary: Donor, outer_step: int) -> None:
+    def notify_loaded(self, primary: Donor, outer_step: int) -> None:
         """Notify the primary donor that its state of that outer step is loaded."""
         self._client.taken(primary, outer_step, f"{self.slot}.{self._incarnation}")
 
-    def released(self) -> None:
+    def release_donors(self) -> None:
         """Release the donors that the registry chose."""
         if self._rank == 0:
             self._registry.release_donors(self.slot, self._incarnation)
@@ -378,11 +393,13 @@ class Peers:
 
     def _locate(self, members: Sequence[Member]) -> list[Donor]:
         """Return the address of the same rank in each member that is still registered."""
-        known = self._registry.fetch_peers()
+        entries = self._registry.fetch_peers()
         return [
-            Donor(slot=slot, incarnation=incarnation, address=known[slot].addresses[self._rank])
+            Donor(slot=slot, incarnation=incarnation, address=entries[slot].addresses[self._rank])
             for slot, incarnation in members
-            if slot in known and known[slot].incarnation == incarnation and self._rank < len(known[slot].addresses)
+            if slot in entries
+            and entries[slot].incarnation == incarnation
+            and self._rank < len(entries[slot].addresses)
         ]
 
     def _offer_from_registry(
@@ -430,31 +447,33 @@ class Peers:
         Args:
             count: how many are enough.
         """
-        reports, known = self.reports(), self._registry.membership.peers
+        progress_by_slot, entries = self.fetch_progress(), self._registry.membership.peers
         slots = [
             slot
-            for slot, entry in known.items()
+            for slot, entry in entries.items()
             if slot != self.slot and (among is None or slot in among) and (slot, entry.incarnation) not in avoid
         ]
-        steps = {slot: reports[slot].outer_step for slot in slots if slot in reports}
+        steps = {slot: progress_by_slot[slot].outer_step for slot in slots if slot in progress_by_slot}
         ahead = sorted(
             (slot for slot, step in steps.items() if step >= at_least),
             key=lambda slot: (-steps[slot], slot < self.slot, slot),
         )
-        found = list(islice(self._states(known, ahead[: _ASKED + count], at_least), count))
-        others = _some([slot for slot in slots if slot not in steps], _ASKED)
-        if not found:
+        states = list(islice(self._query_states(entries, ahead[: _MAX_QUERIED + count], at_least), count))
+        others = _sample([slot for slot in slots if slot not in steps], _MAX_QUERIED)
+        if not states:
             # A peer that is cut off from the registry may be further than its last report.
-            others += _some([slot for slot, step in steps.items() if step < at_least], 1)
-        found += self._states(known, others, at_least)
-        best = max((state.outer_step for state in found), default=0)
-        newest = [state for state in found if state.outer_step == best]
+            others += _sample([slot for slot, step in steps.items() if step < at_least], 1)
+        states += self._query_states(entries, others, at_least)
+        best = max((state.outer_step for state in states), default=0)
+        newest = [state for state in states if state.outer_step == best]
         return sorted(newest, key=lambda state: (state.slot <= self.slot, state.slot))
 
-    def _states(self, known: Mapping[int, PeerEntry], slots: Sequence[int], at_least: int) -> Iterator[PeerState]:
+    def _query_states(
+        self, entries: Mapping[int, PeerEntry], slots: Sequence[int], at_least: int
+    ) -> Iterator[PeerState]:
         """Ask these peers one by one, and yield the states from outer step ``at_least`` on."""
         for slot in slots:
-            status = self._client.replica_status(known[slot].addresses[0])
+            status = self._client.replica_status(entries[slot].addresses[0])
             if status is not None and status["outer_step"] >= at_least:
                 yield PeerState(
                     slot=slot,
@@ -464,14 +483,14 @@ class Peers:
                 )
 
 
-def _some(slots: Sequence[int], most: int) -> list[int]:
+def _sample(slots: Sequence[int], most: int) -> list[int]:
     """Choose at random, without the global generator, which belongs to the training."""
     return random.SystemRandom().sample(slots, min(most, len(slots)))
 
 
-def by_slot(given: Mapping[Donor, int]) -> dict[int, int]:
+def by_slot(donor_bytes: Mapping[Donor, int]) -> dict[int, int]:
     """Sum the bytes by the donors' slots."""
     slots: dict[int, int] = {}
-    for donor, size in given.items():
+    for donor, size in donor_bytes.items():
         slots[donor.slot] = slots.get(donor.slot, 0) + size
     return slots

@@ -19,16 +19,16 @@ from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.peers import DonorOffer, Peers
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER
-from elastic_train.diloco.state_fetcher import Fetcher
-from elastic_train.diloco.state_in_memory import Remains, StatePart, have_moments, have_outer
+from elastic_train.diloco.state_fetcher import StateFetcher
+from elastic_train.diloco.state_in_memory import StateInMemory, StatePart, have_moments, have_outer
 from elastic_train.peer_ckpt.layout import TensorSpec
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 
 logger = logging.getLogger(__name__)
 
-_MISSES = 2
+_MAX_MISSES = 2
 """TransferSettings in vain after which it stops. An outer state that takes longer than an interval would never be current."""
-_OUTER_STATES = 3
+_MAX_OUTER_STATES = 3
 """It stops when it has had this many. Otherwise the donors would send one for each commit of a long compilation."""
 _PREPARED_AT_ONCE = 256 << 20
 """Bytes of pages between two signs of life."""
@@ -74,43 +74,53 @@ class Prefetcher:
         self._has_second_state = has_second_state
         self._next_bytes = 0
         """At least this much is allocated after the running transfer. Its pages are made meanwhile."""
-        self._fetcher = Fetcher(replica_group, peers, sync_events, alive=self._polled, timeout_s=timeout_s, hurry=built)
-        self._kept = memory.previous_snapshot
-        self._remains: Remains | None = None
+        self._fetcher = StateFetcher(
+            replica_group, peers, sync_events, on_alive=self._on_poll, timeout_s=timeout_s, hurry=built
+        )
+        self._indexed_snapshot = memory.previous_snapshot
+        self._state_in_memory: StateInMemory | None = None
         sections = memory.previous_snapshot.sections if memory.previous_snapshot is not None else {}
-        self._tensors = {(section, name): each for section, named in sections.items() for name, each in named.items()}
-        self._under_way: DonorOffer | None = None
+        self._tensors = {
+            (section, name): tensor for section, tensors in sections.items() for name, tensor in tensors.items()
+        }
+        self._running_offer: DonorOffer | None = None
         """Of the running transfer, until the log has said that the rank waits for it."""
-        self._announced = -1
+        self._logged_outer_step = -1
 
     def run(self) -> None:
         """Follow the donors until the model is built, or until that has cost them too much."""
         self._keep(self._inherited())
         at_least, misses, outer_states = 0, 0, 0
-        while misses < _MISSES and outer_states < _OUTER_STATES and not self._replica_group.any(self._built.is_set()):
+        while (
+            misses < _MAX_MISSES
+            and outer_states < _MAX_OUTER_STATES
+            and not self._replica_group.any(self._built.is_set())
+        ):
             # Until a commit's snapshot is published, the registry offers the one before, which would be a miss.
             if (offer := self._fetcher.find_donors(max(at_least, self._newest_commit()), None)) is None:
                 continue
-            if not have_moments(self._remains, offer, self._replica_group):
+            if not have_moments(self._state_in_memory, offer, self._replica_group):
                 misses += not self._fetch_moments(offer)
             elif self._fetch_outer(offer):
                 at_least, misses, outer_states = offer.outer_step + 1, 0, outer_states + 1
             else:
                 misses += 1
-            self._peers.released()
-        if misses == _MISSES:
+            self._peers.release_donors()
+        if misses == _MAX_MISSES:
             logger.info("the prefetch stops: its transfers fail, or the donors commit faster")
 
     def _newest_commit(self) -> int:
-        return max((report.outer_step for report in self._peers.reports().values()), default=0)
+        return max((progress.outer_step for progress in self._peers.fetch_progress().values()), default=0)
 
-    def _inherited(self) -> Remains | None:
+    def _inherited(self) -> StateInMemory | None:
         """Return what earlier incarnations have left, without the bytes and seconds of their transfers."""
-        if (found := Remains.of(self._memory.previous_snapshot)) is None:
+        if (inherited := StateInMemory.of(self._memory.previous_snapshot)) is None:
             return None
-        moments, outer = (part and replace(part, given={}, duration_s=0.0) for part in (found.moments, found.outer))
+        moments, outer = (
+            part and replace(part, donor_bytes={}, duration_s=0.0) for part in (inherited.moments, inherited.outer)
+        )
         assert moments is not None
-        return Remains(moments=moments, outer=outer, usable_until=moments.outer_step + self._moment_lifetime)
+        return StateInMemory(moments=moments, outer=outer, usable_until=moments.outer_step + self._moment_lifetime)
 
     def _fetch_moments(self, offer: DonorOffer) -> bool:
         # An outer state of the time of unusable moments is of no use either.
@@ -119,31 +129,35 @@ class Prefetcher:
             return False
         # Their age counts from their arrival, or a slow link would never bring usable ones.
         newest = max(offer.outer_step, self._newest_commit())
-        self._keep(Remains(moments=moments, outer=None, usable_until=newest + self._moment_lifetime))
+        self._keep(StateInMemory(moments=moments, outer=None, usable_until=newest + self._moment_lifetime))
         return True
 
     def _fetch_outer(self, offer: DonorOffer) -> bool:
-        assert self._remains is not None
-        if have_outer(self._remains, offer, self._replica_group):
+        assert self._state_in_memory is not None
+        if have_outer(self._state_in_memory, offer, self._replica_group):
             return True
-        self._keep(without := replace(self._remains, outer=None))
-        outer = self._fetch(offer, OUTER, is_wanted=lambda: not self._peers.is_reported(offer.outer_step + 1))
-        self._keep(replace(without, outer=outer))
+        self._keep(moments_only := replace(self._state_in_memory, outer=None))
+        outer = self._fetch(offer, OUTER, is_wanted=lambda: not self._peers.has_reached(offer.outer_step + 1))
+        self._keep(replace(moments_only, outer=outer))
         return outer is not None
 
     def _fetch(self, offer: DonorOffer, section: str, is_wanted: Callable[[], bool] = lambda: True) -> StatePart | None:
-        if offer.outer_step != self._announced:
-            self._announced = offer.outer_step
+        if offer.outer_step != self._logged_outer_step:
+            self._logged_outer_step = offer.outer_step
             self._sync_events.on_prefetch_started(offer.slots, offer.outer_step)
-        began, self._under_way, self._next_bytes = time.monotonic(), offer, 0
+        began, self._running_offer, self._next_bytes = time.monotonic(), offer, 0
         # The bytes are hashed where they are loaded. Until then the chunks' checksums and the headers vouch for them.
         fetched = self._fetcher.fetch(
-            offer, [section], self._place, rank_hash=lambda snapshot: snapshot.header["rank_hash"], is_wanted=is_wanted
+            offer,
+            [section],
+            self._allocate,
+            rank_hash=lambda snapshot: snapshot.header["rank_hash"],
+            is_wanted=is_wanted,
         )
-        self._under_way = None
+        self._running_offer = None
         return None if fetched is None else StatePart.of(fetched, time.monotonic() - began)
 
-    def _place(self, spec: TensorSpec) -> torch.Tensor:
+    def _allocate(self, spec: TensorSpec) -> torch.Tensor:
         tensor = self._tensors.get((spec.section, spec.name))
         if tensor is None or (tensor.shape, tensor.dtype) != (spec.shape, spec.dtype):
             tensor = self._tensors[spec.section, spec.name] = self._memory.allocate(spec.shape, spec.dtype)
@@ -154,16 +168,19 @@ class Prefetcher:
             raise RuntimeError("the shared memory is full")
         return tensor
 
-    def _keep(self, remains: Remains | None) -> None:
+    def _keep(self, state_in_memory: StateInMemory | None) -> None:
         """Say in the file's index what is whole. The process may be killed at any time."""
-        self._memory.forget(self._kept)
-        self._remains, self._kept = remains, None if remains is None else remains.to_snapshot()
-        if self._kept is not None:
-            self._memory.keep(self._kept)
+        self._memory.forget(self._indexed_snapshot)
+        self._state_in_memory, self._indexed_snapshot = (
+            state_in_memory,
+            None if state_in_memory is None else state_in_memory.to_snapshot(),
+        )
+        if self._indexed_snapshot is not None:
+            self._memory.keep(self._indexed_snapshot)
 
-    def _polled(self) -> None:
+    def _on_poll(self) -> None:
         self._alive()
         self._memory.prepare(self._next_bytes, _PREPARED_AT_ONCE)
-        if self._under_way is not None and self._built.is_set():
-            self._sync_events.on_heal_started(self._under_way.slots, self._under_way.outer_step)
-            self._under_way = None
+        if self._running_offer is not None and self._built.is_set():
+            self._sync_events.on_heal_started(self._running_offer.slots, self._running_offer.outer_step)
+            self._running_offer = None

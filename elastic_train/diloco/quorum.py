@@ -124,9 +124,9 @@ class UniqueQuorumClient:
         self._rendezvous = rendezvous
         self._draw = draw
         self._key = 0
-        self._seen: tuple[int, tuple[str, ...]] | None = None
+        self._membership: tuple[int, tuple[str, ...]] | None = None
         self._stamp = 0
-        self.formed: Quorum | None = None
+        self.quorum: Quorum | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._client, name)
@@ -138,22 +138,22 @@ class UniqueQuorumClient:
     def _quorum(self, **request: Any) -> Any:
         step, stamp = request["step"], self._stamp
         # A commit failure makes the Lighthouse increment the quorum number that users see.
-        answer = self._client._quorum(
+        response = self._client._quorum(
             **{**request, "step": stamp << _STEP_BITS | step, "commit_failures": int(stamp > 0)}
         )
-        members = tuple(answer.replica_ids)
-        seen = (answer.quorum_id, members)
+        members = tuple(response.replica_ids)
+        membership = (response.quorum_id, members)
         before = self._key
-        if seen != self._seen or answer.max_step > step:
-            text = repr((seen, answer.max_step)).encode()
+        if membership != self._membership or response.max_step > step:
+            text = repr((membership, response.max_step)).encode()
             self._key = int.from_bytes(hashlib.blake2b(text, digest_size=7).digest(), "big")
-            self._seen = seen
-        self.formed = Quorum(key=self._key, number=answer.quorum_id, replica_ids=members, rank=answer.replica_rank)
+            self._membership = membership
+        self.quorum = Quorum(key=self._key, number=response.quorum_id, replica_ids=members, rank=response.replica_rank)
         if self._key != before and self._rendezvous is not None:
-            self._rendezvous(self.formed, answer.store_address)
-        answer.quorum_id = self._key
-        answer.max_step &= (1 << _STEP_BITS) - 1
-        return answer
+            self._rendezvous(self.quorum, response.store_address)
+        response.quorum_id = self._key
+        response.max_step &= (1 << _STEP_BITS) - 1
+        return response
 
 
 class QuorumRequest:
@@ -206,11 +206,11 @@ class QuorumRequest:
             # torchft would raise it again in every later request.
             self._manager._quorum_future = None
             raise QuorumFailed(f"no quorum: {error}") from error
-        wrong = self._manager.errored()
-        if wrong is not None:
-            raise QuorumFailed(f"the group of the quorum was not set up: {wrong.original_exception}")
-        assert self._client.formed is not None
-        return self._client.formed
+        setup_error = self._manager.errored()
+        if setup_error is not None:
+            raise QuorumFailed(f"the group of the quorum was not set up: {setup_error.original_exception}")
+        assert self._client.quorum is not None
+        return self._client.quorum
 
     def rebuild_group(self, broken: bool) -> None:
         """Set whether the next quorum must rebuild its group, even with the same members.
@@ -233,12 +233,12 @@ class QuorumNumbering:
         self._last = 0
         self._key = 0
 
-    def see(self, formed: Quorum) -> None:
+    def record(self, quorum: Quorum) -> None:
         """Record a quorum. A lower number, or the same one for another group, indicates a Lighthouse restart."""
-        anew = formed.number == self._last and self._key not in (0, formed.key)
-        if formed.number < self._last or anew:
+        is_another_group = quorum.number == self._last and self._key not in (0, quorum.key)
+        if quorum.number < self._last or is_another_group:
             self.base += self._last
-        self._last, self._key = formed.number, formed.key
+        self._last, self._key = quorum.number, quorum.key
 
     def agree(self, bases: Sequence[int]) -> int:
         """Adopt the highest base among the members, and return the display number."""
@@ -248,7 +248,7 @@ class QuorumNumbering:
     def to_list(self) -> list[int]:
         return [self.base, self._last, self._key]
 
-    def follow(self, values: Sequence[int]) -> None:
+    def load(self, values: Sequence[int]) -> None:
         """Load a peer's ``to_list``."""
         self.base, self._last, self._key = values
 
@@ -260,16 +260,16 @@ class QuorumWaiter:
         self,
         replica_group: ReplicaGroup,
         find_ahead: Callable[[], PeerState | None],
-        waiting: Callable[[], None] = lambda: None,
+        on_wait: Callable[[], None] = lambda: None,
     ) -> None:
         """
         Args:
             find_ahead: finds a peer that is ahead; it may take a while, and is called in a thread.
-            waiting: called several times a second while this rank waits.
+            on_wait: called several times a second while this rank waits.
         """
         self._replica_group = replica_group
         self._find_ahead = find_ahead
-        self._waiting = waiting
+        self._on_wait = on_wait
         self._poller: PeerPoller | None = None
 
     def start(self, period_s: float) -> None:
@@ -285,33 +285,35 @@ class QuorumWaiter:
 
     def poll(self, request: QuorumRequest, outer_step: int) -> tuple[bool, PeerState | None]:
         """Return at once whether rank 0 has the quorum, and any peer that is ahead."""
-        found = self._found(outer_step)
-        fired, *source = self._replica_group.broadcast([int(request.is_answered), *(found or NO_PEER).to_ints()]).wait()
-        ahead = PeerState.from_ints(source)
-        return bool(fired), ahead if ahead.outer_step > outer_step else None
+        peer_ahead = self._peer_ahead(outer_step)
+        has_quorum, *peer_ints = self._replica_group.broadcast(
+            [int(request.is_answered), *(peer_ahead or NO_PEER).to_ints()]
+        ).wait()
+        ahead = PeerState.from_ints(peer_ints)
+        return bool(has_quorum), ahead if ahead.outer_step > outer_step else None
 
-    def wait(self, request: QuorumRequest, outer_step: int, end: float) -> PeerState | None:
+    def wait(self, request: QuorumRequest, outer_step: int, deadline: float) -> PeerState | None:
         """Wait until rank 0 has the quorum (return None) or finds a peer that is ahead (return the peer).
 
         Raises:
-            SyncFailed: neither came before ``end`` (seconds of the monotonic clock).
+            SyncFailed: neither came before ``deadline`` (seconds of the monotonic clock).
         """
         while True:
-            row = [_WAIT, *NO_PEER.to_ints()]
+            message = [_WAIT, *NO_PEER.to_ints()]
             if self._replica_group.rank == 0:
-                found = self._found(outer_step)
+                peer_ahead = self._peer_ahead(outer_step)
                 if request.wait(_POLL_S):
-                    row[0] = _GO
-                elif found is not None:
-                    row = [_CATCH_UP, *found.to_ints()]
-                elif time.monotonic() > end:
-                    row[0] = _GIVE_UP
-            decision, *source = self._replica_group.broadcast(row).wait()
+                    message[0] = _GO
+                elif peer_ahead is not None:
+                    message = [_CATCH_UP, *peer_ahead.to_ints()]
+                elif time.monotonic() > deadline:
+                    message[0] = _GIVE_UP
+            decision, *peer_ints = self._replica_group.broadcast(message).wait()
             if decision == _GIVE_UP:
                 raise SyncFailed("no quorum within diloco.quorum_timeout_s")
             if decision != _WAIT:
-                return None if decision == _GO else PeerState.from_ints(source)
-            self._waiting()
+                return None if decision == _GO else PeerState.from_ints(peer_ints)
+            self._on_wait()
 
     def hold_back(self, attempt_s: float) -> None:
         """Wait until the next attempt, which takes about ``attempt_s``, has been made without this replica.
@@ -319,14 +321,14 @@ class QuorumWaiter:
         A request that is older than the join timeout gets a quorum with the first bare majority. A member that asked a
         moment later would have the next such request, and so on for ever. This way none is pending after that attempt.
         """
-        end, pause = time.monotonic() + random.SystemRandom().uniform(2, 3) * attempt_s, threading.Event()
-        while self._replica_group.any(time.monotonic() < end):
-            self._waiting()
+        deadline, pause = time.monotonic() + random.SystemRandom().uniform(2, 3) * attempt_s, threading.Event()
+        while self._replica_group.any(time.monotonic() < deadline):
+            self._on_wait()
             pause.wait(_LONG_PAUSE_S)
 
-    def _found(self, outer_step: int) -> PeerState | None:
-        found = self._poller.found if self._poller is not None else None
-        return found if found is not None and found.outer_step > outer_step else None
+    def _peer_ahead(self, outer_step: int) -> PeerState | None:
+        peer_ahead = self._poller.peer_ahead if self._poller is not None else None
+        return peer_ahead if peer_ahead is not None and peer_ahead.outer_step > outer_step else None
 
 
 class PeerPoller:
@@ -336,7 +338,7 @@ class PeerPoller:
         self._find_ahead = find_ahead
         self._period_s = period_s
         self._stop = threading.Event()
-        self.found: PeerState | None = None
+        self.peer_ahead: PeerState | None = None
         self._thread = threading.Thread(target=self._run, name="peer_poller", daemon=True)
         self._thread.start()
 
@@ -347,13 +349,13 @@ class PeerPoller:
     def _run(self) -> None:
         while not self._stop.wait(self._period_s):
             try:
-                self.found = self._find_ahead() or self.found
+                self.peer_ahead = self._find_ahead() or self.peer_ahead
             except Exception:
                 logger.exception("polling for a peer that is ahead failed")
 
 
 def await_members(
-    formed: Quorum,
+    quorum: Quorum,
     store_address: str,
     *,
     rank: int,
@@ -383,38 +385,38 @@ def await_members(
         QuorumFailed: a member is of another run, has ended, or did not call in time.
         OSError, DistError: the store is gone.
     """
-    if strangers := [member for member in formed.replica_ids if run and member.partition(":")[2] != run]:
+    if strangers := [member for member in quorum.replica_ids if run and member.partition(":")[2] != run]:
         raise StrangerInQuorum(*strangers)
     if own_store is not None and rank == 0:
-        _forget_groups(own_store, formed.key)
+        _forget_groups(own_store, quorum.key)
     store = connect_store(store_address, timeout_s)
-    counter, agreed = f"present/{formed.key}/{rank}", None
-    offer = prepared.offer([member.partition(":")[0] for member in formed.replica_ids]) if prepared else None
+    counter, agreed = f"present/{quorum.key}/{rank}", None
+    offer = prepared.offer([member.partition(":")[0] for member in quorum.replica_ids]) if prepared else None
     try:
         if offer is not None:
             store.add(f"{counter}/offers/{offer}", 1)
-        _check_in(formed, store, counter, ended, timeout_s)
-        if offer is not None and store.add(f"{counter}/offers/{offer}", 0) == len(formed.replica_ids):
-            logger.info("quorum %d takes the group that was prepared at %s", formed.number, offer)
-            agreed = formed.key
+        _check_in(quorum, store, counter, ended, timeout_s)
+        if offer is not None and store.add(f"{counter}/offers/{offer}", 0) == len(quorum.replica_ids):
+            logger.info("quorum %d takes the group that was prepared at %s", quorum.number, offer)
+            agreed = quorum.key
     finally:
         if prepared is not None:
             prepared.agree(agreed)
 
 
 def _check_in(
-    formed: Quorum, store: TCPStore, counter: str, ended: Callable[[Sequence[str]], Sequence[str]], timeout_s: float
+    quorum: Quorum, store: TCPStore, counter: str, ended: Callable[[Sequence[str]], Sequence[str]], timeout_s: float
 ) -> None:
-    count = len(formed.replica_ids)
-    store.set(f"{counter}/{formed.replica_ids[formed.rank]}", "")
+    count = len(quorum.replica_ids)
+    store.set(f"{counter}/{quorum.replica_ids[quorum.rank]}", "")
     pause, pause_s = threading.Event(), _FIRST_PAUSE_S
     present, deadline = store.add(counter, 1), time.monotonic() + timeout_s
     while present < count:
         # Members usually arrive within milliseconds, so look for deaths only after that.
-        if pause_s >= _LONG_PAUSE_S and (dead := ended(formed.replica_ids)):
+        if pause_s >= _LONG_PAUSE_S and (dead := ended(quorum.replica_ids)):
             raise QuorumFailed(f"{', '.join(dead)} ended before the group was set up")
         if time.monotonic() > deadline:
-            missing = [member for member in formed.replica_ids if not store.check([f"{counter}/{member}"])]
+            missing = [member for member in quorum.replica_ids if not store.check([f"{counter}/{member}"])]
             raise QuorumFailed(f"{', '.join(missing)} did not come within diloco.connect_timeout_s = {timeout_s:g}")
         pause.wait(pause_s)
         pause_s = min(2 * pause_s, max(_LONG_PAUSE_S, count * _PAUSE_PER_MEMBER_S))

@@ -77,7 +77,7 @@ class RecentSyncs:
 
     def knows(self, fragment: int) -> bool:
         """Return whether a sync of that fragment is on record."""
-        return bool(self._of(fragment))
+        return bool(self._entries_of(fragment))
 
     def usual_size(self, fragment: int, *, lr_sum: float, numel: int, largest_step: float) -> tuple[float, float]:
         """Return the norm and the largest element that are usual for an update of ``numel`` numbers.
@@ -88,33 +88,33 @@ class RecentSyncs:
         Args:
             largest_step: the most that an inner step moves one number, in learning rates.
         """
-        entries = self._of(fragment)
+        entries = self._entries_of(fragment)
         norms = [scaled_up(entry.norm, entry.lr_sum, lr_sum) for entry in entries]
         elements = [scaled_up(entry.largest, entry.lr_sum, lr_sum) for entry in entries]
         return max([_USUAL_RMS * lr_sum * math.sqrt(numel), *norms]), max([largest_step * lr_sum, *elements])
 
     def add(self, outer_step: int, participants: Sequence[MemberReport]) -> LossSpike | None:
         """Record the commit of ``outer_step``. Return a spike of the loss if one begins with it."""
-        loss = weighted_mean([row.loss for row in participants], [row.labels for row in participants])
+        loss = weighted_mean([report.loss for report in participants], [report.labels for report in participants])
         spike = None if loss is None else self._spike(loss, participants)
         is_known = any(entry.spiked for entry in self._entries[-WINDOW:])
         # A replica that stays sick must not make its own updates the usual ones.
-        sound = [row for row in participants if not is_excused(row, participants)]
+        unexcused = [report for report in participants if not is_excused(report, participants)]
         peer_sizes = PeerSizes(participants)
-        sizes = [_recorded_size(row, peer_sizes) for row in sound]
+        sizes = [_recorded_size(report, peer_sizes) for report in unexcused]
         entry = _Entry(
             outer_step,
             max((norm for norm, _ in sizes), default=0.0),
             max((largest for _, largest in sizes), default=0.0),
-            max((row.lr_sum for row in sound), default=0.0),
+            max((report.lr_sum for report in unexcused), default=0.0),
             loss,
             spike is not None,
-            bool(sound),
+            bool(unexcused),
         )
         self._entries = [*self._entries, entry][-WINDOW * self._fragments :]
         return None if is_known else spike
 
-    def _of(self, fragment: int) -> list[_Entry]:
+    def _entries_of(self, fragment: int) -> list[_Entry]:
         measured = (entry for entry in self._entries if entry.has_sizes)
         return [entry for entry in measured if (entry.outer_step - 1) % self._fragments == fragment]
 
@@ -124,14 +124,14 @@ class RecentSyncs:
             return None
         usual = statistics.median(losses.values())
         noise = max(0.0, *(after - before for before, after in pairwise(losses.values())))
-        lowest = min(row.loss for row in participants if row.labels and math.isfinite(row.loss))
+        lowest = min(report.loss for report in participants if report.labels and math.isfinite(report.loss))
         if lowest <= usual * (1 + _SPIKE_SHARE) + 2 * noise:
             return None
         # Damage at the end of an interval hardly shows in its mean loss. So only the anchor at its start is proven.
-        calm = max(step for step, value in losses.items() if value <= usual * (1 + _SPIKE_SHARE / 4))
-        return LossSpike(loss=loss, usual_loss=usual, good_outer_step=calm - 1)
+        last_usual_step = max(step for step, value in losses.items() if value <= usual * (1 + _SPIKE_SHARE / 4))
+        return LossSpike(loss=loss, usual_loss=usual, good_outer_step=last_usual_step - 1)
 
 
-def _recorded_size(row: MemberReport, peer_sizes: PeerSizes) -> tuple[float, float]:
-    norm, largest = peer_sizes.of_peers(row) or (math.inf, math.inf)
-    return min(row.norm, _ABOVE_PEERS * norm), min(row.largest, _ABOVE_PEERS * largest)
+def _recorded_size(report: MemberReport, peer_sizes: PeerSizes) -> tuple[float, float]:
+    norm, largest = peer_sizes.of_peers(report) or (math.inf, math.inf)
+    return min(report.norm, _ABOVE_PEERS * norm), min(report.largest, _ABOVE_PEERS * largest)

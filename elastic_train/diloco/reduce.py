@@ -83,14 +83,14 @@ class PeerGroup:
         return rows
 
     def all_to_all(self, tensor: torch.Tensor, out: torch.Tensor | None = None) -> torch.Tensor:
-        """Send the i-th of ``world`` equal parts of ``tensor`` to member i; get its part for this rank in place i."""
+        """Send the i-th of ``world`` equal parts of ``tensor`` to member i; get its part for this rank at index i."""
         received = torch.empty_like(tensor) if out is None else out
         self._run(Operation(Collective.ALL_TO_ALL, tensor, received), tensor.nbytes, metadata=False)
         return received
 
-    def gather_ints(self, row: Sequence[int]) -> list[list[int]]:
-        """Return every member's ``row`` of 64-bit integers, in rank order. All have the same length."""
-        return self.all_gather(torch.tensor(row, dtype=torch.int64), metadata=True).tolist()
+    def gather_ints(self, values: Sequence[int]) -> list[list[int]]:
+        """Return every member's ``report`` of 64-bit integers, in rank order. All have the same length."""
+        return self.all_gather(torch.tensor(values, dtype=torch.int64), metadata=True).tolist()
 
     def take_bytes(self) -> int:
         """Return the bytes sent since the last call, assuming the algorithms that send the fewest."""
@@ -125,7 +125,7 @@ class ErrorFeedback:
         """Errors of this rank's own pseudo-gradient."""
         self.summed = Residual()
         """Errors of the sums that this rank computed for all members."""
-        self._place: tuple[int, int, tuple[str, ...]] | None = None
+        self._members: tuple[int, int, tuple[str, ...]] | None = None
 
     def commit(self) -> None:
         """Keep the errors of a committed sync."""
@@ -142,53 +142,53 @@ class ErrorFeedback:
         self.sent.reset()
         self.summed.reset()
 
-    def members_changed(self) -> None:
+    def discard_sums(self) -> None:
         """Discard the errors of the sums for the previous members."""
         self.summed = Residual()
 
-    def take_place(self, rank: int, world: int, names: tuple[str, ...] = ()) -> None:
+    def set_members(self, rank: int, world: int, names: tuple[str, ...] = ()) -> None:
         """Set this rank's position for the next bucket. Another position or other members mean other sums."""
-        if self._place != (rank, world, names):
-            self._place = (rank, world, names)
-            self.members_changed()
+        if self._members != (rank, world, names):
+            self._members = (rank, world, names)
+            self.discard_sums()
 
 
 class Residual:
-    """Errors by the offset of the bucket that they come from. Three sets of buffers: kept, held back, and free."""
+    """Errors by their bucket's offset. Three sets of buffers: committed, pending, and free."""
 
     def __init__(self) -> None:
-        self._kept: dict[int, torch.Tensor] = {}
-        self._held: dict[int, torch.Tensor] = {}
+        self._committed: dict[int, torch.Tensor] = {}
+        self._pending: dict[int, torch.Tensor] = {}
         self._free: dict[int, torch.Tensor] = {}
 
-    def kept(self, at: int) -> torch.Tensor | None:
+    def committed(self, at: int) -> torch.Tensor | None:
         """Return the last committed sync's error for the bucket at offset ``at``."""
-        return self._kept.get(at)
+        return self._committed.get(at)
 
-    def held(self, at: int, allocate: Callable[[], torch.Tensor]) -> torch.Tensor:
+    def reserve(self, at: int, allocate: Callable[[], torch.Tensor]) -> torch.Tensor:
         """Return the buffer for this sync's error for that bucket. It takes effect with ``commit``."""
-        if at not in self._held:
-            self._held[at] = self._free.pop(at) if at in self._free else allocate()
-        return self._held[at]
+        if at not in self._pending:
+            self._pending[at] = self._free.pop(at) if at in self._free else allocate()
+        return self._pending[at]
 
     def commit(self) -> None:
-        """Replace the kept errors with the held ones, bucket by bucket."""
-        for at in self._held:
-            if at in self._kept:
-                self._free[at] = self._kept[at]
-        self._kept.update(self._held)
-        self._held.clear()
+        """Replace the committed errors with the pending ones, bucket by bucket."""
+        for at in self._pending:
+            if at in self._committed:
+                self._free[at] = self._committed[at]
+        self._committed.update(self._pending)
+        self._pending.clear()
 
     def abort(self) -> None:
-        """Discard the held errors."""
-        self._free.update(self._held)
-        self._held.clear()
+        """Discard the pending errors."""
+        self._free.update(self._pending)
+        self._pending.clear()
 
     def reset(self) -> None:
         """Discard all errors."""
         self.abort()
-        self._free.update(self._kept)
-        self._kept.clear()
+        self._free.update(self._committed)
+        self._committed.clear()
 
 
 class Reducer:
@@ -199,14 +199,14 @@ class Reducer:
     A single member encodes nothing, and its feedback stays unchanged.
     """
 
-    def __init__(self, wire: PeerGroup, codec: Codec | None) -> None:
+    def __init__(self, peer_group: PeerGroup, codec: Codec | None) -> None:
         """``codec`` None sends float32."""
-        self.wire = wire
+        self.peer_group = peer_group
         # The stages run in different threads, and a codec is not thread-safe.
         self._codecs = None if codec is None else _Codecs(codec, deepcopy(codec), deepcopy(codec))
 
     def bucket(
-        self, span: slice, weights: Sequence[float], *, feedback: ErrorFeedback | None = None, place: int = 0
+        self, span: slice, weights: Sequence[float], *, feedback: ErrorFeedback | None = None, buffer_index: int = 0
     ) -> Bucket:
         """Return the bucket for a range of a fragment.
 
@@ -215,20 +215,24 @@ class Reducer:
                 feedback stays unchanged.
             feedback: errors of the fragment; must be committed or aborted when the sync is decided. None: they are
                 lost. Without a codec there are none.
-            place: buckets with the same place share their buffers.
+            buffer_index: buckets with the same index share their buffers.
 
         Raises:
             ValueError: the number of weights is not that of the members.
         """
-        wire = self.wire
-        if len(weights) != wire.world:
-            raise ValueError(f"{len(weights)} weights for {wire.world} members")
+        peer_group = self.peer_group
+        if len(weights) != peer_group.world:
+            raise ValueError(f"{len(weights)} weights for {peer_group.world} members")
         if feedback is not None:
-            feedback.take_place(wire.rank, wire.world, wire.names)
-        if self._codecs is None or wire.world == 1:
-            return (_Pair if wire.world == 2 else _AllReduced)(wire, _UNCOMPRESSED, span, weights, None, place)
-        feedback = feedback if weights[wire.rank] else None
-        return (_Pair if wire.world == 2 else _InParts)(wire, self._codecs, span, weights, feedback, place)
+            feedback.set_members(peer_group.rank, peer_group.world, peer_group.names)
+        if self._codecs is None or peer_group.world == 1:
+            return (_PairBucket if peer_group.world == 2 else _AllReduceBucket)(
+                peer_group, _UNCOMPRESSED, span, weights, None, buffer_index
+            )
+        feedback = feedback if weights[peer_group.rank] else None
+        return (_PairBucket if peer_group.world == 2 else _ScatteredBucket)(
+            peer_group, self._codecs, span, weights, feedback, buffer_index
+        )
 
 
 class _Codecs(NamedTuple):
@@ -252,16 +256,16 @@ class Bucket(ABC):
 
     def __init__(
         self,
-        wire: PeerGroup,
+        peer_group: PeerGroup,
         codecs: _Codecs,
         span: slice,
         weights: Sequence[float],
         feedback: ErrorFeedback | None,
-        place: int,
+        buffer_index: int,
     ) -> None:
         self.span = span
-        self.place = place
-        self._wire = wire
+        self.buffer_index = buffer_index
+        self._peer_group = peer_group
         self._codecs = codecs
         self._numel: int = span.stop - span.start
         self._weights = weights
@@ -271,7 +275,7 @@ class Bucket(ABC):
 
     def fill(self, differences: Sequence[Difference] = ()) -> None:
         """Encode this rank's unweighted pseudo-gradient. With weight 0 it is not read, and may be left out."""
-        if self._weights[self._wire.rank]:
+        if self._weights[self._peer_group.rank]:
             self._encode(differences)
         else:
             self._outgoing.zero_()
@@ -282,7 +286,7 @@ class Bucket(ABC):
 
     @abstractmethod
     def mean(self) -> list[WeightedSum]:
-        """Return the pieces of the mean, in order. They are valid until the next bucket in this place is filled."""
+        """Return the pieces of the mean, in order. They are valid until the next bucket reuses the buffers."""
 
     @abstractmethod
     def _take_buffers(self) -> None: ...
@@ -290,59 +294,61 @@ class Bucket(ABC):
     @abstractmethod
     def _encode(self, differences: Sequence[Difference]) -> None: ...
 
-    def _rows(self, name: str, count: int, numel: int) -> torch.Tensor:
+    def _message_buffer(self, name: str, count: int, numel: int) -> torch.Tensor:
         """Return room for ``count`` messages of ``numel`` numbers."""
         size = self._codecs.fill.encoded_size(numel)
-        return self._wire.buffer(f"{name} {self.place}", count * size, torch.uint8).view(count, size)
+        return self._peer_group.buffer(f"{name} {self.buffer_index}", count * size, torch.uint8).view(count, size)
 
     def _errors(self, residual: Residual | None, numel: int) -> tuple[torch.Tensor | None, torch.Tensor | None]:
         """Return the errors of the last sync, and room for those of this one."""
         if residual is None:
             return None, None
-        return residual.kept(self.span.start), residual.held(self.span.start, lambda: self._wire.allocate(numel))
+        return residual.committed(self.span.start), residual.reserve(
+            self.span.start, lambda: self._peer_group.allocate(numel)
+        )
 
 
-class _AllReduced(Bucket):
+class _AllReduceBucket(Bucket):
     def exchange(self) -> None:
-        if self._wire.world > 1:
-            self._wire.all_reduce(self._outgoing[0].view(torch.float32))
+        if self._peer_group.world > 1:
+            self._peer_group.all_reduce(self._outgoing[0].view(torch.float32))
 
     def mean(self) -> list[WeightedSum]:
         return [WeightedSum(FLOAT32, self._outgoing, [1.0], self._numel)]
 
     def _take_buffers(self) -> None:
-        self._outgoing = self._rows("incoming", 1, self._numel)
+        self._outgoing = self._message_buffer("incoming", 1, self._numel)
 
     def _encode(self, differences: Sequence[Difference]) -> None:
-        encode(FLOAT32, differences, self._outgoing[0], factor=self._weights[self._wire.rank])
+        encode(FLOAT32, differences, self._outgoing[0], factor=self._weights[self._peer_group.rank])
 
 
-class _Pair(Bucket):
+class _PairBucket(Bucket):
     def exchange(self) -> None:
-        self._wire.all_gather(self._outgoing, out=self._incoming)
+        self._peer_group.all_gather(self._outgoing, out=self._incoming)
 
     def mean(self) -> list[WeightedSum]:
         return [WeightedSum(self._codecs.mean, self._incoming, self._weights, self._numel)]
 
     def _take_buffers(self) -> None:
-        self._incoming = self._rows("incoming", 2, self._numel)
-        self._outgoing = self._incoming[self._wire.rank]
+        self._incoming = self._message_buffer("incoming", 2, self._numel)
+        self._outgoing = self._incoming[self._peer_group.rank]
 
     def _encode(self, differences: Sequence[Difference]) -> None:
-        kept, held = self._errors(self._sent, self._numel)
-        encode(self._codecs.fill, differences, self._outgoing, kept=kept, held=held)
+        old_error, new_error = self._errors(self._sent, self._numel)
+        encode(self._codecs.fill, differences, self._outgoing, old_error=old_error, new_error=new_error)
 
 
-class _InParts(Bucket):
+class _ScatteredBucket(Bucket):
     def exchange(self) -> None:
-        wire, codec, own = self._wire, self._codecs.exchange, self._parts[self._wire.rank]
-        wire.all_to_all(self._outgoing.view(-1), out=self._incoming.view(-1))
-        if numel := own.stop - own.start:
+        peer_group, codec, part = self._peer_group, self._codecs.exchange, self._parts[self._peer_group.rank]
+        peer_group.all_to_all(self._outgoing.view(-1), out=self._incoming.view(-1))
+        if numel := part.stop - part.start:
             total = self._total[:numel]
             WeightedSum(codec, self._incoming, self._weights, numel).write(total)
-            kept, held = self._errors(self._summed, numel)
-            encode(codec, [Difference(total)], self._outgoing[0], kept=kept, held=held)
-        wire.all_gather(self._outgoing[0], out=self._incoming)
+            old_error, new_error = self._errors(self._summed, numel)
+            encode(codec, [Difference(total)], self._outgoing[0], old_error=old_error, new_error=new_error)
+        peer_group.all_gather(self._outgoing[0], out=self._incoming)
 
     def mean(self) -> list[WeightedSum]:
         return [
@@ -352,27 +358,30 @@ class _InParts(Bucket):
         ]
 
     def _take_buffers(self) -> None:
-        world, numel = self._wire.world, self._numel
+        world, numel = self._peer_group.world, self._numel
         # Every part begins at a block. The last ones may be short or empty.
         size = -(-numel // (world * BLOCK)) * BLOCK
         self._parts = [slice(min(rank * size, numel), min((rank + 1) * size, numel)) for rank in range(world)]
-        self._outgoing, self._incoming = self._rows("outgoing", world, size), self._rows("incoming", world, size)
-        self._total = self._wire.buffer("total", size, torch.float32)
+        self._outgoing, self._incoming = (
+            self._message_buffer("outgoing", world, size),
+            self._message_buffer("incoming", world, size),
+        )
+        self._total = self._peer_group.buffer("total", size, torch.float32)
 
     def _encode(self, differences: Sequence[Difference]) -> None:
         errors = self._errors(self._sent, self._numel)
         for part, message in zip(self._parts, self._outgoing, strict=True):
-            kept, held = (None if each is None else each[part] for each in errors)
-            encode(self._codecs.fill, _within(differences, part), message, kept=kept, held=held)
+            old_error, new_error = (None if error is None else error[part] for error in errors)
+            encode(self._codecs.fill, _within(differences, part), message, old_error=old_error, new_error=new_error)
 
 
 def _within(differences: Sequence[Difference], span: slice) -> list[Difference]:
     """Return a range of consecutive differences."""
-    found, at = [], 0
+    pieces, at = [], 0
     for difference in differences:
-        own = slice(max(span.start - at, 0), min(span.stop - at, difference.numel))
-        if own.stop > own.start:
+        part = slice(max(span.start - at, 0), min(span.stop - at, difference.numel))
+        if part.stop > part.start:
             minuend, subtrahend = difference
-            found.append(Difference(minuend[own], None if subtrahend is None else subtrahend[own]))
+            pieces.append(Difference(minuend[part], None if subtrahend is None else subtrahend[part]))
         at += difference.numel
-    return found
+    return pieces

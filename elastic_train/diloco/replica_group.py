@@ -23,8 +23,8 @@ class ReplicaBroken(RuntimeError):
 class Broadcast:
     """A pending broadcast from rank 0."""
 
-    def __init__(self, row: torch.Tensor, work: dist.Work | None) -> None:
-        self._row = row
+    def __init__(self, values: torch.Tensor, work: dist.Work | None) -> None:
+        self._values = values
         self._work = work
 
     def wait(self) -> list[int]:
@@ -36,7 +36,7 @@ class Broadcast:
         if self._work is not None:
             with _broken_if_it_fails():
                 self._work.wait()
-        return [int(value) for value in self._row.tolist()]
+        return [int(value) for value in self._values.tolist()]
 
 
 class ReplicaGroup:
@@ -53,16 +53,16 @@ class ReplicaGroup:
         self._group = dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_s)) if self.ranks > 1 else None
         self._aborted = False
 
-    def gather(self, row: Sequence[int]) -> list[list[int]]:
+    def gather(self, values: Sequence[int]) -> list[list[int]]:
         """Return every rank's row of int64, in rank order. All rows have the same length."""
         self._check()
         if self.ranks == 1:
-            return [list(row)]
-        mine = torch.tensor(row, dtype=torch.int64)
-        rows = [torch.empty_like(mine) for _ in range(self.ranks)]
+            return [list(values)]
+        tensor = torch.tensor(values, dtype=torch.int64)
+        by_rank = [torch.empty_like(tensor) for _ in range(self.ranks)]
         with _broken_if_it_fails():
-            dist.all_gather(rows, mine, group=self._group)
-        return [row.tolist() for row in rows]
+            dist.all_gather(by_rank, tensor, group=self._group)
+        return [values.tolist() for values in by_rank]
 
     def gather_int(self, value: int) -> list[int]:
         """Return every rank's ``value``, an int64, in rank order."""
@@ -70,23 +70,23 @@ class ReplicaGroup:
 
     def gather_texts(self, text: str) -> list[str]:
         """Return every rank's text, in rank order."""
-        mine = text.encode()
-        longest = max(self.gather_int(len(mine)))
-        rows = self.gather([*mine, *[_FILL] * (longest - len(mine))])
-        return [bytes(code for code in row if code != _FILL).decode() for row in rows]
+        encoded = text.encode()
+        longest = max(self.gather_int(len(encoded)))
+        by_rank = self.gather([*encoded, *[_FILL] * (longest - len(encoded))])
+        return [bytes(code for code in values if code != _FILL).decode() for values in by_rank]
 
-    def all(self, holds: bool) -> bool:
-        """Return whether ``holds`` is true on every rank."""
-        return all(self.gather_int(int(holds)))
+    def all(self, condition: bool) -> bool:
+        """Return whether ``condition`` is true on every rank."""
+        return all(self.gather_int(int(condition)))
 
-    def any(self, holds: bool) -> bool:
-        """Return whether ``holds`` is true on any rank."""
-        return any(self.gather_int(int(holds)))
+    def any(self, condition: bool) -> bool:
+        """Return whether ``condition`` is true on any rank."""
+        return any(self.gather_int(int(condition)))
 
-    def broadcast(self, row: Sequence[int]) -> Broadcast:
-        """Start broadcasting rank 0's ``row`` of int64. On other ranks, ``row`` gives only the length."""
+    def broadcast(self, values: Sequence[int]) -> Broadcast:
+        """Start broadcasting rank 0's ``report`` of int64. On other ranks, ``report`` gives only the length."""
         self._check()
-        tensor = torch.tensor(row, dtype=torch.int64)
+        tensor = torch.tensor(values, dtype=torch.int64)
         if self.ranks == 1:
             return Broadcast(tensor, None)
         with _broken_if_it_fails():

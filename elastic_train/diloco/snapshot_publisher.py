@@ -33,7 +33,7 @@ OUTER = "outer"
 INNER = "inner"
 
 
-class _Buffers:
+class _BufferSet:
     """A buffer set: host memory for the tensors that a snapshot cannot serve in place. Later snapshots reuse it."""
 
     def __init__(self) -> None:
@@ -55,21 +55,21 @@ class SnapshotPublisher:
         *,
         snapshots: int = 2,
         memory: SharedMemory | None = None,
-        on_shown: Callable[[Mapping[str, Any]], None] = lambda header: None,
+        on_published: Callable[[Mapping[str, Any]], None] = lambda header: None,
     ) -> None:
         """
         Args:
             snapshots: how many outer steps are served at once. With two, a transfer may take a whole interval or more.
                 Each costs a copy of the inner moments.
             memory: holds the copies, so that the next incarnation finds the last snapshot. None: use ordinary memory.
-            on_shown: receives each snapshot's header once peers can fetch it, in a background thread.
+            on_published: receives each snapshot's header once peers can fetch it, in a background thread.
         """
         self._server = server
         self._fragments = fragments
         self._hooks = hooks
         self._memory = memory
-        self._on_shown = on_shown
-        self._buffer_sets = [_Buffers() for _ in range(snapshots)]
+        self._on_published = on_published
+        self._buffer_sets = [_BufferSet() for _ in range(snapshots)]
         if memory is not None and memory.previous_snapshot is not None:
             self._take_over(memory.previous_snapshot)
             memory.forget(memory.previous_snapshot)
@@ -93,16 +93,19 @@ class SnapshotPublisher:
                 counters and a hash over rank_hash and the moments.
         """
         self.wait_until_published()
-        buffer_set = self._buffer_sets.pop(1 if self._is_kept(self._buffer_sets[0].snapshot) else 0)
+        buffer_set = self._buffer_sets.pop(1 if self._keep_if_read(self._buffer_sets[0].snapshot) else 0)
         self._buffer_sets.append(buffer_set)
         self._clear(buffer_set)
-        whole = {**header, "extra": self._hooks.counters()}
+        full_header = {**header, "extra": self._hooks.counters()}
         moments = self._moments = dict(self._hooks.moments())
         self._newest = Future()
         self._copied.clear()
         self._is_published.clear()
         self._thread = threading.Thread(
-            target=self._make, args=(buffer_set, whole, moments, self._newest), name="snapshot", daemon=True
+            target=self._make_snapshot,
+            args=(buffer_set, full_header, moments, self._newest),
+            name="snapshot",
+            daemon=True,
         )
         self._thread.start()
 
@@ -111,7 +114,7 @@ class SnapshotPublisher:
         if self._thread is None:
             return
         self._copied.wait()
-        self._raise()
+        self._raise_error()
 
     def wait_until_published(self) -> None:
         """Wait until peers can fetch the pending snapshot."""
@@ -119,7 +122,7 @@ class SnapshotPublisher:
             # Do not join the thread: it still has to notify the registry.
             self._is_published.wait()
             self._thread = None
-            self._raise()
+            self._raise_error()
 
     @property
     def newest(self) -> Snapshot:
@@ -153,7 +156,7 @@ class SnapshotPublisher:
         for snapshot in self._published:
             if not any(tensor is candidate.anchor for tensor in snapshot.sections[OUTER].values()):
                 continue
-            if fragment.candidate is candidate and self._is_kept(snapshot):
+            if fragment.candidate is candidate and self._keep_if_read(snapshot):
                 fragment.candidate = self._spares.get(fragment) or fragment.new_state()
                 self._spares[fragment] = candidate
             else:
@@ -171,28 +174,26 @@ class SnapshotPublisher:
         if INNER in sections or buffer_set.mirrors:
             self._clear(buffer_set)
 
-        def destination(place: TensorSpec) -> torch.Tensor:
-            if place.section == INNER:
-                return self._buffer(buffer_set.moments, place.name, place.shape, place.dtype)
-            candidate = candidates.get(place.name)
-            if candidate is None or (candidate.shape, candidate.dtype) != (place.shape, place.dtype):
-                return torch.empty(place.shape, dtype=place.dtype)
+        def destination(spec: TensorSpec) -> torch.Tensor:
+            if spec.section == INNER:
+                return self._buffer(buffer_set.moments, spec.name, spec.shape, spec.dtype)
+            candidate = candidates.get(spec.name)
+            if candidate is None or (candidate.shape, candidate.dtype) != (spec.shape, spec.dtype):
+                return torch.empty(spec.shape, dtype=spec.dtype)
             return (
-                candidate
-                if candidate.is_cpu
-                else self._buffer(buffer_set.mirrors, place.name, place.shape, place.dtype)
+                candidate if candidate.is_cpu else self._buffer(buffer_set.mirrors, spec.name, spec.shape, spec.dtype)
             )
 
         return destination
 
-    def _take_over(self, remains: Snapshot) -> None:
+    def _take_over(self, previous_snapshot: Snapshot) -> None:
         """Make the tensors that were found in memory the first buffer set, unless they are the fragments' by now."""
         first = self._buffer_sets[0]
-        first.moments.update(remains.sections.get(INNER, {}))
+        first.moments.update(previous_snapshot.sections.get(INNER, {}))
         if not self._fragments[0].candidate.anchor.is_cpu:
-            first.mirrors.update(remains.sections.get(OUTER, {}))
+            first.mirrors.update(previous_snapshot.sections.get(OUTER, {}))
 
-    def _is_kept(self, snapshot: Snapshot | None) -> bool:
+    def _keep_if_read(self, snapshot: Snapshot | None) -> bool:
         """Decide whether to keep a snapshot whose memory is due for reuse."""
         if self._kept is not None and (self._kept.is_retired(OUTER) or not self._kept.is_being_read):
             for section in (INNER, OUTER):
@@ -204,7 +205,7 @@ class SnapshotPublisher:
             self._kept = snapshot
         return snapshot is self._kept
 
-    def _clear(self, buffer_set: _Buffers) -> None:
+    def _clear(self, buffer_set: _BufferSet) -> None:
         """Retire the sections that use these buffers, before they are overwritten."""
         if buffer_set.snapshot is None:
             return
@@ -221,17 +222,17 @@ class SnapshotPublisher:
         if not snapshot.is_retired(section):
             snapshot.retire(section)
 
-    def _raise(self) -> None:
+    def _raise_error(self) -> None:
         if self._error is not None:
             error, self._error = self._error, None
             raise error
 
-    def _make(
+    def _make_snapshot(
         self,
-        buffer_set: _Buffers,
+        buffer_set: _BufferSet,
         header: Mapping[str, Any],
         moments: Mapping[str, torch.Tensor],
-        made: Future[Snapshot],
+        future: Future[Snapshot],
     ) -> None:
         device = next((tensor.device for tensor in moments.values() if tensor.device.type != "cpu"), _HOST)
         try:
@@ -239,24 +240,24 @@ class SnapshotPublisher:
                 inner, outer = self._copy(buffer_set, moments)
             self._copied.set()
             # The trainer may change the moments from here on.
-            whole = {**header, "whole_hash": combine([header["rank_hash"], hash_tensors(inner)])}
-            buffer_set.snapshot = Snapshot(whole, {INNER: inner, OUTER: outer})
+            full_header = {**header, "whole_hash": combine([header["rank_hash"], hash_tensors(inner)])}
+            buffer_set.snapshot = Snapshot(full_header, {INNER: inner, OUTER: outer})
             self._published.append(buffer_set.snapshot)
             if self._memory is not None:
                 self._memory.keep(buffer_set.snapshot)
             self._server.publish(buffer_set.snapshot)
-            made.set_result(buffer_set.snapshot)
+            future.set_result(buffer_set.snapshot)
         except BaseException as error:
             self._error = error
-            made.set_exception(error)
+            future.set_exception(error)
             return
         finally:
             self._copied.set()
             self._is_published.set()
-        self._on_shown(whole)
+        self._on_published(full_header)
 
     def _copy(
-        self, buffer_set: _Buffers, moments: Mapping[str, torch.Tensor]
+        self, buffer_set: _BufferSet, moments: Mapping[str, torch.Tensor]
     ) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
         """Return the inner and outer sections of the next snapshot."""
         self._hooks.on_fault_point("snapshot")

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 _POLL_S = 0.2
 
 
-class Fetcher:
+class StateFetcher:
     """One rank's part of a search and a transfer. All ranks of a replica call each method together."""
 
     def __init__(
@@ -33,19 +33,19 @@ class Fetcher:
         peers: Peers,
         sync_events: SyncListener,
         *,
-        alive: Callable[[], None],
+        on_alive: Callable[[], None],
         timeout_s: float,
         hurry: threading.Event | None = None,
     ) -> None:
         """
         Args:
-            alive: called several times a second, and during a transfer for up to ``timeout_s``.
+            on_alive: called several times a second, and during a transfer for up to ``timeout_s``.
             hurry: once it is set, a search in vain does not pause.
         """
         self._replica_group = replica_group
         self._peers = peers
         self._sync_events = sync_events
-        self._alive = alive
+        self._on_alive = on_alive
         self._timeout_s = timeout_s
         self._hurry = hurry or threading.Event()
         self._failed: set[Member] = set()
@@ -60,16 +60,16 @@ class Fetcher:
 
         Failed donors are retried only after all others.
         """
-        self._alive()
-        row = NO_OFFER
+        self._on_alive()
+        ints = NO_OFFER
         if self._replica_group.rank == 0:
-            found = self._peers.offer(at_least, among, self._failed)
-            if found is not None:
-                row = found.to_ints()
+            offer = self._peers.find_donors(at_least, among, self._failed)
+            if offer is not None:
+                ints = offer.to_ints()
             else:
                 self._failed.clear()
                 self._hurry.wait(_POLL_S)
-        return DonorOffer.from_ints(self._replica_group.broadcast(row).wait())
+        return DonorOffer.from_ints(self._replica_group.broadcast(ints).wait())
 
     def fetch(
         self,
@@ -90,22 +90,27 @@ class Fetcher:
             None if the transfer failed on any rank.
         """
 
-        def go_on() -> None:
+        def check_wanted() -> None:
             if not is_wanted():
                 raise Unwanted("its donors have committed again", offer.outer_step + 1)
 
         self._sync_events.on_transfer_started()
         transfer = _Transfer(
             lambda: self._peers.fetch(
-                offer, sections, [OUTER], alive=go_on, on_progress=self._sync_events.on_transfer_progress, into=into
+                offer,
+                sections,
+                [OUTER],
+                alive=check_wanted,
+                on_progress=self._sync_events.on_transfer_progress,
+                into=into,
             )
         )
         # A rank that has finished waits for the others, and reports progress until their timeout.
-        end = time.monotonic() + self._timeout_s
-        self._alive()
-        while not self._replica_group.all(transfer.ended(_POLL_S)):
-            if time.monotonic() < end:
-                self._alive()
+        deadline = time.monotonic() + self._timeout_s
+        self._on_alive()
+        while not self._replica_group.all(transfer.wait(_POLL_S)):
+            if time.monotonic() < deadline:
+                self._on_alive()
         fetched, own_hash, primary, moved_on = None, 0, (-1, -1), False
         try:
             fetched = transfer.result()
@@ -134,7 +139,7 @@ class _Transfer:
         self._ended = threading.Event()
         threading.Thread(target=self._run, name="transfer", daemon=True).start()
 
-    def ended(self, timeout_s: float) -> bool:
+    def wait(self, timeout_s: float) -> bool:
         """Wait up to ``timeout_s``, and return whether the fetch has finished or failed."""
         return self._ended.wait(timeout_s)
 

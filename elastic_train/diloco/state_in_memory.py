@@ -18,7 +18,7 @@ from elastic_train.diloco.snapshot_publisher import INNER, OUTER
 from elastic_train.peer_ckpt.client import Donor, Fetched
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
-_NUMBERS = ("outer_step", "state_hash", "rank_hash", "whole_hash")
+_STATE_KEYS = ("outer_step", "state_hash", "rank_hash", "whole_hash")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,7 +29,7 @@ class StatePart:
     """It may have other sections too."""
     primary: Donor | None = None
     """The donor of its header; None: this replica published it."""
-    given: Mapping[int, int] = field(default_factory=dict)
+    donor_bytes: Mapping[int, int] = field(default_factory=dict)
     """The bytes that each slot sent to this incarnation."""
     duration_s: float = 0.0
     """Of that transfer."""
@@ -37,7 +37,10 @@ class StatePart:
     @classmethod
     def of(cls, fetched: Fetched, duration_s: float = 0.0) -> StatePart:
         return cls(
-            snapshot=fetched.snapshot, primary=fetched.primary, given=by_slot(fetched.donors), duration_s=duration_s
+            snapshot=fetched.snapshot,
+            primary=fetched.primary,
+            donor_bytes=by_slot(fetched.donors),
+            duration_s=duration_s,
         )
 
     @property
@@ -50,7 +53,7 @@ class StatePart:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Remains:
+class StateInMemory:
     """The moments in a rank's memory file, and the outer state if there is a whole one. Nothing of it is verified."""
 
     moments: StatePart
@@ -59,14 +62,14 @@ class Remains:
     """The last outer step whose state may be loaded with these moments."""
 
     @classmethod
-    def of(cls, snapshot: Snapshot | None) -> Remains | None:
+    def of(cls, snapshot: Snapshot | None) -> StateInMemory | None:
         """Read a published snapshot, or the result of ``to_snapshot``. Return None for anything else."""
         if snapshot is None:
             return None
         try:
             if "parts" not in snapshot.header:
-                whole = StatePart(snapshot=_checked(snapshot.header, {s: snapshot.sections[s] for s in (INNER, OUTER)}))
-                return cls(moments=whole, outer=whole, usable_until=whole.outer_step)
+                part = StatePart(snapshot=_checked(snapshot.header, {s: snapshot.sections[s] for s in (INNER, OUTER)}))
+                return cls(moments=part, outer=part, usable_until=part.outer_step)
             outer = _part(snapshot, OUTER) if OUTER in snapshot.sections else None
             return cls(moments=_part(snapshot, INNER), outer=outer, usable_until=int(snapshot.header["usable_until"]))
         except (KeyError, TypeError, ValueError, OverflowError):
@@ -75,53 +78,55 @@ class Remains:
     def to_snapshot(self) -> Snapshot:
         """Return the form that ``SharedMemory.keep`` stores."""
         parts = {INNER: self.moments} | ({OUTER: self.outer} if self.outer is not None else {})
-        described = {
+        description = {
             section: {
                 "header": dict(part.snapshot.header),
                 "primary": part.primary and asdict(part.primary),
-                "given": list(part.given.items()),
+                "given": list(part.donor_bytes.items()),
                 "duration_s": part.duration_s,
             }
             for section, part in parts.items()
         }
         sections = {section: part.snapshot.sections[section] for section, part in parts.items()}
-        return Snapshot({"parts": described, "usable_until": self.usable_until}, sections)
+        return Snapshot({"parts": description, "usable_until": self.usable_until}, sections)
 
 
-def have_moments(remains: Remains | None, offer: DonorOffer, replica_group: ReplicaGroup) -> bool:
+def have_moments(state_in_memory: StateInMemory | None, offer: DonorOffer, replica_group: ReplicaGroup) -> bool:
     """Return whether all ranks have moments for the offered state, of one replica and one outer step.
 
     All ranks must call this.
     """
-    row = [0, 0, 0, 0]
-    if remains is not None:
-        moments, primary = remains.moments, remains.moments.primary
+    summary = [0, 0, 0, 0]
+    if state_in_memory is not None:
+        moments, primary = state_in_memory.moments, state_in_memory.moments.primary
         # The snapshot of a run's start has no moments yet.
-        are_older = moments.outer_step < offer.outer_step <= remains.usable_until and moments.snapshot.sections[INNER]
+        are_older = (
+            moments.outer_step < offer.outer_step <= state_in_memory.usable_until and moments.snapshot.sections[INNER]
+        )
         origin = (-1, -1) if primary is None else (primary.slot, primary.incarnation)
-        row = [int(moments.belongs_to(offer) or bool(are_older)), moments.outer_step, *origin]
-    return all(other[0] and other == row for other in replica_group.gather(row))
+        summary = [int(moments.belongs_to(offer) or bool(are_older)), moments.outer_step, *origin]
+    return all(other[0] and other == summary for other in replica_group.gather(summary))
 
 
-def have_outer(remains: Remains, offer: DonorOffer, replica_group: ReplicaGroup) -> bool:
+def have_outer(state_in_memory: StateInMemory, offer: DonorOffer, replica_group: ReplicaGroup) -> bool:
     """Return whether all ranks have the offered outer state, by its header. All ranks must call this."""
-    return replica_group.all(remains.outer is not None and remains.outer.belongs_to(offer))
+    return replica_group.all(state_in_memory.outer is not None and state_in_memory.outer.belongs_to(offer))
 
 
 def _part(snapshot: Snapshot, section: str) -> StatePart:
-    described = snapshot.header["parts"][section]
-    primary = described["primary"]
+    description = snapshot.header["parts"][section]
+    primary = description["primary"]
     return StatePart(
-        snapshot=_checked(described["header"], {section: snapshot.sections[section]}),
+        snapshot=_checked(description["header"], {section: snapshot.sections[section]}),
         primary=None
         if primary is None
         else Donor(slot=int(primary["slot"]), incarnation=int(primary["incarnation"]), address=str(primary["address"])),
-        given={int(slot): int(size) for slot, size in described["given"]},
-        duration_s=float(described["duration_s"]),
+        donor_bytes={int(slot): int(size) for slot, size in description["given"]},
+        duration_s=float(description["duration_s"]),
     )
 
 
 def _checked(header: Mapping[str, Any], sections: Mapping[str, Mapping[str, torch.Tensor]]) -> Snapshot:
-    if any(type(header[name]) is not int for name in _NUMBERS):
+    if any(type(header[name]) is not int for name in _STATE_KEYS):
         raise ValueError("the header names no state")
     return Snapshot(header, sections)

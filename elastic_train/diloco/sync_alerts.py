@@ -29,33 +29,33 @@ class SyncAlerts:
         self._hooks = hooks
         self._sync_events = sync_events
 
-    def record(self, outer_step: int, attempted: AttemptResult, recent: RecentSyncs) -> None:
+    def record(self, outer_step: int, attempt: AttemptResult, recent: RecentSyncs) -> None:
         """Add a commit to the recent syncs. One participant reports what went wrong on all of them."""
-        counted, mine = attempted.counted, attempted.excess
-        logger.info("outer step %d: this replica's update is %.2f times the usual size", outer_step, mine.ratio)
+        participants, own_excess = attempt.participants, attempt.excess
+        logger.info("outer step %d: this replica's update is %.2f times the usual size", outer_step, own_excess.ratio)
         has_history = recent.knows(self._interval.fragment)
-        spike = recent.add(outer_step, counted)
-        if min(row.slot for row in counted) != self._slot:
+        spike = recent.add(outer_step, participants)
+        if min(report.slot for report in participants) != self._slot:
             return
         step = self._interval.schedule.start(outer_step)
         if spike is not None:
             # The state after the last usual interval is not proven, but the best if no earlier one is left.
-            good = (spike.good_outer_step, spike.good_outer_step + 1)
-            self._report(good, partial(self._tell_of_spike, outer_step, step, spike))
+            good_outer_steps = (spike.good_outer_step, spike.good_outer_step + 1)
+            self._report(good_outer_steps, partial(self._report_spike, outer_step, step, spike))
             return
         # Damage at the end of an interval shows in the loss only in the next one, if there is one.
-        least = min((excess(row, ()).ratio for row in counted if row.lr_sum), default=0.0)
-        if has_history and least > OUTLIER_RATIO:
-            large = f"all updates at step {step} were at least {least:.3g} times the usual size, and were averaged"
-            self._report([outer_step - 1], partial(self._note_large_updates, large))
-        elif excused := next((row for row in counted if is_excused(row, counted)), None):
-            large = (
-                f"the update of replica {excused.slot} at step {step} was {excess(excused, counted).ratio:.3g} times "
+        least_ratio = min((excess(report, ()).ratio for report in participants if report.lr_sum), default=0.0)
+        if has_history and least_ratio > OUTLIER_RATIO:
+            text = f"all updates at step {step} were at least {least_ratio:.3g} times the usual size, and were averaged"
+            self._report([outer_step - 1], partial(self._note_large_updates, text))
+        elif excused := next((report for report in participants if is_excused(report, participants)), None):
+            text = (
+                f"the update of replica {excused.slot} at step {step} was {excess(excused, participants).ratio:.3g} times "
                 "the usual size, on the data that got it fenced. That data may be the cause, so it was averaged"
             )
-            self._report([outer_step - 1], partial(self._note_large_updates, large))
+            self._report([outer_step - 1], partial(self._note_large_updates, text))
 
-    def _tell_of_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
+    def _report_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
         # First, since the disk may be slow.
         self._sync_events.on_loss_spike(outer_step, step, spike, checkpoint)
         if checkpoint is None:
@@ -66,14 +66,14 @@ class SyncAlerts:
         except (OSError, StoreRefused) as error:
             self._sync_events.note(f"copy {checkpoint} elsewhere, as checkpoint.keep_latest_k may remove it: {error}")
 
-    def _note_large_updates(self, what: str, checkpoint: str | None) -> None:
+    def _note_large_updates(self, text: str, checkpoint: str | None) -> None:
         remedy = "there is no checkpoint to go back to"
         if checkpoint:
             remedy = f"go back before checkpoint.keep_latest_k removes the checkpoint: --resume {checkpoint}"
-        self._sync_events.note(f"{what}. If the loss rises, {remedy}")
+        self._sync_events.note(f"{text}. If the loss rises, {remedy}")
 
-    def _report(self, good_outer_steps: Sequence[int], tell: Callable[[str | None], None]) -> None:
-        """Call ``tell`` with the newest checkpoint up to the first of these outer steps that has one.
+    def _report(self, good_outer_steps: Sequence[int], log: Callable[[str | None], None]) -> None:
+        """Call ``log`` with the newest checkpoint up to the first of these outer steps that has one.
 
         Rank 0 does it in a thread: no sync waits for a file system.
         """
@@ -84,7 +84,7 @@ class SyncAlerts:
                 checkpoint = next(filter(None, map(self._hooks.checkpoint_until, good_outer_steps)), None)
             except (OSError, StoreRefused) as error:
                 logger.warning("the last good checkpoint is unknown: %s", error)
-            tell(checkpoint)
+            log(checkpoint)
 
         if self._rank == 0:
             threading.Thread(target=look_up, name="last good checkpoint", daemon=True).start()

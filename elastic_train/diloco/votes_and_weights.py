@@ -125,35 +125,40 @@ class MemberStatus(Enum):
     """It runs another config or model, so its data is incompatible."""
 
 
-def classify(rows: Sequence[MemberReport]) -> list[MemberStatus]:
-    """Return each member's status, in the order of ``rows``. The first that applies wins:
+def classify(reports: Sequence[MemberReport]) -> list[MemberStatus]:
+    """Return each member's status, in the order of ``reports``. The first that applies wins:
 
     FOREIGN by config and layout, BEHIND the newest of the rest, DIVERGED from most of the newest, NON_FINITE,
     OUTLIER among the rest, OK. The lowest slot breaks a tie.
     """
-    if not rows:
+    if not reports:
         return []
-    kinds = [(row.config_digest, row.layout_digest) for row in rows]
-    kind = majority(kinds, [row.slot for row in rows])
-    home = [row for row in rows if (row.config_digest, row.layout_digest) == kind]
-    newest = max(row.outer_step for row in home)
-    newest_rows = [row for row in home if row.outer_step == newest]
+    digests = [(report.config_digest, report.layout_digest) for report in reports]
+    common_digests = majority(digests, [report.slot for report in reports])
+    compatible = [report for report in reports if (report.config_digest, report.layout_digest) == common_digests]
+    newest = max(report.outer_step for report in compatible)
+    newest_rows = [report for report in compatible if report.outer_step == newest]
     # Another state of this outer step can only be from a replica that committed it alone, and died.
-    witnesses = [row for row in newest_rows if row.is_voter] or newest_rows
-    state = majority([row.state_hash for row in witnesses], [row.slot for row in witnesses])
+    voters = [report for report in newest_rows if report.is_voter] or newest_rows
+    state = majority([report.state_hash for report in voters], [report.slot for report in voters])
 
-    def status(row: MemberReport) -> MemberStatus:
-        if (row.config_digest, row.layout_digest) != kind:
+    def status_of(report: MemberReport) -> MemberStatus:
+        if (report.config_digest, report.layout_digest) != common_digests:
             return MemberStatus.FOREIGN
-        if row.outer_step < newest:
+        if report.outer_step < newest:
             return MemberStatus.BEHIND
-        if row.state_hash != state:
+        if report.state_hash != state:
             return MemberStatus.DIVERGED
-        return MemberStatus.OK if row.finite else MemberStatus.NON_FINITE
+        return MemberStatus.OK if report.finite else MemberStatus.NON_FINITE
 
-    statuses = [status(row) for row in rows]
-    outliers = _outliers([row for row, found in zip(rows, statuses, strict=True) if found is MemberStatus.OK])
-    return [MemberStatus.OUTLIER if row.slot in outliers else found for row, found in zip(rows, statuses, strict=True)]
+    statuses = [status_of(report) for report in reports]
+    outliers = _outliers(
+        [report for report, status in zip(reports, statuses, strict=True) if status is MemberStatus.OK]
+    )
+    return [
+        MemberStatus.OUTLIER if report.slot in outliers else status
+        for report, status in zip(reports, statuses, strict=True)
+    ]
 
 
 @dataclass(frozen=True)
@@ -181,65 +186,65 @@ class PeerSizes:
     """The sizes of the members' updates. They are sorted once for each ``lr_sum``, not once for each member."""
 
     def __init__(self, members: Sequence[MemberReport]) -> None:
-        self._trained = {row.slot: row for row in members if row.lr_sum}
+        self._trained = {report.slot: report for report in members if report.lr_sum}
         self._sorted: dict[float, tuple[list[float], list[float]]] = {}
 
-    def of_peers(self, row: MemberReport) -> tuple[float, float] | None:
+    def of_peers(self, report: MemberReport) -> tuple[float, float] | None:
         """Return the median norm and largest element of the other members' updates; None if none has trained."""
-        own = self._trained.get(row.slot)
+        own = self._trained.get(report.slot)
         count = len(self._trained) - (own is not None)
         if not count:
             return None
-        if row.lr_sum not in self._sorted:
-            norms, elements = zip(*(_scaled_sizes(peer, row.lr_sum) for peer in self._trained.values()), strict=True)
-            self._sorted[row.lr_sum] = sorted(norms), sorted(elements)
+        if report.lr_sum not in self._sorted:
+            norms, elements = zip(*(_scaled_sizes(peer, report.lr_sum) for peer in self._trained.values()), strict=True)
+            self._sorted[report.lr_sum] = sorted(norms), sorted(elements)
         # The lower median: of two peers, a sick one must not cover for this one.
         middle = (count - 1) // 2
-        own_sizes = (math.nan, math.nan) if own is None else _scaled_sizes(own, row.lr_sum)
+        own_sizes = (math.nan, math.nan) if own is None else _scaled_sizes(own, report.lr_sum)
         norm, largest = (
             sizes[middle + (own_size <= sizes[middle])]
-            for sizes, own_size in zip(self._sorted[row.lr_sum], own_sizes, strict=True)
+            for sizes, own_size in zip(self._sorted[report.lr_sum], own_sizes, strict=True)
         )
         return norm, largest
 
-    def excess(self, row: MemberReport) -> Excess:
+    def excess(self, report: MemberReport) -> Excess:
         """Compare an update with the last syncs and with the median of the other members, whichever is larger."""
-        norm, largest = self.of_peers(row) or (0.0, 0.0)
+        norm, largest = self.of_peers(report) or (0.0, 0.0)
         return max(
-            Excess(row.norm, max(row.usual_norm, norm)),
-            Excess(row.largest, max(row.usual_largest, largest)),
-            key=lambda found: found.ratio,
+            Excess(report.norm, max(report.usual_norm, norm)),
+            Excess(report.largest, max(report.usual_largest, largest)),
+            key=lambda candidate: candidate.ratio,
         )
 
 
-def _scaled_sizes(row: MemberReport, lr_sum: float) -> tuple[float, float]:
-    return scaled_up(row.norm, row.lr_sum, lr_sum), scaled_up(row.largest, row.lr_sum, lr_sum)
+def _scaled_sizes(report: MemberReport, lr_sum: float) -> tuple[float, float]:
+    return scaled_up(report.norm, report.lr_sum, lr_sum), scaled_up(report.largest, report.lr_sum, lr_sum)
 
 
-def excess(row: MemberReport, members: Sequence[MemberReport]) -> Excess:
+def excess(report: MemberReport, members: Sequence[MemberReport]) -> Excess:
     """As ``PeerSizes.excess``, for one member."""
-    return PeerSizes(members).excess(row)
+    return PeerSizes(members).excess(report)
 
 
-def is_excused(row: MemberReport, participants: Sequence[MemberReport]) -> bool:
+def is_excused(report: MemberReport, participants: Sequence[MemberReport]) -> bool:
     """Return whether a participant's update is no outlier only because its data is read again."""
-    return row.rereads and excess(row, participants).ratio > OUTLIER_RATIO
+    return report.rereads and excess(report, participants).ratio > OUTLIER_RATIO
 
 
-def _limit(row: MemberReport, sizes: PeerSizes) -> float:
-    if row.lenient and sizes.of_peers(row) is None:
+def _limit(report: MemberReport, sizes: PeerSizes) -> float:
+    if report.lenient and sizes.of_peers(report) is None:
         return _LENIENT_RATIO
-    return _REREAD_RATIO if row.rereads else OUTLIER_RATIO
+    return _REREAD_RATIO if report.rereads else OUTLIER_RATIO
 
 
 def _outliers(members: Sequence[MemberReport]) -> set[int]:
     """Return the slots whose updates are outliers. Of several members, at least one is none."""
     sizes = PeerSizes(members)
-    ratios = {row.slot: sizes.excess(row).ratio for row in members}
-    found = {row.slot for row in members if ratios[row.slot] > _limit(row, sizes)}
-    if len(found) == len(members) > 1:
-        found.remove(min(found, key=lambda slot: (ratios[slot], slot)))
-    return found
+    ratios = {report.slot: sizes.excess(report).ratio for report in members}
+    outliers = {report.slot for report in members if ratios[report.slot] > _limit(report, sizes)}
+    if len(outliers) == len(members) > 1:
+        outliers.remove(min(outliers, key=lambda slot: (ratios[slot], slot)))
+    return outliers
 
 
 def majority(values: Sequence[_Value], slots: Sequence[int]) -> _Value:

@@ -56,8 +56,8 @@ class Setup:
 
     def store(self, name: str, timeout_s: float) -> dist.Store:
         """Connect to the part of the store that belongs to one library."""
-        place, _, prefix = self.address.partition("/")
-        return dist.PrefixStore(f"{prefix}/{name}", connect_store(place, timeout_s))
+        store_address, _, prefix = self.address.partition("/")
+        return dist.PrefixStore(f"{prefix}/{name}", connect_store(store_address, timeout_s))
 
 
 class Collective(StrEnum):
@@ -179,13 +179,13 @@ class GlooCommunicator:
         if operation.kind is Collective.ALL_REDUCE:
             # Consecutive collectives take the connections in turn.
             reduces = [replace(operation, tensor=piece) for _, piece in pieces(operation.tensor)]
-            return [each.start(backend, self._setup.backstop) for each in reduces]
+            return [reduce.start(backend, self._setup.backstop) for reduce in reduces]
         if operation.kind in (Collective.SEND, Collective.RECEIVE):
             transfer = backend.send if operation.kind is Collective.SEND else backend.recv
             return [transfer([piece], operation.peer, tag) for tag, piece in pieces(operation.tensor)]
         # torch's own all-gather would allocate the whole result once more.
-        incoming, whole = operation.result.view(world, -1), operation.tensor.view(-1)
-        outgoing = whole.expand(world, -1) if operation.kind is Collective.ALL_GATHER else whole.view(world, -1)
+        incoming, flat = operation.result.view(world, -1), operation.tensor.view(-1)
+        outgoing = flat.expand(world, -1) if operation.kind is Collective.ALL_GATHER else flat.view(world, -1)
         works = [backend.recv([piece], peer, tag) for peer in self._peers for tag, piece in pieces(incoming[peer])]
         works += [backend.send([piece], peer, tag) for peer in self._peers for tag, piece in pieces(outgoing[peer])]
         if incoming[rank].data_ptr() != outgoing[rank].data_ptr():

@@ -72,7 +72,7 @@ class Group:
         self._ended = ended
         self._session: Session | None = None
         # They leave the spare alone. Otherwise a sync after a wrong prediction would wait for the next one to start.
-        self.prepared = PreparedGroups(lambda *place: Session(self._setup(*place), library, device))
+        self.prepared = PreparedGroups(lambda *arguments: Session(self._setup(*arguments), library, device))
 
     def configure(
         self,

@@ -38,19 +38,19 @@ class IsolatedCommunicator:
 
     def __init__(self, connect: Connect, device: torch.device) -> None:
         """``connect`` is pickled, and called in the other process."""
-        self._pipe, theirs = Pipe()
+        self._pipe, child_pipe = Pipe()
         self._pipe.send((connect, device))
         self._staging = _Staging(small_memory_file("exchange"), device)
-        watched, held = os.pipe()
-        with theirs, open(watched, "rb") as lifeline:
-            files = (theirs.fileno(), self._staging.file)
+        read_end, write_end = os.pipe()
+        with child_pipe, open(read_end, "rb") as lifeline:
+            files = (child_pipe.fileno(), self._staging.file)
             self.process = subprocess.Popen(
                 [sys.executable, "-P", "-m", __name__, *map(str, files)], stdin=lifeline, pass_fds=files
             )
             # When this process ends, the kernel ends the other by SIGIO, also while it hangs inside the library.
             fcntl.fcntl(lifeline, fcntl.F_SETOWN, self.process.pid)
             fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
-        weakref.finalize(self, os.close, held)
+        weakref.finalize(self, os.close, write_end)
         threading.Thread(target=self.process.wait, name="exchange_reaper", daemon=True).start()
 
     def connect(self, setup: Setup) -> None:
@@ -106,14 +106,14 @@ class _Staging:
                 weakref.finalize(memory, page_unlock, self._bytes.data_ptr(), self._device)
 
 
-class _Alone(Setup):
+class _SoloSetup(Setup):
     """The set-up of a group of one, which needs no network."""
 
     def store(self, name: str, timeout_s: float) -> dist.Store:
         return dist.HashStore()
 
 
-def _connected(connect: Connect, setup: Setup, device: torch.device) -> NcclCommunicator:
+def _connect(connect: Connect, setup: Setup, device: torch.device) -> NcclCommunicator:
     """Connect, and run a first operation: NCCL loads a kernel and connects a ring only when one needs them."""
     communicator = NcclCommunicator(connect)
     communicator.connect(setup)
@@ -125,12 +125,12 @@ def _serve(pipe: Connection, file: int) -> None:
     connect, device = pipe.recv()
     staging = _Staging(file, device)
     with side_stream(device, after_main=False):
-        alone = _Alone(address="", rank=0, world=1, connect_s=_ALONE_S, timeout_s=_ALONE_S)
+        solo_setup = _SoloSetup(address="", rank=0, world=1, connect_s=_ALONE_S, timeout_s=_ALONE_S)
         # No caller reads an error yet. If its cause lasts, the real set-up reports it.
         with suppress(Exception):
             # It is kept, because the library's destructors may hang.
-            _warm = None if pipe.poll() else _connected(connect, alone, device)
-        communicator = _connected(connect, pipe.recv()[0], device)
+            _warm = None if pipe.poll() else _connect(connect, solo_setup, device)
+        communicator = _connect(connect, pipe.recv()[0], device)
         while True:
             pipe.send(None)
             kind, peer, dtype, shapes = pipe.recv()

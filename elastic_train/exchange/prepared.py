@@ -33,15 +33,15 @@ class PreparedGroups:
         """``make_session`` gets an address, a rank and the number of members."""
         self._make_session = make_session
         self._states: dict[str, PreparedState] = {}
-        self._held: dict[str, tuple[tuple[str, ...], Session]] = {}
+        self._open: dict[str, tuple[tuple[str, ...], Session]] = {}
         """Members and session of those that are connecting or ready."""
         self._offered: Session | None = None
         self._agreed: int | None = None
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
 
     @property
     def states(self) -> dict[str, PreparedState]:
-        with self._guard:
+        with self._lock:
             return dict(self._states)
 
     def start(self, address: str, members: Sequence[str], rank: int, on_end: Callable[[], None]) -> None:
@@ -53,27 +53,27 @@ class PreparedGroups:
             on_end: called from another thread, once it is no longer connecting.
         """
         session = self._make_session(address, rank, len(members))
-        with self._guard:
-            self._states[address], self._held[address] = PreparedState.CONNECTING, (tuple(members), session)
+        with self._lock:
+            self._states[address], self._open[address] = PreparedState.CONNECTING, (tuple(members), session)
         arguments = address, session, on_end
         threading.Thread(target=self._connect, args=arguments, name="exchange_prepare", daemon=True).start()
 
     def abandon(self, address: str) -> None:
         """Close a group and forget it. One that was offered stays open for its quorum."""
-        with self._guard:
+        with self._lock:
             del self._states[address]
-            held = self._held.pop(address, None)
-        if held is not None:
-            held[1].fail("the prepared group was abandoned")
+            group = self._open.pop(address, None)
+        if group is not None:
+            group[1].fail("the prepared group was abandoned")
 
     def offer(self, members: Sequence[str]) -> str | None:
         """Reserve a ready group for a quorum of these members, and return its address. Close their other groups."""
         self.agree(None)
-        with self._guard:
-            theirs = sorted(address for address, (names, _) in self._held.items() if names == tuple(members))
-            chosen = next((address for address in theirs if self._states[address] is PreparedState.READY), None)
-            sessions = {address: self._held.pop(address)[1] for address in theirs}
-            self._states.update(dict.fromkeys(theirs, PreparedState.SPENT))
+        with self._lock:
+            addresses = sorted(address for address, (names, _) in self._open.items() if names == tuple(members))
+            chosen = next((address for address in addresses if self._states[address] is PreparedState.READY), None)
+            sessions = {address: self._open.pop(address)[1] for address in addresses}
+            self._states.update(dict.fromkeys(addresses, PreparedState.SPENT))
             self._offered = None if chosen is None else sessions.pop(chosen)
         for session in sessions.values():
             session.fail("the prepared group came too late")
@@ -81,7 +81,7 @@ class PreparedGroups:
 
     def agree(self, quorum_id: int | None) -> None:
         """Record the quorum all of whose members have offered the same group. None: close the offered group."""
-        with self._guard:
+        with self._lock:
             self._agreed = quorum_id
             refused, self._offered = (self._offered, None) if quorum_id is None else (None, self._offered)
         if refused is not None:
@@ -89,7 +89,7 @@ class PreparedGroups:
 
     def take(self, quorum_id: int) -> Session | None:
         """Hand over the group that this quorum has agreed on, if there is one."""
-        with self._guard:
+        with self._lock:
             session, self._offered = (self._offered, None) if quorum_id == self._agreed else (None, self._offered)
         self.agree(None)
         return session
@@ -105,9 +105,9 @@ class PreparedGroups:
         except ExchangeError as error:
             logger.info("the group at %s was not prepared: %s", address, error)
             state = PreparedState.FAILED
-        with self._guard:
-            if address in self._held:
+        with self._lock:
+            if address in self._open:
                 self._states[address] = state
                 if state is PreparedState.FAILED:
-                    del self._held[address]
+                    del self._open[address]
         on_end()

@@ -83,10 +83,10 @@ class Session:
                 self._data.abort()
         self._queue.put(None)
 
-    def _submit(self, name: str, act: Callable[[], None], timeout_s: float) -> Pending:
+    def _submit(self, name: str, call: Callable[[], None], timeout_s: float) -> Pending:
         pending = Pending(self, name, timeout_s)
         if self.failure is None:
-            self._queue.put((pending, act))
+            self._queue.put((pending, call))
         return pending
 
     def _poll(self) -> None:
@@ -128,10 +128,10 @@ class Session:
         task = self._queue.get()
         if task is None or self.failure is not None:
             return False
-        pending, act = task
+        pending, call = task
         pending.began = time.monotonic()
         self._running = pending
-        act()
+        call()
         with self._changed:
             self._running = None
             pending.is_complete = self.failure is None

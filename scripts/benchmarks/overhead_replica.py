@@ -64,16 +64,18 @@ class Services:
 class Replica:
     """The benchmark's handle on a replica process."""
 
-    def __init__(self, slot: int, core: int, config: RunConfig, folder: Path, places: Services) -> None:
+    def __init__(self, slot: int, core: int, config: RunConfig, folder: Path, services: Services) -> None:
         context = multiprocessing.get_context("spawn")
-        self._connection, theirs = context.Pipe()
-        where = (places.registry, places.token, places.lighthouses)
-        self._process = context.Process(target=_serve, args=(theirs, slot, core, config, folder, where), daemon=True)
+        self._connection, child_connection = context.Pipe()
+        addresses = (services.registry, services.token, services.lighthouses)
+        self._process = context.Process(
+            target=_serve, args=(child_connection, slot, core, config, folder, addresses), daemon=True
+        )
         self._process.start()
-        theirs.close()
+        child_connection.close()
 
-    def send(self, *order: Any) -> None:
-        self._connection.send(order)
+    def send(self, *command: Any) -> None:
+        self._connection.send(command)
 
     def answer(self) -> Any:
         """Return the reply to the last command.
@@ -95,10 +97,10 @@ class Replica:
 
 
 @contextlib.contextmanager
-def replicas(count: int, config: RunConfig, folder: Path, places: Services) -> Iterator[list[Replica]]:
+def replicas(count: int, config: RunConfig, folder: Path, services: Services) -> Iterator[list[Replica]]:
     """Start replicas, one per core, and enter both quorums. Always kill them on exit."""
     cores = sorted(os.sched_getaffinity(0))
-    started = [Replica(slot, cores[slot % len(cores)], config, folder, places) for slot in range(count)]
+    started = [Replica(slot, cores[slot % len(cores)], config, folder, services) for slot in range(count)]
     try:
         for replica in started:
             replica.answer()
@@ -113,7 +115,7 @@ def replicas(count: int, config: RunConfig, folder: Path, places: Services) -> I
 
 
 def _serve(
-    connection: Connection, slot: int, core: int, config: RunConfig, folder: Path, where: tuple[Any, ...]
+    connection: Connection, slot: int, core: int, config: RunConfig, folder: Path, addresses: tuple[Any, ...]
 ) -> None:
     os.sched_setaffinity(0, {core})
     os.environ.update(
@@ -126,18 +128,18 @@ def _serve(
     store = open_store(_HOST)
     use_agent_store()
     os.environ["MASTER_PORT"] = str(store.port)
-    stage = _Stage(slot, config, folder, *where)
+    bench = _Bench(slot, config, folder, *addresses)
     connection.send("built")
     while True:
-        order, *arguments = connection.recv()
-        if order == "enter":
-            stage.enter()
+        command, *arguments = connection.recv()
+        if command == "enter":
+            bench.enter()
             connection.send("entered")
         else:
-            connection.send(stage.stretch(*arguments))
+            connection.send(bench.train_interval(*arguments))
 
 
-class _Stage:
+class _Bench:
     """Runs in the replica process: one trainer with interchangeable engines."""
 
     def __init__(
@@ -178,7 +180,7 @@ class _Stage:
             faults=FaultPlan((), replica=slot, rank=0, announce=lambda spec: None, supervisor_pid=0),
             drain_request=DrainRequest(),
         )
-        ours = self._trainer.engine
+        elastic = self._trainer.engine
         context = replace(self._trainer.context, incarnation=replace(incarnation, lighthouse=lighthouses[1]))
         self._store = dist.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False)
         builder = TorchftBuilder()
@@ -190,14 +192,14 @@ class _Stage:
             store=self._store,
             restored=None,
         )
-        self._engines: dict[str, OuterSync] = {ELASTIC: ours, STOCK: torchft, PLAIN: _alone(self._trainer.schedule)}
+        self._engines: dict[str, OuterSync] = {ELASTIC: elastic, STOCK: torchft, PLAIN: _alone(self._trainer.schedule)}
         self._batches = self._trainer.batch_generator(self._trainer.dataloader)
 
     def enter(self) -> None:
         for arm in (ELASTIC, STOCK):
             self._engines[arm].enter()
 
-    def stretch(self, arm: str) -> tuple[float, float]:
+    def train_interval(self, arm: str) -> tuple[float, float]:
         """Train one interval and sync. Return the total seconds, and the sync's without the wait for peers."""
         trainer, engine = self._trainer, self._engines[arm]
         trainer.engine = engine

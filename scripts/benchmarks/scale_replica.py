@@ -86,28 +86,28 @@ class ScaleHooks:
         load_optimizer(self.optimizer, states)
 
 
-def run_replica(scale: Scale, place: RankSpec, memory_path: str) -> None:
+def run_replica(scale: Scale, rank_spec: RankSpec, memory_path: str) -> None:
     """Train until the process is killed. Its events ``built`` and ``interval`` hold the timings."""
-    redirect_output(scale.folder / f"replica_{place.slot}.log")
+    redirect_output(scale.folder / f"replica_{rank_spec.slot}.log")
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    log, took = LineFile(scale.folder / LOG), dict[str, float]()
+    log, timings = LineFile(scale.folder / LOG), dict[str, float]()
 
     def timed(name: str, act: Callable[[], T]) -> T:
         began = time.monotonic()
         outcome = act()
-        took[name] = took.get(name, 0.0) + time.monotonic() - began
+        timings[name] = timings.get(name, 0.0) + time.monotonic() - began
         return outcome
 
-    def tell(event: str, **fields: Any) -> None:
-        source = {"replica": place.slot, "incarnation": place.incarnation}
-        log.append({"t": time.time(), "event": event, **source, **took, **fields})
-        took.clear()
+    def emit(event: str, **fields: Any) -> None:
+        source = {"replica": rank_spec.slot, "incarnation": rank_spec.incarnation}
+        log.append({"t": time.time(), "event": event, **source, **timings, **fields})
+        timings.clear()
 
     hooks = timed("start_s", partial(ScaleHooks, scale.numel))
     timed("throw_away_step_s", hooks.optimizer.step)
-    engine = timed("start_s", partial(_engine, scale, place, hooks, memory_path))
-    tell("built")
-    if place.joining:
+    engine = timed("start_s", partial(_make_engine, scale, rank_spec, hooks, memory_path))
+    emit("built")
+    if rank_spec.joining:
         engine.join()
         engine.settled()
     else:
@@ -123,23 +123,23 @@ def run_replica(scale: Scale, place: RankSpec, memory_path: str) -> None:
             timed("blocked_s", partial(engine.step_ended, Trained(tokens=1, seconds=step_s)))
         sync = timed("blocked_s", engine.sync)
         timed("blocked_s", engine.settled)
-        tell("interval", outer_step=sync.outer_step, members=len(sync.participants), wait_s=sync.wait_s)
+        emit("interval", outer_step=sync.outer_step, members=len(sync.participants), wait_s=sync.wait_s)
 
 
-def _engine(scale: Scale, place: RankSpec, hooks: ScaleHooks, memory_path: str) -> ElasticEngine:
+def _make_engine(scale: Scale, rank_spec: RankSpec, hooks: ScaleHooks, memory_path: str) -> ElasticEngine:
     store = open_store(HOST, timedelta(seconds=_TIMEOUT_S))
     dist.init_process_group("gloo", store=dist.PrefixStore("replica", store), rank=0, world_size=1)
     replica_group, group = ReplicaGroup(_TIMEOUT_S), Group(connect_s=_TIMEOUT_S, timeout_s=_TIMEOUT_S)
     memory = SharedMemory(memory_path)
-    events = EventWriter(scale.folder / LOG, SystemClock(), replica=place.slot, incarnation=place.incarnation)
+    events = EventWriter(scale.folder / LOG, SystemClock(), replica=rank_spec.slot, incarnation=rank_spec.incarnation)
     return ElasticEngine(
         EngineSettings(
             largest_step=1.0,
-            slot=place.slot,
-            incarnation=place.incarnation,
+            slot=rank_spec.slot,
+            incarnation=rank_spec.incarnation,
             host=HOST,
-            registry=place.registry,
-            token=place.token,
+            registry=rank_spec.registry,
+            token=rank_spec.token,
             config_digest=0,
             watchdog_s=_TIMEOUT_S,
             snapshots=1,
@@ -147,11 +147,15 @@ def _engine(scale: Scale, place: RankSpec, hooks: ScaleHooks, memory_path: str) 
         config=scale.spec.diloco,
         schedule=scale.spec.schedule,
         fragments=flatten(
-            [hooks.model], device=torch.device("cpu"), pin_memory=False, allocate=memory.allocate, blank=place.joining
+            [hooks.model],
+            device=torch.device("cpu"),
+            pin_memory=False,
+            allocate=memory.allocate,
+            blank=rank_spec.joining,
         ),
         replica_group=replica_group,
         group=group,
-        make_quorum_request=partial(make_quorum_request, scale.spec, place, store, group),
+        make_quorum_request=partial(make_quorum_request, scale.spec, rank_spec, store, group),
         hooks=hooks,
         sync_events=SyncEvents(events, replica_group),
         memory=memory,

@@ -93,7 +93,7 @@ class SyncSetup:
 class Replicas:
     """All replicas of one measurement, in lockstep. Leaving the context ends their processes."""
 
-    def __init__(self, world: int, numel: int, bucket_bytes: int, way: SyncSetup | None = None) -> None:
+    def __init__(self, world: int, numel: int, bucket_bytes: int, setup: SyncSetup | None = None) -> None:
         """
         Args:
             world: number of replicas.
@@ -103,8 +103,8 @@ class Replicas:
         self._store = dist.TCPStore(
             _HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=_CONNECT_S)
         )
-        address, way = f"{_HOST}:{self._store.port}/bench", way or SyncSetup()
-        if way.by_torchft:
+        address, setup = f"{_HOST}:{self._store.port}/bench", setup or SyncSetup()
+        if setup.by_torchft:
             self._lighthouse = LighthouseServer(bind=f"{_HOST}:0", min_replicas=world, quorum_tick_ms=1)
             address = f"http://{_HOST}:{self._lighthouse.address().rpartition(':')[2]}"
         # Fork alone would copy the threads' locks of this process; the server has none, and torch is loaded once.
@@ -114,13 +114,15 @@ class Replicas:
         self.processes: list[multiprocessing.process.BaseProcess] = []
         try:
             for rank in range(world):
-                ours, theirs = context.Pipe()
-                self._ends.append(ours)
+                connection, child_connection = context.Pipe()
+                self._ends.append(connection)
                 process = context.Process(
-                    target=_serve, args=(theirs, address, rank, world, numel, bucket_bytes, way), daemon=True
+                    target=_serve,
+                    args=(child_connection, address, rank, world, numel, bucket_bytes, setup),
+                    daemon=True,
                 )
                 process.start()
-                theirs.close()
+                child_connection.close()
                 self.processes.append(process)
             self._answers()
         except BaseException:
@@ -177,10 +179,10 @@ class Replicas:
         """Kill all processes."""
         children.end(self.processes, self._ends)
 
-    def _ask(self, *order: str) -> list[Any]:
+    def _ask(self, *command: str) -> list[Any]:
         for rank, end in enumerate(self._ends):
             try:
-                end.send(order)
+                end.send(command)
             except OSError as error:
                 raise ReplicaFailed(f"replica {rank} is gone") from error
         return self._answers()
@@ -238,11 +240,11 @@ def relative_error(mean: torch.Tensor, moves: Sequence[torch.Tensor], weights: S
 class _FixedQuorum(QuorumRequest):
     """A fixed quorum that needs no Lighthouse."""
 
-    def __init__(self, formed: Quorum) -> None:
-        self._formed = formed
+    def __init__(self, quorum: Quorum) -> None:
+        self._quorum = quorum
 
     def take(self) -> Quorum:
-        return self._formed
+        return self._quorum
 
 
 class _Trained:
@@ -265,8 +267,8 @@ class _TorchftReplica(_Trained):
         super().__init__(rank, numel)
         self._replica = TorchftReplica(self._parameters, _OUTER, lighthouse=lighthouse, rank=rank, world=world)
 
-    def obey(self, order: str) -> float | None:
-        return self._train() if order == "train" else self._replica.sync_s()
+    def execute(self, command: str) -> float | None:
+        return self._train() if command == "train" else self._replica.sync_s()
 
 
 class _Replica(_Trained):
@@ -282,34 +284,37 @@ class _Replica(_Trained):
         # All compressions share it, because it is large. Each adds what another left, which costs the same.
         self._feedback = ErrorFeedback()
         self._scratch = Scratch(torch.float32)
-        self._wire = PeerGroup(group)
-        tokens = [1000 * (place + 2) for place in range(world)]
-        self._all_moves = [moves_of(place, self._moves.numel()) for place in range(world)]
+        self._peer_group = PeerGroup(group)
+        tokens = [1000 * (member + 2) for member in range(world)]
+        self._all_moves = [moves_of(member, self._moves.numel()) for member in range(world)]
         self._weights = averaging_weights(tokens, [True] * world)
-        formed = Quorum(key=1, number=1, replica_ids=tuple(map(str, range(world))), rank=rank)
-        self._mine = Contribution(
-            fragment=0, row=_row(rank, tokens[rank]), trained=0, progress=torch.zeros(1, 4, dtype=torch.int64)
+        quorum = Quorum(key=1, number=1, replica_ids=tuple(map(str, range(world))), rank=rank)
+        self._contribution = Contribution(
+            fragment=0,
+            report=_report(rank, tokens[rank]),
+            trained_tokens=0,
+            progress=torch.zeros(1, 4, dtype=torch.int64),
         )
-        self._reducers = {method: Reducer(self._wire, make_codec(method)) for method in METHODS}
+        self._reducers = {method: Reducer(self._peer_group, make_codec(method)) for method in METHODS}
         self._runners = {
             method: AttemptRunner(
-                quorum=_FixedQuorum(formed),
-                count=QuorumNumbering(),
-                wire=self._wire,
+                request=_FixedQuorum(quorum),
+                numbering=QuorumNumbering(),
+                peer_group=self._peer_group,
                 reducer=self._reducers[method],
                 outer=_OUTER,
                 fragments=[self._fragment],
                 weighting="tokens",
                 bucket_bytes=bucket_bytes,
                 on_fault_point=lambda point: None,
-                guard=lambda rows: None,
-                on_quorum=lambda number, rows: None,
+                guard=lambda reports: None,
+                on_quorum=lambda number, reports: None,
             )
             for method in METHODS
         }
 
-    def obey(self, order: str, *arguments: str) -> Any:
-        match order, *arguments:
+    def execute(self, command: str, *arguments: str) -> Any:
+        match command, *arguments:
             case "train", *_:
                 return self._train()
             case "plain", *_:
@@ -320,27 +325,27 @@ class _Replica(_Trained):
                 return self._check(method)
             case "sync", method:
                 return self._sync(method)
-        raise ValueError(f"no such order: {order}")
+        raise ValueError(f"no such order: {command}")
 
     def _check(self, method: str) -> float:
         self._train()
-        self._fly(method)
+        self._run_attempt(method)
         self._feedback.abort()
         self._fragment.write_parameters()
         # The momentum of the first outer step is the mean itself.
         return relative_error(self._fragment.candidate.momentum, self._all_moves, self._weights)
 
     def _sync(self, method: str) -> TimedSync:
-        self._wire.take_bytes()
+        self._peer_group.take_bytes()
         began = time.perf_counter()
-        attempted = self._fly(method)
+        attempt = self._run_attempt(method)
         self._fragment.swap()
         self._fragment.write_parameters()
         self._feedback.commit()
         return TimedSync(
             seconds=time.perf_counter() - began,
-            bytes=self._wire.take_bytes(),
-            candidate=attempted.candidate,
+            bytes=self._peer_group.take_bytes(),
+            candidate=attempt.candidate_hash,
             rss=psutil.Process().memory_info().rss,
             peak_rss=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
         )
@@ -368,8 +373,8 @@ class _Replica(_Trained):
 
     def _plain_s(self) -> float:
         with socket.create_server((_HOST, 0)) as server:
-            ports = self._wire.gather_ints([server.getsockname()[1]])
-            outgoing = socket.create_connection((_HOST, ports[self._wire.rank - 1][0]))
+            ports = self._peer_group.gather_ints([server.getsockname()[1]])
+            outgoing = socket.create_connection((_HOST, ports[self._peer_group.rank - 1][0]))
             with outgoing, server.accept()[0] as incoming, ThreadPoolExecutor(1) as pool:
                 began, room = time.perf_counter(), raw_bytes(self._fragment.candidate.anchor)
                 sending = pool.submit(outgoing.sendall, raw_bytes(self._fragment.committed.anchor))
@@ -380,14 +385,14 @@ class _Replica(_Trained):
                 sending.result()
                 return time.perf_counter() - began
 
-    def _fly(self, method: str) -> AttemptResult:
-        attempted = self._runners[method].run(self._mine, None if method == "none" else self._feedback)
-        if attempted.error is not None:
-            raise attempted.error
-        return attempted
+    def _run_attempt(self, method: str) -> AttemptResult:
+        attempt = self._runners[method].run(self._contribution, None if method == "none" else self._feedback)
+        if attempt.error is not None:
+            raise attempt.error
+        return attempt
 
 
-def _row(rank: int, tokens: int) -> MemberReport:
+def _report(rank: int, tokens: int) -> MemberReport:
     return MemberReport(
         outer_step=0,
         tokens=tokens,
@@ -410,27 +415,27 @@ def _row(rank: int, tokens: int) -> MemberReport:
 
 def _limit_connections(mbit: int) -> None:
     """Let the kernel pace each of this process's TCP connections."""
-    for found in psutil.Process().net_connections("tcp"):
-        with socket.socket(fileno=os.dup(found.fd)) as each:
-            each.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, mbit * 1_000_000 // 8)
+    for connection in psutil.Process().net_connections("tcp"):
+        with socket.socket(fileno=os.dup(connection.fd)) as duplicate:
+            duplicate.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, mbit * 1_000_000 // 8)
 
 
 def _serve(
-    connection: Connection, address: str, rank: int, world: int, numel: int, bucket_bytes: int, way: SyncSetup
+    connection: Connection, address: str, rank: int, world: int, numel: int, bucket_bytes: int, setup: SyncSetup
 ) -> None:
     # Ctrl-C reaches every process of a terminal. The parent ends this one.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    os.environ["GLOO_SOCKET_IFNAME"] = ",".join(["lo"] * way.connections)
+    os.environ["GLOO_SOCKET_IFNAME"] = ",".join(["lo"] * setup.connections)
     torch.set_num_threads(1)
     # The parent is gone, or has already received this process's error.
     with contextlib.suppress(EOFError, OSError):
         try:
-            place = (address, rank, world, numel)
-            replica = _TorchftReplica(*place) if way.by_torchft else _Replica(*place, bucket_bytes)
-            if way.connection_mbit:
-                _limit_connections(way.connection_mbit)
+            arguments = (address, rank, world, numel)
+            replica = _TorchftReplica(*arguments) if setup.by_torchft else _Replica(*arguments, bucket_bytes)
+            if setup.connection_mbit:
+                _limit_connections(setup.connection_mbit)
             connection.send(None)
             while True:
-                connection.send(replica.obey(*connection.recv()))
+                connection.send(replica.execute(*connection.recv()))
         except Exception as error:
             connection.send(ReplicaFailed(f"replica {rank}: {error}"))

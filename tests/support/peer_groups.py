@@ -27,13 +27,13 @@ T = TypeVar("T")
 class Members:
     """The wires of all members, in rank order."""
 
-    def __init__(self, wires: list[PeerGroup], pool: ThreadPoolExecutor) -> None:
-        self.wires = wires
+    def __init__(self, peer_groups: list[PeerGroup], pool: ThreadPoolExecutor) -> None:
+        self.peer_groups = peer_groups
         self._pool = pool
 
     @property
     def world(self) -> int:
-        return len(self.wires)
+        return len(self.peer_groups)
 
     def each(self, act: Callable[[int], T]) -> list[T]:
         """Have all members act at the same time, each with its rank; their results, or the first failure."""
@@ -64,16 +64,16 @@ def members(world: int, *, timeout_s: float = TIMEOUT_S) -> Iterator[Members]:
         patch.setenv("GLOO_SOCKET_IFNAME", "lo")
         store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=TIMEOUT_S))
         groups = [Group(connect_s=TIMEOUT_S, timeout_s=timeout_s) for _ in range(world)]
-        wires = [PeerGroup(group) for group in groups]
-        joined = Members(wires, pool)
+        peer_groups = [PeerGroup(group) for group in groups]
+        joined = Members(peer_groups, pool)
 
         def connect(rank: int) -> None:
             groups[rank].configure(f"{HOST}:{store.port}/members", str(rank), rank, world)
-            wires[rank].set_members(rank, world)
+            peer_groups[rank].set_members(rank, world)
 
         try:
             joined.each(connect)
             yield joined
         finally:
-            for wire in wires:
-                wire.abort()
+            for peer_group in peer_groups:
+                peer_group.abort()

@@ -48,15 +48,15 @@ class Together(ReplicaGroup):
         self.rank, self.ranks, self._aborted = rank, len(rows), False
         self._rows, self._here = rows, here
 
-    def gather(self, row: Sequence[int]) -> list[list[int]]:
-        self._rows[self.rank] = list(row)
+    def gather(self, values: Sequence[int]) -> list[list[int]]:
+        self._rows[self.rank] = list(values)
         self._here.wait(TIMEOUT_S)
         rows = list(self._rows)
         self._here.wait(TIMEOUT_S)
         return rows
 
-    def broadcast(self, row: Sequence[int]) -> Broadcast:
-        return Broadcast(torch.tensor(self.gather(row)[0], dtype=torch.int64), None)
+    def broadcast(self, values: Sequence[int]) -> Broadcast:
+        return Broadcast(torch.tensor(self.gather(values)[0], dtype=torch.int64), None)
 
 
 def together(ranks: int) -> list[ReplicaGroup]:

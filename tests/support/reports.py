@@ -3,7 +3,7 @@
 from elastic_train.diloco.votes_and_weights import MemberReport
 
 NEWEST = 6
-ROW = MemberReport(
+REPORT = MemberReport(
     outer_step=NEWEST,
     tokens=10,
     labels=10,

@@ -34,24 +34,24 @@ class ReplicaProcess:
 
     def __init__(self, address: str, slot: int, config: DilocoConfig) -> None:
         context = world.context()
-        self._connection, theirs = context.Pipe()
-        self.process = context.Process(target=_serve, args=(theirs, address, slot, config), daemon=True)
+        self._connection, child_connection = context.Pipe()
+        self.process = context.Process(target=_serve, args=(child_connection, address, slot, config), daemon=True)
         self.process.start()
-        theirs.close()
+        child_connection.close()
 
     def open(self, *, joining: bool = False) -> None:
         """Become a member of the quorum: from here on the others wait for this replica."""
         assert self.ask(joining) == "open"
 
-    def send(self, *order: Any) -> None:
-        self._connection.send(order)
+    def send(self, *command: Any) -> None:
+        self._connection.send(command)
 
     def answer(self) -> Any:
         assert self._connection.poll(_ANSWER_S), f"no answer in {_ANSWER_S} s"
         return self._connection.recv()
 
-    def ask(self, *order: Any) -> Any:
-        self.send(*order)
+    def ask(self, *command: Any) -> Any:
+        self.send(*command)
         return self.answer()
 
     def end(self) -> None:
@@ -82,10 +82,13 @@ class _Replica:
         self.healed = 0
         self.dies_at: Moment | None = None
         self.hooks = SyncHooks(
-            on_fault_point=self.at, progress=self.read, on_state=self.on_state, participants=self.participants
+            on_fault_point=self.on_fault_point,
+            progress=self.read,
+            on_state=self.on_state,
+            participants=self.participants,
         )
 
-    def at(self, point: str) -> None:
+    def on_fault_point(self, point: str) -> None:
         if point == self.dies_at:
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -105,8 +108,8 @@ class _Replica:
         load_tensors(self.model.items(), state["theta"])
         self.engine.load_state(state["outer"])
 
-    def obey(self, order: str, *arguments: Any) -> Any:
-        match order:
+    def execute(self, command: str, *arguments: Any) -> Any:
+        match command:
             case "enter":
                 return self.engine.enter()
             case "train":
@@ -118,7 +121,7 @@ class _Replica:
                 [self.dies_at] = arguments
             case "sync" | "join":
                 try:
-                    return self.outcome(self.engine.sync() if order == "sync" else self.engine.join())
+                    return self.outcome(self.engine.sync() if command == "sync" else self.engine.join())
                 except NoPeerState as error:
                     return str(error)
             case "tensors":
@@ -160,9 +163,9 @@ def _serve(connection: Connection, address: str, slot: int, config: DilocoConfig
         export_state=replica.export_state,
         load_state=replica.load_state,
         hooks=replica.hooks,
-        on_quorum=lambda quorum: replica.at("formed"),
-    ) as seat:
-        replica.manager, replica.engine = seat.manager, seat.engine
+        on_quorum=lambda quorum: replica.on_fault_point("formed"),
+    ) as membership:
+        replica.manager, replica.engine = membership.manager, membership.engine
         connection.send("open")
         while True:
-            connection.send(replica.obey(*connection.recv()))
+            connection.send(replica.execute(*connection.recv()))

@@ -61,14 +61,14 @@ def world(
     except ConfigError as error:
         raise click.UsageError(str(error)) from error
     folder = folder or Path(tempfile.mkdtemp(prefix="world-"))
-    account = World(spec, folder).run()
-    wrong = violations_of(spec, account)
-    for end in account.ends:
+    result = World(spec, folder).run()
+    violations = violations_of(spec, result)
+    for end in result.ends:
         click.echo(f"ended: {end}")
-    for reason in wrong:
+    for reason in violations:
         click.echo(reason)
-    click.echo(f"{'FAILED' if wrong else 'passed'} in {account.wall_s:.1f} s; see {folder}")
-    return FAILED if wrong else PASSED
+    click.echo(f"{'FAILED' if violations else 'passed'} in {result.wall_s:.1f} s; see {folder}")
+    return FAILED if violations else PASSED
 
 
 if __name__ == "__main__":

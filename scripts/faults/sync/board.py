@@ -47,10 +47,10 @@ class Board:
         """Suspend hang detection until the next heartbeat."""
         self._set(slot, rank, _BEAT, math.inf)
 
-    def at(self, slot: int, rank: int, outer_step: int) -> None:
+    def set_outer_step(self, slot: int, rank: int, outer_step: int) -> None:
         self._set(slot, rank, _OUTER_STEP, outer_step)
 
-    def tell_port(self, slot: int, port: int) -> None:
+    def set_port(self, slot: int, port: int) -> None:
         """Where rank 0 serves the replica's store."""
         self._set(slot, 0, _PORT, port)
 
@@ -104,7 +104,7 @@ class Board:
         """The number of the present outage, as for ``WorldSpec.outage``."""
         return int(self._cells[_OUTAGE])
 
-    def next_outage(self) -> None:
+    def begin_next_outage(self) -> None:
         self._cells[_OUTAGE] += 1
 
     def release(self) -> None:

@@ -17,40 +17,40 @@ _EXACT = 1e-5
 _COMPRESSED = {"none": _EXACT, "bf16": 2e-2, "int8": 5e-2, "int4": 0.5}
 
 
-def violations_of(spec: WorldSpec, account: WorldResult) -> list[str]:
+def violations_of(spec: WorldSpec, result: WorldResult) -> list[str]:
     """Return all violations, one sentence each."""
-    found = [account.unfinished] if account.unfinished else []
-    found += [f"left behind: {process}" for process in account.left]
-    found += _no_other_deaths(account)
-    found += _same_anchors(account.events)
-    found += _same_groups(account.events)
-    found += _nothing_lost(account.events)
-    found += _no_idle_commits(spec, account.events)
+    violations = [result.unfinished] if result.unfinished else []
+    violations += [f"left behind: {process}" for process in result.left]
+    violations += _no_other_deaths(result)
+    violations += _same_anchors(result.events)
+    violations += _same_groups(result.events)
+    violations += _nothing_lost(result.events)
+    violations += _no_idle_commits(spec, result.events)
     last_events = {"replica_finished", "replica_left"} if spec.stops else {"replica_finished"}
     finished = {
-        slot: record for slot, records in account.events.items() for record in records if record["event"] in last_events
+        slot: record for slot, records in result.events.items() for record in records if record["event"] in last_events
     }
     expected = set(range(spec.replicas)).difference(spec.foreign, *(outage.retired for outage in spec.outages))
     if spec.stops:
-        expected -= {end.slot for end in account.ends}
-        found += _no_commit_of_latecomers(account.events)
-    found += [f"replica {slot} did not finish" for slot in sorted(expected - finished.keys())]
-    if not found:
-        found += _as_computed_again(spec, account, finished)
-    return found
+        expected -= {end.slot for end in result.ends}
+        violations += _no_commit_of_latecomers(result.events)
+    violations += [f"replica {slot} did not finish" for slot in sorted(expected - finished.keys())]
+    if not violations:
+        violations += _same_as_oracle(spec, result, finished)
+    return violations
 
 
-def _no_other_deaths(account: WorldResult) -> Iterator[str]:
+def _no_other_deaths(result: WorldResult) -> Iterator[str]:
     """Check that only killed or refused replicas ended."""
-    for end in account.ends:
-        mine = [record for record in account.events[end.slot] if record["incarnation"] == end.incarnation]
+    for end in result.ends:
+        own_records = [record for record in result.events[end.slot] if record["incarnation"] == end.incarnation]
         if any(
             record["event"] == "refused" or (record["event"] == "fault_injected" and _kills(record["fault"]))
-            for record in mine
+            for record in own_records
         ):
             continue
-        why = next((record["error"] for record in mine if record["event"] == "rank_failed"), "")
-        yield f"nothing struck it, and it ended: {end} {why}"
+        error = next((record["error"] for record in own_records if record["event"] == "rank_failed"), "")
+        yield f"nothing struck it, and it ended: {end} {error}"
 
 
 def _kills(fault: str) -> bool:
@@ -79,24 +79,26 @@ def _same_anchors(events: dict[int, list[Record]]) -> Iterator[str]:
 def _same_groups(events: dict[int, list[Record]]) -> Iterator[str]:
     """Check that all members of a quorum took a prepared group, or none did."""
     first: dict[tuple[int, int], Record] = {}
-    for made in (record for records in events.values() for record in records if record["event"] == "group_made"):
-        other = first.setdefault((made["key"], made["rank"]), made)
-        if other["prepared"] != made["prepared"]:
-            yield f"only one of replicas {other['replica']} and {made['replica']} took the prepared group of a quorum"
+    for setup in (record for records in events.values() for record in records if record["event"] == "group_made"):
+        other = first.setdefault((setup["key"], setup["rank"]), setup)
+        if other["prepared"] != setup["prepared"]:
+            yield f"only one of replicas {other['replica']} and {setup['replica']} took the prepared group of a quorum"
 
 
 def _nothing_lost(events: dict[int, list[Record]]) -> Iterator[str]:
     """Replicas that were never unfit have given all that they trained."""
     for slot, records in events.items():
         for incarnation in sorted({record["incarnation"] for record in records}):
-            mine = [record for record in records if record["incarnation"] == incarnation]
-            names = {record["event"] for record in mine}
+            own_records = [record for record in records if record["incarnation"] == incarnation]
+            names = {record["event"] for record in own_records}
             if "replica_finished" not in names or "fenced" in names:
                 continue
-            given = sum(record["tokens"] for record in mine if record["event"] in ("sync_committed", "caught_up"))
-            trained = next(record["tokens"] for record in mine if record["event"] == "replica_finished")
-            if given != trained:
-                yield f"replica {slot}.{incarnation} trained {trained} tokens and gave {given}"
+            contributed = sum(
+                record["tokens"] for record in own_records if record["event"] in ("sync_committed", "caught_up")
+            )
+            trained = next(record["tokens"] for record in own_records if record["event"] == "replica_finished")
+            if contributed != trained:
+                yield f"replica {slot}.{incarnation} trained {trained} tokens and gave {contributed}"
 
 
 def _no_idle_commits(spec: WorldSpec, events: dict[int, list[Record]]) -> Iterator[str]:
@@ -118,9 +120,9 @@ def _commits(events: dict[int, list[Record]]) -> Iterator[Record]:
     return (record for records in events.values() for record in records if record["event"] == "sync_committed")
 
 
-def _as_computed_again(spec: WorldSpec, account: WorldResult, finished: dict[int, Record]) -> Iterator[str]:
+def _same_as_oracle(spec: WorldSpec, result: WorldResult, finished: dict[int, Record]) -> Iterator[str]:
     try:
-        oracle = Oracle(spec, account.events)
+        oracle = Oracle(spec, result.events)
     except Inconsistent as error:
         yield str(error)
         return
@@ -132,7 +134,7 @@ def _as_computed_again(spec: WorldSpec, account: WorldResult, finished: dict[int
         yield f"no replica has ended with outer step {last}"
     allowed = _COMPRESSED[spec.diloco.compression] * oracle.movement
     bits: dict[tuple[int, str], tuple[int, bytes]] = {}
-    for (slot, rank), arrays in sorted(account.states.items()):
+    for (slot, rank), arrays in sorted(result.states.items()):
         if slot not in finished:
             continue
         expected = oracle.expected(rank)
@@ -144,10 +146,10 @@ def _as_computed_again(spec: WorldSpec, account: WorldResult, finished: dict[int
             if not off <= allowed:
                 yield f"{name} of rank {rank} of replica {slot} is off by {off:.2e}; {allowed:.2e} is allowed"
     tables = {slot: record["positions"] for slot, record in finished.items()}
-    for slot, rows in tables.items():
-        if rows != next(iter(tables.values())):
+    for slot, positions in tables.items():
+        if positions != next(iter(tables.values())):
             yield f"replica {slot} has other data positions than replica {next(iter(tables))}"
         for reader, (tokens, samples) in oracle.read.items():
-            if read_by(rows, reader) != (tokens, samples):
-                given = read_by(rows, reader)
-                yield f"replica {slot} has {given} tokens and samples of slot {reader}, not {(tokens, samples)}"
+            if read_by(positions, reader) != (tokens, samples):
+                contributed = read_by(positions, reader)
+                yield f"replica {slot} has {contributed} tokens and samples of slot {reader}, not {(tokens, samples)}"

@@ -47,43 +47,43 @@ _SETUPS_S = (0.02, 0.1, 0.2, 0.5)
 
 def draw(family: str, seed: int) -> WorldSpec:
     """The world of that seed."""
-    chance, spec = random.Random(f"{family} {seed}"), FAMILIES[family]
+    rng, spec = random.Random(f"{family} {seed}"), FAMILIES[family]
     fault = FaultSpec(
-        replica=chance.randrange(spec.replicas),
-        rank=chance.randrange(spec.ranks),
-        step=chance.randint(_FIRST_OUTER_STEP, _LAST_OUTER_STEP),
-        point=chance.choice([point for point in POINTS if point != "evaluate"]),
-        kind=chance.choice(KINDS),
+        replica=rng.randrange(spec.replicas),
+        rank=rng.randrange(spec.ranks),
+        step=rng.randint(_FIRST_OUTER_STEP, _LAST_OUTER_STEP),
+        point=rng.choice([point for point in POINTS if point != "evaluate"]),
+        kind=rng.choice(KINDS),
     )
     late = {}
     if family in ("joiner", "prepared", "prepared_grace"):
-        joiner = chance.choice([slot for slot in range(spec.replicas) if slot != fault.replica])
-        late = {joiner: fault.step + chance.randint(-1, 1)}
+        joiner = rng.choice([slot for slot in range(spec.replicas) if slot != fault.replica])
+        late = {joiner: fault.step + rng.randint(-1, 1)}
     # Half of the kills strike within an exchange that follows the point.
-    lag_s = chance.choice((0.0, chance.uniform(0.0, _LONGEST_LAG_S)))
+    lag_s = rng.choice((0.0, rng.uniform(0.0, _LONGEST_LAG_S)))
     spec = replace(spec, faults=(fault,), lag_s=lag_s, late=late)
-    straggler = chance.randrange(spec.replicas)
+    straggler = rng.randrange(spec.replicas)
     if family in ("deserted", "shrinking", "preempted") and straggler == fault.replica:
         # It may become the last holder of the state.
         straggler = (straggler + 1) % spec.replicas
     others = [slot for slot in range(spec.replicas) if slot != straggler]
-    chance.shuffle(others)
+    rng.shuffle(others)
     hang = Outage(hung=frozenset({straggler}), longest_s=5.0)
     match family:
         case "prepared":
-            return replace(spec, setup_s=chance.choice(_SETUPS_S))
+            return replace(spec, setup_s=rng.choice(_SETUPS_S))
         case "prepared_grace":
-            return replace(spec, setup_s=chance.choice(_SETUPS_S), outages=() if straggler in late else (hang,))
+            return replace(spec, setup_s=rng.choice(_SETUPS_S), outages=() if straggler in late else (hang,))
         case "slow":
-            return slowed(spec, straggler, chance.choice((2, 5, 12)))
+            return slowed(spec, straggler, rng.choice((2, 5, 12)))
         case "hung":
             return replace(spec, outages=(hang,))
         case "partition":
             return replace(spec, outages=partition(straggler, spec.replicas))
         case "start":
-            return replace(spec, outages=chance.choice(((hang,), partition(straggler, spec.replicas))))
+            return replace(spec, outages=rng.choice(((hang,), partition(straggler, spec.replicas))))
         case "lighthouse":
-            outage = chance.choice((hang, partition(straggler, spec.replicas)[0]))
+            outage = rng.choice((hang, partition(straggler, spec.replicas)[0]))
             return replace(spec, outages=(outage, replace(outage, restarts_lighthouse=True)))
         case "deserted":
             return replace(spec, outages=(hang, Outage(killed=frozenset(others))))
@@ -94,9 +94,9 @@ def draw(family: str, seed: int) -> WorldSpec:
             return replace(spec, outages_at=_LAST_OUTER_STEP + 2, outages=tuple(outages))
         case "preempted" | "stopped":
             slots = range(spec.replicas)
-            draining = slots if family == "stopped" else chance.sample([s for s in slots if s != fault.replica], 2)
-            if chance.random() < 0.5:
-                spec, hang = slowed(spec, straggler, chance.choice((5, 12, 40))), Outage(outer_steps=2)
+            draining = slots if family == "stopped" else rng.sample([s for s in slots if s != fault.replica], 2)
+            if rng.random() < 0.5:
+                spec, hang = slowed(spec, straggler, rng.choice((5, 12, 40))), Outage(outer_steps=2)
             drain = replace(hang, draining=frozenset(draining), longest_s=2.0)
             return replace(spec, outages=(hang, drain))
     return spec

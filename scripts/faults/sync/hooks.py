@@ -32,19 +32,25 @@ _PAUSE_S = 0.01
 class ReplicaLog:
     """The events of one replica, in a file that all its incarnations write to; rank 0 logs for the replica."""
 
-    def __init__(self, file: LineFile, place: RankSpec) -> None:
+    def __init__(self, file: LineFile, rank_spec: RankSpec) -> None:
         self._file = file
-        self._place = place
+        self._rank_spec = rank_spec
 
-    def tell(self, event: str, **fields: Any) -> None:
-        if self._place.rank == 0:
-            self.tell_for_rank(event, **fields)
+    def emit(self, event: str, **fields: Any) -> None:
+        if self._rank_spec.rank == 0:
+            self.emit_for_rank(event, **fields)
 
-    def tell_for_rank(self, event: str, **fields: Any) -> None:
+    def emit_for_rank(self, event: str, **fields: Any) -> None:
         """Log an event from any rank."""
-        place = self._place
+        rank_spec = self._rank_spec
         self._file.append(
-            {"event": event, "replica": place.slot, "incarnation": place.incarnation, "rank": place.rank, **fields}
+            {
+                "event": event,
+                "replica": rank_spec.slot,
+                "incarnation": rank_spec.incarnation,
+                "rank": rank_spec.rank,
+                **fields,
+            }
         )
 
 
@@ -68,14 +74,14 @@ class WorldHooks:
     def __init__(
         self,
         spec: WorldSpec,
-        place: RankSpec,
+        rank_spec: RankSpec,
         model: Model,
         replica_group: ReplicaGroup,
         board: Board,
         replica_log: ReplicaLog,
     ) -> None:
         self._spec = spec
-        self._place = place
+        self._rank_spec = rank_spec
         self._model = model
         self._replica_group = replica_group
         self._board = board
@@ -84,7 +90,7 @@ class WorldHooks:
         self._shapes = {name: array.shape for name, array in parameters(spec.width).items()}
         self._moments = {name: torch.zeros_like(tensor) for name, tensor in self._parameters.items()}
         self._inputs = torch.ones(1, spec.width)
-        self.positions = Positions(place.slot, spec.replicas)
+        self.positions = Positions(rank_spec.slot, spec.replicas)
         self.steps = 0
         """Inner steps of this incarnation."""
         self.outer_step = 0
@@ -96,10 +102,10 @@ class WorldHooks:
         """Whether the last state that was followed had this replica's own contribution in it."""
         self.faults = LaggingPlan(
             spec.lag_s,
-            place.faults,
-            replica=place.slot,
-            rank=place.rank,
-            announce=lambda fault: replica_log.tell_for_rank("fault_injected", fault=str(fault)),
+            rank_spec.faults,
+            replica=rank_spec.slot,
+            rank=rank_spec.rank,
+            announce=lambda fault: replica_log.emit_for_rank("fault_injected", fault=str(fault)),
             supervisor_pid=0,
         )
 
@@ -112,12 +118,12 @@ class WorldHooks:
 
     def optimize(self) -> None:
         self.steps += 1
-        place, ranks = self._place, self._spec.ranks
-        for name, array in move(self._shapes, place.slot, place.incarnation, self.steps).items():
-            change = torch.from_numpy(shard(array, place.rank, ranks))
+        rank_spec, ranks = self._rank_spec, self._spec.ranks
+        for name, array in move(self._shapes, rank_spec.slot, rank_spec.incarnation, self.steps).items():
+            change = torch.from_numpy(shard(array, rank_spec.rank, ranks))
             self._parameters[name].add_(change)
             self._moments[name].mul_(0.9).add_(change)
-        self.positions.read(self._spec.tokens[place.slot])
+        self.positions.read(self._spec.tokens[rank_spec.slot])
 
     # -- faults
 
@@ -132,35 +138,35 @@ class WorldHooks:
 
     def is_cut_from(self, slot: int) -> bool:
         apart = self._spec.outage(self._board.outage).apart
-        return (slot in apart) != (self._place.slot in apart)
+        return (slot in apart) != (self._rank_spec.slot in apart)
 
     def _is_hung(self) -> bool:
-        return self._place.slot in self._spec.outage(self._board.outage).hung
+        return self._rank_spec.slot in self._spec.outage(self._board.outage).hung
 
     # -- TrainerHooks
 
     def on_fault_point(self, point: str) -> None:
         self.faults.fire_due(point, self.outer_step)
         if point == "step" and self._is_hung():
-            self._board.wait_for_peers(self._place.slot, self._place.rank)
+            self._board.wait_for_peers(self._rank_spec.slot, self._rank_spec.rank)
             while self._is_hung():
                 time.sleep(_PAUSE_S)
         if point == "reduce" and any(map(self.is_cut_from, self.participants)):
             self.faults.abort_groups()
         if point == "quorum":
-            self._board.wait_for_peers(self._place.slot, self._place.rank)
+            self._board.wait_for_peers(self._rank_spec.slot, self._rank_spec.rank)
 
     def on_alive(self) -> None:
-        self._board.beat(self._place.slot, self._place.rank)
+        self._board.beat(self._rank_spec.slot, self._rank_spec.rank)
 
     def on_quorum_wait(self) -> None:
-        self._board.wait_for_peers(self._place.slot, self._place.rank)
+        self._board.wait_for_peers(self._rank_spec.slot, self._rank_spec.rank)
         self.check_drain()
 
     def progress(self) -> torch.Tensor:
-        self._replica_log.tell("captured", outer_step=self.outer_step, steps=self.steps)
-        mine = self.positions.progress()
-        return self._replica_group.sum(mine if self._replica_group.rank == 0 else torch.zeros_like(mine))
+        self._replica_log.emit("captured", outer_step=self.outer_step, steps=self.steps)
+        progress = self.positions.progress()
+        return self._replica_group.sum(progress if self._replica_group.rank == 0 else torch.zeros_like(progress))
 
     def moments(self) -> Mapping[str, torch.Tensor]:
         return self._moments
@@ -193,30 +199,30 @@ class WorldListener:
 
     def on_quorum(self, number: int, participants: Sequence[int]) -> None:
         self._hooks.participants = participants
-        self._replica_log.tell("quorum", number=number, participants=sorted(participants))
+        self._replica_log.emit("quorum", number=number, participants=sorted(participants))
 
-    def on_wait(self, what: str, explain: Callable[[], str]) -> None:
+    def on_wait(self, awaited: str, explain: Callable[[], str]) -> None:
         """Do nothing: commit events already record the wait."""
 
     def on_wait_ended(self) -> None:
         """As ``waits``."""
 
     def on_retry(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
-        self._replica_log.tell(
+        self._replica_log.emit(
             "sync_retried", outer_step=outer_step, attempt=attempt, cause=cause, duration_s=duration_s
         )
 
     def on_doubt_resolved(self, outer_step: int, outcome: str, duration_s: float) -> None:
-        self._replica_log.tell("doubt_settled", outer_step=outer_step, outcome=outcome, duration_s=duration_s)
+        self._replica_log.emit("doubt_settled", outer_step=outer_step, outcome=outcome, duration_s=duration_s)
 
     def on_fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
-        self._replica_log.tell("fenced", cause=cause, outer_step=outer_step)
+        self._replica_log.emit("fenced", cause=cause, outer_step=outer_step)
 
     def on_loss_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
         """Do nothing: a world has no loss."""
 
     def on_heal_started(self, donors: Sequence[int], outer_step: int) -> None:
-        self._replica_log.tell("heal_started", donors=list(donors), outer_step=outer_step)
+        self._replica_log.emit("heal_started", donors=list(donors), outer_step=outer_step)
 
     def on_transfer_started(self) -> None: ...
 
@@ -231,7 +237,7 @@ class WorldListener:
         rank_hash: int,
         source: StateSource = StateSource.PEERS,
     ) -> None:
-        self._replica_log.tell(
+        self._replica_log.emit(
             "heal_finished",
             donor=primary,
             donors=sorted(donors),
@@ -242,16 +248,16 @@ class WorldListener:
         )
 
     def on_heal_failed(self, cause: str, error: str) -> None:
-        self._replica_log.tell("heal_failed", cause=cause, error=error)
+        self._replica_log.emit("heal_failed", cause=cause, error=error)
 
     def on_state_served(self, outer_step: int, state_hash: int) -> None:
-        self._replica_log.tell_for_rank("state_served", outer_step=outer_step)
+        self._replica_log.emit_for_rank("state_served", outer_step=outer_step)
 
     def on_joined(self, outer_step: int, step: int) -> None:
-        self._replica_log.tell("joined", outer_step=outer_step, step=step, steps=self._hooks.steps)
+        self._replica_log.emit("joined", outer_step=outer_step, step=step, steps=self._hooks.steps)
 
     def on_caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
-        self._replica_log.tell(
+        self._replica_log.emit(
             "caught_up",
             outer_step=outer_step,
             tokens=tokens,
@@ -261,4 +267,4 @@ class WorldListener:
         )
 
     def note(self, text: str) -> None:
-        self._replica_log.tell("note", text=text)
+        self._replica_log.emit("note", text=text)

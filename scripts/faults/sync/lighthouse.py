@@ -26,8 +26,8 @@ class Lighthouse:
         self._context = context
         self._log = log
         self._heartbeat_timeout_ms = heartbeat_timeout_ms
-        self._held = ReservedPort(HOST, 0)
-        self._port = self._held.number
+        self._reserved_port = ReservedPort(HOST, 0)
+        self._port = self._reserved_port.number
         self._start()
 
     @property
@@ -41,7 +41,7 @@ class Lighthouse:
 
     def end(self) -> None:
         self._kill()
-        self._held.close()
+        self._reserved_port.close()
 
     def _kill(self) -> None:
         self._process.kill()

@@ -62,11 +62,11 @@ def fragment_names(width: int, fragments: int) -> list[list[str]]:
 
 def move(shapes: Mapping[str, tuple[int, ...]], slot: int, incarnation: int, step: int) -> Arrays:
     """Return an inner step's float32 update of each parameter."""
-    chance = np.random.default_rng((slot, incarnation, step))
-    return {name: chance.standard_normal(shape, dtype=np.float32) * np.float32(_MOVE) for name, shape in shapes.items()}
+    rng = np.random.default_rng((slot, incarnation, step))
+    return {name: rng.standard_normal(shape, dtype=np.float32) * np.float32(_MOVE) for name, shape in shapes.items()}
 
 
-def shard(whole: np.ndarray, rank: int, ranks: int) -> np.ndarray:
+def shard(array: np.ndarray, rank: int, ranks: int) -> np.ndarray:
     """Return a rank's FSDP shard: an equal part along the first dimension."""
-    rows = whole.shape[0] // ranks
-    return whole[rank * rows : (rank + 1) * rows]
+    rows = array.shape[0] // ranks
+    return array[rank * rows : (rank + 1) * rows]

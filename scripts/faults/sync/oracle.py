@@ -30,7 +30,7 @@ class Captured:
     """Of the fragment that syncs."""
 
 
-class Life:
+class IncarnationReplay:
     """One incarnation, followed through its log."""
 
     def __init__(self, oracle: Oracle, slot: int, incarnation: int, events: list[Record]) -> None:
@@ -82,7 +82,7 @@ class Life:
                 self.captured = Captured(record["steps"], record["outer_step"], theta)
             case "sync_committed":
                 self._move_to(record["steps"])
-                self._take_in(record["outer_step"])
+                self._apply_commit(record["outer_step"])
             case "caught_up":
                 self._move_to(record["steps"])
                 self._catch_up(record["outer_step"], included=record["included"])
@@ -92,7 +92,7 @@ class Life:
                 self._outer_step = record["outer_step"]
                 self._count(self._steps, range(self._oracle.fragments))
 
-    def _take_in(self, outer_step: int) -> None:
+    def _apply_commit(self, outer_step: int) -> None:
         captured, oracle = self.captured, self._oracle
         assert captured is not None
         fragment = (outer_step - 1) % oracle.fragments
@@ -151,8 +151,8 @@ class Oracle:
         self._momentum = {name: np.zeros_like(array) for name, array in self.anchors[0].items()}
         self.read = {slot: [0, 0] for slot in range(spec.replicas)}
         """By slot: tokens and samples that are in the model."""
-        self._lives = [
-            Life(self, slot, incarnation, [e for e in records if e["incarnation"] == incarnation])
+        self._replays = [
+            IncarnationReplay(self, slot, incarnation, [e for e in records if e["incarnation"] == incarnation])
             for slot, records in events.items()
             for incarnation in sorted({e["incarnation"] for e in records})
         ]
@@ -182,18 +182,18 @@ class Oracle:
         return max(float(np.abs(self.anchors[-1][name] - array).max()) for name, array in self.anchors[0].items())
 
     def _commit(self, outer_step: int, participants: list[int]) -> None:
-        brought: list[tuple[Captured, int, int]] = []
+        contributions: list[tuple[Captured, int, int]] = []
         for slot in participants:
-            life = self._contributor(slot, outer_step)
-            life.advance(outer_step)
-            captured, steps = life.contribution(outer_step)
-            brought.append((captured, steps, slot))
-            uncounted = life.uncounted()
+            replay = self._contributor(slot, outer_step)
+            replay.advance(outer_step)
+            captured, steps = replay.contribution(outer_step)
+            contributions.append((captured, steps, slot))
+            uncounted = replay.uncounted()
             self.read[slot][0] += uncounted * self._spec.tokens[slot]
             self.read[slot][1] += uncounted
         tokens = self._spec.tokens
         by_tokens = self._spec.diloco.weighting == "tokens"
-        weights = [steps * tokens[slot] if by_tokens else min(steps, 1) for _, steps, slot in brought]
+        weights = [steps * tokens[slot] if by_tokens else min(steps, 1) for _, steps, slot in contributions]
         total = sum(weights)
         settings = self._spec.diloco
         mu, sync = settings.outer_momentum, (outer_step - 1) // self.fragments + 1
@@ -202,7 +202,7 @@ class Oracle:
         anchor, after = self.anchors[-1], {name: array.copy() for name, array in self.anchors[-1].items()}
         for name in self.names[(outer_step - 1) % self.fragments]:
             d = np.zeros_like(anchor[name])
-            for (captured, _, _), weight in zip(brought, weights, strict=True):
+            for (captured, _, _), weight in zip(contributions, weights, strict=True):
                 if weight:
                     d += weight / total * (anchor[name] - captured.theta[name])
             d += settings.outer_weight_decay * anchor[name]
@@ -211,13 +211,13 @@ class Oracle:
             after[name] = anchor[name] - settings.outer_lr * direction
         self.anchors.append(after)
 
-    def _contributor(self, slot: int, outer_step: int) -> Life:
+    def _contributor(self, slot: int, outer_step: int) -> IncarnationReplay:
         """The incarnation that committed it; or, if it died in between, the last one that could."""
-        lives = [life for life in self._lives if life.slot == slot]
-        for life in lives:
-            if life.commits(outer_step):
-                return life
-        could = [life for life in lives if life.captures(outer_step - 1)]
-        if not could:
+        replays = [replay for replay in self._replays if replay.slot == slot]
+        for replay in replays:
+            if replay.commits(outer_step):
+                return replay
+        candidates = [replay for replay in replays if replay.captures(outer_step - 1)]
+        if not candidates:
             raise Inconsistent(f"replica {slot} is in outer step {outer_step} and brought nothing to it")
-        return could[-1]
+        return candidates[-1]

@@ -34,10 +34,10 @@ class Cable:
             closed_after(await open_streams(connection)) as client,
             closed_after(await asyncio.open_connection(HOST, self._port)) as server,
         ):
-            ways = [asyncio.ensure_future(self._copy(*ends)) for ends in ((client, server), (server, client))]
-            await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
-            for way in ways:
-                way.cancel()
+            copies = [asyncio.ensure_future(self._copy(*ends)) for ends in ((client, server), (server, client))]
+            await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
+            for copy in copies:
+                copy.cancel()
 
     async def _copy(self, source: Streams, target: Streams) -> None:
         with contextlib.suppress(OSError):

@@ -14,17 +14,17 @@ class Positions:
     def __init__(self, slot: int, replicas: int) -> None:
         self._own = slice(_SHARDS * slot, _SHARDS * (slot + 1))
         self.committed = torch.zeros(_SHARDS * replicas, 4, dtype=torch.int64)
-        self._here = self.committed[self._own].clone()
+        self._current = self.committed[self._own].clone()
 
     def read(self, tokens: int) -> None:
         """One sample, from the shard of which fewer were taken."""
-        row = self._here[int(self._here[:, _SAMPLES].argmin())]
+        row = self._current[int(self._current[:, _SAMPLES].argmin())]
         row[_OFFSET] += tokens
         row[_SAMPLES] += 1
 
     def progress(self) -> torch.Tensor:
         delta = torch.zeros_like(self.committed)
-        delta[self._own] = self._here - self.committed[self._own]
+        delta[self._own] = self._current - self.committed[self._own]
         return delta
 
     def commit(self, progress: torch.Tensor) -> None:
@@ -38,7 +38,7 @@ class Positions:
     def restore(self, rows: list[list[int]]) -> None:
         """A peer's committed positions; own shards go back to them."""
         self.follow(rows)
-        self._here = self.committed[self._own].clone()
+        self._current = self.committed[self._own].clone()
 
 
 def read_by(rows: list[list[int]], slot: int) -> tuple[int, int]:

@@ -59,21 +59,21 @@ def state_of(folder: Path, slot: int, rank: int) -> Path:
     return folder / f"replica_{slot}.{rank}.npz"
 
 
-def run_rank(spec: WorldSpec, place: RankSpec, board: Board, folder: Path) -> None:
+def run_rank(spec: WorldSpec, rank_spec: RankSpec, board: Board, folder: Path) -> None:
     """Run one incarnation. Never returns: the process ends with DONE, FAILED or REFUSED."""
-    redirect_output(folder / f"replica_{place.slot}.{place.rank}.log")
+    redirect_output(folder / f"replica_{rank_spec.slot}.{rank_spec.rank}.log")
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
-    replica_log = ReplicaLog(LineFile(events_of(folder, place.slot)), place)
+    replica_log = ReplicaLog(LineFile(events_of(folder, rank_spec.slot)), rank_spec)
     try:
-        WorldRank(spec, place, board, replica_log).live(folder)
+        WorldRank(spec, rank_spec, board, replica_log).run(folder)
         code = DONE
     except IncompatibleReplica as error:
-        replica_log.tell_for_rank("refused", error=str(error))
+        replica_log.emit_for_rank("refused", error=str(error))
         code = REFUSED
     except Exception as error:
         traceback.print_exc()
-        replica_log.tell_for_rank("rank_failed", error=f"{type(error).__name__}: {error}")
+        replica_log.emit_for_rank("rank_failed", error=f"{type(error).__name__}: {error}")
         code = FAILED
     # A request that is still pending would hold the process.
     os._exit(code)
@@ -82,16 +82,16 @@ def run_rank(spec: WorldSpec, place: RankSpec, board: Board, folder: Path) -> No
 class WorldRank:
     """A rank and its engine."""
 
-    def __init__(self, spec: WorldSpec, place: RankSpec, board: Board, replica_log: ReplicaLog) -> None:
+    def __init__(self, spec: WorldSpec, rank_spec: RankSpec, board: Board, replica_log: ReplicaLog) -> None:
         self._spec = spec
-        self._place = place
+        self._rank_spec = rank_spec
         self._board = board
         self._replica_log = replica_log
         self._store = self._make_store()
         dist.init_process_group(
             "gloo",
             store=dist.PrefixStore("replica", self._store),
-            rank=place.rank,
+            rank=rank_spec.rank,
             world_size=spec.ranks,
             timeout=timedelta(seconds=_LOCAL_TIMEOUT_S),
         )
@@ -101,11 +101,11 @@ class WorldRank:
             connect_s=spec.diloco.timeout_s,
             timeout_s=spec.diloco.timeout_s,
             library=nccl_like.library if spec.nccl_like else None,
-            ended=RegistryClient(place.registry, place.token).vacant,
+            ended=RegistryClient(rank_spec.registry, rank_spec.token).vacant,
         )
         slow_down(NcclCommunicator if spec.nccl_like else GlooCommunicator, spec.setup_s)
         self._log_setups()
-        self._hooks = hooks = WorldHooks(spec, place, model, replica_group, board, replica_log)
+        self._hooks = hooks = WorldHooks(spec, rank_spec, model, replica_group, board, replica_log)
         self._fragments = flatten(split([model], spec.diloco.fragments), device=_CPU, pin_memory=False)
         if any(outage.apart for outage in spec.outages):
             cut_requests(hooks.is_cut_from)
@@ -116,12 +116,12 @@ class WorldRank:
         self._engine = ElasticEngine(
             EngineSettings(
                 largest_step=1.0,
-                slot=place.slot,
-                incarnation=place.incarnation,
+                slot=rank_spec.slot,
+                incarnation=rank_spec.incarnation,
                 host=HOST,
-                registry=place.registry,
-                token=place.token,
-                config_digest=int(place.slot in spec.foreign),
+                registry=rank_spec.registry,
+                token=rank_spec.token,
+                config_digest=int(rank_spec.slot in spec.foreign),
                 transfers=TransferSettings(timeout_s=_TRANSFER_TIMEOUT_S),
                 channel_device=_CPU if spec.channels else None,
                 watchdog_s=15.0,
@@ -131,23 +131,23 @@ class WorldRank:
             fragments=self._fragments,
             replica_group=replica_group,
             group=self._group,
-            make_quorum_request=lambda: make_quorum_request(spec, place, self._store, self._group),
+            make_quorum_request=lambda: make_quorum_request(spec, rank_spec, self._store, self._group),
             hooks=hooks,
             sync_events=WorldListener(replica_log, hooks),
         )
 
-    def live(self, folder: Path) -> None:
+    def run(self, folder: Path) -> None:
         """Train to the end of the run or of a drain, and serve the others until the world ends."""
-        spec, place, board, engine = self._spec, self._place, self._board, self._engine
-        here = place.slot, place.rank
-        if place.joining:
-            self._take_in(engine.join())
+        spec, rank_spec, board, engine = self._spec, self._rank_spec, self._board, self._engine
+        slot_and_rank = rank_spec.slot, rank_spec.rank
+        if rank_spec.joining:
+            self._apply_sync(engine.join())
         else:
             engine.open_membership()
-            board.enter(*here, Stage.READY)
+            board.enter(*slot_and_rank, Stage.READY)
             board.wait_for_release()
             engine.enter()
-        board.enter(*here, Stage.TRAINING)
+        board.enter(*slot_and_rank, Stage.TRAINING)
         try:
             while engine.outer_step < spec.schedule.outer_steps and self._train_interval():
                 continue
@@ -155,15 +155,15 @@ class WorldRank:
             engine.rewind()
         if has_left := engine.outer_step < spec.schedule.outer_steps:
             engine.leave()
-        board.wait_for_peers(*here)
-        self._write_state(state_of(folder, *here))
-        self._replica_log.tell(
+        board.wait_for_peers(*slot_and_rank)
+        self._write_state(state_of(folder, *slot_and_rank))
+        self._replica_log.emit(
             "replica_left" if has_left else "replica_finished",
             outer_step=engine.outer_step,
             tokens=engine.tokens,
             positions=self._hooks.positions.committed.tolist(),
         )
-        board.enter(*here, Stage.LEFT if has_left else Stage.FINISHED)
+        board.enter(*slot_and_rank, Stage.LEFT if has_left else Stage.FINISHED)
         board.wait_for_the_end()
         engine.close()
 
@@ -174,15 +174,15 @@ class WorldRank:
             self._step()
         self._check_deserted()
         sync = self._engine.sync()
-        self._take_in(sync)
-        return sync.carried > 0 or not self._replica_group.any(self._board.drains(self._place.slot))
+        self._apply_sync(sync)
+        return sync.carried > 0 or not self._replica_group.any(self._board.drains(self._rank_spec.slot))
 
     def _check_deserted(self) -> None:
-        if self._replica_group.any(self._board.drains(self._place.slot) and self._engine.is_deserted):
+        if self._replica_group.any(self._board.drains(self._rank_spec.slot) and self._engine.is_deserted):
             raise DrainNow
 
     def _step(self) -> None:
-        spec, slot = self._spec, self._place.slot
+        spec, slot = self._spec, self._rank_spec.slot
         began = time.monotonic()
         self._hooks.on_alive()
         self._hooks.on_fault_point("step")
@@ -192,14 +192,14 @@ class WorldRank:
         time.sleep(max(0.0, spec.step_s[slot] - (time.monotonic() - began)))
         self._engine.step_ended(Trained(tokens=spec.tokens[slot], seconds=time.monotonic() - began))
 
-    def _take_in(self, sync: Sync) -> None:
+    def _apply_sync(self, sync: Sync) -> None:
         hooks, engine = self._hooks, self._engine
         hooks.outer_step = sync.outer_step
         anchor_hash = engine.anchor_hash(lambda value: [value])
         if sync.kind is SyncKind.COMMITTED:
             assert sync.progress is not None
             hooks.positions.commit(sync.progress)
-            self._replica_log.tell(
+            self._replica_log.emit(
                 "sync_committed",
                 outer_step=sync.outer_step,
                 steps=hooks.steps,
@@ -213,11 +213,11 @@ class WorldRank:
                 reduce_s=round(sync.reduce_s, 4),
             )
         else:
-            self._replica_log.tell(
+            self._replica_log.emit(
                 "state_taken", outer_step=sync.outer_step, kind=sync.kind.value, anchor_hash=anchor_hash
             )
         engine.settled()
-        self._board.at(self._place.slot, self._place.rank, sync.outer_step)
+        self._board.set_outer_step(self._rank_spec.slot, self._rank_spec.rank, sync.outer_step)
 
     def _log_setups(self) -> None:
         """Log for each new group whether it was prepared."""
@@ -225,20 +225,20 @@ class WorldRank:
 
         def logged(quorum_id: int) -> Session | None:
             session = take(quorum_id)
-            self._replica_log.tell_for_rank("group_made", key=quorum_id, prepared=session is not None)
+            self._replica_log.emit_for_rank("group_made", key=quorum_id, prepared=session is not None)
             return session
 
         self._group.prepared.take = logged  # type: ignore[method-assign]
 
     def _make_store(self) -> dist.TCPStore:
         """The replica's own, new in every incarnation."""
-        place, timeout = self._place, timedelta(seconds=_LOCAL_TIMEOUT_S)
-        if place.rank == 0:
+        rank_spec, timeout = self._rank_spec, timedelta(seconds=_LOCAL_TIMEOUT_S)
+        if rank_spec.rank == 0:
             store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timeout)
-            self._board.tell_port(place.slot, store.port)
+            self._board.set_port(rank_spec.slot, store.port)
             return store
         return dist.TCPStore(
-            HOST, self._board.port(place.slot), is_master=False, wait_for_workers=False, timeout=timeout
+            HOST, self._board.port(rank_spec.slot), is_master=False, wait_for_workers=False, timeout=timeout
         )
 
     def _write_state(self, path: Path) -> None:
@@ -249,7 +249,7 @@ class WorldRank:
         np.savez(path, **arrays)  # type: ignore[arg-type]
 
 
-def make_quorum_request(spec: WorldSpec, place: RankSpec, store: dist.TCPStore, group: Group) -> QuorumRequest:
+def make_quorum_request(spec: WorldSpec, rank_spec: RankSpec, store: dist.TCPStore, group: Group) -> QuorumRequest:
     """Create a Manager that never heals, and start the replica's heartbeats."""
     connect = timedelta(seconds=spec.diloco.connect_timeout_s)
     manager = Manager(
@@ -261,31 +261,34 @@ def make_quorum_request(spec: WorldSpec, place: RankSpec, store: dist.TCPStore, 
         timeout=timedelta(seconds=_LOCAL_TIMEOUT_S),
         quorum_timeout=timedelta(seconds=_FOREVER_S),
         connect_timeout=connect,
-        rank=place.rank,
+        rank=rank_spec.rank,
         world_size=spec.ranks,
         store_addr=store.host,
         store_port=store.port,
-        lighthouse_addr=place.lighthouse,
-        replica_id=f"replica_{place.slot}",
+        lighthouse_addr=rank_spec.lighthouse,
+        replica_id=f"replica_{rank_spec.slot}",
         hostname=HOST,
         heartbeat_interval=timedelta(seconds=_HEARTBEAT_S if spec.diloco.grace_s is None else _FOREVER_S),
         port=0,
         init_sync=False,
         quorum_retries=_RETRIES,
     )
-    registry, run = RegistryClient(place.registry, place.token), store.get(REPLICA_ID_KEY).decode().partition(":")[2]
-    address = ManagerAddress(
-        slot=place.slot, rank=place.rank, ranks=spec.ranks, lighthouse=place.lighthouse, host=HOST, run=run
+    registry, run = (
+        RegistryClient(rank_spec.registry, rank_spec.token),
+        store.get(REPLICA_ID_KEY).decode().partition(":")[2],
     )
-    heartbeat = RegistryHeartbeat(registry, address, place.incarnation, spec.heartbeat_timeout_ms)
-    if place.rank == 0:
+    address = ManagerAddress(
+        slot=rank_spec.slot, rank=rank_spec.rank, ranks=spec.ranks, lighthouse=rank_spec.lighthouse, host=HOST, run=run
+    )
+    heartbeat = RegistryHeartbeat(registry, address, rank_spec.incarnation, spec.heartbeat_timeout_ms)
+    if rank_spec.rank == 0:
         if spec.diloco.grace_s is not None:
             heartbeat.start()
         # Before the release, so that the first quorum includes this replica.
-        client = LighthouseClient(place.lighthouse, connect_timeout=connect)
+        client = LighthouseClient(rank_spec.lighthouse, connect_timeout=connect)
         client.heartbeat(address.replica_id, connect)
     ended = partial(ended_among, registry)
     rendezvous = partial(
-        await_members, rank=place.rank, ended=ended, timeout_s=spec.diloco.timeout_s, prepared=group.prepared
+        await_members, rank=rank_spec.rank, ended=ended, timeout_s=spec.diloco.timeout_s, prepared=group.prepared
     )
     return QuorumRequest(manager, rendezvous, heartbeat.stop)

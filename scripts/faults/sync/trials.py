@@ -20,23 +20,23 @@ def make(family: str, seed: int, folder: Path, *, keep: bool, nccl_like: bool = 
 
     It counts attempts that failed (``retries``), doubts, and the times that a rank took a ``prepared`` group.
     """
-    here = folder / f"{family}_{seed}"
+    world_folder = folder / f"{family}_{seed}"
     # A trial that was interrupted has left its folder.
-    shutil.rmtree(here, ignore_errors=True)
+    shutil.rmtree(world_folder, ignore_errors=True)
     spec = replace(draw(family, seed), nccl_like=nccl_like)
-    account = World(spec, here).run()
-    events = [record["event"] for records in account.events.values() for record in records]
-    prepared = sum(record.get("prepared", False) for records in account.events.values() for record in records)
-    reasons = violations_of(spec, account)
+    result = World(spec, world_folder).run()
+    events = [record["event"] for records in result.events.values() for record in records]
+    prepared = sum(record.get("prepared", False) for records in result.events.values() for record in records)
+    reasons = violations_of(spec, result)
     if "fault_injected" not in events:
         reasons.append("the fault did not strike")
     if not reasons and not keep:
-        shutil.rmtree(here, ignore_errors=True)
+        shutil.rmtree(world_folder, ignore_errors=True)
     return Trial(
         kind=family,
         seed=seed,
         fault=str(spec.faults[0]),
-        wall_s=round(account.wall_s, 1),
+        wall_s=round(result.wall_s, 1),
         counts={"retries": events.count("sync_retried"), "doubts": events.count("doubt_settled"), "prepared": prepared},
         reasons=tuple(reasons),
     )

@@ -26,7 +26,7 @@ from scripts.faults.sync.outages import Cable
 from scripts.faults.sync.rank import DONE, REFUSED, events_of, run_rank, state_of
 from scripts.faults.sync.spec import HOST, Outage, RankSpec, WorldSpec
 
-_LOOK_S = 0.02
+_POLL_S = 0.02
 _LEAVE_S = 10.0
 _RELAYED_MS = 300
 """The Lighthouse's heartbeat timeout behind a relay."""
@@ -79,12 +79,12 @@ class _Replica:
 
 def context() -> Any:
     """Return a context that forks processes from a preloaded server."""
-    made = multiprocessing.get_context("forkserver")
+    fork_context = multiprocessing.get_context("forkserver")
     # The main module is run in each process once more, with what it imports.
-    made.set_forkserver_preload(
+    fork_context.set_forkserver_preload(
         ["__main__", "scripts.testbed.command_line", "scripts.faults.sync.rank", "scripts.faults.sync.lighthouse"]
     )
-    return made
+    return fork_context
 
 
 class World:
@@ -111,7 +111,7 @@ class World:
         """Run to the end or the timeout. No process is left."""
         spec = self._spec
         self._registry = RegistryServer(HOST, 0, self._token)
-        self._directory = RegistryClient(self._registry.url, self._token)
+        self._registry_client = RegistryClient(self._registry.url, self._token)
         timeout_ms = spec.heartbeat_timeout_ms if spec.diloco.grace_s is None else _RELAYED_MS
         self._lighthouse = Lighthouse(self._context, self._folder / "lighthouse.log", timeout_ms)
         closing = contextlib.ExitStack()
@@ -119,7 +119,7 @@ class World:
             relay = HeartbeatRelay.with_grace(self._lighthouse.url, self._registry, timeout_ms, spec.diloco.grace_s)
             closing.callback(relay.close)
         self._urls = [
-            [self._way(slot, url, closing) for url in (self._lighthouse.url, self._registry.url)]
+            [self._route(slot, url, closing) for url in (self._lighthouse.url, self._registry.url)]
             for slot in range(spec.replicas)
         ]
         began = time.monotonic()
@@ -132,7 +132,7 @@ class World:
                 if time.monotonic() - began > spec.bound_s:
                     unfinished = f"it had not ended after {spec.bound_s:g} s, at outer step {self._board.outer_step}"
                     break
-                self._look()
+                self._poll()
             self._board.end()
             if not unfinished:
                 unfinished = self._await_exits()
@@ -140,7 +140,7 @@ class World:
             left = self._end_all()
             closing.close()
             self._lighthouse.end()
-            self._directory.close()
+            self._registry_client.close()
             self._registry.close()
         return WorldResult(
             events={slot: self._events(slot) for slot in range(spec.replicas)},
@@ -159,7 +159,7 @@ class World:
             if record.get("outer_step", 0) <= self._lost.get((slot, record["incarnation"]), math.inf)
         ]
 
-    def _way(self, slot: int, url: str, closing: contextlib.ExitStack) -> str:
+    def _route(self, slot: int, url: str, closing: contextlib.ExitStack) -> str:
         """Return the address at which a slot reaches a server."""
         if not any(slot in outage.unheard for outage in self._spec.outages):
             return url
@@ -169,10 +169,10 @@ class World:
 
     # -- the supervisor
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Poll all replicas once."""
         spec, board = self._spec, self._board
-        wait([p.sentinel for replica in self._replicas for p in replica.processes.values()], timeout=_LOOK_S)
+        wait([p.sentinel for replica in self._replicas for p in replica.processes.values()], timeout=_POLL_S)
         for slot, replica in enumerate(self._replicas):
             if replica.gone:
                 continue
@@ -196,7 +196,7 @@ class World:
             outage = spec.outage(board.outage + 1)
             # While the last outage still holds, so that no hung replica gets the state of one that is to die.
             self._begin(outage)
-            board.next_outage()
+            board.begin_next_outage()
             self._outage_ends = (board.outer_step + outage.outer_steps, time.monotonic() + outage.longest_s)
 
     def _begin(self, outage: Outage) -> None:
@@ -206,7 +206,7 @@ class World:
         for slot in outage.retired:
             self._replicas[slot].gone = True
             self._handle_death(slot)
-            self._directory.report_retired(slot)
+            self._registry_client.report_retired(slot)
         kept = max(map(self._board.outer_step_of, set(range(self._spec.replicas)) - outage.killed))
         for process in (process for slot in outage.killed for process in self._replicas[slot].processes.values()):
             process.kill()
@@ -240,7 +240,7 @@ class World:
             if first[rank] is not None and not is_planned:
                 end = RankExit(slot=slot, rank=rank, incarnation=replica.incarnation, exit_code=code, hung=replica.hung)
                 self._ends.append(end)
-        self._directory.report_ended(slot, replica.incarnation)
+        self._registry_client.report_ended(slot, replica.incarnation)
         replica.processes, replica.hung = {}, False
         replica.gone |= REFUSED in codes.values() or self._is_stopping
         if not replica.gone:
@@ -255,7 +255,7 @@ class World:
         for rank in range(spec.ranks):
             self._board.clear(slot, rank)
         for rank in range(spec.ranks):
-            place = RankSpec(
+            rank_spec = RankSpec(
                 slot=slot,
                 rank=rank,
                 incarnation=replica.incarnation,
@@ -265,7 +265,9 @@ class World:
                 token=self._token,
                 faults=tuple(fault for fault in spec.faults if str(fault) not in struck),
             )
-            process = self._context.Process(target=run_rank, args=(spec, place, self._board, self._folder), daemon=True)
+            process = self._context.Process(
+                target=run_rank, args=(spec, rank_spec, self._board, self._folder), daemon=True
+            )
             process.start()
             replica.processes[rank] = process
 

@@ -52,15 +52,20 @@ def sync(codec, values, weights, outer=OUTER, cut=0, start=77):
     anchor, momentum, *rest = values
     numel = len(anchor)
     messages = torch.zeros(len(weights), codec.encoded_size(numel), dtype=torch.uint8)
-    held = torch.ones(len(weights), numel)
+    new_error = torch.ones(len(weights), numel)
     for member, message in enumerate(messages):
-        parameters, kept = rest[2 * member : 2 * member + 2]
+        parameters, old_error = rest[2 * member : 2 * member + 2]
         pieces = [Difference(anchor[:cut], parameters[:cut]), Difference(anchor[cut:] - parameters[cut:])]
-        encode(codec, pieces, message, **({"kept": kept, "held": held[member]} if member else {"factor": 0.3}))
+        encode(
+            codec,
+            pieces,
+            message,
+            **({"old_error": old_error, "new_error": new_error[member]} if member else {"factor": 0.3}),
+        )
     after = OuterState(anchor=torch.empty(numel), momentum=torch.empty(numel))
     before = OuterState(anchor=anchor, momentum=momentum)
     (checked,) = outer_step(outer, [WeightedSum(codec, messages, weights, numel)], before, after, start)
-    return messages, held, after, list(map(int, checked))
+    return messages, new_error, after, list(map(int, checked))
 
 
 @pytest.mark.parametrize("name", CODECS)
@@ -91,7 +96,7 @@ def test_kernels_write_nothing_beside_their_tensors(name, numel, shift):
     inside = [row[16 + shift :][:size] for row, size in zip(room, (words, numel, numel, numel), strict=True)]
     message = inside[0].view(torch.uint8)
 
-    encode(codec, [Difference(anchor, parameters)], message, held=None if name == "none" else inside[1])
+    encode(codec, [Difference(anchor, parameters)], message, new_error=None if name == "none" else inside[1])
     before, after = OuterState(anchor=anchor, momentum=momentum), OuterState(anchor=inside[2], momentum=inside[3])
     outer_step(OUTER, [WeightedSum(codec, message[None], [1.0], numel)], before, after, 0)
 
@@ -102,8 +107,8 @@ def test_kernels_write_nothing_beside_their_tensors(name, numel, shift):
 
 def test_every_operation_rounds_by_itself():
     values, single = numbers(6, 5000, 1), np.float32
-    anchor, momentum, first, _, second, kept = values.numpy()
-    mean = (anchor - first) * single(0.3) * single(0.3) + (anchor - second + kept) * single(0.7)
+    anchor, momentum, first, _, second, old_error = values.numpy()
+    mean = (anchor - first) * single(0.3) * single(0.3) + (anchor - second + old_error) * single(0.7)
     moved = momentum * single(0.9) + mean
 
     after = sync(FLOAT32, values, [0.3, 0.7], start=0)[2]
@@ -115,10 +120,10 @@ def test_every_operation_rounds_by_itself():
 @pytest.mark.parametrize("make", [with_kernels, without_kernels])
 @pytest.mark.parametrize("name", CODECS)
 @pytest.mark.parametrize("poison", [torch.nan, -torch.inf])
-@pytest.mark.parametrize("place", [0, 1001, 2499])
-def test_a_number_that_is_not_finite_shows_unless_its_weight_is_zero(make, name, poison, place):
+@pytest.mark.parametrize("index", [0, 1001, 2499])
+def test_a_number_that_is_not_finite_shows_unless_its_weight_is_zero(make, name, poison, index):
     values = numbers(6, 2500, 2)
-    values[4, place] = poison
+    values[4, index] = poison
     assert [sync(make(name), values, weights, start=0)[3][2] for weights in ([0.5, 0.5], [1.0, 0.0])] == [False, True]
 
 
@@ -127,7 +132,7 @@ def test_tensors_that_do_not_fit_never_reach_a_kernel():
     mean, state = WeightedSum(FLOAT32, message, [1.0], 10), OuterState(anchor=ten, momentum=ten)
     for wrong in (
         lambda: encode(FLOAT32, [Difference(ten, nine)], message[0]),
-        lambda: encode(FLOAT32, [Difference(ten)], message[0], held=nine),
+        lambda: encode(FLOAT32, [Difference(ten)], message[0], new_error=nine),
         lambda: encode(FLOAT32, [Difference(ten)], message[0, :36]),
         lambda: WeightedSum(FLOAT32, message, [0.5, 0.5], 10),
         lambda: WeightedSum(FLOAT32, message, [1.0], 11),

@@ -6,7 +6,7 @@ import pytest
 
 from elastic_train.clock import ManualClock
 from elastic_train.diloco.interval import Interval, Trained
-from elastic_train.diloco.interval_length import Arrival
+from elastic_train.diloco.interval_length import JoinerTiming
 from elastic_train.diloco.schedule import OuterSchedule
 from tests.support.replica_groups import Alone
 
@@ -22,8 +22,8 @@ def train(arrives_at, *, step_s=1.0, peer_step_s=1.0):
         asked.append(now := clock.monotonic() - began)
         return max(0.0, arrives_at(now) - now), peer_step_s
 
-    arrival = Arrival(interval, Alone(), SimpleNamespace(time_to_sync=time_to_sync), clock.monotonic)
-    while not (interval.full or (interval.done and arrival.is_near())):
+    timing = JoinerTiming(interval, Alone(), SimpleNamespace(time_to_sync=time_to_sync), clock.monotonic)
+    while not (interval.full or (interval.done and timing.peers_arrive_soon())):
         clock.advance(step_s)
         interval.add(Trained(tokens=1, seconds=step_s))
     return clock.monotonic() - began, len(asked)

@@ -26,7 +26,7 @@ from elastic_train.diloco.reduce import ErrorFeedback, PeerGroup, Reducer
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus
 from elastic_train.exchange.communicator import ExchangeError
 from tests.support.peer_groups import CPU, Members, members
-from tests.support.reports import NEWEST, ROW
+from tests.support.reports import NEWEST, REPORT
 
 TIMEOUT_S = 30.0
 SIZES = (11, 7)
@@ -60,16 +60,16 @@ class Member:
     def __init__(
         self,
         rank: int,
-        wire: PeerGroup,
+        peer_group: PeerGroup,
         *,
-        row: dict[str, Any],
+        report: dict[str, Any],
         weighting: str = "tokens",
         compression: Literal["none", "bf16", "int8", "int4"] = "none",
         outer: OuterOptimizer = OUTER,
         sizes: Sequence[int] = SIZES,
     ) -> None:
         common, own = torch.Generator().manual_seed(7), torch.Generator().manual_seed(100 + rank)
-        self.rank, self.wire = rank, wire
+        self.rank, self.peer_group = rank, peer_group
         self.parameters = [nn.Parameter(torch.randn(size, generator=common)) for size in sizes]
         modules = [nn.ParameterList([parameter]) for parameter in self.parameters]
         self.fragments: list[FlatFragment] = flatten(modules, device=CPU, pin_memory=False)
@@ -77,31 +77,31 @@ class Member:
             fragment.committed.momentum.copy_(torch.randn(fragment.numel, generator=common))
         for parameter in self.parameters:
             parameter.data += torch.randn(parameter.shape, generator=own)
-        self.row = replace(ROW, slot=rank, weight_tokens=TOKENS[rank], **row)
+        self.report = replace(REPORT, slot=rank, weight_tokens=TOKENS[rank], **report)
         self.progress = torch.full((2, 4), 10**rank, dtype=torch.int64)
         self.points: list[str] = []
         self.quorums: list[tuple[int, list[int]]] = []
-        self.guard: Callable[[list[MemberReport]], None] = lambda rows: None
+        self.guard: Callable[[list[MemberReport]], None] = lambda reports: None
         self.on_fault_point: Callable[[str], None] = self.points.append
-        self.count = QuorumNumbering()
-        names = tuple(f"replica_{i}:x" for i in range(wire.world))
-        self.formed = Quorum(key=0xAB, number=3, replica_ids=names, rank=rank)
-        self.seat = FakeRequest(self.formed)
+        self.numbering = QuorumNumbering()
+        names = tuple(f"replica_{i}:x" for i in range(peer_group.world))
+        self.quorum = Quorum(key=0xAB, number=3, replica_ids=names, rank=rank)
+        self.quorum_request = FakeRequest(self.quorum)
         self.gave_up = False
-        self._abort, wire.abort = wire.abort, self._give_up  # type: ignore[method-assign]
+        self._abort, peer_group.abort = peer_group.abort, self._give_up  # type: ignore[method-assign]
         self.feedback = ErrorFeedback() if compression != "none" else None
         self.runner = AttemptRunner(
-            quorum=self.seat,
-            count=self.count,
-            wire=wire,
-            reducer=Reducer(wire, make_codec(compression)),
+            request=self.quorum_request,
+            numbering=self.numbering,
+            peer_group=peer_group,
+            reducer=Reducer(peer_group, make_codec(compression)),
             outer=outer,
             fragments=self.fragments,
             weighting=weighting,
             bucket_bytes=BUCKET_BYTES,
             on_fault_point=self._pass,
             guard=self._check,
-            on_quorum=lambda number, rows: self.quorums.append((number, [row.slot for row in rows])),
+            on_quorum=lambda number, reports: self.quorums.append((number, [report.slot for report in reports])),
         )
 
     def _give_up(self) -> None:
@@ -111,13 +111,13 @@ class Member:
     def _pass(self, point: str) -> None:
         self.on_fault_point(point)
 
-    def _check(self, rows: list[MemberReport]) -> None:
-        self.guard(rows)
+    def _check(self, reports: list[MemberReport]) -> None:
+        self.guard(reports)
 
     @property
     def fragment(self) -> int:
         """Which one this member brings."""
-        return self.row.outer_step % len(self.fragments)
+        return self.report.outer_step % len(self.fragments)
 
     def run(self, *, stored: bool = False) -> AttemptResult:
         fragment, kept = self.fragments[self.fragment], None
@@ -126,10 +126,12 @@ class Member:
             fragment.write_pseudo_gradient(kept)
             # The inner steps beside the sync are no part of it.
             self.parameters[self.fragment].data += 9.0
-        mine = Contribution(fragment=self.fragment, row=self.row, trained=0, progress=self.progress, stored=kept)
-        return self.runner.run(mine, self.feedback)
+        contribution = Contribution(
+            fragment=self.fragment, report=self.report, trained_tokens=0, progress=self.progress, stored=kept
+        )
+        return self.runner.run(contribution, self.feedback)
 
-    def agreed(self) -> list[int]:
+    def state_hashes(self) -> list[int]:
         """What no attempt may touch: the outer state, and the parameters."""
         parameters = [hash(tuple(parameter.tolist())) for parameter in self.parameters]
         return [fragment.committed.hash() for fragment in self.fragments] + parameters
@@ -141,10 +143,11 @@ class Member:
 class World:
     """All members of one quorum."""
 
-    def __init__(self, joined: Members, rows: dict[int, dict[str, Any]] | None = None, **settings: Any) -> None:
+    def __init__(self, joined: Members, reports: dict[int, dict[str, Any]] | None = None, **settings: Any) -> None:
         self._joined = joined
         self.members = [
-            Member(rank, wire, row=(rows or {}).get(rank, {}), **settings) for rank, wire in enumerate(joined.wires)
+            Member(rank, peer_group, report=(reports or {}).get(rank, {}), **settings)
+            for rank, peer_group in enumerate(joined.peer_groups)
         ]
 
     def run(self, **how: Any) -> list[AttemptResult]:
@@ -198,143 +201,143 @@ def check_candidate(
 # -- the candidate -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("world", [1, 2, 3])
+@pytest.mark.parametrize("size", [1, 2, 3])
 @pytest.mark.parametrize("weighting", ["tokens", "uniform"])
 @pytest.mark.parametrize("stored", [False, True])
-def test_all_members_compute_the_weighted_step(world: int, weighting: str, stored: bool) -> None:
-    with members(world) as joined:
-        quorum = World(joined, weighting=weighting)
-        total = sum(TOKENS[:world])
-        shares = [TOKENS[rank] / total if weighting == "tokens" else 1 / world for rank in range(world)]
-        expected = quorum.oracle(shares)
+def test_all_members_compute_the_weighted_step(size: int, weighting: str, stored: bool) -> None:
+    with members(size) as joined:
+        world = World(joined, weighting=weighting)
+        total = sum(TOKENS[:size])
+        shares = [TOKENS[rank] / total if weighting == "tokens" else 1 / size for rank in range(size)]
+        expected = world.oracle(shares)
 
-        ends = quorum.run(stored=stored)
-        assert not any(member.gave_up for member in quorum.members)
+        attempts = world.run(stored=stored)
+        assert not any(member.gave_up for member in world.members)
 
-    for member, attempted in zip(quorum.members, ends, strict=True):
-        assert attempted.error is None
-        assert attempted.complete
-        assert attempted.status is MemberStatus.OK
+    for member, attempt in zip(world.members, attempts, strict=True):
+        assert attempt.error is None
+        assert attempt.complete
+        assert attempt.status is MemberStatus.OK
         check_candidate(member, expected)
-        assert attempted.candidate == member.fragments[0].candidate.hash()
-        assert [row.slot for row in attempted.counted] == list(range(world))
-        assert attempted.formed == member.formed
-        assert attempted.progress is not None
-        assert attempted.progress.tolist() == [[sum(10**rank for rank in range(world))] * 4] * 2
+        assert attempt.candidate_hash == member.fragments[0].candidate.hash()
+        assert [report.slot for report in attempt.participants] == list(range(size))
+        assert attempt.quorum == member.quorum
+        assert attempt.progress is not None
+        assert attempt.progress.tolist() == [[sum(10**rank for rank in range(size))] * 4] * 2
         assert member.points == ["reduce"]
-    assert len({attempted.candidate for attempted in ends}) == 1
+    assert len({attempt.candidate_hash for attempt in attempts}) == 1
 
 
 @pytest.mark.parametrize("outer_step", [NEWEST, NEWEST + 1])
 def test_the_fragment_whose_turn_it_is_becomes_a_candidate(pair: Members, outer_step: int) -> None:
-    quorum = World(pair, {rank: {"outer_step": outer_step} for rank in range(2)})
-    expected = quorum.oracle([0.25, 0.75], outer_step % 2)
-    before = [member.agreed() for member in quorum.members]
+    world = World(pair, {rank: {"outer_step": outer_step} for rank in range(2)})
+    expected = world.oracle([0.25, 0.75], outer_step % 2)
+    before = [member.state_hashes() for member in world.members]
 
-    quorum.run()
+    world.run()
 
-    for member in quorum.members:
+    for member in world.members:
         check_candidate(member, expected, outer_step % 2)
         assert not member.fragments[1 - outer_step % 2].candidate.anchor.any()
-    assert [member.agreed() for member in quorum.members] == before
+    assert [member.state_hashes() for member in world.members] == before
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_the_outer_step_is_that_of_torch(pair: Members, nesterov: bool) -> None:
-    quorum = World(pair, outer=OuterOptimizer(lr=0.5, momentum=0.8, nesterov=nesterov, weight_decay=0.1))
-    fragment = quorum.members[0].fragments[0]
+    world = World(pair, outer=OuterOptimizer(lr=0.5, momentum=0.8, nesterov=nesterov, weight_decay=0.1))
+    fragment = world.members[0].fragments[0]
     parameter = nn.Parameter(fragment.committed.anchor.clone())
     sgd = torch.optim.SGD([parameter], lr=0.5, momentum=0.8, nesterov=nesterov, weight_decay=0.1)
     sgd.state[parameter]["momentum_buffer"] = fragment.committed.momentum.clone()
-    deltas = [member.fragments[0].committed.anchor - member.parameters[0].detach() for member in quorum.members]
+    deltas = [member.fragments[0].committed.anchor - member.parameters[0].detach() for member in world.members]
     parameter.grad = 0.25 * deltas[0] + 0.75 * deltas[1]
 
-    quorum.run()
+    world.run()
     sgd.step()
 
-    torch.testing.assert_close(quorum.members[1].fragments[0].candidate.anchor, parameter.detach())
+    torch.testing.assert_close(world.members[1].fragments[0].candidate.anchor, parameter.detach())
 
 
 @pytest.mark.parametrize(("compression", "atol"), [("bf16", 0.05), ("int8", 0.1), ("int4", 1.5)])
 def test_what_is_compressed_is_the_same_on_all_and_near_the_truth(
     three: Members, compression: Literal["bf16", "int8", "int4"], atol: float
 ) -> None:
-    quorum = World(three, compression=compression)
-    expected = quorum.oracle(by_tokens(0, 1, 2))
+    world = World(three, compression=compression)
+    expected = world.oracle(by_tokens(0, 1, 2))
 
-    ends = quorum.run()
+    attempts = world.run()
 
-    assert len({attempted.candidate for attempted in ends}) == 1
-    for member in quorum.members:
+    assert len({attempt.candidate_hash for attempt in attempts}) == 1
+    for member in world.members:
         check_candidate(member, expected, rtol=0.0, atol=atol)
 
 
 def test_an_attempt_that_is_made_again_comes_to_the_same(pair: Members) -> None:
-    quorum = World(pair)
+    world = World(pair)
 
-    first, second = quorum.run(), quorum.run()
+    first, second = world.run(), world.run()
 
-    assert [attempted.candidate for attempted in first] == [attempted.candidate for attempted in second]
+    assert [attempt.candidate_hash for attempt in first] == [attempt.candidate_hash for attempt in second]
 
 
 def test_a_member_that_has_no_tokens_weighs_nothing_and_gets_the_candidate(three: Members) -> None:
-    quorum = World(three)
-    quorum.members[1].row = replace(quorum.members[1].row, weight_tokens=0)
-    expected = quorum.oracle(by_tokens(0, 2))
+    world = World(three)
+    world.members[1].report = replace(world.members[1].report, weight_tokens=0)
+    expected = world.oracle(by_tokens(0, 2))
 
-    ends = quorum.run()
+    attempts = world.run()
 
-    assert len({attempted.candidate for attempted in ends}) == 1
-    assert ends[1].status is MemberStatus.OK
-    check_candidate(quorum.members[1], expected)
+    assert len({attempt.candidate_hash for attempt in attempts}) == 1
+    assert attempts[1].status is MemberStatus.OK
+    check_candidate(world.members[1], expected)
 
 
 def test_a_fragment_without_parameters_is_synced_all_the_same(pair: Members) -> None:
-    quorum = World(pair, sizes=(0, 3))
+    world = World(pair, sizes=(0, 3))
 
-    ends = quorum.run()
+    attempts = world.run()
 
-    assert all(attempted.complete for attempted in ends)
-    assert len({attempted.candidate for attempted in ends}) == 1
-    assert [member.points for member in quorum.members] == [["reduce"]] * 2
+    assert all(attempt.complete for attempt in attempts)
+    assert len({attempt.candidate_hash for attempt in attempts}) == 1
+    assert [member.points for member in world.members] == [["reduce"]] * 2
 
 
 def test_members_are_told_the_quorum_by_the_number_that_never_goes_back(pair: Members) -> None:
-    quorum = World(pair)
+    world = World(pair)
     # One was there before the Lighthouse began to count anew.
-    quorum.members[1].count.base = 40
+    world.members[1].numbering.base = 40
 
-    ends = quorum.run()
+    attempts = world.run()
 
-    assert [member.quorums for member in quorum.members] == [[(43, [0, 1])]] * 2
-    assert [[row.id_base for row in attempted.rows] for attempted in ends] == [[0, 40]] * 2
+    assert [member.quorums for member in world.members] == [[(43, [0, 1])]] * 2
+    assert [[report.id_base for report in attempt.reports] for attempt in attempts] == [[0, 40]] * 2
 
 
 # -- members that do not count -----------------------------------------------------------------------------------------
 
 
-def check_left_out(quorum: World, left_out: int, status: MemberStatus, **how: bool) -> None:
+def check_left_out(world: World, left_out: int, status: MemberStatus, **how: bool) -> None:
     """One member does not count: all data goes its way, and that member has nothing of it."""
-    others, member = [rank for rank in range(3) if rank != left_out], quorum.members[left_out]
-    expected = quorum.oracle(by_tokens(*others))
+    others, member = [rank for rank in range(3) if rank != left_out], world.members[left_out]
+    expected = world.oracle(by_tokens(*others))
     before = [fragment.committed.hash() for fragment in member.fragments], member.candidates()
 
-    ends = quorum.run(**how)
+    attempts = world.run(**how)
 
-    for attempted in ends:
-        assert attempted.error is None
-        assert attempted.complete
-        assert attempted.newest == NEWEST
-        assert [row.slot for row in attempted.counted] == others
-        assert attempted.progress is not None
-        assert attempted.progress.tolist() == [[sum(10**rank for rank in others)] * 4] * 2
-    assert ends[left_out].status is status
-    assert ends[left_out].candidate == 0
+    for attempt in attempts:
+        assert attempt.error is None
+        assert attempt.complete
+        assert attempt.outer_step == NEWEST
+        assert [report.slot for report in attempt.participants] == others
+        assert attempt.progress is not None
+        assert attempt.progress.tolist() == [[sum(10**rank for rank in others)] * 4] * 2
+    assert attempts[left_out].status is status
+    assert attempts[left_out].candidate_hash == 0
     assert ([fragment.committed.hash() for fragment in member.fragments], member.candidates()) == before
-    assert len({ends[rank].candidate for rank in others}) == 1
+    assert len({attempts[rank].candidate_hash for rank in others}) == 1
     for rank in others:
         # Of what is compressed this is the error that int8 may have.
-        check_candidate(quorum.members[rank], expected, rtol=0.0, atol=1e-5 if member.feedback is None else 0.1)
+        check_candidate(world.members[rank], expected, rtol=0.0, atol=1e-5 if member.feedback is None else 0.1)
 
 
 @pytest.mark.parametrize("compression", ["none", "int8"])
@@ -343,19 +346,19 @@ def check_left_out(quorum: World, left_out: int, status: MemberStatus, **how: bo
 def test_a_member_that_is_behind_passes_on_zeros_for_the_fragment_of_the_others(
     three: Members, compression: str, left_out: int, stored: bool
 ) -> None:
-    quorum = World(three, {left_out: {"outer_step": NEWEST - 1, "state_hash": 9}}, compression=compression)
-    assert quorum.members[left_out].fragment != NEWEST % 2
+    world = World(three, {left_out: {"outer_step": NEWEST - 1, "state_hash": 9}}, compression=compression)
+    assert world.members[left_out].fragment != NEWEST % 2
 
-    check_left_out(quorum, left_out, MemberStatus.BEHIND, stored=stored)
+    check_left_out(world, left_out, MemberStatus.BEHIND, stored=stored)
 
 
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
 @pytest.mark.parametrize("compression", ["none", "int8"])
 def test_a_member_that_is_not_finite_weighs_nothing(three: Members, value: float, compression: str) -> None:
-    quorum = World(three, {1: {"finite": False}}, compression=compression)
-    quorum.members[1].parameters[0].data[3] = value
+    world = World(three, {1: {"finite": False}}, compression=compression)
+    world.members[1].parameters[0].data[3] = value
 
-    check_left_out(quorum, 1, MemberStatus.NON_FINITE)
+    check_left_out(world, 1, MemberStatus.NON_FINITE)
 
 
 def test_a_member_that_has_diverged_is_not_in_the_average(three: Members) -> None:
@@ -363,94 +366,96 @@ def test_a_member_that_has_diverged_is_not_in_the_average(three: Members) -> Non
 
 
 def test_if_no_member_is_finite_there_is_no_candidate(pair: Members) -> None:
-    quorum = World(pair, {rank: {"finite": False} for rank in range(2)})
+    world = World(pair, {rank: {"finite": False} for rank in range(2)})
 
-    ends = quorum.run()
+    attempts = world.run()
 
-    assert [(attempted.complete, attempted.candidate, attempted.counted) for attempted in ends] == [(True, 0, [])] * 2
+    assert [(attempt.complete, attempt.candidate_hash, attempt.participants) for attempt in attempts] == [
+        (True, 0, [])
+    ] * 2
 
 
 # -- attempts that fail ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("other", [{"layout_digest": 2}, {"config_digest": 2}])
-@pytest.mark.parametrize(("world", "foreign"), [(2, 1), (3, 0), (3, 2)])
+@pytest.mark.parametrize(("size", "foreign"), [(2, 1), (3, 0), (3, 2)])
 def test_a_member_that_runs_another_config_learns_it_and_the_others_which_it_is(
-    world: int, foreign: int, other: dict[str, int]
+    size: int, foreign: int, other: dict[str, int]
 ) -> None:
-    with members(world) as joined:
-        quorum = World(joined, {foreign: other})
-        before = [member.agreed() for member in quorum.members]
+    with members(size) as joined:
+        world = World(joined, {foreign: other})
+        before = [member.state_hashes() for member in world.members]
 
         def act(rank: int) -> str:
             try:
-                attempted = quorum.members[rank].run()
+                attempt = world.members[rank].run()
             except IncompatibleReplica as error:
                 return f"foreign: {error}"
-            assert not attempted.complete
-            assert attempted.candidate == 0
-            return str(attempted.error)
+            assert not attempt.complete
+            assert attempt.candidate_hash == 0
+            return str(attempt.error)
 
-        ends = joined.each(act)
+        attempts = joined.each(act)
 
-    said = ends.pop(foreign)
-    assert said.startswith(f"foreign: replica {foreign} has another config or other parameter shapes")
-    assert str([rank for rank in range(world) if rank != foreign]) in said
-    assert ends == [f"replicas [{foreign}] run another config or model and are kept out"] * (world - 1)
-    assert [member.agreed() for member in quorum.members] == before
-    assert [member.points for member in quorum.members] == [[]] * world
+    message = attempts.pop(foreign)
+    assert message.startswith(f"foreign: replica {foreign} has another config or other parameter shapes")
+    assert str([rank for rank in range(size) if rank != foreign]) in message
+    assert attempts == [f"replicas [{foreign}] run another config or model and are kept out"] * (size - 1)
+    assert [member.state_hashes() for member in world.members] == before
+    assert [member.points for member in world.members] == [[]] * size
 
 
 @pytest.mark.parametrize("guarded", [{0}, {0, 1}])
 def test_a_guard_that_says_no_leaves_everything_as_it_was(guarded: set[int]) -> None:
-    def refuse(rows: list[MemberReport]) -> None:
-        assert [row.slot for row in rows] == [0, 1]
+    def refuse(reports: list[MemberReport]) -> None:
+        assert [report.slot for report in reports] == [0, 1]
         raise LiveMemberMissing("replica 2 lives on")
 
     with members(2) as joined:
-        quorum = World(joined)
+        world = World(joined)
         for rank in guarded:
-            quorum.members[rank].guard = refuse
-        before = [(member.agreed(), member.candidates()) for member in quorum.members]
+            world.members[rank].guard = refuse
+        before = [(member.state_hashes(), member.candidates()) for member in world.members]
 
-        ends = quorum.run()
+        attempts = world.run()
         # So that no peer waits for it.
-        assert all(member.gave_up for member in quorum.members)
+        assert all(member.gave_up for member in world.members)
 
-    for rank, attempted in enumerate(ends):
-        assert isinstance(attempted.error, LiveMemberMissing if rank in guarded else ExchangeError)
-        assert not attempted.complete
-        assert attempted.candidate == 0
-        assert attempted.formed == quorum.members[rank].formed
-        assert len(attempted.rows) == 2
-    assert [(member.agreed(), member.candidates()) for member in quorum.members] == before
+    for rank, attempt in enumerate(attempts):
+        assert isinstance(attempt.error, LiveMemberMissing if rank in guarded else ExchangeError)
+        assert not attempt.complete
+        assert attempt.candidate_hash == 0
+        assert attempt.quorum == world.members[rank].quorum
+        assert len(attempt.reports) == 2
+    assert [(member.state_hashes(), member.candidates()) for member in world.members] == before
 
 
-@pytest.mark.parametrize("world", [2, 3])
+@pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("compression", ["none", "bf16", "int8", "int4"])
 @pytest.mark.parametrize("value", [torch.inf, -torch.inf, torch.nan])
 def test_an_anchor_that_is_no_number_any_more_fails_the_attempt_of_all(
-    world: int, compression: Literal["none", "bf16", "int8", "int4"], value: float
+    size: int, compression: Literal["none", "bf16", "int8", "int4"], value: float
 ) -> None:
-    with members(world) as joined:
-        quorum = World(joined, compression=compression)
+    with members(size) as joined:
+        world = World(joined, compression=compression)
         # A bit flipped in the memory of one of them: its parameters, and what it says, are as they should be.
-        quorum.members[1].fragments[0].committed.anchor[2] = value
-        before = [member.agreed() for member in quorum.members]
+        world.members[1].fragments[0].committed.anchor[2] = value
+        before = [member.state_hashes() for member in world.members]
 
-        ends = quorum.run()
+        attempts = world.run()
 
-    assert [type(attempted.error) for attempted in ends] == [NonFiniteMean] * world
-    assert not any(attempted.complete or attempted.candidate for attempted in ends)
-    assert [member.agreed() for member in quorum.members] == before
+    assert [type(attempt.error) for attempt in attempts] == [NonFiniteMean] * size
+    assert not any(attempt.complete or attempt.candidate_hash for attempt in attempts)
+    assert [member.state_hashes() for member in world.members] == before
 
 
 def test_a_momentum_that_is_no_number_any_more_fails_where_it_is() -> None:
     with members(2) as joined:
-        quorum = World(joined)
-        quorum.members[1].fragments[0].committed.momentum[2] = torch.inf
+        world = World(joined)
+        world.members[1].fragments[0].committed.momentum[2] = torch.inf
 
-        sound, damaged = quorum.run()
+        sound, damaged = world.run()
 
     assert isinstance(damaged.error, NonFiniteMean)
     assert (sound.error, sound.complete) == (None, True)
@@ -462,34 +467,34 @@ def test_a_member_that_stops_in_the_middle_of_the_data_stops_the_others(failing:
         raise OSError(f"no memory at {point}")
 
     with members(2) as joined:
-        quorum = World(joined)
-        quorum.members[failing].on_fault_point = stop
-        before = [member.agreed() for member in quorum.members]
+        world = World(joined)
+        world.members[failing].on_fault_point = stop
+        before = [member.state_hashes() for member in world.members]
 
-        ends = quorum.run()
+        attempts = world.run()
 
-    assert isinstance(ends[failing].error, OSError)
-    assert isinstance(ends[1 - failing].error, ExchangeError)
-    assert not any(attempted.complete or attempted.candidate for attempted in ends)
-    assert [member.agreed() for member in quorum.members] == before
+    assert isinstance(attempts[failing].error, OSError)
+    assert isinstance(attempts[1 - failing].error, ExchangeError)
+    assert not any(attempt.complete or attempt.candidate_hash for attempt in attempts)
+    assert [member.state_hashes() for member in world.members] == before
 
 
 def test_a_quorum_that_came_to_nothing_is_the_end_of_the_attempt() -> None:
     with members(1) as joined:
-        quorum = World(joined)
-        quorum.members[0].seat._answer = QuorumFailed("the Lighthouse is gone")
+        world = World(joined)
+        world.members[0].quorum_request._answer = QuorumFailed("the Lighthouse is gone")
 
-        (attempted,) = quorum.run()
+        (attempt,) = world.run()
 
-    assert isinstance(attempted.error, QuorumFailed)
-    assert (attempted.formed, attempted.rows, attempted.complete) == (None, [], False)
-    assert quorum.members[0].quorums == []
+    assert isinstance(attempt.error, QuorumFailed)
+    assert (attempt.quorum, attempt.reports, attempt.complete) == (None, [], False)
+    assert world.members[0].quorums == []
 
 
 # -- beside the inner steps --------------------------------------------------------------------------------------------
 
 
-class Line(PeerGroup):
+class CountingGroup(PeerGroup):
     """A wire that counts operations which a test says were begun; it can be told how often it was looked at."""
 
     def __init__(self) -> None:
@@ -507,34 +512,34 @@ class Line(PeerGroup):
 
 
 def test_an_attempt_is_called_back_while_it_waits() -> None:
-    seat, attempts = FakeRequest(), []
+    quorum_request, attempts = FakeRequest(), []
 
     def attempt() -> AttemptResult:
         attempts.append("attempted")
         return AttemptResult()
 
-    background = BackgroundAttempt(seat, Line(), attempt, CPU)
-    assert seat.waits.wait(TIMEOUT_S)
+    background = BackgroundAttempt(quorum_request, CountingGroup(), attempt, CPU)
+    assert quorum_request.waits.wait(TIMEOUT_S)
 
     assert background.cancel()
 
     # It ended, so a quorum that comes now is another's to take.
     assert not background._thread.is_alive()
-    seat.here.set()
+    quorum_request.here.set()
     assert attempts == []
     assert not background.began
 
 
 def test_an_attempt_that_has_its_quorum_is_not_called_back() -> None:
-    seat, running, go, end = FakeRequest(), threading.Event(), threading.Event(), AttemptResult()
+    quorum_request, running, go, end = FakeRequest(), threading.Event(), threading.Event(), AttemptResult()
 
     def attempt() -> AttemptResult:
         running.set()
         assert go.wait(TIMEOUT_S)
         return end
 
-    background = BackgroundAttempt(seat, Line(), attempt, CPU)
-    seat.here.set()
+    background = BackgroundAttempt(quorum_request, CountingGroup(), attempt, CPU)
+    quorum_request.here.set()
     assert running.wait(TIMEOUT_S)
 
     assert not background.cancel()
@@ -545,60 +550,60 @@ def test_an_attempt_that_has_its_quorum_is_not_called_back() -> None:
 
 
 def test_a_background_attempt_takes_the_quorum_that_was_there_before_it() -> None:
-    seat, end = FakeRequest(), AttemptResult()
-    seat.here.set()
+    quorum_request, end = FakeRequest(), AttemptResult()
+    quorum_request.here.set()
 
-    assert BackgroundAttempt(seat, Line(), lambda: end, CPU).wait(lambda: None) is end
+    assert BackgroundAttempt(quorum_request, CountingGroup(), lambda: end, CPU).wait(lambda: None) is end
 
 
 def test_the_trainer_is_seen_alive_as_long_as_the_attempt_gets_somewhere() -> None:
-    seat, line, heard = FakeRequest(), Line(), threading.Semaphore(0)
+    quorum_request, peer_group, heard = FakeRequest(), CountingGroup(), threading.Semaphore(0)
     signs: list[int] = []
 
     def alive() -> None:
-        signs.append(line.begun)
+        signs.append(peer_group.begun)
         heard.release()
 
     def attempt() -> AttemptResult:
         for number in range(1, 4):
-            line.begun = number
+            peer_group.begun = number
             # The next one begins when this one was noticed.
             while signs[-1:] != [number]:
                 assert heard.acquire(timeout=TIMEOUT_S)
         return AttemptResult()
 
-    seat.here.set()
-    BackgroundAttempt(seat, line, attempt, CPU).wait(alive)
+    quorum_request.here.set()
+    BackgroundAttempt(quorum_request, peer_group, attempt, CPU).wait(alive)
 
     assert [number for number in signs if number] == [1, 2, 3]
 
 
 def test_an_attempt_that_hangs_is_no_sign_of_life() -> None:
-    seat, line, signs = FakeRequest(), Line(), []
+    quorum_request, peer_group, signs = FakeRequest(), CountingGroup(), []
 
     def attempt() -> AttemptResult:
-        line.begun = 1
-        assert line.looked_often.wait(TIMEOUT_S)
+        peer_group.begun = 1
+        assert peer_group.looked_often.wait(TIMEOUT_S)
         return AttemptResult()
 
-    background = BackgroundAttempt(seat, line, attempt, CPU)
-    seat.here.set()
-    background.wait(lambda: signs.append(line.begun))
+    background = BackgroundAttempt(quorum_request, peer_group, attempt, CPU)
+    quorum_request.here.set()
+    background.wait(lambda: signs.append(peer_group.begun))
 
-    assert line.looks > 5
+    assert peer_group.looks > 5
     # The first look may be from before it hung.
     assert signs in ([1], [0, 1])
 
 
 @pytest.mark.parametrize("error", [IncompatibleReplica("another model"), SystemExit(3)], ids=["foreign", "exit"])
 def test_what_ends_the_replica_ends_it_in_the_main_thread(error: BaseException) -> None:
-    seat = FakeRequest()
+    quorum_request = FakeRequest()
 
     def attempt() -> AttemptResult:
         raise error
 
-    background = BackgroundAttempt(seat, Line(), attempt, CPU)
-    seat.here.set()
+    background = BackgroundAttempt(quorum_request, CountingGroup(), attempt, CPU)
+    quorum_request.here.set()
 
     with pytest.raises(type(error)) as raised:
         background.wait(lambda: None)
@@ -607,14 +612,14 @@ def test_what_ends_the_replica_ends_it_in_the_main_thread(error: BaseException) 
 
 def test_a_foreign_replica_learns_it_when_it_lands() -> None:
     with members(2) as joined:
-        quorum = World(joined, {1: {"layout_digest": 2}})
-        for member in quorum.members:
-            member.seat.here.set()
+        world = World(joined, {1: {"layout_digest": 2}})
+        for member in world.members:
+            member.quorum_request.here.set()
 
         def act(rank: int) -> AttemptResult | None:
-            member = quorum.members[rank]
+            member = world.members[rank]
             try:
-                return BackgroundAttempt(member.seat, member.wire, member.run, CPU).wait(lambda: None)
+                return BackgroundAttempt(member.quorum_request, member.peer_group, member.run, CPU).wait(lambda: None)
             except IncompatibleReplica:
                 return None
 

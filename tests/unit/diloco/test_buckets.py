@@ -23,41 +23,41 @@ def noise(seed):
 
 
 @pytest.fixture
-def wire():
+def peer_group():
     return PeerGroup(Group(connect_s=1, timeout_s=1))
 
 
 def fragment_of(*dtypes):
     parts = noise(0).split(SIZES)
     parameters = nn.ParameterList(part.to(dtypes[n % len(dtypes)], copy=True) for n, part in enumerate(parts))
-    made = FlatFragment(parameters, device=CPU, pin_memory=False)
-    made.committed.momentum.copy_(noise(1))
+    fragment = FlatFragment(parameters, device=CPU, pin_memory=False)
+    fragment.committed.momentum.copy_(noise(1))
     for parameter, move in zip(parameters, noise(2).split(SIZES), strict=True):
         parameter.data += move
-    return made, torch.cat([parameter.data.float() for parameter in parameters])
+    return fragment, torch.cat([parameter.data.float() for parameter in parameters])
 
 
 @pytest.mark.parametrize("dtypes", [[torch.float32], [torch.float32, torch.bfloat16]], ids=["float32", "mixed"])
 @pytest.mark.parametrize(("bucket", "threads"), [(NUMEL, 1), (NUMEL, 3), (1 << 19, 2), (100_003, 1)])
-def test_candidate_and_hash_depend_on_neither_buckets_nor_threads(wire, dtypes, bucket, threads, request):
+def test_candidate_and_hash_depend_on_neither_buckets_nor_threads(peer_group, dtypes, bucket, threads, request):
     request.addfinalizer(lambda before=torch.get_num_threads(): torch.set_num_threads(before))  # noqa: B008
     fragment, parameters = fragment_of(*dtypes)
-    whole, state = OuterState(anchor=noise(0), momentum=noise(0)), fragment.committed
+    expected, state = OuterState(anchor=noise(0), momentum=noise(0)), fragment.committed
     mean = state.anchor - parameters
-    OUTER.step(mean, state.anchor, state.momentum, anchor_out=whole.anchor, momentum_out=whole.momentum)
+    OUTER.step(mean, state.anchor, state.momentum, anchor_out=expected.anchor, momentum_out=expected.momentum)
     torch.set_num_threads(threads)
 
-    written = Averager(Reducer(wire, None), 4 * bucket).run(fragment, OUTER, [1.0])
+    written = Averager(Reducer(peer_group, None), 4 * bucket).run(fragment, OUTER, [1.0])
 
-    assert torch.equal(fragment.candidate.anchor, whole.anchor)
-    assert torch.equal(fragment.candidate.momentum, whole.momentum)
-    assert written.hash == fragment.candidate.hash() == whole.hash()
+    assert torch.equal(fragment.candidate.anchor, expected.anchor)
+    assert torch.equal(fragment.candidate.momentum, expected.momentum)
+    assert written.hash == fragment.candidate.hash() == expected.hash()
 
 
-def test_all_syncs_use_the_same_three_buffers(wire, monkeypatch):
-    buffers, take = [], wire.buffer
-    monkeypatch.setattr(wire, "buffer", lambda *arguments: buffers.append(take(*arguments)) or buffers[-1])
-    averager, (fragment, _) = Averager(Reducer(wire, None), 400_000), fragment_of(torch.float32)
+def test_all_syncs_use_the_same_three_buffers(peer_group, monkeypatch):
+    buffers, take = [], peer_group.buffer
+    monkeypatch.setattr(peer_group, "buffer", lambda *arguments: buffers.append(take(*arguments)) or buffers[-1])
+    averager, (fragment, _) = Averager(Reducer(peer_group, None), 400_000), fragment_of(torch.float32)
     for _ in range(2):
         averager.run(fragment, OUTER, [1.0])
     assert len({buffer.data_ptr() for buffer in buffers}) == 3

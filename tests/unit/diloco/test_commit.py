@@ -17,43 +17,43 @@ from elastic_train.diloco.replica_group import ReplicaBroken
 from elastic_train.diloco.votes_and_weights import MemberStatus, Vote, VoteChoice, classify
 from elastic_train.exchange.communicator import ExchangeError
 from elastic_train.peer_ckpt.shards import combine
-from tests.support.reports import NEWEST, ROW
+from tests.support.reports import NEWEST, REPORT
 
 TIMEOUT_S = 30.0
 KEY = 0xAB
 ATTEMPT = "ab.7"
 
-Place = tuple[int, int]
+SlotAndRank = tuple[int, int]
 """Slot and rank."""
 Fault = Literal["deaf", "incomplete", "ignorant", "elsewhere"]
 """What befalls a rank. Deaf: its group breaks in the vote, and only the others have seen it end. Incomplete: not all
 data came. Ignorant: not even the metadata came. Elsewhere: it was in another quorum than the other ranks."""
 
 
-class Meeting:
+class AllGather:
     """An all-gather between threads."""
 
     def __init__(self, size: int) -> None:
         self._rows: list[list[int]] = [[] for _ in range(size)]
         self._here = threading.Barrier(size)
 
-    def gather(self, place: int, row: Sequence[int]) -> list[list[int]]:
-        self._rows[place] = list(row)
+    def gather(self, index: int, row: Sequence[int]) -> list[list[int]]:
+        self._rows[index] = list(row)
         self._here.wait(TIMEOUT_S)
         rows = list(self._rows)
         self._here.wait(TIMEOUT_S)
         return rows
 
 
-class Control:
+class FakeReplicaGroup:
     """A replica's control group as one rank has it."""
 
-    def __init__(self, rank: int, meeting: Meeting) -> None:
+    def __init__(self, rank: int, all_gather: AllGather) -> None:
         self.rank = rank
-        self._meeting = meeting
+        self._all_gather = all_gather
 
     def gather(self, row: Sequence[int]) -> list[list[int]]:
-        return self._meeting.gather(self.rank, row)
+        return self._all_gather.gather(self.rank, row)
 
     def broadcast(self, row: Sequence[int]) -> Any:
         rows = self.gather(row)
@@ -65,11 +65,11 @@ class Control:
         return Heard()
 
 
-class Wire:
+class FakePeerGroup:
     """A rank's group with its peers."""
 
-    def __init__(self, place: int, meeting: Meeting, *, broken: bool, deaf: bool) -> None:
-        self._place, self._meeting = place, meeting
+    def __init__(self, index: int, all_gather: AllGather, *, broken: bool, deaf: bool) -> None:
+        self._index, self._all_gather = index, all_gather
         self._broken, self._deaf = broken, deaf
         self.aborted = False
         self.vote: Vote | None = None
@@ -78,7 +78,7 @@ class Wire:
         self.vote = Vote.from_ints(row)
         if self._broken:
             raise ExchangeError("a peer is gone")
-        rows = self._meeting.gather(self._place, row)
+        rows = self._all_gather.gather(self._index, row)
         if self._deaf:
             raise ExchangeError("a peer went too early")
         return rows
@@ -95,16 +95,16 @@ class World:
         *,
         replicas: int = 2,
         ranks: int = 2,
-        faults: dict[Place, Fault] | None = None,
-        rows: dict[int, dict[str, Any]] | None = None,
-        parts: dict[Place, int] | None = None,
+        faults: dict[SlotAndRank, Fault] | None = None,
+        reports: dict[int, dict[str, Any]] | None = None,
+        parts: dict[SlotAndRank, int] | None = None,
         dead: frozenset[int] = frozenset(),
         silent: frozenset[int] = frozenset(),
         doubt_timeout_s: float = TIMEOUT_S,
     ) -> None:
         """
         Args:
-            rows: by slot, what is not as usual in its metadata.
+            reports: by slot, what is not as usual in its metadata.
             parts: hashes of candidates that are not as usual.
             dead: in doubts, slots that no process is left of.
             silent: in doubts, slots that do not answer.
@@ -114,77 +114,80 @@ class World:
         self.parts = parts or {}
         self.dead, self.silent = dead, silent
         self.doubt_timeout_s = doubt_timeout_s
-        self.rows = [
-            replace(ROW, slot=slot, incarnation=10 + slot, **(rows or {}).get(slot, {})) for slot in range(replicas)
+        self.reports = [
+            replace(REPORT, slot=slot, incarnation=10 + slot, **(reports or {}).get(slot, {}))
+            for slot in range(replicas)
         ]
-        self.statuses = classify(self.rows)
+        self.statuses = classify(self.reports)
         self.attempt_logs = [AttemptLog() for _ in range(replicas)]
-        self.points: dict[Place, list[str]] = {place: [] for place in self.places}
+        self.points: dict[SlotAndRank, list[str]] = {rank_id: [] for rank_id in self.rank_ids}
         self.questions: list[tuple[int, int]] = []
         self.alive = 0
         broken = {rank for (_, rank), fault in self.faults.items() if fault in ("incomplete", "ignorant")}
-        groups = [Meeting(replicas) for _ in range(ranks)]
-        self.wires = {
-            (slot, rank): Wire(slot, groups[rank], broken=rank in broken, deaf=self.faults.get((slot, rank)) == "deaf")
-            for slot, rank in self.places
+        groups = [AllGather(replicas) for _ in range(ranks)]
+        self.peer_groups = {
+            (slot, rank): FakePeerGroup(
+                slot, groups[rank], broken=rank in broken, deaf=self.faults.get((slot, rank)) == "deaf"
+            )
+            for slot, rank in self.rank_ids
         }
 
     @property
-    def places(self) -> list[Place]:
+    def rank_ids(self) -> list[SlotAndRank]:
         return list(itertools.product(range(self.replicas), range(self.ranks)))
 
-    def run(self) -> dict[Place, CommitResult]:
+    def run(self) -> dict[SlotAndRank, CommitResult]:
         """Let all land at the same time. Raises what the first of them raises."""
-        controls = [Meeting(self.ranks) for _ in range(self.replicas)]
-        with ThreadPoolExecutor(len(self.places)) as pool:
-            commit_outcome = {
-                (slot, rank): pool.submit(self._land, slot, rank, Control(rank, controls[slot]))
-                for slot, rank in self.places
+        replica_groups = [AllGather(self.ranks) for _ in range(self.replicas)]
+        with ThreadPoolExecutor(len(self.rank_ids)) as pool:
+            outcome = {
+                (slot, rank): pool.submit(self._run_rank, slot, rank, FakeReplicaGroup(rank, replica_groups[slot]))
+                for slot, rank in self.rank_ids
             }
-        return {place: decided.result() for place, decided in commit_outcome.items()}
+        return {rank_id: decision.result() for rank_id, decision in outcome.items()}
 
     def of_replicas(self) -> list[CommitResult]:
         """Let all land; the end of each replica's attempt, which is the same on all its ranks but for the time."""
-        ends = {place: replace(decided, doubt_s=0.0) for place, decided in self.run().items()}
-        assert all(ends[slot, rank] == ends[slot, 0] for slot, rank in self.places)
+        ends = {rank_id: replace(decision, doubt_s=0.0) for rank_id, decision in self.run().items()}
+        assert all(ends[slot, rank] == ends[slot, 0] for slot, rank in self.rank_ids)
         return [ends[slot, 0] for slot in range(self.replicas)]
 
-    def said(self) -> list[AttemptReply]:
+    def replies(self) -> list[AttemptReply]:
         """What the attempt log of each replica says of the attempt."""
         return [attempt_log.answer(ATTEMPT, ()) for attempt_log in self.attempt_logs]
 
     def candidate(self, slot: int) -> int:
         return combine([self.parts.get((slot, rank), rank) for rank in range(self.ranks)])
 
-    def attempted(self, slot: int, rank: int) -> AttemptResult:
+    def attempt(self, slot: int, rank: int) -> AttemptResult:
         fault = self.faults.get((slot, rank))
         if fault == "ignorant":
             return AttemptResult()
         return AttemptResult(
-            formed=Quorum(
+            quorum=Quorum(
                 key=KEY + (fault == "elsewhere"),
                 number=1,
                 replica_ids=tuple(f"replica_{i}:x" for i in range(self.replicas)),
                 rank=slot,
             ),
-            rows=self.rows,
+            reports=self.reports,
             statuses=self.statuses,
             complete=fault != "incomplete",
         )
 
-    def _land(self, slot: int, rank: int, replica_group: Control) -> CommitResult:
-        agreement = CommitProtocol(
+    def _run_rank(self, slot: int, rank: int, replica_group: FakeReplicaGroup) -> CommitResult:
+        protocol = CommitProtocol(
             slot=slot,
             replica_group=replica_group,  # type: ignore[arg-type]
-            wire=self.wires[slot, rank],  # type: ignore[arg-type]
+            peer_group=self.peer_groups[slot, rank],  # type: ignore[arg-type]
             attempt_log=self.attempt_logs[slot],
             peers=self,  # type: ignore[arg-type]
             on_fault_point=self.points[slot, rank].append,
-            alive=self._is_alive,
+            on_alive=self._is_alive,
             doubt_timeout_s=self.doubt_timeout_s,
             combine=combine,
         )
-        return agreement.run(self.attempted(slot, rank), self.parts.get((slot, rank), rank))
+        return protocol.run(self.attempt(slot, rank), self.parts.get((slot, rank), rank))
 
     def _is_alive(self) -> None:
         self.alive += 1
@@ -201,14 +204,14 @@ class World:
 
 
 NOVOTE, ABORTED, UNKNOWN = (
-    AttemptReply(word=AttemptState.NOVOTE),
-    AttemptReply(word=AttemptState.ABORTED),
-    AttemptReply(word=AttemptState.UNKNOWN),
+    AttemptReply(state=AttemptState.NOVOTE),
+    AttemptReply(state=AttemptState.ABORTED),
+    AttemptReply(state=AttemptState.UNKNOWN),
 )
 
 
 def committed(candidate: int) -> AttemptReply:
-    return AttemptReply(word=AttemptState.COMMITTED, candidate=candidate)
+    return AttemptReply(state=AttemptState.COMMITTED, candidate=candidate)
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
@@ -220,12 +223,13 @@ def test_all_hold_the_same_and_commit(ranks: int) -> None:
 
     assert (
         ends
-        == [CommitResult(commit_outcome=CommitOutcome.COMMITTED, candidate=candidate, voted=True, unbroken=True)] * 2
+        == [CommitResult(outcome=CommitOutcome.COMMITTED, candidate_hash=candidate, voted=True, group_is_intact=True)]
+        * 2
     )
-    assert world.said() == [committed(candidate)] * 2
+    assert world.replies() == [committed(candidate)] * 2
     assert set(map(tuple, world.points.values())) == {("vote", "commit")}
     assert world.questions == []
-    assert not any(wire.aborted for wire in world.wires.values())
+    assert not any(peer_group.aborted for peer_group in world.peer_groups.values())
 
 
 @pytest.mark.parametrize("fault", ["incomplete", "ignorant", "elsewhere"])
@@ -235,13 +239,13 @@ def test_a_replica_with_a_rank_that_lacks_data_lets_no_member_commit(fault: Faul
 
     sound, lacking = world.of_replicas()
 
-    assert (lacking.commit_outcome, lacking.voted, lacking.unbroken) == (CommitOutcome.ABORTED, False, False)
-    assert lacking.why == "another rank of this replica lacks data"
-    assert (sound.commit_outcome, sound.voted, sound.doubt) == (CommitOutcome.ABORTED, True, None)
-    assert sound.why == "a replica voted no"
+    assert (lacking.outcome, lacking.voted, lacking.group_is_intact) == (CommitOutcome.ABORTED, False, False)
+    assert lacking.reason == "another rank of this replica lacks data"
+    assert (sound.outcome, sound.voted, sound.doubt) == (CommitOutcome.ABORTED, True, None)
+    assert sound.reason == "a replica voted no"
     # With another name for the attempt, or none, no peer will ever ask for it under this one.
     unnamed = rank == 0 and fault in ("ignorant", "elsewhere")
-    assert world.said() == [ABORTED, UNKNOWN if unnamed else NOVOTE]
+    assert world.replies() == [ABORTED, UNKNOWN if unnamed else NOVOTE]
     assert not any("commit" in passed for passed in world.points.values())
 
 
@@ -257,30 +261,30 @@ def test_a_replica_that_lacks_data_leaves_its_attempt_closed_under_its_own_name(
     "row", [{"outer_step": NEWEST - 1}, {"finite": False}, {"state_hash": 2}], ids=["behind", "non-finite", "diverged"]
 )
 def test_a_member_that_is_not_in_the_average_abstains_and_keeps_no_member_from_it(row: dict[str, Any]) -> None:
-    world = World(replicas=3, rows={2: row})
+    world = World(replicas=3, reports={2: row})
     assert world.statuses[:2] == [MemberStatus.OK] * 2
 
     *ends, left_out = world.of_replicas()
 
-    assert [end.commit_outcome for end in ends] == [CommitOutcome.COMMITTED] * 2
-    assert (left_out.commit_outcome, left_out.voted, left_out.unbroken) == (CommitOutcome.LEFT_OUT, False, True)
+    assert [end.outcome for end in ends] == [CommitOutcome.COMMITTED] * 2
+    assert (left_out.outcome, left_out.voted, left_out.group_is_intact) == (CommitOutcome.LEFT_OUT, False, True)
     # A member that abstains has no say in whether the others committed.
-    assert world.said() == [committed(world.candidate(0))] * 2 + [UNKNOWN]
+    assert world.replies() == [committed(world.candidate(0))] * 2 + [UNKNOWN]
     assert world.points[2, 0] == ["vote"]
-    assert [world.wires[2, rank].vote for rank in range(2)] == [Vote(choice=VoteChoice.ABSTAIN)] * 2
-    assert world.wires[0, 1].vote == Vote(choice=VoteChoice.YES, candidate=world.candidate(0))
+    assert [world.peer_groups[2, rank].vote for rank in range(2)] == [Vote(choice=VoteChoice.ABSTAIN)] * 2
+    assert world.peer_groups[0, 1].vote == Vote(choice=VoteChoice.YES, candidate=world.candidate(0))
 
 
 def test_a_member_that_abstains_and_lacks_data_is_not_left_out_for_certain() -> None:
-    world = World(replicas=3, rows={2: {"finite": False}}, faults={(2, 1): "incomplete"})
+    world = World(replicas=3, reports={2: {"finite": False}}, faults={(2, 1): "incomplete"})
 
     *ends, lacking = world.of_replicas()
 
     # The others heard the vote of rank 0.
-    assert world.wires[2, 0].vote == Vote(choice=VoteChoice.NO)
-    assert [end.commit_outcome for end in ends] == [CommitOutcome.COMMITTED] * 2
-    assert (lacking.commit_outcome, lacking.voted) == (CommitOutcome.ABORTED, False)
-    assert world.said()[2] == UNKNOWN
+    assert world.peer_groups[2, 0].vote == Vote(choice=VoteChoice.NO)
+    assert [end.outcome for end in ends] == [CommitOutcome.COMMITTED] * 2
+    assert (lacking.outcome, lacking.voted) == (CommitOutcome.ABORTED, False)
+    assert world.replies()[2] == UNKNOWN
 
 
 @pytest.mark.parametrize(("replicas", "other", "minority"), [(3, 0, [0]), (3, 1, [1]), (2, 1, [1]), (2, 0, [1])])
@@ -289,11 +293,11 @@ def test_other_candidates_are_committed_by_no_member(replicas: int, other: int, 
 
     ends = world.of_replicas()
 
-    assert {end.commit_outcome for end in ends} == {CommitOutcome.MISMATCH}
-    assert [slot for slot, end in enumerate(ends) if end.in_minority] == minority
-    assert {end.why for end in ends} == {"replicas computed different candidates from the same data"}
-    assert not any(end.unbroken or end.voted for end in ends)
-    assert world.said() == [ABORTED] * replicas
+    assert {end.outcome for end in ends} == {CommitOutcome.MISMATCH}
+    assert [slot for slot, end in enumerate(ends) if end.is_in_minority] == minority
+    assert {end.reason for end in ends} == {"replicas computed different candidates from the same data"}
+    assert not any(end.group_is_intact or end.voted for end in ends)
+    assert world.replies() == [ABORTED] * replicas
 
 
 def test_a_mismatch_that_one_rank_saw_is_known_to_the_other() -> None:
@@ -301,8 +305,8 @@ def test_a_mismatch_that_one_rank_saw_is_known_to_the_other() -> None:
 
     ends = world.of_replicas()
 
-    assert {(end.commit_outcome, end.doubt) for end in ends} == {(CommitOutcome.MISMATCH, None)}
-    assert [end.in_minority for end in ends] == [False, False, True]
+    assert {(end.outcome, end.doubt) for end in ends} == {(CommitOutcome.MISMATCH, None)}
+    assert [end.is_in_minority for end in ends] == [False, False, True]
 
 
 @pytest.mark.parametrize("rank", [0, 1])
@@ -311,12 +315,12 @@ def test_one_rank_that_sees_the_vote_pass_speaks_for_its_replica(rank: int) -> N
 
     sound, torn = world.of_replicas()
 
-    assert (sound.commit_outcome, sound.unbroken) == (CommitOutcome.COMMITTED, True)
+    assert (sound.outcome, sound.group_is_intact) == (CommitOutcome.COMMITTED, True)
     # Its group must be set up anew all the same.
-    assert (torn.commit_outcome, torn.unbroken, torn.doubt) == (CommitOutcome.COMMITTED, False, None)
-    assert world.said() == [committed(world.candidate(0))] * 2
+    assert (torn.outcome, torn.group_is_intact, torn.doubt) == (CommitOutcome.COMMITTED, False, None)
+    assert world.replies() == [committed(world.candidate(0))] * 2
     assert world.points[1, rank] == ["vote", "commit"]
-    assert [place for place, wire in world.wires.items() if wire.aborted] == [(1, rank)]
+    assert [rank_id for rank_id, peer_group in world.peer_groups.items() if peer_group.aborted] == [(1, rank)]
 
 
 def test_a_refusal_that_one_rank_saw_is_no_doubt() -> None:
@@ -324,9 +328,9 @@ def test_a_refusal_that_one_rank_saw_is_no_doubt() -> None:
 
     sound, _ = world.of_replicas()
 
-    assert (sound.commit_outcome, sound.doubt) == (CommitOutcome.ABORTED, None)
+    assert (sound.outcome, sound.doubt) == (CommitOutcome.ABORTED, None)
     assert world.questions == []
-    assert world.said() == [ABORTED, NOVOTE]
+    assert world.replies() == [ABORTED, NOVOTE]
 
 
 def test_a_member_that_saw_nothing_learns_that_a_peer_committed() -> None:
@@ -335,15 +339,15 @@ def test_a_member_that_saw_nothing_learns_that_a_peer_committed() -> None:
 
     sound, doubted = world.of_replicas()
 
-    assert (sound.commit_outcome, sound.doubt) == (CommitOutcome.COMMITTED, None)
+    assert (sound.outcome, sound.doubt) == (CommitOutcome.COMMITTED, None)
     assert doubted == CommitResult(
-        commit_outcome=CommitOutcome.COMMITTED,
-        candidate=candidate,
+        outcome=CommitOutcome.COMMITTED,
+        candidate_hash=candidate,
         voted=True,
-        why="the vote broke off, and no replica had seen it pass",
+        reason="the vote broke off, and no replica had seen it pass",
         doubt="commit",
     )
-    assert world.said() == [committed(candidate)] * 2
+    assert world.replies() == [committed(candidate)] * 2
     assert [world.points[1, rank] for rank in (0, 1)] == [["vote", "commit"]] * 2
     assert set(world.questions) == {(0, 10)}
 
@@ -353,9 +357,9 @@ def test_a_member_that_saw_nothing_learns_that_a_peer_never_voted_yes() -> None:
 
     lacking, doubted = world.of_replicas()
 
-    assert lacking.commit_outcome is CommitOutcome.ABORTED
-    assert (doubted.commit_outcome, doubted.doubt, doubted.voted) == (CommitOutcome.ABORTED, "abort", True)
-    assert world.said() == [NOVOTE, ABORTED]
+    assert lacking.outcome is CommitOutcome.ABORTED
+    assert (doubted.outcome, doubted.doubt, doubted.voted) == (CommitOutcome.ABORTED, "abort", True)
+    assert world.replies() == [NOVOTE, ABORTED]
     assert world.points[1, 0] == ["vote"]
 
 
@@ -364,8 +368,8 @@ def test_if_no_member_saw_it_pass_no_member_commits() -> None:
 
     ends = world.of_replicas()
 
-    assert {(end.commit_outcome, end.doubt) for end in ends} == {(CommitOutcome.ABORTED, "abort")}
-    assert world.said() == [ABORTED] * 3
+    assert {(end.outcome, end.doubt) for end in ends} == {(CommitOutcome.ABORTED, "abort")}
+    assert world.replies() == [ABORTED] * 3
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
@@ -390,18 +394,18 @@ def test_a_doubt_that_no_member_ends_breaks_the_replica() -> None:
     with pytest.raises(ReplicaBroken, match="whether outer step 7 was committed could not be settled"):
         world.run()
 
-    assert world.said() == [AttemptReply(word=AttemptState.DOUBT)] * 2
+    assert world.replies() == [AttemptReply(state=AttemptState.DOUBT)] * 2
     assert not any("commit" in passed for passed in world.points.values())
 
 
 def test_a_member_that_abstained_is_not_asked() -> None:
-    faults: dict[Place, Fault] = {(slot, rank): "deaf" for slot in range(2) for rank in range(2)}
-    world = World(replicas=3, rows={2: {"outer_step": NEWEST - 1}}, faults=faults)
+    faults: dict[SlotAndRank, Fault] = {(slot, rank): "deaf" for slot in range(2) for rank in range(2)}
+    world = World(replicas=3, reports={2: {"outer_step": NEWEST - 1}}, faults=faults)
 
     *ends, left_out = world.of_replicas()
 
     assert {end.doubt for end in ends} == {"abort"}
-    assert left_out.commit_outcome is CommitOutcome.LEFT_OUT
+    assert left_out.outcome is CommitOutcome.LEFT_OUT
     assert {slot for slot, _ in world.questions} == {0, 1}
 
 
@@ -418,7 +422,7 @@ def test_a_doubt_is_no_standstill_to_the_watchdog() -> None:
 
     world.ask = answers_late  # type: ignore[method-assign]
 
-    assert world.of_replicas()[1].commit_outcome is CommitOutcome.COMMITTED
+    assert world.of_replicas()[1].outcome is CommitOutcome.COMMITTED
     assert world.alive >= 2
 
 
@@ -427,9 +431,9 @@ FATES: list[Fault | None] = [None, "deaf", "incomplete"]
 
 @pytest.mark.parametrize("first", FATES, ids=str)
 def test_whatever_befalls_the_ranks_no_two_replicas_end_apart(first: Fault | None) -> None:
-    places = list(itertools.product(range(2), range(2)))
+    rank_ids = list(itertools.product(range(2), range(2)))
     for rest in itertools.product(FATES, repeat=3):
-        faults = {place: fate for place, fate in zip(places, (first, *rest), strict=True) if fate is not None}
+        faults = {rank_id: fate for rank_id, fate in zip(rank_ids, (first, *rest), strict=True) if fate is not None}
         world = World(faults=faults)
 
         ends = world.of_replicas()
@@ -437,8 +441,8 @@ def test_whatever_befalls_the_ranks_no_two_replicas_end_apart(first: Fault | Non
         lacking = "incomplete" in faults.values()
         seen = list(faults.values()).count("deaf") < 4
         expected = CommitOutcome.COMMITTED if seen and not lacking else CommitOutcome.ABORTED
-        assert [end.commit_outcome for end in ends] == [expected] * 2, faults
-        assert {answer.word for answer in world.said()} <= (
+        assert [end.outcome for end in ends] == [expected] * 2, faults
+        assert {answer.state for answer in world.replies()} <= (
             {AttemptState.COMMITTED}
             if expected is CommitOutcome.COMMITTED
             else {AttemptState.ABORTED, AttemptState.NOVOTE}

@@ -30,9 +30,9 @@ def commit(committed_state: CommittedState, outer_step: int, fragment: int, valu
     candidate = committed_state.fragments[fragment].candidate
     candidate.anchor.fill_(value)
     candidate.momentum.fill_(-value)
-    part = candidate.hash()
-    state_hash = combine([committed_state.rank_hash_with(fragment, part)])
-    committed_state.commit(outer_step, fragment, part=part, state_hash=state_hash, members=MEMBERS)
+    candidate_hash = candidate.hash()
+    state_hash = combine([committed_state.rank_hash_with(fragment, candidate_hash)])
+    committed_state.commit(outer_step, fragment, candidate_hash=candidate_hash, state_hash=state_hash, members=MEMBERS)
     return state_hash
 
 
@@ -56,9 +56,9 @@ def test_all_replicas_begin_with_the_same_hash() -> None:
 
 
 def test_the_state_is_that_of_all_ranks_in_their_order() -> None:
-    controls = together(2)
+    replica_groups = together(2)
 
-    ranks = on_each_rank(2, lambda rank: committed_state_of(3, replica_group=controls[rank], first=float(rank)))
+    ranks = on_each_rank(2, lambda rank: committed_state_of(3, replica_group=replica_groups[rank], first=float(rank)))
 
     assert ranks[0].rank_hash != ranks[1].rank_hash
     assert [committed_state.state_hash for committed_state in ranks] == [
@@ -87,7 +87,7 @@ def test_a_commit_is_what_was_foreseen(fragment: int) -> None:
     foreseen = committed_state.rank_hash_with(fragment, committed_state.fragments[fragment].candidate.hash())
 
     committed_state.commit(
-        4, fragment, part=committed_state.fragments[fragment].candidate.hash(), state_hash=-9, members=MEMBERS
+        4, fragment, candidate_hash=committed_state.fragments[fragment].candidate.hash(), state_hash=-9, members=MEMBERS
     )
 
     assert committed_state.rank_hash == foreseen
@@ -135,8 +135,8 @@ def test_a_candidate_that_is_being_computed_is_no_damage() -> None:
 
 def test_a_peer_that_adopts_a_state_has_it_with_all_its_proofs() -> None:
     donor, joiner = committed_state_of(3, 2), committed_state_of(3, 2, first=50.0)
-    donor.count.see(Quorum(key=1, number=6, replica_ids=("a", "b"), rank=0))
-    donor.count.agree([40])
+    donor.numbering.record(Quorum(key=1, number=6, replica_ids=("a", "b"), rank=0))
+    donor.numbering.agree([40])
     for step in range(1, 4):
         commit(donor, step, step % 2, float(step))
 
@@ -146,7 +146,7 @@ def test_a_peer_that_adopts_a_state_has_it_with_all_its_proofs() -> None:
     assert (joiner.rank_hash, joiner.state_hash) == (donor.rank_hash, donor.state_hash)
     assert joiner.is_sound()
     assert (joiner.history, joiner.members) == (donor.history, MEMBERS)
-    assert joiner.count.to_list() == donor.count.to_list() == [40, 6, 1]
+    assert joiner.numbering.to_list() == donor.numbering.to_list() == [40, 6, 1]
     assert json.loads(json.dumps(joiner.header(3))) == json.loads(json.dumps(donor.header(3)))
     # And both go on alike.
     assert [commit(committed_state, 4, 0, 4.5) for committed_state in (donor, joiner)] == [donor.state_hash] * 2

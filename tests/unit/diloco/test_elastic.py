@@ -62,7 +62,7 @@ class Lighthouse:
         self._changed = threading.Condition()
         self._expected: frozenset[int] = frozenset()
         self._asked: set[int] = set()
-        self._formed: dict[int, Quorum] = {}
+        self._quorum: dict[int, Quorum] = {}
         self._numbers = itertools.count(1)
 
     def expect(self, *slots: int) -> None:
@@ -77,18 +77,18 @@ class Lighthouse:
 
     def answered(self, slot: int, timeout_s: float) -> bool:
         with self._changed:
-            return self._changed.wait_for(lambda: slot in self._formed, timeout_s)
+            return self._changed.wait_for(lambda: slot in self._quorum, timeout_s)
 
     def take(self, slot: int) -> Quorum:
         with self._changed:
-            return self._formed.pop(slot)
+            return self._quorum.pop(slot)
 
     def _look(self) -> None:
         if self._expected and self._expected <= self._asked:
             number, slots = next(self._numbers), sorted(self._expected)
             names = tuple(f"replica_{slot}:x" for slot in slots)
             for rank, slot in enumerate(slots):
-                self._formed[slot] = Quorum(key=1000 + number, number=number, replica_ids=names, rank=rank)
+                self._quorum[slot] = Quorum(key=1000 + number, number=number, replica_ids=names, rank=rank)
             self._asked -= self._expected
             self._changed.notify_all()
 
@@ -119,10 +119,10 @@ class FakeRequest(QuorumRequest):
 
     def take(self) -> Quorum:
         self._asking = False
-        formed = self._lighthouse.take(self._slot)
-        place = f"{HOST}:{self._lighthouse.store.port}/{formed.key}"
-        self._group.configure(place, str(formed.rank), formed.rank, len(formed.replica_ids))
-        return formed
+        quorum = self._lighthouse.take(self._slot)
+        address = f"{HOST}:{self._lighthouse.store.port}/{quorum.key}"
+        self._group.configure(address, str(quorum.rank), quorum.rank, len(quorum.replica_ids))
+        return quorum
 
     def rebuild_group(self, broken: bool) -> None: ...
 
@@ -134,16 +134,16 @@ class RecordedEvents:
     """Notes what it is told."""
 
     def __init__(self) -> None:
-        self.told: list[tuple[Any, ...]] = []
+        self.calls: list[tuple[Any, ...]] = []
 
     def __getattr__(self, name: str) -> Callable[..., None]:
         def note(*values: Any) -> None:
-            self.told.append((name, *values))
+            self.calls.append((name, *values))
 
         return note
 
     def of(self, *names: str) -> list[tuple[Any, ...]]:
-        return [told for told in self.told if told[0] in names]
+        return [call for call in self.calls if call[0] in names]
 
 
 class Replica:
@@ -163,7 +163,7 @@ class Replica:
         self.spared: list[tuple[str, float]] = []
         self.followed: list[bool] = []
         self.group = Group(connect_s=TIMEOUT_S, timeout_s=config.timeout_s)
-        self.seat = FakeRequest(slot, lighthouse, self.group)
+        self.quorum_request = FakeRequest(slot, lighthouse, self.group)
         modules = [nn.ParameterList([parameter]) for parameter in self.parameters]
         hooks: Any = self
         sync_events: Any = self.sync_events
@@ -184,7 +184,7 @@ class Replica:
             fragments=flatten(modules, device=CPU, pin_memory=False),
             replica_group=Alone(),
             group=self.group,
-            make_quorum_request=lambda: self.seat,
+            make_quorum_request=lambda: self.quorum_request,
             hooks=hooks,
             sync_events=sync_events,
         )
@@ -302,11 +302,11 @@ class World:
 def world(replicas: int, config: DilocoConfig = CONFIG, *, steps: int = 100) -> Iterator[World]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("GLOO_SOCKET_IFNAME", "lo")
-        made = World(replicas, config, steps=steps)
+        run = World(replicas, config, steps=steps)
         try:
-            yield made
+            yield run
         finally:
-            made.close()
+            run.close()
 
 
 def test_a_group_that_has_waited_for_long_is_set_up_anew(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -314,7 +314,7 @@ def test_a_group_that_has_waited_for_long_is_set_up_anew(monkeypatch: pytest.Mon
     with world(2) as run:
         waiting, slow = run.replicas
         rebuilds: list[bool] = []
-        monkeypatch.setattr(waiting.seat, "rebuild_group", lambda *, broken: rebuilds.append(broken))
+        monkeypatch.setattr(waiting.quorum_request, "rebuild_group", lambda *, broken: rebuilds.append(broken))
         slow.strike = lambda point: point == "vote" and wait_until(lambda: waiting.group.is_worn)
         run.interval()
         monkeypatch.setattr("elastic_train.exchange.group._MOST_CHECKS", 10**9)
@@ -325,10 +325,10 @@ def test_a_group_that_has_waited_for_long_is_set_up_anew(monkeypatch: pytest.Mon
 
 def test_replicas_commit_the_mean_of_what_they_learned_by_their_tokens() -> None:
     with world(2) as run:
-        one, two = run.replicas
-        one.train(1.0, loss=2.0)
-        two.train(3.0, loss=4.0)
-        assert (one.engine.due, one.engine.next_step) == (True, 2)
+        first, second = run.replicas
+        first.train(1.0, loss=2.0)
+        second.train(3.0, loss=4.0)
+        assert (first.engine.due, first.engine.next_step) == (True, 2)
 
         syncs = run.each(Replica.sync)
 
@@ -348,8 +348,8 @@ def test_replicas_commit_the_mean_of_what_they_learned_by_their_tokens() -> None
             assert replica.engine.momentum()["0"].tolist() == [-5.0] * 5
             assert (replica.engine.outer_step, replica.engine.next_step, replica.engine.due) == (1, 3, False)
             assert replica.points == ["snapshot", "quorum", "reduce", "vote", "commit", "snapshot"]
-        assert one.anchor_hash() == two.anchor_hash()
-        assert one.engine.tokens == 2 * TOKENS[0]
+        assert first.anchor_hash() == second.anchor_hash()
+        assert first.engine.tokens == 2 * TOKENS[0]
 
 
 @pytest.mark.parametrize("fails_once", [False, True])
@@ -358,21 +358,21 @@ def test_replicas_with_equal_tokens_weigh_by_their_labels(
     labels: tuple[int, int], share: float, fails_once: bool
 ) -> None:
     with world(2) as run:
-        one, two = run.replicas
-        one.tokens = two.tokens = 10
-        one.labels, two.labels = labels
-        one.train(1.0, loss=2.0)
-        two.train(3.0, loss=4.0)
+        first, second = run.replicas
+        first.tokens = second.tokens = 10
+        first.labels, second.labels = labels
+        first.train(1.0, loss=2.0)
+        second.train(3.0, loss=4.0)
 
         def strike(point: str) -> None:
             if fails_once and point == "reduce":
-                one.strike = lambda point: None
+                first.strike = lambda point: None
                 raise OSError("no memory")
 
-        one.strike = strike
+        first.strike = strike
         syncs = run.each(Replica.sync)
 
-        assert len(one.sync_events.of("on_retry")) == fails_once
+        assert len(first.sync_events.of("on_retry")) == fails_once
         moved = (share * 2 + (1 - share) * 6) * 0.7 * 1.9
         for replica, sync in zip(run.replicas, syncs, strict=True):
             torch.testing.assert_close(replica.engine.anchor()["0"], torch.arange(5.0) + moved)
@@ -383,13 +383,13 @@ def test_replicas_with_equal_tokens_weigh_by_their_labels(
 
 def test_a_fragment_is_weighted_by_the_labels_since_its_own_last_sync() -> None:
     with world(2, replace(CONFIG, fragments=2)) as run:
-        one, two = run.replicas
-        for one.labels, two.labels in ((5, 1), (1, 1)):
-            one.train(1.0, steps=1, loss=2.0)
-            two.train(3.0, steps=1, loss=4.0)
+        first, second = run.replicas
+        for first.labels, second.labels in ((5, 1), (1, 1)):
+            first.train(1.0, steps=1, loss=2.0)
+            second.train(3.0, steps=1, loss=4.0)
             sync, _ = run.each(Replica.sync)
 
-        torch.testing.assert_close(one.engine.anchor()["1"], torch.arange(3.0) + (0.75 * 2 + 0.25 * 6) * 0.7 * 1.9)
+        torch.testing.assert_close(first.engine.anchor()["1"], torch.arange(3.0) + (0.75 * 2 + 0.25 * 6) * 0.7 * 1.9)
         assert sync.loss == pytest.approx(3.0)
 
 
@@ -408,18 +408,18 @@ def test_labels_that_equal_the_tokens_change_no_bit(config: DilocoConfig) -> Non
 @pytest.mark.parametrize("overlap_steps", [0, 2])
 def test_one_that_had_less_time_brings_less_and_keeps_no_member_waiting(overlap_steps: int) -> None:
     with world(2, replace(CONFIG, sync_every=4, overlap_steps=overlap_steps)) as run:
-        one, two = run.replicas
-        one.engine.leave_out(9)
+        first, second = run.replicas
+        first.engine.leave_out(9)
         least = 1 + overlap_steps
-        assert one.engine.steps_to_sync == least
+        assert first.engine.steps_to_sync == least
 
-        one.train(1.0, steps=least)
-        two.train(1.0, steps=4)
-        assert one.engine.due
+        first.train(1.0, steps=least)
+        second.train(1.0, steps=4)
+        assert first.engine.due
 
         syncs = run.each(Replica.sync)
         assert [sync.tokens for sync in syncs] == [TOKENS[0], (4 - overlap_steps) * TOKENS[1]]
-        assert one.engine.steps_to_sync == 4
+        assert first.engine.steps_to_sync == 4
 
 
 def test_a_replica_is_given_up_once_all_members_know_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -444,14 +444,14 @@ def test_a_replica_is_given_up_once_all_members_know_of_it(monkeypatch: pytest.M
 def test_a_run_goes_on_to_its_end_and_leaves_the_membership() -> None:
     with world(2, steps=5) as run:
         kinds = [[sync.kind for sync in run.interval()] for _ in range(2)]
-        assert not run.replicas[0].seat.left
+        assert not run.replicas[0].quorum_request.left
         for replica in run.replicas:
             replica.train(1.0, steps=1)
         run.each(Replica.sync)
 
         assert kinds == [[SyncKind.COMMITTED] * 2] * 2
         assert [replica.engine.outer_step for replica in run.replicas] == [3, 3]
-        assert [replica.seat.left for replica in run.replicas] == [True, True]
+        assert [replica.quorum_request.left for replica in run.replicas] == [True, True]
         assert len({replica.anchor_hash() for replica in run.replicas}) == 1
 
 
@@ -487,7 +487,7 @@ def test_the_optimizer_and_the_attempt_wait_for_the_stored_pseudo_gradient(monke
         step = trainer.submit(replica.train, 50.0, steps=1)
         try:
             assert not wait([step], timeout=0.3).done, "the optimizer did not wait"
-            assert replica.seat.is_answered, "the attempt took its quorum without waiting"
+            assert replica.quorum_request.is_answered, "the attempt took its quorum without waiting"
         finally:
             release.set()
         step.result(TIMEOUT_S)
@@ -512,20 +512,20 @@ def test_fragments_take_turns() -> None:
 
 def test_an_attempt_that_fails_is_made_again_with_the_same_contribution() -> None:
     with world(2) as run, world(2) as undisturbed:
-        one, _ = run.replicas
+        first, _ = run.replicas
 
         def strike(point: str) -> None:
             if point == "reduce":
-                one.strike = lambda point: None
+                first.strike = lambda point: None
                 raise OSError("no memory")
 
-        one.strike = strike
+        first.strike = strike
         syncs = run.interval()
         undisturbed.interval()
 
         assert [sync.kind for sync in syncs] == [SyncKind.COMMITTED] * 2
-        assert [told[1:4] for told in one.sync_events.of("on_retry")] == [(1, 1, "no memory")]
-        assert one.anchor_hash() == undisturbed.replicas[0].anchor_hash()
+        assert [call[1:4] for call in first.sync_events.of("on_retry")] == [(1, 1, "no memory")]
+        assert first.anchor_hash() == undisturbed.replicas[0].anchor_hash()
 
 
 def test_a_replica_that_fails_again_and_again_gives_up() -> None:
@@ -541,7 +541,7 @@ def test_a_replica_that_fails_again_and_again_gives_up() -> None:
         with pytest.raises(SyncFailed, match="3 attempts at outer step 1 failed, the last: no memory"):
             replica.sync()
 
-        assert [told[2] for told in replica.sync_events.of("on_retry")] == [1, 2, 3]
+        assert [call[2] for call in replica.sync_events.of("on_retry")] == [1, 2, 3]
         assert torch.equal(replica.engine.anchor()["0"], torch.arange(5.0))
         assert replica.values() == [[2.0, 3.0, 4.0, 5.0, 6.0]]
 
@@ -570,15 +570,15 @@ def test_a_peer_that_lives_on_is_waited_for_without_new_quorums(intervals_before
     with world(2, replace(config, max_retries=0)) as run:
         for _ in range(intervals_before):
             run.interval()
-        one, two = run.replicas
-        one.train(1.0)
-        two.train(1.0)
-        one.sync_events.told.clear()
+        first, second = run.replicas
+        first.train(1.0)
+        second.train(1.0)
+        first.sync_events.calls.clear()
         run.lighthouse.expect(0)
 
         def sync(replica: Replica) -> Sync:
-            if replica is two:
-                _, _, explain = wait_until(lambda: one.sync_events.of("on_wait")[2:])[0]
+            if replica is second:
+                _, _, explain = wait_until(lambda: first.sync_events.of("on_wait")[2:])[0]
                 assert explain() == "replica 1 has not reached the sync"
                 run.lighthouse.expect(0, 1)
             return replica.sync()
@@ -586,8 +586,8 @@ def test_a_peer_that_lives_on_is_waited_for_without_new_quorums(intervals_before
         syncs = run.each(sync)
 
         assert [sync.participants for sync in syncs] == [(0, 1)] * 2
-        assert one.sync_events.of("on_retry", "on_quorum") == [("on_quorum", intervals_before + 2, [0, 1])]
-        assert one.anchor_hash() == two.anchor_hash()
+        assert first.sync_events.of("on_retry", "on_quorum") == [("on_quorum", intervals_before + 2, [0, 1])]
+        assert first.anchor_hash() == second.anchor_hash()
 
 
 def test_the_wait_for_a_peer_that_lives_on_has_a_bound() -> None:
@@ -601,19 +601,19 @@ def test_the_wait_for_a_peer_that_lives_on_has_a_bound() -> None:
 def test_a_peer_that_has_left_is_not_waited_for_and_still_gives_its_state() -> None:
     with world(2, replace(CONFIG, max_retries=0)) as run:
         run.interval()
-        one, two = run.replicas
-        two.engine.leave()
+        first, second = run.replicas
+        second.engine.leave()
         run.lighthouse.expect(0)
         late = run.add()
-        assert two.seat.left
+        assert second.quorum_request.left
 
         late.engine.join()
-        assert late.anchor_hash() == two.anchor_hash()
-        one.train(1.0)
-        sync = one.sync()
+        assert late.anchor_hash() == second.anchor_hash()
+        first.train(1.0)
+        sync = first.sync()
 
         assert (sync.kind, sync.outer_step, sync.participants) == (SyncKind.COMMITTED, 2, (0,))
-        assert one.sync_events.of("on_retry") == []
+        assert first.sync_events.of("on_retry") == []
 
 
 def test_a_commit_of_a_peer_that_has_left_is_not_made_again() -> None:
@@ -652,12 +652,12 @@ def test_one_that_no_peer_mends_says_so(monkeypatch: pytest.MonkeyPatch) -> None
                 replica.sync()
             return str(raised.value)
 
-        said = run.each(sync)[1]
+        message = run.each(sync)[1]
 
-        assert "no peer's state healed it" in said
+        assert "no peer's state healed it" in message
         assert broken.sync_events.of("on_fenced", "on_heal_failed") == [
             ("on_fenced", "non_finite", 1, None),
-            ("on_heal_failed", "non_finite", said),
+            ("on_heal_failed", "non_finite", message),
         ]
 
 
@@ -690,7 +690,7 @@ def test_if_all_parameters_are_no_numbers_the_run_says_what_to_change() -> None:
                 replica.sync()
             return str(raised.value)
 
-        assert all("lower optimizer.lr" in said for said in run.each(sync))
+        assert all("lower optimizer.lr" in message for message in run.each(sync))
 
 
 @pytest.mark.parametrize("kind", ["anchor", "momentum"])
@@ -755,7 +755,7 @@ def join_after(run: World, peers_steps: int) -> tuple[Replica, Replica]:
     peer.train(1.0, steps=peers_steps, seconds=1e3)
     # A snapshot is published in the background. With the one before, the joiner would be behind.
     peers = joiner.engine._peers
-    wait_until(lambda: (offer := peers.offer(0)) is not None and offer.outer_step == 1)
+    wait_until(lambda: (offer := peers.find_donors(0)) is not None and offer.outer_step == 1)
     wait_until(lambda: peers.time_to_sync(1)[1] > 0)
     run.lighthouse.expect(0, 1)
     joiner.engine.join()
@@ -767,7 +767,7 @@ def join_after(run: World, peers_steps: int) -> tuple[Replica, Replica]:
 def test_a_joiner_begins_no_step_that_its_peers_would_wait_for(peers_steps: int, is_due: bool) -> None:
     with world(1, replace(CONFIG, sync_every=5)) as run:
         _, joiner = join_after(run, peers_steps)
-        assert joiner.seat.pending != is_due
+        assert joiner.quorum_request.pending != is_due
         joiner.train(1.0, steps=1)
         assert joiner.engine.due == is_due
         assert {syncs[-1].participants for syncs in run.each(Replica.until_committed)} == {(0, 1)}
@@ -777,7 +777,7 @@ def test_a_joiner_begins_no_step_that_its_peers_would_wait_for(peers_steps: int,
 def test_a_joiner_whose_first_step_does_not_fit_brings_it_to_the_sync_after(overlap_steps: int) -> None:
     with world(1, replace(CONFIG, sync_every=5, overlap_steps=overlap_steps)) as run:
         peer, joiner = join_after(run, 4 - overlap_steps)
-        assert not joiner.seat.pending
+        assert not joiner.quorum_request.pending
         run.lighthouse.expect(0)
         assert peer.until_committed()[-1].participants == (0,)
 
@@ -797,7 +797,9 @@ def test_a_joiner_is_no_member_before_its_group_is_connected(monkeypatch: pytest
         run.interval()
         joiner, states = run.add(), []
         wait_until(lambda: planner_of(joiner.engine._peers._registry.state.readiness) == 0)
-        monkeypatch.setattr(joiner.seat, "send", lambda _: states.extend(joiner.group.prepared.states.values()))
+        monkeypatch.setattr(
+            joiner.quorum_request, "send", lambda _: states.extend(joiner.group.prepared.states.values())
+        )
         joiner.engine.join()
     assert states == [PreparedState.READY]
 
@@ -846,9 +848,9 @@ def test_one_that_is_behind_catches_up_with_what_it_has_learned(knows: str, monk
 
 def test_replicas_of_different_speed_get_intervals_of_the_same_time() -> None:
     with world(2, replace(CONFIG, sync_every=6, interval="time")) as run:
-        one, two = run.replicas
-        one.train(1.0, steps=6, seconds=0.1)
-        two.train(1.0, steps=6, seconds=0.2)
+        first, second = run.replicas
+        first.train(1.0, steps=6, seconds=0.1)
+        second.train(1.0, steps=6, seconds=0.2)
         run.each(Replica.sync)
 
         steps = []
@@ -1031,8 +1033,8 @@ def test_one_replica_says_that_all_have_spiked_and_no_sync_waits_for_the_disk(
         lookups.get(timeout=TIMEOUT_S).join(TIMEOUT_S)
 
         spike = LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=3)
-        told = [replica.sync_events.of("on_loss_spike", "on_fenced") for replica in run.replicas]
-        assert told == [[("on_loss_spike", 5, 10, spike, checkpoint)], []]
+        call = [replica.sync_events.of("on_loss_spike", "on_fenced") for replica in run.replicas]
+        assert call == [[("on_loss_spike", 5, 10, spike, checkpoint)], []]
         assert [replica.spared for replica in run.replicas] == [[(checkpoint, 3.0)] if checkpoint else [], []]
 
 
@@ -1067,7 +1069,7 @@ def test_stopped_attempts_that_outlast_the_join_timeout_do_not_go_on_for_ever(
         for replica in run.replicas:
             replica.train(1.0)
         syncs = [run._pool.submit(replica.sync) for replica in early]
-        wait_until(lambda: lighthouse._formed)
+        wait_until(lambda: lighthouse._quorum)
         lighthouse.expect(0, 1, 2)
         monkeypatch.setattr(lighthouse, "ask", ask_as_torchft)
 
@@ -1079,7 +1081,7 @@ def test_a_commit_that_left_a_member_out_asks_for_a_new_group(monkeypatch: pytes
     with world(2) as run:
         sound, sick = run.replicas
         rebuilds: list[bool] = []
-        monkeypatch.setattr(sound.seat, "rebuild_group", lambda *, broken: rebuilds.append(broken))
+        monkeypatch.setattr(sound.quorum_request, "rebuild_group", lambda *, broken: rebuilds.append(broken))
         sound.train(1.0)
         sick.train(math.nan)
         assert run.each(Replica.sync)[0].participants == (0,)
@@ -1101,16 +1103,16 @@ def test_a_replica_is_not_at_the_sync_while_it_catches_up(monkeypatch: pytest.Mo
         late, fetch, seen = commit_without_the_last(run), Peers.fetch, []
 
         def fail_once(peers: Peers, *arguments: Any, **settings: Any) -> Any:
-            seen.append(peers.reports()[late.slot].at_sync)
+            seen.append(peers.fetch_progress()[late.slot].at_sync)
             if len(seen) == 1:
-                late.strike = lambda point: point == "quorum" and seen.append(peers.reports()[late.slot].at_sync)
+                late.strike = lambda point: point == "quorum" and seen.append(peers.fetch_progress()[late.slot].at_sync)
                 raise OSError("the donor is gone")
             return fetch(peers, *arguments, **settings)
 
         monkeypatch.setattr(Peers, "fetch", fail_once)
         assert late.sync().kind is SyncKind.CAUGHT_UP
         # Its request is still pending.
-        assert [*seen, late.engine._peers.reports()[late.slot].at_sync] == [False, True, False, True]
+        assert [*seen, late.engine._peers.fetch_progress()[late.slot].at_sync] == [False, True, False, True]
 
 
 def test_the_wait_for_absent_members_ends_when_a_majority_has_arrived() -> None:
@@ -1119,7 +1121,7 @@ def test_the_wait_for_absent_members_ends_when_a_majority_has_arrived() -> None:
         first, second, _ = run.replicas
         first.train(1.0)
         second.train(1.0)
-        first.sync_events.told.clear()
+        first.sync_events.calls.clear()
         run.lighthouse.expect(0)
         waiting = run._pool.submit(first.sync)
         wait_until(lambda: first.sync_events.of("on_wait")[2:])
@@ -1158,10 +1160,10 @@ def test_a_late_replica_is_deserted_once_all_members_of_the_last_commit_have_lef
         if has_caught_up:
             assert late.sync().carried
         for member in run.replicas[:2]:
-            late.engine._peers.reports()
+            late.engine._peers.fetch_progress()
             assert not late.engine.is_deserted
             member.engine.leave()
-            member.engine._peers.reports()
+            member.engine._peers.fetch_progress()
         wait_until(lambda: late.engine.is_deserted)
 
 

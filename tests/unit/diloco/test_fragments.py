@@ -41,22 +41,24 @@ def test_every_parameter_of_a_llama_is_in_one_fragment(fragments: int) -> None:
     groups = split([model], fragments)
 
     assert len(groups) == fragments
-    assert {len(found) for found in owners(model, groups).values()} == {1}
+    assert {len(fragments_by_name) for fragments_by_name in owners(model, groups).values()} == {1}
     assert sum(p.numel() for group in groups for p in group.parameters()) == sum(p.numel() for p in model.parameters())
 
 
-def weights(found: dict[str, list[int]]) -> dict[str, int]:
+def weights(fragments_by_name: dict[str, list[int]]) -> dict[str, int]:
     """The fragment of each module's weight."""
-    return {name.removesuffix(".weight"): where[0] for name, where in found.items() if name.endswith("weight")}
+    return {
+        name.removesuffix(".weight"): where[0] for name, where in fragments_by_name.items() if name.endswith("weight")
+    }
 
 
 def test_fragments_are_strides_of_the_layers_filled_up_with_the_rest() -> None:
     model = Model(5)
 
-    found = owners(model, split([model], 2))
+    fragments_by_name = owners(model, split([model], 2))
 
     # 60 and 40 parameters in layers; then 32 of the embedding, 32 of the output and 8 of the norm.
-    assert weights(found) == {
+    assert weights(fragments_by_name) == {
         "layers.0": 0,
         "layers.1": 1,
         "layers.2": 0,
@@ -66,7 +68,7 @@ def test_fragments_are_strides_of_the_layers_filled_up_with_the_rest() -> None:
         "lm_head": 0,
         "norm": 1,
     }
-    assert {len(where) for where in found.values()} == {1}
+    assert {len(where) for where in fragments_by_name.values()} == {1}
 
 
 @given(layers=st.integers(1, 9), fragments=st.integers(1, 6), tied=st.booleans())
@@ -76,9 +78,9 @@ def test_fragments_hold_everything_once_and_are_of_a_size(layers: int, fragments
 
     groups = split([model], fragments)
 
-    found = owners(model, groups)
-    assert {len(where) for where in found.values()} == {1}
-    assert found == owners(peer, split([peer], fragments))
+    fragments_by_name = owners(model, groups)
+    assert {len(where) for where in fragments_by_name.values()} == {1}
+    assert fragments_by_name == owners(peer, split([peer], fragments))
     sizes = [sum(p.numel() for p in group.parameters()) for group in groups]
     assert sum(sizes) == sum(p.numel() for p in model.parameters())
     assert max(sizes) - min(sizes) <= 32 + 20, "no more apart than the largest module around the layers, and a layer"
@@ -108,10 +110,10 @@ def test_a_module_that_shares_only_some_parameters_stays_with_the_other() -> Non
     model = Model(3, tied=True)
     model.lm_head.bias = nn.Parameter(torch.zeros(8))
 
-    found = owners(model, split([model], 2))
+    fragments_by_name = owners(model, split([model], 2))
 
-    assert {len(where) for where in found.values()} == {1}
-    assert found["lm_head.bias"] == found["tok_embeddings.weight"]
+    assert {len(where) for where in fragments_by_name.values()} == {1}
+    assert fragments_by_name["lm_head.bias"] == fragments_by_name["tok_embeddings.weight"]
 
 
 def test_layers_that_share_parameters_cannot_sync_apart() -> None:

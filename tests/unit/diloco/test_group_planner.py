@@ -36,11 +36,11 @@ class Rank:
         self.group = Group(connect_s=run.connect_s, timeout_s=NEVER_S, library=run.library)
         self.client = RegistryClient(run.registry.url, TOKEN)
         assert self.client.refresh(60.0)
-        self.next = GroupPlanner(
+        self.planner = GroupPlanner(
             self.group.prepared, self.client, member=member, rank=rank, host=HOST, is_enabled=run.is_enabled
         )
 
-    def holds(self, *states):
+    def wait_for_states(self, *states):
         """Wait until its prepared groups are in these states, and return their addresses."""
 
         def found():
@@ -50,7 +50,7 @@ class Rank:
         return wait_until(found)[0]
 
     def close(self):
-        self.next.close()
+        self.planner.close()
         self.group.abort()
         self.client.close()
 
@@ -68,7 +68,7 @@ class Run:
 
     def start(self, slot, incarnation=0, *, rank=0, stage=JoinStage.ANNOUNCED):
         self.ranks.append(Rank(self, (slot, incarnation), rank))
-        self.ranks[-1].next.enter(stage)
+        self.ranks[-1].planner.enter(stage)
         return self.ranks[-1]
 
     def begin(self, replicas):
@@ -89,15 +89,15 @@ class Run:
         key, address = next(self._keys), f"{HOST}:{self.store.port}"
         ids = tuple(f"{replica_name(rank.member[0])}:run" for rank in ranks)
 
-        def act(place, rank):
-            rank.next.sync_began()
-            formed = Quorum(key=key, number=key, replica_ids=ids, rank=place)
+        def act(quorum_rank, rank):
+            rank.planner.on_sync_started()
+            quorum = Quorum(key=key, number=key, replica_ids=ids, rank=quorum_rank)
             await_members(
-                formed, address, rank=0, ended=lambda members: (), timeout_s=NEVER_S, prepared=rank.group.prepared
+                quorum, address, rank=0, ended=lambda members: (), timeout_s=NEVER_S, prepared=rank.group.prepared
             )
-            rank.group.configure(f"{address}/sync/{key}", "", place, len(ranks), key)
+            rank.group.configure(f"{address}/sync/{key}", "", quorum_rank, len(ranks), key)
             rows = torch.zeros(len(ranks), 1)
-            rank.group.start(Operation(Collective.ALL_GATHER, torch.tensor([float(place)]), rows)).wait()
+            rank.group.start(Operation(Collective.ALL_GATHER, torch.tensor([float(quorum_rank)]), rows)).wait()
             return rows.flatten().tolist()
 
         assert list(self.pool.map(act, itertools.count(), ranks)) == [list(range(len(ranks)))] * len(ranks)
@@ -110,7 +110,7 @@ class Run:
 
     def commit(self, ranks, *, is_intact=True):
         for rank in ranks:
-            rank.next.committed([each.member for each in ranks], is_intact=is_intact)
+            rank.planner.on_commit([each.member for each in ranks], is_intact=is_intact)
 
     def close(self):
         self.gate.set()
@@ -126,17 +126,17 @@ def run(monkeypatch):
 
     def behind_gate(communicator, setup):
         if "/sync/" not in setup.address:
-            made.gate.wait()
+            run.gate.wait()
         connect(communicator, setup)
 
     monkeypatch.setattr(GlooCommunicator, "connect", behind_gate)
-    with ThreadPoolExecutor(12) as pool, closing(Run(pool)) as made:
-        yield made
+    with ThreadPoolExecutor(12) as pool, closing(Run(pool)) as run:
+        yield run
 
 
 def await_group(rank):
-    rank.next.await_group(Alone(), NEVER_S, lambda: None)
-    rank.next.enter(JoinStage.ANNOUNCED)
+    rank.planner.await_group(Alone(), NEVER_S, lambda: None)
+    rank.planner.enter(JoinStage.ANNOUNCED)
 
 
 def reports(**stages):
@@ -173,14 +173,14 @@ def test_neither_a_death_nor_a_join_sets_up_a_group_in_a_sync(run, library, vict
     run.kill(survivors.pop(victim))
     joiner = run.start(victim, 1, stage=JoinStage.BUILDING)
     for rank in survivors:
-        rank.holds(READY, READY)
+        rank.wait_for_states(READY, READY)
 
     assert run.sync(survivors)
     await_group(joiner)
     assert run.sync(sorted([*survivors, joiner], key=lambda rank: rank.member))
 
     for rank in run.ranks:
-        rank.holds()
+        rank.wait_for_states()
 
 
 def test_without_prepared_groups_a_joiner_waits_for_none(run):
@@ -200,14 +200,14 @@ def test_a_joiner_waits_for_its_group_and_the_others_sync_meanwhile(run):
     run.gate.clear()
     joiner = run.start(2, stage=JoinStage.BUILDING)
     waiting = run.pool.submit(await_group, joiner)
-    planned = [rank.holds(CONNECTING) for rank in run.ranks]
+    planned = [rank.wait_for_states(CONNECTING) for rank in run.ranks]
 
     run.sync(members)
 
     assert not waiting.done()
     run.gate.set()
     waiting.result()
-    assert [rank.holds(READY) for rank in run.ranks] == planned
+    assert [rank.wait_for_states(READY) for rank in run.ranks] == planned
     assert run.sync(run.ranks)
 
 
@@ -243,7 +243,7 @@ def test_a_group_that_failed_releases_its_joiner_and_is_planned_again(run, monke
 
     is_broken = False
     for rank in run.ranks:
-        rank.holds(READY)
+        rank.wait_for_states(READY)
     assert run.sync(run.ranks)
 
 
@@ -252,7 +252,7 @@ def test_a_sync_does_not_wait_for_a_group_that_is_half_finished(run):
     run.gate.clear()
     run.kill(victim)
     for rank in survivors:
-        rank.holds(CONNECTING)
+        rank.wait_for_states(CONNECTING)
     assert not run.sync(survivors)
 
 
@@ -260,13 +260,13 @@ def test_a_sync_does_not_wait_for_a_group_that_is_half_finished(run):
 def test_a_group_that_one_member_does_not_offer_is_used_by_none(run, spoil):
     ranks, names = [run.start(slot) for slot in range(3)], [replica_name(slot) for slot in range(3)]
     for rank in ranks:
-        rank.next.close()
+        rank.planner.close()
     first, second = (f"{HOST}:{run.store.port}/{name}" for name in "ab")
     for address in (first, second):
-        for place, rank in enumerate(ranks):
-            rank.group.prepared.start(address, names, place, lambda: None)
+        for quorum_rank, rank in enumerate(ranks):
+            rank.group.prepared.start(address, names, quorum_rank, lambda: None)
     for rank in ranks:
-        rank.holds(READY, READY)
+        rank.wait_for_states(READY, READY)
     for address in (first, second) if spoil == "lost" else (first,):
         ranks[1].group.prepared.abandon(address)
     assert not run.attempt(ranks)
@@ -275,11 +275,11 @@ def test_a_group_that_one_member_does_not_offer_is_used_by_none(run, spoil):
 def test_a_group_that_was_offered_in_a_failed_rendezvous_is_not_used_later(run):
     *survivors, victim = run.begin(3)
     run.kill(victim)
-    survivors[0].holds(READY)
-    formed = Quorum(key=99, number=1, replica_ids=("replica_0:run", "replica_1:run"), rank=0)
+    survivors[0].wait_for_states(READY)
+    quorum = Quorum(key=99, number=1, replica_ids=("replica_0:run", "replica_1:run"), rank=0)
     prepared, address = survivors[0].group.prepared, f"{HOST}:{run.store.port}"
     with pytest.raises(QuorumFailed):
-        await_members(formed, address, rank=0, ended=lambda members: members[1:], timeout_s=NEVER_S, prepared=prepared)
+        await_members(quorum, address, rank=0, ended=lambda members: members[1:], timeout_s=NEVER_S, prepared=prepared)
     assert prepared.take(99) is None
 
 
@@ -291,14 +291,14 @@ def test_a_plan_stays_for_the_ranks_that_come_after_the_planner(run):
         run.commit(same)
     run.kill(*(same.pop() for same in ranks))
     for rank in run.ranks:
-        rank.holds(READY)
+        rank.wait_for_states(READY)
 
     assert run.attempt(ranks[0])
     # The plan for a joiner shows that the planner has looked at its plans again.
     run.gate.clear()
     run.start(2, 1, stage=JoinStage.BUILDING)
     for rank in ranks[1]:
-        rank.holds(READY, CONNECTING)
+        rank.wait_for_states(READY, CONNECTING)
     assert run.attempt(ranks[1])
 
 
@@ -308,8 +308,10 @@ def test_a_group_that_must_be_replaced_is_prepared_too(run):
     for _ in range(2):
         run.commit(members, is_intact=False)
         for rank in members:
-            wait_until(lambda rank=rank: not seen.intersection(rank.group.prepared.states) and rank.holds(READY))
-        seen.update(members[0].holds(READY))
+            wait_until(
+                lambda rank=rank: not seen.intersection(rank.group.prepared.states) and rank.wait_for_states(READY)
+            )
+        seen.update(members[0].wait_for_states(READY))
         assert run.attempt(members)
 
 
@@ -319,9 +321,9 @@ def test_plans_go_on_after_a_restart_of_the_registry(run):
     run.registry = RegistryServer(HOST, int(run.registry.url.rpartition(":")[2]), TOKEN)
     run.kill(victim)
     await_group(joiner := run.start(2, 1, stage=JoinStage.BUILDING))
-    joiner.holds(READY)
+    joiner.wait_for_states(READY)
     for rank in survivors:
-        rank.holds(READY, READY)
+        rank.wait_for_states(READY, READY)
 
 
 def test_abandoned_groups_leave_nothing_behind(run, monkeypatch):
@@ -334,7 +336,7 @@ def test_abandoned_groups_leave_nothing_behind(run, monkeypatch):
     run.connect_s = 1.0
     monkeypatch.setattr(nccl_like, "_FOR_EVER", timedelta(seconds=run.connect_s))
     for rank in members:
-        rank.holds()
+        rank.wait_for_states()
         rank.group._connect_s = run.connect_s
     gc.collect()
     # A trainer collects garbage rarely.
@@ -345,7 +347,7 @@ def test_abandoned_groups_leave_nothing_behind(run, monkeypatch):
             joiner = run.start(3, incarnation, stage=JoinStage.BUILDING)
             wait_until(lambda joiner=joiner: joiner.group.prepared.states)
             if chance.random() < 0.3:
-                joiner.holds(READY)
+                joiner.wait_for_states(READY)
             run.kill(joiner)
         del joiner
         wait_until(lambda: threads.issuperset(threading.enumerate()))

@@ -26,7 +26,7 @@ from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.system_calls import memfd_create
 from tests.support.replica_groups import Alone, on_each_rank, together
-from tests.support.reports import ROW
+from tests.support.reports import REPORT
 
 TIMEOUT_S = 30.0
 SIZES = (3, 2)
@@ -41,12 +41,12 @@ class RecordedEvents:
     """Notes what it is told."""
 
     def __init__(self) -> None:
-        self.told: list[tuple[Any, ...]] = []
+        self.calls: list[tuple[Any, ...]] = []
         self.sources: list[StateSource] = []
         self.transfers = 0
 
     def on_heal_started(self, donors: Sequence[int], outer_step: int) -> None:
-        self.told.append(("heal_started", *donors, outer_step))
+        self.calls.append(("heal_started", *donors, outer_step))
 
     def on_transfer_started(self) -> None:
         self.transfers += 1
@@ -65,10 +65,10 @@ class RecordedEvents:
     ) -> None:
         assert primary in (*donors, FakePeers.slot)
         self.sources.append(source)
-        self.told.append(("heal_finished", primary, outer_step, sum(donors.values()), rank_hash))
+        self.calls.append(("heal_finished", primary, outer_step, sum(donors.values()), rank_hash))
 
     def on_caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
-        self.told.append(("caught_up", outer_step, tokens, donor))
+        self.calls.append(("caught_up", outer_step, tokens, donor))
 
 
 class Rank:
@@ -117,14 +117,14 @@ class FakePeers:
     def __init__(self) -> None:
         self.offers: dict[DonorOffer, Snapshot | Exception] = {}
         self.fetched: list[int] = []
-        self.took: list[int] = []
+        self.notified: list[int] = []
         self.primary: Member | None = None
         self.now: dict[Member, tuple[int, int]] = {}
         """Outer step and hash that peers answer with when they are asked themselves."""
         self.released_count = 0
         self.looks: list[tuple[int, Sequence[int] | None]] = []
 
-    def offer(
+    def find_donors(
         self, at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()
     ) -> DonorOffer | None:
         self.looks.append((at_least, list(among) if among is not None else None))
@@ -153,8 +153,8 @@ class FakePeers:
         if isinstance(found, Exception):
             raise found
         received = {section: {} for section in sections}
-        for place in Layout.of(found, sections, 1 << 20).specs:
-            received[place.section][place.name] = into(place).copy_(found.sections[place.section][place.name])
+        for spec in Layout.of(found, sections, 1 << 20).specs:
+            received[spec.section][spec.name] = into(spec).copy_(found.sections[spec.section][spec.name])
         snapshot = Snapshot(found.header, received)
         size = tensor_bytes(snapshot.sections)
         on_progress(size, size, {slot: size})
@@ -162,15 +162,15 @@ class FakePeers:
         donor = Donor(slot=slot, incarnation=incarnation, address="")
         return Fetched(snapshot=snapshot, primary=donor, donors={donor: size}, refetched=0)
 
-    def confirms(self, offer: DonorOffer) -> Member | None:
+    def find_confirming_donor(self, offer: DonorOffer) -> Member | None:
         asked = (member for member in offer.donors if self.now.get(member) == (offer.outer_step, offer.state_hash))
         return next(asked, None)
 
-    def released(self) -> None:
+    def release_donors(self) -> None:
         self.released_count += 1
 
-    def taken(self, primary: Donor, outer_step: int) -> None:
-        self.took.append(primary.slot)
+    def notify_loaded(self, primary: Donor, outer_step: int) -> None:
+        self.notified.append(primary.slot)
 
 
 class Replica:
@@ -184,7 +184,7 @@ class Replica:
         timeout_s: float = TIMEOUT_S,
         remains: Snapshot | None = None,
         memory: SharedMemory | None = None,
-        market: FakePeers | None = None,
+        fake_peers: FakePeers | None = None,
     ) -> None:
         self.replica_group = replica_group or Alone()
         self.found = remains
@@ -200,10 +200,10 @@ class Replica:
         )
         self.committed_state = CommittedState(self.fragments, self.replica_group)
         self.interval = Interval(SCHEDULE)
-        self.rank, self.sync_events, self.market = Rank(first), RecordedEvents(), market or FakePeers()
+        self.rank, self.sync_events, self.fake_peers = Rank(first), RecordedEvents(), fake_peers or FakePeers()
         hooks: Any = self.rank
         self.publisher = SnapshotPublisher(hooks, self.fragments, hooks, memory=memory)
-        peers: Any = self.market
+        peers: Any = self.fake_peers
         sync_events: Any = self.sync_events
         self.healer = Healer(
             replica_group=self.replica_group,
@@ -218,18 +218,18 @@ class Replica:
         )
         for parameter in self.parameters:
             parameter.data += LEARNED
-        self.trains(OWN_TOKENS)
+        self.train(OWN_TOKENS)
 
-    def trains(self, tokens: int) -> None:
+    def train(self, tokens: int) -> None:
         self.interval.add(Trained(tokens=tokens, seconds=1.0))
 
-    def shows(self, outer_step: int) -> Snapshot:
+    def publish(self, outer_step: int) -> Snapshot:
         self.publisher.publish(self.committed_state.header(outer_step))
         self.publisher.wait_until_published()
         return self.rank.shown[-1]
 
-    def is_offered(self, snapshot: Snapshot | Exception, source: DonorOffer) -> None:
-        self.market.offers[source] = snapshot
+    def add_offer(self, snapshot: Snapshot | Exception, source: DonorOffer) -> None:
+        self.fake_peers.offers[source] = snapshot
 
     def catch_up(self, source: DonorOffer, voted: tuple[int, int, Contribution] | None = None) -> Sync | None:
         return self.healer.catch_up(source, voted)
@@ -257,9 +257,9 @@ def donor_at(outer_step: int, *, slot: int = DONOR, first: float = 100.0) -> tup
         part = fragment.candidate.hash()
         state_hash = combine([replica.committed_state.rank_hash_with(index, part)])
         at = outer_step - len(SIZES) + 1 + index
-        replica.committed_state.commit(at, index, part=part, state_hash=state_hash, members=[(slot, 0)])
+        replica.committed_state.commit(at, index, candidate_hash=part, state_hash=state_hash, members=[(slot, 0)])
     state = DonorOffer(outer_step=outer_step, state_hash=replica.committed_state.state_hash, donors=((slot, 0),))
-    return state, replica.shows(outer_step)
+    return state, replica.publish(outer_step)
 
 
 def learned(replica: Replica) -> list[float]:
@@ -285,7 +285,10 @@ def holds(replica: Replica, snapshot: Snapshot) -> bool:
 def contribution(replica: Replica, fragment: int) -> Contribution:
     """All that the replica has trained so far."""
     return Contribution(
-        fragment=fragment, row=ROW, trained=replica.interval.tokens, progress=torch.zeros(1, 4, dtype=torch.int64)
+        fragment=fragment,
+        report=REPORT,
+        trained_tokens=replica.interval.tokens,
+        progress=torch.zeros(1, 4, dtype=torch.int64),
     )
 
 
@@ -293,7 +296,7 @@ def contribution(replica: Replica, fragment: int) -> Contribution:
 
 
 @pytest.mark.parametrize(
-    ("outer_step", "carried", "settled"),
+    ("outer_step", "carried", "averaged"),
     [
         (LAST - 3, [LEARNED, LEARNED], 0),
         (LAST - 2, [LEARNED, LEARNED], 0),
@@ -302,22 +305,22 @@ def contribution(replica: Replica, fragment: int) -> Contribution:
         (LAST, [0.0, 0.0], OWN_TOKENS),
     ],
 )
-def test_own_progress_is_carried_into_what_still_syncs(outer_step: int, carried: list[float], settled: int) -> None:
+def test_own_progress_is_carried_into_what_still_syncs(outer_step: int, carried: list[float], averaged: int) -> None:
     replica = Replica()
     source, snapshot = donor_at(outer_step)
-    replica.is_offered(snapshot, source)
+    replica.add_offer(snapshot, source)
 
     sync = replica.catch_up(source)
 
-    left = OWN_TOKENS - settled
-    assert sync == Sync(kind=SyncKind.CAUGHT_UP, outer_step=outer_step, tokens=settled, carried=left)
+    left = OWN_TOKENS - averaged
+    assert sync == Sync(kind=SyncKind.CAUGHT_UP, outer_step=outer_step, tokens=averaged, carried=left)
     assert holds(replica, snapshot)
     assert learned(replica) == carried
     assert replica.interval.pending_tokens == left
     assert (replica.interval.outer_step, replica.interval.done) == (outer_step, 0)
     assert replica.committed_state.state_hash == source.state_hash
     assert replica.rank.followed == [False]
-    assert replica.sync_events.told == [("caught_up", outer_step, settled, DONOR)]
+    assert replica.sync_events.calls == [("caught_up", outer_step, averaged, DONOR)]
     assert replica.sync_events.transfers == 1
     # The inner optimizer's own state stays.
     assert replica.rank.moment.tolist() == [0.0] * 4
@@ -328,7 +331,7 @@ def test_a_catch_up_does_not_go_through_the_steps_that_remain() -> None:
     replica = Replica()
     replica.interval.schedule = OuterSchedule(steps=10**18, sync_every=4, fragments=len(SIZES))
     source, snapshot = donor_at(1)
-    replica.is_offered(snapshot, source)
+    replica.add_offer(snapshot, source)
 
     replica.catch_up(source)
 
@@ -339,11 +342,11 @@ def test_a_catch_up_does_not_go_through_the_steps_that_remain() -> None:
 def test_what_the_peer_has_already_is_not_carried(fragment: int) -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST - 2)
-    replica.is_offered(snapshot, source)
+    replica.add_offer(snapshot, source)
     step, state_hash = list(snapshot.header["history"].items())[fragment]
     voted = int(step), state_hash, contribution(replica, fragment)
     # Trained beside the sync, so no part of what was brought to it.
-    replica.trains(4)
+    replica.train(4)
 
     sync = replica.catch_up(source, voted)
 
@@ -357,14 +360,14 @@ def test_what_the_peer_has_already_is_not_carried(fragment: int) -> None:
         4 if index == fragment else OWN_TOKENS + 4 for index in range(2)
     ]
     assert replica.rank.followed == [True]
-    assert replica.sync_events.told == [("caught_up", LAST - 2, OWN_TOKENS, DONOR)]
+    assert replica.sync_events.calls == [("caught_up", LAST - 2, OWN_TOKENS, DONOR)]
 
 
 @pytest.mark.parametrize("other", ["hash", "step"])
 def test_a_candidate_that_came_to_nothing_is_in_no_replicas_state(other: str) -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST - 2)
-    replica.is_offered(snapshot, source)
+    replica.add_offer(snapshot, source)
     step, state_hash = next(iter(snapshot.header["history"].items()))
     voted = (int(step), state_hash + 1) if other == "hash" else (int(step) - 5, state_hash)
 
@@ -379,10 +382,10 @@ def test_a_candidate_that_came_to_nothing_is_in_no_replicas_state(other: str) ->
 def test_at_the_end_of_the_run_all_is_settled_although_one_fragment_had_it() -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST)
-    replica.is_offered(snapshot, source)
+    replica.add_offer(snapshot, source)
     step, state_hash = next(iter(snapshot.header["history"].items()))
     voted = int(step), state_hash, contribution(replica, 0)
-    replica.trains(4)
+    replica.train(4)
 
     sync = replica.catch_up(source, voted)
 
@@ -394,9 +397,9 @@ def test_at_the_end_of_the_run_all_is_settled_although_one_fragment_had_it() -> 
 
 def test_what_it_shows_is_withdrawn_before_a_peers_state_lies_there() -> None:
     replica = Replica()
-    own = replica.shows(0)
+    own = replica.publish(0)
     source, snapshot = donor_at(LAST - 2)
-    replica.is_offered(snapshot, source)
+    replica.add_offer(snapshot, source)
 
     replica.catch_up(source)
 
@@ -432,50 +435,50 @@ REFUSED: dict[str, Callable[[Snapshot], Snapshot | Exception]] = {
 @pytest.mark.parametrize("kind", REFUSED)
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_state_that_is_not_the_one_named_on_one_rank_is_refused_on_all(way: str, kind: str, rank: int) -> None:
-    controls = together(2)
+    replica_groups = together(2)
     parts = [donor_at(LAST - 2, first=first)[1] for first in (100.0, 200.0)]
     state_hash = combine([part.header["rank_hash"] for part in parts])
     source = DonorOffer(outer_step=LAST - 2, state_hash=state_hash, donors=((DONOR, 0),))
 
-    def refuses(mine: int) -> bool:
-        replica = Replica(controls[mine], timeout_s=0.0)
-        replica.shows(0)
-        replica.is_offered(REFUSED[kind](parts[mine]) if mine == rank else parts[mine], source)
+    def refuses(own_rank: int) -> bool:
+        replica = Replica(replica_groups[own_rank], timeout_s=0.0)
+        replica.publish(0)
+        replica.add_offer(REFUSED[kind](parts[own_rank]) if own_rank == rank else parts[own_rank], source)
         before = replica.everything()
         taken = replica.catch_up(source) if way == "catch_up" else replica.healer.heal_from_any(0, None)
-        assert replica.market.fetched
-        assert not [told for told in replica.sync_events.told if told[0] != "heal_started"]
+        assert replica.fake_peers.fetched
+        assert not [call for call in replica.sync_events.calls if call[0] != "heal_started"]
         return taken is None and replica.everything() == before
 
     assert on_each_rank(2, refuses) == [True, True]
 
 
 def test_the_same_state_whole_on_all_ranks_is_taken_by_all() -> None:
-    controls = together(2)
+    replica_groups = together(2)
     parts = [donor_at(LAST - 2, first=first)[1] for first in (100.0, 200.0)]
     hashes = [part.header["rank_hash"] for part in parts]
     source = DonorOffer(outer_step=LAST - 2, state_hash=combine(hashes), donors=((DONOR, 0),))
 
-    def takes(mine: int) -> bool:
-        replica = Replica(controls[mine])
-        replica.is_offered(parts[mine], source)
+    def takes(own_rank: int) -> bool:
+        replica = Replica(replica_groups[own_rank])
+        replica.add_offer(parts[own_rank], source)
         # Rank 0 finds the donor, and the others hear of it.
         taken = replica.healer.heal_from_any(0, None)
-        assert bool(replica.market.looks) is (mine == 0)
-        return taken is not None and holds(replica, parts[mine])
+        assert bool(replica.fake_peers.looks) is (own_rank == 0)
+        return taken is not None and holds(replica, parts[own_rank])
 
     assert on_each_rank(2, takes) == [True, True]
 
 
 def test_parts_of_two_states_are_no_state() -> None:
-    controls = together(2)
+    replica_groups = together(2)
     parts = [donor_at(LAST - 2, first=first)[1] for first in (100.0, 200.0)]
     hashes = [part.header["rank_hash"] for part in parts]
     source = DonorOffer(outer_step=LAST - 2, state_hash=combine(hashes), donors=((DONOR, 0),))
 
-    def swapped(mine: int) -> Sync | None:
-        replica = Replica(controls[mine])
-        replica.is_offered(parts[1 - mine], source)
+    def swapped(own_rank: int) -> Sync | None:
+        replica = Replica(replica_groups[own_rank])
+        replica.add_offer(parts[1 - own_rank], source)
         return replica.catch_up(source)
 
     assert on_each_rank(2, swapped) == [None, None]
@@ -486,9 +489,9 @@ def test_parts_of_two_states_are_no_state() -> None:
 
 def test_a_heal_takes_everything_and_forgets_its_own() -> None:
     replica = Replica()
-    own = replica.shows(0)
+    own = replica.publish(0)
     source, snapshot = donor_at(LAST - 2)
-    replica.is_offered(snapshot, source)
+    replica.add_offer(snapshot, source)
 
     sync = replica.healer.heal_from_any(0, None)
 
@@ -500,7 +503,7 @@ def test_a_heal_takes_everything_and_forgets_its_own() -> None:
     assert [replica.interval.pending_tokens_of(index) for index in range(2)] == [0, 0]
     assert (replica.interval.outer_step, replica.interval.done, replica.interval.pending_tokens) == (LAST - 2, 0, 0)
     size = 2 * 4 * sum(SIZES) + 4 * 4
-    assert replica.sync_events.told == [
+    assert replica.sync_events.calls == [
         ("heal_started", DONOR, LAST - 2),
         ("heal_finished", DONOR, LAST - 2, size, snapshot.header["whole_hash"]),
     ]
@@ -513,15 +516,15 @@ def test_after_one_donor_failed_another_is_asked(kind: str) -> None:
     replica = Replica()
     bad, bad_snapshot = donor_at(LAST - 2, slot=3)
     good, good_snapshot = donor_at(LAST - 2, slot=4, first=300.0)
-    replica.is_offered(REFUSED[kind](bad_snapshot), bad)
-    replica.is_offered(good_snapshot, good)
+    replica.add_offer(REFUSED[kind](bad_snapshot), bad)
+    replica.add_offer(good_snapshot, good)
 
     sync = replica.healer.heal_from_any(0, None)
 
     assert sync == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
-    assert replica.market.fetched == [3, 4]
+    assert replica.fake_peers.fetched == [3, 4]
     assert holds(replica, good_snapshot)
-    assert [told[:2] for told in replica.sync_events.told] == [
+    assert [call[:2] for call in replica.sync_events.calls] == [
         ("heal_started", 3),
         ("heal_started", 4),
         ("heal_finished", 4),
@@ -533,12 +536,12 @@ def test_the_search_for_a_donor_has_a_bound(offered: bool) -> None:
     replica = Replica(timeout_s=0.0)
     before = replica.everything()
     if offered:
-        replica.is_offered(TransferFailed("gone"), donor_at(LAST - 2)[0])
+        replica.add_offer(TransferFailed("gone"), donor_at(LAST - 2)[0])
 
     assert replica.healer.heal_from_any(0, None) is None
 
     assert replica.everything() == before
-    assert bool(replica.market.fetched) is offered
+    assert bool(replica.fake_peers.fetched) is offered
     assert replica.rank.lives >= 1
 
 
@@ -546,14 +549,14 @@ def test_the_search_for_a_donor_goes_on_until_one_is_there() -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST - 2)
     # It lets itself be seen at the third look.
-    looks = replica.market.looks
+    looks = replica.fake_peers.looks
 
     def appears(at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()) -> Any:
         if len(looks) == 2:
-            replica.is_offered(snapshot, source)
-        return FakePeers.offer(replica.market, at_least, among, avoid)
+            replica.add_offer(snapshot, source)
+        return FakePeers.find_donors(replica.fake_peers, at_least, among, avoid)
 
-    replica.market.offer = appears  # type: ignore[method-assign]
+    replica.fake_peers.find_donors = appears  # type: ignore[method-assign]
 
     assert replica.healer.heal_from_any(0, None) is not None
     assert looks == [(0, None)] * 3
@@ -563,19 +566,19 @@ def test_only_a_donor_that_fits_is_asked() -> None:
     replica = Replica(timeout_s=0.0)
     for slot, outer_step in ((1, LAST - 2), (3, LAST - 3)):
         source, snapshot = donor_at(outer_step, slot=slot)
-        replica.is_offered(snapshot, source)
+        replica.add_offer(snapshot, source)
 
     assert replica.healer.heal_from_any(LAST - 2, [3]) is None
     assert replica.healer.find_donors(LAST - 3, [3]) is not None
-    assert replica.market.fetched == []
+    assert replica.fake_peers.fetched == []
     assert replica.healer.heal_from_any(LAST - 2, [1, 3]) is not None
-    assert replica.market.fetched == [1]
+    assert replica.fake_peers.fetched == [1]
 
 
 def test_a_state_that_differs_once_it_is_in_place_is_no_state() -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST - 2)
-    replica.is_offered(snapshot, source)
+    replica.add_offer(snapshot, source)
 
     def flip() -> None:
         replica.rank.moment.view(torch.int32)[0] ^= 1
@@ -585,7 +588,7 @@ def test_a_state_that_differs_once_it_is_in_place_is_no_state() -> None:
     with pytest.raises(NoPeerState, match="differs from the donor's"):
         replica.healer.heal_from_any(0, None)
 
-    assert [told[0] for told in replica.sync_events.told] == ["heal_started"]
+    assert [call[0] for call in replica.sync_events.calls] == ["heal_started"]
 
 
 def test_moments_that_were_damaged_on_the_way_are_found() -> None:
@@ -593,7 +596,7 @@ def test_moments_that_were_damaged_on_the_way_are_found() -> None:
     source, snapshot = donor_at(LAST - 2)
     inner = {name: tensor.clone() for name, tensor in snapshot.sections[INNER].items()}
     inner["exp_avg"].view(torch.int32)[2] ^= 1
-    replica.is_offered(Snapshot(snapshot.header, {**snapshot.sections, INNER: inner}), source)
+    replica.add_offer(Snapshot(snapshot.header, {**snapshot.sections, INNER: inner}), source)
 
     with pytest.raises(NoPeerState, match="differs from the donor's"):
         replica.healer.heal_from_any(0, None)
@@ -601,15 +604,15 @@ def test_moments_that_were_damaged_on_the_way_are_found() -> None:
 
 @pytest.mark.parametrize("same", [True, False])
 def test_moments_come_from_one_replica_for_all_ranks(same: bool) -> None:
-    controls = together(2)
+    replica_groups = together(2)
     parts = [donor_at(LAST - 2, first=first)[1] for first in (100.0, 200.0)]
     hashes = [part.header["rank_hash"] for part in parts]
     source = DonorOffer(outer_step=LAST - 2, state_hash=combine(hashes), donors=((DONOR, 0), (4, 0)))
 
-    def takes(mine: int) -> bool:
-        replica = Replica(controls[mine], timeout_s=0.0)
-        replica.is_offered(parts[mine], source)
-        replica.market.primary = (DONOR, 0) if same or mine == 0 else (4, 0)
+    def takes(own_rank: int) -> bool:
+        replica = Replica(replica_groups[own_rank], timeout_s=0.0)
+        replica.add_offer(parts[own_rank], source)
+        replica.fake_peers.primary = (DONOR, 0) if same or own_rank == 0 else (4, 0)
         return replica.healer.heal_from_any(0, None) is not None
 
     assert on_each_rank(2, takes) == [same, same]
@@ -619,16 +622,16 @@ def test_a_member_that_has_only_moved_on_is_asked_again_at_once() -> None:
     replica = Replica()
     older, _ = donor_at(LAST - 3)
     newer, snapshot = donor_at(LAST - 2)
-    replica.is_offered(Unwanted("it has gone on", LAST - 2), older)
+    replica.add_offer(Unwanted("it has gone on", LAST - 2), older)
 
     def offers(
         at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()
     ) -> DonorOffer | None:
         assert not avoid
-        return older if not replica.market.fetched else newer
+        return older if not replica.fake_peers.fetched else newer
 
-    replica.market.offer = offers  # type: ignore[method-assign]
-    replica.is_offered(snapshot, newer)
+    replica.fake_peers.find_donors = offers  # type: ignore[method-assign]
+    replica.add_offer(snapshot, newer)
 
     assert replica.healer.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
 
@@ -636,7 +639,7 @@ def test_a_member_that_has_only_moved_on_is_asked_again_at_once() -> None:
 # -- what an earlier incarnation has left ------------------------------------------------------------------------------
 
 
-class Left:
+class LeftInMemory:
     """What the ranks of an earlier incarnation left in memory, a donor's state on each."""
 
     def __init__(self, ranks: int) -> None:
@@ -676,21 +679,21 @@ class Left:
 
 
 @pytest.fixture
-def left() -> Iterator[Left]:
-    made = Left(2)
-    yield made
-    made.close()
+def left() -> Iterator[LeftInMemory]:
+    left = LeftInMemory(2)
+    yield left
+    left.close()
 
 
-def heals(left: Left, rank: int, replica_group: ReplicaGroup, now: Mapping[Member, tuple[int, int]]) -> Replica:
+def heal(left: LeftInMemory, rank: int, replica_group: ReplicaGroup, now: Mapping[Member, tuple[int, int]]) -> Replica:
     """One rank of the next incarnation, after it has healed."""
     replica = Replica(replica_group, remains=SharedMemory(left.path(rank)).previous_snapshot)
     # Over the network comes a state with other moments.
     part = left.donors[rank][1]
     inner = {name: tensor + 1 for name, tensor in part.sections[INNER].items()}
     whole = combine([part.header["rank_hash"], hash_tensors(inner)])
-    replica.is_offered(Snapshot({**part.header, "whole_hash": whole}, {**part.sections, INNER: inner}), left.offer)
-    replica.market.now.update(now)
+    replica.add_offer(Snapshot({**part.header, "whole_hash": whole}, {**part.sections, INNER: inner}), left.offer)
+    replica.fake_peers.now.update(now)
     assert replica.healer.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
     assert holds(replica, part)
     assert learned(replica) == [0.0, 0.0]
@@ -698,20 +701,20 @@ def heals(left: Left, rank: int, replica_group: ReplicaGroup, now: Mapping[Membe
     return replica
 
 
-def test_a_state_that_is_still_the_runs_is_taken_from_memory(left: Left) -> None:
+def test_a_state_that_is_still_the_runs_is_taken_from_memory(left: LeftInMemory) -> None:
     left.keep(0, 1)
-    controls = together(2)
+    replica_groups = together(2)
     # The first donor of the offer is gone; the second says it.
     now = {(4, 0): (LAST - 2, left.offer.state_hash)}
 
-    replicas = on_each_rank(2, lambda rank: heals(left, rank, controls[rank], now))
+    replicas = on_each_rank(2, lambda rank: heal(left, rank, replica_groups[rank], now))
 
     for rank, replica in enumerate(replicas):
-        assert replica.market.fetched == replica.market.took == []
-        assert replica.market.released_count == 1
+        assert replica.fake_peers.fetched == replica.fake_peers.notified == []
+        assert replica.fake_peers.released_count == 1
         assert torch.equal(replica.rank.moment, torch.full((4,), 100.0 * (rank + 1)))
         whole = left.parts[rank].header["whole_hash"]
-        assert replica.sync_events.told[1:] == [("heal_finished", 4, LAST - 2, 0, whole)]
+        assert replica.sync_events.calls[1:] == [("heal_finished", 4, LAST - 2, 0, whole)]
         assert replica.sync_events.sources == [StateSource.MEMORY]
 
 
@@ -723,9 +726,9 @@ def flip(tensor: torch.Tensor) -> None:
     "why",
     ["no peer answers", "a peer is newer", "another state", "one rank has none", "an anchor", "a moment", "index"],
 )
-def test_any_doubt_about_it_means_the_network_for_all_ranks(left: Left, why: str) -> None:
+def test_any_doubt_about_it_means_the_network_for_all_ranks(left: LeftInMemory, why: str) -> None:
     left.keep(*((0,) if why == "one rank has none" else (0, 1)))
-    controls = together(2)
+    replica_groups = together(2)
     now = {(DONOR, 0): (LAST - 2, left.offer.state_hash)}
     match why:
         case "no peer answers":
@@ -742,51 +745,51 @@ def test_any_doubt_about_it_means_the_network_for_all_ranks(left: Left, why: str
             os.pwrite(left.files[1], b"x", 30)
 
     def act(rank: int) -> tuple[bool, list[int], list[StateSource]]:
-        replica = heals(left, rank, controls[rank], now)
+        replica = heal(left, rank, replica_groups[rank], now)
         moved = torch.equal(replica.rank.moment, torch.full((4,), 100.0 * (rank + 1) + 1))
-        return moved, replica.market.fetched, replica.sync_events.sources
+        return moved, replica.fake_peers.fetched, replica.sync_events.sources
 
     # Sound moments stay, whatever becomes of the outer state.
     are_fetched = why in ("one rank has none", "a moment", "index")
     assert on_each_rank(2, act) == [(are_fetched, [DONOR], [StateSource.PEERS])] * 2
 
 
-def test_memory_is_looked_at_once(left: Left) -> None:
+def test_memory_is_looked_at_once(left: LeftInMemory) -> None:
     left.keep(0)
     replica = Replica(remains=SharedMemory(left.path(0)).previous_snapshot)
     offer, snapshot = donor_at(LAST - 2, first=100.0)
-    replica.is_offered(TransferFailed("gone"), DonorOffer(outer_step=LAST - 1, state_hash=1, donors=((3, 0),)))
-    replica.is_offered(snapshot, offer)
+    replica.add_offer(TransferFailed("gone"), DonorOffer(outer_step=LAST - 1, state_hash=1, donors=((3, 0),)))
+    replica.add_offer(snapshot, offer)
     # In the second look it would fit.
-    replica.market.now[DONOR, 0] = (LAST - 2, offer.state_hash)
+    replica.fake_peers.now[DONOR, 0] = (LAST - 2, offer.state_hash)
 
     assert replica.healer.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
 
-    assert replica.market.fetched == [3, DONOR]
+    assert replica.fake_peers.fetched == [3, DONOR]
     assert replica.sync_events.sources == [StateSource.PEERS]
 
 
 def test_a_state_is_received_where_it_stays() -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST - 2)
-    replica.is_offered(snapshot, source)
+    replica.add_offer(snapshot, source)
 
     replica.healer.heal_from_any(0, None)
 
-    received, shown = replica.rank.taken[0].sections, replica.shows(LAST - 2).sections
+    received, shown = replica.rank.taken[0].sections, replica.publish(LAST - 2).sections
     assert all(tensor is shown[section][name] for section in shown for name, tensor in received[section].items())
 
 
-def test_incarnations_hand_a_state_on_in_the_same_pages(left: Left) -> None:
+def test_incarnations_hand_a_state_on_in_the_same_pages(left: LeftInMemory) -> None:
     source, snapshot = donor_at(LAST - 2)
     sources, blocks = [], set()
     for _ in range(4):
         memory = SharedMemory(left.path(0))
         replica = Replica(remains=memory.previous_snapshot, memory=memory)
-        replica.is_offered(snapshot, source)
-        replica.market.now[DONOR, 0] = (LAST - 2, source.state_hash)
+        replica.add_offer(snapshot, source)
+        replica.fake_peers.now[DONOR, 0] = (LAST - 2, source.state_hash)
         replica.healer.heal_from_any(0, None)
-        assert replica.shows(LAST - 2).header["whole_hash"] == snapshot.header["whole_hash"]
+        assert replica.publish(LAST - 2).header["whole_hash"] == snapshot.header["whole_hash"]
         assert holds(replica, snapshot)
         sources += replica.sync_events.sources
         blocks.add(os.fstat(left.files[0]).st_blocks)

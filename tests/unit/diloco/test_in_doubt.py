@@ -26,12 +26,12 @@ HASH = -(2**63)
 OTHER_HASH = 2**63 - 1
 A, B, C = 0, 1, 2
 
-DOUBT = AttemptReply(word=AttemptState.DOUBT)
-ABORTED = AttemptReply(word=AttemptState.ABORTED)
-NOVOTE = AttemptReply(word=AttemptState.NOVOTE)
-OPEN = AttemptReply(word=AttemptState.OPEN)
-UNKNOWN = AttemptReply(word=AttemptState.UNKNOWN)
-COMMITTED = AttemptReply(word=AttemptState.COMMITTED, candidate=HASH)
+DOUBT = AttemptReply(state=AttemptState.DOUBT)
+ABORTED = AttemptReply(state=AttemptState.ABORTED)
+NOVOTE = AttemptReply(state=AttemptState.NOVOTE)
+OPEN = AttemptReply(state=AttemptState.OPEN)
+UNKNOWN = AttemptReply(state=AttemptState.UNKNOWN)
+COMMITTED = AttemptReply(state=AttemptState.COMMITTED, candidate=HASH)
 
 
 def voted_yes() -> AttemptLog:
@@ -40,14 +40,14 @@ def voted_yes() -> AttemptLog:
     return attempt_log
 
 
-def settled(
+def resolve_with_manual_clock(
     attempt_log: AttemptLog,
     peers: Collection[int],
     ask: Ask,
     is_dead: Callable[[int], bool] = lambda slot: False,
     timeout_s: float = 1.0,
 ) -> Resolution:
-    """settle() with time that only its waits move."""
+    """resolve() with time that only its waits move."""
     clock = ManualClock()
     return resolve(
         ATTEMPT,
@@ -83,20 +83,20 @@ def test_a_doubt_is_void_once_a_death_is_known() -> None:
     """A commits; C hears "doubt" from B; B hears "committed" from A and commits; A dies. C must not add up the old
     doubt and the death."""
     attempt_log_a, attempt_log_b, attempt_log_c = voted_yes(), voted_yes(), voted_yes()
-    attempt_log_a.committed(ATTEMPT, HASH)
-    attempt_log_b.doubt(ATTEMPT)
+    attempt_log_a.record_committed(ATTEMPT, HASH)
+    attempt_log_b.record_doubt(ATTEMPT)
     dead: set[int] = set()
     asked: list[tuple[int, frozenset[int], AttemptState | None]] = []
 
     def ask(slot: int, attempt: str, known_dead: frozenset[int]) -> AttemptReply | None:
-        answer = attempt_log_b.answer(attempt, known_dead) if slot == B else None
-        asked.append((slot, known_dead, answer.word if answer else None))
+        reply = attempt_log_b.answer(attempt, known_dead) if slot == B else None
+        asked.append((slot, known_dead, reply.state if reply else None))
         if slot == B and not dead:
             assert attempt_log_b.accept(attempt, A, attempt_log_a.answer(attempt, ()).candidate)
             dead.add(A)
-        return answer
+        return reply
 
-    assert settled(attempt_log_c, {A, B}, ask, dead.__contains__) is Resolution.COMMIT
+    assert resolve_with_manual_clock(attempt_log_c, {A, B}, ask, dead.__contains__) is Resolution.COMMIT
     assert asked == [
         (A, frozenset(), None),
         (B, frozenset(), AttemptState.DOUBT),
@@ -108,7 +108,7 @@ def test_a_doubt_is_void_once_a_death_is_known() -> None:
 def test_an_answer_that_was_under_way_when_the_promise_was_given_does_not_count() -> None:
     """The other order: A's "committed" reaches B only after B has told C "doubt" with A dead, and C has aborted."""
     attempt_log_a, attempt_log_b, attempt_log_c = voted_yes(), voted_yes(), voted_yes()
-    attempt_log_a.committed(ATTEMPT, HASH)
+    attempt_log_a.record_committed(ATTEMPT, HASH)
     dead: set[int] = set()
     of_c: list[Resolution] = []
 
@@ -119,12 +119,12 @@ def test_an_answer_that_was_under_way_when_the_promise_was_given_does_not_count(
     def b_asks(slot: int, attempt: str, known_dead: frozenset[int]) -> AttemptReply | None:
         if slot == C:
             return attempt_log_c.answer(attempt, known_dead)
-        answer = attempt_log_a.answer(attempt, known_dead)
+        reply = attempt_log_a.answer(attempt, known_dead)
         dead.add(A)
-        of_c.append(settled(attempt_log_c, {A, B}, c_asks, dead.__contains__))
-        return answer
+        of_c.append(resolve_with_manual_clock(attempt_log_c, {A, B}, c_asks, dead.__contains__))
+        return reply
 
-    assert settled(attempt_log_b, {A, C}, b_asks, dead.__contains__) is Resolution.ABORT
+    assert resolve_with_manual_clock(attempt_log_b, {A, C}, b_asks, dead.__contains__) is Resolution.ABORT
     assert of_c == [Resolution.ABORT]
 
 
@@ -134,7 +134,7 @@ def test_an_answer_that_was_under_way_when_the_promise_was_given_does_not_count(
 def test_a_peer_that_committed_my_candidate_commits_me() -> None:
     attempt_log = voted_yes()
 
-    assert settled(attempt_log, {1, 2}, Script(r1=[None], r2=[OPEN, COMMITTED])) is Resolution.COMMIT
+    assert resolve_with_manual_clock(attempt_log, {1, 2}, Script(r1=[None], r2=[OPEN, COMMITTED])) is Resolution.COMMIT
     assert attempt_log.answer(ATTEMPT, ()) == COMMITTED
 
 
@@ -143,7 +143,7 @@ def test_all_in_doubt_or_aborted_abort(first: AttemptReply) -> None:
     attempt_log = voted_yes()
     script = Script(r1=[first], r2=[None, OPEN, DOUBT])
 
-    assert settled(attempt_log, {1, 2}, script) is Resolution.ABORT
+    assert resolve_with_manual_clock(attempt_log, {1, 2}, script) is Resolution.ABORT
     assert attempt_log.answer(ATTEMPT, ()) == ABORTED
     assert [slot for slot, _ in script.asked] == [1, 2, 2, 2], "an answer that still counts is not asked for again"
 
@@ -152,7 +152,7 @@ def test_a_peer_that_never_voted_yes_aborts_me_at_once() -> None:
     attempt_log = voted_yes()
     script = Script(r1=[NOVOTE], r2=[None])
 
-    assert settled(attempt_log, {1, 2}, script) is Resolution.ABORT
+    assert resolve_with_manual_clock(attempt_log, {1, 2}, script) is Resolution.ABORT
     assert script.asked == [(1, frozenset())]
     assert attempt_log.answer(ATTEMPT, ()) == ABORTED
 
@@ -160,22 +160,24 @@ def test_a_peer_that_never_voted_yes_aborts_me_at_once() -> None:
 def test_no_member_left_aborts() -> None:
     script = Script()
 
-    assert settled(voted_yes(), {1, 2}, script, lambda slot: True) is Resolution.ABORT
+    assert resolve_with_manual_clock(voted_yes(), {1, 2}, script, lambda slot: True) is Resolution.ABORT
     assert script.asked == []
 
 
-@pytest.mark.parametrize("says", [None, OPEN, UNKNOWN, AttemptReply(word=AttemptState.COMMITTED, candidate=OTHER_HASH)])
+@pytest.mark.parametrize(
+    "says", [None, OPEN, UNKNOWN, AttemptReply(state=AttemptState.COMMITTED, candidate=OTHER_HASH)]
+)
 def test_what_settles_nothing_lasts_to_the_bound(says: AttemptReply | None) -> None:
     attempt_log = voted_yes()
     script = Script(r1=[DOUBT], r2=[says])
 
-    assert settled(attempt_log, {1, 2}, script, timeout_s=1.0) is Resolution.UNSETTLED
+    assert resolve_with_manual_clock(attempt_log, {1, 2}, script, timeout_s=1.0) is Resolution.TIMED_OUT
     assert len(script.asked) > 10
     assert attempt_log.answer(ATTEMPT, ()) == DOUBT
 
 
 def test_a_peer_is_asked_at_least_once_however_short_the_bound() -> None:
-    assert settled(voted_yes(), {1}, Script(r1=[COMMITTED]), timeout_s=0.0) is Resolution.COMMIT
+    assert resolve_with_manual_clock(voted_yes(), {1}, Script(r1=[COMMITTED]), timeout_s=0.0) is Resolution.COMMIT
 
 
 def test_each_newly_known_death_asks_every_member_again() -> None:
@@ -188,7 +190,7 @@ def test_each_newly_known_death_asks_every_member_again() -> None:
             dead.add(3)
         return slot in dead | {2}
 
-    assert settled(voted_yes(), {1, 2, 3, 4}, script, is_dead) is Resolution.ABORT
+    assert resolve_with_manual_clock(voted_yes(), {1, 2, 3, 4}, script, is_dead) is Resolution.ABORT
     assert [dead for slot, dead in script.asked if slot == 1] == [
         frozenset(),
         frozenset({2}),
@@ -201,16 +203,16 @@ def test_a_renounced_member_is_not_believed_while_it_still_answers() -> None:
     attempt_log = voted_yes()
     attempt_log.answer(ATTEMPT, {1})
 
-    assert settled(attempt_log, {1}, Script(r1=[COMMITTED])) is Resolution.UNSETTLED
-    assert settled(attempt_log, {1}, Script(r1=[COMMITTED]), lambda slot: True) is Resolution.ABORT
+    assert resolve_with_manual_clock(attempt_log, {1}, Script(r1=[COMMITTED])) is Resolution.TIMED_OUT
+    assert resolve_with_manual_clock(attempt_log, {1}, Script(r1=[COMMITTED]), lambda slot: True) is Resolution.ABORT
 
 
 def test_a_doubt_about_what_is_settled_is_an_error() -> None:
     attempt_log = voted_yes()
-    attempt_log.committed(ATTEMPT, HASH)
+    attempt_log.record_committed(ATTEMPT, HASH)
 
     with pytest.raises(IllegalAttemptState, match=r"attempt 17\.3 is committed and cannot become doubt"):
-        settled(attempt_log, {1}, Script())
+        resolve_with_manual_clock(attempt_log, {1}, Script())
 
 
 # ---- the attempt log ----
@@ -221,9 +223,9 @@ def test_an_attempt_log_answers_what_was_said_last() -> None:
     assert attempt_log.answer("1", ()) == UNKNOWN
     attempt_log.open("1")
     assert attempt_log.answer("1", ()) == OPEN
-    attempt_log.doubt("1")
+    attempt_log.record_doubt("1")
     assert attempt_log.answer("1", ()) == DOUBT
-    attempt_log.committed("1", HASH)
+    attempt_log.record_committed("1", HASH)
     assert attempt_log.answer("1", ()) == COMMITTED
 
 
@@ -231,37 +233,37 @@ def test_an_attempt_log_answers_what_was_said_last() -> None:
 @pytest.mark.parametrize("then", ["novote", "doubt", "aborted", "committed", "other"])
 def test_a_final_word_stands(last: str, then: str) -> None:
     says: dict[str, Callable[[AttemptLog], None]] = {
-        "novote": lambda attempt_log: attempt_log.novote(ATTEMPT),
-        "doubt": lambda attempt_log: attempt_log.doubt(ATTEMPT),
-        "aborted": lambda attempt_log: attempt_log.aborted(ATTEMPT),
-        "committed": lambda attempt_log: attempt_log.committed(ATTEMPT, HASH),
-        "other": lambda attempt_log: attempt_log.committed(ATTEMPT, OTHER_HASH),
+        "novote": lambda attempt_log: attempt_log.record_novote(ATTEMPT),
+        "doubt": lambda attempt_log: attempt_log.record_doubt(ATTEMPT),
+        "aborted": lambda attempt_log: attempt_log.record_aborted(ATTEMPT),
+        "committed": lambda attempt_log: attempt_log.record_committed(ATTEMPT, HASH),
+        "other": lambda attempt_log: attempt_log.record_committed(ATTEMPT, OTHER_HASH),
     }
     attempt_log = voted_yes()
     says[last](attempt_log)
-    said = attempt_log.answer(ATTEMPT, ())
+    reply = attempt_log.answer(ATTEMPT, ())
 
     if then == last:
         says[then](attempt_log)
     else:
         with pytest.raises(IllegalAttemptState, match="cannot become"):
             says[then](attempt_log)
-    assert attempt_log.answer(ATTEMPT, ()) == said
+    assert attempt_log.answer(ATTEMPT, ()) == reply
 
 
 def test_a_member_that_voted_yes_cannot_take_it_back() -> None:
     attempt_log = voted_yes()
-    attempt_log.doubt(ATTEMPT)
+    attempt_log.record_doubt(ATTEMPT)
 
     with pytest.raises(IllegalAttemptState, match="is doubt and cannot become novote"):
-        attempt_log.novote(ATTEMPT)
+        attempt_log.record_novote(ATTEMPT)
 
 
 def test_a_promise_binds_for_its_attempt_and_its_members() -> None:
     attempt_log = AttemptLog()
     for attempt in ("1", "2"):
         attempt_log.open(attempt)
-        attempt_log.doubt(attempt)
+        attempt_log.record_doubt(attempt)
     attempt_log.answer("1", {3})
     attempt_log.answer("1", ())
 
@@ -278,24 +280,24 @@ def test_an_attempt_log_forgets_the_oldest_attempts() -> None:
 
     assert [attempt_log.answer(attempt, ()) for attempt in ("1", "2", "3")] == [UNKNOWN, OPEN, OPEN]
     with pytest.raises(IllegalAttemptState, match="attempt 1 was never opened, or is forgotten"):
-        attempt_log.aborted("1")
+        attempt_log.record_aborted("1")
     with pytest.raises(ValueError, match="at least one attempt, not 0"):
         AttemptLog(keep=0)
 
 
 def test_an_attempt_is_opened_once() -> None:
     attempt_log = voted_yes()
-    attempt_log.novote(ATTEMPT)
+    attempt_log.record_novote(ATTEMPT)
 
     with pytest.raises(IllegalAttemptState, match=r"attempt 17\.3 was opened before: it is novote"):
         attempt_log.open(ATTEMPT)
 
 
 @given(st.sampled_from(AttemptState), st.integers(-(2**63), 2**63 - 1))
-def test_an_answer_survives_its_journey(word: AttemptState, candidate: int) -> None:
-    answer = AttemptReply(word=word, candidate=candidate)
+def test_an_answer_survives_its_journey(state: AttemptState, candidate: int) -> None:
+    reply = AttemptReply(state=state, candidate=candidate)
 
-    assert AttemptReply.from_mapping(answer.as_mapping()) == answer
+    assert AttemptReply.from_mapping(reply.as_mapping()) == reply
 
 
 @pytest.mark.parametrize(
@@ -325,7 +327,7 @@ class Killed(BaseException):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Weather:
+class Failures:
     """What goes wrong in a simulated run."""
 
     deaths: int = 0
@@ -340,7 +342,7 @@ class Weather:
     """Chance that a death is detected by a poll."""
     burst_ends: float = 0.25
     """Chance at each step that another member runs next."""
-    novote: float = 0.0
+    record_novote: float = 0.0
     passes: float = 0.5
     """Chance that a member sees a vote pass that all said yes in."""
     timeout_s: float = 0.5
@@ -367,22 +369,22 @@ class Network:
     def __init__(
         self,
         seed: int,
-        weather: Weather,
+        failures: Failures,
         *,
         make_attempt_log: type[AttemptLog] = AttemptLog,
         tell_dead: bool = True,
         cache: bool = False,
     ) -> None:
         self._rng = random.Random(seed)
-        self._weather = weather
+        self._failures = failures
         self._tell_dead = tell_dead
         self._cache = cache
         self._over = threading.Event()
-        self._deaths = weather.deaths
+        self._deaths = failures.deaths
         self.members = [
             Member(slot=slot, attempt_log=make_attempt_log()) for slot in range(self._rng.choice([2, 3, 3, 4]))
         ]
-        self._refuser = self._rng.choice(self.members) if self._happens(weather.novote) else None
+        self._refuser = self._rng.choice(self.members) if self._happens(failures.record_novote) else None
 
     def run(self) -> None:
         for member in self.members:
@@ -404,9 +406,9 @@ class Network:
 
         Members run in bursts: what is rare needs one of them to stand still while another gets far.
         """
-        if self._happens(self._weather.death):
+        if self._happens(self._failures.death):
             self._kill(self._rng.choice(self.members))
-        if self._happens(self._weather.burst_ends if burst_ends is None else burst_ends):
+        if self._happens(self._failures.burst_ends if burst_ends is None else burst_ends):
             self._hand_on()
             member.baton.acquire()
         if not member.alive:
@@ -429,7 +431,7 @@ class Network:
         try:
             if member.alive:
                 member.outcome = self._attempt(member)
-                if member.outcome is Resolution.UNSETTLED:
+                if member.outcome is Resolution.TIMED_OUT:
                     member.alive = False  # It restarts.
         except Killed:
             pass
@@ -441,17 +443,17 @@ class Network:
         member.attempt_log.open(ATTEMPT)
         self._pause(member)
         if member is self._refuser:
-            member.attempt_log.novote(ATTEMPT)
+            member.attempt_log.record_novote(ATTEMPT)
             return Resolution.ABORT
         member.yes = True
         self._pause(member)
         while not all(other.yes for other in self.members) and self._happens(0.9):
             self._pause(member, 1.0)
-        if all(other.yes for other in self.members) and self._happens(self._weather.passes):
-            member.attempt_log.committed(ATTEMPT, HASH)
+        if all(other.yes for other in self.members) and self._happens(self._failures.passes):
+            member.attempt_log.record_committed(ATTEMPT, HASH)
             return Resolution.COMMIT
         if self._refuser is not None and self._happens(0.3):
-            member.attempt_log.aborted(ATTEMPT)
+            member.attempt_log.record_aborted(ATTEMPT)
             return Resolution.ABORT
         member.by_doubt = True
         heard: dict[int, AttemptReply] = {}
@@ -461,22 +463,22 @@ class Network:
                 return heard[slot]
             self._pause(member)
             peer = self.members[slot]
-            if self._happens(self._weather.loss) or not peer.alive:
+            if self._happens(self._failures.loss) or not peer.alive:
                 return None
-            answer = peer.attempt_log.answer(attempt, dead if self._tell_dead else frozenset())
-            if self._happens(self._weather.last_words):
+            reply = peer.attempt_log.answer(attempt, dead if self._tell_dead else frozenset())
+            if self._happens(self._failures.last_words):
                 self._kill(peer)
             for _ in range(self._rng.choice([0, 0, 1, 8])):
                 self._pause(member, 1.0)
-            if self._happens(self._weather.loss):
+            if self._happens(self._failures.loss):
                 return None
-            if answer.word is AttemptState.DOUBT:
-                heard[slot] = answer
-            return answer
+            if reply.state is AttemptState.DOUBT:
+                heard[slot] = reply
+            return reply
 
         def is_dead(slot: int) -> bool:
             self._pause(member)
-            return not self.members[slot].alive and self._happens(self._weather.known)
+            return not self.members[slot].alive and self._happens(self._failures.known)
 
         def wait(seconds: float) -> None:
             member.clock.advance(seconds)
@@ -489,16 +491,16 @@ class Network:
             member.attempt_log,
             ask=ask,
             is_dead=is_dead,
-            timeout_s=self._weather.timeout_s,
+            timeout_s=self._failures.timeout_s,
             monotonic=member.clock.monotonic,
             wait=wait,
         )
 
 
-def weather_of(seed: int) -> Weather:
+def failures_of(seed: int) -> Failures:
     """Other weather for each seed, from calm to wild."""
     rng = random.Random(f"weather {seed}")
-    return Weather(
+    return Failures(
         deaths=rng.choice([0, 1, 1, 1, 2, 3]),
         death=rng.choice([0.0, 0.02, 0.1]),
         last_words=rng.choice([0.0, 0.2, 0.5]),
@@ -519,14 +521,14 @@ def ends_apart(network: Network) -> bool:
 def test_survivors_never_end_apart() -> None:
     ends: Counter[tuple[Resolution | None, bool]] = Counter()
     for seed in SEEDS:
-        network = Network(seed, weather_of(seed))
+        network = Network(seed, failures_of(seed))
 
         assert not ends_apart(network), f"seed {seed}"
         if any(member.outcome is Resolution.COMMIT for member in network.members):
             assert all(member.yes for member in network.members), f"seed {seed}"
         for member in network.survivors:
-            word = member.attempt_log.answer(ATTEMPT, ()).word
-            assert (word is AttemptState.COMMITTED) == (member.outcome is Resolution.COMMIT), f"seed {seed}"
+            state = member.attempt_log.answer(ATTEMPT, ()).state
+            assert (state is AttemptState.COMMITTED) == (member.outcome is Resolution.COMMIT), f"seed {seed}"
         ends.update((member.outcome, member.by_doubt) for member in network.survivors)
 
     # All of it happened often: the runs are not all calm, and not all hopeless.
@@ -537,27 +539,27 @@ def test_survivors_never_end_apart() -> None:
 
 def test_a_network_that_works_settles_every_doubt() -> None:
     for seed in range(500):
-        network = Network(seed, Weather(deaths=2, death=0.05, novote=0.05, timeout_s=60.0))
+        network = Network(seed, Failures(deaths=2, death=0.05, novote=0.05, timeout_s=60.0))
 
         assert not ends_apart(network), f"seed {seed}"
-        assert Resolution.UNSETTLED not in {member.outcome for member in network.members}, f"seed {seed}"
+        assert Resolution.TIMED_OUT not in {member.outcome for member in network.members}, f"seed {seed}"
 
 
 class Credulous(AttemptLog):
     """Gives its promises and does not keep them."""
 
     def accept(self, attempt: str, member: int, candidate: int) -> bool:
-        self.committed(attempt, candidate)
+        self.record_committed(attempt, candidate)
         return True
 
 
 def test_the_simulation_would_find_promises_not_kept() -> None:
-    assert any(ends_apart(Network(seed, weather_of(seed), make_attempt_log=Credulous)) for seed in SEEDS)
+    assert any(ends_apart(Network(seed, failures_of(seed), make_attempt_log=Credulous)) for seed in SEEDS)
 
 
 def test_the_simulation_would_find_questions_that_do_not_tell_the_dead() -> None:
-    assert any(ends_apart(Network(seed, weather_of(seed), tell_dead=False)) for seed in SEEDS)
+    assert any(ends_apart(Network(seed, failures_of(seed), tell_dead=False)) for seed in SEEDS)
 
 
 def test_the_simulation_would_find_old_answers_counted() -> None:
-    assert any(ends_apart(Network(seed, weather_of(seed), cache=True)) for seed in SEEDS)
+    assert any(ends_apart(Network(seed, failures_of(seed), cache=True)) for seed in SEEDS)

@@ -122,14 +122,14 @@ def test_each_fragment_settles_its_own_tokens(interval: Interval) -> None:
     train(interval, 4)
     assert (interval.pending_tokens, interval.pending_tokens_of(0), interval.pending_tokens_of(1)) == (40, 40, 40)
 
-    interval.settle(0, interval.tokens)
+    interval.mark_averaged(0, interval.tokens)
     interval.begin(1)
     train(interval, 4)
 
     assert interval.pending_tokens == 40
     assert (interval.pending_tokens_of(0), interval.pending_tokens_of(1)) == (40, 80)
 
-    interval.settle(1, interval.tokens)
+    interval.mark_averaged(1, interval.tokens)
 
     assert interval.pending_tokens == 0
     assert (interval.pending_tokens_of(0), interval.pending_tokens_of(1)) == (40, 0)
@@ -140,7 +140,7 @@ def test_what_was_trained_beside_a_sync_stays_unsettled(interval: Interval) -> N
     captured = interval.tokens
     train(interval, 1)
 
-    interval.settle(0, captured)
+    interval.mark_averaged(0, captured)
     interval.begin(1)
 
     assert (interval.tokens, interval.pending_tokens, interval.pending_tokens_of(0), interval.pending_tokens_of(1)) == (
@@ -181,9 +181,9 @@ def test_labels_are_settled_with_their_tokens(interval: Interval) -> None:
     interval.add(Trained(tokens=10, labels=4, seconds=1.0))
     assert pending() == [14, 14]
 
-    interval.settle(0, captured)
+    interval.mark_averaged(0, captured)
     assert pending() == [12, 14]
-    interval.settle(1, interval.tokens)
+    interval.mark_averaged(1, interval.tokens)
     assert pending() == [12, 0]
     interval.add(Trained(tokens=10, labels=5, seconds=1.0))
     interval.clear_pending()
@@ -201,16 +201,16 @@ def test_all_is_settled_at_once(interval: Interval) -> None:
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.sampled_from(["commit", "retry", "abandon"])), max_size=12))
 def test_every_token_is_settled_once_or_pending(intervals: list[tuple[int, str]]) -> None:
-    interval, settled, gone = Interval(SCHEDULE), 0, 0
+    interval, averaged, gone = Interval(SCHEDULE), 0, 0
     for steps, end in intervals:
         train(interval, steps)
         if end == "commit":
-            settled += interval.pending_tokens
-            interval.settle(interval.fragment, interval.tokens)
+            averaged += interval.pending_tokens
+            interval.mark_averaged(interval.fragment, interval.tokens)
             interval.begin(interval.outer_step + 1)
         elif end == "abandon":
             gone += interval.pending_tokens
             interval.clear_pending()
             interval.begin(interval.outer_step)
-        assert settled + gone + interval.pending_tokens == interval.tokens
+        assert averaged + gone + interval.pending_tokens == interval.tokens
         assert all(interval.pending_tokens_of(fragment) >= interval.pending_tokens for fragment in (0, 1))

@@ -19,11 +19,11 @@ from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, c
 from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.members import Membership, PeerEntry, ReplicaProgress
 
-ROW = MemberReport.from_ints([0] * len(MemberReport.__dataclass_fields__))
+REPORT = MemberReport.from_ints([0] * len(MemberReport.__dataclass_fields__))
 
 
-def row(slot: int, **values: Any) -> MemberReport:
-    return replace(ROW, **{"slot": slot, "finite": True, "is_voter": True, **values})
+def report(slot: int, **values: Any) -> MemberReport:
+    return replace(REPORT, **{"slot": slot, "finite": True, "is_voter": True, **values})
 
 
 def progress(at_sync: bool, outer_step: int = 5, voters: int = 4) -> ReplicaProgress:
@@ -57,17 +57,17 @@ def test_after_the_window_only_replicas_at_the_sync_are_awaited() -> None:
 
 
 def test_the_state_of_the_voters_wins_against_one_that_was_fetched_from_a_replica_that_died() -> None:
-    fetched = [row(slot, is_voter=False, state_hash=1) for slot in range(3)]
-    rows = [*fetched, row(3, state_hash=2), row(4, state_hash=2)]
+    fetched = [report(slot, is_voter=False, state_hash=1) for slot in range(3)]
+    rows = [*fetched, report(3, state_hash=2), report(4, state_hash=2)]
     assert classify(rows) == [MemberStatus.DIVERGED] * 3 + [MemberStatus.OK] * 2
 
 
 def test_only_participants_that_made_the_last_commit_are_its_majority() -> None:
-    assert has_majority([row(0), row(1), row(2)], 4)
-    assert not has_majority([row(0)], 2)
-    assert not has_majority([row(0), row(1), row(2, is_voter=False)], 4)
-    assert not has_majority([row(0), row(1), row(2, finite=False)], 4)
-    assert not has_majority([row(0), row(1), row(2)], 0)
+    assert has_majority([report(0), report(1), report(2)], 4)
+    assert not has_majority([report(0)], 2)
+    assert not has_majority([report(0), report(1), report(2, is_voter=False)], 4)
+    assert not has_majority([report(0), report(1), report(2, finite=False)], 4)
+    assert not has_majority([report(0), report(1), report(2)], 0)
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def splits(guard: type[MemberGuard], seed: int) -> bool:
             one.load(donor)
         quorum = chance.sample(run, chance.randint(1, len(run)))
         rows = [
-            row(r.slot, outer_step=len(r.history), is_voter=r.is_voter, finite=chance.random() > 0.2) for r in quorum
+            report(r.slot, outer_step=len(r.history), is_voter=r.is_voter, finite=chance.random() > 0.2) for r in quorum
         ]
         counted = [r for r, status in zip(quorum, classify(rows), strict=True) if status is MemberStatus.OK]
         heard = {r.slot for r in run if chance.random() < 0.5}

@@ -12,7 +12,7 @@ OK, BEHIND, NON_FINITE, OUTLIER, DIVERGED, FOREIGN = MemberStatus
 INT64 = st.integers(-(2**63), 2**63 - 1)
 COUNT = st.integers(0, 2**63 - 1)
 SIZE = st.floats(0, 1e45)
-ROWS = st.builds(
+REPORTS = st.builds(
     MemberReport,
     outer_step=COUNT,
     tokens=COUNT,
@@ -42,7 +42,7 @@ FEW = st.integers(0, 2)
 CROWDS = st.lists(
     st.builds(
         dataclasses.replace,
-        ROWS,
+        REPORTS,
         outer_step=FEW,
         state_hash=FEW,
         config_digest=st.integers(0, 1),
@@ -50,7 +50,7 @@ CROWDS = st.lists(
     ),
     min_size=1,
     max_size=6,
-).map(lambda rows: [dataclasses.replace(row, slot=slot) for slot, row in enumerate(rows)])
+).map(lambda reports: [dataclasses.replace(report, slot=slot) for slot, report in enumerate(reports)])
 
 
 def member(
@@ -80,15 +80,15 @@ def same(a: float, b: float) -> bool:
     return a == b or (math.isnan(a) and math.isnan(b))
 
 
-@given(ROWS)
-def test_a_row_survives_its_journey(row: MemberReport) -> None:
-    ints = row.to_ints()
+@given(REPORTS)
+def test_a_row_survives_its_journey(report: MemberReport) -> None:
+    ints = report.to_ints()
 
     assert len(ints) == 24
     assert all(type(value) is int and -(2**63) <= value < 2**63 for value in ints)
     back = MemberReport.from_ints(ints)
     for field in dataclasses.fields(MemberReport):
-        sent, got = getattr(row, field.name), getattr(back, field.name)
+        sent, got = getattr(report, field.name), getattr(back, field.name)
         assert type(got) is type(sent)
         assert same(sent, got), field.name
 
@@ -108,9 +108,9 @@ def test_all_alike_are_ok() -> None:
 
 
 def test_a_member_that_is_older_is_behind_however_many() -> None:
-    rows = [member(0, outer_step=6, state=1), member(1, outer_step=6, state=1), member(2)]
+    reports = [member(0, outer_step=6, state=1), member(1, outer_step=6, state=1), member(2)]
 
-    assert classify(rows) == [BEHIND, BEHIND, OK]
+    assert classify(reports) == [BEHIND, BEHIND, OK]
 
 
 def test_a_member_that_has_another_anchor_is_diverged() -> None:
@@ -123,16 +123,16 @@ def test_of_two_anchors_the_lowest_slot_is_right() -> None:
 
 
 def test_a_bad_number_is_no_other_anchor() -> None:
-    rows = [member(0, finite=False), member(1, finite=False), member(2, state=9)]
+    reports = [member(0, finite=False), member(1, finite=False), member(2, state=9)]
 
-    assert classify(rows) == [NON_FINITE, NON_FINITE, DIVERGED]
+    assert classify(reports) == [NON_FINITE, NON_FINITE, DIVERGED]
 
 
 @pytest.mark.parametrize("other", [member(0, outer_step=9, config=2), member(0, outer_step=9, layout=2)])
 def test_another_config_or_model_is_foreign_whatever_its_step(other: MemberReport) -> None:
-    rows = [other, member(1), member(2, outer_step=6), member(3)]
+    reports = [other, member(1), member(2, outer_step=6), member(3)]
 
-    assert classify(rows) == [FOREIGN, OK, BEHIND, OK]
+    assert classify(reports) == [FOREIGN, OK, BEHIND, OK]
 
 
 def test_of_two_configs_that_of_the_lowest_slot_holds() -> None:
@@ -140,34 +140,34 @@ def test_of_two_configs_that_of_the_lowest_slot_holds() -> None:
 
 
 def test_config_and_layout_count_together() -> None:
-    rows = [member(0, config=1, layout=8), member(1, config=2, layout=1), member(2, config=3, layout=1)]
+    reports = [member(0, config=1, layout=8), member(1, config=2, layout=1), member(2, config=3, layout=1)]
 
-    assert classify(rows) == [OK, FOREIGN, FOREIGN]
+    assert classify(reports) == [OK, FOREIGN, FOREIGN]
 
 
 @given(CROWDS, st.randoms())
-def test_every_member_judges_alike_in_whatever_order(rows: list[MemberReport], rng) -> None:
-    shuffled = list(rows)
+def test_every_member_judges_alike_in_whatever_order(reports: list[MemberReport], rng) -> None:
+    shuffled = list(reports)
     rng.shuffle(shuffled)
 
-    by_slot = {row.slot: status for row, status in zip(shuffled, classify(shuffled), strict=True)}
-    assert [by_slot[row.slot] for row in rows] == classify(rows)
+    by_slot = {report.slot: status for report, status in zip(shuffled, classify(shuffled), strict=True)}
+    assert [by_slot[report.slot] for report in reports] == classify(reports)
 
 
 @given(CROWDS)
-def test_a_member_that_is_ok_agrees_and_one_has_the_state(rows: list[MemberReport]) -> None:
-    statuses = classify(rows)
+def test_a_member_that_is_ok_agrees_and_one_has_the_state(reports: list[MemberReport]) -> None:
+    statuses = classify(reports)
 
-    fit = [row for row, status in zip(rows, statuses, strict=True) if status in (OK, NON_FINITE, OUTLIER)]
+    fit = [report for report, status in zip(reports, statuses, strict=True) if status in (OK, NON_FINITE, OUTLIER)]
     assert len({(r.outer_step, r.state_hash, r.config_digest, r.layout_digest) for r in fit}) == 1
-    at_home = [row for row, status in zip(rows, statuses, strict=True) if status is not FOREIGN]
-    assert fit[0].outer_step == max(row.outer_step for row in at_home)
-    assert all(row.finite for row, status in zip(rows, statuses, strict=True) if status is OK)
+    at_home = [report for report, status in zip(reports, statuses, strict=True) if status is not FOREIGN]
+    assert fit[0].outer_step == max(report.outer_step for report in at_home)
+    assert all(report.finite for report, status in zip(reports, statuses, strict=True) if status is OK)
 
 
 @given(CROWDS)
-def test_several_members_are_never_all_outliers(rows: list[MemberReport]) -> None:
-    statuses = classify(rows)
+def test_several_members_are_never_all_outliers(reports: list[MemberReport]) -> None:
+    statuses = classify(reports)
 
     assert statuses.count(OUTLIER) <= 1 or OK in statuses
 

@@ -18,7 +18,7 @@ from elastic_train.diloco.outer_state import FlatFragment, flatten, split
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering
 from elastic_train.diloco.reduce import ErrorFeedback, Reducer
 from tests.support.peer_groups import CPU, members
-from tests.support.reports import ROW
+from tests.support.reports import REPORT
 from tests.support.torchft_replicas import OUTER, lighthouse, member
 
 
@@ -93,28 +93,30 @@ def test_buffers_become_their_exact_weighted_mean(compression: Literal["none", "
     mean = torch.tensor(tokens) / sum(tokens) @ moves
 
     def two_syncs(rank: int) -> tuple[list[float], float]:
-        layer, wire = Layer(), joined.wires[rank]
+        layer, peer_group = Layer(), joined.peer_groups[rank]
         fragment = flat(layer)
         runner = AttemptRunner(
-            quorum=Answered(rank, len(tokens)),  # type: ignore[arg-type]
-            count=QuorumNumbering(),
-            wire=wire,
-            reducer=Reducer(wire, make_codec(compression)),
+            request=Answered(rank, len(tokens)),  # type: ignore[arg-type]
+            numbering=QuorumNumbering(),
+            peer_group=peer_group,
+            reducer=Reducer(peer_group, make_codec(compression)),
             outer=OuterOptimizer(lr=0.5, momentum=0.5, nesterov=False, weight_decay=0.0),
             fragments=[fragment],
             weighting="tokens",
             bucket_bytes=16,
             on_fault_point=lambda point: None,
-            guard=lambda rows: None,
-            on_quorum=lambda number, rows: None,
+            guard=lambda reports: None,
+            on_quorum=lambda number, reports: None,
         )
-        row = dataclasses.replace(ROW, slot=rank, weight_tokens=tokens[rank])
+        report = dataclasses.replace(REPORT, slot=rank, weight_tokens=tokens[rank])
         for _ in range(2):
             layer.weight.data += 7
             layer.bias += moves[rank]
-            mine = Contribution(fragment=0, row=row, trained=0, progress=torch.zeros(1, dtype=torch.int64))
-            attempted = runner.run(mine, ErrorFeedback())
-            assert (attempted.error, attempted.candidate) == (None, fragment.candidate.hash())
+            contribution = Contribution(
+                fragment=0, report=report, trained_tokens=0, progress=torch.zeros(1, dtype=torch.int64)
+            )
+            attempt = runner.run(contribution, ErrorFeedback())
+            assert (attempt.error, attempt.candidate_hash) == (None, fragment.candidate.hash())
             fragment.adopt(carry=False)
         return layer.bias.tolist(), layer.weight[0].item()
 
@@ -129,7 +131,7 @@ def test_an_overlapped_sync_has_the_buffers_as_they_were_when_it_began() -> None
     fragment = flat(layer)
     layer.bias += 1
     with members(1) as joined:
-        gradient = StoredGradient(joined.wires[0], fragment.numel)
+        gradient = StoredGradient(joined.peer_groups[0], fragment.numel)
         # The thread starts only after the next step has moved the buffer.
         moved = threading.Event()
         gradient._thread.submit(moved.wait)
@@ -144,16 +146,19 @@ def test_an_overlapped_sync_has_the_buffers_as_they_were_when_it_began() -> None
 def test_the_torchft_engine_averages_rewinds_and_exports_buffers() -> None:
     layer = Layer()
     config = dataclasses.replace(OUTER, outer_weight_decay=0.1)
-    with lighthouse() as address, member(address, [layer], torch.optim.SGD(layer.parameters()), config=config) as seat:
-        seat.engine.enter()
+    with (
+        lighthouse() as address,
+        member(address, [layer], torch.optim.SGD(layer.parameters()), config=config) as replica,
+    ):
+        replica.engine.enter()
         for _ in range(2):
             layer.bias += 0.25
-            assert seat.engine.sync().committed
-        assert layer.bias.tolist() == seat.engine.anchor()["0.bias"].tolist() == [2.5] * 3
-        state = seat.engine.export_state()
+            assert replica.engine.sync().committed
+        assert layer.bias.tolist() == replica.engine.anchor()["0.bias"].tolist() == [2.5] * 3
+        state = replica.engine.export_state()
 
         layer.bias += 1
-        assert seat.engine.sync().committed
-        seat.engine.load_state(state)
-        seat.engine.write_anchor()
+        assert replica.engine.sync().committed
+        replica.engine.load_state(state)
+        replica.engine.write_anchor()
         assert layer.bias.tolist() == [2.5] * 3

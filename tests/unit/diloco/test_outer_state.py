@@ -154,17 +154,17 @@ def test_the_two_states_share_no_memory_with_each_other_or_the_parameters() -> N
 
 
 @pytest.mark.parametrize("kind", ["anchor", "momentum"])
-@pytest.mark.parametrize("place", [0, 5])
-def test_the_hash_covers_every_bit_of_both(kind: str, place: int) -> None:
+@pytest.mark.parametrize("index", [0, 5])
+def test_the_hash_covers_every_bit_of_both(kind: str, index: int) -> None:
     fragment = fragment_of(module([(2, 3)]))
     before = fragment.committed.hash()
     assert fragment.committed.hash() == before
 
     tensor = getattr(fragment.committed, kind)
-    tensor.view(torch.int32)[place] ^= 1
+    tensor.view(torch.int32)[index] ^= 1
 
     assert fragment.committed.hash() != before
-    tensor.view(torch.int32)[place] ^= 1
+    tensor.view(torch.int32)[index] ^= 1
     assert fragment.committed.hash() == before
 
 
@@ -186,13 +186,13 @@ def test_a_combined_hash_depends_on_all_and_their_order(hashes: list[int]) -> No
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-@pytest.mark.parametrize(("parameter", "place"), [(0, 0), (1, 0), (2, 3)])
-def test_one_value_that_is_not_finite_is_found(value: float, parameter: int, place: int) -> None:
+@pytest.mark.parametrize(("parameter", "index"), [(0, 0), (1, 0), (2, 3)])
+def test_one_value_that_is_not_finite_is_found(value: float, parameter: int, index: int) -> None:
     parameters = module([(2,), (), (2, 2)])
     fragment = fragment_of(parameters)
     assert math.isfinite(fragment.update_size()[0])
 
-    parameters[parameter].data.view(-1)[place] = value
+    parameters[parameter].data.view(-1)[index] = value
 
     assert fragment.update_size() == (math.inf, math.inf)
 

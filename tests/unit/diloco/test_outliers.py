@@ -17,7 +17,7 @@ from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.recent_syncs import WINDOW, LossSpike, RecentSyncs
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, PeerSizes, classify, scaled_up
 from elastic_train.replica.titan.muon import Muon
-from tests.support.reports import ROW
+from tests.support.reports import REPORT
 
 NUMEL = 10**9
 LR_SUM = 0.01
@@ -31,7 +31,7 @@ FROZEN = {"norm": 1e-9, "largest": 1e-12}
 def reports(recent, *changes, fragment=0):
     rows = []
     for slot, change in enumerate(changes):
-        row = replace(ROW, **{"slot": slot, "norm": NORM, "largest": LARGEST, "lr_sum": LR_SUM, **change})
+        row = replace(REPORT, **{"slot": slot, "norm": NORM, "largest": LARGEST, "lr_sum": LR_SUM, **change})
         norm, largest = recent.usual_size(fragment, lr_sum=row.lr_sum, numel=NUMEL, largest_step=1.0)
         rows.append(replace(row, usual_norm=norm, usual_largest=largest, lenient=not recent.knows(fragment)))
     return rows
@@ -158,7 +158,7 @@ def test_one_large_gradient_does_not_get_muon_fenced_on_a_wide_matrix():
             muon.step()
         usual = RecentSyncs(1).usual_size(0, lr_sum=LR_SUM, numel=weight.numel(), largest_step=muon.largest_step())
         sizes = {"norm": weight.norm().item(), "largest": weight.abs().max().item()}
-        return replace(ROW, slot=slot, lr_sum=LR_SUM, usual_norm=usual[0], usual_largest=usual[1], **sizes)
+        return replace(REPORT, slot=slot, lr_sum=LR_SUM, usual_norm=usual[0], usual_largest=usual[1], **sizes)
 
     rows = [report(0, 1000.0), report(1, 0.0)]
 
@@ -174,7 +174,7 @@ def test_one_alone_is_judged_by_the_last_syncs_and_leniently_without_any():
 
 
 def test_a_member_that_does_not_count_covers_for_none():
-    assert outliers(after(SOUND), HUGE, HUGE | {"outer_step": ROW.outer_step - 1}) == [0]
+    assert outliers(after(SOUND), HUGE, HUGE | {"outer_step": REPORT.outer_step - 1}) == [0]
 
 
 def test_of_two_that_are_each_far_out_in_one_way_the_nearer_counts():
@@ -203,7 +203,7 @@ def test_damage_to_a_model_that_adam_trains(damage, found):
         norm, largest = fragment.update_size()
         usual = RecentSyncs(1).usual_size(0, lr_sum=0.02, numel=fragment.numel, largest_step=1.0)
         sizes = {"norm": norm, "largest": largest, "usual_norm": usual[0], "usual_largest": usual[1]}
-        rows.append(replace(ROW, slot=slot, lr_sum=0.02, **sizes))
+        rows.append(replace(REPORT, slot=slot, lr_sum=0.02, **sizes))
 
     assert [slot for slot, status in enumerate(classify(rows)) if status is MemberStatus.OUTLIER] == found
 

@@ -8,7 +8,7 @@ import pytest
 from elastic_train.clock import ManualClock
 from elastic_train.diloco import interval_length
 from elastic_train.diloco.interval import Interval, Trained
-from elastic_train.diloco.interval_length import Pacer
+from elastic_train.diloco.interval_length import GraceTiming
 from elastic_train.diloco.schedule import OuterSchedule
 from tests.support.replica_groups import Alone
 
@@ -19,19 +19,19 @@ class Joiner:
     def __init__(self, clock: ManualClock) -> None:
         self._clock = clock
         self.interval = Interval(OuterSchedule(steps=100, sync_every=20))
-        peers: Any = SimpleNamespace(time_to_sync=lambda _: (10.5, 1.0), is_reported=lambda _: False)
+        peers: Any = SimpleNamespace(time_to_sync=lambda _: (10.5, 1.0), has_reached=lambda _: False)
         endpoint: Any = SimpleNamespace(set_at_sync=lambda _: None)
-        self.pacer = Pacer(1.0, self.interval, Alone(), peers, endpoint)
+        self.grace_timing = GraceTiming(1.0, self.interval, Alone(), peers, endpoint)
 
     def steps(self, *, has_requested: bool = False, first_s: float = 1.0, quorum_after: int = 100) -> int:
         """Load a state, train until the interval is over, and return its steps."""
         self.interval.begin(self.interval.outer_step + 1)
-        self.pacer.rejoined(has_requested=has_requested)
+        self.grace_timing.on_state_loaded(has_requested=has_requested)
         while not self.interval.full:
             seconds = 1.0 if self.interval.tokens else first_s
             self._clock.advance(seconds)
             self.interval.add(Trained(tokens=1, seconds=seconds))
-            self.pacer.step_ended(has_quorum=self.interval.done >= quorum_after)
+            self.grace_timing.on_step_ended(has_quorum=self.interval.done >= quorum_after)
         return self.interval.done
 
 
@@ -49,7 +49,7 @@ def test_a_joiner_trains_until_its_peers_arrive(joiner: Joiner, first_s: float, 
 def test_a_slow_first_step_does_not_shorten_the_next_interval(joiner: Joiner) -> None:
     joiner.steps(first_s=8.0)
     joiner.interval.begin(2)
-    joiner.pacer.committed([1.0, 1.0, joiner.interval.pace_s], [20] * 3, 2, 0)
+    joiner.grace_timing.on_commit([1.0, 1.0, joiner.interval.pace_s], [20] * 3, 2, 0)
     assert joiner.interval.quota == 20
 
 
@@ -63,7 +63,7 @@ def test_after_a_missed_sync_it_trains_only_if_a_request_keeps_its_place(
 
 @pytest.mark.parametrize(("has_requested", "steps"), [(True, 0), (False, 10)])
 def test_no_quorum_waits_for_a_step_of_a_member_that_was_late(joiner: Joiner, has_requested: bool, steps: int) -> None:
-    joiner.pacer.committed([1.0] * 3, [20] * 3, 2, 0)
+    joiner.grace_timing.on_commit([1.0] * 3, [20] * 3, 2, 0)
     assert joiner.steps(has_requested=has_requested) == steps
 
 
@@ -75,5 +75,5 @@ def test_an_interval_that_is_begun_again_is_whole(joiner: Joiner) -> None:
     joiner.steps()
     joiner.interval.begin(joiner.interval.outer_step)
     joiner.interval.add(Trained(tokens=1, seconds=1.0))
-    joiner.pacer.step_ended(has_quorum=False)
+    joiner.grace_timing.on_step_ended(has_quorum=False)
     assert joiner.interval.quota == 20

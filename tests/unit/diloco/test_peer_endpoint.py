@@ -27,10 +27,10 @@ class RecordedEvents:
     """Keeps what was served."""
 
     def __init__(self) -> None:
-        self.told: list[tuple[int, int]] = []
+        self.calls: list[tuple[int, int]] = []
 
     def on_state_served(self, outer_step: int, state_hash: int) -> None:
-        self.told.append((outer_step, state_hash))
+        self.calls.append((outer_step, state_hash))
 
 
 class World:
@@ -40,12 +40,12 @@ class World:
         self.registry = RegistryServer(HOST, 0, TOKEN)
         self.attempt_log = AttemptLog()
         self.sync_events = RecordedEvents()
-        self.made: list[PeerEndpoint] = []
+        self.peer_endpoints: list[PeerEndpoint] = []
 
     def peer_endpoint(
         self, replica_group: ReplicaGroup | None = None, *, incarnation: int = INCARNATION, host: str = HOST
     ) -> PeerEndpoint:
-        identity = EngineSettings(
+        settings = EngineSettings(
             largest_step=1.0,
             slot=SLOT,
             incarnation=incarnation,
@@ -57,70 +57,72 @@ class World:
             watchdog_s=TIMEOUT_S,
         )
         sync_events: Any = self.sync_events
-        made = PeerEndpoint(identity, replica_group or Alone(), self.directory(), self.attempt_log, sync_events)
-        self.made.append(made)
-        return made
+        peer_endpoint = PeerEndpoint(
+            settings, replica_group or Alone(), self.registry_client(), self.attempt_log, sync_events
+        )
+        self.peer_endpoints.append(peer_endpoint)
+        return peer_endpoint
 
-    def directory(self) -> RegistryClient:
+    def registry_client(self) -> RegistryClient:
         return RegistryClient(self.registry.url, TOKEN)
 
     def peers(self, *, rank: int = 0) -> Peers:
         """As another replica has them."""
-        return Peers(0, rank, self.directory(), PeerClient(TOKEN))
+        return Peers(0, rank, self.registry_client(), PeerClient(TOKEN))
 
     def close(self) -> None:
-        for peer_endpoint in self.made:
+        for peer_endpoint in self.peer_endpoints:
             peer_endpoint.close()
         self.registry.close()
 
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    made = World()
-    yield made
-    made.close()
+    world = World()
+    yield world
+    world.close()
 
 
 def test_until_it_has_a_state_no_member_can_take_one(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     peer_endpoint.register()
     peers = world.peers()
-    assert peers.lives_on_at(SLOT, INCARNATION, -1) == -1
-    assert peers.newest(0) is None
+    assert peers.live_outer_step(SLOT, INCARNATION, -1) == -1
+    assert peers.find_newest(0) is None
 
-    peer_endpoint.show(0, -77)
+    peer_endpoint.set_state(0, -77)
 
-    assert peers.newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=0, state_hash=-77)
+    assert peers.find_newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=0, state_hash=-77)
 
 
 def test_what_is_shown_last_holds(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     peer_endpoint.register()
 
-    peer_endpoint.show(3, 30)
-    peer_endpoint.show(4, 40)
+    peer_endpoint.set_state(3, 30)
+    peer_endpoint.set_state(4, 40)
 
-    assert world.peers().newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=4, state_hash=40)
+    assert world.peers().find_newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=4, state_hash=40)
 
 
 def test_no_member_knows_of_it_before_it_registers(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
-    peer_endpoint.show(3, 30)
-    assert world.peers().newest(0) is None
+    peer_endpoint.set_state(3, 30)
+    assert world.peers().find_newest(0) is None
 
     peer_endpoint.register()
 
-    assert world.peers().newest(0) is not None
+    assert world.peers().find_newest(0) is not None
 
 
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_all_ranks_are_found_in_their_order(world: World, ranks: int) -> None:
-    controls = together(ranks)
-    peer_endpoints = [world.peer_endpoint(replica_group) for replica_group in controls]
+    replica_groups = together(ranks)
+    peer_endpoints = [world.peer_endpoint(replica_group) for replica_group in replica_groups]
 
     on_each_rank(ranks, lambda rank: peer_endpoints[rank].register())
 
-    entry = world.directory().fetch_peers()[SLOT]
+    entry = world.registry_client().fetch_peers()[SLOT]
     assert entry.incarnation == INCARNATION
     assert entry.addresses == tuple(peer_endpoint.server.address for peer_endpoint in peer_endpoints)
     assert len(set(entry.addresses)) == ranks
@@ -134,13 +136,13 @@ def test_ranks_on_several_hosts_are_found_there(world: World) -> None:
 
     on_each_rank(2, lambda rank: peer_endpoints[rank].register())
 
-    addresses = world.directory().fetch_peers()[SLOT].addresses
+    addresses = world.registry_client().fetch_peers()[SLOT].addresses
     assert [address.rpartition(":")[0] for address in addresses] == ["http://127.0.0.1", "http://127.0.0.20"]
 
 
 def test_each_rank_gives_its_own_part(world: World) -> None:
-    controls = together(2)
-    peer_endpoints = [world.peer_endpoint(replica_group) for replica_group in controls]
+    replica_groups = together(2)
+    peer_endpoints = [world.peer_endpoint(replica_group) for replica_group in replica_groups]
     on_each_rank(2, lambda rank: peer_endpoints[rank].register())
     for rank, peer_endpoint in enumerate(peer_endpoints):
         peer_endpoint.server.publish(Snapshot({"outer_step": 4}, {OUTER: {"anchor": torch.full((2,), float(rank))}}))
@@ -155,15 +157,15 @@ def test_an_answer_about_an_attempt_comes_with_the_status(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     peer_endpoint.register()
     world.attempt_log.open("ab.7")
-    world.attempt_log.doubt("ab.7")
+    world.attempt_log.record_doubt("ab.7")
 
-    assert world.peers().ask(SLOT, INCARNATION, "ab.7", frozenset({3})) == AttemptReply(word=AttemptState.DOUBT)
+    assert world.peers().ask(SLOT, INCARNATION, "ab.7", frozenset({3})) == AttemptReply(state=AttemptState.DOUBT)
 
     # The querying peer was promised that nothing comes from the dead any more.
     assert not world.attempt_log.accept("ab.7", 3, 1)
     assert world.attempt_log.accept("ab.7", 4, -99)
     assert world.peers().ask(SLOT, INCARNATION, "ab.7", frozenset()) == AttemptReply(
-        word=AttemptState.COMMITTED, candidate=-99
+        state=AttemptState.COMMITTED, candidate=-99
     )
 
 
@@ -175,10 +177,10 @@ def test_a_joiner_that_took_all_is_told_of(world: World) -> None:
     peers, offer = world.peers(), DonorOffer(outer_step=4, state_hash=0, donors=((SLOT, INCARNATION),))
 
     fetched = peers.fetch(offer, [INNER, OUTER], [OUTER], alive=lambda: None)
-    assert world.sync_events.told == []
-    peers.taken(fetched.primary, 4)
+    assert world.sync_events.calls == []
+    peers.notify_loaded(fetched.primary, 4)
 
-    assert world.sync_events.told == [(4, -123)]
+    assert world.sync_events.calls == [(4, -123)]
 
 
 @pytest.mark.parametrize("rank", [0, 1])
@@ -186,9 +188,9 @@ def test_rank_0_says_which_state_the_replica_holds(world: World, rank: int) -> N
     peer_endpoint = world.peer_endpoint(together(2)[rank])
     peer_endpoint._registry.register(SLOT, INCARNATION, ["http://here:1", "http://here:2"])
 
-    peer_endpoint.holds({"outer_step": 4, "state_hash": -9})
+    peer_endpoint.report_snapshot({"outer_step": 4, "state_hash": -9})
 
-    assert world.peers().offer(0, [SLOT]) == (
+    assert world.peers().find_donors(0, [SLOT]) == (
         DonorOffer(outer_step=4, state_hash=-9, donors=((SLOT, INCARNATION),)) if rank == 0 else None
     )
 
@@ -207,27 +209,27 @@ def test_a_registry_that_is_away_is_asked_again(world: World) -> None:
     assert not peer_endpoint.register()
     world.registry = RegistryServer(HOST, port, TOKEN)
     assert peer_endpoint.register()
-    assert SLOT in world.directory().fetch_peers()
+    assert SLOT in world.registry_client().fetch_peers()
 
 
 def test_a_replica_that_left_gives_its_state_and_goes_on_no_more(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     peer_endpoint.register()
-    peer_endpoint.show(3, 30)
+    peer_endpoint.set_state(3, 30)
     peers = world.peers()
-    assert peers.lives_on_at(SLOT, INCARNATION, 3) == 3
+    assert peers.live_outer_step(SLOT, INCARNATION, 3) == 3
 
     peer_endpoint.leave()
 
-    assert peers.lives_on_at(SLOT, INCARNATION, 3) is None
-    assert peers.newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=3, state_hash=30)
+    assert peers.live_outer_step(SLOT, INCARNATION, 3) is None
+    assert peers.find_newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=3, state_hash=30)
 
 
 def test_a_replica_that_was_closed_does_not_answer(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     peer_endpoint.register()
-    peer_endpoint.show(3, 30)
+    peer_endpoint.set_state(3, 30)
 
     peer_endpoint.close()
 
-    assert world.peers().newest(0) is None
+    assert world.peers().find_newest(0) is None

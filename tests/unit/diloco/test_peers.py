@@ -66,18 +66,18 @@ class World:
 
     def __init__(self) -> None:
         self.registry = RegistryServer(HOST, 0, TOKEN)
-        self.directory = RegistryClient(self.registry.url, TOKEN)
+        self.registry_client = RegistryClient(self.registry.url, TOKEN)
         self.replicas: list[Replica] = []
 
     def add(self, slot: int, outer_step: int = 0, *, incarnation: int = 0) -> Replica:
         replica = Replica(slot, incarnation, outer_step)
         self.replicas.append(replica)
-        self.directory.register(slot, incarnation, [replica.server.address])
+        self.registry_client.register(slot, incarnation, [replica.server.address])
         return replica
 
     def peers(self, slot: int = ME, *, rank: int = 0, transfers: TransferSettings = TRANSFERS) -> Peers:
-        directory = RegistryClient(self.registry.url, TOKEN)
-        return Peers(slot, rank, directory, PeerClient(TOKEN), transfers=transfers, host=HOST)
+        registry_client = RegistryClient(self.registry.url, TOKEN)
+        return Peers(slot, rank, registry_client, PeerClient(TOKEN), transfers=transfers, host=HOST)
 
     def close(self) -> None:
         for replica in self.replicas:
@@ -87,13 +87,13 @@ class World:
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    made = World()
-    yield made
-    made.close()
+    world = World()
+    yield world
+    world.close()
 
 
 def newest(peers: Peers, at_least: int = 0, among: Sequence[int] | None = None) -> tuple[int, int] | None:
-    found = peers.newest(at_least, among)
+    found = peers.find_newest(at_least, among)
     return (found.slot, found.outer_step) if found is not None else None
 
 
@@ -114,27 +114,27 @@ def test_a_state_is_confirmed_by_a_donor_that_has_it_now(world: World) -> None:
         donor.state_hash = 7
     peers = world.peers()
     offer = DonorOffer(outer_step=4, state_hash=7, donors=((0, 2), (3, 2)))
-    assert peers.confirms(offer) == (0, 2)
+    assert peers.find_confirming_donor(offer) == (0, 2)
 
     # The registry's word is older than what the first one says.
     donors[0].outer_step = 5
-    assert peers.confirms(offer) == (3, 2)
+    assert peers.find_confirming_donor(offer) == (3, 2)
     donors[1].state_hash = 8
-    assert peers.confirms(offer) is None
+    assert peers.find_confirming_donor(offer) is None
     # Others have it, but they are not the offered donors.
     world.add(4, 4, incarnation=1).state_hash = 7
-    assert peers.confirms(offer) is None
-    assert peers.confirms(DonorOffer(outer_step=4, state_hash=7, donors=((4, 0), (9, 0)))) is None
-    assert peers.confirms(DonorOffer(outer_step=4, state_hash=7, donors=((4, 1),))) == (4, 1)
+    assert peers.find_confirming_donor(offer) is None
+    assert peers.find_confirming_donor(DonorOffer(outer_step=4, state_hash=7, donors=((4, 0), (9, 0)))) is None
+    assert peers.find_confirming_donor(DonorOffer(outer_step=4, state_hash=7, donors=((4, 1),))) == (4, 1)
 
 
 def test_a_donor_that_is_gone_confirms_nothing(world: World) -> None:
     donor = world.add(0, 4)
     peers = world.peers()
     offer = DonorOffer(outer_step=4, state_hash=donor.state_hash, donors=((0, 0),))
-    assert peers.confirms(offer) == (0, 0)
+    assert peers.find_confirming_donor(offer) == (0, 0)
     donor.server.close()
-    assert peers.confirms(offer) is None
+    assert peers.find_confirming_donor(offer) is None
 
 
 def test_the_newest_peer_is_found_with_all_that_it_says(world: World) -> None:
@@ -142,7 +142,7 @@ def test_the_newest_peer_is_found_with_all_that_it_says(world: World) -> None:
     world.add(3, 6, incarnation=2)
     world.add(4, 5)
 
-    assert world.peers().newest(0) == PeerState(slot=3, incarnation=2, outer_step=6, state_hash=-103)
+    assert world.peers().find_newest(0) == PeerState(slot=3, incarnation=2, outer_step=6, state_hash=-103)
 
 
 def test_a_replica_is_not_its_own_peer(world: World) -> None:
@@ -195,8 +195,8 @@ def crowd(world: World, *, training: int) -> list[Replica]:
     """Twelve peers at outer step 4, all but one at the sync, as the registry knows."""
     replicas = [world.add(slot, 4) for slot in range(3, 15)]
     for replica in replicas:
-        world.directory.report_progress(replica.slot, ReplicaProgress(0, 4, replica.slot != training, False))
-    assert world.directory.refresh(TIMEOUT_S)
+        world.registry_client.report_progress(replica.slot, ReplicaProgress(0, 4, replica.slot != training, False))
+    assert world.registry_client.refresh(TIMEOUT_S)
     return replicas
 
 
@@ -206,10 +206,10 @@ def test_a_search_asks_one_peer_of_many(world: World) -> None:
     assert peers.still_training(members, confirm=False) == [9]
     assert sum(replica.asked for replica in replicas) == 0
     assert peers.still_training(members) == [9]
-    assert peers.newest(5) is None
+    assert peers.find_newest(5) is None
     replicas[0].outer_step = 5
-    world.directory.report_progress(3, ReplicaProgress(0, 5, False, False))
-    assert world.directory.refresh(TIMEOUT_S)
+    world.registry_client.report_progress(3, ReplicaProgress(0, 5, False, False))
+    assert world.registry_client.refresh(TIMEOUT_S)
     assert newest(peers, 5) == (3, 5)
     assert sum(replica.asked for replica in replicas) == 3
 
@@ -220,7 +220,7 @@ def test_a_peer_that_is_further_than_the_registry_knows_is_found_in_the_end(worl
     peers.registered()
     if away:
         world.registry.close()
-    assert peers.newest(5) is None
+    assert peers.find_newest(5) is None
     assert sum(replica.asked for replica in replicas) <= 4
     replicas[7].outer_step = 5
     wait_until(lambda: newest(peers, 5) == (10, 5))
@@ -235,47 +235,47 @@ def test_where_one_incarnation_lives_on(world: World) -> None:
     replica = world.add(0, 4, incarnation=1)
     peers = world.peers()
 
-    assert [peers.lives_on_at(0, 1, at_least) for at_least in (3, 4, 5)] == [4, 4, None]
-    assert peers.lives_on_at(0, 0, 4) is None
-    assert peers.lives_on_at(0, 2, 4) is None
-    assert peers.lives_on_at(1, 1, 4) is None
+    assert [peers.live_outer_step(0, 1, at_least) for at_least in (3, 4, 5)] == [4, 4, None]
+    assert peers.live_outer_step(0, 0, 4) is None
+    assert peers.live_outer_step(0, 2, 4) is None
+    assert peers.live_outer_step(1, 1, 4) is None
     # Another one has the port by now, and the registry does not know it yet.
     replica.incarnation = 2
-    assert peers.lives_on_at(0, 1, 4) is None
+    assert peers.live_outer_step(0, 1, 4) is None
     replica.server.close()
-    assert peers.lives_on_at(0, 1, 4) is None
+    assert peers.live_outer_step(0, 1, 4) is None
 
 
 def test_one_that_left_lives_on_only_for_those_that_lack_its_last_commit(world: World) -> None:
     replica = world.add(0, 4)
     replica.left = True
 
-    assert [world.peers().lives_on_at(0, 0, at_least) for at_least in (3, 4)] == [4, None]
+    assert [world.peers().live_outer_step(0, 0, at_least) for at_least in (3, 4)] == [4, None]
     assert newest(world.peers()) == (0, 4)
 
 
 def test_a_peer_answers_about_an_attempt_and_receives_the_dead_slots(world: World) -> None:
     replica = world.add(0, 4, incarnation=1)
     replica.attempt_log.open("7f.5")
-    replica.attempt_log.doubt("7f.5")
+    replica.attempt_log.record_doubt("7f.5")
     peers = world.peers()
 
-    assert peers.ask(0, 1, "7f.5", frozenset({3, 12})) == AttemptReply(word=AttemptState.DOUBT)
+    assert peers.ask(0, 1, "7f.5", frozenset({3, 12})) == AttemptReply(state=AttemptState.DOUBT)
     assert not replica.attempt_log.accept("7f.5", 12, 1)
     assert replica.attempt_log.accept("7f.5", 4, -99)
-    assert peers.ask(0, 1, "7f.5", frozenset()) == AttemptReply(word=AttemptState.COMMITTED, candidate=-99)
-    assert peers.ask(0, 1, "other", frozenset()) == AttemptReply(word=AttemptState.UNKNOWN)
+    assert peers.ask(0, 1, "7f.5", frozenset()) == AttemptReply(state=AttemptState.COMMITTED, candidate=-99)
+    assert peers.ask(0, 1, "other", frozenset()) == AttemptReply(state=AttemptState.UNKNOWN)
 
 
 def test_another_incarnations_answer_is_none(world: World) -> None:
     world.add(0, 4, incarnation=1)
     replaced = world.add(0, 4, incarnation=2)
     replaced.attempt_log.open("7f.5")
-    replaced.attempt_log.novote("7f.5")
+    replaced.attempt_log.record_novote("7f.5")
     peers = world.peers()
 
     assert peers.ask(0, 1, "7f.5", frozenset()) is None
-    assert peers.ask(0, 2, "7f.5", frozenset()) == AttemptReply(word=AttemptState.NOVOTE)
+    assert peers.ask(0, 2, "7f.5", frozenset()) == AttemptReply(state=AttemptState.NOVOTE)
     assert peers.ask(1, 0, "7f.5", frozenset()) is None
     replaced.server.close()
     assert peers.ask(0, 2, "7f.5", frozenset()) is None
@@ -293,7 +293,7 @@ def test_the_registry_decides_which_peers_are_dead(world: World) -> None:
     peers = world.peers()
     assert not peers.is_dead(0, 1)
 
-    world.directory.report_ended(0, 1)
+    world.registry_client.report_ended(0, 1)
 
     wait_until(lambda: peers.is_dead(0, 1))
     assert not peers.is_dead(0, 2)
@@ -313,16 +313,16 @@ def test_an_offer_survives_its_journey() -> None:
 def test_the_registry_chooses_the_donors_of_the_newest_state(world: World) -> None:
     for slot, outer_step in ((0, 6), (1, 7), (3, 7), (4, 7)):
         world.add(slot, outer_step)
-        world.directory.report_state(
+        world.registry_client.report_state(
             slot, 0, outer_step=outer_step, state_hash=outer_step, host=HOST, load=int(slot == 3)
         )
 
-    offer = world.peers().offer(0)
+    offer = world.peers().find_donors(0)
 
     # The busy one is the last choice.
     assert offer == DonorOffer(outer_step=7, state_hash=7, donors=((4, 0), (1, 0)))
-    assert world.peers().offer(0, [0]) == DonorOffer(outer_step=6, state_hash=6, donors=((0, 0),))
-    assert world.peers().offer(8) is None
+    assert world.peers().find_donors(0, [0]) == DonorOffer(outer_step=6, state_hash=6, donors=((0, 0),))
+    assert world.peers().find_donors(8) is None
 
 
 @pytest.mark.parametrize("away", [True, False])
@@ -331,13 +331,13 @@ def test_without_the_registrys_word_the_peers_are_asked(world: World, away: bool
         world.add(slot, outer_step).state_hash = outer_step
     world.replicas[2].state_hash = 8
     peers = world.peers()
-    peers.newest(0)
+    peers.find_newest(0)
     if away:
         world.registry.close()
 
     # One state from those that have it: another hash is another state.
-    assert peers.offer(0) == DonorOffer(outer_step=7, state_hash=8, donors=((3, 0),))
-    assert peers.offer(0, [0, 1]) == DonorOffer(outer_step=7, state_hash=7, donors=((1, 0),))
+    assert peers.find_donors(0) == DonorOffer(outer_step=7, state_hash=8, donors=((3, 0),))
+    assert peers.find_donors(0, [0, 1]) == DonorOffer(outer_step=7, state_hash=7, donors=((1, 0),))
 
 
 @pytest.mark.parametrize("told", [True, False])
@@ -345,12 +345,12 @@ def test_after_a_failure_donors_are_offered_one_at_a_time(world: World, told: bo
     for slot in (0, 1, 3):
         world.add(slot, 7).state_hash = 7
         if told:
-            world.directory.report_state(slot, 0, outer_step=7, state_hash=7, host=HOST)
+            world.registry_client.report_state(slot, 0, outer_step=7, state_hash=7, host=HOST)
     peers = world.peers()
 
-    assert peers.offer(0, None, {(3, 0)}) == DonorOffer(outer_step=7, state_hash=7, donors=((0, 0),))
-    assert peers.offer(0, None, {(0, 0), (3, 0)}) == DonorOffer(outer_step=7, state_hash=7, donors=((1, 0),))
-    assert peers.offer(0, None, {(0, 0), (1, 0), (3, 0)}) is None
+    assert peers.find_donors(0, None, {(3, 0)}) == DonorOffer(outer_step=7, state_hash=7, donors=((0, 0),))
+    assert peers.find_donors(0, None, {(0, 0), (3, 0)}) == DonorOffer(outer_step=7, state_hash=7, donors=((1, 0),))
+    assert peers.find_donors(0, None, {(0, 0), (1, 0), (3, 0)}) is None
 
 
 # -- fetching ----------------------------------------------------------------------------------------------------------
@@ -370,7 +370,7 @@ def test_each_rank_takes_the_part_of_the_same_rank(world: World) -> None:
     world.replicas += parts
     for value, part in enumerate(parts):
         part.server.publish(snapshot(5, value))
-    world.directory.register(0, 1, [part.server.address for part in parts])
+    world.registry_client.register(0, 1, [part.server.address for part in parts])
     signs: list[None] = []
 
     fetched = [
@@ -452,7 +452,7 @@ def test_the_donor_hears_that_its_state_is_in_place(world: World) -> None:
     fetched = peers.fetch(offer_of(replica), ["outer", "inner"], ["outer"], alive=lambda: None)
     assert replica.served == []
 
-    peers.taken(fetched.primary, 5)
+    peers.notify_loaded(fetched.primary, 5)
 
     assert replica.served == [(5, f"{ME}.0")]
 

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import donor_bytes
 
 from elastic_train.diloco.engine import StateSource, Sync, SyncKind
 from elastic_train.diloco.peers import DonorOffer
 from elastic_train.diloco.prefetch import Prefetcher
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER
-from elastic_train.diloco.state_in_memory import Remains, StatePart
+from elastic_train.diloco.state_in_memory import StateInMemory, StatePart
 from elastic_train.lighthouse.members import Member, ReplicaProgress
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, TransferFailed
 from elastic_train.peer_ckpt.shards import combine, tensor_bytes
@@ -41,7 +41,7 @@ def state_at(outer_step: int, rank: int = 0, ranks: int = 1) -> tuple[DonorOffer
 
 class Events(RecordedEvents):
     def on_prefetch_started(self, donors: Sequence[int], outer_step: int) -> None:
-        self.told.append(("prefetch_started", *donors, outer_step))
+        self.calls.append(("prefetch_started", *donors, outer_step))
 
 
 class Joiner(FakePeers):
@@ -67,12 +67,12 @@ class Joiner(FakePeers):
         self.offers = {offer: self.state} | self.offers
         self.now[DONOR, 0] = (offer.outer_step, offer.state_hash)
 
-    def offer(
+    def find_donors(
         self, at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()
     ) -> DonorOffer | None:
         if at_least > self.outer_step:
             (self.when_idle.pop(0) if self.when_idle else build)(self)
-        return super().offer(at_least, among, avoid)
+        return super().find_donors(at_least, among, avoid)
 
     def fetch(
         self, offer: DonorOffer, sections: Sequence[str], shared: Sequence[str], *, into: Destination, **others: Any
@@ -84,10 +84,10 @@ class Joiner(FakePeers):
         others["alive"]()
         return fetched
 
-    def is_reported(self, at_least: int) -> bool:
+    def has_reached(self, at_least: int) -> bool:
         return self.outer_step >= at_least
 
-    def reports(self) -> Mapping[int, ReplicaProgress]:
+    def fetch_progress(self) -> Mapping[int, ReplicaProgress]:
         return {DONOR: ReplicaProgress(0, self.outer_step, False, False, 0)}
 
     def memory(self, room: int = ROOM) -> SharedMemory:
@@ -122,11 +122,11 @@ class Joiner(FakePeers):
         """Return its transfers. The rank then has the newest state, and publishes it."""
         self.transfers, memory = [], self.memory()
         self.replica = replica = Replica(
-            self.replica_group, remains=memory.previous_snapshot, memory=memory, market=self
+            self.replica_group, remains=memory.previous_snapshot, memory=memory, fake_peers=self
         )
         assert replica.healer.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=self.outer_step)
         assert holds(replica, self.state)
-        self.shown = replica.shows(self.outer_step)
+        self.shown = replica.publish(self.outer_step)
         return self.transfers
 
     @property
@@ -152,23 +152,23 @@ def fail(joiner: Joiner) -> None:
 
 @pytest.fixture
 def joiner() -> Iterator[Joiner]:
-    made = Joiner()
-    yield made
-    os.close(made.file)
+    joiner = Joiner()
+    yield joiner
+    os.close(joiner.file)
 
 
 def test_the_heal_loads_what_was_prefetched_where_it_lies(joiner: Joiner) -> None:
     assert joiner.prefetch() == [(FIRST, INNER), (FIRST, OUTER)]
-    assert joiner.events.told == [("prefetch_started", DONOR, FIRST)]
+    assert joiner.events.calls == [("prefetch_started", DONOR, FIRST)]
     assert joiner.released_count == 2
-    assert joiner.took == []
+    assert joiner.notified == []
 
     assert joiner.heal() == []
 
     size, whole = tensor_bytes(joiner.state.sections), joiner.state.header["whole_hash"]
-    assert joiner.replica.sync_events.told[1:] == [("heal_finished", DONOR, FIRST, size, whole)]
+    assert joiner.replica.sync_events.calls[1:] == [("heal_finished", DONOR, FIRST, size, whole)]
     assert joiner.replica.sync_events.sources == [StateSource.PEERS]
-    assert joiner.took == [DONOR]
+    assert joiner.notified == [DONOR]
     found = joiner.replica.found.sections
     assert all(tensor is found[part][name] for part in found for name, tensor in joiner.shown.sections[part].items())
 
@@ -239,7 +239,7 @@ def test_the_next_incarnation_keeps_its_own_moments_for_an_interval_and_needs_no
     assert joiner.prefetch() == transfers
     assert joiner.heal() == []
 
-    assert joiner.replica.sync_events.told[-1][1] == primary
+    assert joiner.replica.sync_events.calls[-1][1] == primary
     assert joiner.replica.sync_events.sources == [source]
     assert os.fstat(joiner.file).st_blocks == pages
 
@@ -341,7 +341,7 @@ def test_the_log_says_once_that_a_built_rank_waits_for_its_transfer(joiner: Join
 
     joiner.prefetch(alive=lambda: polled.release() if joiner.built.is_set() else None)
 
-    assert joiner.events.told == [("prefetch_started", DONOR, FIRST), ("heal_started", DONOR, FIRST)]
+    assert joiner.events.calls == [("prefetch_started", DONOR, FIRST), ("heal_started", DONOR, FIRST)]
 
 
 def test_with_a_full_memory_file_the_heal_fetches_everything(joiner: Joiner) -> None:
@@ -354,7 +354,7 @@ def test_all_ranks_use_their_prefetch_or_none_does(why: str) -> None:
     joiners = [Joiner(replica_group) for replica_group in together(2)]
     assert on_each_rank(2, lambda rank: joiners[rank].prefetch()) == [[(FIRST, INNER), (FIRST, OUTER)]] * 2
     memory = joiners[1].memory()
-    remains = Remains.of(memory.previous_snapshot)
+    remains = StateInMemory.of(memory.previous_snapshot)
     moments = remains.moments
     match why:
         case "a moment":
@@ -378,11 +378,15 @@ def test_all_ranks_use_their_prefetch_or_none_does(why: str) -> None:
 
 SECTIONS: dict[str, dict[str, torch.Tensor]] = {INNER: {}, OUTER: {}}
 HEADER = {"outer_step": 3, "state_hash": 4, "rank_hash": 5, "whole_hash": 6}
-PART = StatePart(snapshot=Snapshot(HEADER, SECTIONS), primary=Donor(slot=1, incarnation=0, address="a"), given={1: 8})
+PART = StatePart(
+    snapshot=Snapshot(HEADER, SECTIONS), primary=Donor(slot=1, incarnation=0, address="a"), donor_bytes={1: 8}
+)
 
 
 @fuzz()
-@given(changed(dict(Remains(moments=PART, outer=PART, usable_until=4).to_snapshot().header)) | changed(HEADER))
+@donor_bytes(
+    changed(dict(StateInMemory(moments=PART, outer=PART, usable_until=4).to_snapshot().header)) | changed(HEADER)
+)
 def test_any_header_gives_remains_or_none_under_fuzzing(header: Any) -> None:
-    if isinstance(header, dict) and (remains := Remains.of(Snapshot(header, SECTIONS))) is not None:
-        assert Remains.of(remains.to_snapshot()).moments.outer_step == remains.moments.outer_step
+    if isinstance(header, dict) and (remains := StateInMemory.of(Snapshot(header, SECTIONS))) is not None:
+        assert StateInMemory.of(remains.to_snapshot()).moments.outer_step == remains.moments.outer_step

@@ -46,10 +46,10 @@ def keys_of(number: int, members: tuple[str, ...], *asked: tuple[UniqueQuorumCli
     for client, step in asked:
         client._client.will_say(number, members, greatest)
         answer = client._quorum(group_rank=0, step=step, commit_failures=0)
-        assert client.formed is not None
-        assert answer.quorum_id == client.formed.key
+        assert client.quorum is not None
+        assert answer.quorum_id == client.quorum.key
         assert answer.max_step < 2**24
-        keys.append(client.formed.key)
+        keys.append(client.quorum.key)
     return keys
 
 
@@ -71,7 +71,7 @@ def test_the_answer_is_kept_and_the_rest_passes_through() -> None:
 
     answer = client._quorum(group_rank=0, step=3, commit_failures=0)
 
-    assert client.formed == Quorum(key=answer.quorum_id, number=4, replica_ids=PAIR, rank=1)
+    assert client.quorum == Quorum(key=answer.quorum_id, number=4, replica_ids=PAIR, rank=1)
     assert (answer.max_step, answer.replica_rank) == (9, 1)
     assert asked.asked == [{"group_rank": 0, "step": 3, "commit_failures": 0}]
     assert client.other == "passed through"
@@ -253,95 +253,99 @@ def manager() -> FakeManager:
 
 
 @pytest.fixture
-def seat(manager: FakeManager) -> QuorumRequest:
+def quorum_request(manager: FakeManager) -> QuorumRequest:
     return QuorumRequest(manager)
 
 
-def test_a_request_goes_from_announced_to_taken(seat: QuorumRequest, manager: FakeManager) -> None:
-    assert (seat.pending, seat.is_answered, seat.wait(0)) == (False, False, True)
+def test_a_request_goes_from_announced_to_taken(quorum_request: QuorumRequest, manager: FakeManager) -> None:
+    assert (quorum_request.pending, quorum_request.is_answered, quorum_request.wait(0)) == (False, False, True)
 
-    seat.send(3)
-    assert (seat.pending, seat.is_answered, seat.wait(0)) == (True, False, False)
+    quorum_request.send(3)
+    assert (quorum_request.pending, quorum_request.is_answered, quorum_request.wait(0)) == (True, False, False)
     manager.answers(7)
-    assert (seat.pending, seat.is_answered, seat.wait(0)) == (True, True, True)
-    formed = seat.take()
+    assert (quorum_request.pending, quorum_request.is_answered, quorum_request.wait(0)) == (True, True, True)
+    quorum = quorum_request.take()
 
-    assert (seat.pending, seat.is_answered, seat.wait(0)) == (False, False, True)
-    assert (formed.number, formed.replica_ids) == (7, PAIR)
+    assert (quorum_request.pending, quorum_request.is_answered, quorum_request.wait(0)) == (False, False, True)
+    assert (quorum.number, quorum.replica_ids) == (7, PAIR)
     assert manager.states == [{"step": 3 + COLD_START_STEP, "batches_committed": 0}]
 
 
-def test_a_pending_request_is_not_asked_again_but_its_step_follows(seat: QuorumRequest, manager: FakeManager) -> None:
-    seat.send(3)
-    seat.send(4)
+def test_a_pending_request_is_not_asked_again_but_its_step_follows(
+    quorum_request: QuorumRequest, manager: FakeManager
+) -> None:
+    quorum_request.send(3)
+    quorum_request.send(4)
 
     assert len(manager.requests) == 1
     assert [state["step"] - COLD_START_STEP for state in manager.states] == [3, 4]
     manager.answers(1)
-    seat.take()
-    seat.send(5)
+    quorum_request.take()
+    quorum_request.send(5)
     assert len(manager.requests) == 2
 
 
-def test_a_request_that_failed_does_not_stand_in_the_way_of_the_next(seat: QuorumRequest, manager: FakeManager) -> None:
-    seat.send(3)
+def test_a_request_that_failed_does_not_stand_in_the_way_of_the_next(
+    quorum_request: QuorumRequest, manager: FakeManager
+) -> None:
+    quorum_request.send(3)
     manager.requests[-1].set_exception(TimeoutError("the Lighthouse is gone"))
-    assert seat.is_answered
+    assert quorum_request.is_answered
 
     with pytest.raises(QuorumFailed, match="no quorum: the Lighthouse is gone"):
-        seat.take()
+        quorum_request.take()
 
-    assert not seat.pending
-    seat.send(3)
+    assert not quorum_request.pending
+    quorum_request.send(3)
     manager.answers(2)
-    assert seat.take().number == 2
+    assert quorum_request.take().number == 2
 
 
-def test_a_group_that_could_not_be_set_up_is_no_quorum(seat: QuorumRequest, manager: FakeManager) -> None:
-    seat.send(3)
+def test_a_group_that_could_not_be_set_up_is_no_quorum(quorum_request: QuorumRequest, manager: FakeManager) -> None:
+    quorum_request.send(3)
     manager.answers(2)
     manager.error = SimpleNamespace(original_exception=ConnectionError("the store is down"))
 
     with pytest.raises(QuorumFailed, match="was not set up: the store is down"):
-        seat.take()
+        quorum_request.take()
 
-    assert not seat.pending
+    assert not quorum_request.pending
 
 
-def test_only_an_unbroken_group_may_stay(seat: QuorumRequest, manager: FakeManager) -> None:
-    told, keys = [], []
+def test_only_an_unbroken_group_may_stay(quorum_request: QuorumRequest, manager: FakeManager) -> None:
+    commit_failures, keys = [], []
     for broken in [True, False, True, True, False]:
-        seat.rebuild_group(broken)
-        seat.send(0)
+        quorum_request.rebuild_group(broken)
+        quorum_request.send(0)
         manager.answers(1)
-        keys.append(seat.take().key)
-        told.append(manager._client._client.asked[-1]["commit_failures"])
+        keys.append(quorum_request.take().key)
+        commit_failures.append(manager._client._client.asked[-1]["commit_failures"])
 
-    assert told == [1, 0, 1, 1, 0]
+    assert commit_failures == [1, 0, 1, 1, 0]
     assert keys[0] == keys[1]
     assert keys[3] == keys[4]
     assert len(set(keys)) == 3
 
 
-def test_a_new_incarnation_asks_for_a_new_group(seat: QuorumRequest, manager: FakeManager) -> None:
-    seat.send(0)
+def test_a_new_incarnation_asks_for_a_new_group(quorum_request: QuorumRequest, manager: FakeManager) -> None:
+    quorum_request.send(0)
     manager.answers(1)
 
     assert manager._client._client.asked[-1]["commit_failures"] == 1
 
 
-def test_to_leave_is_not_to_wait(seat: QuorumRequest, manager: FakeManager) -> None:
-    seat.shutdown()
+def test_to_leave_is_not_to_wait(quorum_request: QuorumRequest, manager: FakeManager) -> None:
+    quorum_request.shutdown()
 
     assert manager.left
 
 
 @pytest.fixture
-def real_seat() -> Iterator[QuorumRequest]:
+def real_request() -> Iterator[QuorumRequest]:
     store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
     with lighthouse() as address:
         group = Group(connect_s=OUTER.connect_timeout_s, timeout_s=OUTER.timeout_s)
-        made = QuorumRequest(
+        request = QuorumRequest(
             make_manager(
                 ManagerAddress(slot=3, rank=0, ranks=1, lighthouse=address, host=HOST),
                 config=OUTER,
@@ -351,23 +355,23 @@ def real_seat() -> Iterator[QuorumRequest]:
             )
         )
         try:
-            yield made
+            yield request
         finally:
-            made.shutdown()
+            request.shutdown()
             group.abort()
 
 
-def test_a_real_lighthouse_answers(real_seat: QuorumRequest) -> None:
+def test_a_real_lighthouse_answers(real_request: QuorumRequest) -> None:
     """With torchft's own Manager, whose inner parts the seat reaches into."""
     taken = []
     for outer_step, broken in enumerate([False, False, True]):
-        real_seat.rebuild_group(broken)
-        real_seat.send(outer_step)
-        assert real_seat.wait(30)
-        taken.append(real_seat.take())
+        real_request.rebuild_group(broken)
+        real_request.send(outer_step)
+        assert real_request.wait(30)
+        taken.append(real_request.take())
 
-    assert [[slot_of(i) for i in formed.replica_ids] for formed in taken] == [[3]] * 3
-    assert [formed.rank for formed in taken] == [0] * 3
+    assert [[slot_of(i) for i in quorum.replica_ids] for quorum in taken] == [[3]] * 3
+    assert [quorum.rank for quorum in taken] == [0] * 3
     # The second quorum is the first one still; the third has a group of its own.
     assert taken[0] == taken[1]
     assert taken[2].number > taken[1].number
@@ -377,21 +381,21 @@ def test_a_real_lighthouse_answers(real_seat: QuorumRequest) -> None:
 # -- numbers for people ------------------------------------------------------------------------------------------------
 
 
-def formed(number: int, members: tuple[str, ...] = PAIR, group: int = 0) -> Quorum:
+def quorum_of(number: int, members: tuple[str, ...] = PAIR, group: int = 0) -> Quorum:
     """``group`` tells groups apart that have the same number and members."""
     key = hash((number, members, group)) % 2**40 + 1
     return Quorum(key=key, number=number, replica_ids=members, rank=0)
 
 
-def shown(count: QuorumNumbering, quorum: Quorum, *others: int) -> int:
-    count.see(quorum)
-    return count.agree([count.base, *others])
+def shown(numbering: QuorumNumbering, quorum: Quorum, *others: int) -> int:
+    numbering.record(quorum)
+    return numbering.agree([numbering.base, *others])
 
 
 def test_without_a_restart_it_is_the_lighthouses_number() -> None:
-    count = QuorumNumbering()
+    numbering = QuorumNumbering()
 
-    assert [shown(count, formed(number, ALONE if number > 2 else PAIR)) for number in (1, 2, 2, 3, 7)] == [
+    assert [shown(numbering, quorum_of(number, ALONE if number > 2 else PAIR)) for number in (1, 2, 2, 3, 7)] == [
         1,
         2,
         2,
@@ -401,41 +405,41 @@ def test_without_a_restart_it_is_the_lighthouses_number() -> None:
 
 
 def test_after_a_restart_it_goes_on_counting() -> None:
-    count = QuorumNumbering()
+    numbering = QuorumNumbering()
 
-    assert [shown(count, formed(number)) for number in (1, 5, 1, 2, 1)] == [1, 5, 6, 7, 8]
+    assert [shown(numbering, quorum_of(number)) for number in (1, 5, 1, 2, 1)] == [1, 5, 6, 7, 8]
 
 
 def test_replicas_that_begin_anew_together_go_on_counting() -> None:
-    count = QuorumNumbering(42)
+    numbering = QuorumNumbering(42)
 
-    assert [shown(count, formed(number)) for number in (3, 4, 1)] == [45, 46, 47]
+    assert [shown(numbering, quorum_of(number)) for number in (3, 4, 1)] == [45, 46, 47]
 
 
 def test_a_number_that_others_have_now_tells_of_a_restart() -> None:
-    count = QuorumNumbering()
-    shown(count, formed(1))
+    numbering = QuorumNumbering()
+    shown(numbering, quorum_of(1))
 
-    assert shown(count, formed(1, REPLACED)) == 2
+    assert shown(numbering, quorum_of(1, REPLACED)) == 2
 
 
 def test_a_number_that_stands_for_another_group_now_tells_of_a_restart() -> None:
     """As after a restart of the Lighthouse and of a replica, which has kept its id."""
-    count, joiner = QuorumNumbering(), QuorumNumbering()
-    shown(count, formed(1))
-    joiner.follow(count.to_list())
+    numbering, joiner = QuorumNumbering(), QuorumNumbering()
+    shown(numbering, quorum_of(1))
+    joiner.load(numbering.to_list())
 
-    assert shown(count, formed(1, group=1)) == shown(joiner, formed(1, group=1)) == 2
+    assert shown(numbering, quorum_of(1, group=1)) == shown(joiner, quorum_of(1, group=1)) == 2
 
 
 def test_a_joiner_counts_like_its_peers() -> None:
     old, joiner = QuorumNumbering(), QuorumNumbering()
     for number in (4, 1, 2):
-        shown(old, formed(number))
-    joiner.follow(old.to_list())
+        shown(old, quorum_of(number))
+    joiner.load(old.to_list())
 
-    old.see(formed(3, REPLACED))
-    joiner.see(formed(3, REPLACED))
+    old.record(quorum_of(3, REPLACED))
+    joiner.record(quorum_of(3, REPLACED))
 
     assert old.agree([old.base, joiner.base]) == joiner.agree([old.base, joiner.base]) == 7
 
@@ -443,32 +447,32 @@ def test_a_joiner_counts_like_its_peers() -> None:
 def test_a_member_that_missed_a_restart_hears_of_it() -> None:
     knows, missed = QuorumNumbering(), QuorumNumbering()
     for number in (4, 1):
-        shown(knows, formed(number))
-    shown(missed, formed(1))
+        shown(knows, quorum_of(number))
+    shown(missed, quorum_of(1))
 
     bases = []
-    for count in (knows, missed):
-        count.see(formed(5, REPLACED))
-        bases.append(count.base)
+    for numbering in (knows, missed):
+        numbering.record(quorum_of(5, REPLACED))
+        bases.append(numbering.base)
 
     assert bases == [4, 0]
-    assert [count.agree(bases) for count in (knows, missed)] == [9, 9]
+    assert [numbering.agree(bases) for numbering in (knows, missed)] == [9, 9]
 
 
 @given(st.lists(st.tuples(st.sets(st.integers(0, 2), min_size=1), st.integers(1, 3), st.booleans()), max_size=15))
 def test_all_members_show_the_same_number_and_it_only_grows(history: list[tuple[set[int], int, bool]]) -> None:
     """Over any history of a Lighthouse that skips numbers and is restarted, with replicas that are away for a while."""
-    counts = {slot: QuorumNumbering() for slot in range(3)}
+    numberings = {slot: QuorumNumbering() for slot in range(3)}
     seen: dict[int, tuple[Quorum, int]] = {}
     number = 0
     for slots, skipped, restarted in history:
         number = (0 if restarted else number) + skipped
-        quorum = formed(number, tuple(f"replica_{slot}:x" for slot in sorted(slots)))
+        quorum = quorum_of(number, tuple(f"replica_{slot}:x" for slot in sorted(slots)))
         for slot in slots:
-            counts[slot].see(quorum)
-        bases = [counts[slot].base for slot in slots]
+            numberings[slot].record(quorum)
+        bases = [numberings[slot].base for slot in slots]
 
-        numbers = {counts[slot].agree(bases) for slot in slots}
+        numbers = {numberings[slot].agree(bases) for slot in slots}
 
         assert len(numbers) == 1
         for slot in slots:

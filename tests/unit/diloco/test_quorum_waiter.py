@@ -39,29 +39,29 @@ def test_a_watch_keeps_what_it_found(caplog: pytest.LogCaptureFixture) -> None:
         return seen
 
     with caplog.at_level(logging.ERROR):
-        watch = PeerPoller(look, 0.001)
+        poller = PeerPoller(look, 0.001)
         assert over.wait(TIMEOUT_S)
-        watch.stop()
+        poller.stop()
 
-    assert watch.found == AHEAD
+    assert poller.peer_ahead == AHEAD
     assert "polling for a peer that is ahead failed" in caplog.text
 
 
 def test_a_watch_that_was_stopped_ends() -> None:
-    watch = PeerPoller(lambda: None, 0.001)
+    poller = PeerPoller(lambda: None, 0.001)
 
-    watch.stop()
+    poller.stop()
 
-    wait_until(lambda: not watch._thread.is_alive())
+    wait_until(lambda: not poller._thread.is_alive())
 
 
 def test_the_first_look_is_not_at_once() -> None:
-    watch = PeerPoller(lambda: AHEAD, 3600.0)
+    poller = PeerPoller(lambda: AHEAD, 3600.0)
 
-    watch.stop()
-    wait_until(lambda: not watch._thread.is_alive())
+    poller.stop()
+    wait_until(lambda: not poller._thread.is_alive())
 
-    assert watch.found is None
+    assert poller.peer_ahead is None
 
 
 class Led(Alone):
@@ -100,17 +100,17 @@ def test_a_quorum_ends_the_wait() -> None:
 
 
 @pytest.mark.parametrize(
-    ("replica_group", "seat"),
+    ("replica_group", "quorum_request"),
     [
         (Alone(), FakeRequest(False, False, True)),
         (Led([0, 0, 0, -1, 0], [0, 0, 0, -1, 0], [1, 0, 0, -1, 0]), FakeRequest(False)),
     ],
     ids=["rank 0", "another rank"],
 )
-def test_a_rank_that_waits_shows_that_it_does(replica_group: Alone, seat: FakeRequest) -> None:
+def test_a_rank_that_waits_shows_that_it_does(replica_group: Alone, quorum_request: FakeRequest) -> None:
     turns: list[bool] = []
 
-    assert QuorumWaiter(replica_group, lambda: None, lambda: turns.append(True)).wait(seat, 4, soon()) is None
+    assert QuorumWaiter(replica_group, lambda: None, lambda: turns.append(True)).wait(quorum_request, 4, soon()) is None
 
     assert len(turns) == 2
 
@@ -133,8 +133,8 @@ def test_the_wait_has_a_bound() -> None:
 
 
 def test_the_other_ranks_go_by_rank_0() -> None:
-    seat = FakeRequest(True)
+    quorum_request = FakeRequest(True)
 
-    assert QuorumWaiter(Led([0, 0, 0, -1, 0], [1, 0, 0, -1, 0]), lambda: AHEAD).wait(seat, 4, soon()) is None
-    assert QuorumWaiter(Led([2, *AHEAD.to_ints()]), lambda: None).wait(seat, 4, soon()) == AHEAD
-    assert QuorumWaiter(Led([0, *AHEAD.to_ints()]), lambda: None).poll(seat, 4) == (False, AHEAD)
+    assert QuorumWaiter(Led([0, 0, 0, -1, 0], [1, 0, 0, -1, 0]), lambda: AHEAD).wait(quorum_request, 4, soon()) is None
+    assert QuorumWaiter(Led([2, *AHEAD.to_ints()]), lambda: None).wait(quorum_request, 4, soon()) == AHEAD
+    assert QuorumWaiter(Led([0, *AHEAD.to_ints()]), lambda: None).poll(quorum_request, 4) == (False, AHEAD)

@@ -20,26 +20,26 @@ STEPS = {"none": 2**22, "bf16": 2**7, "int8": 127, "int4": 7}
 
 @pytest.fixture(scope="module", params=[1, 2, 3], ids="world{}".format)
 def joined(request: pytest.FixtureRequest) -> Iterator[Members]:
-    with members(request.param) as made:
-        yield made
+    with members(request.param) as connected:
+        yield connected
 
 
 @pytest.fixture(scope="module")
 def two() -> Iterator[Members]:
-    with members(2) as made:
-        yield made
+    with members(2) as connected:
+        yield connected
 
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[Members]:
-    with members(3) as made:
-        yield made
+    with members(3) as connected:
+        yield connected
 
 
 @pytest.fixture(params=["two", "three"])
 def peers(request: pytest.FixtureRequest) -> Members:
-    made: Members = request.getfixturevalue(request.param)
-    return made
+    connected: Members = request.getfixturevalue(request.param)
+    return connected
 
 
 def some_weights(world: int) -> list[float]:
@@ -49,8 +49,8 @@ def some_weights(world: int) -> list[float]:
 def gradients(world: int, numel: int, seed: int = 0) -> list[torch.Tensor]:
     """Unlike in size from member to member and from place to place."""
     numbers = torch.Generator().manual_seed(seed)
-    places = torch.linspace(0.1, 3.0, numel)
-    return [10.0**-rank * places * torch.randn(numel, generator=numbers) for rank in range(world)]
+    scales = torch.linspace(0.1, 3.0, numel)
+    return [10.0**-rank * scales * torch.randn(numel, generator=numbers) for rank in range(world)]
 
 
 def mean(parts: Sequence[torch.Tensor], weights: Sequence[float]) -> torch.Tensor:
@@ -71,8 +71,8 @@ class Reducers:
 
     def __init__(self, joined: Members, codec: str, *, feedback: bool = False) -> None:
         self._joined = joined
-        self._reducers = [Reducer(wire, make_codec(codec)) for wire in joined.wires]
-        self.feedback = [ErrorFeedback() for _ in joined.wires] if feedback else None
+        self._reducers = [Reducer(peer_group, make_codec(codec)) for peer_group in joined.peer_groups]
+        self.feedback = [ErrorFeedback() for _ in joined.peer_groups] if feedback else None
 
     def __call__(self, parts: Sequence[torch.Tensor], weights: Sequence[float], *, at: int = 0) -> list[torch.Tensor]:
         """What each member gets."""
@@ -126,7 +126,7 @@ def test_one_alone_keeps_every_bit(codec: str) -> None:
         parts = gradients(1, 1000)
 
         assert torch.equal(reduce(parts, [1.0])[0], parts[0])
-        assert alone.wires[0].take_bytes() == 0
+        assert alone.peer_groups[0].take_bytes() == 0
 
 
 @pytest.mark.parametrize("codec", LOSSY)
@@ -135,9 +135,9 @@ def test_it_really_is_compressed(codec: str) -> None:
         with members(world) as joined:
             parts, weights = gradients(world, 30 * BLOCK), some_weights(world)
             plain = the_same(Reducers(joined, "none")(parts, weights))
-            plain_bytes = joined.wires[0].take_bytes()
+            plain_bytes = joined.peer_groups[0].take_bytes()
             small = the_same(Reducers(joined, codec)(parts, weights))
-            small_bytes = joined.wires[0].take_bytes()
+            small_bytes = joined.peer_groups[0].take_bytes()
 
             share = {"bf16": 1 / 2, "int8": 1 / 4 + 1 / 128, "int4": 1 / 8 + 1 / 128}[codec]
             assert not torch.equal(plain, small)
@@ -172,7 +172,7 @@ def test_weight_zero_is_not_even_looked_at(two: Members) -> None:
             super().encode(torch.full_like(values, float("nan")), out)
 
     codecs, bucket = (Bfloat16(), Garbage()), [torch.ones(5), torch.ones(5)]
-    two.each(lambda rank: reduce_in_place(Reducer(two.wires[rank], codecs[rank]), bucket[rank], [1.0, 0.0]))
+    two.each(lambda rank: reduce_in_place(Reducer(two.peer_groups[rank], codecs[rank]), bucket[rank], [1.0, 0.0]))
 
     assert torch.equal(the_same(bucket), torch.ones(5))
 
@@ -184,7 +184,7 @@ def test_weight_zero_delivers_no_errors_and_keeps_them(peers: Members, codec: st
 
     def left(rank: int, feedback: list[ErrorFeedback]) -> torch.Tensor:
         values = torch.zeros(1000)
-        if (errors := feedback[rank].sent.kept(0)) is not None:
+        if (errors := feedback[rank].sent.committed(0)) is not None:
             values += errors
         return values
 
@@ -284,14 +284,14 @@ def test_sums_made_for_others_are_forgotten_with_them(three: Members) -> None:
         feedback.summed.reset()
 
     stayed = after(lambda feedback: None)
-    assert torch.equal(after(ErrorFeedback.members_changed), after(without_sums))
-    assert not torch.equal(after(ErrorFeedback.members_changed), stayed)
-    assert torch.equal(after(lambda feedback: feedback.take_place(*_place(reduce, feedback, three))), stayed)
+    assert torch.equal(after(ErrorFeedback.discard_sums), after(without_sums))
+    assert not torch.equal(after(ErrorFeedback.discard_sums), stayed)
+    assert torch.equal(after(lambda feedback: feedback.set_members(*_rank_and_world(reduce, feedback, three))), stayed)
     # Elsewhere in between, and back at its place: others were there.
-    assert torch.equal(after(lambda feedback: feedback.take_place(7, 9)), after(without_sums))
+    assert torch.equal(after(lambda feedback: feedback.set_members(7, 9)), after(without_sums))
 
 
-def _place(reduce: Reducers, feedback: ErrorFeedback, joined: Members) -> tuple[int, int]:
+def _rank_and_world(reduce: Reducers, feedback: ErrorFeedback, joined: Members) -> tuple[int, int]:
     assert reduce.feedback is not None
     return next(rank for rank, own in enumerate(reduce.feedback) if own is feedback), joined.world
 
@@ -319,7 +319,7 @@ def test_nothing_large_is_allocated_after_the_first_syncs(joined: Members, codec
     parts = gradients(joined.world, numel)
 
     def act(rank: int) -> int:
-        reducer, feedback = Reducer(joined.wires[rank], make_codec(codec)), ErrorFeedback()
+        reducer, feedback = Reducer(joined.peer_groups[rank], make_codec(codec)), ErrorFeedback()
         bucket = parts[rank].clone()
         for _ in range(3):
             reduce_in_place(reducer, bucket, weights, feedback=feedback)
@@ -346,12 +346,12 @@ def test_a_peer_that_is_gone_is_a_wire_error(codec: str) -> None:
 
         def act(rank: int) -> None:
             if rank == 1:
-                joined.wires[rank].abort()
+                joined.peer_groups[rank].abort()
                 return
-            reducer = Reducer(joined.wires[rank], make_codec(codec))
+            reducer = Reducer(joined.peer_groups[rank], make_codec(codec))
             with pytest.raises(ExchangeError):
                 reduce_in_place(reducer, torch.ones(1000), [0.2, 0.2, 0.6])
-            joined.wires[rank].abort()
+            joined.peer_groups[rank].abort()
 
         joined.each(act)
 
@@ -361,15 +361,15 @@ def test_a_codec_that_extends_ours_is_not_bypassed_by_a_kernel(peers: Members) -
         def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
             super().encode(values.sign(), out)
 
-    buckets, weights = [torch.full((300,), 7.0) for _ in peers.wires], some_weights(peers.world)
-    peers.each(lambda rank: reduce_in_place(Reducer(peers.wires[rank], Signs()), buckets[rank], weights))
+    buckets, weights = [torch.full((300,), 7.0) for _ in peers.peer_groups], some_weights(peers.world)
+    peers.each(lambda rank: reduce_in_place(Reducer(peers.peer_groups[rank], Signs()), buckets[rank], weights))
 
     assert torch.equal(the_same(buckets), torch.ones(300))
 
 
 def test_weights_must_be_those_of_the_members(two: Members) -> None:
     with pytest.raises(ValueError, match="3 weights for 2 members"):
-        Reducer(two.wires[0], None).bucket(slice(0, 1), [1.0, 0.0, 0.0])
+        Reducer(two.peer_groups[0], None).bucket(slice(0, 1), [1.0, 0.0, 0.0])
 
 
 @pytest.mark.parametrize("ends", list(itertools.product(["commit", "abort", "reset"], repeat=4)), ids="-".join)
@@ -378,14 +378,14 @@ def test_residual_keeps_what_the_last_commit_held(ends: tuple[str, ...]) -> None
     for number, end in enumerate(ends, start=1):
         held = {0: float(number)} if number % 2 else {0: float(number), 8: -float(number)}
         for at, value in held.items():
-            residual.held(at, lambda: torch.empty(4)).fill_(value + 100)
-            residual.held(at, lambda: torch.empty(4)).fill_(value)
+            residual.reserve(at, lambda: torch.empty(4)).fill_(value + 100)
+            residual.reserve(at, lambda: torch.empty(4)).fill_(value)
         getattr(residual, end)()
         expected = {"commit": expected | held, "abort": expected, "reset": {0: 0.0, 8: 0.0}}[end]
 
         for at, value in expected.items():
             values = torch.ones(4)
-            if (errors := residual.kept(at)) is not None:
+            if (errors := residual.committed(at)) is not None:
                 values += errors
             assert values.tolist() == [1 + value] * 4
 

@@ -87,8 +87,8 @@ def trained_intervals(draw: st.DrawFn) -> tuple[OuterSchedule, int]:
 
 
 @given(trained_intervals())
-def test_a_replica_at_the_nominal_pace_counts_one_by_one(place: tuple[OuterSchedule, int]) -> None:
-    schedule, outer_step = place
+def test_a_replica_at_the_nominal_pace_counts_one_by_one(interval: tuple[OuterSchedule, int]) -> None:
+    schedule, outer_step = interval
     length = schedule.quota(outer_step)
 
     numbers = [schedule.number(outer_step, done, length) for done in range(1, length + 1)]
@@ -98,9 +98,9 @@ def test_a_replica_at_the_nominal_pace_counts_one_by_one(place: tuple[OuterSched
 
 @given(trained_intervals(), st.integers(1, 60))
 def test_a_replica_at_another_pace_walks_from_the_first_to_the_last(
-    place: tuple[OuterSchedule, int], quota: int
+    interval: tuple[OuterSchedule, int], quota: int
 ) -> None:
-    schedule, outer_step = place
+    schedule, outer_step = interval
     length, start = schedule.quota(outer_step), schedule.start(outer_step)
 
     numbers = [schedule.number(outer_step, done, quota) for done in range(1, quota + 1)]

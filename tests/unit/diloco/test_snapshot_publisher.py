@@ -60,7 +60,7 @@ class Server(PeerServer):
         super().publish(snapshot)
 
 
-class Shop:
+class Publishing:
     """A publisher and all around it."""
 
     def __init__(self, server: Server, snapshots: int = 2, memory: SharedMemory | None = None) -> None:
@@ -89,24 +89,24 @@ class Shop:
 
 @pytest.fixture
 def server() -> Iterator[Server]:
-    made = Server()
-    yield made
-    made.close()
+    server = Server()
+    yield server
+    server.close()
 
 
 @pytest.fixture
-def shop(server: Server) -> Shop:
-    return Shop(server)
+def publishing(server: Server) -> Publishing:
+    return Publishing(server)
 
 
-def test_a_peer_gets_all_that_a_joiner_takes_over(shop: Shop) -> None:
-    for number, fragment in enumerate(shop.fragments):
+def test_a_peer_gets_all_that_a_joiner_takes_over(publishing: Publishing) -> None:
+    for number, fragment in enumerate(publishing.fragments):
         fragment.committed.momentum.fill_(number + 1)
 
-    shop.publish()
-    taken = shop.fetched(INNER, OUTER)
+    publishing.publish()
+    taken = publishing.fetched(INNER, OUTER)
 
-    inner = shop.rank.moments()
+    inner = publishing.rank.moments()
     assert taken.header == {
         **HEADER,
         "extra": {"lr": 8, "positions": [[0, 1]]},
@@ -115,72 +115,72 @@ def test_a_peer_gets_all_that_a_joiner_takes_over(shop: Shop) -> None:
     assert taken.sections[INNER].keys() == inner.keys()
     assert all(torch.equal(taken.sections[INNER][name], tensor) for name, tensor in inner.items())
     assert taken.sections[OUTER].keys() == {"0.anchor", "0.momentum", "1.anchor", "1.momentum"}
-    for number, fragment in enumerate(shop.fragments):
+    for number, fragment in enumerate(publishing.fragments):
         assert torch.equal(taken.sections[OUTER][f"{number}.anchor"], fragment.committed.anchor)
         assert torch.equal(taken.sections[OUTER][f"{number}.momentum"], fragment.committed.momentum)
-    assert shop.rank.points == ["snapshot"]
+    assert publishing.rank.points == ["snapshot"]
 
 
-def test_the_trainer_waits_for_the_copy_before_it_changes_the_moments(shop: Shop) -> None:
-    rank, go, changed = shop.rank, threading.Event(), threading.Event()
+def test_the_trainer_waits_for_the_copy_before_it_changes_the_moments(publishing: Publishing) -> None:
+    rank, go, changed = publishing.rank, threading.Event(), threading.Event()
 
     def stop() -> None:
         assert go.wait(TIMEOUT_S)
 
     def train() -> None:
-        shop.publisher.wait_until_copied()
+        publishing.publisher.wait_until_copied()
         rank.optimizer_steps()
         changed.set()
 
     rank.at_copy = stop
     before = rank.exp_avg.clone()
-    shop.publisher.publish(HEADER)
+    publishing.publisher.publish(HEADER)
     trainer = threading.Thread(target=train)
     trainer.start()
     # However long it takes, the trainer does not get past the copy.
     assert not changed.wait(0.1)
-    assert shop.server.shown == []
+    assert publishing.server.shown == []
     go.set()
     trainer.join()
 
     assert torch.equal(rank.exp_avg, before + 100)
-    assert torch.equal(shop.fetched(INNER).sections[INNER]["0.0.exp_avg"], before)
-    assert shop.fetched(INNER).sections[INNER]["0.0.step"] == 4
+    assert torch.equal(publishing.fetched(INNER).sections[INNER]["0.0.exp_avg"], before)
+    assert publishing.fetched(INNER).sections[INNER]["0.0.step"] == 4
 
 
-def test_there_may_be_nothing_to_wait_for(shop: Shop) -> None:
-    shop.publisher.wait_until_copied()
-    shop.publish()
-    shop.publisher.wait_until_copied()
+def test_there_may_be_nothing_to_wait_for(publishing: Publishing) -> None:
+    publishing.publisher.wait_until_copied()
+    publishing.publish()
+    publishing.publisher.wait_until_copied()
 
-    assert len(shop.server.shown) == 1
+    assert len(publishing.server.shown) == 1
 
 
-def test_what_fails_beside_the_training_fails_the_trainer_once(shop: Shop) -> None:
+def test_what_fails_beside_the_training_fails_the_trainer_once(publishing: Publishing) -> None:
     def fail() -> None:
         raise OSError("no memory")
 
-    shop.rank.at_copy = fail
-    shop.publisher.publish(HEADER)
+    publishing.rank.at_copy = fail
+    publishing.publisher.publish(HEADER)
 
     with pytest.raises(OSError, match="no memory"):
-        shop.publisher.wait_until_copied()
+        publishing.publisher.wait_until_copied()
 
-    assert shop.server.shown == []
-    shop.rank.at_copy = lambda: None
-    shop.publish()
-    assert len(shop.server.shown) == 1
+    assert publishing.server.shown == []
+    publishing.rank.at_copy = lambda: None
+    publishing.publish()
+    assert len(publishing.server.shown) == 1
 
 
 @pytest.mark.parametrize("snapshots", [1, 2])
 def test_moments_are_given_up_before_newer_ones_are_written_where_they_lie(server: Server, snapshots: int) -> None:
-    shop = Shop(server, snapshots)
-    older = [shop.publish(outer_step=step) for step in range(3, 3 + snapshots)]
+    publishing = Publishing(server, snapshots)
+    older = [publishing.publish(outer_step=step) for step in range(3, 3 + snapshots)]
     retired: list[list[bool]] = []
-    shop.rank.at_copy = lambda: retired.append([shown.is_retired(INNER) for shown in older])
-    shop.rank.optimizer_steps()
+    publishing.rank.at_copy = lambda: retired.append([shown.is_retired(INNER) for shown in older])
+    publishing.rank.optimizer_steps()
 
-    newest = shop.publish(outer_step=9)
+    newest = publishing.publish(outer_step=9)
 
     # The oldest alone: with two buffer sets, a peer that has begun with the other one may go on.
     assert retired == [[number == 0 for number in range(snapshots)]]
@@ -188,84 +188,84 @@ def test_moments_are_given_up_before_newer_ones_are_written_where_they_lie(serve
     for name, tensor in newest.sections[INNER].items():
         assert tensor.data_ptr() == older[0].sections[INNER][name].data_ptr()
         assert tensor.data_ptr() not in [shown.sections[INNER][name].data_ptr() for shown in older[1:]]
-        assert tensor.data_ptr() != shop.rank.moments()[name].data_ptr()
+        assert tensor.data_ptr() != publishing.rank.moments()[name].data_ptr()
     # The outer state did not move meanwhile.
     assert not any(shown.is_retired(OUTER) for shown in older)
-    assert shop.fetched(INNER, outer_step=9).header["outer_step"] == 9
+    assert publishing.fetched(INNER, outer_step=9).header["outer_step"] == 9
 
 
-def test_moments_of_another_shape_get_memory_of_their_own(shop: Shop) -> None:
-    shop.publish()
-    shop.rank.exp_avg = torch.ones(5, dtype=torch.bfloat16)
+def test_moments_of_another_shape_get_memory_of_their_own(publishing: Publishing) -> None:
+    publishing.publish()
+    publishing.rank.exp_avg = torch.ones(5, dtype=torch.bfloat16)
 
-    shop.publish()
+    publishing.publish()
 
-    taken = shop.fetched(INNER).sections[INNER]["0.0.exp_avg"]
-    assert torch.equal(taken, shop.rank.exp_avg)
+    taken = publishing.fetched(INNER).sections[INNER]["0.0.exp_avg"]
+    assert torch.equal(taken, publishing.rank.exp_avg)
     assert taken.dtype == torch.bfloat16
 
 
-def test_the_outer_state_is_shown_where_it_lies(shop: Shop) -> None:
-    outer = shop.publish().sections[OUTER]
+def test_the_outer_state_is_shown_where_it_lies(publishing: Publishing) -> None:
+    outer = publishing.publish().sections[OUTER]
 
-    assert outer["1.anchor"] is shop.fragments[1].committed.anchor
-    assert outer["1.momentum"] is shop.fragments[1].committed.momentum
+    assert outer["1.anchor"] is publishing.fragments[1].committed.anchor
+    assert outer["1.momentum"] is publishing.fragments[1].committed.momentum
 
 
-def commit(shop: Shop, number: int) -> None:
+def commit(publishing: Publishing, number: int) -> None:
     """An outer step of one fragment, as far as its memory goes."""
-    fragment = shop.fragments[number]
-    shop.publisher.retire_candidate_of(fragment)
+    fragment = publishing.fragments[number]
+    publishing.publisher.retire_candidate_of(fragment)
     fragment.candidate.anchor.fill_(5.0)
     fragment.swap()
 
 
-def test_an_older_state_is_given_up_before_a_candidate_is_written_into_it(shop: Shop) -> None:
-    first = shop.publish()
-    commit(shop, 0)
+def test_an_older_state_is_given_up_before_a_candidate_is_written_into_it(publishing: Publishing) -> None:
+    first = publishing.publish()
+    commit(publishing, 0)
     assert not first.is_retired(OUTER)
-    second = shop.publish(outer_step=4)
-    commit(shop, 1)
-    third = shop.publish(outer_step=5)
+    second = publishing.publish(outer_step=4)
+    commit(publishing, 1)
+    third = publishing.publish(outer_step=5)
     assert [shown.is_retired(OUTER) for shown in (first, second, third)] == [False, False, False]
 
     # The candidate of fragment 0 is what the first one showed.
-    shop.publisher.retire_candidate_of(shop.fragments[0])
+    publishing.publisher.retire_candidate_of(publishing.fragments[0])
 
     assert [shown.is_retired(OUTER) for shown in (first, second, third)] == [True, False, False]
 
-    shop.publisher.retire_candidate_of(shop.fragments[1])
+    publishing.publisher.retire_candidate_of(publishing.fragments[1])
 
     assert [shown.is_retired(OUTER) for shown in (first, second, third)] == [True, True, False]
-    assert shop.fetched(OUTER, outer_step=5).header["outer_step"] == 5
+    assert publishing.fetched(OUTER, outer_step=5).header["outer_step"] == 5
 
 
 @pytest.mark.parametrize(("section", "other"), [(INNER, OUTER), (OUTER, INNER)])
-def test_a_section_of_all_that_was_shown_is_given_up(shop: Shop, section: str, other: str) -> None:
-    first = shop.publish()
-    commit(shop, 0)
-    second = shop.publish()
+def test_a_section_of_all_that_was_shown_is_given_up(publishing: Publishing, section: str, other: str) -> None:
+    first = publishing.publish()
+    commit(publishing, 0)
+    second = publishing.publish()
 
-    shop.publisher.retire(section)
-    shop.publisher.retire(section)
+    publishing.publisher.retire(section)
+    publishing.publisher.retire(section)
 
     assert [shown.is_retired(section) for shown in (first, second)] == [True, True]
     assert not second.is_retired(other)
 
 
-def test_the_hash_of_the_whole_is_that_of_what_is_in_place(shop: Shop) -> None:
-    shown = shop.publish()
+def test_the_hash_of_the_whole_is_that_of_what_is_in_place(publishing: Publishing) -> None:
+    shown = publishing.publish()
 
-    assert whole_hash(-7, shop.rank.moments()) == shown.header["whole_hash"]
-    assert whole_hash(-8, shop.rank.moments()) != shown.header["whole_hash"]
-    shop.rank.step += 1
-    assert whole_hash(-7, shop.rank.moments()) != shown.header["whole_hash"]
+    assert whole_hash(-7, publishing.rank.moments()) == shown.header["whole_hash"]
+    assert whole_hash(-8, publishing.rank.moments()) != shown.header["whole_hash"]
+    publishing.rank.step += 1
+    assert whole_hash(-7, publishing.rank.moments()) != shown.header["whole_hash"]
 
 
 # -- what the next incarnation would find ------------------------------------------------------------------------------
 
 
-class Estate:
+class MemoryFile:
     """The shared memory of a rank, as it would be found if the rank died now."""
 
     def __init__(self) -> None:
@@ -283,9 +283,9 @@ class Estate:
         index = read_index(self._file)
         assert index is not None
         return index.header == snapshot.header and all(
-            os.pread(self._file, place.size, start) == tensor.reshape(-1).view(torch.uint8).numpy().tobytes()
+            os.pread(self._file, spec.size, start) == tensor.reshape(-1).view(torch.uint8).numpy().tobytes()
             for section, tensors in snapshot.sections.items()
-            for (place, start), tensor in zip(index.sections[section].values(), tensors.values(), strict=True)
+            for (spec, start), tensor in zip(index.sections[section].values(), tensors.values(), strict=True)
         )
 
     def close(self) -> None:
@@ -293,136 +293,140 @@ class Estate:
 
 
 @pytest.fixture
-def estate() -> Iterator[Estate]:
-    made = Estate()
-    yield made
-    made.close()
+def memory_file() -> Iterator[MemoryFile]:
+    memory_file = MemoryFile()
+    yield memory_file
+    memory_file.close()
 
 
-def test_all_that_is_shown_would_be_found(server: Server, estate: Estate) -> None:
-    shop = Shop(server, memory=estate.memory)
-    assert estate.outer_step is None
-    shop.rank.at_copy = lambda: copied.append(estate.outer_step)
+def test_all_that_is_shown_would_be_found(server: Server, memory_file: MemoryFile) -> None:
+    publishing = Publishing(server, memory=memory_file.memory)
+    assert memory_file.outer_step is None
+    publishing.rank.at_copy = lambda: copied.append(memory_file.outer_step)
     copied: list[int | None] = []
 
     for outer_step in range(3, 7):
-        shown = shop.publish(outer_step=outer_step)
-        assert estate.holds(shown)
-        commit(shop, outer_step % 2)
-        assert estate.holds(shown)
-        shop.rank.optimizer_steps()
+        shown = publishing.publish(outer_step=outer_step)
+        assert memory_file.holds(shown)
+        commit(publishing, outer_step % 2)
+        assert memory_file.holds(shown)
+        publishing.rank.optimizer_steps()
 
     # While the next one is copied, the one before is still whole.
     assert copied == [None, 3, 4, 5]
 
 
-def test_with_one_buffer_set_nothing_would_be_found_while_it_is_written(server: Server, estate: Estate) -> None:
-    shop = Shop(server, 1, estate.memory)
-    shop.publish(outer_step=3)
+def test_with_one_buffer_set_nothing_would_be_found_while_it_is_written(
+    server: Server, memory_file: MemoryFile
+) -> None:
+    publishing = Publishing(server, 1, memory_file.memory)
+    publishing.publish(outer_step=3)
     copied: list[int | None] = []
-    shop.rank.at_copy = lambda: copied.append(estate.outer_step)
+    publishing.rank.at_copy = lambda: copied.append(memory_file.outer_step)
 
-    shown = shop.publish(outer_step=4)
+    shown = publishing.publish(outer_step=4)
 
     assert copied == [None]
-    assert estate.holds(shown)
+    assert memory_file.holds(shown)
 
 
-def test_a_candidate_over_what_would_be_found_takes_it_away_first(server: Server, estate: Estate) -> None:
-    shop = Shop(server, memory=estate.memory)
-    shop.publish(outer_step=3)
-    fragment = shop.fragments[0]
+def test_a_candidate_over_what_would_be_found_takes_it_away_first(server: Server, memory_file: MemoryFile) -> None:
+    publishing = Publishing(server, memory=memory_file.memory)
+    publishing.publish(outer_step=3)
+    fragment = publishing.fragments[0]
 
-    shop.publisher.retire_candidate_of(fragment)
-    assert estate.outer_step == 3
+    publishing.publisher.retire_candidate_of(fragment)
+    assert memory_file.outer_step == 3
     # A commit whose state is not shown yet, and the next attempt.
     fragment.swap()
-    shop.publisher.retire_candidate_of(fragment)
+    publishing.publisher.retire_candidate_of(fragment)
 
-    assert estate.outer_step is None
+    assert memory_file.outer_step is None
 
 
 @pytest.mark.parametrize("section", [INNER, OUTER])
-def test_a_peers_state_is_put_where_nothing_would_be_found(server: Server, estate: Estate, section: str) -> None:
-    shop = Shop(server, memory=estate.memory)
-    shop.publish(outer_step=3)
+def test_a_peers_state_is_put_where_nothing_would_be_found(
+    server: Server, memory_file: MemoryFile, section: str
+) -> None:
+    publishing = Publishing(server, memory=memory_file.memory)
+    publishing.publish(outer_step=3)
 
-    shop.publisher.retire(section)
+    publishing.publisher.retire(section)
 
-    assert estate.outer_step is None
+    assert memory_file.outer_step is None
 
 
-def train_and_show(shop: Shop, outer_step: int) -> Snapshot:
-    fragment = shop.fragments[outer_step % 2]
-    shop.rank.optimizer_steps()
-    shop.publisher.retire_candidate_of(fragment)
+def train_and_show(publishing: Publishing, outer_step: int) -> Snapshot:
+    fragment = publishing.fragments[outer_step % 2]
+    publishing.rank.optimizer_steps()
+    publishing.publisher.retire_candidate_of(fragment)
     fragment.candidate.anchor.fill_(outer_step)
     fragment.candidate.momentum.fill_(outer_step)
     fragment.swap()
-    return shop.publish(outer_step=outer_step)
+    return publishing.publish(outer_step=outer_step)
 
 
 def content(snapshot: Snapshot) -> list[int]:
     return [hash_tensors(snapshot.sections[section]) for section in (INNER, OUTER)]
 
 
-def test_a_snapshot_that_is_being_read_is_kept_in_one_spare(shop: Shop, monkeypatch) -> None:
+def test_a_snapshot_that_is_being_read_is_kept_in_one_spare(publishing: Publishing, monkeypatch) -> None:
     monkeypatch.setattr("elastic_train.peer_ckpt.snapshot._BETWEEN_CHUNKS_S", 0.0)
     for first in (0, 10, 20):
-        slow = train_and_show(shop, first)
+        slow = train_and_show(publishing, first)
         before = content(slow)
         with slow.reading(INNER, lambda: pytest.fail("the reader was cut off")):
             for outer_step in range(first + 1, first + 9):
-                newest = train_and_show(shop, outer_step)
-            assert content(shop.fetched(INNER, OUTER, outer_step=first)) == before
-            assert content(shop.fetched(INNER, OUTER, outer_step=first + 8)) == content(newest) != before
+                newest = train_and_show(publishing, outer_step)
+            assert content(publishing.fetched(INNER, OUTER, outer_step=first)) == before
+            assert content(publishing.fetched(INNER, OUTER, outer_step=first + 8)) == content(newest) != before
         while slow.is_being_read:
             os.sched_yield()
-        train_and_show(shop, first + 9)
+        train_and_show(publishing, first + 9)
         assert slow.is_retired(INNER)
         assert slow.is_retired(OUTER)
 
-    assert len({shown.sections[OUTER]["0.anchor"].data_ptr() for shown in shop.server.shown}) == 3
+    assert len({shown.sections[OUTER]["0.anchor"].data_ptr() for shown in publishing.server.shown}) == 3
 
 
 @pytest.mark.parametrize("snapshots", [1, 2])
 def test_a_snapshot_is_kept_between_two_parts_unless_there_is_one_buffer_set(server, snapshots, monkeypatch) -> None:
     monkeypatch.setattr("elastic_train.peer_ckpt.snapshot._BETWEEN_CHUNKS_S", 600.0)
-    shop = Shop(server, snapshots)
-    slow = train_and_show(shop, 0)
-    shop.fetched(INNER, outer_step=0)
+    publishing = Publishing(server, snapshots)
+    slow = train_and_show(publishing, 0)
+    publishing.fetched(INNER, outer_step=0)
     for outer_step in range(1, 6):
-        train_and_show(shop, outer_step)
+        train_and_show(publishing, outer_step)
 
     assert slow.is_retired(INNER) is slow.is_retired(OUTER) is (snapshots == 1)
 
 
-def test_the_newest_snapshot_is_known_after_its_outer_state_was_retired(shop: Shop) -> None:
-    newest = shop.publish()
+def test_the_newest_snapshot_is_known_after_its_outer_state_was_retired(publishing: Publishing) -> None:
+    newest = publishing.publish()
 
-    shop.publisher.retire(OUTER)
-    shop.publisher.retire_candidate_of(shop.fragments[0])
+    publishing.publisher.retire(OUTER)
+    publishing.publisher.retire_candidate_of(publishing.fragments[0])
 
-    assert shop.publisher.newest is newest
+    assert publishing.publisher.newest is newest
 
 
 # -- a loan ------------------------------------------------------------------------------------------------------------
 
 
 def test_a_snapshot_is_lent_before_it_is_made_and_not_overwritten_until_it_is_back(server: Server) -> None:
-    shop, may_copy = Shop(server, snapshots=1), threading.Event()
-    shop.rank.at_copy = lambda: may_copy.wait(TIMEOUT_S)
-    assert shop.publisher.lend() is None
-    shop.publisher.publish(HEADER)
-    loan, waits = shop.publisher.lend(), threading.Event()
+    publishing, may_copy = Publishing(server, snapshots=1), threading.Event()
+    publishing.rank.at_copy = lambda: may_copy.wait(TIMEOUT_S)
+    assert publishing.publisher.lend() is None
+    publishing.publisher.publish(HEADER)
+    loan, waits = publishing.publisher.lend(), threading.Event()
     wait = loan.wait
     loan.wait = lambda: (waits.set(), wait())
     may_copy.set()
-    shop.publisher.wait_until_copied()
-    shop.rank.optimizer_steps()
+    publishing.publisher.wait_until_copied()
+    publishing.rank.optimizer_steps()
 
     with loan as snapshot:
-        trainer = threading.Thread(target=shop.publish, kwargs={"outer_step": 4})
+        trainer = threading.Thread(target=publishing.publish, kwargs={"outer_step": 4})
         trainer.start()
         assert waits.wait(TIMEOUT_S)
         assert snapshot.sections[INNER]["0.0.step"] == 4
@@ -432,19 +436,19 @@ def test_a_snapshot_is_lent_before_it_is_made_and_not_overwritten_until_it_is_ba
 
 
 def test_a_snapshot_whose_memory_a_transfer_took_is_not_lent(server: Server) -> None:
-    shop = Shop(server, snapshots=1)
-    shop.publish()
+    publishing = Publishing(server, snapshots=1)
+    publishing.publish()
 
-    shop.publisher.make_room([INNER, OUTER])
+    publishing.publisher.make_room([INNER, OUTER])
 
-    assert shop.publisher.lend() is None
+    assert publishing.publisher.lend() is None
 
 
-def test_a_snapshot_that_fails_ends_its_loan(shop: Shop) -> None:
+def test_a_snapshot_that_fails_ends_its_loan(publishing: Publishing) -> None:
     may_fail = threading.Event()
-    shop.rank.at_copy = lambda: (may_fail.wait(TIMEOUT_S), 1 / 0)
-    shop.publisher.publish(HEADER)
-    loan = shop.publisher.lend()
+    publishing.rank.at_copy = lambda: (may_fail.wait(TIMEOUT_S), 1 / 0)
+    publishing.publisher.publish(HEADER)
+    loan = publishing.publisher.lend()
     may_fail.set()
 
     with pytest.raises(ZeroDivisionError), loan:

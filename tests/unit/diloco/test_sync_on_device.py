@@ -24,20 +24,24 @@ SIZES = (9000, 5, 12_300)
 NUMEL = sum(SIZES) + 7
 BUCKET_BYTES = 4 * 4096
 OUTER = OuterOptimizer(lr=0.7, momentum=0.9, nesterov=True, weight_decay=0.01)
-PLACES = {"host": (CPU, CPU), "through": (DEVICE, CPU), "device": (DEVICE, DEVICE), "offload": (CPU, DEVICE)}
+LAYOUTS = {"host": (CPU, CPU), "through": (DEVICE, CPU), "device": (DEVICE, DEVICE), "offload": (CPU, DEVICE)}
 """Devices of the parameters and of the anchor."""
 
 
-def synced(wire, place, compression, weights):
+def synced(peer_group, layout, compression, weights):
     """Return the hash of each of two syncs' candidates, and the parameters after them."""
     torch.cuda.set_device(DEVICE)
-    held, anchored = PLACES[place]
-    common, own = torch.Generator().manual_seed(0), torch.Generator().manual_seed(1 + wire.rank)
+    held, anchored = LAYOUTS[layout]
+    common, own = torch.Generator().manual_seed(0), torch.Generator().manual_seed(1 + peer_group.rank)
     model = nn.ParameterList(torch.randn(size, generator=common).to(held) for size in SIZES)
     model.register_buffer("bias", torch.ones(7, device=held))
-    wire.pin_memory = place != "host"
-    fragment = FlatFragment(model, device=anchored, pin_memory=wire.pin_memory)
-    averager, feedback, hashes = Averager(Reducer(wire, make_codec(compression)), BUCKET_BYTES), ErrorFeedback(), []
+    peer_group.pin_memory = layout != "host"
+    fragment = FlatFragment(model, device=anchored, pin_memory=peer_group.pin_memory)
+    averager, feedback, hashes = (
+        Averager(Reducer(peer_group, make_codec(compression)), BUCKET_BYTES),
+        ErrorFeedback(),
+        [],
+    )
     for _ in range(2):
         for tensor in (*model, model.bias):
             tensor.data -= torch.randn(tensor.shape, generator=own).to(held)
@@ -53,19 +57,19 @@ def compare_with_hosts():
     torch.cuda.set_device(DEVICE)
     assert probe(DEVICE) == probe(CPU)
     worlds = (["through"], ["through", "host"], ["device", "offload", "through"])
-    for places, compression in itertools.product(worlds, ("none", "bf16", "int8", "int4")):
-        results, weights = [], [0.3, 0.6, 0.1][: len(places)]
-        for each in (["host"] * len(places), places):
-            with members(len(places)) as joined:
-                results += joined.each(lambda rank: synced(joined.wires[rank], each[rank], compression, weights))  # noqa: B023
-        assert all(result == results[0] for result in results), (places, compression)
+    for layouts, compression in itertools.product(worlds, ("none", "bf16", "int8", "int4")):
+        results, weights = [], [0.3, 0.6, 0.1][: len(layouts)]
+        for each in (["host"] * len(layouts), layouts):
+            with members(len(layouts)) as joined:
+                results += joined.each(lambda rank: synced(joined.peer_groups[rank], each[rank], compression, weights))  # noqa: B023
+        assert all(result == results[0] for result in results), (layouts, compression)
 
 
 def count_copies():
     torch.cuda.set_device(DEVICE)
-    wire = PeerGroup(Group(connect_s=1, timeout_s=1), pin_memory=True)
+    peer_group = PeerGroup(Group(connect_s=1, timeout_s=1), pin_memory=True)
     fragment = FlatFragment(nn.ParameterList([torch.ones(NUMEL, device=DEVICE)]), device=CPU, pin_memory=True)
-    averager = Averager(Reducer(wire, None), BUCKET_BYTES)
+    averager = Averager(Reducer(peer_group, None), BUCKET_BYTES)
     averager.run(fragment, OUTER, [1.0])
     with copied_bytes() as copied:
         averager.run(fragment, OUTER, [1.0])

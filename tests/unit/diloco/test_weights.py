@@ -31,18 +31,18 @@ def test_shares_sum_to_one_and_leave_out_a_member_that_does_not_count(
 ) -> None:
     tokens, counted = [n for n, _ in members], [counts for _, counts in members]
 
-    found = averaging_weights(tokens, counted, weighting)
+    weights = averaging_weights(tokens, counted, weighting)
 
-    assert [share > 0 for share in found] == [counts and n > 0 for n, counts in members]
-    assert sum(found) == (pytest.approx(1.0) if any(found) else 0.0)
+    assert [share > 0 for share in weights] == [counts and n > 0 for n, counts in members]
+    assert sum(weights) == (pytest.approx(1.0) if any(weights) else 0.0)
 
 
 @given(MEMBERS)
 def test_shares_are_proportional_to_tokens(members: list[tuple[int, bool]]) -> None:
-    found = averaging_weights([n for n, _ in members], [counts for _, counts in members])
+    weights = averaging_weights([n for n, _ in members], [counts for _, counts in members])
 
     total = sum(n for n, counts in members if counts)
-    assert [share * total for share in found] == pytest.approx([n if counts else 0 for n, counts in members])
+    assert [share * total for share in weights] == pytest.approx([n if counts else 0 for n, counts in members])
 
 
 def test_wrong_tokens() -> None:

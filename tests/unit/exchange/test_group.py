@@ -77,10 +77,10 @@ def members(world, library, **settings):
                 group.abort()
 
 
-def run(group, *operation, **how):
-    made = Operation(*operation)
-    group.start(made, **how).wait()
-    return made.result
+def run(group, *arguments, **how):
+    operation = Operation(*arguments)
+    group.start(operation, **how).wait()
+    return operation.result
 
 
 def total(group, numel=4, **how):
@@ -317,31 +317,31 @@ def test_a_failed_sum_for_torchft_leaves_its_tensor_alone(library):
 
 
 def test_a_library_in_its_own_process_dies_alone():
-    made = []
+    communicators = []
 
     def library():
-        made.append(IsolatedCommunicator(DEADLY, CPU))
-        return made[-1]
+        communicators.append(IsolatedCommunicator(DEADLY, CPU))
+        return communicators[-1]
 
     with members(2, library) as both:
         both.set_up()
         both.each(check_all_operations)
-        made[0].process.kill()
+        communicators[0].process.kill()
         errors = [str(done.exception(60)) for done in [both.pool.submit(total, group) for group in both.groups]]
         assert all(error.startswith("all-reduce of rank") for error in errors)
         assert any("process ended with status -9" in error for error in errors)
         both.groups.pop()
         both.set_up()
         both.check_sum()
-    assert [communicator.process.wait(60) for communicator in made] == [-9] * 3
+    assert [communicator.process.wait(60) for communicator in communicators] == [-9] * 3
 
 
 def test_a_prepared_group_leaves_the_spare_alone_and_its_process_ends_with_it():
-    made = []
+    communicators = []
 
     def library():
-        made.append(IsolatedCommunicator(DEADLY, CPU))
-        return made[-1]
+        communicators.append(IsolatedCommunicator(DEADLY, CPU))
+        return communicators[-1]
 
     with members(1, library, spare=True) as alone:
         (group,), address, ended = alone.groups, f"127.0.0.1:{alone.store.port}/next", threading.Event()
@@ -349,12 +349,12 @@ def test_a_prepared_group_leaves_the_spare_alone_and_its_process_ends_with_it():
         ended.wait()
         assert group.prepared.states == {address: PreparedState.READY}
         group.prepared.abandon(address)
-        spare, prepared = made
+        spare, prepared = communicators
         assert prepared.process.wait(60) == -9
         alone.set_up()
         alone.check_sum()
         assert spare.process.poll() is None
-    for each in made:
+    for each in communicators:
         each.abort()
 
 
