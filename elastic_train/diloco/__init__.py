@@ -1,29 +1,42 @@
 """The outer sync: how replicas average their updates every ``diloco.sync_every`` inner steps.
 
-- ``schedule``: which inner steps belong to which outer step
+What every engine uses:
+
 - ``engine``: the contract between the trainer and an engine
+- ``schedule``: which inner steps belong to which outer step
 - ``interval``: the steps, tokens and labels between two outer steps
-- ``elastic``: the default engine: when to sync, retry, catch up or heal
-- ``sync_phases``: one sync of that engine: capture, quorum request, attempt, vote, commit
 - ``replica_group``: collectives between the ranks of one replica
+- ``model_tensors``: the tensors that replicas keep equal: parameters and persistent buffers
+
+One sync of the elastic engine, in its order:
+
+- ``elastic``: the engine: the phases of a sync, and when to retry, catch up or heal
+- ``contribution``: a replica's input to a sync
 - ``quorum``: requests a quorum and waits for it
-- ``group_planner``: predicts the next quorum, and connects its group in advance
 - ``attempt``: one attempt, from the quorum to the candidate for the next anchor
-- ``buckets``: the three stages through which a fragment passes, bucket by bucket
-- ``votes_and_weights``: pure decisions: participants, votes, weights, step quotas
+- ``guard``: stops an attempt whose quorum lacks a live replica
+- ``votes_and_weights``: pure decisions: participants, outliers, votes, weights
+- ``commit``: the two-phase commit
+- ``in_doubt``: how a survivor decides when a peer dies during the vote
+- ``committed_state``: the state of the last commit, its hashes and its members
 - ``recent_syncs``: the usual size of an update and the usual loss, from the last syncs
 - ``sync_alerts``: reports a spike of the loss, and updates that are large on all participants
-- ``reduce``: collectives between replicas, the weighted mean, error feedback
-- ``arithmetic``: encoding, sum and outer step with the same bits on every device, and a probe of them
-- ``compress``: codecs for pseudo-gradients
-- ``model_tensors``: the tensors that replicas keep equal: parameters and persistent buffers
+- ``interval_length``: how many inner steps a slow replica or a joiner trains before the next sync
+- ``group_planner``: predicts the next quorum, and connects its group in advance
+
+The tensors of a sync:
+
 - ``outer_state``: fragments, anchor and momentum
+- ``buckets``: the three stages through which a fragment passes, bucket by bucket
+- ``compress``: codecs for pseudo-gradients
+- ``reduce``: collectives between replicas, the weighted mean, error feedback
 - ``outer_optimizer``: the outer step, and the warm-up of its momentum
-- ``commit``: the two-phase commit, its guard, and the committed state
-- ``interval_length``: the majority that may commit without a late replica, and a slow replica's shorter intervals
-- ``in_doubt``: how a survivor decides when a peer dies during the vote
+- ``arithmetic``: encoding, sum and outer step with the same bits on every device, and a probe of them
+
+A recovery, from the donor to the joiner:
+
 - ``snapshot_publisher``: publishes a snapshot after each outer step
-- ``peer_endpoint``: what a rank shows to its peers and reports to the registry
+- ``peer_endpoint``: serves a rank's status and snapshots, and reports to the registry
 - ``peers``: requests to peers outside a quorum
 - ``state_fetcher``: finds donors and fetches from them, with all ranks in step
 - ``state_in_memory``: the state that a joiner finds in its host's memory

@@ -9,13 +9,13 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 
 import torch
 
 from elastic_train.device import side_stream
 from elastic_train.diloco.buckets import Averager
+from elastic_train.diloco.contribution import Contribution
 from elastic_train.diloco.engine import FaultHook, IncompatibleReplica
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
@@ -29,34 +29,12 @@ from elastic_train.diloco.votes_and_weights import (
     classify,
     excess,
 )
-from elastic_train.peer_ckpt.shared_memory import SharedMemory
 
 logger = logging.getLogger(__name__)
 
 
-class LiveMemberMissing(RuntimeError):
-    """The quorum lacks a live member of the last commit. A commit would split the run in two."""
-
-
 class NonFiniteMean(RuntimeError):
     """A member's data became non-finite after its report. The next attempt identifies the member."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Contribution:
-    """A replica's input to a sync. It is captured once and reused in every attempt."""
-
-    fragment: int
-    report: MemberReport
-    """The replica's metadata, the same on all its ranks."""
-    trained_tokens: int
-    """Tokens that the replica had trained in this incarnation when it was captured."""
-    progress: torch.Tensor
-    """int64 ``[virtual_shards, 7]``: what the replica read since the last commit."""
-    stored: torch.Tensor | None = None
-    """The pseudo-gradient, float32 ``[numel]``, if inner steps overlap with the sync. None: the attempt computes it
-    from the parameters, which do not change meanwhile.
-    """
 
 
 @dataclass(kw_only=True)
@@ -76,6 +54,17 @@ class AttemptResult:
     wait_s: float = 0.0
     ready_at: float = 0.0
     """Monotonic time in seconds from which the replica waited only for this attempt."""
+
+    @property
+    def id(self) -> str:
+        """The attempt's name in the attempt log: unique, and the same on all members."""
+        assert self.quorum is not None
+        return f"{self.quorum.key:x}.{self.outer_step + 1}"
+
+    @property
+    def is_participant(self) -> bool:
+        """Whether the reports have arrived, and this replica counts in the average."""
+        return bool(self.statuses) and self.status is MemberStatus.OK
 
     @property
     def status(self) -> MemberStatus:
@@ -129,7 +118,7 @@ class AttemptRunner:
         """
         Args:
             fragments: in the order in which they sync, one in each outer step.
-            guard: receives the members' reports, and raises :class:`LiveMemberMissing` to prevent the commit.
+            guard: receives the members' reports, and raises ``LiveMemberMissing`` to prevent the commit.
             on_quorum: receives the quorum's display number and the reports, after the guard and before any data.
         """
         self._request = request
@@ -175,10 +164,11 @@ class AttemptRunner:
             for report, status in zip(attempt.reports, attempt.statuses, strict=True)
             if status is MemberStatus.FOREIGN
         ]
-        if contribution.report.slot in foreign:
+        if report.slot in foreign:
+            peers = sorted({peer.slot for peer in attempt.reports} - set(foreign))
             raise IncompatibleReplica(
-                f"replica {contribution.report.slot} has another config or other parameter shapes than most of its peers "
-                f"({sorted({report.slot for report in attempt.reports} - set(foreign))}), or its device rounds otherwise "
+                f"replica {report.slot} has another config or other parameter shapes than most of its peers "
+                f"({peers}), or its device rounds otherwise "
                 "or has another NCCL (compare `arithmetic` in the ranks' logs): start all replicas from one config"
             )
         if foreign:
@@ -190,8 +180,9 @@ class AttemptRunner:
         # A member that is behind is due for another fragment. It sends zeros for the participants' fragment.
         fragment = self._fragments[attempt.outer_step % len(self._fragments)]
         participates = [status is MemberStatus.OK for status in attempt.statuses]
-        weights = averaging_weights([report.weight_tokens for report in attempt.reports], participates, self._weighting)  # type: ignore[arg-type]
-        is_participant = attempt.status is MemberStatus.OK
+        tokens = [report.weight_tokens for report in attempt.reports]
+        weights = averaging_weights(tokens, participates, self._weighting)  # type: ignore[arg-type]
+        is_participant = attempt.is_participant
         total = contribution.progress.clone() if is_participant else torch.zeros_like(contribution.progress)
         self._peer_group.all_reduce(total, metadata=True)
         attempt.progress = total
@@ -208,42 +199,6 @@ class AttemptRunner:
             raise NonFiniteMean("the average of the pseudo-gradients is not finite")
         if is_participant:
             attempt.candidate_hash = candidate.hash
-
-
-class StoredGradient:
-    """The pseudo-gradient of a sync that overlaps with inner steps. It holds one fragment at a time.
-
-    A thread computes it during the next forward and backward pass, which only read the parameters.
-    """
-
-    def __init__(self, peer_group: PeerGroup, numel: int, memory: SharedMemory | None = None) -> None:
-        if memory is not None and peer_group.device.type == "cpu":
-            self._buffer = memory.allocate((numel,), torch.float32)
-        else:
-            # Touch the pages now, so that no peer waits for page faults in the first sync.
-            self._buffer = torch.zeros(
-                numel, dtype=torch.float32, device=peer_group.device, pin_memory=peer_group.pin_memory
-            )
-        self._thread = ThreadPoolExecutor(1, "pseudo_gradient")
-        self._computing: Future[None] | None = None
-
-    def begin(self, fragment: FlatFragment) -> torch.Tensor:
-        """Start computing into the returned tensor. The parameters must not change until ``finish`` returns."""
-        stored, start = self._buffer[: fragment.numel], fragment.buffers_start
-        if start < fragment.numel:
-            # The buffers cannot wait for the thread: torchtitan moves the experts' bias before ``finish`` is called.
-            fragment.write_pseudo_gradient(stored[start:], start)
-
-        def compute() -> None:
-            with side_stream(fragment.parameter_device if stored.is_cpu else stored.device):
-                fragment.write_pseudo_gradient(stored[:start])
-
-        self._computing = self._thread.submit(compute)
-        return stored
-
-    def finish(self) -> None:
-        if self._computing is not None:
-            self._computing.result()
 
 
 class BackgroundAttempt:

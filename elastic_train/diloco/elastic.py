@@ -1,8 +1,15 @@
 """The elastic engine: it loses no inner step, weights replicas by their tokens, and never waits for a peer's healing.
 
-The engine decides when a sync starts and what follows a failed attempt: a retry, a catch-up or a heal. ``sync_phases``
-carries out each attempt. A failure before the commit changes no state, and the next attempt sends the same
-contribution. ``docs/diloco.md`` describes the algorithm and every failure.
+A sync has five phases. They run collectives, so all ranks of a replica pass them in the same order:
+
+1. The replica captures its contribution (``contribution``).
+2. It requests a quorum, and waits for it (``quorum``).
+3. The members exchange reports and pseudo-gradients, and each computes the candidate (``attempt``).
+4. They vote on the candidate (``commit``).
+5. If the vote passes, the candidate becomes the anchor (``committed_state``).
+
+A failure before the commit changes no state. The replica then retries from phase 2 with the same contribution, catches
+up with a peer (``healing``), or heals (``fencing``). ``docs/diloco.md`` describes the algorithm and every failure.
 """
 
 from __future__ import annotations
@@ -13,32 +20,37 @@ from collections.abc import Callable, Sequence
 import torch
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.attempt import AttemptResult
-from elastic_train.diloco.commit import (
-    CommitOutcome,
-    CommitResult,
-    CommittedState,
-    MajorityGuard,
-    MemberGuard,
-    failure_reason,
-)
+from elastic_train.diloco.attempt import AttemptResult, AttemptRunner, BackgroundAttempt
+from elastic_train.diloco.buckets import working_device
+from elastic_train.diloco.commit import CommitOutcome, CommitProtocol, CommitResult, YesVote
+from elastic_train.diloco.committed_state import CommittedState
+from elastic_train.diloco.compress import make_codec
+from elastic_train.diloco.contribution import Contribution, ContributionBuilder, StoredGradient
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind, SyncListener, TrainerHooks
 from elastic_train.diloco.fencing import Fencing
 from elastic_train.diloco.group_planner import GroupPlanner
+from elastic_train.diloco.guard import LiveMemberMissing, MajorityGuard, MemberGuard
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.interval import Interval, Trained
-from elastic_train.diloco.interval_length import EmptyInterval, GraceTiming, JoinerTiming
+from elastic_train.diloco.interval_length import EmptyInterval, GraceTiming, JoinerTiming, steps_until_sync
+from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
 from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, PeerState
 from elastic_train.diloco.quorum import FAST_POLL_S, SLOW_POLL_S, QuorumRequest, QuorumWaiter
 from elastic_train.diloco.recent_syncs import RecentSyncs
-from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.reduce import ErrorFeedback, PeerGroup, Reducer
+from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.snapshot_publisher import SnapshotPublisher
-from elastic_train.diloco.sync_phases import SyncPhases
-from elastic_train.diloco.votes_and_weights import Excess, MemberReport, MemberStatus
+from elastic_train.diloco.sync_alerts import SyncAlerts
+from elastic_train.diloco.votes_and_weights import (
+    Excess,
+    MemberReport,
+    MemberStatus,
+    weighted_mean,
+)
 from elastic_train.exchange.group import Group
 from elastic_train.lighthouse.members import JoinStage
 from elastic_train.lighthouse.registry_client import RegistryClient
@@ -46,6 +58,9 @@ from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shards import hash_text
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Loan
+
+_DEATH_DETECTION_S = 15.0
+"""The longest time from the death of a process until its peers detect it."""
 
 
 class ElasticEngine(OuterSync):
@@ -75,12 +90,13 @@ class ElasticEngine(OuterSync):
             make_quorum_request: creates the manager. From then on the replica sends heartbeats, and peers wait for it.
             memory: holds ``fragments`` and the snapshots for the next incarnation. None: use ordinary memory.
             recent: the syncs before the checkpoint that it starts from.
-            registry: this rank's client of ``identity.registry``; None: make one.
+            registry: this rank's client of ``settings.registry``; None: make one.
             group_planner: prepares ``group``'s next set-ups, for a joiner since before its state; None: make one.
         """
         self._settings = settings
         self._config = config
         self._replica_group = replica_group
+        self._group = group
         self._make_quorum_request = make_quorum_request
         self._hooks = hooks
         self._sync_events = sync_events
@@ -135,41 +151,59 @@ class ElasticEngine(OuterSync):
             self._grace_timing = GraceTiming(
                 config.grace_s, self._interval, replica_group, self._peers, self._peer_endpoint
             )
-        self._guard = (MajorityGuard if self._grace_timing else MemberGuard)(
-            self._committed_state, self._peers, replica_group.rank
+        guard_class = MajorityGuard if self._grace_timing else MemberGuard
+        self._guard = guard_class(self._committed_state, self._peers, replica_group.rank)
+        self._alerts = SyncAlerts(settings.slot, replica_group.rank, self._interval, hooks, sync_events)
+        self._peer_group = PeerGroup(group, pin_memory=fragments[0].pin_memory, on_operation=hooks.on_alive)
+        self._feedback = [ErrorFeedback() if config.compression != "none" else None for _ in fragments]
+        self._protocol = CommitProtocol(
+            slot=settings.slot,
+            replica_group=replica_group,
+            peer_group=self._peer_group,
+            attempt_log=attempt_log,
+            peers=self._peers,
+            on_fault_point=hooks.on_fault_point,
+            on_alive=hooks.on_alive,
+            doubt_timeout_s=max(2 * config.timeout_s, settings.watchdog_s + _DEATH_DETECTION_S),
         )
-        self._phases = SyncPhases(
+        self._contribution_builder = ContributionBuilder(
             settings,
-            config=config,
             interval=self._interval,
             committed_state=self._committed_state,
             replica_group=replica_group,
-            group=group,
-            group_planner=self._group_planner,
             peers=self._peers,
-            peer_endpoint=self._peer_endpoint,
-            attempt_log=attempt_log,
-            guard=self._guard,
-            grace_timing=self._grace_timing,
-            publisher=self._publisher,
             hooks=hooks,
-            sync_events=sync_events,
-            memory=memory,
         )
-        self._has_early_request = False
-        """A quorum request is pending in mid-interval. The interval ends with the last step before the quorum."""
-        self._joins_after_step = False
-        """This joiner becomes a member only after its first inner step, which would end after its peers' arrival."""
+        stored_numel = max(fragment.numel for fragment in fragments) if config.overlap_steps else 0
+        self._stored_gradient = StoredGradient(self._peer_group, stored_numel, memory)
         self._joiner_timing = JoinerTiming(self._interval, replica_group, self._peers)
-        self._peer_ahead: PeerState | None = None
         self._fencing = Fencing(
             replica_group=replica_group,
             committed_state=self._committed_state,
             interval=self._interval,
-            phases=self._phases,
+            contribution_builder=self._contribution_builder,
             sync_events=sync_events,
             heal=self._heal,
         )
+
+        # The membership.
+        self._quorum_request: QuorumRequest | None = None
+        self._runner: AttemptRunner | None = None
+        self._is_voter = False
+        """As ``MemberReport.is_voter``."""
+        self._joins_after_step = False
+        """This joiner becomes a member only after its first inner step, which would end after its peers' arrival."""
+        self._join_is_due = False
+        """The replica has healed, and logs its join with the next quorum."""
+
+        # The current sync.
+        self._contribution: Contribution | None = None
+        self._background: BackgroundAttempt | None = None
+        self._last_vote: YesVote | None = None
+        self._has_early_request = False
+        """A quorum request is pending in mid-interval. The interval ends with the last step before the quorum."""
+        self._peer_ahead: PeerState | None = None
+        """A peer that has committed without this replica. The next sync catches up with it."""
 
     # -- the trainer's interface -----------------------------------------------------------------------------------
 
@@ -199,7 +233,21 @@ class ElasticEngine(OuterSync):
         return self._interval.tokens
 
     def open_membership(self) -> None:
-        self._phases.open(self._make_quorum_request())
+        self._quorum_request = self._make_quorum_request()
+        self._group_planner.enter(JoinStage.ANNOUNCED)
+        self._runner = AttemptRunner(
+            request=self._quorum_request,
+            numbering=self._committed_state.numbering,
+            peer_group=self._peer_group,
+            reducer=Reducer(self._peer_group, make_codec(self._config.compression)),
+            outer=OuterOptimizer.of(self._config),
+            fragments=self._committed_state.fragments,
+            weighting=self._config.weighting,
+            bucket_bytes=self._config.bucket_mb << 20,
+            on_fault_point=self._hooks.on_fault_point,
+            guard=self._check_quorum,
+            on_quorum=self._on_quorum,
+        )
 
     def enter(self) -> None:
         self._peer_endpoint.register_within(self._config.quorum_timeout_s, self._hooks.on_alive)
@@ -207,7 +255,7 @@ class ElasticEngine(OuterSync):
 
     def join(self) -> Sync:
         # A replica that was late at the cold start is a member already. Its peers must not wait for its transfer.
-        self._phases.close(JoinStage.BUILDING)
+        self._close_membership(JoinStage.BUILDING)
         self._peer_endpoint.register_within(self._config.quorum_timeout_s, self._hooks.on_alive)
         healed = self._heal(0, None)
         if healed is None:
@@ -224,31 +272,31 @@ class ElasticEngine(OuterSync):
         return self._rejoin(healed)
 
     def before_optimizer(self) -> None:
-        self._phases.stored_gradient.finish()
+        self._stored_gradient.finish()
         self._publisher.wait_until_copied()
 
     def step_ended(self, trained: Trained) -> None:
-        interval, phases = self._interval, self._phases
+        interval = self._interval
         interval.add(trained)
         if self._joins_after_step:
             self._joins_after_step = False
             self.open_membership()
             self._request_quorum_early()
         self._publish_next_sync()
-        if self._grace_timing is not None and not phases.in_background:
-            self._peer_ahead = self._grace_timing.on_step_ended(has_quorum=phases.request.is_answered)
+        if self._grace_timing is not None and self._background is None:
+            self._peer_ahead = self._grace_timing.on_step_ended(has_quorum=self._request.is_answered)
             if self._peer_ahead is not None:
                 return
-        if self._has_early_request and not phases.in_background:
-            has_quorum, self._peer_ahead = self._waiter.poll(phases.request, self.outer_step)
+        if self._has_early_request and self._background is None:
+            has_quorum, self._peer_ahead = self._waiter.poll(self._request, self.outer_step)
             if self._peer_ahead is None and (has_quorum or self._joiner_timing.peers_arrive_soon()):
-                interval.end_after(phases.overlap_of(self.outer_step))
-                phases.start_in_background()
-        elif not phases.in_background and interval.done == interval.quota - phases.overlap_of(self.outer_step):
-            phases.start_in_background()
+                interval.end_after(self._overlap_of(self.outer_step))
+                self._start_in_background()
+        elif self._background is None and interval.done == interval.quota - self._overlap_of(self.outer_step):
+            self._start_in_background()
 
     def leave_out(self, steps: int) -> None:
-        self._interval.leave_out(steps, at_least=self._phases.overlap_of(self.outer_step) + 1)
+        self._interval.leave_out(steps, at_least=self._overlap_of(self.outer_step) + 1)
 
     def sync(self) -> Sync:
         try:
@@ -259,7 +307,7 @@ class ElasticEngine(OuterSync):
     def settled(self) -> None:
         if self.outer_step == self._interval.schedule.outer_steps:
             # A peer that retries the last sync must not wait for this replica. It fetches the state instead.
-            self._phases.close()
+            self._close_membership()
         self._publish_next_sync()
         self._publisher.publish(self._committed_state.header(self.outer_step))
         self._peer_endpoint.set_state(self.outer_step, self._committed_state.state_hash)
@@ -286,10 +334,10 @@ class ElasticEngine(OuterSync):
             fragment.write_parameters()
 
     def rewind(self) -> None:
-        self._phases.stored_gradient.finish()
-        self._phases.abandon()
+        self._stored_gradient.finish()
+        self._abandon_attempt()
         snapshot = self._publisher.newest
-        self._phases.discard()
+        self._discard_contribution()
         self.write_anchor()
         self._hooks.load_state(snapshot)
         self._interval.clear_pending()
@@ -297,122 +345,293 @@ class ElasticEngine(OuterSync):
 
     def leave(self) -> None:
         self._waiter.stop()
-        self._phases.close()
+        self._close_membership()
         self._peer_endpoint.leave()
 
     def close(self) -> None:
         self._waiter.stop()
         self._peer_endpoint.close()
-        self._phases.close()
+        self._close_membership()
         self._group_planner.close()
 
-    # -- the retry loop --------------------------------------------------------------------------------------------
+    # -- one sync --------------------------------------------------------------------------------------------------
 
     def _sync(self) -> Sync:
+        """Make attempts until one commits, or until this replica has loaded another state."""
         # At the end of a run, syncs follow each other directly. The last snapshot may still be being copied.
         self.before_optimizer()
         ahead, self._peer_ahead = self._peer_ahead, None
         if (
             ahead is not None
-            and self._phases.cancel()
+            and self._cancel_attempt()
             and (caught_up := self._catch_up(DonorOffer.of(ahead))) is not None
         ):
             return self._rejoin(caught_up)
-        began, failures, guarded_s = time.monotonic(), 0, 0.0
+        sync_began, failures, guarded_s = time.monotonic(), 0, 0.0
         while True:
-            arrived = time.monotonic()
-            attempt = self._make_attempt(began, is_retry=failures > 0)
+            attempt_began = time.monotonic()
+            attempt = self._make_attempt(sync_began, is_retry=failures > 0)
             if isinstance(attempt, Sync):
                 return attempt
-            decision = self._phases.vote(attempt)
-            match decision.outcome:
-                case CommitOutcome.COMMITTED:
-                    attempt.wait_s += guarded_s
-                    self._fencing.on_commit()
-                    return self._phases.commit(attempt, decision)
-                case CommitOutcome.LEFT_OUT if attempt.status is MemberStatus.OUTLIER and not attempt.participants:
-                    return self._train_again(attempt.excess)
-                case CommitOutcome.LEFT_OUT:
-                    sync = self._handle_left_out(attempt, decision)
-                case CommitOutcome.MISMATCH:
-                    sync = self._fencing.handle_mismatch(decision)
-                case _:
-                    sync = self._fencing.handle_abort(attempt)
-            if sync is not None:
-                return self._rejoin(sync)
-            self._phases.recheck()
-            was_stopped_by_guard, cause = failure_reason(self._replica_group, attempt, decision)
-            if was_stopped_by_guard:
-                if guarded_s and self._replica_group.any(self._guard.is_surplus(attempt.reports, self._settings.slot)):
-                    self._peer_endpoint.set_at_sync(False)
-                    self._waiter.hold_back(min(time.monotonic() - arrived, self._config.connect_timeout_s))
-                    self._peer_endpoint.set_at_sync(True)
-                if (sync := self._wait_for_absent(began, attempt.reports)) is not None:
+            decision = self._vote(attempt)
+            if decision.outcome is CommitOutcome.COMMITTED:
+                attempt.wait_s += guarded_s
+                self._fencing.on_commit()
+                return self._commit(attempt, decision)
+            if (sync := self._recover(attempt, decision)) is not None:
+                return sync
+            if self._contribution is not None:
+                self._contribution = self._contribution_builder.recheck(self._contribution, is_voter=self._is_voter)
+            if self._replica_group.broadcast_bool(isinstance(attempt.error, LiveMemberMissing)):
+                # The guard stopped the attempt. That is a wait for a slower member, and does not count as a failure.
+                if guarded_s:
+                    self._hold_back(attempt.reports, attempt_began)
+                if (sync := self._wait_for_absent(sync_began, attempt.reports)) is not None:
                     return self._rejoin(sync)
-                guarded_s += time.monotonic() - arrived
-                continue
-            if self._replica_group.any(isinstance(attempt.error, EmptyInterval)):
+                guarded_s += time.monotonic() - attempt_began
+            elif self._replica_group.any(isinstance(attempt.error, EmptyInterval)):
                 return self._postpone()
-            failures += 1
-            self._sync_events.on_retry(self.outer_step + 1, failures, cause, time.monotonic() - arrived)
-            # Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state.
-            quorum_rank = attempt.quorum.rank if attempt.quorum is not None else 0
-            if self._replica_group.any(failures > self._config.max_retries + quorum_rank):
-                raise SyncFailed(f"{failures} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
-            # The next quorum may come without a wait. An orphan would spoil each attempt, until its peers give up.
-            self._hooks.on_quorum_wait()
+            else:
+                failures += 1
+                self._prepare_retry(attempt, decision, failures, time.monotonic() - attempt_began)
 
-    def _postpone(self) -> Sync:
-        """Give up the sync, and begin the interval again in its whole length."""
-        self._phases.discard()
-        self._peer_endpoint.set_at_sync(False)
-        self._interval.begin(self.outer_step)
-        return Sync(kind=SyncKind.POSTPONED, outer_step=self.outer_step)
-
-    def _make_attempt(self, began: float, *, is_retry: bool) -> AttemptResult | Sync:
+    def _make_attempt(self, sync_began: float, *, is_retry: bool) -> AttemptResult | Sync:
         """Run an attempt up to its candidate. Return a ``Sync`` if the replica caught up with a peer instead."""
-        arrived, was_requested_early, self._has_early_request = time.monotonic(), self._has_early_request, False
-        self._phases.start()
-        if (caught_up := self._wait_for_quorum(began, is_retry=is_retry)) is not None:
+        attempt_began = time.monotonic()
+        was_requested_early, self._has_early_request = self._has_early_request, False
+        self._capture_and_request()
+        if (caught_up := self._wait_for_quorum(sync_began, is_retry=is_retry)) is not None:
             return self._rejoin(caught_up)
         self._hooks.on_alive()
         ready_at = time.monotonic()
-        attempt = self._phases.finish_attempt()
-        attempt.wait_s, attempt.ready_at = 0.0 if was_requested_early else ready_at - arrived, ready_at
+        attempt = self._finish_attempt()
+        attempt.wait_s, attempt.ready_at = 0.0 if was_requested_early else ready_at - attempt_began, ready_at
         return attempt
 
-    def _wait_for_quorum(self, began: float, *, is_retry: bool) -> Sync | None:
+    # -- phases 1 and 2: the contribution and the quorum -----------------------------------------------------------
+
+    def _capture_and_request(self) -> None:
+        """Capture the contribution and request a quorum, unless that is already done."""
+        if self._contribution is None:
+            self._contribution = self._contribution_builder.capture(is_voter=self._is_voter)
+        if self._background is None:
+            self._request_quorum()
+
+    def _request_quorum(self) -> None:
+        self._group_planner.on_sync_started()
+        self._request.send(self.outer_step)
+        self._peer_endpoint.set_at_sync(True)
+
+    def _wait_for_quorum(self, sync_began: float, *, is_retry: bool) -> Sync | None:
         """Return None once the quorum is ready, or a ``Sync`` after catching up with a peer that got ahead."""
         # No quorum waits for a joiner, which may have just missed one.
         self._waiter.start(FAST_POLL_S if is_retry or self._interval.is_shortened else SLOW_POLL_S)
-        end = began + self._config.quorum_timeout_s
+        deadline = sync_began + self._config.quorum_timeout_s
         try:
             while True:
                 self._hooks.on_fault_point("quorum")
-                ahead = self._waiter.wait(self._phases.request, self.outer_step, end)
+                ahead = self._waiter.wait(self._request, self.outer_step, deadline)
                 if ahead is None:
                     return None
-                if self._phases.cancel():
+                if self._cancel_attempt():
                     if (caught_up := self._catch_up(DonorOffer.of(ahead))) is not None:
                         return caught_up
-                    self._phases.start()
+                    self._capture_and_request()
                     # The peer's state is no longer available, so poll again.
                     self._waiter.start(FAST_POLL_S)
         finally:
             self._waiter.stop()
 
-    def _publish_next_sync(self) -> None:
-        """Tell joiners when this replica reaches its sync, unless it is one itself."""
-        interval = self._interval
-        follows = self._has_early_request if self._grace_timing is None else self._grace_timing.has_rejoined
-        steps = interval.quota - self._phases.overlap_of(self.outer_step) - interval.done
-        self._peer_endpoint.expect_sync(steps, 0.0 if follows else interval.pace_s)
-
     def _on_quorum_wait(self) -> None:
         self._sync_events.on_wait("the quorum", self._guard.wait_reason)
         self._hooks.on_quorum_wait()
 
-    # -- a state from a peer ---------------------------------------------------------------------------------------
+    # -- phase 3: the attempt --------------------------------------------------------------------------------------
+
+    def _finish_attempt(self) -> AttemptResult:
+        """Run the attempt, or wait for the background attempt. Rank 0 must have the quorum."""
+        background, self._background = self._background, None
+        if background is not None:
+            return background.wait(self._hooks.on_alive)
+        if not self._request.wait(self._config.timeout_s):
+            raise ReplicaBroken("rank 0 of this replica received a quorum, but this rank did not")
+        assert self._contribution is not None
+        return self._run_attempt(self._contribution)
+
+    def _run_attempt(self, contribution: Contribution) -> AttemptResult:
+        assert self._runner is not None
+        self._stored_gradient.finish()
+        self._publisher.retire_candidate_of(self._committed_state.fragments[contribution.fragment])
+        return self._runner.run(contribution, self._feedback[contribution.fragment])
+
+    def _check_quorum(self, reports: list[MemberReport]) -> None:
+        self._guard.check(reports, self.outer_step)
+        if self._grace_timing is not None:
+            self._grace_timing.check_trained(reports, self._settings.slot)
+
+    def _on_quorum(self, number: int, reports: Sequence[MemberReport]) -> None:
+        """Emit the events of a new quorum. The attempt's thread calls this before it exchanges data."""
+        self._sync_events.on_wait_ended()
+        if self._grace_timing is not None:
+            # If this replica hangs in the attempt, it is late for the next one.
+            self._peer_endpoint.set_at_sync(False)
+        self._sync_events.on_quorum(number, [report.slot for report in reports])
+        if self._join_is_due:
+            self._join_is_due = False
+            self._sync_events.on_joined(self.outer_step, self._interval.next_step - 1)
+
+    # -- phases 4 and 5: the vote and the commit -------------------------------------------------------------------
+
+    def _vote(self, attempt: AttemptResult) -> CommitResult:
+        """Vote on the attempt, and return whether it commits."""
+        contribution = self._contribution
+        assert contribution is not None
+        rank_hash = self._committed_state.rank_hash_with(contribution.fragment, attempt.candidate_hash)
+        decision = self._protocol.run(attempt, rank_hash)
+        if decision.doubt is not None:
+            self._sync_events.on_doubt_resolved(self.outer_step + 1, decision.doubt, decision.doubt_s)
+        if decision.voted:
+            self._last_vote = YesVote(self.outer_step + 1, decision.candidate_hash, contribution)
+        is_committed = decision.outcome is CommitOutcome.COMMITTED
+        if not is_committed and (feedback := self._feedback[contribution.fragment]) is not None:
+            feedback.abort()
+        if self._is_voter and self._replica_group.any(bool(attempt.statuses) and not attempt.is_participant):
+            self._set_voters(0)
+        # A member that was left out may reach this outer step in another group, and so not notice that it has changed.
+        has_all = len(attempt.participants) == len(attempt.reports)
+        is_intact = (
+            decision.group_is_intact and is_committed and has_all and not self._replica_group.any(self._group.is_worn)
+        )
+        self._request.rebuild_group(broken=not is_intact)
+        if is_committed:
+            self._group_planner.on_commit(
+                [(report.slot, report.incarnation) for report in attempt.reports], is_intact=is_intact
+            )
+        return decision
+
+    def _commit(self, attempt: AttemptResult, decision: CommitResult) -> Sync:
+        """Make the candidate the anchor, write it to the parameters, and begin the next interval."""
+        contribution, interval = self._contribution, self._interval
+        assert contribution is not None
+        self._discard_contribution()
+        self._peer_endpoint.set_at_sync(False)
+        participants = attempt.participants
+        outer_step = self.outer_step + 1
+        self._committed_state.commit(
+            outer_step,
+            contribution.fragment,
+            candidate_hash=attempt.candidate_hash,
+            state_hash=decision.candidate_hash,
+            members=[(report.slot, report.incarnation) for report in participants],
+        )
+        self._alerts.record(outer_step, attempt, self._committed_state.recent)
+        retired = self._retire(min(report.retired for report in participants))
+        merge_alpha = self._config.merge_alpha if contribution.stored is not None else 0.0
+        self._committed_state.fragments[contribution.fragment].write_parameters(merge_alpha)
+        if (feedback := self._feedback[contribution.fragment]) is not None:
+            feedback.commit()
+        interval.mark_averaged(contribution.fragment, contribution.trained_tokens, contribution.report.lr_sum)
+        self._begin_interval(outer_step, participants)
+        labels = [report.labels for report in participants]
+        return Sync(
+            kind=SyncKind.COMMITTED,
+            outer_step=outer_step,
+            participants=tuple(sorted(report.slot for report in participants)),
+            progress=attempt.progress,
+            retired=retired,
+            tokens=contribution.report.tokens,
+            all_tokens=sum(report.tokens for report in participants),
+            wait_s=attempt.wait_s,
+            reduce_s=time.monotonic() - attempt.ready_at,
+            bytes=sum(self._replica_group.gather_int(self._peer_group.take_bytes())),
+            loss=weighted_mean([report.loss for report in participants], labels),
+            grad_norm=weighted_mean([report.grad_norm for report in participants], labels),
+        )
+
+    def _retire(self, common_count: int) -> tuple[int, ...]:
+        """Return the slots that retire with this commit. Every member has the first ``common_count`` retired slots."""
+        new = range(len(self._committed_state.retired), common_count)
+        is_root = self._replica_group.rank == 0
+        slots = [self._replica_group.broadcast_int(self._peers.retired[i] if is_root else 0) for i in new]
+        self._committed_state.retired += tuple(slots)
+        return tuple(slots)
+
+    def _begin_interval(self, outer_step: int, participants: Sequence[MemberReport]) -> None:
+        """Begin the interval after a commit, with this replica's quota of inner steps."""
+        length, overlap = self._interval.schedule.quota(outer_step), self._overlap_of(outer_step)
+        step_s, quotas = [report.step_us / 1e6 for report in participants], [length] * len(participants)
+        if self._config.interval == "time" and length:
+            quotas = [max(share, overlap + 1) for share in steps_until_sync(step_s, length)]
+        own_index = next(i for i, report in enumerate(participants) if report.slot == self._settings.slot)
+        self._interval.begin(outer_step, quotas[own_index])
+        if self._grace_timing is not None:
+            self._set_voters(len(participants))
+            self._grace_timing.on_commit(step_s, quotas, own_index, overlap)
+
+    def _discard_contribution(self) -> None:
+        """Discard the contribution and the last vote, because the state that they refer to is replaced."""
+        self._contribution = self._last_vote = None
+
+    # -- an attempt that overlaps with inner steps -----------------------------------------------------------------
+
+    def _overlap_of(self, outer_step: int) -> int:
+        """Return how many inner steps overlap with the sync of the interval after ``outer_step``.
+
+        The last interval has none, because no later sync would include them.
+        """
+        schedule = self._interval.schedule
+        is_shortened = self._interval.is_shortened and outer_step == self.outer_step
+        return 0 if is_shortened or schedule.start(outer_step + 1) == schedule.steps else self._config.overlap_steps
+
+    def _start_in_background(self) -> None:
+        """Start a background attempt, unless the interval has no inner steps left."""
+        if self._interval.full:
+            return
+        stored = self._stored_gradient.begin(self._committed_state.fragments[self._interval.fragment])
+        contribution = self._contribution = self._contribution_builder.capture(is_voter=self._is_voter, stored=stored)
+        self._request_quorum()
+        self._background = self._make_background_attempt(contribution)
+
+    def _make_background_attempt(self, contribution: Contribution) -> BackgroundAttempt:
+        device = working_device(self._peer_group.device, self._committed_state.fragments[contribution.fragment])
+        return BackgroundAttempt(self._request, self._peer_group, lambda: self._run_attempt(contribution), device)
+
+    def _cancel_attempt(self) -> bool:
+        """Cancel an attempt that still waits for its quorum, on all ranks or on none. The request stays pending."""
+        background, contribution = self._background, self._contribution
+        cancelled = background is None or background.cancel()
+        if self._replica_group.all(cancelled):
+            self._background = self._contribution = None
+            return True
+        if background is not None and cancelled:
+            assert contribution is not None
+            self._background = self._make_background_attempt(contribution)
+        return False
+
+    def _abandon_attempt(self) -> None:
+        """Abandon the background attempt. If it has begun, abort the group so that no peer waits for this vote."""
+        if self._background is None or self._cancel_attempt():
+            return
+        background, self._background = self._background, None
+        attempt = background.wait(self._hooks.on_alive)
+        attempt.complete = False
+        self._peer_group.abort()
+        self._vote(attempt)
+
+    # -- after an attempt without a commit -------------------------------------------------------------------------
+
+    def _recover(self, attempt: AttemptResult, decision: CommitResult) -> Sync | None:
+        """Catch up or heal, if the attempt shows that this replica needs to. Return None if it must retry."""
+        match decision.outcome:
+            case CommitOutcome.LEFT_OUT if attempt.status is MemberStatus.OUTLIER and not attempt.participants:
+                return self._train_again(attempt.excess)
+            case CommitOutcome.LEFT_OUT:
+                sync = self._handle_left_out(attempt, decision)
+            case CommitOutcome.MISMATCH:
+                sync = self._fencing.handle_mismatch(decision)
+            case _:
+                sync = self._fencing.handle_abort(attempt)
+        return None if sync is None else self._rejoin(sync)
 
     def _handle_left_out(self, attempt: AttemptResult, decision: CommitResult) -> Sync | None:
         """Fetch the state of a participant after this replica was left out of the average."""
@@ -422,9 +641,8 @@ class ElasticEngine(OuterSync):
             return self._fencing.handle_left_out(attempt, donors)
         # If the vote passed, the participants are about to replace their snapshots with the next outer step.
         next_outer_step = attempt.outer_step + int(decision.group_is_intact)
-        offer = self._healer.find_donors(next_outer_step, donors) or self._healer.find_donors(
-            attempt.outer_step, donors
-        )
+        offer = self._healer.find_donors(next_outer_step, donors)
+        offer = offer or self._healer.find_donors(attempt.outer_step, donors)
         return self._catch_up(offer) if offer is not None else None
 
     def _train_again(self, excess: Excess) -> Sync:
@@ -435,7 +653,14 @@ class ElasticEngine(OuterSync):
         self.rewind()
         return Sync(kind=SyncKind.HEALED, outer_step=self.outer_step)
 
-    def _wait_for_absent(self, began: float, reports: Sequence[MemberReport]) -> Sync | None:
+    def _hold_back(self, reports: Sequence[MemberReport], attempt_began: float) -> None:
+        """Stay out of one attempt, if the members would otherwise miss each other for ever."""
+        if self._replica_group.any(self._guard.should_hold_back(reports, self._settings.slot)):
+            self._peer_endpoint.set_at_sync(False)
+            self._waiter.hold_back(min(time.monotonic() - attempt_began, self._config.connect_timeout_s))
+            self._peer_endpoint.set_at_sync(True)
+
+    def _wait_for_absent(self, sync_began: float, reports: Sequence[MemberReport]) -> Sync | None:
         """Wait while a member that the quorum lacked still trains. The guard would stop any earlier attempt.
 
         Returns:
@@ -443,29 +668,54 @@ class ElasticEngine(OuterSync):
         """
         while (offer := self._healer.find_donors(self.outer_step + 1, None)) is None:
             self._on_quorum_wait()
-            if self._replica_group.any(time.monotonic() > began + self._config.quorum_timeout_s):
+            if self._replica_group.any(time.monotonic() > sync_began + self._config.quorum_timeout_s):
                 raise SyncFailed("a member of the last sync did not reach this one within diloco.quorum_timeout_s")
             if not self._replica_group.any(self._replica_group.rank == 0 and bool(self._guard.still_training(reports))):
                 return None
         return self._catch_up(offer)
 
+    def _postpone(self) -> Sync:
+        """Give up the sync, and begin the interval again in its whole length."""
+        self._discard_contribution()
+        self._peer_endpoint.set_at_sync(False)
+        self._interval.begin(self.outer_step)
+        return Sync(kind=SyncKind.POSTPONED, outer_step=self.outer_step)
+
+    def _prepare_retry(self, attempt: AttemptResult, decision: CommitResult, failures: int, duration_s: float) -> None:
+        """Log a failed attempt. Raise if it was the last allowed, or if the replica must leave."""
+        cause = decision.reason if attempt.error is None else str(attempt.error)
+        self._sync_events.on_retry(self.outer_step + 1, failures, cause, duration_s)
+        # Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state.
+        quorum_rank = attempt.quorum.rank if attempt.quorum is not None else 0
+        if self._replica_group.any(failures > self._config.max_retries + quorum_rank):
+            raise SyncFailed(f"{failures} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
+        # The next quorum may come without a wait. An orphan would spoil each attempt, until its peers give up.
+        self._hooks.on_quorum_wait()
+
+    # -- a state from a peer ---------------------------------------------------------------------------------------
+
     def _heal(self, at_least: int, among: Sequence[int] | None) -> Sync | None:
-        """Load the full state of the newest peer. Return None if no donor delivered it in time."""
+        """Replace all local state with the newest peer's. Return None if no donor delivered it in time."""
         healed = self._healer.heal_from_any(at_least, among)
         if healed is not None:
-            self._phases.reset_after_heal()
+            self._discard_contribution()
+            self._join_is_due = True
+            for feedback in self._feedback:
+                if feedback is not None:
+                    feedback.reset()
         return healed
 
     def _catch_up(self, offer: DonorOffer) -> Sync | None:
         """Load the outer state of peers that are ahead. Return None if the transfer failed."""
         # No quorum may wait for the transfer.
         self._peer_endpoint.set_at_sync(False)
-        caught_up = self._healer.catch_up(offer, self._phases.voted)
+        caught_up = self._healer.catch_up(offer, self._last_vote)
         if caught_up is not None:
-            self._phases.discard()
+            self._discard_contribution()
         return caught_up
 
     def _rejoin(self, sync: Sync) -> Sync:
+        """Prepare for the next quorum after a heal or a catch-up, unless the run is over. Return ``sync``."""
         if self.outer_step < self._interval.schedule.outer_steps:
             self._request_quorum_early()
         return sync
@@ -476,12 +726,37 @@ class ElasticEngine(OuterSync):
         With a grace window it requests one only at its sync, since a quorum would wait for its inner step.
         """
         # The donors may have formed groups without this replica.
-        self._phases.request.rebuild_group(broken=True)
+        self._request.rebuild_group(broken=True)
         self._group_planner.enter(JoinStage.ANNOUNCED)
         if self._grace_timing is not None:
-            self._phases.set_voters(0)
-            self._grace_timing.on_state_loaded(has_requested=self._phases.request.pending)
+            self._set_voters(0)
+            self._grace_timing.on_state_loaded(has_requested=self._request.pending)
             return
-        self._phases.request_quorum()
+        self._request_quorum()
         self._has_early_request = True
         self._waiter.start(SLOW_POLL_S)
+
+    # -- the membership --------------------------------------------------------------------------------------------
+
+    @property
+    def _request(self) -> QuorumRequest:
+        assert self._quorum_request is not None, "the engine is a member from open_membership on"
+        return self._quorum_request
+
+    def _close_membership(self, stage: JoinStage = JoinStage.ABSENT) -> None:
+        self._group_planner.enter(stage)
+        if self._quorum_request is not None:
+            self._quorum_request.shutdown()
+            self._quorum_request = None
+
+    def _set_voters(self, voters: int) -> None:
+        """Count this replica as one of the last commit's ``voters``; 0: as none. Only a grace window needs it."""
+        self._is_voter = voters > 0
+        self._peer_endpoint.set_voters(voters)
+
+    def _publish_next_sync(self) -> None:
+        """Tell joiners when this replica reaches its sync, unless it is one itself."""
+        interval = self._interval
+        is_joiner = self._has_early_request if self._grace_timing is None else self._grace_timing.has_rejoined
+        steps = interval.quota - self._overlap_of(self.outer_step) - interval.done
+        self._peer_endpoint.expect_sync(steps, 0.0 if is_joiner else interval.pace_s)

@@ -77,14 +77,14 @@ class Sync:
     retired: tuple[int, ...] = ()
     """Slots that retire permanently with this sync; only if committed. The other replicas read their data."""
     tokens: int = 0
-    """Tokens of this replica that the sync settled: in the average if committed, already in the peer's state if
+    """Tokens of this replica that are no longer pending: in the average if committed, already in the peer's state if
     caught up."""
     all_tokens: int | None = None
     """The sum of ``tokens`` over all participants, if committed and known."""
     carried: int = 0
     """Tokens of this replica that are carried over to a later sync; only if caught up."""
     wait_s: float = 0.0
-    """Seconds from the end of the interval to the quorum; 0 if it was announced in mid-interval."""
+    """Seconds from the end of the interval to the quorum; 0 if it was requested in mid-interval."""
     reduce_s: float = 0.0
     """Seconds of this rank's own work on the last attempt after the quorum, overlapped inner steps left out."""
     bytes: int = 0
@@ -278,7 +278,7 @@ class TrainerHooks(Protocol):
 class SyncListener(Protocol):
     """Receives the engine's events. Every rank calls each method in the same order, and rank 0 writes the log.
 
-    Only rank 0 calls ``loss_spiked`` and the ``note`` on large updates, from another thread.
+    Only rank 0 calls ``on_loss_spike`` and the ``note`` on large updates, from another thread.
     """
 
     def on_quorum(self, number: int, participants: Sequence[int]) -> None:

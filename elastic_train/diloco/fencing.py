@@ -6,11 +6,12 @@ from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 from elastic_train.diloco.attempt import AttemptResult, NonFiniteMean
-from elastic_train.diloco.commit import CommitResult, CommittedState
+from elastic_train.diloco.commit import CommitResult
+from elastic_train.diloco.committed_state import CommittedState
+from elastic_train.diloco.contribution import ContributionBuilder
 from elastic_train.diloco.engine import Diverged, NonFinite, Outlier, Sync, SyncListener
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.diloco.sync_phases import SyncPhases
 from elastic_train.diloco.votes_and_weights import Excess, MemberStatus
 
 _MAX_HEALS = 2
@@ -28,7 +29,7 @@ class Fencing:
         replica_group: ReplicaGroup,
         committed_state: CommittedState,
         interval: Interval,
-        phases: SyncPhases,
+        contribution_builder: ContributionBuilder,
         sync_events: SyncListener,
         heal: Callable[[int, Sequence[int] | None], Sync | None],
     ) -> None:
@@ -39,7 +40,7 @@ class Fencing:
         self._replica_group = replica_group
         self._committed_state = committed_state
         self._interval = interval
-        self._phases = phases
+        self._contribution_builder = contribution_builder
         self._sync_events = sync_events
         self._heal = heal
         self._fenced_steps: list[int] = []
@@ -57,7 +58,7 @@ class Fencing:
                 # The pseudo-gradient was measured against a corrupt anchor.
                 return self._heal_in_place("diverged", Diverged, attempt.outer_step, donors)
             case MemberStatus.OUTLIER:
-                self._phases.expect_rereading()
+                self._contribution_builder.expect_rereading()
                 return self._heal_in_place("outlier", Outlier, attempt.outer_step, donors, attempt.excess)
             case MemberStatus.NON_FINITE:
                 if not donors:
@@ -75,14 +76,14 @@ class Fencing:
             return healed
         outer_step = self._interval.outer_step
         self._sync_events.on_fenced("outlier", outer_step, excess)
-        if self._phases.repeated == outer_step:
+        if self._contribution_builder.repeated_outer_step == outer_step:
             self._give_up(
                 "outlier",
                 Outlier,
                 f"this replica's update is {excess.ratio:.3g} times the usual size although it trained the interval "
                 "twice, and no peer can heal it: check its host's memory, then resume from a checkpoint",
             )
-        self._phases.repeated = outer_step
+        self._contribution_builder.repeated_outer_step = outer_step
         return None
 
     def handle_abort(self, attempt: AttemptResult) -> Sync | None:

@@ -15,6 +15,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import NamedTuple
 
 from torch.distributed import TCPStore
 
@@ -33,11 +34,31 @@ Members = tuple[Member, ...]
 _UNPLANNED_S = 1.0
 """How long a joiner waits for a plan to be posted."""
 _DEBOUNCE_S = 0.1
-"""Before a plan that no joiner waits for. Replicas often die or leave together, and each would cause another plan."""
+"""The delay of a plan that no joiner waits for. Replicas often die together, and each would cause another plan."""
 _FIRST_PAUSE_S = 2.0
 _LONGEST_PAUSE_S = 300.0
-"""Between a group's failure and the next plan for its members."""
+"""The wait between a group's failure and the next plan for its members."""
 _POLL_S = 0.005
+
+
+class LikelyQuorums(NamedTuple):
+    """The members that the next quorum may have."""
+
+    survivors: Members
+    """What is left of the last quorum."""
+    announced: Members
+    """All replicas that may request the next quorum."""
+    with_joiners: Members
+    """Those and the next joiners."""
+
+
+class _Backoff(NamedTuple):
+    """When a group may be planned."""
+
+    until: float
+    """The earliest time, on the monotonic clock."""
+    next_pause_s: float
+    """The wait after its next failure."""
 
 
 def planner_of(readiness_by_slot: Mapping[int, Readiness]) -> int | None:
@@ -46,17 +67,15 @@ def planner_of(readiness_by_slot: Mapping[int, Readiness]) -> int | None:
     )
 
 
-def likely_quorums(
-    readiness_by_slot: Mapping[int, Readiness], last: Collection[Member]
-) -> tuple[Members, Members, Members]:
-    """Return what is left of the ``last`` quorum, all that may be in the next, and those with the next joiners.
+def likely_quorums(readiness_by_slot: Mapping[int, Readiness], last: Collection[Member]) -> LikelyQuorums:
+    """Predict the quorum that follows the ``last``.
 
     Joiners that have their state do not share a group with those that still build, which may take minutes.
     """
     announced = _from_stage(readiness_by_slot, JoinStage.ANNOUNCED)
     waiting = _from_stage(readiness_by_slot, JoinStage.WAITING)
-    joined = waiting if waiting != announced else _from_stage(readiness_by_slot, JoinStage.BUILDING)
-    return _in_order(set(announced).intersection(last)), announced, joined
+    with_joiners = waiting if waiting != announced else _from_stage(readiness_by_slot, JoinStage.BUILDING)
+    return LikelyQuorums(_in_order(set(announced).intersection(last)), announced, with_joiners)
 
 
 def _from_stage(readiness_by_slot: Mapping[int, Readiness], stage: JoinStage) -> Members:
@@ -71,7 +90,7 @@ def _in_order(members: Iterable[Member]) -> Members:
 
 
 class GroupPlanner:
-    """One rank's part in that, until ``close``. Rank 0 reports and plans for its replica."""
+    """Connects one rank's planned groups, until ``close``. Rank 0 reports and plans for its replica."""
 
     def __init__(
         self,
@@ -93,17 +112,17 @@ class GroupPlanner:
         self._prepared = prepared
         self._registry = registry
         self._member = member
+        self._slot, incarnation = member
         self._rank = rank
         self._host = host
-        self._readiness = Readiness(incarnation=member[1], number=0, stage=JoinStage.ABSENT)
+        self._readiness = Readiness(incarnation=incarnation, number=0, stage=JoinStage.ABSENT)
         self._stage = JoinStage.ABSENT
         self._last_quorum: Members = ()
         self._is_intact = False
         self._is_syncing = False
         self._stores: dict[GroupPlan, TCPStore] = {}
         self._store_in_use: TCPStore | None = None
-        self._pauses: dict[Members, tuple[float, float]] = {}
-        """For each wanted group: the earliest time of a plan (monotonic clock), and the seconds after its failure."""
+        self._pauses: dict[Members, _Backoff] = {}
         self._is_closed = False
         self._seen_version = 0
         self._lock = threading.Lock()
@@ -136,10 +155,12 @@ class GroupPlanner:
         pause = threading.Event()
         while True:
             now, readiness_by_slot = time.monotonic(), self._readiness_by_slot()
-            _, _, joined = likely_quorums(readiness_by_slot, ())
+            with_joiners = likely_quorums(readiness_by_slot, ()).with_joiners
             states = self._prepared.states
             own_states = {
-                states.get(self._address_of(plan)) for plan in _plans_in(readiness_by_slot) if plan.members == joined
+                states.get(self._address_of(plan))
+                for plan in _plans_in(readiness_by_slot)
+                if plan.members == with_joiners
             } - {None}
             if own_states:
                 planned_at = now
@@ -175,7 +196,7 @@ class GroupPlanner:
     def _run(self) -> None:
         is_last, now = False, time.monotonic()
         while not is_last:
-            due = min((end for end, _ in self._pauses.values() if end > now), default=None)
+            due = min((pause.until for pause in self._pauses.values() if pause.until > now), default=None)
             self._changed.wait(None if due is None else due - time.monotonic())
             self._changed.clear()
             now = time.monotonic()
@@ -186,7 +207,7 @@ class GroupPlanner:
                 reusable = last if self._is_intact else None
             if self._rank == 0:
                 self._plan(readiness_by_slot, last, reusable, is_syncing=is_syncing)
-                self._post(readiness_by_slot[self._member[0]].stage)
+                self._post(readiness_by_slot[self._slot].stage)
             self._follow_plans({} if is_last else readiness_by_slot)
         self._store_in_use = None
 
@@ -194,9 +215,9 @@ class GroupPlanner:
         self, readiness_by_slot: Mapping[int, Readiness], last: Members, reusable: Members | None, *, is_syncing: bool
     ) -> None:
         """Open and close the stores of this replica's plans. ``reusable`` has a group that can be used again."""
-        survivors, announced, joined = likely_quorums(readiness_by_slot, last)
-        is_planner = planner_of(readiness_by_slot) == self._member[0] and not self._is_closed
-        wanted = {members for members in (survivors, announced, joined) if is_planner and members != reusable}
+        survivors, announced, with_joiners = likely_quorums(readiness_by_slot, last)
+        is_planner = planner_of(readiness_by_slot) == self._slot and not self._is_closed
+        wanted = {members for members in (survivors, announced, with_joiners) if is_planner and members != reusable}
         states, now = self._prepared.states, time.monotonic()
         for plan in list(self._stores):
             state = states.get(self._address_of(plan))
@@ -213,7 +234,8 @@ class GroupPlanner:
         self._pauses = {members: pause for members, pause in self._pauses.items() if members in wanted}
         for members in wanted - {plan.members for plan in self._stores}:
             has_joiners = members not in (survivors, announced)
-            due, _ = self._pauses.setdefault(members, (now if has_joiners else now + _DEBOUNCE_S, _FIRST_PAUSE_S))
+            first = _Backoff(now if has_joiners else now + _DEBOUNCE_S, _FIRST_PAUSE_S)
+            due = self._pauses.setdefault(members, first).until
             if due <= now and (has_joiners or not is_syncing):
                 self._open(members, now)
 
@@ -228,14 +250,14 @@ class GroupPlanner:
         self._stores[GroupPlan(address=address, members=members)] = store
 
     def _pause(self, members: Members, now: float) -> None:
-        _, pause_s = self._pauses[members]
-        self._pauses[members] = now + pause_s, min(2 * pause_s, _LONGEST_PAUSE_S)
+        pause_s = self._pauses[members].next_pause_s
+        self._pauses[members] = _Backoff(now + pause_s, min(2 * pause_s, _LONGEST_PAUSE_S))
 
     def _post(self, stage: JoinStage) -> None:
         plans, last = tuple(self._stores), self._readiness
         if (stage, plans) != (last.stage, last.plans):
             self._readiness = Readiness(incarnation=last.incarnation, number=last.number + 1, stage=stage, plans=plans)
-            self._registry.report_readiness(self._member[0], self._readiness)
+            self._registry.report_readiness(self._slot, self._readiness)
 
     def _follow_plans(self, readiness_by_slot: Mapping[int, Readiness]) -> None:
         """Hold a group for each plan that names this replica and no dead one."""

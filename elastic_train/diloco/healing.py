@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from elastic_train.diloco.attempt import Contribution
-from elastic_train.diloco.commit import CommittedState
+from elastic_train.diloco.commit import YesVote
+from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind, SyncListener, TrainerHooks
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.peers import DonorOffer, Peers
@@ -62,7 +62,7 @@ class Healer:
         self._state_in_memory = StateInMemory.of(remains)
 
     def find_donors(self, at_least: int, among: Sequence[int] | None) -> DonorOffer | None:
-        """As ``Fetcher.find_donors``."""
+        """As ``StateFetcher.find_donors``."""
         return self._fetcher.find_donors(at_least, among)
 
     def heal_from_any(self, at_least: int, among: Sequence[int] | None) -> Sync | None:
@@ -77,15 +77,14 @@ class Healer:
             offer = self.find_donors(at_least, among)
             if offer is not None and (healed := self._heal(offer)) is not None:
                 return healed
-            if self._replica_group.broadcast([int(time.monotonic() > deadline)]).wait()[0]:
+            if self._replica_group.broadcast_bool(time.monotonic() > deadline):
                 return None
 
-    def catch_up(self, offer: DonorOffer, voted: tuple[int, int, Contribution] | None) -> Sync | None:
+    def catch_up(self, offer: DonorOffer, last_vote: YesVote | None) -> Sync | None:
         """Load the outer state of peers that are ahead, and carry this replica's local updates over.
 
         Args:
-            voted: outer step, hash and contribution of the last candidate that this replica voted for. If the offered
-                history has that candidate, the state includes the contribution.
+            last_vote: if the donors committed its candidate, their state includes its contribution.
 
         Returns:
             None if the transfer failed on any rank.
@@ -96,7 +95,9 @@ class Healer:
         snapshot = fetched.snapshot
         interval = self._interval
         history = {int(step): state for step, state in snapshot.header["history"].items()}
-        included = voted[2] if voted is not None and history.get(voted[0]) == voted[1] else None
+        included = None
+        if last_vote is not None and history.get(last_vote.outer_step) == last_vote.state_hash:
+            included = last_vote.contribution
         count = len(self._committed_state.fragments)
         # A fragment's local updates matter only if it syncs again before the run ends.
         fragments_to_sync = {step % count for step in range(offer.outer_step, interval.schedule.outer_steps)[:count]}
@@ -138,7 +139,7 @@ class Healer:
     def _fetch_missing(
         self, state_in_memory: StateInMemory | None, offer: DonorOffer, *, is_confirmed: bool
     ) -> list[StatePart] | None:
-        """Fetch what the remains lack, and stage the outer state. Return None if a transfer failed on any rank."""
+        """Fetch what the memory lacks, and stage the outer state. Return None if a transfer failed on any rank."""
         if state_in_memory is None:
             fetched = self._fetch(offer, [INNER, OUTER])
             return None if fetched is None else [StatePart.of(fetched)]
@@ -198,7 +199,7 @@ class Healer:
     # -- the state in this host's memory -----------------------------------------------------------------------------
 
     def _verify_moments(self, offer: DonorOffer) -> StateInMemory | None:
-        """Return the remains if all ranks have sound moments for the offered state. Otherwise drop them."""
+        """Return the state in memory if all ranks have sound moments for the offer. Otherwise drop it."""
         if have_moments(self._state_in_memory, offer, self._replica_group):
             assert self._state_in_memory is not None
             moments = self._state_in_memory.moments.snapshot
@@ -213,17 +214,18 @@ class Healer:
     def _find_confirmer(self, offer: DonorOffer) -> int:
         """Return the slot of a donor that says itself that the offered state is current."""
         confirmer = self._peers.find_confirming_donor(offer) if self._replica_group.rank == 0 else None
-        return self._replica_group.broadcast([confirmer[0] if confirmer is not None else _NO_SLOT]).wait()[0]
+        slot, _ = confirmer or (_NO_SLOT, 0)
+        return self._replica_group.broadcast_int(slot)
 
     def _stage_outer(self, outer: StatePart, offer: DonorOffer) -> bool:
-        """Stage the outer state of the remains. Return whether that of all ranks has the offer's hash."""
+        """Stage the outer state in memory. Return whether that of all ranks has the offer's hash."""
         try:
-            row = [1, self._committed_state.stage(outer.snapshot)]
+            is_staged, rank_hash = True, self._committed_state.stage(outer.snapshot)
         except (KeyError, StateMismatch):
-            row = [0, 0]
+            is_staged, rank_hash = False, 0
         self._hooks.on_alive()
-        rows = self._replica_group.gather(row)
-        if all(row[0] for row in rows) and combine([row[1] for row in rows]) == offer.state_hash:
+        are_staged, rank_hashes = zip(*self._replica_group.gather([int(is_staged), rank_hash]), strict=True)
+        if all(are_staged) and combine(rank_hashes) == offer.state_hash:
             return True
         logger.warning("outer step %d in this host's memory is damaged on some rank", offer.outer_step)
         return False

@@ -172,7 +172,7 @@ class Interval:
         self._steps = [step for step in self._steps if step.end > in_all_fragments]
 
     def clear_pending(self) -> None:
-        """Mark all tokens so far as settled: they are in the anchor, or lost."""
+        """Leave no token pending: they are in the anchor, or lost."""
         self._averaged = self.tokens
         self._averaged_by_fragment = [self.tokens] * self.schedule.fragments
         self._steps.clear()

@@ -1,20 +1,52 @@
-"""A replica's side of ``diloco.grace_s``: which quorum may commit without a replica, and how a slow one is on time.
+"""How many inner steps a replica trains before its next sync, where that differs from the schedule.
 
-The registry ends the wait (``lighthouse/grace_window.py``). ``docs/diloco.md`` argues why two models cannot arise.
-
-Brings a joiner to its first sync between two inner steps. Otherwise all its peers would wait for the rest of one.
+- ``steps_until_sync``: with ``diloco.interval = "time"``, fast replicas train more steps than slow ones.
+- ``JoinerTiming``: a joiner stops before its peers arrive. Otherwise they would all wait for the rest of its step.
+- ``GraceTiming``: with ``diloco.grace_s`` peers do not wait long, so a slow replica or a joiner trains fewer steps.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 
 from elastic_train.diloco.interval import Interval
-from elastic_train.diloco.peer_endpoint import PeerEndpoint
+from elastic_train.diloco.peer_endpoint import ExpectedSync, PeerEndpoint
 from elastic_train.diloco.peers import NO_PEER, Peers, PeerState
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
+from elastic_train.diloco.votes_and_weights import MemberReport, participants_of
+
+_MARGIN = 0.25
+"""How much earlier than its peers a joiner plans to arrive, in inner steps."""
+
+
+class EmptyInterval(RuntimeError):
+    """No participant has trained. A commit would skip the interval's steps, and move the model by its momentum."""
+
+
+def steps_until_sync(step_s: Sequence[float], interval: int) -> list[int]:
+    """Return each replica's inner steps for the next interval, so that fast and slow ones arrive together.
+
+    All train for the same time ``T``, chosen so that together they train as many steps as if each trained
+    ``interval``: ``T = interval * n / sum(1 / step_s)``, and a quota is ``T / step_s``, rounded, at least 1.
+
+    Args:
+        step_s: seconds per inner step; 0 where none was measured, which counts as the mean speed.
+        interval: inner steps of a replica of mean speed.
+
+    Raises:
+        ValueError: ``interval`` < 1, or a time that is negative or not finite.
+    """
+    if interval < 1:
+        raise ValueError(f"an interval has at least one inner step, not {interval}")
+    if not all(0 <= s < math.inf for s in step_s):
+        raise ValueError(f"step times must be finite and not negative: {list(step_s)}")
+    speeds = [1 / s for s in step_s if s > 0]
+    if not speeds:
+        return [interval] * len(step_s)
+    mean = math.fsum(speeds) / len(speeds)
+    return [max(1, round(interval / (s * mean))) if s > 0 else interval for s in step_s]
 
 
 class JoinerTiming:
@@ -31,51 +63,28 @@ class JoinerTiming:
         self._replica_group = replica_group
         self._peers = peers
         self._monotonic = monotonic
-        self._asks_at = (-1, 0.0)
-        """The outer step of the last answer, and the time from which to ask again."""
+        self._asked_for = -1
+        """The outer step of the last estimate."""
+        self._ask_again_at = 0.0
 
     def peers_arrive_soon(self) -> bool:
         """Return whether the peers would arrive during another inner step. Every rank must call this."""
-        return bool(
-            self._replica_group.broadcast([int(self._replica_group.rank == 0 and self._peers_arrive_soon())]).wait()[0]
-        )
+        return self._replica_group.broadcast_bool(self._replica_group.rank == 0 and self._peers_arrive_soon())
 
     def _peers_arrive_soon(self) -> bool:
         outer_step, now = self._interval.outer_step, self._monotonic()
-        if (outer_step, now) < self._asks_at:
+        if (outer_step, now) < (self._asked_for, self._ask_again_at):
             return False
         left_s, step_s = self._peers.time_to_sync(outer_step)
         spare_s = left_s - max(step_s, self._interval.pace_s)
         # Asking at half the time that is left follows the peers' jitter with few requests.
-        self._asks_at = outer_step, now + spare_s / 2
+        self._asked_for, self._ask_again_at = outer_step, now + spare_s / 2
         return step_s > 0 and spare_s < 0
 
 
-_MARGIN = 0.25
-"""Of an inner step: how much earlier than its peers a joiner plans to arrive."""
-
-
-class EmptyInterval(RuntimeError):
-    """No participant has trained. A commit would skip the interval's steps, and move the model by its momentum."""
-
-
-def has_majority(reports: Sequence[MemberReport], voters: int) -> bool:
-    """Return whether a quorum's participants include a strict majority of the last commit's ``voters``.
-
-    A member that abstains does not count: it would not learn of the commit, and could be part of a second majority.
-    """
-    statuses = classify(reports)
-    present = sum(
-        report.is_voter for report, status in zip(reports, statuses, strict=True) if status is MemberStatus.OK
-    )
-    return 0 < voters < 2 * present
-
-
-def is_idle(reports: Sequence[MemberReport], slot: int) -> bool:
+def _is_idle(reports: Sequence[MemberReport], slot: int) -> bool:
     """Return whether ``slot`` is a participant, and no participant has trained since the last commit."""
-    participants = [
-        report for report, status in zip(reports, classify(reports), strict=True) if status is MemberStatus.OK
-    ]
+    participants = participants_of(reports)
     return any(report.slot == slot for report in participants) and not any(report.tokens for report in participants)
 
 
@@ -96,10 +105,8 @@ def steps_in_time(
     if not step_s[own_index]:
         return None
     median = len(timed) // 2
-    if (
-        step_s[own_index] * quotas[own_index]
-        <= sorted(seconds * quota for seconds, quota in timed)[median] + grace_s / 2
-    ):
+    majority_s = sorted(seconds * quota for seconds, quota in timed)[median]
+    if step_s[own_index] * quotas[own_index] <= majority_s + grace_s / 2:
         return None
     arrival_s = sorted(seconds * (quota - overlap) for seconds, quota in timed)[median]
     return min(int(arrival_s / step_s[own_index]), quotas[own_index])
@@ -120,8 +127,8 @@ class GraceTiming:
         """Whether this incarnation has not committed yet."""
         self.has_rejoined = False
         """Whether it has loaded a peer's state since its last commit."""
-        self._peers_sync: tuple[float, float] | None = None
-        """From then on, on rank 0: when the peers reach their sync (monotonic clock), and their seconds per step."""
+        self._peers_sync: ExpectedSync | None = None
+        """From then on, on rank 0: when the peers reach their sync."""
 
     def on_commit(self, step_s: Sequence[float], quotas: Sequence[int], own_index: int, overlap: int) -> None:
         """Shorten the interval that has just begun, if this replica would be late. As for ``steps_in_time``."""
@@ -134,9 +141,9 @@ class GraceTiming:
             interval.shorten_to(steps or int(not has_pending_tokens))
 
     def check_trained(self, reports: Sequence[MemberReport], slot: int) -> None:
-        """Raise ``EmptyInterval`` if all participants have hurried to a sync with peers that did not come."""
+        """Raise ``EmptyInterval`` if all participants skipped their steps to meet peers that did not come."""
         interval = self._interval
-        if interval.is_shortened and interval.schedule.quota(interval.outer_step) and is_idle(reports, slot):
+        if interval.is_shortened and interval.schedule.quota(interval.outer_step) and _is_idle(reports, slot):
             raise EmptyInterval("no participant has trained since the last commit")
 
     def on_step_ended(self, *, has_quorum: bool) -> PeerState | None:
@@ -164,8 +171,8 @@ class GraceTiming:
         self._peers_sync = None
         if self._replica_group.rank == 0 and (self._is_joiner if has_requested else not self.has_rejoined):
             left_s, step_s = self._peers.time_to_sync(self._interval.outer_step)
-            self._peers_sync = (time.monotonic() + left_s, step_s) if step_s else None
-        self._interval.shorten_to(self._replica_group.broadcast([self._steps_that_fit()]).wait()[0])
+            self._peers_sync = ExpectedSync(time.monotonic() + left_s, step_s) if step_s else None
+        self._interval.shorten_to(self._replica_group.broadcast_int(self._steps_that_fit()))
         self.has_rejoined = True
         self._peer_endpoint.set_at_sync(has_requested)
 

@@ -19,6 +19,7 @@ from torch import nn
 
 from elastic_train import host_kernels
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
+from elastic_train.diloco.votes_and_weights import UpdateSize
 from elastic_train.host_kernels import BLOCK, Floats, in_parallel
 from elastic_train.peer_ckpt.client import Allocate
 from elastic_train.peer_ckpt.shards import StateMismatch, combine, local
@@ -38,7 +39,7 @@ def split(model_parts: Sequence[nn.Module], fragments: int) -> list[nn.Module]:
 
     Fragment ``f`` holds layers f, f + n, f + 2n, ... Everything else (embedding, norm, output), the largest first,
     goes to the fragment that is the smallest so far, the first of equals. A module that shares parameters with one
-    already placed goes with it. So every parameter is in exactly one fragment, and depends on shapes alone: the same
+    added before goes with it. So every parameter is in exactly one fragment, which depends on shapes alone: the same
     on every replica. A persistent buffer goes with its module. One fragment is the whole model.
 
     Raises:
@@ -73,10 +74,10 @@ class _FragmentAssignment:
         self.modules: list[list[nn.Module]] = [[] for _ in range(fragments)]
         self._numel = [0] * fragments
         self._fragment: dict[int, int] = {}
-        """The fragment of each placed parameter, by the parameter's id."""
+        """The fragment of each assigned parameter, by the parameter's id."""
 
     def add(self, module: nn.Module, wanted: int | None = None) -> None:
-        """Place a module in the fragment wanted, where its shared parameters are, or in the smallest."""
+        """Add a module to the fragment wanted, where its shared parameters are, or in the smallest."""
         parameters = [tensor for _, tensor in synced_tensors(module)]
         fresh = [p for p in parameters if id(p) not in self._fragment]
         allowed = {self._fragment[id(p)] for p in parameters if id(p) in self._fragment}
@@ -123,6 +124,17 @@ class Difference(NamedTuple):
     @property
     def numel(self) -> int:
         return self.minuend.numel()
+
+
+class _Overlap(NamedTuple):
+    """The part of one parameter that lies in a range of a fragment."""
+
+    view: torch.Tensor
+    """The whole parameter, flattened."""
+    at: int
+    """The part's offset in the range."""
+    piece: slice
+    """The part's slice of ``view``."""
 
 
 class FlatFragment:
@@ -221,7 +233,7 @@ class FlatFragment:
                 torch.sub(origin, parameters, out=part)
 
     def differences(self, scratch: torch.Tensor, start: int) -> list[Difference]:
-        """Return ``write_pseudo_gradient(scratch, start)`` in pieces that begin at blocks, and compute as little as possible.
+        """Return the pseudo-gradient from ``start`` on in pieces that begin at blocks, with little computation.
 
         Only what no kernel can read in place is computed into ``scratch``: blocks that span two parameters, and
         parameters of another type.
@@ -246,7 +258,7 @@ class FlatFragment:
         return differences
 
     @torch.no_grad()
-    def update_size(self) -> tuple[float, float]:
+    def update_size(self) -> UpdateSize:
         """Return the pseudo-gradient's Euclidean norm and its largest magnitude; infinities if it is not finite.
 
         One pass on the parameters' device computes it piece by piece, and waits for that device once. What
@@ -281,14 +293,14 @@ class FlatFragment:
             for size in _with_kernel(host_kernels.difference_size, self.committed.anchor[at:], view)
         ]
         if not all(math.isfinite(largest) for _, largest in measured + on_host):
-            return math.inf, math.inf
+            return UpdateSize(math.inf, math.inf)
         # The square of a finite float32 may overflow.
         norms = [
             math.sqrt(squares) if math.isfinite(squares) else float(magnitudes(*piece).double().norm())
             for piece, (squares, _) in zip(pieces, measured, strict=True)
         ]
         norms += [math.sqrt(squares) for squares, _ in on_host]
-        return math.hypot(*norms), max((largest for _, largest in measured + on_host), default=0.0)
+        return UpdateSize(math.hypot(*norms), max((largest for _, largest in measured + on_host), default=0.0))
 
     @torch.no_grad()
     def write_parameters(self, keep: float = 0.0) -> None:
@@ -339,15 +351,15 @@ class FlatFragment:
         """Return the values that a parameter's updates are measured from, for its range of an anchor."""
         return anchor.to(view.dtype) if self._from_rounded else anchor
 
-    def _pieces(self, start: int, stop: int) -> list[tuple[torch.Tensor, int, slice]]:
-        """Return each flattened parameter that overlaps the range, with its offset in the range and its slice."""
-        pieces: list[tuple[torch.Tensor, int, slice]] = []
+    def _pieces(self, start: int, stop: int) -> list[_Overlap]:
+        """Return the parts of the parameters that lie in the range."""
+        pieces: list[_Overlap] = []
         index = max(bisect_right(self._starts, start) - 1, 0)
         while index < len(self._views) and self._starts[index] < stop:
             begin, view = self._starts[index], self._views[index]
             piece = slice(max(start - begin, 0), min(stop - begin, view.numel()))
             if piece.stop > piece.start:
-                pieces.append((view.view(-1), begin + piece.start - start, piece))
+                pieces.append(_Overlap(view.view(-1), begin + piece.start - start, piece))
             index += 1
         return pieces
 

@@ -1,11 +1,11 @@
-"""What a rank shows to its peers (``peers``), and reports to the registry for them."""
+"""Serves a rank's status and snapshots to its peers, and reports its progress to the registry."""
 
 from __future__ import annotations
 
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply
@@ -18,6 +18,22 @@ from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 
 _RETRY_S = 0.2
+
+
+class ExpectedSync(NamedTuple):
+    """When a replica will reach its next sync."""
+
+    at: float
+    """On the monotonic clock."""
+    step_s: float
+    """Seconds of its inner step; 0 if unknown."""
+
+
+class _StateId(NamedTuple):
+    """The state that a replica holds. One value, since the server's threads read it while it changes."""
+
+    outer_step: int
+    state_hash: int
 
 
 def status_of(
@@ -59,12 +75,11 @@ class PeerEndpoint:
         self._registry = registry
         self._attempt_log = attempt_log
         self._sync_events = sync_events
-        self._reported = (-1, 0)
+        self._state_id = _StateId(-1, 0)
         self._left = False
         self._at_sync = False
         self._voters = 0
-        self._expected = (0.0, 0.0)
-        """When it will reach its next sync, on the monotonic clock, and the seconds of an inner step."""
+        self._expected_sync = ExpectedSync(0.0, 0.0)
         self._progress: ReplicaProgress | None = None
         """The last that was sent to the registry."""
         self._notifying = threading.Lock()
@@ -93,7 +108,7 @@ class PeerEndpoint:
         registered = False
         if self._replica_group.rank == 0:
             registered = self._registry.register(self._settings.slot, self._settings.incarnation, addresses)
-        return bool(self._replica_group.broadcast([int(registered)]).wait()[0])
+        return self._replica_group.broadcast_bool(registered)
 
     def register_within(self, timeout_s: float, on_alive: Callable[[], None]) -> None:
         """As ``register``, but retry while the registry is down. Raises RegistryUnreachable."""
@@ -106,7 +121,7 @@ class PeerEndpoint:
 
     def set_state(self, outer_step: int, state_hash: int) -> None:
         """Set the state that status responses report. Before the first call they report none."""
-        self._reported = (outer_step, state_hash)
+        self._state_id = _StateId(outer_step, state_hash)
         self._report_progress()
 
     def set_at_sync(self, at_sync: bool) -> None:
@@ -119,8 +134,8 @@ class PeerEndpoint:
         self._voters = voters
 
     def expect_sync(self, steps: int, step_s: float) -> None:
-        """Show that the replica will reach its next sync after ``steps`` inner steps of ``step_s`` each."""
-        self._expected = (time.monotonic() + steps * step_s, step_s)
+        """Tell peers that the replica will reach its next sync after ``steps`` inner steps of ``step_s`` each."""
+        self._expected_sync = ExpectedSync(time.monotonic() + steps * step_s, step_s)
 
     def report_snapshot(self, header: Mapping[str, Any]) -> None:
         """Notify the registry that all ranks serve this state, or are about to. Runs in a background thread.
@@ -151,7 +166,7 @@ class PeerEndpoint:
 
     def _report_progress(self) -> None:
         progress = ReplicaProgress(
-            self._settings.incarnation, self._reported[0], self._at_sync, self._left, self._voters
+            self._settings.incarnation, self._state_id.outer_step, self._at_sync, self._left, self._voters
         )
         if self._replica_group.rank == 0 and progress != self._progress:
             self._progress = progress
@@ -159,8 +174,8 @@ class PeerEndpoint:
 
     def _answer_status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
         """Called in a thread of the server."""
-        outer_step, state_hash = self._reported
-        sync_at, step_s = self._expected
+        outer_step, state_hash = self._state_id
+        sync_at, step_s = self._expected_sync
         status = status_of(
             slot=self._settings.slot,
             incarnation=self._settings.incarnation,

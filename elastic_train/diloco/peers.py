@@ -70,7 +70,7 @@ class DonorOffer:
 
     @property
     def slots(self) -> list[int]:
-        """Those of the donors."""
+        """The donors' slots."""
         return [slot for slot, _ in self.donors]
 
     def to_ints(self) -> list[int]:

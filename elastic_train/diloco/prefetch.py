@@ -27,7 +27,7 @@ from elastic_train.peer_ckpt.shared_memory import SharedMemory
 logger = logging.getLogger(__name__)
 
 _MAX_MISSES = 2
-"""TransferSettings in vain after which it stops. An outer state that takes longer than an interval would never be current."""
+"""Failed transfers after which it stops. An outer state that takes longer than an interval would never be current."""
 _MAX_OUTER_STATES = 3
 """It stops when it has had this many. Otherwise the donors would send one for each commit of a long compilation."""
 _PREPARED_AT_ONCE = 256 << 20
@@ -84,7 +84,7 @@ class Prefetcher:
             (section, name): tensor for section, tensors in sections.items() for name, tensor in tensors.items()
         }
         self._running_offer: DonorOffer | None = None
-        """Of the running transfer, until the log has said that the rank waits for it."""
+        """The offer of the running transfer, until the log has said that the rank waits for it."""
         self._logged_outer_step = -1
 
     def run(self) -> None:
@@ -169,7 +169,7 @@ class Prefetcher:
         return tensor
 
     def _keep(self, state_in_memory: StateInMemory | None) -> None:
-        """Say in the file's index what is whole. The process may be killed at any time."""
+        """List the complete sections in the file's index. The process may be killed at any time."""
         self._memory.forget(self._indexed_snapshot)
         self._state_in_memory, self._indexed_snapshot = (
             state_in_memory,

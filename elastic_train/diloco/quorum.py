@@ -173,7 +173,7 @@ class QuorumRequest:
 
     @property
     def pending(self) -> bool:
-        """Whether a request was announced and not taken."""
+        """Whether a request was sent, and its quorum not taken yet."""
         return self._request is not None
 
     @property
@@ -200,7 +200,7 @@ class QuorumRequest:
             QuorumFailed: the request failed, or the group could not be set up.
         """
         request, self._request = self._request, None
-        assert request is not None, "nothing was announced"
+        assert request is not None, "no request was sent"
         error = request.exception()
         if error is not None:
             # torchft would raise it again in every later request.

@@ -13,7 +13,14 @@ from dataclasses import astuple, dataclass
 from itertools import pairwise
 from typing import Any, Self
 
-from elastic_train.diloco.votes_and_weights import MemberReport, PeerSizes, is_excused, scaled_up, weighted_mean
+from elastic_train.diloco.votes_and_weights import (
+    MemberReport,
+    PeerSizes,
+    UpdateSize,
+    is_excused,
+    scaled_up,
+    weighted_mean,
+)
 
 WINDOW = 16
 """Syncs of each fragment that are remembered."""
@@ -79,7 +86,7 @@ class RecentSyncs:
         """Return whether a sync of that fragment is on record."""
         return bool(self._entries_of(fragment))
 
-    def usual_size(self, fragment: int, *, lr_sum: float, numel: int, largest_step: float) -> tuple[float, float]:
+    def usual_size(self, fragment: int, *, lr_sum: float, numel: int, largest_step: float) -> UpdateSize:
         """Return the norm and the largest element that are usual for an update of ``numel`` numbers.
 
         Neither is below what the inner optimizer may do with these learning rates. So updates that are too small set
@@ -91,21 +98,23 @@ class RecentSyncs:
         entries = self._entries_of(fragment)
         norms = [scaled_up(entry.norm, entry.lr_sum, lr_sum) for entry in entries]
         elements = [scaled_up(entry.largest, entry.lr_sum, lr_sum) for entry in entries]
-        return max([_USUAL_RMS * lr_sum * math.sqrt(numel), *norms]), max([largest_step * lr_sum, *elements])
+        return UpdateSize(
+            max([_USUAL_RMS * lr_sum * math.sqrt(numel), *norms]), max([largest_step * lr_sum, *elements])
+        )
 
     def add(self, outer_step: int, participants: Sequence[MemberReport]) -> LossSpike | None:
         """Record the commit of ``outer_step``. Return a spike of the loss if one begins with it."""
         loss = weighted_mean([report.loss for report in participants], [report.labels for report in participants])
         spike = None if loss is None else self._spike(loss, participants)
         is_known = any(entry.spiked for entry in self._entries[-WINDOW:])
-        # A replica that stays sick must not make its own updates the usual ones.
+        # A replica that stays faulty must not make its own updates the usual ones.
         unexcused = [report for report in participants if not is_excused(report, participants)]
         peer_sizes = PeerSizes(participants)
         sizes = [_recorded_size(report, peer_sizes) for report in unexcused]
         entry = _Entry(
             outer_step,
-            max((norm for norm, _ in sizes), default=0.0),
-            max((largest for _, largest in sizes), default=0.0),
+            max((size.norm for size in sizes), default=0.0),
+            max((size.largest for size in sizes), default=0.0),
             max((report.lr_sum for report in unexcused), default=0.0),
             loss,
             spike is not None,
@@ -132,6 +141,6 @@ class RecentSyncs:
         return LossSpike(loss=loss, usual_loss=usual, good_outer_step=last_usual_step - 1)
 
 
-def _recorded_size(report: MemberReport, peer_sizes: PeerSizes) -> tuple[float, float]:
+def _recorded_size(report: MemberReport, peer_sizes: PeerSizes) -> UpdateSize:
     norm, largest = peer_sizes.of_peers(report) or (math.inf, math.inf)
-    return min(report.norm, _ABOVE_PEERS * norm), min(report.largest, _ABOVE_PEERS * largest)
+    return UpdateSize(min(report.norm, _ABOVE_PEERS * norm), min(report.largest, _ABOVE_PEERS * largest))

@@ -1,4 +1,4 @@
-"""The control group: the collectives by which the ranks of one replica make the same decisions.
+"""The collectives by which the ranks of one replica make the same decisions.
 
 It is a gloo group, separate from FSDP's. If it fails, a rank has died and the replica is lost. Callers let the error
 end the process.
@@ -9,9 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from typing import TypeVar
 
 import torch
 import torch.distributed as dist
+
+from elastic_train.diloco.votes_and_weights import IntRecord
+
+_Record = TypeVar("_Record", bound=IntRecord)
 
 _FILL = -1
 
@@ -28,7 +33,7 @@ class Broadcast:
         self._work = work
 
     def wait(self) -> list[int]:
-        """Wait for the broadcast and return its row.
+        """Wait for the broadcast and return its values.
 
         Raises:
             ReplicaBroken: rank 0 is gone.
@@ -54,7 +59,7 @@ class ReplicaGroup:
         self._aborted = False
 
     def gather(self, values: Sequence[int]) -> list[list[int]]:
-        """Return every rank's row of int64, in rank order. All rows have the same length."""
+        """Return every rank's ``values``, int64, in rank order. All have the same length."""
         self._check()
         if self.ranks == 1:
             return [list(values)]
@@ -62,11 +67,15 @@ class ReplicaGroup:
         by_rank = [torch.empty_like(tensor) for _ in range(self.ranks)]
         with _broken_if_it_fails():
             dist.all_gather(by_rank, tensor, group=self._group)
-        return [values.tolist() for values in by_rank]
+        return [gathered.tolist() for gathered in by_rank]
 
     def gather_int(self, value: int) -> list[int]:
         """Return every rank's ``value``, an int64, in rank order."""
         return [value for (value,) in self.gather([value])]
+
+    def gather_records(self, record: _Record) -> list[_Record]:
+        """Return every rank's ``record``, in rank order."""
+        return [record.from_ints(values) for values in self.gather(record.to_ints())]
 
     def gather_texts(self, text: str) -> list[str]:
         """Return every rank's text, in rank order."""

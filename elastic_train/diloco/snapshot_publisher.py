@@ -13,7 +13,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -30,7 +30,9 @@ from elastic_train.peer_ckpt.snapshot import Loan, Snapshot
 _HOST = torch.device("cpu")
 
 OUTER = "outer"
+"""The section of a snapshot that has anchor and outer momentum. It is the same on all replicas."""
 INNER = "inner"
+"""The section that has the inner optimizer's moments."""
 
 
 class _BufferSet:
@@ -42,6 +44,13 @@ class _BufferSet:
         """Host copies of anchor and momentum, if those are on an accelerator."""
         self.snapshot: Snapshot | None = None
         """The last snapshot that used these buffers."""
+
+
+class _Lent(NamedTuple):
+    """A snapshot that must not be overwritten until its loan ends."""
+
+    snapshot: Future[Snapshot]
+    loan: Loan
 
 
 class SnapshotPublisher:
@@ -83,7 +92,7 @@ class SnapshotPublisher:
         self._moments: Mapping[str, torch.Tensor] = {}
         """The live tensors that the newest snapshot is made of."""
         self._newest: Future[Snapshot] | None = None
-        self._loans: list[tuple[Future[Snapshot], Loan]] = []
+        self._loans: list[_Lent] = []
 
     def publish(self, header: Mapping[str, Any]) -> None:
         """Start publishing the current state, which must not change until :meth:`wait_until_copied` returns.
@@ -140,7 +149,7 @@ class SnapshotPublisher:
         if self._newest is None or (self._newest.done() and any(map(self.newest.is_retired, (INNER, OUTER)))):
             return None
         loan = Loan(self._newest.result, self._moments)
-        self._loans.append((self._newest, loan))
+        self._loans.append(_Lent(self._newest, loan))
         return loan
 
     def retire(self, section: str) -> None:
@@ -214,9 +223,9 @@ class SnapshotPublisher:
 
     def _retire_section(self, snapshot: Snapshot, section: str) -> None:
         """Retire a section before it is overwritten, for peers and for the next incarnation."""
-        for entry in [entry for entry in self._loans if entry[0].result() is snapshot]:
-            entry[1].wait()
-            self._loans.remove(entry)
+        for lent in [lent for lent in self._loans if lent.snapshot.result() is snapshot]:
+            lent.loan.wait()
+            self._loans.remove(lent)
         if self._memory is not None:
             self._memory.forget(snapshot)
         if not snapshot.is_retired(section):

@@ -9,11 +9,13 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER
+from elastic_train.diloco.votes_and_weights import IntRecord
 from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.client import Destination, Fetched, TransferFailed, Unwanted
 from elastic_train.peer_ckpt.shards import combine
@@ -22,6 +24,18 @@ from elastic_train.peer_ckpt.snapshot import Snapshot
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.2
+
+
+@dataclass(frozen=True)
+class _RankResult(IntRecord):
+    """How a transfer ended on one rank."""
+
+    has_state: bool
+    is_outdated: bool
+    """The donors have committed again. They have not failed."""
+    rank_hash: int
+    primary_slot: int
+    primary_incarnation: int
 
 
 class StateFetcher:
@@ -40,7 +54,7 @@ class StateFetcher:
         """
         Args:
             on_alive: called several times a second, and during a transfer for up to ``timeout_s``.
-            hurry: once it is set, a search in vain does not pause.
+            hurry: once it is set, a search that finds no donor does not pause.
         """
         self._replica_group = replica_group
         self._peers = peers
@@ -111,20 +125,20 @@ class StateFetcher:
         while not self._replica_group.all(transfer.wait(_POLL_S)):
             if time.monotonic() < deadline:
                 self._on_alive()
-        fetched, own_hash, primary, moved_on = None, 0, (-1, -1), False
+        fetched, own_hash, primary, is_outdated = None, 0, (-1, -1), False
         try:
             fetched = transfer.result()
             own_hash = rank_hash(fetched.snapshot)
             primary = (fetched.primary.slot, fetched.primary.incarnation) if INNER in sections else primary
         except (TransferFailed, KeyError, RuntimeError, ValueError, OSError) as error:
-            moved_on = isinstance(error, Unwanted)
+            is_outdated = isinstance(error, Unwanted)
             logger.info("the state of outer step %d could not be fetched: %s", offer.outer_step, error)
-        rows = self._replica_group.gather([int(fetched is not None), int(moved_on), own_hash, *primary])
-        if all(row[0] for row in rows) and combine([row[2] for row in rows]) == offer.state_hash:
-            if len({tuple(row[3:]) for row in rows}) == 1:
+        ranks = self._replica_group.gather_records(_RankResult(fetched is not None, is_outdated, own_hash, *primary))
+        if all(rank.has_state for rank in ranks) and combine([rank.rank_hash for rank in ranks]) == offer.state_hash:
+            if len({(rank.primary_slot, rank.primary_incarnation) for rank in ranks}) == 1:
                 return fetched
             logger.info("the ranks have moments of different replicas, and fetch them again")
-        elif not any(row[1] for row in rows):
+        elif not any(rank.is_outdated for rank in ranks):
             self._failed.update(offer.donors)
         return None
 

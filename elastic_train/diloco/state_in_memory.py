@@ -15,6 +15,7 @@ import torch
 from elastic_train.diloco.peers import DonorOffer, by_slot
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER
+from elastic_train.diloco.votes_and_weights import IntRecord
 from elastic_train.peer_ckpt.client import Donor, Fetched
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
@@ -32,7 +33,7 @@ class StatePart:
     donor_bytes: Mapping[int, int] = field(default_factory=dict)
     """The bytes that each slot sent to this incarnation."""
     duration_s: float = 0.0
-    """Of that transfer."""
+    """Duration of that transfer."""
 
     @classmethod
     def of(cls, fetched: Fetched, duration_s: float = 0.0) -> StatePart:
@@ -54,7 +55,7 @@ class StatePart:
 
 @dataclass(frozen=True, kw_only=True)
 class StateInMemory:
-    """The moments in a rank's memory file, and the outer state if there is a whole one. Nothing of it is verified."""
+    """The moments in a rank's memory file, and the outer state if there is a complete one. Nothing is verified."""
 
     moments: StatePart
     outer: StatePart | None
@@ -91,12 +92,22 @@ class StateInMemory:
         return Snapshot({"parts": description, "usable_until": self.usable_until}, sections)
 
 
+@dataclass(frozen=True)
+class _RankMoments(IntRecord):
+    """Which moments one rank has in memory. A primary of -1 is this replica."""
+
+    are_usable: bool = False
+    outer_step: int = 0
+    primary_slot: int = 0
+    primary_incarnation: int = 0
+
+
 def have_moments(state_in_memory: StateInMemory | None, offer: DonorOffer, replica_group: ReplicaGroup) -> bool:
     """Return whether all ranks have moments for the offered state, of one replica and one outer step.
 
     All ranks must call this.
     """
-    summary = [0, 0, 0, 0]
+    summary = _RankMoments()
     if state_in_memory is not None:
         moments, primary = state_in_memory.moments, state_in_memory.moments.primary
         # The snapshot of a run's start has no moments yet.
@@ -104,8 +115,8 @@ def have_moments(state_in_memory: StateInMemory | None, offer: DonorOffer, repli
             moments.outer_step < offer.outer_step <= state_in_memory.usable_until and moments.snapshot.sections[INNER]
         )
         origin = (-1, -1) if primary is None else (primary.slot, primary.incarnation)
-        summary = [int(moments.belongs_to(offer) or bool(are_older)), moments.outer_step, *origin]
-    return all(other[0] and other == summary for other in replica_group.gather(summary))
+        summary = _RankMoments(moments.belongs_to(offer) or bool(are_older), moments.outer_step, *origin)
+    return all(other.are_usable and other == summary for other in replica_group.gather_records(summary))
 
 
 def have_outer(state_in_memory: StateInMemory, offer: DonorOffer, replica_group: ReplicaGroup) -> bool:

@@ -1,4 +1,4 @@
-"""Reports what no fence can mend: a spike of the loss, or updates that are large on all participants."""
+"""Reports what fencing cannot repair: a spike of the loss, or updates that are large on all participants."""
 
 from __future__ import annotations
 
@@ -49,8 +49,9 @@ class SyncAlerts:
             text = f"all updates at step {step} were at least {least_ratio:.3g} times the usual size, and were averaged"
             self._report([outer_step - 1], partial(self._note_large_updates, text))
         elif excused := next((report for report in participants if is_excused(report, participants)), None):
+            ratio = excess(excused, participants).ratio
             text = (
-                f"the update of replica {excused.slot} at step {step} was {excess(excused, participants).ratio:.3g} times "
+                f"the update of replica {excused.slot} at step {step} was {ratio:.3g} times "
                 "the usual size, on the data that got it fenced. That data may be the cause, so it was averaged"
             )
             self._report([outer_step - 1], partial(self._note_large_updates, text))

@@ -1,4 +1,4 @@
-"""The pure decisions of a sync: the participants, the vote's result, averaging weights and step quotas.
+"""The pure decisions of a sync: the participants, the outliers, the vote's result and the averaging weights.
 
 Every member receives the same reports and votes in the same order. So each decides locally, with the same result.
 """
@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum
 from functools import cache
-from typing import Literal, Self, TypeVar, get_type_hints
+from typing import Literal, NamedTuple, Self, TypeVar, get_type_hints
 
 _Value = TypeVar("_Value", bound=Hashable)
 _field_types: Callable[[type], dict[str, type]] = cache(get_type_hints)
@@ -161,6 +161,20 @@ def classify(reports: Sequence[MemberReport]) -> list[MemberStatus]:
     ]
 
 
+def participants_of(reports: Sequence[MemberReport]) -> list[MemberReport]:
+    """Return the reports of the members that count in the average."""
+    return [report for report, status in zip(reports, classify(reports), strict=True) if status is MemberStatus.OK]
+
+
+class UpdateSize(NamedTuple):
+    """The size of a pseudo-gradient."""
+
+    norm: float
+    """Euclidean."""
+    largest: float
+    """The largest magnitude."""
+
+
 @dataclass(frozen=True)
 class Excess:
     """An update's norm or its largest element, whichever is further above the usual."""
@@ -189,7 +203,7 @@ class PeerSizes:
         self._trained = {report.slot: report for report in members if report.lr_sum}
         self._sorted: dict[float, tuple[list[float], list[float]]] = {}
 
-    def of_peers(self, report: MemberReport) -> tuple[float, float] | None:
+    def of_peers(self, report: MemberReport) -> UpdateSize | None:
         """Return the median norm and largest element of the other members' updates; None if none has trained."""
         own = self._trained.get(report.slot)
         count = len(self._trained) - (own is not None)
@@ -198,14 +212,14 @@ class PeerSizes:
         if report.lr_sum not in self._sorted:
             norms, elements = zip(*(_scaled_sizes(peer, report.lr_sum) for peer in self._trained.values()), strict=True)
             self._sorted[report.lr_sum] = sorted(norms), sorted(elements)
-        # The lower median: of two peers, a sick one must not cover for this one.
+        # The lower median: of two peers, a faulty one must not hide this one.
         middle = (count - 1) // 2
         own_sizes = (math.nan, math.nan) if own is None else _scaled_sizes(own, report.lr_sum)
         norm, largest = (
             sizes[middle + (own_size <= sizes[middle])]
             for sizes, own_size in zip(self._sorted[report.lr_sum], own_sizes, strict=True)
         )
-        return norm, largest
+        return UpdateSize(norm, largest)
 
     def excess(self, report: MemberReport) -> Excess:
         """Compare an update with the last syncs and with the median of the other members, whichever is larger."""
@@ -213,12 +227,12 @@ class PeerSizes:
         return max(
             Excess(report.norm, max(report.usual_norm, norm)),
             Excess(report.largest, max(report.usual_largest, largest)),
-            key=lambda candidate: candidate.ratio,
+            key=lambda measure: measure.ratio,
         )
 
 
-def _scaled_sizes(report: MemberReport, lr_sum: float) -> tuple[float, float]:
-    return scaled_up(report.norm, report.lr_sum, lr_sum), scaled_up(report.largest, report.lr_sum, lr_sum)
+def _scaled_sizes(report: MemberReport, lr_sum: float) -> UpdateSize:
+    return UpdateSize(scaled_up(report.norm, report.lr_sum, lr_sum), scaled_up(report.largest, report.lr_sum, lr_sum))
 
 
 def excess(report: MemberReport, members: Sequence[MemberReport]) -> Excess:
@@ -354,27 +368,3 @@ def weighted_mean(values: Sequence[float | None], tokens: Sequence[int]) -> floa
     mean = math.fsum(v * (n / total) for v, n in known)
     # The products are rounded before they are added, tiny values even to 0.
     return min(max(mean, min(v for v, _ in known)), max(v for v, _ in known))
-
-
-def steps_until_sync(step_s: Sequence[float], interval: int) -> list[int]:
-    """Return each replica's inner steps for the next interval, so that fast and slow ones arrive together.
-
-    All train for the same time ``T``, chosen so that together they train as many steps as if each trained
-    ``interval``: ``T = interval * n / sum(1 / step_s)``, and a quota is ``T / step_s``, rounded, at least 1.
-
-    Args:
-        step_s: seconds per inner step; 0 where none was measured, which counts as the mean speed.
-        interval: inner steps of a replica of mean speed.
-
-    Raises:
-        ValueError: ``interval`` < 1, or a time that is negative or not finite.
-    """
-    if interval < 1:
-        raise ValueError(f"an interval has at least one inner step, not {interval}")
-    if not all(0 <= s < math.inf for s in step_s):
-        raise ValueError(f"step times must be finite and not negative: {list(step_s)}")
-    speeds = [1 / s for s in step_s if s > 0]
-    if not speeds:
-        return [interval] * len(step_s)
-    mean = math.fsum(speeds) / len(speeds)
-    return [max(1, round(interval / (s * mean))) if s > 0 else interval for s in step_s]

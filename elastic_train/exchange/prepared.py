@@ -9,6 +9,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from enum import Enum
+from typing import NamedTuple
 
 import torch
 
@@ -26,6 +27,13 @@ class PreparedState(Enum):
     """A quorum of its members has formed. That quorum uses it, or has closed it and made its own."""
 
 
+class _OpenGroup(NamedTuple):
+    """A group that is connecting or ready."""
+
+    members: tuple[str, ...]
+    session: Session
+
+
 class PreparedGroups:
     """One rank's prepared groups, by their addresses; thread-safe."""
 
@@ -33,8 +41,7 @@ class PreparedGroups:
         """``make_session`` gets an address, a rank and the number of members."""
         self._make_session = make_session
         self._states: dict[str, PreparedState] = {}
-        self._open: dict[str, tuple[tuple[str, ...], Session]] = {}
-        """Members and session of those that are connecting or ready."""
+        self._open: dict[str, _OpenGroup] = {}
         self._offered: Session | None = None
         self._agreed: int | None = None
         self._lock = threading.Lock()
@@ -54,7 +61,8 @@ class PreparedGroups:
         """
         session = self._make_session(address, rank, len(members))
         with self._lock:
-            self._states[address], self._open[address] = PreparedState.CONNECTING, (tuple(members), session)
+            self._states[address] = PreparedState.CONNECTING
+            self._open[address] = _OpenGroup(tuple(members), session)
         arguments = address, session, on_end
         threading.Thread(target=self._connect, args=arguments, name="exchange_prepare", daemon=True).start()
 
@@ -64,15 +72,15 @@ class PreparedGroups:
             del self._states[address]
             group = self._open.pop(address, None)
         if group is not None:
-            group[1].fail("the prepared group was abandoned")
+            group.session.fail("the prepared group was abandoned")
 
     def offer(self, members: Sequence[str]) -> str | None:
         """Reserve a ready group for a quorum of these members, and return its address. Close their other groups."""
         self.agree(None)
         with self._lock:
-            addresses = sorted(address for address, (names, _) in self._open.items() if names == tuple(members))
+            addresses = sorted(address for address, group in self._open.items() if group.members == tuple(members))
             chosen = next((address for address in addresses if self._states[address] is PreparedState.READY), None)
-            sessions = {address: self._open.pop(address)[1] for address in addresses}
+            sessions = {address: self._open.pop(address).session for address in addresses}
             self._states.update(dict.fromkeys(addresses, PreparedState.SPENT))
             self._offered = None if chosen is None else sessions.pop(chosen)
         for session in sessions.values():

@@ -29,9 +29,10 @@ import torch.distributed as dist
 from torch import nn
 from torchft.coordination import LighthouseServer
 
-from elastic_train.diloco.attempt import AttemptResult, AttemptRunner, Contribution
+from elastic_train.diloco.attempt import AttemptResult, AttemptRunner
 from elastic_train.diloco.buckets import CandidateWriter
 from elastic_train.diloco.compress import Scratch, make_codec
+from elastic_train.diloco.contribution import Contribution
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest

@@ -205,7 +205,7 @@ class WorldListener:
         """Do nothing: commit events already record the wait."""
 
     def on_wait_ended(self) -> None:
-        """As ``waits``."""
+        """As ``on_wait``."""
 
     def on_retry(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
         self._replica_log.emit(

@@ -104,8 +104,7 @@ class World:
         self._lost: dict[tuple[int, int], int] = {}
         """By slot and incarnation that has not outlived an outage: the newest outer step of a survivor."""
         self._lighthouse_ended = spec.lighthouse_ends_at is None
-        self._outage_ends = (spec.outages_at, math.inf)
-        """At this outer step, or at this time."""
+        self._outage_end_step, self._outage_deadline = spec.outages_at, math.inf
 
     def run(self) -> WorldResult:
         """Run to the end or the timeout. No process is left."""
@@ -192,12 +191,13 @@ class World:
         if not self._lighthouse_ended and board.outer_step >= (spec.lighthouse_ends_at or 0):
             self._lighthouse_ended = True
             self._lighthouse.kill_and_start()
-        if board.outer_step >= self._outage_ends[0] or time.monotonic() > self._outage_ends[1]:
+        if board.outer_step >= self._outage_end_step or time.monotonic() > self._outage_deadline:
             outage = spec.outage(board.outage + 1)
             # While the last outage still holds, so that no hung replica gets the state of one that is to die.
             self._begin(outage)
             board.begin_next_outage()
-            self._outage_ends = (board.outer_step + outage.outer_steps, time.monotonic() + outage.longest_s)
+            self._outage_end_step = board.outer_step + outage.outer_steps
+            self._outage_deadline = time.monotonic() + outage.longest_s
 
     def _begin(self, outage: Outage) -> None:
         self._is_stopping |= len(outage.draining) == self._spec.replicas
@@ -249,6 +249,7 @@ class World:
     def _start(self, slot: int, *, joining: bool) -> None:
         spec, replica = self._spec, self._replicas[slot]
         replica.incarnation += 1
+        lighthouse_url, registry_url = self._urls[slot]
         struck = {
             record["fault"] for record in read_all(events_of(self._folder, slot)) if record["event"] == "fault_injected"
         }
@@ -260,8 +261,8 @@ class World:
                 rank=rank,
                 incarnation=replica.incarnation,
                 joining=joining,
-                lighthouse=self._urls[slot][0],
-                registry=self._urls[slot][1],
+                lighthouse=lighthouse_url,
+                registry=registry_url,
                 token=self._token,
                 faults=tuple(fault for fault in spec.faults if str(fault) not in struck),
             )

@@ -9,16 +9,11 @@ import pytest
 import torch
 from torch import nn
 
-from elastic_train.diloco.attempt import (
-    AttemptResult,
-    AttemptRunner,
-    BackgroundAttempt,
-    Contribution,
-    LiveMemberMissing,
-    NonFiniteMean,
-)
+from elastic_train.diloco.attempt import AttemptResult, AttemptRunner, BackgroundAttempt, NonFiniteMean
 from elastic_train.diloco.compress import make_codec
+from elastic_train.diloco.contribution import Contribution
 from elastic_train.diloco.engine import IncompatibleReplica
+from elastic_train.diloco.guard import LiveMemberMissing
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment, flatten
 from elastic_train.diloco.quorum import Quorum, QuorumFailed, QuorumNumbering, QuorumRequest

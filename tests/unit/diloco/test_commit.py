@@ -13,10 +13,11 @@ from elastic_train.diloco.attempt import AttemptResult
 from elastic_train.diloco.commit import CommitOutcome, CommitProtocol, CommitResult
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply, AttemptState
 from elastic_train.diloco.quorum import Quorum
-from elastic_train.diloco.replica_group import ReplicaBroken
+from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.votes_and_weights import MemberStatus, Vote, VoteChoice, classify
 from elastic_train.exchange.communicator import ExchangeError
 from elastic_train.peer_ckpt.shards import combine
+from tests.support.replica_groups import together
 from tests.support.reports import NEWEST, REPORT
 
 TIMEOUT_S = 30.0
@@ -43,26 +44,6 @@ class AllGather:
         rows = list(self._rows)
         self._here.wait(TIMEOUT_S)
         return rows
-
-
-class FakeReplicaGroup:
-    """A replica's control group as one rank has it."""
-
-    def __init__(self, rank: int, all_gather: AllGather) -> None:
-        self.rank = rank
-        self._all_gather = all_gather
-
-    def gather(self, row: Sequence[int]) -> list[list[int]]:
-        return self._all_gather.gather(self.rank, row)
-
-    def broadcast(self, row: Sequence[int]) -> Any:
-        rows = self.gather(row)
-
-        class Heard:
-            def wait(self) -> list[int]:
-                return rows[0]
-
-        return Heard()
 
 
 class FakePeerGroup:
@@ -138,10 +119,10 @@ class World:
 
     def run(self) -> dict[SlotAndRank, CommitResult]:
         """Let all land at the same time. Raises what the first of them raises."""
-        replica_groups = [AllGather(self.ranks) for _ in range(self.replicas)]
+        replica_groups = [together(self.ranks) for _ in range(self.replicas)]
         with ThreadPoolExecutor(len(self.rank_ids)) as pool:
             outcome = {
-                (slot, rank): pool.submit(self._run_rank, slot, rank, FakeReplicaGroup(rank, replica_groups[slot]))
+                (slot, rank): pool.submit(self._run_rank, slot, rank, replica_groups[slot][rank])
                 for slot, rank in self.rank_ids
             }
         return {rank_id: decision.result() for rank_id, decision in outcome.items()}
@@ -175,17 +156,16 @@ class World:
             complete=fault != "incomplete",
         )
 
-    def _run_rank(self, slot: int, rank: int, replica_group: FakeReplicaGroup) -> CommitResult:
+    def _run_rank(self, slot: int, rank: int, replica_group: ReplicaGroup) -> CommitResult:
         protocol = CommitProtocol(
             slot=slot,
-            replica_group=replica_group,  # type: ignore[arg-type]
+            replica_group=replica_group,
             peer_group=self.peer_groups[slot, rank],  # type: ignore[arg-type]
             attempt_log=self.attempt_logs[slot],
             peers=self,  # type: ignore[arg-type]
             on_fault_point=self.points[slot, rank].append,
             on_alive=self._is_alive,
             doubt_timeout_s=self.doubt_timeout_s,
-            combine=combine,
         )
         return protocol.run(self.attempt(slot, rank), self.parts.get((slot, rank), rank))
 
@@ -391,7 +371,7 @@ def test_a_doubt_that_no_member_ends_breaks_the_replica() -> None:
         doubt_timeout_s=0.0,
     )
 
-    with pytest.raises(ReplicaBroken, match="whether outer step 7 was committed could not be settled"):
+    with pytest.raises(ReplicaBroken, match="whether outer step 7 was committed could not be resolved"):
         world.run()
 
     assert world.replies() == [AttemptReply(state=AttemptState.DOUBT)] * 2

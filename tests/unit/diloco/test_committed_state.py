@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from elastic_train.diloco.commit import CommittedState
+from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.outer_state import flatten
 from elastic_train.diloco.quorum import Quorum
 from elastic_train.diloco.replica_group import ReplicaGroup

@@ -8,8 +8,9 @@ import pytest
 import torch
 from torch import nn
 
-from elastic_train.diloco.attempt import Contribution
-from elastic_train.diloco.commit import CommittedState
+from elastic_train.diloco.commit import YesVote
+from elastic_train.diloco.committed_state import CommittedState
+from elastic_train.diloco.contribution import Contribution
 from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.interval import Interval, Trained
@@ -231,7 +232,7 @@ class Replica:
     def add_offer(self, snapshot: Snapshot | Exception, source: DonorOffer) -> None:
         self.fake_peers.offers[source] = snapshot
 
-    def catch_up(self, source: DonorOffer, voted: tuple[int, int, Contribution] | None = None) -> Sync | None:
+    def catch_up(self, source: DonorOffer, voted: YesVote | None = None) -> Sync | None:
         return self.healer.catch_up(source, voted)
 
     def everything(self) -> tuple[Any, ...]:
@@ -344,7 +345,7 @@ def test_what_the_peer_has_already_is_not_carried(fragment: int) -> None:
     source, snapshot = donor_at(LAST - 2)
     replica.add_offer(snapshot, source)
     step, state_hash = list(snapshot.header["history"].items())[fragment]
-    voted = int(step), state_hash, contribution(replica, fragment)
+    voted = YesVote(int(step), state_hash, contribution(replica, fragment))
     # Trained beside the sync, so no part of what was brought to it.
     replica.train(4)
 
@@ -371,7 +372,7 @@ def test_a_candidate_that_came_to_nothing_is_in_no_replicas_state(other: str) ->
     step, state_hash = next(iter(snapshot.header["history"].items()))
     voted = (int(step), state_hash + 1) if other == "hash" else (int(step) - 5, state_hash)
 
-    sync = replica.catch_up(source, (*voted, contribution(replica, 0)))
+    sync = replica.catch_up(source, YesVote(*voted, contribution(replica, 0)))
 
     assert sync == Sync(kind=SyncKind.CAUGHT_UP, outer_step=LAST - 2, tokens=0, carried=OWN_TOKENS)
     assert learned(replica) == [LEARNED, LEARNED]
@@ -384,7 +385,7 @@ def test_at_the_end_of_the_run_all_is_settled_although_one_fragment_had_it() -> 
     source, snapshot = donor_at(LAST)
     replica.add_offer(snapshot, source)
     step, state_hash = next(iter(snapshot.header["history"].items()))
-    voted = int(step), state_hash, contribution(replica, 0)
+    voted = YesVote(int(step), state_hash, contribution(replica, 0))
     replica.train(4)
 
     sync = replica.catch_up(source, voted)

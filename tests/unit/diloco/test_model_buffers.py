@@ -10,8 +10,9 @@ import pytest
 import torch
 from torch import nn
 
-from elastic_train.diloco.attempt import AttemptRunner, Contribution, StoredGradient
+from elastic_train.diloco.attempt import AttemptRunner
 from elastic_train.diloco.compress import make_codec
+from elastic_train.diloco.contribution import Contribution, StoredGradient
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment, flatten, split

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.diloco.votes_and_weights import steps_until_sync
+from elastic_train.diloco.interval_length import steps_until_sync
 
 STEP_S = st.floats(1e-3, 100.0)
 
