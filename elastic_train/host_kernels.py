@@ -57,17 +57,17 @@ Settings = tuple[np.float32, np.float32, bool, np.float32]
 T = TypeVar("T")
 
 
-def in_parallel(act: Callable[[slice], T], numel: int, *, all_cores: bool = False) -> list[T]:
-    """Call ``act`` with spans that cover ``numel`` numbers and begin at rows, one for each of torch's threads.
+def in_parallel(run: Callable[[slice], T], numel: int, *, all_cores: bool = False) -> list[T]:
+    """Call ``run`` with spans that cover ``numel`` numbers and begin at rows, one for each of torch's threads.
 
     Args:
         all_cores: use all cores that the process may use, also those of other ranks.
     """
     threads = min(_cores(os.getpid()) if all_cores else torch.get_num_threads(), numel // _WORTH_A_THREAD)
     if threads < 2:
-        return [act(slice(0, numel))]
+        return [run(slice(0, numel))]
     size = -(-numel // (threads * ROW)) * ROW
-    return list(_pool(os.getpid()).map(act, [slice(at, min(at + size, numel)) for at in range(0, numel, size)]))
+    return list(_pool(os.getpid()).map(run, [slice(at, min(at + size, numel)) for at in range(0, numel, size)]))
 
 
 @cache
@@ -208,34 +208,34 @@ def encode(
     minuend: Floats,
     subtrahend: Floats,
     factor: float,
-    kept: Floats,
-    held: Floats,
+    old_error: Floats,
+    new_error: Floats,
     bits: int,
     message: Bytes,
     total: int,
     start: int,
 ) -> None:
-    """Encode (minuend - subtrahend) * factor + kept, and write what the encoding lost into ``held``.
+    """Encode (minuend - subtrahend) * factor + old_error, and write what the encoding lost into ``new_error``.
 
     These are the numbers from ``start`` on, a multiple of ``BLOCK``, in a message of ``total`` numbers. ``subtrahend``,
-    ``kept`` and ``held`` may be ``NOTHING``.
+    ``old_error`` and ``new_error`` may be ``NOTHING``.
     """
     row, spare, done = np.empty(ROW, np.float32), np.empty(ROW + 1, np.int8), 0
-    if bits == 32 and subtrahend.size and not kept.size and not held.size:
+    if bits == 32 and subtrahend.size and not old_error.size and not new_error.size:
         out = message[4 * start :].view(np.float32)
         done = 0 if _until_line(out) else minuend.size // LINE * LINE
         for i in range(0, done, LINE):
             store_past_cache((load(minuend, i) - load(subtrahend, i)) * factor, out, i)
     for at in range(done, minuend.size, ROW):
-        left, right, errors = minuend[at : at + ROW], subtrahend[at:], kept[at:]
+        left, right, errors = minuend[at : at + ROW], subtrahend[at:], old_error[at:]
         values = row[: left.size]
         for i in range(left.size):
             value = (left[i] - right[i] if subtrahend.size else left[i]) * factor
-            values[i] = value + errors[i] if kept.size else value
+            values[i] = value + errors[i] if old_error.size else value
         _encode_row(values, bits, message, total, start + at, spare)
-        if held.size:
+        if new_error.size:
             _add_decoded(message, bits, total, start + at, np.float32(-1), values, spare)
-            _stream(values, held[at:])
+            _stream(values, new_error[at:])
     fence()
 
 
@@ -296,7 +296,7 @@ def outer_step(
     Returns:
         The ``hash_sum`` of the new anchor and of the new momentum, and whether the new anchor is finite.
     """
-    decoded, spare, one = np.empty((1, ROW), np.float32), np.empty(ROW + 1, np.int8), np.ones(1, np.float32)
+    decoded, spare, unit_weight = np.empty((1, ROW), np.float32), np.empty(ROW + 1, np.int8), np.ones(1, np.float32)
     anchor_sum, momentum_sum, is_finite, at = np.uint64(0), np.uint64(0), True, 0
     is_aligned = offset % BLOCK == _until_line(momentum_out) == 0
     while at < anchor.size:
@@ -308,7 +308,7 @@ def outer_step(
             terms, factors, first = messages.view(np.float32), weights, start + at
         else:
             _sum_row(messages, weights, bits, total, start + at, decoded[0, :size], spare)
-            terms, factors, first = decoded, one, 0
+            terms, factors, first = decoded, unit_weight, 0
         if in_lines:
             anchor_sums = momentum_sums = zeros = line_of(0)
             for i in range(0, size, LINE):

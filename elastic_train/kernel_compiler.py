@@ -31,7 +31,7 @@ def _fingerprint(function: Callable[..., Any]) -> str:
 def kernel(signature: str, **options: Any) -> Callable[[Function], Function]:
     """Compile a function that Python calls. It releases the GIL."""
 
-    def compiled(function: Function) -> Function:
+    def compile_kernel(function: Function) -> Function:
         jit = numba.njit
         try:
             # numba names its cache files after the function, and writes them without a lock. With one name, unlike
@@ -42,7 +42,7 @@ def kernel(signature: str, **options: Any) -> Callable[[Function], Function]:
             # No folder is writable, the disk is full, or the cache is damaged.
             return cast(Function, jit(signature, nogil=True, error_model="numpy", **options)(function))
 
-    return compiled
+    return compile_kernel
 
 
 def kernel_part(function: Function) -> Function:
@@ -133,7 +133,7 @@ def add_products(typing_context: Any, sums: Any, words: Any, keys: Any) -> Any:
         total, *factors = (builder.bitcast(argument, _PAIRS) for argument in arguments)
         half = _PAIRS([32] * (LINE // 2))
         for halves in (factors, [builder.shl(factor, half) for factor in factors]):
-            total = builder.add(total, builder.mul(*(builder.ashr(each, half) for each in halves)))
+            total = builder.add(total, builder.mul(*(builder.ashr(factor, half) for factor in halves)))
         return builder.bitcast(total, _FLOATS)
 
     return _LINE_TYPE(sums, words, keys), generate

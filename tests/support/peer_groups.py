@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 class Members:
-    """The wires of all members, in rank order."""
+    """The peer groups of all members, in rank order."""
 
     def __init__(self, peer_groups: list[PeerGroup], pool: ThreadPoolExecutor) -> None:
         self.peer_groups = peer_groups

@@ -1,7 +1,4 @@
-"""Control groups without process groups: of one rank, and of ranks that are threads of one process.
-
-Process groups of a single process, for tests of what a rank does with its peers.
-"""
+"""Groups of a replica's ranks within one process: of a single rank, and of ranks that are threads."""
 
 from __future__ import annotations
 
@@ -35,14 +32,14 @@ T = TypeVar("T")
 
 
 class Alone(ReplicaGroup):
-    """Of a replica of one rank."""
+    """The group of a replica of one rank."""
 
     def __init__(self) -> None:
         self.rank, self.ranks, self._aborted = 0, 1, False
 
 
 class Together(ReplicaGroup):
-    """Of one of several ranks, which meet in the rows that they share."""
+    """The group of one of several ranks, which meet in the rows that they share."""
 
     def __init__(self, rank: int, rows: list[list[int]], here: threading.Barrier) -> None:
         self.rank, self.ranks, self._aborted = rank, len(rows), False
@@ -60,7 +57,7 @@ class Together(ReplicaGroup):
 
 
 def together(ranks: int) -> list[ReplicaGroup]:
-    """The control groups of all ranks of one replica."""
+    """The groups of all ranks of one replica."""
     rows: list[list[int]] = [[] for _ in range(ranks)]
     here = threading.Barrier(ranks)
     return [Together(rank, rows, here) for rank in range(ranks)]

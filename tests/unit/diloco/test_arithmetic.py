@@ -178,6 +178,7 @@ def test_unlike_processors_and_releases_share_no_cache_file(tmp_path):
     assert [run(1), run(1), run(1, NUMBA_CPU_NAME="generic"), run(2)] == [(1, 1), (1, 1), (1, 2), (2, 3)]
 
 
+@pytest.mark.slow
 def test_kernels_for_the_oldest_processor_give_the_same_probe_without_a_cache(tmp_path):
     (blocked := tmp_path / "a file").touch()
     program = "import torch; from elastic_train.diloco.arithmetic import probe; print(probe(torch.device('cpu')))"

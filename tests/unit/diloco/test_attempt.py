@@ -16,37 +16,19 @@ from elastic_train.diloco.engine import IncompatibleReplica
 from elastic_train.diloco.guard import LiveMemberMissing
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment, flatten
-from elastic_train.diloco.quorum import Quorum, QuorumFailed, QuorumNumbering, QuorumRequest
+from elastic_train.diloco.quorum import Quorum, QuorumFailed, QuorumNumbering
 from elastic_train.diloco.reduce import ErrorFeedback, PeerGroup, Reducer
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus
 from elastic_train.exchange.communicator import ExchangeError
 from tests.support.peer_groups import CPU, Members, members
 from tests.support.reports import NEWEST, REPORT
+from tests.support.sync_fakes import FakeRequest
 
 TIMEOUT_S = 30.0
 SIZES = (11, 7)
 BUCKET_BYTES = 16
 TOKENS = (10, 30, 5)
 OUTER = OuterOptimizer(lr=0.7, momentum=0.9, nesterov=True, weight_decay=0.01)
-
-
-class FakeRequest(QuorumRequest):
-    """A request that is answered when the test says so, with a quorum or a failure."""
-
-    def __init__(self, answer: Quorum | Exception | None = None) -> None:
-        self.here = threading.Event()
-        self.waits = threading.Event()
-        self._answer = answer
-
-    def wait(self, timeout_s: float) -> bool:
-        self.waits.set()
-        return self.here.wait(timeout_s)
-
-    def take(self) -> Quorum:
-        if isinstance(self._answer, Exception):
-            raise self._answer
-        assert self._answer is not None
-        return self._answer
 
 
 class Member:
@@ -254,7 +236,7 @@ def test_the_outer_step_is_that_of_torch(pair: Members, nesterov: bool) -> None:
 
 
 @pytest.mark.parametrize(("compression", "atol"), [("bf16", 0.05), ("int8", 0.1), ("int4", 1.5)])
-def test_what_is_compressed_is_the_same_on_all_and_near_the_truth(
+def test_a_compressed_candidate_is_equal_on_all_members_and_near_the_exact_one(
     three: Members, compression: Literal["bf16", "int8", "int4"], atol: float
 ) -> None:
     world = World(three, compression=compression)
@@ -267,7 +249,7 @@ def test_what_is_compressed_is_the_same_on_all_and_near_the_truth(
         check_candidate(member, expected, rtol=0.0, atol=atol)
 
 
-def test_an_attempt_that_is_made_again_comes_to_the_same(pair: Members) -> None:
+def test_a_repeated_attempt_gives_the_same_candidate(pair: Members) -> None:
     world = World(pair)
 
     first, second = world.run(), world.run()
@@ -297,7 +279,7 @@ def test_a_fragment_without_parameters_is_synced_all_the_same(pair: Members) -> 
     assert [member.points for member in world.members] == [["reduce"]] * 2
 
 
-def test_members_are_told_the_quorum_by_the_number_that_never_goes_back(pair: Members) -> None:
+def test_members_agree_on_a_quorum_number_that_survives_lighthouse_restarts(pair: Members) -> None:
     world = World(pair)
     # One was there before the Lighthouse began to count anew.
     world.members[1].numbering.base = 40
@@ -375,7 +357,7 @@ def test_if_no_member_is_finite_there_is_no_candidate(pair: Members) -> None:
 
 @pytest.mark.parametrize("other", [{"layout_digest": 2}, {"config_digest": 2}])
 @pytest.mark.parametrize(("size", "foreign"), [(2, 1), (3, 0), (3, 2)])
-def test_a_member_that_runs_another_config_learns_it_and_the_others_which_it_is(
+def test_a_member_with_another_config_raises_and_its_peers_name_it(
     size: int, foreign: int, other: dict[str, int]
 ) -> None:
     with members(size) as joined:
@@ -429,7 +411,7 @@ def test_a_guard_that_says_no_leaves_everything_as_it_was(guarded: set[int]) -> 
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("compression", ["none", "bf16", "int8", "int4"])
 @pytest.mark.parametrize("value", [torch.inf, -torch.inf, torch.nan])
-def test_an_anchor_that_is_no_number_any_more_fails_the_attempt_of_all(
+def test_a_non_finite_anchor_fails_the_attempt_on_all_members(
     size: int, compression: Literal["none", "bf16", "int8", "int4"], value: float
 ) -> None:
     with members(size) as joined:
@@ -445,7 +427,7 @@ def test_an_anchor_that_is_no_number_any_more_fails_the_attempt_of_all(
     assert [member.state_hashes() for member in world.members] == before
 
 
-def test_a_momentum_that_is_no_number_any_more_fails_where_it_is() -> None:
+def test_a_non_finite_momentum_fails_the_attempt_only_on_its_member() -> None:
     with members(2) as joined:
         world = World(joined)
         world.members[1].fragments[0].committed.momentum[2] = torch.inf
@@ -474,7 +456,7 @@ def test_a_member_that_stops_in_the_middle_of_the_data_stops_the_others(failing:
     assert [member.state_hashes() for member in world.members] == before
 
 
-def test_a_quorum_that_came_to_nothing_is_the_end_of_the_attempt() -> None:
+def test_a_failed_quorum_request_ends_the_attempt() -> None:
     with members(1) as joined:
         world = World(joined)
         world.members[0].quorum_request._answer = QuorumFailed("the Lighthouse is gone")
@@ -490,7 +472,7 @@ def test_a_quorum_that_came_to_nothing_is_the_end_of_the_attempt() -> None:
 
 
 class CountingGroup(PeerGroup):
-    """A wire that counts operations which a test says were begun; it can be told how often it was looked at."""
+    """A peer group whose count of operations the test sets. It counts how often that is read."""
 
     def __init__(self) -> None:
         self.device = CPU
@@ -506,7 +488,7 @@ class CountingGroup(PeerGroup):
         return self.begun
 
 
-def test_an_attempt_is_called_back_while_it_waits() -> None:
+def test_a_background_attempt_can_be_cancelled_before_its_quorum() -> None:
     quorum_request, attempts = FakeRequest(), []
 
     def attempt() -> AttemptResult:
@@ -520,12 +502,12 @@ def test_an_attempt_is_called_back_while_it_waits() -> None:
 
     # It ended, so a quorum that comes now is another's to take.
     assert not background._thread.is_alive()
-    quorum_request.here.set()
+    quorum_request.answered.set()
     assert attempts == []
     assert not background.began
 
 
-def test_an_attempt_that_has_its_quorum_is_not_called_back() -> None:
+def test_a_background_attempt_cannot_be_cancelled_after_its_quorum() -> None:
     quorum_request, running, go, end = FakeRequest(), threading.Event(), threading.Event(), AttemptResult()
 
     def attempt() -> AttemptResult:
@@ -534,7 +516,7 @@ def test_an_attempt_that_has_its_quorum_is_not_called_back() -> None:
         return end
 
     background = BackgroundAttempt(quorum_request, CountingGroup(), attempt, CPU)
-    quorum_request.here.set()
+    quorum_request.answered.set()
     assert running.wait(TIMEOUT_S)
 
     assert not background.cancel()
@@ -546,12 +528,12 @@ def test_an_attempt_that_has_its_quorum_is_not_called_back() -> None:
 
 def test_a_background_attempt_takes_the_quorum_that_was_there_before_it() -> None:
     quorum_request, end = FakeRequest(), AttemptResult()
-    quorum_request.here.set()
+    quorum_request.answered.set()
 
     assert BackgroundAttempt(quorum_request, CountingGroup(), lambda: end, CPU).wait(lambda: None) is end
 
 
-def test_the_trainer_is_seen_alive_as_long_as_the_attempt_gets_somewhere() -> None:
+def test_each_operation_of_a_background_attempt_is_a_sign_of_life() -> None:
     quorum_request, peer_group, heard = FakeRequest(), CountingGroup(), threading.Semaphore(0)
     signs: list[int] = []
 
@@ -567,7 +549,7 @@ def test_the_trainer_is_seen_alive_as_long_as_the_attempt_gets_somewhere() -> No
                 assert heard.acquire(timeout=TIMEOUT_S)
         return AttemptResult()
 
-    quorum_request.here.set()
+    quorum_request.answered.set()
     BackgroundAttempt(quorum_request, peer_group, attempt, CPU).wait(alive)
 
     assert [number for number in signs if number] == [1, 2, 3]
@@ -582,7 +564,7 @@ def test_an_attempt_that_hangs_is_no_sign_of_life() -> None:
         return AttemptResult()
 
     background = BackgroundAttempt(quorum_request, peer_group, attempt, CPU)
-    quorum_request.here.set()
+    quorum_request.answered.set()
     background.wait(lambda: signs.append(peer_group.begun))
 
     assert peer_group.looks > 5
@@ -591,25 +573,25 @@ def test_an_attempt_that_hangs_is_no_sign_of_life() -> None:
 
 
 @pytest.mark.parametrize("error", [IncompatibleReplica("another model"), SystemExit(3)], ids=["foreign", "exit"])
-def test_what_ends_the_replica_ends_it_in_the_main_thread(error: BaseException) -> None:
+def test_a_fatal_error_of_a_background_attempt_is_raised_in_the_main_thread(error: BaseException) -> None:
     quorum_request = FakeRequest()
 
     def attempt() -> AttemptResult:
         raise error
 
     background = BackgroundAttempt(quorum_request, CountingGroup(), attempt, CPU)
-    quorum_request.here.set()
+    quorum_request.answered.set()
 
     with pytest.raises(type(error)) as raised:
         background.wait(lambda: None)
     assert raised.value is error
 
 
-def test_a_foreign_replica_learns_it_when_it_lands() -> None:
+def test_a_background_attempt_raises_on_an_incompatible_replica() -> None:
     with members(2) as joined:
         world = World(joined, {1: {"layout_digest": 2}})
         for member in world.members:
-            member.quorum_request.here.set()
+            member.quorum_request.answered.set()
 
         def act(rank: int) -> AttemptResult | None:
             member = world.members[rank]

@@ -1,4 +1,4 @@
-"""How attempts land: all ranks of all replicas in threads, with everything around the agreement in memory."""
+"""The two-phase commit, with all ranks of all replicas in threads and fake groups between them."""
 
 import itertools
 import threading
@@ -118,7 +118,7 @@ class World:
         return list(itertools.product(range(self.replicas), range(self.ranks)))
 
     def run(self) -> dict[SlotAndRank, CommitResult]:
-        """Let all land at the same time. Raises what the first of them raises."""
+        """Let all vote at the same time. Raises what the first of them raises."""
         replica_groups = [together(self.ranks) for _ in range(self.replicas)]
         with ThreadPoolExecutor(len(self.rank_ids)) as pool:
             outcome = {
@@ -128,7 +128,7 @@ class World:
         return {rank_id: decision.result() for rank_id, decision in outcome.items()}
 
     def of_replicas(self) -> list[CommitResult]:
-        """Let all land; the end of each replica's attempt, which is the same on all its ranks but for the time."""
+        """Let all vote; the end of each replica's attempt, which is the same on all its ranks but for the time."""
         ends = {rank_id: replace(decision, doubt_s=0.0) for rank_id, decision in self.run().items()}
         assert all(ends[slot, rank] == ends[slot, 0] for slot, rank in self.rank_ids)
         return [ends[slot, 0] for slot in range(self.replicas)]
@@ -172,7 +172,7 @@ class World:
     def _is_alive(self) -> None:
         self.alive += 1
 
-    # What the agreement asks of ``Peers``.
+    # What the protocol asks of ``Peers``.
 
     def ask(self, slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> AttemptReply | None:
         self.questions.append((slot, incarnation))
@@ -195,7 +195,7 @@ def committed(candidate: int) -> AttemptReply:
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_all_hold_the_same_and_commit(ranks: int) -> None:
+def test_replicas_with_equal_candidates_commit(ranks: int) -> None:
     world = World(ranks=ranks)
     candidate = combine(range(ranks))
 
@@ -240,7 +240,7 @@ def test_a_replica_that_lacks_data_leaves_its_attempt_closed_under_its_own_name(
 @pytest.mark.parametrize(
     "row", [{"outer_step": NEWEST - 1}, {"finite": False}, {"state_hash": 2}], ids=["behind", "non-finite", "diverged"]
 )
-def test_a_member_that_is_not_in_the_average_abstains_and_keeps_no_member_from_it(row: dict[str, Any]) -> None:
+def test_a_member_outside_the_average_abstains_and_the_others_commit(row: dict[str, Any]) -> None:
     world = World(replicas=3, reports={2: row})
     assert world.statuses[:2] == [MemberStatus.OK] * 2
 
@@ -255,7 +255,7 @@ def test_a_member_that_is_not_in_the_average_abstains_and_keeps_no_member_from_i
     assert world.peer_groups[0, 1].vote == Vote(choice=VoteChoice.YES, candidate=world.candidate(0))
 
 
-def test_a_member_that_abstains_and_lacks_data_is_not_left_out_for_certain() -> None:
+def test_a_member_outside_the_average_that_lacks_data_aborts() -> None:
     world = World(replicas=3, reports={2: {"finite": False}}, faults={(2, 1): "incomplete"})
 
     *ends, lacking = world.of_replicas()
@@ -268,7 +268,7 @@ def test_a_member_that_abstains_and_lacks_data_is_not_left_out_for_certain() -> 
 
 
 @pytest.mark.parametrize(("replicas", "other", "minority"), [(3, 0, [0]), (3, 1, [1]), (2, 1, [1]), (2, 0, [1])])
-def test_other_candidates_are_committed_by_no_member(replicas: int, other: int, minority: list[int]) -> None:
+def test_differing_candidates_are_committed_by_no_member(replicas: int, other: int, minority: list[int]) -> None:
     world = World(replicas=replicas, parts={(other, 1): 99})
 
     ends = world.of_replicas()
@@ -290,7 +290,7 @@ def test_a_mismatch_that_one_rank_saw_is_known_to_the_other() -> None:
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_one_rank_that_sees_the_vote_pass_speaks_for_its_replica(rank: int) -> None:
+def test_a_replica_commits_if_any_rank_saw_the_vote_pass(rank: int) -> None:
     world = World(faults={(1, rank): "deaf"})
 
     sound, torn = world.of_replicas()
@@ -343,7 +343,7 @@ def test_a_member_that_saw_nothing_learns_that_a_peer_never_voted_yes() -> None:
     assert world.points[1, 0] == ["vote"]
 
 
-def test_if_no_member_saw_it_pass_no_member_commits() -> None:
+def test_no_member_commits_if_none_saw_the_vote_pass() -> None:
     world = World(replicas=3, faults={(slot, rank): "deaf" for slot in range(3) for rank in range(2)})
 
     ends = world.of_replicas()
@@ -353,7 +353,7 @@ def test_if_no_member_saw_it_pass_no_member_commits() -> None:
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_the_dead_are_not_waited_for(ranks: int) -> None:
+def test_an_attempt_in_doubt_does_not_wait_for_dead_members(ranks: int) -> None:
     world = World(
         ranks=ranks, faults={(slot, rank): "deaf" for slot in range(2) for rank in range(ranks)}, dead=frozenset({0, 1})
     )
@@ -389,7 +389,7 @@ def test_a_member_that_abstained_is_not_asked() -> None:
     assert {slot for slot, _ in world.questions} == {0, 1}
 
 
-def test_a_doubt_is_no_standstill_to_the_watchdog() -> None:
+def test_ranks_show_signs_of_life_while_an_attempt_is_in_doubt() -> None:
     """Rank 0 asks for a while, and all ranks say that they live."""
     world = World(faults={(1, 0): "deaf", (1, 1): "deaf"})
     answer, asked = world.ask, threading.Event()
@@ -410,7 +410,7 @@ FATES: list[Fault | None] = [None, "deaf", "incomplete"]
 
 
 @pytest.mark.parametrize("first", FATES, ids=str)
-def test_whatever_befalls_the_ranks_no_two_replicas_end_apart(first: Fault | None) -> None:
+def test_replicas_reach_the_same_outcome_under_any_faults_of_their_ranks(first: Fault | None) -> None:
     rank_ids = list(itertools.product(range(2), range(2)))
     for rest in itertools.product(FATES, repeat=3):
         faults = {rank_id: fate for rank_id, fate in zip(rank_ids, (first, *rest), strict=True) if fate is not None}

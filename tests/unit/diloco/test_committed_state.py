@@ -55,7 +55,7 @@ def test_all_replicas_begin_with_the_same_hash() -> None:
     assert (one.history, one.members) == ({}, [])
 
 
-def test_the_state_is_that_of_all_ranks_in_their_order() -> None:
+def test_the_state_hash_combines_the_ranks_hashes_in_order() -> None:
     replica_groups = together(2)
 
     ranks = on_each_rank(2, lambda rank: committed_state_of(3, replica_group=replica_groups[rank], first=float(rank)))
@@ -80,7 +80,7 @@ def test_a_candidate_changes_nothing_until_it_is_committed() -> None:
 
 
 @pytest.mark.parametrize("fragment", [0, 1])
-def test_a_commit_is_what_was_foreseen(fragment: int) -> None:
+def test_a_commit_gives_the_predicted_rank_hash(fragment: int) -> None:
     committed_state = committed_state_of(3, 2)
     other = committed_state.fragments[1 - fragment].committed
     committed_state.fragments[fragment].candidate.anchor.fill_(5.0)
@@ -109,7 +109,7 @@ def test_only_the_last_outer_steps_are_remembered() -> None:
 @pytest.mark.parametrize("kind", ["anchor", "momentum"])
 @pytest.mark.parametrize("fragment", [0, 1])
 @pytest.mark.parametrize("bit", [0, 30])
-def test_one_bit_that_flips_in_memory_is_found(kind: str, fragment: int, bit: int) -> None:
+def test_a_flipped_bit_in_the_committed_state_is_detected(kind: str, fragment: int, bit: int) -> None:
     committed_state = committed_state_of(3, 2)
     for step in range(1, 4):
         commit(committed_state, step, step % 2, float(step))
@@ -133,7 +133,7 @@ def test_a_candidate_that_is_being_computed_is_no_damage() -> None:
     assert committed_state.is_sound()
 
 
-def test_a_peer_that_adopts_a_state_has_it_with_all_its_proofs() -> None:
+def test_an_adopted_state_brings_its_hashes_history_and_members() -> None:
     donor, joiner = committed_state_of(3, 2), committed_state_of(3, 2, first=50.0)
     donor.numbering.record(Quorum(key=1, number=6, replica_ids=("a", "b"), rank=0))
     donor.numbering.agree([40])
@@ -187,7 +187,7 @@ def test_fragments_that_are_carried_keep_what_they_have_learned(carried: set[int
     assert committed_state.rank_hash == donor.rank_hash
 
 
-def test_the_parts_of_a_snapshot_hash_as_its_owner_says() -> None:
+def test_a_staged_snapshot_has_the_rank_hash_of_its_header() -> None:
     committed_state = committed_state_of(3, 2)
     commit(committed_state, 1, 1, 2.0)
 

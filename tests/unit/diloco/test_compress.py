@@ -49,7 +49,7 @@ def by_block(values: torch.Tensor) -> np.ndarray:
 
 
 @given(names, sizes)
-def test_sizes_are_what_is_promised(name: str, numel: int) -> None:
+def test_encoded_sizes_follow_the_formula_and_are_aligned(name: str, numel: int) -> None:
     blocks = -(-numel // BLOCK)
     exact = {"bf16": 2 * numel, "int8": 4 * blocks + numel, "int4": 4 * blocks + (numel + 1) // 2}[name]
 
@@ -100,7 +100,7 @@ def test_zeros_and_signs_survive(name: str, values: torch.Tensor) -> None:
 
 
 @given(names, gradients(), st.data())
-def test_what_is_not_finite_stays_visible_and_in_its_block(
+def test_a_non_finite_number_stays_non_finite_and_spoils_only_its_block(
     name: str, values: torch.Tensor, data: st.DataObject
 ) -> None:
     at = data.draw(st.integers(0, values.numel() - 1))
@@ -118,7 +118,7 @@ def test_what_is_not_finite_stays_visible_and_in_its_block(
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("tiny", [1.4e-45, 7e-44, 2.5e-43, 1e-38])
-def test_the_smallest_numbers_do_no_harm(name: str, tiny: float) -> None:
+def test_subnormal_numbers_decode_within_their_own_magnitude(name: str, tiny: float) -> None:
     values = torch.tensor([tiny, -tiny, 0.0])
 
     out = round_trip(codec_called(name), values)
@@ -128,7 +128,7 @@ def test_the_smallest_numbers_do_no_harm(name: str, tiny: float) -> None:
 
 
 @given(names, gradients(), gradients())
-def test_memory_that_is_used_again_leaves_no_trace(name: str, first: torch.Tensor, second: torch.Tensor) -> None:
+def test_a_reused_codec_gives_the_bytes_of_a_new_one(name: str, first: torch.Tensor, second: torch.Tensor) -> None:
     used = codec_called(name)
     round_trip(used, first)
 
@@ -145,7 +145,7 @@ def test_encoding_leaves_the_numbers_alone(name: str, values: torch.Tensor) -> N
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_nothing_large_is_allocated_again(name: str) -> None:
+def test_a_codec_allocates_large_tensors_only_once(name: str) -> None:
     codec, numel = codec_called(name), 64 * BLOCK + 3
     values, out = torch.randn(numel), torch.empty(codec.encoded_size(numel), dtype=torch.uint8)
     codec.encode(values, out)

@@ -1,266 +1,39 @@
 """How a replica takes over a peer's state; the transfer itself is the matter of ``test_peers``."""
 
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import pytest
 import torch
-from torch import nn
 
 from elastic_train.diloco.commit import YesVote
-from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.contribution import Contribution
 from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind
-from elastic_train.diloco.healing import Healer
-from elastic_train.diloco.interval import Interval, Trained
-from elastic_train.diloco.outer_state import flatten
 from elastic_train.diloco.peers import DonorOffer
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher
+from elastic_train.diloco.snapshot_publisher import INNER, OUTER
 from elastic_train.lighthouse.members import Member
-from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, TransferFailed, Unwanted
-from elastic_train.peer_ckpt.layout import Layout
-from elastic_train.peer_ckpt.shards import combine, hash_tensors, load_tensors, tensor_bytes
+from elastic_train.peer_ckpt.client import TransferFailed, Unwanted
+from elastic_train.peer_ckpt.shards import combine, hash_tensors
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.system_calls import memfd_create
-from tests.support.replica_groups import Alone, on_each_rank, together
+from tests.support.healing import (
+    DONOR,
+    LAST,
+    LEARNED,
+    OWN_TOKENS,
+    SIZES,
+    FakePeers,
+    Replica,
+    donor_at,
+    flip,
+    holds,
+)
+from tests.support.replica_groups import on_each_rank, together
 from tests.support.reports import REPORT
-
-TIMEOUT_S = 30.0
-SIZES = (3, 2)
-LEARNED = 0.5
-SCHEDULE = OuterSchedule(steps=12, sync_every=4, fragments=len(SIZES))
-LAST = SCHEDULE.outer_steps
-DONOR = 1
-OWN_TOKENS = 30
-
-
-class RecordedEvents:
-    """Notes what it is told."""
-
-    def __init__(self) -> None:
-        self.calls: list[tuple[Any, ...]] = []
-        self.sources: list[StateSource] = []
-        self.transfers = 0
-
-    def on_heal_started(self, donors: Sequence[int], outer_step: int) -> None:
-        self.calls.append(("heal_started", *donors, outer_step))
-
-    def on_transfer_started(self) -> None:
-        self.transfers += 1
-
-    def on_transfer_progress(self, received: int, total: int, donors: Mapping[int, int]) -> None:
-        assert received <= total == sum(donors.values())
-
-    def on_heal_finished(
-        self,
-        primary: int,
-        donors: Mapping[int, int],
-        outer_step: int,
-        duration_s: float,
-        rank_hash: int,
-        source: StateSource = StateSource.PEERS,
-    ) -> None:
-        assert primary in (*donors, FakePeers.slot)
-        self.sources.append(source)
-        self.calls.append(("heal_finished", primary, outer_step, sum(donors.values()), rank_hash))
-
-    def on_caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
-        self.calls.append(("caught_up", outer_step, tokens, donor))
-
-
-class Rank:
-    """Trainer hooks that also publish, and keep their snapshots."""
-
-    def __init__(self, value: float) -> None:
-        self.moment = torch.full((4,), value)
-        self.counter = value
-        self.followed: list[bool] = []
-        self.taken: list[Snapshot] = []
-        self.lives = 0
-        self.after_take: Callable[[], None] = lambda: None
-        self.shown: list[Snapshot] = []
-
-    def on_fault_point(self, point: str) -> None: ...
-
-    def on_alive(self) -> None:
-        self.lives += 1
-
-    def on_quorum_wait(self) -> None: ...
-
-    def moments(self) -> dict[str, torch.Tensor]:
-        return {"exp_avg": self.moment}
-
-    def counters(self) -> dict[str, Any]:
-        return {"counter": self.counter}
-
-    def load_state(self, snapshot: Snapshot) -> None:
-        load_tensors(self.moments().items(), snapshot.sections[INNER])
-        self.counter = snapshot.header["extra"]["counter"]
-        self.taken.append(snapshot)
-        self.after_take()
-
-    def load_positions(self, snapshot: Snapshot, *, included: bool) -> None:
-        self.followed.append(included)
-
-    def publish(self, snapshot: Snapshot) -> None:
-        self.shown.append(snapshot)
-
-
-class FakePeers:
-    """The peers of a rank: states to be had, or not, in the order in which they are preferred."""
-
-    slot = 9
-
-    def __init__(self) -> None:
-        self.offers: dict[DonorOffer, Snapshot | Exception] = {}
-        self.fetched: list[int] = []
-        self.notified: list[int] = []
-        self.primary: Member | None = None
-        self.now: dict[Member, tuple[int, int]] = {}
-        """Outer step and hash that peers answer with when they are asked themselves."""
-        self.released_count = 0
-        self.looks: list[tuple[int, Sequence[int] | None]] = []
-
-    def find_donors(
-        self, at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()
-    ) -> DonorOffer | None:
-        self.looks.append((at_least, list(among) if among is not None else None))
-        fit = [
-            offer
-            for offer in self.offers
-            if offer.outer_step >= at_least and (among is None or offer.donors[0][0] in among)
-        ]
-        return next((offer for offer in fit if offer.donors[0] not in avoid), None)
-
-    def fetch(
-        self,
-        offer: DonorOffer,
-        sections: Sequence[str],
-        shared: Sequence[str],
-        *,
-        alive: Callable[[], None],
-        on_progress: Callable[[int, int, Mapping[int, int]], None],
-        into: Destination,
-    ) -> Fetched:
-        assert shared == [OUTER]
-        alive()
-        (slot, incarnation), *_ = offer.donors
-        self.fetched.append(slot)
-        found = self.offers[offer]
-        if isinstance(found, Exception):
-            raise found
-        received = {section: {} for section in sections}
-        for spec in Layout.of(found, sections, 1 << 20).specs:
-            received[spec.section][spec.name] = into(spec).copy_(found.sections[spec.section][spec.name])
-        snapshot = Snapshot(found.header, received)
-        size = tensor_bytes(snapshot.sections)
-        on_progress(size, size, {slot: size})
-        slot, incarnation = self.primary or (slot, incarnation)
-        donor = Donor(slot=slot, incarnation=incarnation, address="")
-        return Fetched(snapshot=snapshot, primary=donor, donors={donor: size}, refetched=0)
-
-    def find_confirming_donor(self, offer: DonorOffer) -> Member | None:
-        asked = (member for member in offer.donors if self.now.get(member) == (offer.outer_step, offer.state_hash))
-        return next(asked, None)
-
-    def release_donors(self) -> None:
-        self.released_count += 1
-
-    def notify_loaded(self, primary: Donor, outer_step: int) -> None:
-        self.notified.append(primary.slot)
-
-
-class Replica:
-    """One rank of a replica that has trained a little since its anchor."""
-
-    def __init__(
-        self,
-        replica_group: ReplicaGroup | None = None,
-        *,
-        first: float = 0.0,
-        timeout_s: float = TIMEOUT_S,
-        remains: Snapshot | None = None,
-        memory: SharedMemory | None = None,
-        fake_peers: FakePeers | None = None,
-    ) -> None:
-        self.replica_group = replica_group or Alone()
-        self.found = remains
-        self.parameters = [nn.Parameter(torch.arange(float(size)) + first) for size in SIZES]
-        modules = [nn.ParameterList([parameter]) for parameter in self.parameters]
-        self.fragments = flatten(
-            modules,
-            device=torch.device("cpu"),
-            pin_memory=False,
-            allocate=memory and memory.allocate,
-            blank=remains is not None,
-            received=remains.sections.get(OUTER) if remains is not None and memory is not None else None,
-        )
-        self.committed_state = CommittedState(self.fragments, self.replica_group)
-        self.interval = Interval(SCHEDULE)
-        self.rank, self.sync_events, self.fake_peers = Rank(first), RecordedEvents(), fake_peers or FakePeers()
-        hooks: Any = self.rank
-        self.publisher = SnapshotPublisher(hooks, self.fragments, hooks, memory=memory)
-        peers: Any = self.fake_peers
-        sync_events: Any = self.sync_events
-        self.healer = Healer(
-            replica_group=self.replica_group,
-            peers=peers,
-            committed_state=self.committed_state,
-            interval=self.interval,
-            publisher=self.publisher,
-            hooks=hooks,
-            sync_events=sync_events,
-            timeout_s=timeout_s,
-            remains=remains,
-        )
-        for parameter in self.parameters:
-            parameter.data += LEARNED
-        self.train(OWN_TOKENS)
-
-    def train(self, tokens: int) -> None:
-        self.interval.add(Trained(tokens=tokens, seconds=1.0))
-
-    def publish(self, outer_step: int) -> Snapshot:
-        self.publisher.publish(self.committed_state.header(outer_step))
-        self.publisher.wait_until_published()
-        return self.rank.shown[-1]
-
-    def add_offer(self, snapshot: Snapshot | Exception, source: DonorOffer) -> None:
-        self.fake_peers.offers[source] = snapshot
-
-    def catch_up(self, source: DonorOffer, voted: YesVote | None = None) -> Sync | None:
-        return self.healer.catch_up(source, voted)
-
-    def everything(self) -> tuple[Any, ...]:
-        """What must be the same where nothing was taken over."""
-        return (
-            [parameter.tolist() for parameter in self.parameters],
-            [fragment.committed.hash() for fragment in self.fragments],
-            self.committed_state.header(0),
-            self.rank.moment.tolist(),
-            self.rank.counter,
-            (self.rank.followed, self.rank.taken),
-            (self.interval.outer_step, self.interval.done, self.interval.pending_tokens),
-            [(shown.is_retired(INNER), shown.is_retired(OUTER)) for shown in self.rank.shown],
-        )
-
-
-def donor_at(outer_step: int, *, slot: int = DONOR, first: float = 100.0) -> tuple[DonorOffer, Snapshot]:
-    """A peer of one rank and what it shows; each fragment has an outer step behind it."""
-    replica = Replica(first=first)
-    for index, fragment in enumerate(replica.fragments):
-        fragment.candidate.anchor.copy_(fragment.committed.anchor + 10 * (index + 1))
-        fragment.candidate.momentum.fill_(index + 1.0)
-        part = fragment.candidate.hash()
-        state_hash = combine([replica.committed_state.rank_hash_with(index, part)])
-        at = outer_step - len(SIZES) + 1 + index
-        replica.committed_state.commit(at, index, candidate_hash=part, state_hash=state_hash, members=[(slot, 0)])
-    state = DonorOffer(outer_step=outer_step, state_hash=replica.committed_state.state_hash, donors=((slot, 0),))
-    return state, replica.publish(outer_step)
 
 
 def learned(replica: Replica) -> list[float]:
@@ -271,16 +44,6 @@ def learned(replica: Replica) -> list[float]:
         assert len(values) == 1
         differences.append(values.pop())
     return differences
-
-
-def holds(replica: Replica, snapshot: Snapshot) -> bool:
-    """Whether the outer state is that of the snapshot."""
-    outer = snapshot.sections[OUTER]
-    return replica.committed_state.is_sound() and all(
-        torch.equal(fragment.committed.anchor, outer[f"{index}.anchor"])
-        and torch.equal(fragment.committed.momentum, outer[f"{index}.momentum"])
-        for index, fragment in enumerate(replica.fragments)
-    )
 
 
 def contribution(replica: Replica, fragment: int) -> Contribution:
@@ -306,7 +69,9 @@ def contribution(replica: Replica, fragment: int) -> Contribution:
         (LAST, [0.0, 0.0], OWN_TOKENS),
     ],
 )
-def test_own_progress_is_carried_into_what_still_syncs(outer_step: int, carried: list[float], averaged: int) -> None:
+def test_a_catch_up_carries_local_updates_only_into_fragments_that_sync_again(
+    outer_step: int, carried: list[float], averaged: int
+) -> None:
     replica = Replica()
     source, snapshot = donor_at(outer_step)
     replica.add_offer(snapshot, source)
@@ -340,7 +105,7 @@ def test_a_catch_up_does_not_go_through_the_steps_that_remain() -> None:
 
 
 @pytest.mark.parametrize("fragment", [0, 1])
-def test_what_the_peer_has_already_is_not_carried(fragment: int) -> None:
+def test_a_catch_up_does_not_carry_a_contribution_that_the_donor_committed(fragment: int) -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST - 2)
     replica.add_offer(snapshot, source)
@@ -365,7 +130,7 @@ def test_what_the_peer_has_already_is_not_carried(fragment: int) -> None:
 
 
 @pytest.mark.parametrize("other", ["hash", "step"])
-def test_a_candidate_that_came_to_nothing_is_in_no_replicas_state(other: str) -> None:
+def test_a_catch_up_carries_a_contribution_that_the_donor_did_not_commit(other: str) -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST - 2)
     replica.add_offer(snapshot, source)
@@ -380,7 +145,7 @@ def test_a_candidate_that_came_to_nothing_is_in_no_replicas_state(other: str) ->
     assert replica.rank.followed == [False]
 
 
-def test_at_the_end_of_the_run_all_is_settled_although_one_fragment_had_it() -> None:
+def test_a_catch_up_to_the_last_outer_step_leaves_no_pending_tokens() -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST)
     replica.add_offer(snapshot, source)
@@ -396,7 +161,7 @@ def test_at_the_end_of_the_run_all_is_settled_although_one_fragment_had_it() -> 
     assert [replica.interval.pending_tokens_of(index) for index in range(2)] == [0, 0]
 
 
-def test_what_it_shows_is_withdrawn_before_a_peers_state_lies_there() -> None:
+def test_a_catch_up_retires_the_replicas_own_snapshots() -> None:
     replica = Replica()
     own = replica.publish(0)
     source, snapshot = donor_at(LAST - 2)
@@ -435,7 +200,7 @@ REFUSED: dict[str, Callable[[Snapshot], Snapshot | Exception]] = {
 @pytest.mark.parametrize("way", ["catch_up", "heal"])
 @pytest.mark.parametrize("kind", REFUSED)
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_state_that_is_not_the_one_named_on_one_rank_is_refused_on_all(way: str, kind: str, rank: int) -> None:
+def test_a_bad_transfer_on_one_rank_is_refused_on_all(way: str, kind: str, rank: int) -> None:
     replica_groups = together(2)
     parts = [donor_at(LAST - 2, first=first)[1] for first in (100.0, 200.0)]
     state_hash = combine([part.header["rank_hash"] for part in parts])
@@ -454,7 +219,7 @@ def test_a_state_that_is_not_the_one_named_on_one_rank_is_refused_on_all(way: st
     assert on_each_rank(2, refuses) == [True, True]
 
 
-def test_the_same_state_whole_on_all_ranks_is_taken_by_all() -> None:
+def test_all_ranks_heal_from_the_offer_that_rank_0_found() -> None:
     replica_groups = together(2)
     parts = [donor_at(LAST - 2, first=first)[1] for first in (100.0, 200.0)]
     hashes = [part.header["rank_hash"] for part in parts]
@@ -471,7 +236,7 @@ def test_the_same_state_whole_on_all_ranks_is_taken_by_all() -> None:
     assert on_each_rank(2, takes) == [True, True]
 
 
-def test_parts_of_two_states_are_no_state() -> None:
+def test_shards_that_reach_the_wrong_ranks_are_refused() -> None:
     replica_groups = together(2)
     parts = [donor_at(LAST - 2, first=first)[1] for first in (100.0, 200.0)]
     hashes = [part.header["rank_hash"] for part in parts]
@@ -488,7 +253,7 @@ def test_parts_of_two_states_are_no_state() -> None:
 # -- healing -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_heal_takes_everything_and_forgets_its_own() -> None:
+def test_a_heal_loads_the_full_state_and_drops_local_updates() -> None:
     replica = Replica()
     own = replica.publish(0)
     source, snapshot = donor_at(LAST - 2)
@@ -576,7 +341,7 @@ def test_only_a_donor_that_fits_is_asked() -> None:
     assert replica.fake_peers.fetched == [1]
 
 
-def test_a_state_that_differs_once_it_is_in_place_is_no_state() -> None:
+def test_a_heal_raises_if_the_loaded_state_differs_from_the_donors() -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST - 2)
     replica.add_offer(snapshot, source)
@@ -619,7 +384,7 @@ def test_moments_come_from_one_replica_for_all_ranks(same: bool) -> None:
     assert on_each_rank(2, takes) == [same, same]
 
 
-def test_a_member_that_has_only_moved_on_is_asked_again_at_once() -> None:
+def test_a_donor_that_has_committed_again_does_not_count_as_failed() -> None:
     replica = Replica()
     older, _ = donor_at(LAST - 3)
     newer, snapshot = donor_at(LAST - 2)
@@ -702,7 +467,7 @@ def heal(left: LeftInMemory, rank: int, replica_group: ReplicaGroup, now: Mappin
     return replica
 
 
-def test_a_state_that_is_still_the_runs_is_taken_from_memory(left: LeftInMemory) -> None:
+def test_a_current_state_is_loaded_from_the_hosts_memory(left: LeftInMemory) -> None:
     left.keep(0, 1)
     replica_groups = together(2)
     # The first donor of the offer is gone; the second says it.
@@ -719,15 +484,11 @@ def test_a_state_that_is_still_the_runs_is_taken_from_memory(left: LeftInMemory)
         assert replica.sync_events.sources == [StateSource.MEMORY]
 
 
-def flip(tensor: torch.Tensor) -> None:
-    tensor.view(torch.int32)[1] ^= 1 << 9
-
-
 @pytest.mark.parametrize(
     "why",
     ["no peer answers", "a peer is newer", "another state", "one rank has none", "an anchor", "a moment", "index"],
 )
-def test_any_doubt_about_it_means_the_network_for_all_ranks(left: LeftInMemory, why: str) -> None:
+def test_all_ranks_fetch_if_the_state_in_memory_is_stale_or_damaged(left: LeftInMemory, why: str) -> None:
     left.keep(*((0,) if why == "one rank has none" else (0, 1)))
     replica_groups = together(2)
     now = {(DONOR, 0): (LAST - 2, left.offer.state_hash)}
@@ -755,7 +516,7 @@ def test_any_doubt_about_it_means_the_network_for_all_ranks(left: LeftInMemory, 
     assert on_each_rank(2, act) == [(are_fetched, [DONOR], [StateSource.PEERS])] * 2
 
 
-def test_memory_is_looked_at_once(left: LeftInMemory) -> None:
+def test_the_state_in_memory_is_dropped_after_an_offer_that_it_does_not_fit(left: LeftInMemory) -> None:
     left.keep(0)
     replica = Replica(remains=SharedMemory(left.path(0)).previous_snapshot)
     offer, snapshot = donor_at(LAST - 2, first=100.0)
@@ -770,7 +531,7 @@ def test_memory_is_looked_at_once(left: LeftInMemory) -> None:
     assert replica.sync_events.sources == [StateSource.PEERS]
 
 
-def test_a_state_is_received_where_it_stays() -> None:
+def test_a_fetched_state_is_published_from_the_tensors_that_received_it() -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST - 2)
     replica.add_offer(snapshot, source)

@@ -76,10 +76,10 @@ class Script:
         return says.pop(0) if len(says) > 1 else says[0]
 
 
-# ---- the case that went wrong before answers were bound to the dead ----
+# ---- a reply counts only under the deaths that were known ----
 
 
-def test_a_doubt_is_void_once_a_death_is_known() -> None:
+def test_a_reply_of_doubt_stops_counting_once_a_death_is_known() -> None:
     """A commits; C hears "doubt" from B; B hears "committed" from A and commits; A dies. C must not add up the old
     doubt and the death."""
     attempt_log_a, attempt_log_b, attempt_log_c = voted_yes(), voted_yes(), voted_yes()
@@ -131,7 +131,7 @@ def test_an_answer_that_was_under_way_when_the_promise_was_given_does_not_count(
 # ---- what each answer is worth ----
 
 
-def test_a_peer_that_committed_my_candidate_commits_me() -> None:
+def test_an_attempt_in_doubt_commits_if_a_peer_committed_its_candidate() -> None:
     attempt_log = voted_yes()
 
     assert resolve_with_manual_clock(attempt_log, {1, 2}, Script(r1=[None], r2=[OPEN, COMMITTED])) is Resolution.COMMIT
@@ -139,7 +139,7 @@ def test_a_peer_that_committed_my_candidate_commits_me() -> None:
 
 
 @pytest.mark.parametrize("first", [DOUBT, ABORTED])
-def test_all_in_doubt_or_aborted_abort(first: AttemptReply) -> None:
+def test_an_attempt_aborts_if_all_peers_are_in_doubt_or_aborted(first: AttemptReply) -> None:
     attempt_log = voted_yes()
     script = Script(r1=[first], r2=[None, OPEN, DOUBT])
 
@@ -148,7 +148,7 @@ def test_all_in_doubt_or_aborted_abort(first: AttemptReply) -> None:
     assert [slot for slot, _ in script.asked] == [1, 2, 2, 2], "an answer that still counts is not asked for again"
 
 
-def test_a_peer_that_never_voted_yes_aborts_me_at_once() -> None:
+def test_an_attempt_aborts_at_once_if_a_peer_never_voted_yes() -> None:
     attempt_log = voted_yes()
     script = Script(r1=[NOVOTE], r2=[None])
 
@@ -157,7 +157,7 @@ def test_a_peer_that_never_voted_yes_aborts_me_at_once() -> None:
     assert attempt_log.answer(ATTEMPT, ()) == ABORTED
 
 
-def test_no_member_left_aborts() -> None:
+def test_an_attempt_aborts_if_all_peers_are_dead() -> None:
     script = Script()
 
     assert resolve_with_manual_clock(voted_yes(), {1, 2}, script, lambda slot: True) is Resolution.ABORT
@@ -167,7 +167,7 @@ def test_no_member_left_aborts() -> None:
 @pytest.mark.parametrize(
     "says", [None, OPEN, UNKNOWN, AttemptReply(state=AttemptState.COMMITTED, candidate=OTHER_HASH)]
 )
-def test_what_settles_nothing_lasts_to_the_bound(says: AttemptReply | None) -> None:
+def test_inconclusive_replies_leave_an_attempt_in_doubt_until_the_timeout(says: AttemptReply | None) -> None:
     attempt_log = voted_yes()
     script = Script(r1=[DOUBT], r2=[says])
 
@@ -199,7 +199,7 @@ def test_each_newly_known_death_asks_every_member_again() -> None:
     assert (4, frozenset({2, 3})) in script.asked
 
 
-def test_a_renounced_member_is_not_believed_while_it_still_answers() -> None:
+def test_a_member_that_a_peer_reported_dead_is_ignored_although_it_answers() -> None:
     attempt_log = voted_yes()
     attempt_log.answer(ATTEMPT, {1})
 
@@ -207,7 +207,7 @@ def test_a_renounced_member_is_not_believed_while_it_still_answers() -> None:
     assert resolve_with_manual_clock(attempt_log, {1}, Script(r1=[COMMITTED]), lambda slot: True) is Resolution.ABORT
 
 
-def test_a_doubt_about_what_is_settled_is_an_error() -> None:
+def test_resolving_a_committed_attempt_raises() -> None:
     attempt_log = voted_yes()
     attempt_log.record_committed(ATTEMPT, HASH)
 
@@ -218,7 +218,7 @@ def test_a_doubt_about_what_is_settled_is_an_error() -> None:
 # ---- the attempt log ----
 
 
-def test_an_attempt_log_answers_what_was_said_last() -> None:
+def test_an_attempt_log_replies_with_the_last_recorded_state() -> None:
     attempt_log = AttemptLog()
     assert attempt_log.answer("1", ()) == UNKNOWN
     attempt_log.open("1")
@@ -231,7 +231,7 @@ def test_an_attempt_log_answers_what_was_said_last() -> None:
 
 @pytest.mark.parametrize("last", ["novote", "aborted", "committed"])
 @pytest.mark.parametrize("then", ["novote", "doubt", "aborted", "committed", "other"])
-def test_a_final_word_stands(last: str, then: str) -> None:
+def test_a_final_state_of_an_attempt_cannot_change(last: str, then: str) -> None:
     says: dict[str, Callable[[AttemptLog], None]] = {
         "novote": lambda attempt_log: attempt_log.record_novote(ATTEMPT),
         "doubt": lambda attempt_log: attempt_log.record_doubt(ATTEMPT),
@@ -294,7 +294,7 @@ def test_an_attempt_is_opened_once() -> None:
 
 
 @given(st.sampled_from(AttemptState), st.integers(-(2**63), 2**63 - 1))
-def test_an_answer_survives_its_journey(state: AttemptState, candidate: int) -> None:
+def test_a_reply_survives_a_round_trip(state: AttemptState, candidate: int) -> None:
     reply = AttemptReply(state=state, candidate=candidate)
 
     assert AttemptReply.from_mapping(reply.as_mapping()) == reply
@@ -312,7 +312,7 @@ def test_an_answer_survives_its_journey(state: AttemptState, candidate: int) -> 
         {"word": "committed", "candidate": 2**63},
     ],
 )
-def test_what_is_no_answer_is_refused(values: dict[str, object]) -> None:
+def test_a_malformed_reply_is_refused(values: dict[str, object]) -> None:
     with pytest.raises(ValueError, match=r"invalid reply|is not a valid AttemptState"):
         AttemptReply.from_mapping(values)
 
@@ -342,7 +342,7 @@ class Failures:
     """Chance that a death is detected by a poll."""
     burst_ends: float = 0.25
     """Chance at each step that another member runs next."""
-    record_novote: float = 0.0
+    novote: float = 0.0
     passes: float = 0.5
     """Chance that a member sees a vote pass that all said yes in."""
     timeout_s: float = 0.5
@@ -384,7 +384,7 @@ class Network:
         self.members = [
             Member(slot=slot, attempt_log=make_attempt_log()) for slot in range(self._rng.choice([2, 3, 3, 4]))
         ]
-        self._refuser = self._rng.choice(self.members) if self._happens(failures.record_novote) else None
+        self._refuser = self._rng.choice(self.members) if self._happens(failures.novote) else None
 
     def run(self) -> None:
         for member in self.members:
@@ -498,7 +498,7 @@ class Network:
 
 
 def failures_of(seed: int) -> Failures:
-    """Other weather for each seed, from calm to wild."""
+    """Other failure rates for each seed, from none to high."""
     rng = random.Random(f"weather {seed}")
     return Failures(
         deaths=rng.choice([0, 1, 1, 1, 2, 3]),
@@ -518,7 +518,7 @@ def ends_apart(network: Network) -> bool:
     return {Resolution.COMMIT, Resolution.ABORT} <= {member.outcome for member in network.survivors}
 
 
-def test_survivors_never_end_apart() -> None:
+def test_survivors_never_disagree_on_an_attempt() -> None:
     ends: Counter[tuple[Resolution | None, bool]] = Counter()
     for seed in SEEDS:
         network = Network(seed, failures_of(seed))
@@ -537,7 +537,7 @@ def test_survivors_never_end_apart() -> None:
     assert ends[Resolution.COMMIT, False] > 300
 
 
-def test_a_network_that_works_settles_every_doubt() -> None:
+def test_a_lossless_network_resolves_every_doubt() -> None:
     for seed in range(500):
         network = Network(seed, Failures(deaths=2, death=0.05, novote=0.05, timeout_s=60.0))
 

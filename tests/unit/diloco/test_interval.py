@@ -53,7 +53,9 @@ def test_an_interval_is_full_at_its_quota(interval: Interval) -> None:
 
 
 @pytest.mark.parametrize(("steps", "at_least", "left"), [(0, 1, 4), (1, 1, 3), (9, 1, 1), (9, 3, 3), (9, 6, 4)])
-def test_steps_are_left_out(interval: Interval, steps: int, at_least: int, left: int) -> None:
+def test_leaving_out_steps_lowers_the_quota_down_to_a_minimum(
+    interval: Interval, steps: int, at_least: int, left: int
+) -> None:
     interval.leave_out(steps, at_least)
 
     assert interval.quota == left
@@ -69,7 +71,7 @@ def test_after_the_last_outer_step_there_is_nothing_to_leave_out() -> None:
     assert interval.quota == 0
 
 
-def test_a_quota_of_its_own(interval: Interval) -> None:
+def test_a_smaller_quota_skips_nominal_steps_for_one_interval(interval: Interval) -> None:
     interval.begin(1, 2)
 
     walked = []
@@ -118,7 +120,7 @@ def test_means_are_those_since_the_last_outer_step(interval: Interval) -> None:
     assert means(interval) == (0.0, None, None)
 
 
-def test_each_fragment_settles_its_own_tokens(interval: Interval) -> None:
+def test_each_fragment_has_its_own_pending_tokens(interval: Interval) -> None:
     train(interval, 4)
     assert (interval.pending_tokens, interval.pending_tokens_of(0), interval.pending_tokens_of(1)) == (40, 40, 40)
 
@@ -135,7 +137,7 @@ def test_each_fragment_settles_its_own_tokens(interval: Interval) -> None:
     assert (interval.pending_tokens_of(0), interval.pending_tokens_of(1)) == (40, 0)
 
 
-def test_what_was_trained_beside_a_sync_stays_unsettled(interval: Interval) -> None:
+def test_tokens_trained_during_a_sync_stay_pending(interval: Interval) -> None:
     train(interval, 3)
     captured = interval.tokens
     train(interval, 1)
@@ -167,7 +169,7 @@ def test_ranks_sum_their_labels_and_weight_each_steps_loss_by_the_sum() -> None:
     assert on_each_rank(3, count) == [(12, (3 * 2.0 + 9 * 6.0) / 12)] * 3
 
 
-def test_labels_are_settled_with_their_tokens(interval: Interval) -> None:
+def test_labels_stay_pending_as_long_as_their_tokens(interval: Interval) -> None:
     def pending() -> list[int]:
         interval.sum_labels(lambda own: [own, own])
         return [interval.labels_in(interval.pending_tokens_of(fragment)) for fragment in (0, 1)]
@@ -190,7 +192,7 @@ def test_labels_are_settled_with_their_tokens(interval: Interval) -> None:
     assert pending() == [0, 0]
 
 
-def test_all_is_settled_at_once(interval: Interval) -> None:
+def test_clearing_leaves_no_fragment_with_pending_tokens(interval: Interval) -> None:
     train(interval, 3)
 
     interval.clear_pending()
@@ -200,7 +202,7 @@ def test_all_is_settled_at_once(interval: Interval) -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.sampled_from(["commit", "retry", "abandon"])), max_size=12))
-def test_every_token_is_settled_once_or_pending(intervals: list[tuple[int, str]]) -> None:
+def test_every_token_is_averaged_once_or_lost_or_pending(intervals: list[tuple[int, str]]) -> None:
     interval, averaged, gone = Interval(SCHEDULE), 0, 0
     for steps, end in intervals:
         train(interval, steps)

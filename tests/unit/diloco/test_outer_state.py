@@ -72,7 +72,7 @@ def test_any_range_is_read_across_the_borders_of_parameters(shapes: list[Shape],
 
 
 @given(shapes=SHAPES, bucket=st.integers(1, 7))
-def test_ranges_side_by_side_make_up_the_whole(shapes: list[Shape], bucket: int) -> None:
+def test_a_pseudo_gradient_in_buckets_equals_one_in_a_single_piece(shapes: list[Shape], bucket: int) -> None:
     parameters = module(shapes)
     fragment = fragment_of(parameters)
     for number, parameter in enumerate(parameters):
@@ -155,7 +155,7 @@ def test_the_two_states_share_no_memory_with_each_other_or_the_parameters() -> N
 
 @pytest.mark.parametrize("kind", ["anchor", "momentum"])
 @pytest.mark.parametrize("index", [0, 5])
-def test_the_hash_covers_every_bit_of_both(kind: str, index: int) -> None:
+def test_the_hash_covers_every_bit_of_anchor_and_momentum(kind: str, index: int) -> None:
     fragment = fragment_of(module([(2, 3)]))
     before = fragment.committed.hash()
     assert fragment.committed.hash() == before
@@ -187,7 +187,7 @@ def test_a_combined_hash_depends_on_all_and_their_order(hashes: list[int]) -> No
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize(("parameter", "index"), [(0, 0), (1, 0), (2, 3)])
-def test_one_value_that_is_not_finite_is_found(value: float, parameter: int, index: int) -> None:
+def test_a_single_non_finite_value_makes_the_updates_size_infinite(value: float, parameter: int, index: int) -> None:
     parameters = module([(2,), (), (2, 2)])
     fragment = fragment_of(parameters)
     assert math.isfinite(fragment.update_size()[0])
@@ -225,7 +225,7 @@ def test_low_precision_parameters_have_an_anchor_in_float32() -> None:
     assert torch.equal(difference, anchor - rounded.float())
 
 
-def test_low_precision_parameters_carry_and_keep() -> None:
+def test_low_precision_parameters_keep_local_updates_in_a_catch_up_and_a_merge() -> None:
     parameters = module([(4,)], torch.bfloat16)
     fragment = fragment_of(parameters)
     move(parameters, 0.5)
@@ -290,7 +290,7 @@ def test_an_update_is_measured_whole_in_little_memory() -> None:
     assert allocations.largest <= 1 << 19
 
 
-def test_what_rounding_explains_is_no_part_of_an_updates_size() -> None:
+def test_an_updates_size_leaves_out_rounding_errors() -> None:
     parameters = module([(2,)], torch.bfloat16, first=128.0)
     fragment = fragment_of(parameters)
 

@@ -16,21 +16,12 @@ from elastic_train.lighthouse.registry_client import RegistrationRefused, Regist
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from tests.support.replica_groups import Alone, on_each_rank, together
+from tests.support.sync_fakes import RecordedEvents
 
 HOST = "127.0.0.1"
 TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
 SLOT, INCARNATION = 2, 5
-
-
-class RecordedEvents:
-    """Keeps what was served."""
-
-    def __init__(self) -> None:
-        self.calls: list[tuple[int, int]] = []
-
-    def on_state_served(self, outer_step: int, state_hash: int) -> None:
-        self.calls.append((outer_step, state_hash))
 
 
 class World:
@@ -41,6 +32,7 @@ class World:
         self.attempt_log = AttemptLog()
         self.sync_events = RecordedEvents()
         self.peer_endpoints: list[PeerEndpoint] = []
+        self._clients: list[RegistryClient] = []
 
     def peer_endpoint(
         self, replica_group: ReplicaGroup | None = None, *, incarnation: int = INCARNATION, host: str = HOST
@@ -64,7 +56,8 @@ class World:
         return peer_endpoint
 
     def registry_client(self) -> RegistryClient:
-        return RegistryClient(self.registry.url, TOKEN)
+        self._clients.append(RegistryClient(self.registry.url, TOKEN))
+        return self._clients[-1]
 
     def peers(self, *, rank: int = 0) -> Peers:
         """As another replica has them."""
@@ -73,6 +66,8 @@ class World:
     def close(self) -> None:
         for peer_endpoint in self.peer_endpoints:
             peer_endpoint.close()
+        for client in self._clients:
+            client.close()
         self.registry.close()
 
 
@@ -83,7 +78,7 @@ def world() -> Iterator[World]:
     world.close()
 
 
-def test_until_it_has_a_state_no_member_can_take_one(world: World) -> None:
+def test_a_replica_without_a_state_is_no_donor(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     peer_endpoint.register()
     peers = world.peers()
@@ -95,7 +90,7 @@ def test_until_it_has_a_state_no_member_can_take_one(world: World) -> None:
     assert peers.find_newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=0, state_hash=-77)
 
 
-def test_what_is_shown_last_holds(world: World) -> None:
+def test_peers_see_the_state_that_was_set_last(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     peer_endpoint.register()
 
@@ -105,7 +100,7 @@ def test_what_is_shown_last_holds(world: World) -> None:
     assert world.peers().find_newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=4, state_hash=40)
 
 
-def test_no_member_knows_of_it_before_it_registers(world: World) -> None:
+def test_peers_find_a_replica_only_after_it_registers(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     peer_endpoint.set_state(3, 30)
     assert world.peers().find_newest(0) is None
@@ -169,7 +164,7 @@ def test_an_answer_about_an_attempt_comes_with_the_status(world: World) -> None:
     )
 
 
-def test_a_joiner_that_took_all_is_told_of(world: World) -> None:
+def test_a_donor_logs_when_a_joiner_has_loaded_its_state(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     peer_endpoint.register()
     header = {"outer_step": 4, "whole_hash": -123}
@@ -180,7 +175,7 @@ def test_a_joiner_that_took_all_is_told_of(world: World) -> None:
     assert world.sync_events.calls == []
     peers.notify_loaded(fetched.primary, 4)
 
-    assert world.sync_events.calls == [(4, -123)]
+    assert world.sync_events.calls == [("on_state_served", 4, -123)]
 
 
 @pytest.mark.parametrize("rank", [0, 1])

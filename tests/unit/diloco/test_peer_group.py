@@ -8,7 +8,7 @@ from tests.support.peer_groups import members
 
 
 @pytest.mark.parametrize("world", [1, 2, 3])
-def test_operations_and_what_they_send(world: int) -> None:
+def test_collectives_give_their_results_and_count_the_bytes_sent(world: int) -> None:
     with members(world) as joined:
 
         def act(rank: int) -> tuple[list[float], list[list[float]], list[int], list[list[int]], list[int]]:
@@ -35,7 +35,7 @@ def test_operations_and_what_they_send(world: int) -> None:
         assert sent == [2 * 24 * others // world, 8 * others, 2 * others, 24 * others]
 
 
-def test_results_go_where_they_are_wanted() -> None:
+def test_collectives_write_into_the_given_tensors() -> None:
     with members(2) as joined:
 
         def act(rank: int) -> bool:
@@ -51,7 +51,7 @@ def test_results_go_where_they_are_wanted() -> None:
         assert joined.each(act) == [True, True]
 
 
-def test_every_operation_is_announced_first() -> None:
+def test_the_callback_runs_before_every_operation() -> None:
     with members(1) as joined:
         peer_group, calls = joined.peer_groups[0], []
         peer_group._on_operation = lambda: calls.append(peer_group.take_bytes())

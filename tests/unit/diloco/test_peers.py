@@ -68,6 +68,7 @@ class World:
         self.registry = RegistryServer(HOST, 0, TOKEN)
         self.registry_client = RegistryClient(self.registry.url, TOKEN)
         self.replicas: list[Replica] = []
+        self._clients = [self.registry_client]
 
     def add(self, slot: int, outer_step: int = 0, *, incarnation: int = 0) -> Replica:
         replica = Replica(slot, incarnation, outer_step)
@@ -77,11 +78,14 @@ class World:
 
     def peers(self, slot: int = ME, *, rank: int = 0, transfers: TransferSettings = TRANSFERS) -> Peers:
         registry_client = RegistryClient(self.registry.url, TOKEN)
+        self._clients.append(registry_client)
         return Peers(slot, rank, registry_client, PeerClient(TOKEN), transfers=transfers, host=HOST)
 
     def close(self) -> None:
         for replica in self.replicas:
             replica.server.close()
+        for client in self._clients:
+            client.close()
         self.registry.close()
 
 
@@ -104,7 +108,7 @@ def newest(peers: Peers, at_least: int = 0, among: Sequence[int] | None = None) 
         state_hash=st.integers(-(2**63), 2**63 - 1),
     )
 )
-def test_a_peers_state_survives_its_journey(state: PeerState) -> None:
+def test_a_peer_state_survives_a_round_trip(state: PeerState) -> None:
     assert PeerState.from_ints(state.to_ints()) == state
 
 
@@ -152,20 +156,20 @@ def test_a_replica_is_not_its_own_peer(world: World) -> None:
     assert newest(world.peers()) == (0, 1)
 
 
-def test_an_older_one_than_asked_for_is_none(world: World) -> None:
+def test_a_search_skips_peers_below_the_wanted_outer_step(world: World) -> None:
     world.add(0, 4)
 
     assert newest(world.peers(), at_least=4) == (0, 4)
     assert newest(world.peers(), at_least=5) is None
 
 
-def test_a_peer_without_a_state_is_none(world: World) -> None:
+def test_a_search_skips_peers_without_a_state(world: World) -> None:
     world.add(0, -1)
 
     assert newest(world.peers()) is None
 
 
-def test_only_those_asked_for_are_looked_at(world: World) -> None:
+def test_a_search_considers_only_the_given_slots(world: World) -> None:
     world.add(0, 4)
     world.add(1, 6)
     world.add(3, 5)
@@ -176,7 +180,7 @@ def test_only_those_asked_for_are_looked_at(world: World) -> None:
 
 
 @pytest.mark.parametrize(("asker", "asked"), [(0, 1), (1, 3), (2, 3), (3, 4), (4, 1), (9, 1)])
-def test_askers_spread_over_equals(world: World, asker: int, asked: int) -> None:
+def test_searches_of_different_slots_spread_over_equal_peers(world: World, asker: int, asked: int) -> None:
     world.add(0, 4)
     for slot in (4, 1, 3):
         world.add(slot, 5)
@@ -231,7 +235,7 @@ def test_a_member_that_does_not_answer_is_not_waited_for_whatever_it_reported(wo
     assert world.peers().still_training([(3, 0)]) == []
 
 
-def test_where_one_incarnation_lives_on(world: World) -> None:
+def test_the_live_outer_step_is_known_only_of_the_incarnation_that_answers(world: World) -> None:
     replica = world.add(0, 4, incarnation=1)
     peers = world.peers()
 
@@ -246,7 +250,7 @@ def test_where_one_incarnation_lives_on(world: World) -> None:
     assert peers.live_outer_step(0, 1, 4) is None
 
 
-def test_one_that_left_lives_on_only_for_those_that_lack_its_last_commit(world: World) -> None:
+def test_a_peer_that_left_counts_as_live_only_for_replicas_without_its_last_commit(world: World) -> None:
     replica = world.add(0, 4)
     replica.left = True
 
@@ -282,7 +286,7 @@ def test_another_incarnations_answer_is_none(world: World) -> None:
 
 
 @pytest.mark.parametrize("nonsense", [{"word": "perhaps"}, {"word": None}, {"candidate": "1"}, {"candidate": 2**63}])
-def test_an_answer_that_means_nothing_is_none(world: World, nonsense: dict[str, Any]) -> None:
+def test_a_malformed_reply_counts_as_no_reply(world: World, nonsense: dict[str, Any]) -> None:
     world.add(0, 4).nonsense = nonsense
 
     assert world.peers().ask(0, 0, "7f.5", frozenset()) is None
@@ -302,7 +306,7 @@ def test_the_registry_decides_which_peers_are_dead(world: World) -> None:
 # -- what is offered ---------------------------------------------------------------------------------------------------
 
 
-def test_an_offer_survives_its_journey() -> None:
+def test_an_offer_survives_a_round_trip() -> None:
     offer = DonorOffer(outer_step=5, state_hash=-9, donors=((1, 0), (3, 2)))
 
     assert len(offer.to_ints()) == len(NO_OFFER)
@@ -326,7 +330,7 @@ def test_the_registry_chooses_the_donors_of_the_newest_state(world: World) -> No
 
 
 @pytest.mark.parametrize("away", [True, False])
-def test_without_the_registrys_word_the_peers_are_asked(world: World, away: bool) -> None:
+def test_donors_are_found_among_the_peers_if_the_registry_offers_none(world: World, away: bool) -> None:
     for slot, outer_step in ((0, 6), (1, 7), (3, 7)):
         world.add(slot, outer_step).state_hash = outer_step
     world.replicas[2].state_hash = 8
@@ -385,7 +389,7 @@ def test_each_rank_takes_the_part_of_the_same_rank(world: World) -> None:
     assert signs
 
 
-def test_progress_is_told_by_slot(world: World) -> None:
+def test_a_transfer_reports_its_progress_by_slot(world: World) -> None:
     replica = world.add(0, 5)
     replica.server.publish(snapshot(5))
     told: list[tuple[int, int, Mapping[int, int]]] = []
@@ -409,7 +413,7 @@ def test_a_member_that_is_lost_is_replaced_by_another_with_the_same_state(world:
     assert [donor.slot for donor in fetched.donors] == [1]
 
 
-def test_another_state_is_no_replacement(world: World) -> None:
+def test_a_lost_donor_is_not_replaced_by_a_peer_with_another_state(world: World) -> None:
     gone, other = world.add(0, 5), world.add(1, 5)
     other.state_hash = -101
     other.server.publish(snapshot(5, 7.0))
@@ -419,7 +423,7 @@ def test_another_state_is_no_replacement(world: World) -> None:
         fetch(world.peers(), offer_of(gone))
 
 
-def test_a_newer_one_is_refused_at_once(world: World) -> None:
+def test_a_fetch_fails_at_once_if_the_donor_has_a_newer_state(world: World) -> None:
     replica = world.add(0, 5)
     replica.server.publish(snapshot(6))
 
@@ -428,7 +432,7 @@ def test_a_newer_one_is_refused_at_once(world: World) -> None:
 
 
 @pytest.mark.parametrize("published", [None, 4])
-def test_it_does_not_wait_for_ever(world: World, published: int | None) -> None:
+def test_a_fetch_times_out_if_the_donor_never_publishes_the_state(world: World, published: int | None) -> None:
     replica = world.add(0, 5)
     if published is not None:
         replica.server.publish(snapshot(published))
@@ -437,7 +441,7 @@ def test_it_does_not_wait_for_ever(world: World, published: int | None) -> None:
         fetch(world.peers(transfers=TransferSettings(timeout_s=0.1, idle_s=0.1)), offer_of(replica))
 
 
-def test_another_incarnation_is_not_what_was_named(world: World) -> None:
+def test_a_fetch_fails_if_the_donor_has_restarted(world: World) -> None:
     offer = offer_of(world.add(0, 5, incarnation=1))
     world.add(0, 5, incarnation=2).server.publish(snapshot(5))
 
@@ -455,6 +459,3 @@ def test_the_donor_hears_that_its_state_is_in_place(world: World) -> None:
     peers.notify_loaded(fetched.primary, 5)
 
     assert replica.served == [(5, f"{ME}.0")]
-
-
-# -- watching ----------------------------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from hypothesis import donor_bytes
+from hypothesis import given
 
 from elastic_train.diloco.engine import StateSource, Sync, SyncKind
 from elastic_train.diloco.peers import DonorOffer
@@ -22,9 +22,9 @@ from elastic_train.peer_ckpt.shards import combine, tensor_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.system_calls import memfd_create
+from tests.support.healing import DONOR, TIMEOUT_S, FakePeers, HealEvents, Replica, donor_at, flip, holds
 from tests.support.mutations import changed, fuzz
 from tests.support.replica_groups import Alone, on_each_rank, together
-from tests.unit.diloco.test_healing import DONOR, TIMEOUT_S, FakePeers, RecordedEvents, Replica, donor_at, flip, holds
 
 FIRST = 2
 ROOM = 64 << 20
@@ -39,7 +39,7 @@ def state_at(outer_step: int, rank: int = 0, ranks: int = 1) -> tuple[DonorOffer
     return offer, Snapshot({**parts[rank].header, "state_hash": state_hash}, parts[rank].sections)
 
 
-class Events(RecordedEvents):
+class Events(HealEvents):
     def on_prefetch_started(self, donors: Sequence[int], outer_step: int) -> None:
         self.calls.append(("prefetch_started", *donors, outer_step))
 
@@ -202,7 +202,7 @@ def test_the_heal_loads_what_was_prefetched_where_it_lies(joiner: Joiner) -> Non
         "no outer state arrives",
     ],
 )
-def test_only_what_is_missing_is_fetched(
+def test_prefetch_and_heal_fetch_only_missing_sections(
     joiner: Joiner,
     in_transfers: list[Cue],
     when_idle: list[Cue],
@@ -276,7 +276,7 @@ def test_without_a_prefetch_older_moments_are_not_used(joiner: Joiner) -> None:
     assert joiner.heal() == [(3, INNER, OUTER)]
 
 
-def test_the_lack_of_moments_at_a_runs_start_does_not_last(joiner: Joiner) -> None:
+def test_a_snapshot_without_moments_makes_the_prefetch_fetch_them(joiner: Joiner) -> None:
     memory = joiner.memory()
     memory.keep(Snapshot(joiner.state.header, {INNER: {}, OUTER: {}}))
     joiner.commit()
@@ -317,7 +317,7 @@ def test_an_outer_state_that_no_donor_confirms_is_fetched_again(joiner: Joiner) 
 
 
 @pytest.mark.parametrize("section", [INNER, OUTER])
-def test_what_is_being_overwritten_is_not_in_the_index(joiner: Joiner, section: str) -> None:
+def test_a_section_that_is_being_overwritten_is_not_in_the_index(joiner: Joiner, section: str) -> None:
     joiner.heal()
     for _ in range(2 if section == INNER else 1):
         joiner.commit()
@@ -384,9 +384,7 @@ PART = StatePart(
 
 
 @fuzz()
-@donor_bytes(
-    changed(dict(StateInMemory(moments=PART, outer=PART, usable_until=4).to_snapshot().header)) | changed(HEADER)
-)
-def test_any_header_gives_remains_or_none_under_fuzzing(header: Any) -> None:
+@given(changed(dict(StateInMemory(moments=PART, outer=PART, usable_until=4).to_snapshot().header)) | changed(HEADER))
+def test_any_header_gives_a_state_or_none_under_fuzzing(header: Any) -> None:
     if isinstance(header, dict) and (remains := StateInMemory.of(Snapshot(header, SECTIONS))) is not None:
         assert StateInMemory.of(remains.to_snapshot()).moments.outer_step == remains.moments.outer_step

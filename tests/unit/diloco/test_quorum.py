@@ -64,7 +64,7 @@ def member(*, is_new: bool = False) -> UniqueQuorumClient:
     return client
 
 
-def test_the_answer_is_kept_and_the_rest_passes_through() -> None:
+def test_the_client_keeps_the_quorum_and_forwards_other_attributes() -> None:
     asked = Lighthouse()
     client = UniqueQuorumClient(asked)
     asked.will_say(4, PAIR, 9, 1)
@@ -210,7 +210,7 @@ def test_all_members_have_one_key_and_a_group_that_is_theirs(data: st.DataObject
             steps[slot] += took_part
 
 
-# -- the seat ----------------------------------------------------------------------------------------------------------
+# -- the request -------------------------------------------------------------------------------------------------------
 
 
 class FakeManager:
@@ -257,7 +257,7 @@ def quorum_request(manager: FakeManager) -> QuorumRequest:
     return QuorumRequest(manager)
 
 
-def test_a_request_goes_from_announced_to_taken(quorum_request: QuorumRequest, manager: FakeManager) -> None:
+def test_a_request_is_pending_until_its_quorum_is_taken(quorum_request: QuorumRequest, manager: FakeManager) -> None:
     assert (quorum_request.pending, quorum_request.is_answered, quorum_request.wait(0)) == (False, False, True)
 
     quorum_request.send(3)
@@ -334,7 +334,7 @@ def test_a_new_incarnation_asks_for_a_new_group(quorum_request: QuorumRequest, m
     assert manager._client._client.asked[-1]["commit_failures"] == 1
 
 
-def test_to_leave_is_not_to_wait(quorum_request: QuorumRequest, manager: FakeManager) -> None:
+def test_a_shutdown_does_not_wait_for_the_manager(quorum_request: QuorumRequest, manager: FakeManager) -> None:
     quorum_request.shutdown()
 
     assert manager.left
@@ -361,8 +361,8 @@ def real_request() -> Iterator[QuorumRequest]:
             group.abort()
 
 
-def test_a_real_lighthouse_answers(real_request: QuorumRequest) -> None:
-    """With torchft's own Manager, whose inner parts the seat reaches into."""
+def test_a_real_lighthouse_gives_a_new_key_only_after_a_broken_group(real_request: QuorumRequest) -> None:
+    """With torchft's own Manager, whose inner parts the request reaches into."""
     taken = []
     for outer_step, broken in enumerate([False, False, True]):
         real_request.rebuild_group(broken)
@@ -392,7 +392,7 @@ def shown(numbering: QuorumNumbering, quorum: Quorum, *others: int) -> int:
     return numbering.agree([numbering.base, *others])
 
 
-def test_without_a_restart_it_is_the_lighthouses_number() -> None:
+def test_the_quorum_number_is_the_lighthouses_until_a_restart() -> None:
     numbering = QuorumNumbering()
 
     assert [shown(numbering, quorum_of(number, ALONE if number > 2 else PAIR)) for number in (1, 2, 2, 3, 7)] == [
@@ -404,7 +404,7 @@ def test_without_a_restart_it_is_the_lighthouses_number() -> None:
     ]
 
 
-def test_after_a_restart_it_goes_on_counting() -> None:
+def test_the_quorum_number_keeps_rising_after_a_lighthouse_restart() -> None:
     numbering = QuorumNumbering()
 
     assert [shown(numbering, quorum_of(number)) for number in (1, 5, 1, 2, 1)] == [1, 5, 6, 7, 8]
@@ -416,14 +416,14 @@ def test_replicas_that_begin_anew_together_go_on_counting() -> None:
     assert [shown(numbering, quorum_of(number)) for number in (3, 4, 1)] == [45, 46, 47]
 
 
-def test_a_number_that_others_have_now_tells_of_a_restart() -> None:
+def test_the_same_number_with_other_members_indicates_a_restart() -> None:
     numbering = QuorumNumbering()
     shown(numbering, quorum_of(1))
 
     assert shown(numbering, quorum_of(1, REPLACED)) == 2
 
 
-def test_a_number_that_stands_for_another_group_now_tells_of_a_restart() -> None:
+def test_the_same_number_for_another_group_indicates_a_restart() -> None:
     """As after a restart of the Lighthouse and of a replica, which has kept its id."""
     numbering, joiner = QuorumNumbering(), QuorumNumbering()
     shown(numbering, quorum_of(1))

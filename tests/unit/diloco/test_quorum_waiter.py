@@ -12,19 +12,15 @@ from elastic_train.diloco.peers import PeerState
 from elastic_train.diloco.quorum import PeerPoller, QuorumRequest, QuorumWaiter
 from elastic_train.diloco.replica_group import Broadcast
 from tests.support.replica_groups import Alone
-from tests.support.waiting import wait_until
+from tests.support.waiting import soon, wait_until
 
 TIMEOUT_S = 30.0
-
-
-def soon() -> float:
-    return time.monotonic() + TIMEOUT_S
 
 
 AHEAD = PeerState(slot=1, incarnation=0, outer_step=5, state_hash=1)
 
 
-def test_a_watch_keeps_what_it_found(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_poller_keeps_the_peer_that_it_found_and_survives_errors(caplog: pytest.LogCaptureFixture) -> None:
     looks: list[Any] = [None, OSError("no network"), AHEAD, None]
     over = threading.Event()
 
@@ -47,7 +43,7 @@ def test_a_watch_keeps_what_it_found(caplog: pytest.LogCaptureFixture) -> None:
     assert "polling for a peer that is ahead failed" in caplog.text
 
 
-def test_a_watch_that_was_stopped_ends() -> None:
+def test_a_stopped_poller_ends_its_thread() -> None:
     poller = PeerPoller(lambda: None, 0.001)
 
     poller.stop()
@@ -55,7 +51,7 @@ def test_a_watch_that_was_stopped_ends() -> None:
     wait_until(lambda: not poller._thread.is_alive())
 
 
-def test_the_first_look_is_not_at_once() -> None:
+def test_a_poller_waits_one_period_before_its_first_poll() -> None:
     poller = PeerPoller(lambda: AHEAD, 3600.0)
 
     poller.stop()
@@ -64,20 +60,20 @@ def test_the_first_look_is_not_at_once() -> None:
     assert poller.peer_ahead is None
 
 
-class Led(Alone):
+class Follower(Alone):
     """A rank that is not the first, and hears what it is given."""
 
-    def __init__(self, *words: list[int]) -> None:
+    def __init__(self, *messages: list[int]) -> None:
         super().__init__()
-        self.rank, self._words = 1, list(words)
+        self.rank, self._messages = 1, list(messages)
 
     def broadcast(self, row: Any) -> Broadcast:
         import torch
 
-        return Broadcast(torch.tensor(self._words.pop(0)), None)
+        return Broadcast(torch.tensor(self._messages.pop(0)), None)
 
 
-class FakeRequest(QuorumRequest):
+class ScriptedRequest(QuorumRequest):
     """A request that is answered when the test says so."""
 
     def __init__(self, *answers: bool) -> None:
@@ -94,20 +90,22 @@ class FakeRequest(QuorumRequest):
 def test_a_quorum_ends_the_wait() -> None:
     waiter = QuorumWaiter(Alone(), lambda: None)
 
-    assert waiter.wait(FakeRequest(False, False, True), 4, soon()) is None
-    assert waiter.poll(FakeRequest(False), 4) == (False, None)
-    assert waiter.poll(FakeRequest(True), 4) == (True, None)
+    assert waiter.wait(ScriptedRequest(False, False, True), 4, soon()) is None
+    assert waiter.poll(ScriptedRequest(False), 4) == (False, None)
+    assert waiter.poll(ScriptedRequest(True), 4) == (True, None)
 
 
 @pytest.mark.parametrize(
     ("replica_group", "quorum_request"),
     [
-        (Alone(), FakeRequest(False, False, True)),
-        (Led([0, 0, 0, -1, 0], [0, 0, 0, -1, 0], [1, 0, 0, -1, 0]), FakeRequest(False)),
+        (Alone(), ScriptedRequest(False, False, True)),
+        (Follower([0, 0, 0, -1, 0], [0, 0, 0, -1, 0], [1, 0, 0, -1, 0]), ScriptedRequest(False)),
     ],
     ids=["rank 0", "another rank"],
 )
-def test_a_rank_that_waits_shows_that_it_does(replica_group: Alone, quorum_request: FakeRequest) -> None:
+def test_every_rank_calls_its_hook_while_it_waits_for_the_quorum(
+    replica_group: Alone, quorum_request: ScriptedRequest
+) -> None:
     turns: list[bool] = []
 
     assert QuorumWaiter(replica_group, lambda: None, lambda: turns.append(True)).wait(quorum_request, 4, soon()) is None
@@ -119,22 +117,25 @@ def test_a_peer_that_is_ahead_ends_the_wait() -> None:
     waiter = QuorumWaiter(Alone(), lambda: AHEAD)
     waiter.start(0.001)
 
-    assert waiter.wait(FakeRequest(False), 4, soon()) == AHEAD
-    assert waiter.poll(FakeRequest(False), 4) == (False, AHEAD)
+    assert waiter.wait(ScriptedRequest(False), 4, soon()) == AHEAD
+    assert waiter.poll(ScriptedRequest(False), 4) == (False, AHEAD)
     # By now this replica is there itself.
-    assert waiter.poll(FakeRequest(False), 5) == (False, None)
+    assert waiter.poll(ScriptedRequest(False), 5) == (False, None)
     waiter.stop()
-    assert waiter.poll(FakeRequest(False), 4) == (False, None)
+    assert waiter.poll(ScriptedRequest(False), 4) == (False, None)
 
 
-def test_the_wait_has_a_bound() -> None:
+def test_the_wait_for_a_quorum_times_out() -> None:
     with pytest.raises(SyncFailed, match=r"no quorum within diloco\.quorum_timeout_s"):
-        QuorumWaiter(Alone(), lambda: None).wait(FakeRequest(False), 4, time.monotonic() - 1)
+        QuorumWaiter(Alone(), lambda: None).wait(ScriptedRequest(False), 4, time.monotonic() - 1)
 
 
-def test_the_other_ranks_go_by_rank_0() -> None:
-    quorum_request = FakeRequest(True)
+def test_all_ranks_follow_the_decision_of_rank_0() -> None:
+    quorum_request = ScriptedRequest(True)
 
-    assert QuorumWaiter(Led([0, 0, 0, -1, 0], [1, 0, 0, -1, 0]), lambda: AHEAD).wait(quorum_request, 4, soon()) is None
-    assert QuorumWaiter(Led([2, *AHEAD.to_ints()]), lambda: None).wait(quorum_request, 4, soon()) == AHEAD
-    assert QuorumWaiter(Led([0, *AHEAD.to_ints()]), lambda: None).poll(quorum_request, 4) == (False, AHEAD)
+    assert (
+        QuorumWaiter(Follower([0, 0, 0, -1, 0], [1, 0, 0, -1, 0]), lambda: AHEAD).wait(quorum_request, 4, soon())
+        is None
+    )
+    assert QuorumWaiter(Follower([2, *AHEAD.to_ints()]), lambda: None).wait(quorum_request, 4, soon()) == AHEAD
+    assert QuorumWaiter(Follower([0, *AHEAD.to_ints()]), lambda: None).poll(quorum_request, 4) == (False, AHEAD)

@@ -120,7 +120,7 @@ def test_mean_is_exact_to_the_codec_and_the_same_everywhere(joined: Members, cod
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_one_alone_keeps_every_bit(codec: str) -> None:
+def test_a_lone_member_keeps_every_bit_and_sends_nothing(codec: str) -> None:
     with members(1) as alone:
         reduce = Reducers(alone, codec, feedback=True)
         parts = gradients(1, 1000)
@@ -130,7 +130,7 @@ def test_one_alone_keeps_every_bit(codec: str) -> None:
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_it_really_is_compressed(codec: str) -> None:
+def test_compression_sends_the_expected_share_of_the_bytes(codec: str) -> None:
     for world in (2, 3):
         with members(world) as joined:
             parts, weights = gradients(world, 30 * BLOCK), some_weights(world)
@@ -146,7 +146,7 @@ def test_it_really_is_compressed(codec: str) -> None:
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("poison", [float("nan"), float("inf")])
-def test_weight_zero_keeps_anything_out(joined: Members, codec: str, poison: float) -> None:
+def test_non_finite_data_with_weight_zero_stays_out_of_the_mean(joined: Members, codec: str, poison: float) -> None:
     world = joined.world
     for out in range(world):
         reduce = Reducers(joined, codec, feedback=True)
@@ -166,7 +166,7 @@ def test_weight_zero_keeps_anything_out(joined: Members, codec: str, poison: flo
         )
 
 
-def test_weight_zero_is_not_even_looked_at(two: Members) -> None:
+def test_data_with_weight_zero_is_not_encoded(two: Members) -> None:
     class Garbage(Bfloat16):
         def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
             super().encode(torch.full_like(values, float("nan")), out)
@@ -178,7 +178,7 @@ def test_weight_zero_is_not_even_looked_at(two: Members) -> None:
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_weight_zero_delivers_no_errors_and_keeps_them(peers: Members, codec: str) -> None:
+def test_a_member_with_weight_zero_keeps_its_error_feedback(peers: Members, codec: str) -> None:
     reduce, parts, world = Reducers(peers, codec, feedback=True), gradients(peers.world, 1000), peers.world
     assert reduce.feedback is not None
 
@@ -200,7 +200,7 @@ def test_weight_zero_delivers_no_errors_and_keeps_them(peers: Members, codec: st
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_no_member_counts(joined: Members, codec: str) -> None:
+def test_the_mean_is_zero_if_all_weights_are(joined: Members, codec: str) -> None:
     reduce = Reducers(joined, codec, feedback=True)
     world = joined.world
     reduce(gradients(world, 300), some_weights(world))
@@ -232,7 +232,7 @@ def test_feedback_makes_up_for_what_was_lost(peers: Members, codec: str) -> None
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_only_a_committed_sync_leaves_something_behind(peers: Members, codec: str) -> None:
+def test_only_a_committed_sync_changes_the_error_feedback(peers: Members, codec: str) -> None:
     reduce, weights = Reducers(peers, codec, feedback=True), some_weights(peers.world)
     parts = gradients(peers.world, 1000)
     first = the_same(reduce(parts, weights))
@@ -249,7 +249,7 @@ def test_only_a_committed_sync_leaves_something_behind(peers: Members, codec: st
     assert torch.equal(the_same(reduce(parts, weights)), first)
 
 
-def test_an_attempt_that_broke_off_leaves_nothing_behind(two: Members) -> None:
+def test_an_interrupted_attempt_leaves_the_error_feedback_unchanged(two: Members) -> None:
     reduce, weights = Reducers(two, "int4", feedback=True), some_weights(2)
     parts = gradients(2, 600)
 
@@ -267,7 +267,7 @@ def test_an_attempt_that_broke_off_leaves_nothing_behind(two: Members) -> None:
     assert all(map(torch.equal, both_buckets(), expected))
 
 
-def test_sums_made_for_others_are_forgotten_with_them(three: Members) -> None:
+def test_errors_of_sums_are_discarded_when_the_members_change(three: Members) -> None:
     reduce, weights = Reducers(three, "int4", feedback=True), some_weights(3)
     parts = gradients(3, 1000)
 
@@ -341,7 +341,7 @@ def test_nothing_large_is_allocated_after_the_first_syncs(joined: Members, codec
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_a_peer_that_is_gone_is_a_wire_error(codec: str) -> None:
+def test_a_peer_that_aborts_raises_an_exchange_error(codec: str) -> None:
     with members(3) as joined:
 
         def act(rank: int) -> None:

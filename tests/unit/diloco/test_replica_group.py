@@ -13,7 +13,7 @@ def replica_group() -> Iterator[ReplicaGroup]:
         yield ReplicaGroup(30.0)
 
 
-def test_a_rank_alone_hears_itself(replica_group: ReplicaGroup) -> None:
+def test_collectives_of_a_single_rank_return_its_own_values(replica_group: ReplicaGroup) -> None:
     assert (replica_group.rank, replica_group.ranks) == (0, 1)
     assert replica_group.gather([2**63 - 1, -(2**63), 0]) == [[2**63 - 1, -(2**63), 0]]
     assert replica_group.broadcast([-(2**63), 7]).wait() == [-(2**63), 7]

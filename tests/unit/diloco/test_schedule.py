@@ -75,7 +75,9 @@ def test_a_fragment_syncs_once_in_sync_every_steps(schedule: OuterSchedule) -> N
         (OuterSchedule(steps=3, sync_every=4, fragments=4), [0, 1, 2, 3, 3, 3, 3]),
     ],
 )
-def test_where_the_syncs_are(schedule: OuterSchedule, starts: list[int]) -> None:
+def test_syncs_fall_on_multiples_of_the_interval_and_on_the_last_step(
+    schedule: OuterSchedule, starts: list[int]
+) -> None:
     assert [schedule.start(k) for k in range(schedule.outer_steps + 1)] == starts
 
 
@@ -122,7 +124,7 @@ def test_after_the_end_every_step_is_the_last(schedule: OuterSchedule, done: int
 @pytest.mark.parametrize(
     ("quota", "numbers"), [(2, [6, 8]), (3, [6, 7, 8]), (4, [5, 6, 7, 8]), (6, [5, 6, 6, 7, 8, 8])]
 )
-def test_how_a_replica_with_a_quota_of_its_own_counts(quota: int, numbers: list[int]) -> None:
+def test_a_replica_with_its_own_quota_skips_or_repeats_nominal_steps(quota: int, numbers: list[int]) -> None:
     schedule = OuterSchedule(steps=10, sync_every=4)
 
     assert [schedule.number(1, done, quota) for done in range(1, quota + 1)] == numbers

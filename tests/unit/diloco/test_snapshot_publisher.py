@@ -99,7 +99,7 @@ def publishing(server: Server) -> Publishing:
     return Publishing(server)
 
 
-def test_a_peer_gets_all_that_a_joiner_takes_over(publishing: Publishing) -> None:
+def test_a_snapshot_has_moments_outer_state_counters_and_hash(publishing: Publishing) -> None:
     for number, fragment in enumerate(publishing.fragments):
         fragment.committed.momentum.fill_(number + 1)
 
@@ -148,7 +148,7 @@ def test_the_trainer_waits_for_the_copy_before_it_changes_the_moments(publishing
     assert publishing.fetched(INNER).sections[INNER]["0.0.step"] == 4
 
 
-def test_there_may_be_nothing_to_wait_for(publishing: Publishing) -> None:
+def test_waiting_for_the_copy_returns_at_once_without_a_pending_snapshot(publishing: Publishing) -> None:
     publishing.publisher.wait_until_copied()
     publishing.publish()
     publishing.publisher.wait_until_copied()
@@ -156,7 +156,7 @@ def test_there_may_be_nothing_to_wait_for(publishing: Publishing) -> None:
     assert len(publishing.server.shown) == 1
 
 
-def test_what_fails_beside_the_training_fails_the_trainer_once(publishing: Publishing) -> None:
+def test_a_failed_copy_raises_in_the_trainer_once(publishing: Publishing) -> None:
     def fail() -> None:
         raise OSError("no memory")
 
@@ -173,7 +173,7 @@ def test_what_fails_beside_the_training_fails_the_trainer_once(publishing: Publi
 
 
 @pytest.mark.parametrize("snapshots", [1, 2])
-def test_moments_are_given_up_before_newer_ones_are_written_where_they_lie(server: Server, snapshots: int) -> None:
+def test_moments_are_retired_before_newer_ones_overwrite_them(server: Server, snapshots: int) -> None:
     publishing = Publishing(server, snapshots)
     older = [publishing.publish(outer_step=step) for step in range(3, 3 + snapshots)]
     retired: list[list[bool]] = []
@@ -205,7 +205,7 @@ def test_moments_of_another_shape_get_memory_of_their_own(publishing: Publishing
     assert taken.dtype == torch.bfloat16
 
 
-def test_the_outer_state_is_shown_where_it_lies(publishing: Publishing) -> None:
+def test_the_outer_state_is_published_without_a_copy(publishing: Publishing) -> None:
     outer = publishing.publish().sections[OUTER]
 
     assert outer["1.anchor"] is publishing.fragments[1].committed.anchor
@@ -220,7 +220,7 @@ def commit(publishing: Publishing, number: int) -> None:
     fragment.swap()
 
 
-def test_an_older_state_is_given_up_before_a_candidate_is_written_into_it(publishing: Publishing) -> None:
+def test_an_older_state_is_retired_before_a_candidate_overwrites_it(publishing: Publishing) -> None:
     first = publishing.publish()
     commit(publishing, 0)
     assert not first.is_retired(OUTER)
@@ -241,7 +241,7 @@ def test_an_older_state_is_given_up_before_a_candidate_is_written_into_it(publis
 
 
 @pytest.mark.parametrize(("section", "other"), [(INNER, OUTER), (OUTER, INNER)])
-def test_a_section_of_all_that_was_shown_is_given_up(publishing: Publishing, section: str, other: str) -> None:
+def test_a_section_is_retired_in_all_snapshots(publishing: Publishing, section: str, other: str) -> None:
     first = publishing.publish()
     commit(publishing, 0)
     second = publishing.publish()
@@ -253,7 +253,7 @@ def test_a_section_of_all_that_was_shown_is_given_up(publishing: Publishing, sec
     assert not second.is_retired(other)
 
 
-def test_the_hash_of_the_whole_is_that_of_what_is_in_place(publishing: Publishing) -> None:
+def test_a_snapshots_hash_covers_outer_state_and_moments(publishing: Publishing) -> None:
     shown = publishing.publish()
 
     assert whole_hash(-7, publishing.rank.moments()) == shown.header["whole_hash"]
@@ -299,7 +299,7 @@ def memory_file() -> Iterator[MemoryFile]:
     memory_file.close()
 
 
-def test_all_that_is_shown_would_be_found(server: Server, memory_file: MemoryFile) -> None:
+def test_the_memory_file_holds_the_last_published_snapshot(server: Server, memory_file: MemoryFile) -> None:
     publishing = Publishing(server, memory=memory_file.memory)
     assert memory_file.outer_step is None
     publishing.rank.at_copy = lambda: copied.append(memory_file.outer_step)
@@ -316,7 +316,7 @@ def test_all_that_is_shown_would_be_found(server: Server, memory_file: MemoryFil
     assert copied == [None, 3, 4, 5]
 
 
-def test_with_one_buffer_set_nothing_would_be_found_while_it_is_written(
+def test_the_memory_file_has_no_snapshot_while_the_only_buffer_set_is_written(
     server: Server, memory_file: MemoryFile
 ) -> None:
     publishing = Publishing(server, 1, memory_file.memory)
@@ -330,7 +330,9 @@ def test_with_one_buffer_set_nothing_would_be_found_while_it_is_written(
     assert memory_file.holds(shown)
 
 
-def test_a_candidate_over_what_would_be_found_takes_it_away_first(server: Server, memory_file: MemoryFile) -> None:
+def test_a_snapshot_leaves_the_memory_files_index_before_a_candidate_overwrites_it(
+    server: Server, memory_file: MemoryFile
+) -> None:
     publishing = Publishing(server, memory=memory_file.memory)
     publishing.publish(outer_step=3)
     fragment = publishing.fragments[0]
@@ -345,7 +347,7 @@ def test_a_candidate_over_what_would_be_found_takes_it_away_first(server: Server
 
 
 @pytest.mark.parametrize("section", [INNER, OUTER])
-def test_a_peers_state_is_put_where_nothing_would_be_found(
+def test_a_retired_snapshot_leaves_the_memory_files_index(
     server: Server, memory_file: MemoryFile, section: str
 ) -> None:
     publishing = Publishing(server, memory=memory_file.memory)

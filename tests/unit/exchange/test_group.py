@@ -336,6 +336,7 @@ def test_a_library_in_its_own_process_dies_alone():
     assert [communicator.process.wait(60) for communicator in communicators] == [-9] * 3
 
 
+@pytest.mark.slow
 def test_a_prepared_group_leaves_the_spare_alone_and_its_process_ends_with_it():
     communicators = []
 
@@ -366,6 +367,7 @@ def noting_connect(path, setup):
     return DEADLY(setup)
 
 
+@pytest.mark.slow
 def test_a_process_that_waits_starts_its_library_alone_meanwhile_and_survives_a_failure_of_that(tmp_path):
     worlds = tmp_path / "worlds"
     spare = IsolatedCommunicator(partial(noting_connect, worlds), CPU)

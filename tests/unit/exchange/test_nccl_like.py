@@ -2,6 +2,8 @@
 
 import signal
 
+import pytest
+
 from tests.support.programs import run_program
 
 TORCHFT_GROUP = """
@@ -39,6 +41,7 @@ os._exit(0)
     assert ended.returncode == -signal.SIGABRT, ended.stderr
 
 
+@pytest.mark.slow
 def test_the_timer_of_a_failed_operation_aborts_the_next_group():
     ended = outcome("""
 group.set_timeout(timedelta(seconds=2))

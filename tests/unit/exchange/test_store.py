@@ -10,16 +10,11 @@ from elastic_train.exchange.store import connect_store, open_store
 
 
 def test_stores_of_several_replicas_never_share_a_port() -> None:
-    program = (
-        "from elastic_train.exchange.store import open_store\n"
-        "stores = [open_store('127.0.0.1') for _ in range(20)]\n"
-        "print(len({store.port for store in stores}))\n"
-    )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
-    assert done.stdout.split() == ["20"], done.stderr
+    stores = [open_store("127.0.0.1") for _ in range(20)]
+    assert len({store.port for store in stores}) == 20
 
 
-def test_it_listens_at_its_address_alone_and_answers_there() -> None:
+def test_a_store_listens_and_answers_only_at_its_address() -> None:
     program = (
         "import psutil\n"
         "from torch.distributed import TCPStore\n"

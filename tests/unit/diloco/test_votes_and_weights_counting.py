@@ -16,7 +16,7 @@ def yes(candidate: int = -7) -> Vote:
 
 
 @given(st.builds(Vote, choice=st.sampled_from(VoteChoice), candidate=st.integers(-(2**63), 2**63 - 1)))
-def test_a_vote_survives_its_journey(vote: Vote) -> None:
+def test_a_vote_survives_a_round_trip(vote: Vote) -> None:
     ints = vote.to_ints()
 
     assert len(ints) == 2
@@ -27,7 +27,7 @@ def test_a_vote_survives_its_journey(vote: Vote) -> None:
 @pytest.mark.parametrize(
     ("values", "message"), [([1], "has 2 integers, not 1"), ([3, 0], "3 is not a valid VoteChoice")]
 )
-def test_what_is_no_vote(values: list[int], message: str) -> None:
+def test_a_malformed_vote_is_refused(values: list[int], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Vote.from_ints(values)
 
@@ -38,7 +38,7 @@ def test_a_vote_passes_if_all_that_count_say_yes_to_one_candidate() -> None:
 
 
 @pytest.mark.parametrize("other", [NO, ABSTAIN])
-def test_one_that_counts_and_does_not_say_yes_refuses(other: Vote) -> None:
+def test_a_vote_is_refused_if_a_participant_does_not_vote_yes(other: Vote) -> None:
     assert count_votes([yes(1), yes(2), other], [OK, OK, OK]) is VoteResult.REFUSED
 
 
@@ -58,7 +58,7 @@ def test_a_vote_in_which_no_member_counts_is_refused() -> None:
 
 
 @given(st.lists(st.tuples(VOTES, st.sampled_from(MemberStatus)), max_size=6), st.randoms())
-def test_every_member_counts_alike_in_whatever_order(votes: list[tuple[Vote, MemberStatus]], rng) -> None:
+def test_the_result_does_not_depend_on_the_order_of_the_votes(votes: list[tuple[Vote, MemberStatus]], rng) -> None:
     shuffled = list(votes)
     rng.shuffle(shuffled)
 
@@ -87,7 +87,7 @@ def test_a_member_that_has_no_candidate_is_in_no_minority(other: Vote) -> None:
 
 
 @given(st.lists(VOTES, max_size=7))
-def test_a_member_that_stays_has_one_candidate_and_is_no_smaller_group(votes: list[Vote]) -> None:
+def test_members_outside_the_minority_share_the_most_frequent_candidate(votes: list[Vote]) -> None:
     slots = list(range(len(votes)))
 
     restart = minority(votes, slots)

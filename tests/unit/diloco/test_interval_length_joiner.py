@@ -30,16 +30,16 @@ def train(arrives_at, *, step_s=1.0, peer_step_s=1.0):
 
 
 @pytest.mark.parametrize(("step_s", "stops_at"), [(1.0, 60.0), (7.0, 56.0)])
-def test_it_stops_after_the_last_step_that_fits(step_s, stops_at):
+def test_a_joiner_stops_after_the_last_step_that_fits(step_s, stops_at):
     stopped, requests = train(lambda now: 60.5, step_s=step_s)
     assert stopped == stops_at
     assert requests <= 8
 
 
 @pytest.mark.parametrize("later_s", [-10, 10])
-def test_it_follows_peers_that_change_their_estimate(later_s):
+def test_a_joiner_follows_peers_that_change_their_estimate(later_s):
     assert train(lambda now: 60.5 if now < 20 else 60.5 + later_s)[0] == 60 + later_s
 
 
-def test_it_trains_on_if_no_peer_knows():
+def test_a_joiner_trains_on_if_no_peer_has_an_estimate():
     assert train(lambda now: 0.0, peer_step_s=0.0)[0] == STEPS

@@ -28,7 +28,7 @@ def test_every_member_trains_at_least_one_step() -> None:
 
 
 @given(st.lists(STEP_S, min_size=1, max_size=8), st.integers(1, 1000))
-def test_all_arrive_within_half_a_step_of_one_moment(step_s: list[float], interval: int) -> None:
+def test_all_replicas_reach_the_sync_within_half_a_step(step_s: list[float], interval: int) -> None:
     steps = steps_until_sync(step_s, interval)
 
     together = interval * len(step_s) / sum(1 / s for s in step_s)
@@ -38,7 +38,7 @@ def test_all_arrive_within_half_a_step_of_one_moment(step_s: list[float], interv
 
 
 @given(st.lists(STEP_S, min_size=1, max_size=8), st.integers(1, 1000))
-def test_together_they_train_as_much_as_before(step_s: list[float], interval: int) -> None:
+def test_quotas_by_speed_keep_the_total_of_steps(step_s: list[float], interval: int) -> None:
     steps = steps_until_sync(step_s, interval)
 
     assert sum(steps) >= interval * len(step_s) - 0.5 * len(step_s) - 1e-6
@@ -46,7 +46,7 @@ def test_together_they_train_as_much_as_before(step_s: list[float], interval: in
 
 
 @given(st.lists(STEP_S, min_size=2, max_size=8), st.integers(1, 1000), st.randoms())
-def test_the_order_of_the_members_does_not_matter(step_s: list[float], interval: int, rng) -> None:
+def test_quotas_do_not_depend_on_the_order_of_the_members(step_s: list[float], interval: int, rng) -> None:
     order = list(range(len(step_s)))
     rng.shuffle(order)
 
@@ -56,11 +56,11 @@ def test_the_order_of_the_members_does_not_matter(step_s: list[float], interval:
 
 
 @pytest.mark.parametrize("step_s", [-1.0, math.nan, math.inf])
-def test_what_is_no_time(step_s: float) -> None:
+def test_a_negative_or_non_finite_step_time_is_refused(step_s: float) -> None:
     with pytest.raises(ValueError, match="step times must be finite and not negative"):
         steps_until_sync([0.1, step_s], 10)
 
 
-def test_an_empty_interval() -> None:
+def test_an_empty_interval_is_refused() -> None:
     with pytest.raises(ValueError, match="at least one inner step, not 0"):
         steps_until_sync([0.1], 0)

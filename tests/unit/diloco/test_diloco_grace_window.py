@@ -57,8 +57,8 @@ def test_after_the_window_only_replicas_at_the_sync_are_awaited() -> None:
 
 def test_the_state_of_the_voters_wins_against_one_that_was_fetched_from_a_replica_that_died() -> None:
     fetched = [report(slot, is_voter=False, state_hash=1) for slot in range(3)]
-    rows = [*fetched, report(3, state_hash=2), report(4, state_hash=2)]
-    assert classify(rows) == [MemberStatus.DIVERGED] * 3 + [MemberStatus.OK] * 2
+    reports = [*fetched, report(3, state_hash=2), report(4, state_hash=2)]
+    assert classify(reports) == [MemberStatus.DIVERGED] * 3 + [MemberStatus.OK] * 2
 
 
 def test_only_participants_that_made_the_last_commit_are_its_majority() -> None:
@@ -111,7 +111,7 @@ class Replica:
 
 
 def passes(
-    guard: type[MemberGuard], me: Replica, rows: list[MemberReport], run: list[Replica], heard: set[int]
+    guard: type[MemberGuard], me: Replica, reports: list[MemberReport], run: list[Replica], heard: set[int]
 ) -> bool:
     """Run the real guard. Only the slots ``heard`` answer."""
     roll = Membership(peers={r.slot: PeerEntry(incarnation=r.incarnation, addresses=(str(r.slot),)) for r in run})
@@ -125,7 +125,7 @@ def passes(
     client: Any = SimpleNamespace(replica_status=status)
     state: Any = me
     try:
-        guard(state, Peers(me.slot, 0, registry, client), 0).check(rows, len(me.history))
+        guard(state, Peers(me.slot, 0, registry, client), 0).check(reports, len(me.history))
     except LiveMemberMissing:
         return False
     return True
@@ -143,12 +143,12 @@ def splits(guard: type[MemberGuard], seed: int) -> bool:
         elif chance.random() < 0.5 and len(donor.history) > len(one.history):
             one.load(donor)
         quorum = chance.sample(run, chance.randint(1, len(run)))
-        rows = [
+        reports = [
             report(r.slot, outer_step=len(r.history), is_voter=r.is_voter, finite=chance.random() > 0.2) for r in quorum
         ]
-        counted = [r for r, status in zip(quorum, classify(rows), strict=True) if status is MemberStatus.OK]
+        counted = [r for r, status in zip(quorum, classify(reports), strict=True) if status is MemberStatus.OK]
         heard = {r.slot for r in run if chance.random() < 0.5}
-        if all(passes(guard, r, rows, run, heard) for r in quorum):
+        if all(passes(guard, r, reports, run, heard) for r in quorum):
             for r in counted:
                 r.history, r.members = (*r.history, commit), [(each.slot, each.incarnation) for each in counted]
             for r in quorum:
@@ -163,5 +163,5 @@ def test_no_order_of_quorums_silences_deaths_and_catch_ups_gives_two_models() ->
     assert [seed for seed in range(200) if splits(MajorityGuard, seed)] == []
 
 
-def test_a_guard_that_passes_over_silent_members_would_not_do_if_any_quorum_can_form() -> None:
+def test_the_member_guard_would_split_a_run_in_which_any_quorum_can_form() -> None:
     assert any(splits(MemberGuard, seed) for seed in range(200))

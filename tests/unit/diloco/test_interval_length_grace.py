@@ -54,7 +54,7 @@ def test_a_slow_first_step_does_not_shorten_the_next_interval(joiner: Joiner) ->
 
 
 @pytest.mark.parametrize(("has_requested", "steps"), [(True, 10), (False, 0)])
-def test_after_a_missed_sync_it_trains_only_if_a_request_keeps_its_place(
+def test_a_joiner_that_missed_a_sync_trains_only_if_its_request_is_pending(
     joiner: Joiner, has_requested: bool, steps: int
 ) -> None:
     joiner.steps()

@@ -32,7 +32,7 @@ class Run:
 
 
 @given(optimizers(), st.integers(1, 300), st.integers(1, 5), st.sampled_from([1e-4, 1.0, 100.0]), st.integers(0, 2**32))
-def test_follows_the_formula_in_float64(
+def test_the_outer_step_follows_the_formula_in_float64(
     optimizer: OuterOptimizer, numel: int, steps: int, scale: float, seed: int
 ) -> None:
     numbers = torch.Generator().manual_seed(seed)
@@ -53,7 +53,7 @@ def test_follows_the_formula_in_float64(
 
 
 @given(optimizers(), st.integers(1, 100), st.integers(0, 2**32))
-def test_equals_the_sgd_of_torch_in_every_step(optimizer: OuterOptimizer, numel: int, seed: int) -> None:
+def test_the_outer_step_equals_torchs_sgd(optimizer: OuterOptimizer, numel: int, seed: int) -> None:
     numbers = torch.Generator().manual_seed(seed)
     parameter = torch.nn.Parameter(torch.randn(numel, generator=numbers))
     sgd = torch.optim.SGD(
@@ -77,7 +77,7 @@ def test_equals_the_sgd_of_torch_in_every_step(optimizer: OuterOptimizer, numel:
 
 
 @given(optimizers())
-def test_what_was_agreed_on_stays_untouched(optimizer: OuterOptimizer) -> None:
+def test_the_outer_step_leaves_the_committed_state_untouched(optimizer: OuterOptimizer) -> None:
     anchor, momentum = torch.randn(50), torch.randn(50)
     before = anchor.clone(), momentum.clone()
     d = torch.randn(50)

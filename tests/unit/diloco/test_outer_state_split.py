@@ -72,7 +72,7 @@ def test_fragments_are_strides_of_the_layers_filled_up_with_the_rest() -> None:
 
 
 @given(layers=st.integers(1, 9), fragments=st.integers(1, 6), tied=st.booleans())
-def test_fragments_hold_everything_once_and_are_of_a_size(layers: int, fragments: int, tied: bool) -> None:
+def test_fragments_hold_every_parameter_once_and_have_similar_sizes(layers: int, fragments: int, tied: bool) -> None:
     fragments = min(fragments, layers)
     model, peer = Model(layers, tied=tied), Model(layers, tied=tied)
 
@@ -136,7 +136,7 @@ def test_parameters_of_the_model_itself_sync_too() -> None:
     assert any(parameter is model.scale for group in groups for parameter in group.parameters())
 
 
-def test_one_fragment_is_the_whole_model_in_its_own_order() -> None:
+def test_a_single_fragment_is_the_whole_model_in_its_own_order() -> None:
     model = Model(3)
 
     [whole] = split([model], 1)
@@ -144,6 +144,6 @@ def test_one_fragment_is_the_whole_model_in_its_own_order() -> None:
     assert [name for name, _ in whole.named_parameters()] == [f"0.{name}" for name, _ in model.named_parameters()]
 
 
-def test_more_fragments_than_layers() -> None:
+def test_more_fragments_than_layers_are_refused() -> None:
     with pytest.raises(ValueError, match=r"diloco\.fragments = 4, but the model has 3 layers"):
         split([Model(3)], 4)

@@ -92,7 +92,7 @@ def test_an_update_that_grows_from_sync_to_sync_does_not_raise_its_own_limit(siz
     assert factor / growth <= 10 < factor
 
 
-def test_what_a_merge_kept_is_no_outlier_at_a_learning_rate_of_zero():
+def test_an_update_left_by_a_merge_is_no_outlier_at_a_learning_rate_of_zero():
     recent = after({"norm": 0.0, "largest": 0.0, "lr_sum": 0.0})
 
     assert outliers(recent, *[{"lr_sum": 0.0}] * 3) == []
@@ -113,7 +113,7 @@ def test_more_steps_or_a_higher_rate_explain_a_larger_update():
     assert outliers(after(), joiner, HUGE) == [1]
 
 
-def test_what_a_merge_kept_is_no_outlier_when_the_rate_has_decayed():
+def test_an_update_left_by_a_merge_is_no_outlier_when_the_rate_has_decayed():
     assert outliers(after(SOUND), {"lr_sum": 1e-9}, FROZEN | {"lr_sum": 1e-9}) == []
 
 
@@ -139,7 +139,7 @@ def test_an_update_that_passed_on_data_read_again_sets_no_standard(peers):
     assert outliers(recent, times(20), SOUND) == [0]
 
 
-def test_on_data_that_it_reads_again_only_what_no_optimizer_does_is_an_outlier():
+def test_the_outlier_limit_is_higher_on_data_that_is_read_again():
     recent = after(SOUND)
 
     assert outliers(recent, times(20), SOUND) == [0]
@@ -147,7 +147,7 @@ def test_on_data_that_it_reads_again_only_what_no_optimizer_does_is_an_outlier()
     assert outliers(recent, FLIPPED | {"rereads": True}, SOUND) == [0]
 
 
-def test_one_large_gradient_does_not_get_muon_fenced_on_a_wide_matrix():
+def test_a_single_large_gradient_does_not_get_muon_fenced_on_a_wide_matrix():
     def report(slot, spike):
         weight, generator = nn.Parameter(torch.zeros(8, 14336)), torch.Generator().manual_seed(slot)
         groups = [{"params": [weight], "param_names": ["w"]}]
@@ -167,22 +167,22 @@ def test_one_large_gradient_does_not_get_muon_fenced_on_a_wide_matrix():
     assert classify([replace(rows[0], largest=1.3), rows[1]])[0] is MemberStatus.OUTLIER
 
 
-def test_one_alone_is_judged_by_the_last_syncs_and_leniently_without_any():
+def test_a_lone_member_is_judged_by_the_last_syncs_and_leniently_without_any():
     assert outliers(after(SOUND), FLIPPED) == [0]
     assert outliers(after(), times(20)) == []
     assert outliers(after(), HUGE) == [0]
 
 
-def test_a_member_that_does_not_count_covers_for_none():
+def test_a_member_that_is_behind_hides_no_outlier():
     assert outliers(after(SOUND), HUGE, HUGE | {"outer_step": REPORT.outer_step - 1}) == [0]
 
 
-def test_of_two_that_are_each_far_out_in_one_way_the_nearer_counts():
+def test_the_smaller_of_two_outliers_is_a_participant():
     assert outliers(after(SOUND), {"norm": 20 * NORM}, FLIPPED) == [1]
 
 
 @pytest.mark.parametrize(("damage", "found"), [("none", []), ("bit", [1]), ("noise", [1])])
-def test_damage_to_a_model_that_adam_trains(damage, found):
+def test_damage_to_a_model_that_adam_trains_makes_an_outlier(damage, found):
     rows: list[MemberReport] = []
     for slot in range(2):
         torch.manual_seed(0)
@@ -231,7 +231,7 @@ def test_the_good_outer_step_is_before_the_loss_began_to_rise():
     assert spikes(*[3.0] * 5, 3.3, 3.5, 9.0)[8].good_outer_step == 4
 
 
-def test_one_replica_with_harder_data_is_no_spike():
+def test_a_high_loss_on_a_single_replica_is_no_spike():
     assert spikes(*[3.0] * 5, (3.0, 9.0)) == {}
 
 

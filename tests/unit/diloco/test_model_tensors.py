@@ -20,6 +20,7 @@ from elastic_train.diloco.quorum import Quorum, QuorumNumbering
 from elastic_train.diloco.reduce import ErrorFeedback, Reducer
 from tests.support.peer_groups import CPU, members
 from tests.support.reports import REPORT
+from tests.support.sync_fakes import FakeRequest
 from tests.support.torchft_replicas import OUTER, lighthouse, member
 
 
@@ -79,25 +80,18 @@ def test_a_buffer_is_hashed_rewound_and_taken_from_a_peer() -> None:
     assert own.bias.tolist() == [2.0, 7.0, 2.0]
 
 
-class Answered:
-    def __init__(self, rank: int, world: int) -> None:
-        self._quorum = Quorum(key=1, number=1, replica_ids=tuple(f"replica_{i}:x" for i in range(world)), rank=rank)
-
-    def take(self) -> Quorum:
-        return self._quorum
-
-
 @pytest.mark.parametrize("compression", ["none", "int4"])
 @pytest.mark.parametrize("tokens", [(1, 3), (1, 1, 2)])
 def test_buffers_become_their_exact_weighted_mean(compression: Literal["none", "int4"], tokens: Sequence[int]) -> None:
     moves = torch.tensor([[1.0, -3.0, 5.0], [2.0, 0.0, -7.0], [11.0, 1.0, 0.0]])[: len(tokens)] / 1024
     mean = torch.tensor(tokens) / sum(tokens) @ moves
+    replica_ids = tuple(f"replica_{slot}:x" for slot in range(len(tokens)))
 
     def two_syncs(rank: int) -> tuple[list[float], float]:
         layer, peer_group = Layer(), joined.peer_groups[rank]
         fragment = flat(layer)
         runner = AttemptRunner(
-            request=Answered(rank, len(tokens)),  # type: ignore[arg-type]
+            request=FakeRequest(Quorum(key=1, number=1, replica_ids=replica_ids, rank=rank)),
             numbering=QuorumNumbering(),
             peer_group=peer_group,
             reducer=Reducer(peer_group, make_codec(compression)),

@@ -81,7 +81,7 @@ def same(a: float, b: float) -> bool:
 
 
 @given(REPORTS)
-def test_a_row_survives_its_journey(report: MemberReport) -> None:
+def test_a_report_survives_a_round_trip(report: MemberReport) -> None:
     ints = report.to_ints()
 
     assert len(ints) == 24
@@ -93,21 +93,21 @@ def test_a_row_survives_its_journey(report: MemberReport) -> None:
         assert same(sent, got), field.name
 
 
-def test_a_whole_number_for_a_mean_travels_as_a_mean() -> None:
+def test_an_integer_in_a_float_field_travels_as_a_float() -> None:
     assert MemberReport.from_ints(dataclasses.replace(member(0), loss=3).to_ints()).loss == 3.0
 
 
-def test_a_row_of_another_width() -> None:
+def test_a_report_of_another_length_is_refused() -> None:
     with pytest.raises(ValueError, match="has 24 integers, not 3"):
         MemberReport.from_ints([1, 2, 3])
 
 
-def test_all_alike_are_ok() -> None:
+def test_members_with_equal_states_are_participants() -> None:
     assert classify([member(2), member(0), member(1)]) == [OK, OK, OK]
     assert classify([]) == []
 
 
-def test_a_member_that_is_older_is_behind_however_many() -> None:
+def test_members_at_an_older_outer_step_are_behind_even_as_a_majority() -> None:
     reports = [member(0, outer_step=6, state=1), member(1, outer_step=6, state=1), member(2)]
 
     assert classify(reports) == [BEHIND, BEHIND, OK]
@@ -117,12 +117,12 @@ def test_a_member_that_has_another_anchor_is_diverged() -> None:
     assert classify([member(0, state=9), member(1), member(2)]) == [DIVERGED, OK, OK]
 
 
-def test_of_two_anchors_the_lowest_slot_is_right() -> None:
+def test_the_lowest_slot_breaks_a_tie_between_anchors() -> None:
     assert classify([member(3), member(1, state=9)]) == [DIVERGED, OK]
     assert classify([member(3), member(1, state=9), member(2), member(4, state=9)]) == [DIVERGED, OK, DIVERGED, OK]
 
 
-def test_a_bad_number_is_no_other_anchor() -> None:
+def test_non_finite_members_count_in_the_majority_for_an_anchor() -> None:
     reports = [member(0, finite=False), member(1, finite=False), member(2, state=9)]
 
     assert classify(reports) == [NON_FINITE, NON_FINITE, DIVERGED]
@@ -135,7 +135,7 @@ def test_another_config_or_model_is_foreign_whatever_its_step(other: MemberRepor
     assert classify(reports) == [FOREIGN, OK, BEHIND, OK]
 
 
-def test_of_two_configs_that_of_the_lowest_slot_holds() -> None:
+def test_the_lowest_slot_breaks_a_tie_between_configs() -> None:
     assert classify([member(1, config=2), member(0)]) == [FOREIGN, OK]
 
 
@@ -146,7 +146,7 @@ def test_config_and_layout_count_together() -> None:
 
 
 @given(CROWDS, st.randoms())
-def test_every_member_judges_alike_in_whatever_order(reports: list[MemberReport], rng) -> None:
+def test_statuses_do_not_depend_on_the_order_of_the_reports(reports: list[MemberReport], rng) -> None:
     shuffled = list(reports)
     rng.shuffle(shuffled)
 
@@ -155,7 +155,7 @@ def test_every_member_judges_alike_in_whatever_order(reports: list[MemberReport]
 
 
 @given(CROWDS)
-def test_a_member_that_is_ok_agrees_and_one_has_the_state(reports: list[MemberReport]) -> None:
+def test_participants_are_finite_and_share_the_newest_state(reports: list[MemberReport]) -> None:
     statuses = classify(reports)
 
     fit = [report for report, status in zip(reports, statuses, strict=True) if status in (OK, NON_FINITE, OUTLIER)]
@@ -180,10 +180,12 @@ def test_several_members_are_never_all_outliers(reports: list[MemberReport]) -> 
         (["c", "a", "b", "c", "b"], [3, 0, 2, 4, 1], "b"),
     ],
 )
-def test_a_majority(values: list[str], slots: list[int], expected: str) -> None:
+def test_the_majority_is_the_most_frequent_value_and_the_lowest_slot_breaks_ties(
+    values: list[str], slots: list[int], expected: str
+) -> None:
     assert majority(values, slots) == expected
 
 
-def test_a_majority_of_no_members() -> None:
+def test_a_majority_of_no_members_raises() -> None:
     with pytest.raises(ValueError, match="empty"):
         majority([], [])

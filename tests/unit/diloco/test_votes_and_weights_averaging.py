@@ -11,7 +11,7 @@ MEMBERS = st.lists(st.tuples(st.integers(0, 10**12), st.booleans()), max_size=8)
 WEIGHTINGS = st.sampled_from(["tokens", "uniform"])
 
 
-def test_by_tokens() -> None:
+def test_weights_are_the_participants_shares_of_the_tokens() -> None:
     assert averaging_weights([100, 300, 0, 400], [True, True, True, False]) == [0.25, 0.75, 0.0, 0.0]
 
 
@@ -20,7 +20,7 @@ def test_uniform_leaves_out_a_member_that_trained_nothing() -> None:
 
 
 @pytest.mark.parametrize("weighting", ["tokens", "uniform"])
-def test_no_member_with_tokens(weighting: Literal["tokens", "uniform"]) -> None:
+def test_all_weights_are_zero_if_no_participant_has_tokens(weighting: Literal["tokens", "uniform"]) -> None:
     assert averaging_weights([0, 0, 5], [True, True, False], weighting) == [0.0, 0.0, 0.0]
     assert averaging_weights([], [], weighting) == []
 
@@ -45,14 +45,14 @@ def test_shares_are_proportional_to_tokens(members: list[tuple[int, bool]]) -> N
     assert [share * total for share in weights] == pytest.approx([n if counts else 0 for n, counts in members])
 
 
-def test_wrong_tokens() -> None:
+def test_negative_tokens_and_unequal_lengths_are_refused() -> None:
     with pytest.raises(ValueError, match=r"negative tokens: \[3, -1\]"):
         averaging_weights([3, -1], [True, True])
     with pytest.raises(ValueError, match="shorter"):
         averaging_weights([3, 1], [True])
 
 
-def test_a_mean_by_tokens() -> None:
+def test_a_mean_is_weighted_by_tokens() -> None:
     assert weighted_mean([2.0, 4.0], [300, 100]) == 2.5
 
 
@@ -61,7 +61,7 @@ def test_a_mean_leaves_out_what_is_not_known() -> None:
 
 
 @pytest.mark.parametrize(("values", "tokens"), [([], []), ([None, math.nan], [5, 5]), ([1.0], [0])])
-def test_a_mean_of_nothing(values: list[float | None], tokens: list[int]) -> None:
+def test_a_mean_without_finite_values_is_none(values: list[float | None], tokens: list[int]) -> None:
     assert weighted_mean(values, tokens) is None
 
 
