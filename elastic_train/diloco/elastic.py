@@ -144,7 +144,7 @@ class ElasticEngine(OuterSync):
             hooks=hooks,
             sync_events=sync_events,
             timeout_s=settings.transfers.timeout_s,
-            remains=memory.previous_snapshot if memory is not None else None,
+            previous_snapshot=memory.previous_snapshot if memory is not None else None,
         )
         self._grace_timing: GraceTiming | None = None
         if config.grace_s is not None:

@@ -43,12 +43,12 @@ class Healer:
         hooks: TrainerHooks,
         sync_events: SyncListener,
         timeout_s: float,
-        remains: Snapshot | None = None,
+        previous_snapshot: Snapshot | None = None,
     ) -> None:
         """
         Args:
             timeout_s: timeout of one transfer, and of the search for a donor.
-            remains: what this rank found in its memory file. Only the first heal considers it.
+            previous_snapshot: what this rank found in its memory file. Only the first heal considers it.
         """
         self._replica_group = replica_group
         self._peers = peers
@@ -59,7 +59,7 @@ class Healer:
         self._sync_events = sync_events
         self._timeout_s = timeout_s
         self._fetcher = StateFetcher(replica_group, peers, sync_events, on_alive=hooks.on_alive, timeout_s=timeout_s)
-        self._state_in_memory = StateInMemory.of(remains)
+        self._state_in_memory = StateInMemory.of(previous_snapshot)
 
     def find_donors(self, at_least: int, among: Sequence[int] | None) -> DonorOffer | None:
         """As ``StateFetcher.find_donors``."""

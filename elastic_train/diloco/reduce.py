@@ -78,9 +78,9 @@ class PeerGroup:
         self, tensor: torch.Tensor, out: torch.Tensor | None = None, *, metadata: bool = False
     ) -> torch.Tensor:
         """Return every member's ``tensor`` as a row, in rank order; in ``out``, if given."""
-        rows = tensor.new_empty((self.world, *tensor.shape)) if out is None else out
-        self._run(Operation(Collective.ALL_GATHER, tensor, rows), rows.nbytes, metadata)
-        return rows
+        gathered = tensor.new_empty((self.world, *tensor.shape)) if out is None else out
+        self._run(Operation(Collective.ALL_GATHER, tensor, gathered), gathered.nbytes, metadata)
+        return gathered
 
     def all_to_all(self, tensor: torch.Tensor, out: torch.Tensor | None = None) -> torch.Tensor:
         """Send the i-th of ``world`` equal parts of ``tensor`` to member i; get its part for this rank at index i."""

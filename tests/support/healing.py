@@ -147,13 +147,13 @@ class FakePeers:
         alive()
         (slot, incarnation), *_ = offer.donors
         self.fetched.append(slot)
-        found = self.offers[offer]
-        if isinstance(found, Exception):
-            raise found
+        offered = self.offers[offer]
+        if isinstance(offered, Exception):
+            raise offered
         received = {section: {} for section in sections}
-        for spec in Layout.of(found, sections, 1 << 20).specs:
-            received[spec.section][spec.name] = into(spec).copy_(found.sections[spec.section][spec.name])
-        snapshot = Snapshot(found.header, received)
+        for spec in Layout.of(offered, sections, 1 << 20).specs:
+            received[spec.section][spec.name] = into(spec).copy_(offered.sections[spec.section][spec.name])
+        snapshot = Snapshot(offered.header, received)
         size = tensor_bytes(snapshot.sections)
         on_progress(size, size, {slot: size})
         slot, incarnation = self.primary or (slot, incarnation)
@@ -180,12 +180,12 @@ class Replica:
         *,
         first: float = 0.0,
         timeout_s: float = TIMEOUT_S,
-        remains: Snapshot | None = None,
+        previous_snapshot: Snapshot | None = None,
         memory: SharedMemory | None = None,
         fake_peers: FakePeers | None = None,
     ) -> None:
         self.replica_group = replica_group or Alone()
-        self.found = remains
+        self.previous_snapshot = previous_snapshot
         self.parameters = [nn.Parameter(torch.arange(float(size)) + first) for size in SIZES]
         modules = [nn.ParameterList([parameter]) for parameter in self.parameters]
         self.fragments = flatten(
@@ -193,8 +193,10 @@ class Replica:
             device=torch.device("cpu"),
             pin_memory=False,
             allocate=memory and memory.allocate,
-            blank=remains is not None,
-            received=remains.sections.get(OUTER) if remains is not None and memory is not None else None,
+            blank=previous_snapshot is not None,
+            received=previous_snapshot.sections.get(OUTER)
+            if previous_snapshot is not None and memory is not None
+            else None,
         )
         self.committed_state = CommittedState(self.fragments, self.replica_group)
         self.interval = Interval(SCHEDULE)
@@ -212,7 +214,7 @@ class Replica:
             hooks=hooks,
             sync_events=sync_events,
             timeout_s=timeout_s,
-            remains=remains,
+            previous_snapshot=previous_snapshot,
         )
         for parameter in self.parameters:
             parameter.data += LEARNED

@@ -18,9 +18,9 @@ class Positions:
 
     def read(self, tokens: int) -> None:
         """One sample, from the shard of which fewer were taken."""
-        row = self._current[int(self._current[:, _SAMPLES].argmin())]
-        row[_OFFSET] += tokens
-        row[_SAMPLES] += 1
+        shard = self._current[int(self._current[:, _SAMPLES].argmin())]
+        shard[_OFFSET] += tokens
+        shard[_SAMPLES] += 1
 
     def progress(self) -> torch.Tensor:
         delta = torch.zeros_like(self.committed)
@@ -31,17 +31,17 @@ class Positions:
         """Commit the progress of all replicas."""
         self.committed = self.committed + progress
 
-    def follow(self, rows: list[list[int]]) -> None:
+    def follow(self, positions: list[list[int]]) -> None:
         """A peer's committed positions; own shards stay where they are."""
-        self.committed = torch.tensor(rows, dtype=torch.int64)
+        self.committed = torch.tensor(positions, dtype=torch.int64)
 
-    def restore(self, rows: list[list[int]]) -> None:
+    def restore(self, positions: list[list[int]]) -> None:
         """A peer's committed positions; own shards go back to them."""
-        self.follow(rows)
+        self.follow(positions)
         self._current = self.committed[self._own].clone()
 
 
-def read_by(rows: list[list[int]], slot: int) -> tuple[int, int]:
+def read_by(positions: list[list[int]], slot: int) -> tuple[int, int]:
     """Tokens and samples that a slot's shards have given to the model."""
-    own = rows[_SHARDS * slot : _SHARDS * (slot + 1)]
-    return sum(row[_OFFSET] for row in own), sum(row[_SAMPLES] for row in own)
+    own = positions[_SHARDS * slot : _SHARDS * (slot + 1)]
+    return sum(shard[_OFFSET] for shard in own), sum(shard[_SAMPLES] for shard in own)

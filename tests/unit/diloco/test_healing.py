@@ -453,7 +453,7 @@ def left() -> Iterator[LeftInMemory]:
 
 def heal(left: LeftInMemory, rank: int, replica_group: ReplicaGroup, now: Mapping[Member, tuple[int, int]]) -> Replica:
     """One rank of the next incarnation, after it has healed."""
-    replica = Replica(replica_group, remains=SharedMemory(left.path(rank)).previous_snapshot)
+    replica = Replica(replica_group, previous_snapshot=SharedMemory(left.path(rank)).previous_snapshot)
     # Over the network comes a state with other moments.
     part = left.donors[rank][1]
     inner = {name: tensor + 1 for name, tensor in part.sections[INNER].items()}
@@ -518,7 +518,7 @@ def test_all_ranks_fetch_if_the_state_in_memory_is_stale_or_damaged(left: LeftIn
 
 def test_the_state_in_memory_is_dropped_after_an_offer_that_it_does_not_fit(left: LeftInMemory) -> None:
     left.keep(0)
-    replica = Replica(remains=SharedMemory(left.path(0)).previous_snapshot)
+    replica = Replica(previous_snapshot=SharedMemory(left.path(0)).previous_snapshot)
     offer, snapshot = donor_at(LAST - 2, first=100.0)
     replica.add_offer(TransferFailed("gone"), DonorOffer(outer_step=LAST - 1, state_hash=1, donors=((3, 0),)))
     replica.add_offer(snapshot, offer)
@@ -547,7 +547,7 @@ def test_incarnations_hand_a_state_on_in_the_same_pages(left: LeftInMemory) -> N
     sources, blocks = [], set()
     for _ in range(4):
         memory = SharedMemory(left.path(0))
-        replica = Replica(remains=memory.previous_snapshot, memory=memory)
+        replica = Replica(previous_snapshot=memory.previous_snapshot, memory=memory)
         replica.add_offer(snapshot, source)
         replica.fake_peers.now[DONOR, 0] = (LAST - 2, source.state_hash)
         replica.healer.heal_from_any(0, None)

@@ -122,7 +122,7 @@ class Joiner(FakePeers):
         """Return its transfers. The rank then has the newest state, and publishes it."""
         self.transfers, memory = [], self.memory()
         self.replica = replica = Replica(
-            self.replica_group, remains=memory.previous_snapshot, memory=memory, fake_peers=self
+            self.replica_group, previous_snapshot=memory.previous_snapshot, memory=memory, fake_peers=self
         )
         assert replica.healer.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=self.outer_step)
         assert holds(replica, self.state)
@@ -169,7 +169,7 @@ def test_the_heal_loads_what_was_prefetched_where_it_lies(joiner: Joiner) -> Non
     assert joiner.replica.sync_events.calls[1:] == [("heal_finished", DONOR, FIRST, size, whole)]
     assert joiner.replica.sync_events.sources == [StateSource.PEERS]
     assert joiner.notified == [DONOR]
-    found = joiner.replica.found.sections
+    found = joiner.replica.previous_snapshot.sections
     assert all(tensor is found[part][name] for part in found for name, tensor in joiner.shown.sections[part].items())
 
 
@@ -354,8 +354,8 @@ def test_all_ranks_use_their_prefetch_or_none_does(why: str) -> None:
     joiners = [Joiner(replica_group) for replica_group in together(2)]
     assert on_each_rank(2, lambda rank: joiners[rank].prefetch()) == [[(FIRST, INNER), (FIRST, OUTER)]] * 2
     memory = joiners[1].memory()
-    remains = StateInMemory.of(memory.previous_snapshot)
-    moments = remains.moments
+    state_in_memory = StateInMemory.of(memory.previous_snapshot)
+    moments = state_in_memory.moments
     match why:
         case "a moment":
             flip(memory.previous_snapshot.sections[INNER]["exp_avg"])
@@ -365,10 +365,10 @@ def test_all_ranks_use_their_prefetch_or_none_does(why: str) -> None:
             memory.forget(memory.previous_snapshot)
         case "another donor":
             moments = replace(moments, primary=Donor(slot=4, incarnation=0, address=""))
-            memory.keep(replace(remains, moments=moments).to_snapshot())
+            memory.keep(replace(state_in_memory, moments=moments).to_snapshot())
         case "another outer step":
             older = Snapshot({**moments.snapshot.header, "outer_step": FIRST - 1}, moments.snapshot.sections)
-            memory.keep(replace(remains, moments=replace(moments, snapshot=older)).to_snapshot())
+            memory.keep(replace(state_in_memory, moments=replace(moments, snapshot=older)).to_snapshot())
 
     fetched = {"sound": [], "an anchor": [(FIRST, OUTER)]}.get(why, [(FIRST, INNER, OUTER)])
     assert on_each_rank(2, lambda rank: joiners[rank].heal()) == [fetched] * 2
@@ -386,5 +386,5 @@ PART = StatePart(
 @fuzz()
 @given(changed(dict(StateInMemory(moments=PART, outer=PART, usable_until=4).to_snapshot().header)) | changed(HEADER))
 def test_any_header_gives_a_state_or_none_under_fuzzing(header: Any) -> None:
-    if isinstance(header, dict) and (remains := StateInMemory.of(Snapshot(header, SECTIONS))) is not None:
-        assert StateInMemory.of(remains.to_snapshot()).moments.outer_step == remains.moments.outer_step
+    if isinstance(header, dict) and (state_in_memory := StateInMemory.of(Snapshot(header, SECTIONS))) is not None:
+        assert StateInMemory.of(state_in_memory.to_snapshot()).moments.outer_step == state_in_memory.moments.outer_step

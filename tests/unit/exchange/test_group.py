@@ -287,7 +287,9 @@ while True:
 """
 
 
-@in_process
+@pytest.mark.parametrize(
+    "library", [pytest.param(None, marks=pytest.mark.slow), nccl_like.library], ids=["gloo", "nccl_like"]
+)
 def test_a_kill_between_large_operations_or_inside_one_is_noticed_at_once(library):
     def reduce_for_ever():
         while True:
@@ -404,6 +406,7 @@ communicator.connect(Setup(address=sys.argv[1], rank=0, world=2, connect_s=3600,
 """
 
 
+@pytest.mark.slow
 def test_a_hanging_library_ends_with_its_rank():
     store = open_store("127.0.0.1")
     with running(HANGING_LIBRARY, f"127.0.0.1:{store.port}/0") as rank:

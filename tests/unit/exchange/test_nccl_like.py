@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.programs import run_program
 
+pytestmark = pytest.mark.slow
+
 TORCHFT_GROUP = """
 import contextlib, os, threading, torch, torch.distributed as dist
 from concurrent.futures import ThreadPoolExecutor
@@ -41,7 +43,6 @@ os._exit(0)
     assert ended.returncode == -signal.SIGABRT, ended.stderr
 
 
-@pytest.mark.slow
 def test_the_timer_of_a_failed_operation_aborts_the_next_group():
     ended = outcome("""
 group.set_timeout(timedelta(seconds=2))
