@@ -12,6 +12,7 @@
 #   CONFIG, ARGS   what `make run` trains, and further flags: ARGS='--training.steps 50'
 #   WORKERS        processes that share the tests out (0: none, which a debugger needs)
 #   PYTEST_ARGS    further arguments of pytest: PYTEST_ARGS='tests/unit -k policy'
+#                  `make test` runs a test that is named as FILE::TEST even if it is marked slow.
 
 PYTHON        ?= python3
 VENV          ?= .venv
@@ -28,12 +29,13 @@ INSTALLED := $(VENV)/installed.stamp
 MAKEFLAGS += --no-builtin-rules
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help venv run test test-exchange test-clusters lint format types imports docs docs-check docs-site clean distclean
+.PHONY: help venv run test test-slow test-exchange test-clusters lint format types imports docs docs-check docs-site clean distclean
 
 help:
 	@echo "make venv       make $(VENV) and install elastic_train with its tools into it"
 	@echo "make run        train $(CONFIG)"
-	@echo "make test       lint, types, import layers, docs, then the tests"
+	@echo "make test       lint, types, import layers, docs, then the tests that are not marked slow"
+	@echo "make test-slow  the tests that are marked slow: most whole runs"
 	@echo "make test-exchange    the tests of the exchange between replicas alone, as for another torch"
 	@echo "make test-clusters    the tests on real SLURM, Kubernetes, SkyPilot, Prometheus and a public model; needs root and micromamba"
 	@echo "make lint | types | imports | docs-check    one of these checks"
@@ -74,15 +76,24 @@ run: $(INSTALLED)
 	$(BIN)/elastic-train run $(CONFIG) $(ARGS)
 
 # pytest comes last: its closing line is the verdict.
-test: lint types imports docs-check
-	$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
+# The first worker begins with the whole runs, which share its fork server. The others take over its unit tests.
+test: $(INSTALLED)
+	@$(MAKE) --no-print-directory --jobs 2 --output-sync types lint imports docs-check
+	$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(if $(findstring ::,$(PYTEST_ARGS)),,-m 'not slow') $(PYTEST_ARGS)
+
+# Tests are handed out one by one, so that the whole runs come first and the shorter unit tests fill the end.
+test-slow: $(INSTALLED)
+	$(BIN)/python -m pytest -n $(WORKERS) --dist load --maxschedchunk 1 -m slow $(PYTEST_ARGS)
 
 test-exchange: $(INSTALLED)
 	$(BIN)/python -m pytest -n $(WORKERS) $(addprefix tests/unit/,exchange diloco/test_peer_group.py diloco/test_attempt.py peer_ckpt/test_channel.py) $(PYTEST_ARGS)
 
-# The first test may have to install the cluster's programs. The tests of a file share a cluster, and mostly wait.
+# The first test may have to install the cluster's programs. tests/clusters/conftest.py groups and orders the tests.
 test-clusters: $(INSTALLED)
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --timeout 1200 tests/clusters $(PYTEST_ARGS)
+	$(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout 1200 tests/clusters $(PYTEST_ARGS)
+
+# Many of these tests wait for a timeout or a scheduler, so two workers leave two cores idle for much of the time.
+test-slow test-clusters: WORKERS = 3
 
 lint: $(INSTALLED)
 	$(BIN)/ruff check .

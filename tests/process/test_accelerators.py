@@ -17,7 +17,7 @@ from elastic_train.config import load_config
 from elastic_train.replica.incarnation import rank_log_path
 from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path
 from scripts.testbed.simulated_device.machine import SimulatedMachine
-from tests.process.conftest import Launch
+from tests.process.conftest import Launch, slow_after_first
 from tests.process.test_parallelism import PIPELINE, train_layouts
 from tests.support.event_logs import check_invariants, named
 from tests.support.fake_step import counted_bytes
@@ -114,7 +114,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", slow_after_first(*CASES))
 def test_a_replica_returns_from_a_kill(launch: Launch, simulated: Simulated, case: str) -> None:
     machine, settings = CASES[case]
     run = start(launch, simulated(**machine, memory=estimate_of(settings)), settings)
@@ -125,6 +125,7 @@ def test_a_replica_returns_from_a_kill(launch: Launch, simulated: Simulated, cas
         assert "takes the group that was prepared" in rank_log_path(run.run_dir, 1, 0).read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * END_S)
 def test_a_run_on_cuda_is_resumed_and_restored_on_rocm(launch: Launch, simulated: Simulated) -> None:
     common = TWO_RANKS | {
@@ -162,6 +163,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.slow
 def test_combined_layouts_train_as_one_rank_does(simulated: Simulated) -> None:
     common = {"training.seq_len": "256", "training.local_batch_size": "4", "training.mixed_precision_param": "float32"}
 
@@ -175,6 +177,7 @@ def test_combined_layouts_train_as_one_rank_does(simulated: Simulated) -> None:
             assert logged.get(figure) == pytest.approx(values, rel=1e-4), f"{name}: {figure} {output}"
 
 
+@pytest.mark.slow
 def test_a_rank_with_half_of_the_estimate_runs_out_of_memory(launch: Launch, simulated: Simulated) -> None:
     settings = {"orchestrator.replicas": 1, "lighthouse.min_replicas": 1, "model.vocab_size": 65536}
     run = start(launch, simulated(memory=estimate_of(settings) // 2), settings)
@@ -183,6 +186,7 @@ def test_a_rank_with_half_of_the_estimate_runs_out_of_memory(launch: Launch, sim
     assert named(run, "failure_detected")[0]["error"].startswith("OutOfMemoryError: CUDA out of memory"), run.tail()
 
 
+@pytest.mark.slow
 def test_the_simulated_device_reports_a_race_when_a_wait_is_removed(
     launch: Launch, simulated: Simulated, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

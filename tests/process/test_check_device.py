@@ -15,6 +15,8 @@ from elastic_train.tools.doctor.device_check import CHECKS
 from scripts.testbed.launched_run import ROOT
 from tests.process.conftest import CustomizePython
 
+pytestmark = pytest.mark.slow
+
 EXPERTS = ("qwen3_tiny_moe", "--orchestrator.procs_per_replica", "2", "--parallelism.expert_parallel_degree", "2")
 # It strikes as Python starts, so these checks do not wait for torch.
 SABOTAGE = """

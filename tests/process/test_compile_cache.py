@@ -11,6 +11,8 @@ from tests.process.test_parallelism import LAYOUTS, train_layouts
 from tests.support.event_logs import check_invariants, named
 from tests.support.whole_runs import LEISURELY, inject
 
+pytestmark = pytest.mark.slow
+
 END_S = 240
 COMPILED = (
     *LEISURELY,

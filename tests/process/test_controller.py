@@ -23,6 +23,7 @@ START_S = 120
 GONE_S = 60
 
 
+@pytest.mark.slow
 def test_a_controller_is_reached_from_no_other_machine_and_leaves_only_its_last_commit_when_killed(
     launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +100,7 @@ def test_a_run_outlives_its_working_directory_and_saves_its_state_when_its_termi
     assert {event["inner_step"] for event in named(second, "first_step")} == {step + 1}
 
 
+@pytest.mark.slow
 def test_without_a_lighthouse_a_run_writes_its_last_commit_and_says_why_it_ends(
     launch: Launch,
 ) -> None:

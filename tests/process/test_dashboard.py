@@ -106,6 +106,7 @@ def test_the_page_follows_the_log_and_its_buttons_send_requests(page: Page, run:
     ]
 
 
+@pytest.mark.slow
 def test_a_mixture_has_a_table_that_follows_the_log(page: Page, run_dir: Path) -> None:
     expect.set_options(timeout=PATIENCE_MS)
     log = LineFile(run_dir / "events.jsonl")
@@ -125,6 +126,7 @@ def test_a_mixture_has_a_table_that_follows_the_log(page: Page, run_dir: Path) -
         expect(page.locator("#feed li", has_text="second epoch")).to_have_count(1)
 
 
+@pytest.mark.slow
 def test_a_resumed_run_leads_with_its_held_out_loss_from_the_start(page: Page, run_dir: Path) -> None:
     expect.set_options(timeout=PATIENCE_MS)
     log = LineFile(run_dir / "events.jsonl")

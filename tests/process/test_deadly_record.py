@@ -60,6 +60,7 @@ def number_read_at(step: int, data: Path) -> int:
     return int(re.findall(r"document (\d+) ", load_tokenizer(ensure_corpus().tokenizer).decode(tokens))[0])
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * END_S)
 def test_a_record_that_kills_its_reader_twice_is_skipped(
     launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, customize_python: CustomizePython

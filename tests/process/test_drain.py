@@ -12,6 +12,8 @@ from tests.process.conftest import Launch
 from tests.process.test_resume import samples_and_steps
 from tests.support.event_logs import check_invariants, named, newest_commit
 
+pytestmark = pytest.mark.slow
+
 END_S = 200
 SYNC_EVERY = 10
 BATCH = 2

@@ -21,6 +21,8 @@ from tests.process.conftest import Launch
 from tests.process.test_samples import check_samples
 from tests.support.event_logs import check_invariants, named
 
+pytestmark = pytest.mark.slow
+
 END_S = 120
 FLAGS = (
     "--orchestrator.replicas", "2", "--orchestrator.procs_per_replica", "2", "--training.steps", "100000",

@@ -14,6 +14,7 @@ from scripts.faults.sync.checks import violations_of
 from scripts.faults.sync.families import FAMILIES, GRACE, partition, slowed
 from scripts.faults.sync.spec import Outage, WorldSpec, fast_config
 from scripts.faults.sync.world import World, WorldResult
+from tests.process.conftest import slow_after_first
 
 FSDP = WorldSpec(ranks=2, steps=120, diloco=fast_config(sync_every=4))
 
@@ -49,6 +50,7 @@ def test_replicas_with_unequal_tokens_average_as_the_oracle_does(run_dir: Path) 
     assert not logged(account, "sync_retried")
 
 
+@pytest.mark.slow
 def test_all_ranks_take_the_group_that_a_joiner_has_prepared(run_dir: Path) -> None:
     diloco = fast_config(timeout_s=30.0, fragments=2, overlap_steps=2)
     # Six ranks take ten times as long on busy cores, and an idle machine needs all steps for the joiner to arrive.
@@ -58,29 +60,33 @@ def test_all_ranks_take_the_group_that_a_joiner_has_prepared(run_dir: Path) -> N
     assert [group["prepared"] for group in logged(account, "group_made") if group["key"] == first] == [True] * 6
 
 
+@pytest.mark.slow
 def test_a_pseudo_gradient_of_several_buckets_averages_as_the_oracle_does(run_dir: Path) -> None:
     run_world(WorldSpec(steps=30, width=256), run_dir)
 
 
+@pytest.mark.slow
 def test_uniform_weights_and_weight_decay_match_the_oracle(run_dir: Path) -> None:
     run_world(
         WorldSpec(diloco=fast_config(weighting="uniform", outer_weight_decay=0.01, outer_nesterov=False)), run_dir
     )
 
 
-@pytest.mark.parametrize("point", ["step", "quorum", "reduce", "vote", "commit", "snapshot"])
+@pytest.mark.parametrize("point", slow_after_first("reduce", "step", "quorum", "vote", "commit", "snapshot"))
 def test_a_replica_that_dies_comes_back_and_costs_the_others_nothing(point: str, run_dir: Path) -> None:
     account = run_world(WorldSpec(steps=300, faults=faults(f"1.0@5/{point}:kill")), run_dir)
     assert len(logged(account, "heal_finished", slot=1)) == 1
     assert len(account.ends) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["1.0@5/reduce:kill", "1.0@5/reduce:stop", "1.0@5/reduce:comms"])
 def test_the_sync_survives_a_fault_between_buckets_of_a_library_like_nccl(fault: str, run_dir: Path) -> None:
     account = run_world(WorldSpec(steps=120, width=256, nccl_like=True, faults=faults(fault)), run_dir)
     assert logged(account, "sync_retried", slot=0)
 
 
+@pytest.mark.slow
 def test_a_replica_that_dies_gets_its_state_by_process_groups(run_dir: Path) -> None:
     account = run_world(WorldSpec(steps=300, channels=True, faults=faults("1.0@5/reduce:kill")), run_dir)
     assert len(logged(account, "heal_finished", slot=1)) == 1
@@ -89,24 +95,28 @@ def test_a_replica_that_dies_gets_its_state_by_process_groups(run_dir: Path) -> 
     assert "come over connections" not in log
 
 
+@pytest.mark.slow
 def test_a_dead_rank_ends_its_replica_and_no_other(run_dir: Path) -> None:
     account = run_world(replace(FSDP, faults=faults("1.1@5/vote:kill")), run_dir)
     assert {end.slot for end in account.ends} == {1}
     assert len(logged(account, "replica_finished")) == 3
 
 
+@pytest.mark.slow
 def test_a_hung_rank_is_ended_with_its_replica(run_dir: Path) -> None:
     account = run_world(replace(FSDP, faults=faults("1.1@5/reduce:stop")), run_dir)
     # Its ranks wait for each other, so that both may count as hanging.
     assert {(end.slot, end.incarnation, end.hung) for end in account.ends} == {(1, 0, True)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("merge_alpha", [0.0, 0.5])
 def test_fragments_beside_the_inner_steps_survive_a_death(merge_alpha: float, run_dir: Path) -> None:
     diloco = fast_config(fragments=2, overlap_steps=2, merge_alpha=merge_alpha)
     run_world(WorldSpec(steps=200, diloco=diloco, faults=faults("1.0@7/reduce:kill")), run_dir)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap_steps", [0, 2])
 def test_a_replica_joins_in_the_middle_of_a_cycle_of_fragments(overlap_steps: int, run_dir: Path) -> None:
     diloco = fast_config(fragments=2, overlap_steps=overlap_steps, outer_warmup=12)
@@ -115,6 +125,7 @@ def test_a_replica_joins_in_the_middle_of_a_cycle_of_fragments(overlap_steps: in
     assert participants(account, last_outer_step(account)) == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_three_joiners_heal_at_once_with_one_donor_left(run_dir: Path) -> None:
     late = dict.fromkeys(range(1, 4), 5)
     spec = WorldSpec(replicas=4, steps=600, late=late, tokens=(100, 200, 300, 400), step_s=(0.004,) * 4)
@@ -125,6 +136,7 @@ def test_three_joiners_heal_at_once_with_one_donor_left(run_dir: Path) -> None:
     assert participants(account, last_outer_step(account)) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [2, 3])
 def test_int8_stays_near_the_oracle(replicas: int, run_dir: Path) -> None:
     account = run_world(
@@ -133,6 +145,7 @@ def test_int8_stays_near_the_oracle(replicas: int, run_dir: Path) -> None:
     assert logged(account, "sync_retried")
 
 
+@pytest.mark.slow
 def test_no_replica_fails_when_the_lighthouse_restarts_with_pending_requests(run_dir: Path) -> None:
     # The slow replica keeps the others waiting for the quorum when it happens.
     spec = WorldSpec(steps=160, step_s=(0.004, 0.004, 0.03), lighthouse_ends_at=5)
@@ -154,6 +167,7 @@ def test_a_flipped_bit_is_never_averaged_in(run_dir: Path) -> None:
     assert 1 in participants(account, last_outer_step(account))
 
 
+@pytest.mark.slow
 def test_a_replica_with_another_config_is_refused_by_name(run_dir: Path) -> None:
     account = run_world(WorldSpec(foreign=frozenset({1})), run_dir)
     [refused] = logged(account, "refused")
@@ -161,6 +175,7 @@ def test_a_replica_with_another_config_is_refused_by_name(run_dir: Path) -> None
     assert participants(account, last_outer_step(account)) == [0, 2]
 
 
+@pytest.mark.slow
 def test_replicas_of_different_speed_train_for_the_same_time(run_dir: Path) -> None:
     spec = WorldSpec(step_s=(0.03, 0.03, 0.06), diloco=fast_config(interval="time"))
     account = run_world(spec, run_dir)
@@ -179,6 +194,7 @@ def test_the_majority_goes_on_without_a_hung_replica_which_counts_again_later(ru
     assert logged(account, "sync_committed", slot=3)[-1]["outer_step"] > min(without)
 
 
+@pytest.mark.slow
 def test_a_slow_replica_trains_shorter_intervals_and_counts_in_every_fragment(run_dir: Path) -> None:
     account = run_world(slowed(replace(FAMILIES["slow"], steps=100), 1, 5), run_dir)
     counted = [e for e in logged(account, "sync_committed", slot=1) if e["outer_step"] > 2]
@@ -186,6 +202,7 @@ def test_a_slow_replica_trains_shorter_intervals_and_counts_in_every_fragment(ru
     assert counted[0]["steps"] < counted[-1]["steps"] < 100
 
 
+@pytest.mark.slow
 def test_a_late_replica_commits_nothing_after_the_others_have_left(run_dir: Path) -> None:
     hang = Outage(hung=frozenset({3}), outer_steps=2)
     stop = replace(hang, draining=frozenset(range(GRACE.replicas)), longest_s=2.0)
@@ -193,12 +210,14 @@ def test_a_late_replica_commits_nothing_after_the_others_have_left(run_dir: Path
     assert len(logged(account, "replica_left")) == GRACE.replicas
 
 
+@pytest.mark.slow
 def test_a_late_replica_goes_on_when_all_others_have_died(run_dir: Path) -> None:
     outages = Outage(hung=frozenset({3}), outer_steps=2), Outage(killed=frozenset({0, 1, 2}))
     account = run_world(replace(GRACE, steps=150, outages=outages), run_dir)
     assert 3 in [e["donor"] for e in logged(account, "heal_finished")]
 
 
+@pytest.mark.slow
 def test_a_replica_that_was_left_out_commits_nothing_while_its_peers_are_silent(run_dir: Path) -> None:
     account = run_world(replace(GRACE, steps=150, outages=partition(0, GRACE.replicas)), run_dir)
     assert logged(account, "caught_up", slot=0)

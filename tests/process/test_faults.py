@@ -83,6 +83,7 @@ def test_a_replica_returns_from_each_kind_of_fault_and_no_other_fails(launch: La
     assert run.command("inject", "--replica", "0", "--rank", "0", "--kind", "kill").returncode == 2
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * END_S)
 def test_peers_of_a_rank_that_stops_in_the_reduction_wait_for_one_operation_and_go_on(launch: Launch) -> None:
     # The reduction must have more than one bucket, or it is over when the first is.
@@ -121,6 +122,7 @@ os.uname = lambda: os.uname_result((*names[:2], "5.15.0", *names[3:]))
 """
 
 
+@pytest.mark.slow
 def test_fatal_signals_are_reported_on_a_kernel_that_gives_no_exit_status(
     launch: Launch, customize_python: CustomizePython
 ) -> None:
@@ -134,6 +136,7 @@ def test_fatal_signals_are_reported_on_a_kernel_that_gives_no_exit_status(
     assert signals == {0: "SIGSEGV", 1: "SIGKILL", None: "SIGKILL"}
 
 
+@pytest.mark.slow
 def test_the_worker_of_another_host_reports_how_its_replica_actor_died(
     launch: Launch, customize_python: CustomizePython
 ) -> None:

@@ -43,6 +43,7 @@ runpy.run_module = run_module
 """
 
 
+@pytest.mark.slow
 def test_a_rank_with_an_accelerator_is_forked_and_asks_for_it_itself(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

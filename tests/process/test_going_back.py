@@ -24,6 +24,7 @@ def steps_in(run: Path) -> list[int]:
     return sorted(check(path).info.step for path in step_folders(run / "checkpoint"))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_run_resumes_from_an_earlier_step_and_goes_on_as_a_requeued_job(
     launch: Launch, fork_server: psutil.Process, tmp_path: Path

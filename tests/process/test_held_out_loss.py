@@ -19,7 +19,7 @@ END_S = 200
 SEQ_LEN = 64
 RUN = ("llama3_tiny.toml", "--orchestrator.replicas", "2", "--validation.holdout", "0.01", "--debug.seed", "7")
 
-pytestmark = pytest.mark.timeout(2 * END_S + 60)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * END_S + 60)]
 
 
 def wait_for_evaluators(run: LaunchedRun, code: int = 0) -> dict[int, int]:

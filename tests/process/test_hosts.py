@@ -24,6 +24,8 @@ from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
 from tests.support.whole_runs import LEISURELY, inject, wait_for_joint_commit
 
+pytestmark = pytest.mark.slow
+
 END_S = 300
 LEAVE_S = 30.0
 SOON = ("--recovery.host_timeout_s", "6", "--recovery.isolation_timeout_s", "13", "--scheduler.cool_down_s", "5")

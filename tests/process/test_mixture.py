@@ -21,7 +21,7 @@ TEMPLATE = (
     "{% endgeneration %}{% else %}{{ m.content }}{% endif %}{% endfor %}"
 )
 
-pytestmark = pytest.mark.timeout(2 * END_S + 60)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * END_S + 60)]
 
 
 def chat(number):

@@ -63,6 +63,7 @@ def is_balancing(bias: torch.Tensor) -> bool:
     return 0 < bias.abs().max() < 0.002 * STEPS and abs(bias.sum()) < 1e-6
 
 
+@pytest.mark.slow
 def test_tied_weights_stay_one_parameter(launch: Launch) -> None:
     state = saved(train_through_a_kill(launch, "--model.name", "qwen3", "--diloco.fragments", "2", *FULL))
 
@@ -71,6 +72,7 @@ def test_tied_weights_stay_one_parameter(launch: Launch) -> None:
     assert "outer_anchor.lm_head.weight" not in state
 
 
+@pytest.mark.slow
 def test_experts_on_two_ranks_return_and_resume_on_one(launch: Launch) -> None:
     model = ("--model.name", "qwen3", "--model.flavor", "tiny_moe", *FULL)
     first = train_through_a_kill(
@@ -95,6 +97,7 @@ def test_experts_on_two_ranks_return_and_resume_on_one(launch: Launch) -> None:
     assert (after[BIAS] - before[BIAS]).abs().max() < 0.002 < before[BIAS].abs().max()
 
 
+@pytest.mark.slow
 def test_deepseek_keeps_its_expert_bias_through_a_kill_with_fragments_and_overlap(launch: Launch) -> None:
     run = train_through_a_kill(
         launch, "--model.name", "deepseek_v3", "--diloco.fragments", "2", "--diloco.overlap_steps", "1",

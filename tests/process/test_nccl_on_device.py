@@ -30,6 +30,7 @@ def free_the_buffers_of_an_aborted_operation():
     torch.cuda.synchronize()
 
 
+@pytest.mark.slow
 def test_new_tensors_do_not_race_with_the_kernel_of_an_aborted_operation(simulated):
     machine = simulated()
     machine.call(free_the_buffers_of_an_aborted_operation)

@@ -15,6 +15,8 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from tests.support.event_logs import check_invariants, named
 
+pytestmark = pytest.mark.slow
+
 END_S = 240
 LR, DECAY = 2e-3, 1.0
 TEXT = (

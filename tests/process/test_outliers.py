@@ -12,6 +12,8 @@ from scripts.testbed.process_tree import MarkedProcess
 from tests.process.conftest import Launch
 from tests.support.event_logs import check_invariants, named
 
+pytestmark = pytest.mark.slow
+
 
 def test_garbage_in_one_rank_is_fenced_and_its_replica_heals(launch: Launch) -> None:
     run = launch(

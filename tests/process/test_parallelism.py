@@ -13,6 +13,8 @@ from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.process.conftest import Launch
 from tests.support.event_logs import check_invariants, named
 
+pytestmark = pytest.mark.slow
+
 END_S = 240
 PIPELINE = {"parallelism.pipeline_parallel_degree": "2", "training.local_batch_size": "4"}
 LAYOUTS: dict[str, tuple[int, dict[str, str]]] = {

@@ -31,7 +31,7 @@ from tests.support.listeners import Listener, listeners
 from tests.support.skipping import skip_outside_ci
 from tests.support.whole_runs import LEISURELY, as_flags
 
-pytestmark = pytest.mark.parametrize("network", [3], indirect=True, ids=["three hosts"])
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("network", [3], indirect=True, ids=["three hosts"])]
 
 END_S = 300
 PAGE = (ROOT / "docs" / "security.md").read_text(encoding="utf-8")

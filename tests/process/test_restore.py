@@ -48,6 +48,7 @@ def test_all_replicas_go_back_to_the_last_checkpoint_together(launch: Launch) ->
     assert faults(read_run(run.run_dir)) == []
 
 
+@pytest.mark.slow
 def test_without_a_checkpoint_the_run_ends_and_says_what_to_do(launch: Launch) -> None:
     run = launch("llama3_tiny.toml", *FLAGS, "--orchestrator.replicas", "1", "--faults.at", f'["0.0@{KILLED_AT}:kill"]')
     assert run.wait(END_S) == 1, run.tail()
@@ -61,6 +62,7 @@ def test_without_a_checkpoint_the_run_ends_and_says_what_to_do(launch: Launch) -
     assert named(run, "run_restored") == []
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * END_S)
 def test_a_healthy_replica_writes_its_last_commit_before_all_go_back(launch: Launch) -> None:
     run = launch(
@@ -82,6 +84,7 @@ TWO_HOSTS = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [(), TWO_HOSTS], ids=["one_host", "two_hosts"])
 def test_the_ranks_of_a_dead_replica_actor_write_the_last_commit(launch: Launch, hosts: tuple[str, ...]) -> None:
     fault = f'["0.0@{KILLED_AT}:replica_actor"]'

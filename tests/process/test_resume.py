@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
@@ -114,6 +115,7 @@ print(messages, flush=True)
 """
 
 
+@pytest.mark.slow
 def test_ranks_fail_a_checkpoint_together_and_write_the_next_one(tmp_path: Path) -> None:
     with running(RANK, 0, tmp_path) as leader, running(RANK, 1, tmp_path) as other:
         led, followed = (process.communicate(timeout=END_S)[0].splitlines() for process in (leader, other))

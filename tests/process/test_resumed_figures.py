@@ -14,6 +14,7 @@ SMALL = "--debug.min_step_s 0 --diloco.sync_every 4 --validation.holdout 0.01 --
 SAVING = "--checkpoint.enable true --checkpoint.interval 4"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_tokens_and_losses_of_a_resumed_run_count_from_step_0_without_the_earlier_folder(launch: Launch) -> None:
     flags = f"{SMALL} {SAVING} --training.steps 8 --orchestrator.replicas 2 --validation.steps 3".split()

@@ -27,6 +27,7 @@ def check_samples(run: LaunchedRun) -> tuple[int, dict[str, Any]]:
     return completed.returncode, json.loads(completed.stdout.splitlines()[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * END_S)
 def test_every_sample_counts_once_whichever_replica_is_killed(launch: Launch) -> None:
     run = launch("llama3_tiny.toml", *FLAGS, "--faults.at", '["0.0@8:kill", "1.0@12/commit:kill"]')

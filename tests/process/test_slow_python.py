@@ -4,6 +4,8 @@ import os
 import signal
 import sys
 
+import pytest
+
 from scripts.testbed.launched_run import process_of_rank
 from tests.support.event_logs import named
 from tests.support.whole_runs import LEISURELY
@@ -13,11 +15,12 @@ END_S = 200
 LATE = """
 import os, sys, threading
 is_fork_server = sys.orig_argv[3:4] == ["elastic_train.replica.startup.fork_server"]
-if not is_fork_server and "data_process" not in " ".join(sys.orig_argv):
+if not is_fork_server and "preparation_process" not in " ".join(sys.orig_argv):
     threading.Event().wait(40)
 """
 
 
+@pytest.mark.slow
 def test_an_interpreter_that_starts_40_s_late_is_waited_for(launch, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(LATE)
     python = tmp_path / "python"

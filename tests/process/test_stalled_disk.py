@@ -4,6 +4,7 @@ import threading
 from pathlib import Path
 
 import psutil
+import pytest
 
 from elastic_train.replica.health.process_watch import kill_process
 from scripts.testbed.launched_run import LaunchedRun, process_of_rank
@@ -23,6 +24,7 @@ FLAGS = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_stalls_harm_no_replica_and_a_killed_one_comes_back_meanwhile(
     tmp_path: Path, fork_server: psutil.Process
 ) -> None:

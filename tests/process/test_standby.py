@@ -31,6 +31,7 @@ def wait_for_ready_standby(run: LaunchedRun, replica: int, after: int) -> Record
     return [e for e in named(run, "standby_started", replica=replica) if e["seq"] < ready["seq"]][-1]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(5 * READY_S)
 def test_a_standby_is_replaced_when_it_is_lost_taken_when_its_replica_fails_and_ended_with_its_actor(
     launch: Launch,

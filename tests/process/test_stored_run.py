@@ -27,6 +27,7 @@ def common_fields(records: Iterable[Record]) -> dict[str, set[str]]:
     return fields
 
 
+@pytest.mark.slow
 def test_the_first_releases_run_resumes_with_its_own_config(launch: Launch, stored_run: Path) -> None:
     end = STORED_AT + SYNC_EVERY
     run = launch(

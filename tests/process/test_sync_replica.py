@@ -1,5 +1,7 @@
 """The replicas of the benchmark of outer syncs, as it starts them."""
 
+import pytest
+
 from tests.support.programs import run_program
 
 # In a program of its own, because the server that forks the replicas lives as long as its parent.
@@ -25,6 +27,7 @@ assert not any(process.is_alive() for process in processes)
 """
 
 
+@pytest.mark.slow
 def test_replicas_compute_the_same_and_end_when_one_is_lost() -> None:
     completed = run_program(_PROGRAM)
     assert completed.returncode == 0, completed.stderr

@@ -13,6 +13,8 @@ from elastic_train.config import DilocoConfig
 from tests.support.torchft_replica_process import SHAPES, Arrays, Moment, ReplicaProcess, replicas
 from tests.support.torchft_replicas import OUTER, lighthouse
 
+pytestmark = pytest.mark.slow
+
 TOLERANCE = 1e-5
 
 

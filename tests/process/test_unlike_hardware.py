@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from tests.support.event_logs import check_invariants, named
 from tests.support.whole_runs import as_flags
 
@@ -9,6 +11,7 @@ CPU_REPLICAS = {"0": {}, "1": {"ATEN_CPU_CAPABILITY": "default"}}
 """Replica 1's torch uses no vector instructions and no fused multiply-add. Only replica 2 has an accelerator."""
 
 
+@pytest.mark.slow
 def test_unlike_replicas_commit_the_same_anchors_and_heal_each_other(launch, simulated):
     # Each replica is once the only survivor, and so the first donor.
     kills = [f"{slot}.0@{step}:kill" for step, dead in ((3, "01"), (7, "12"), (11, "02")) for slot in dead]

@@ -12,6 +12,8 @@ from tests.process.conftest import CustomizePython, Launch
 from tests.support.event_logs import check_invariants, named, newest_commit
 from tests.support.whole_runs import LEISURELY, inject
 
+pytestmark = pytest.mark.slow
+
 END_S = 120
 ENDLESS = ("--training.steps", "100000", *LEISURELY)
 TORCHFT = ("--diloco.engine", "torchft", "--diloco.weighting", "uniform", "--peer_ckpt.transport", "http")
@@ -43,7 +45,8 @@ def test_no_sync_waits_for_a_replica_that_is_known_to_be_dead(launch: Launch) ->
 def test_a_slower_member_is_waited_for_quietly_beyond_the_join_timeout(
     launch: Launch, request: pytest.FixtureRequest
 ) -> None:
-    # Shorter than the 5 s before a wait is logged, and longer than an attempt that the guard stops.
+    # Shorter than the 5 s before a wait is logged, and longer than the members' requests lie apart on busy cores.
+    # Otherwise the next quorums lack other members too, and more waits are logged.
     server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=2000, heartbeat_timeout_ms=60_000)
     request.addfinalizer(server.shutdown)
     impatient = ("--lighthouse.address", f"http://127.0.0.1:{server.address().rpartition(':')[2]}")

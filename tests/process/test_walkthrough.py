@@ -59,6 +59,7 @@ def check_one_evaluated_for_all(run: LaunchedRun) -> None:
     assert evaluated[-1]["loss"] < evaluated[0]["loss"] < start["loss"]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * END_S + 60)
 def test_four_replicas_lose_one_and_get_it_back(launch: Launch) -> None:
     flags = ("--orchestrator.replicas", "4", "--training.steps", "200", "--debug.seed", "7", *EVALUATED, "40")
