@@ -186,7 +186,7 @@ class Registry:
 
 
 class RegistryServer:
-    """Serves a registry over HTTP, and over the links that ``GET /link`` opens (``link``).
+    """Serves a registry over HTTP, and over the links that ``GET /link`` opens (``registry_link``).
 
     ``GET /roll`` and ``POST /register``, ``/ended``, ``/retired``, ``/held`` and ``/taken`` return the membership.
     ``POST /donors`` returns the chosen donors. ``POST /heartbeat``, ``/progress`` and ``/readiness`` return an empty

@@ -1,4 +1,4 @@
-"""The server's side of all links (``link``): one thread answers their calls and pushes a bulletin's changes."""
+"""The server's side of all links (``registry_link``): one thread answers their calls and pushes the changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the gate and the tunnel share: a listener with a thread of its own, and the copying of bytes."""
+"""TCP forwarding for the Lighthouse's gate and tunnel: a listener with its own thread, and the copying of bytes."""
 
 from __future__ import annotations
 

@@ -22,6 +22,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import kubernetes_validate
 
+from elastic_train.orchestrator.addresses import ReservedPort
 from scripts.testbed.namespaces import enter
 
 Object = dict[str, Any]
@@ -55,6 +56,8 @@ class KubeApi:
     """The server, for as long as it is served."""
 
     port: int = 0
+    refusing_port: int = 0
+    """Of the context "wrong"; nothing listens there."""
     token: str = "let-me-in"
     bare_meshes: bool = False
     """Whether a MonarchMesh's podTemplate is a pod's spec alone, as one form of Monarch's operator has it."""
@@ -83,7 +86,7 @@ class KubeApi:
             ],
             "clusters": [
                 {"name": "here", "cluster": {"server": f"http://127.0.0.1:{self.port}"}},
-                {"name": "nowhere", "cluster": {"server": "http://127.0.0.1:9"}},
+                {"name": "nowhere", "cluster": {"server": f"http://127.0.0.1:{self.refusing_port}"}},
             ],
             "users": [{"name": "me", "user": {"token": self.token}}],
         }
@@ -294,7 +297,8 @@ def kube_api(namespace: str = "") -> Iterator[KubeApi]:
     Args:
         namespace: of the network, in which its loopback is; empty: this process's.
     """
-    api = KubeApi()
+    refusing = ReservedPort("127.0.0.1", 0)
+    api = KubeApi(refusing_port=refusing.number)
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -346,6 +350,7 @@ def kube_api(namespace: str = "") -> Iterator[KubeApi]:
         server.shutdown()
         serving.join()
         server.server_close()
+        refusing.close()
 
 
 def wait_until(api: KubeApi, condition: Callable[[], bool], timeout_s: float = 60.0) -> None:

@@ -10,11 +10,12 @@ To add a batch system, implement ``BatchQueue``, add its ``scheduler.kind`` to t
 - ``worker_link``: the controller's end of that connection
 - ``worker_scheduler``: base of schedulers that start the workers themselves
 - ``ssh``: the "ssh" and "process" schedulers
+- ``host_pool``: chooses the hosts of the "ssh" scheduler
 - ``queue``: ``BatchQueue``, the interface to a batch system
 - ``batch``: the scheduler for any ``BatchQueue``
-- ``slurm``: TODO
-- ``kubernetes``: TODO
-- ``skypilot``: TODO
+- ``slurm/``: SLURM's queue, and the controller as a SLURM job
+- ``kubernetes/``: Kubernetes' queue, and the manifests that start a controller
+- ``skypilot/``: SkyPilot's queue
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The common interface to batch systems. Each system implements it in its own module."""
+"""The common interface to batch systems. Each system implements it in its own package."""
 
 from __future__ import annotations
 

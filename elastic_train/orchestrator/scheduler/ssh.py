@@ -14,9 +14,10 @@ from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.scheduler.host_list import MAX_HOSTS
 from elastic_train.orchestrator.addresses import host_address, host_addresses, require_way_back
 from elastic_train.orchestrator.remote_shell import RemoteShell
+from elastic_train.orchestrator.scheduler.host_pool import HostPool
 from elastic_train.orchestrator.scheduler.interface import Allocation, HostFailed
 from elastic_train.orchestrator.scheduler.worker_command import remote_input, remote_worker, worker_command
-from elastic_train.orchestrator.scheduler.worker_scheduler import Hosts, HostShare, WorkerScheduler
+from elastic_train.orchestrator.scheduler.worker_scheduler import HostShare, WorkerScheduler
 
 
 class SshScheduler(WorkerScheduler):
@@ -27,7 +28,7 @@ class SshScheduler(WorkerScheduler):
     def __init__(self, config: RunConfig, logs: Path, note: Callable[[str], object]) -> None:
         super().__init__(config, logs, note)
         settings = config.scheduler
-        self._hosts = Hosts(
+        self._hosts = HostPool(
             settings.hosts, replicas_per_host=config.replicas_per_host, cool_down_s=settings.cool_down_s
         )
         self._returned = asyncio.Condition()

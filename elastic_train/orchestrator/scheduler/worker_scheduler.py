@@ -11,7 +11,7 @@ import os
 import secrets
 import signal
 from abc import abstractmethod
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -302,93 +302,6 @@ class WorkerScheduler(Scheduler):
             part=part,
             worker=worker,
         )
-
-
-class Hosts:
-    """Allocates shares of hosts evenly, failed hosts last. Times are seconds of one clock."""
-
-    def __init__(self, hosts: Sequence[str], *, replicas_per_host: int, cool_down_s: float) -> None:
-        """
-        Args:
-            cool_down_s: how long a host that has failed is left alone, if another is free.
-        """
-        self._cool_down_s = cool_down_s
-        self._free: dict[str, list[int]] = {host: list(range(replicas_per_host)) for host in hosts}
-        self._failed_at: dict[str, float] = {}
-        self._shares = replicas_per_host
-        self._removed: dict[str, list[int]] = {}
-        """The free shares of removed hosts. A host may be added again while it still has a replica."""
-        self.taken = 0
-        """How many shares are in use."""
-
-    @property
-    def names(self) -> list[str]:
-        """The hosts that are not removed."""
-        return list(self._free)
-
-    def add(self, host: str) -> None:
-        """Offer the shares of a new or removed host."""
-        self._free[host] = self._removed.pop(host, list(range(self._shares)))
-        self._failed_at.pop(host, None)
-
-    def remove(self, host: str) -> None:
-        """Offer a host's shares no more. Those in use are given back as usual."""
-        self._removed[host] = self._free.pop(host)
-
-    def is_leaving(self, host: str) -> bool:
-        return host in self._removed
-
-    def may_be_used(self, host: str) -> bool:
-        """Whether a host is offered, or still has a share in use."""
-        return not self.is_leaving(host) or len(self._removed[host]) < self._shares
-
-    def has_failed(self, host: str, now: float) -> bool:
-        """Whether the host is cooling down."""
-        return self._failure(host, now) > -float("inf")
-
-    def has_room(self, count: int) -> bool:
-        """Whether ``count`` hosts have a free share."""
-        return sum(map(bool, self._free.values())) >= count
-
-    def take(self, now: float, count: int = 1) -> tuple[HostShare, ...]:
-        """Take a share of each of the ``count`` hosts with the most free shares; empty if there are too few.
-
-        Among recently failed hosts, prefer the oldest failure.
-        """
-        if not self.has_room(count):
-            return ()
-        evenly = sorted(self._free, key=lambda host: -len(self._free[host]))
-        best = sorted(evenly, key=lambda host: (not self._free[host], self._failure(host, now)))[:count]
-        if self._rooms(count) - self._rooms(count, without=best) > 1:
-            # The remaining shares would be concentrated on too few hosts.
-            best = evenly[:count]
-        return tuple(self._take(host) for host in best)
-
-    def give_back(self, place: HostShare, *, failed: bool, now: float) -> None:
-        """Release a share."""
-        (self._removed if self.is_leaving(place.host) else self._free)[place.host].append(place.position)
-        self.taken -= 1
-        if failed:
-            self._failed_at[place.host] = now
-
-    def _take(self, host: str) -> HostShare:
-        position = min(self._free[host])
-        self._free[host].remove(position)
-        self.taken += 1
-        return HostShare(host=host, position=position)
-
-    def _rooms(self, count: int, without: Collection[str] = ()) -> int:
-        """Count how many more groups of ``count`` hosts fit, after taking a share of each host in ``without``."""
-        free = [len(positions) - (host in without) for host, positions in self._free.items()]
-        rooms = 0
-        while sum(min(parts, rooms + 1) for parts in free) >= (rooms + 1) * count:
-            rooms += 1
-        return rooms
-
-    def _failure(self, host: str, now: float) -> float:
-        """Return the time of the host's failure while it cools down, else -inf."""
-        failed_at = self._failed_at.get(host, -float("inf"))
-        return failed_at if now - failed_at < self._cool_down_s else -float("inf")
 
 
 def _now() -> float:

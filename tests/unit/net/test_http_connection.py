@@ -1,5 +1,6 @@
 """Heads of messages, as they come in over a socket, in pieces, from any client."""
 
+import contextlib
 import socket
 import time
 from collections.abc import Iterator
@@ -130,3 +131,16 @@ def test_nothing_is_sent_or_received_once_it_is_cut_off(ends: tuple[HttpConnecti
     with pytest.raises(ConnectionError):
         wire.read_head(soon(), TIMEOUT_S)
     assert there.recv(1) == b""
+
+
+@pytest.mark.parametrize("extra", [0, 1])
+def test_a_head_may_have_as_many_bytes_as_the_limit(extra: int) -> None:
+    near, far = socket.socketpair()
+    with near, far:
+        wire = HttpConnection(near)
+        # The head arrives in two pieces, each below the limit.
+        far.sendall(b"x")
+        assert wire.wait(60.0)
+        far.sendall(b"x" * (HEAD_LIMIT - 5 + extra) + b"\r\n\r\n")
+        with pytest.raises(BadHead) if extra else contextlib.nullcontext():
+            wire.read_head(time.monotonic() + 60.0, 60.0)

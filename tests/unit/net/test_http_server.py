@@ -294,7 +294,7 @@ def withstand(strangers: int) -> dict[str, float]:
     """Hold the connections of so many strangers while peers ask, and look at what the server spends on them.
 
     By hand, with more file descriptors than strangers, from the root of the repository:
-    ``python -c "import runpy; print(runpy.run_path('tests/unit/peer_ckpt/test_http_server.py')['withstand'](10_000))"``
+    ``python -c "import runpy; print(runpy.run_path('tests/unit/net/test_http_server.py')['withstand'](10_000))"``
 
     Returns:
         strangers, answers that peers got, most_threads, seconds.

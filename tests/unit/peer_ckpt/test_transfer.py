@@ -9,6 +9,7 @@ import pytest
 import torch
 import xxhash
 
+from elastic_train.orchestrator.addresses import ReservedPort
 from elastic_train.peer_ckpt.client import Donor, Fetched, PeerClient, TransferFailed, Unwanted
 from elastic_train.peer_ckpt.layout import Layout, encode_manifest
 from elastic_train.peer_ckpt.server import PeerServer
@@ -312,8 +313,11 @@ def test_no_donor_is_a_failure(world: World) -> None:
         fetch([])
     gone = world.replica(0)
     world.servers[0].close()
-    with pytest.raises(TransferFailed, match=r"replica 0: http://127\.0\.0\.1.*replica 1: http://127\.0\.0\.1"):
-        fetch([gone, Donor(slot=1, incarnation=0, address="http://127.0.0.1:1")])
+    with (
+        closing(ReservedPort("127.0.0.1", 0)) as refusing,
+        pytest.raises(TransferFailed, match=r"replica 0: http://127\.0\.0\.1.*replica 1: http://127\.0\.0\.1"),
+    ):
+        fetch([gone, Donor(slot=1, incarnation=0, address=f"http://127.0.0.1:{refusing.number}")])
 
 
 def test_a_donor_that_is_not_there_yet_is_waited_for(world: World) -> None:

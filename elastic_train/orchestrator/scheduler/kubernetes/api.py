@@ -2,9 +2,8 @@
 
 The client's global state is not touched. Objects are plain dictionaries in the server's format.
 
-Checks the answers of a Kubernetes API server, so that the scheduler can rely on the fields that it reads.
-
-A proxy or an admission webhook may answer in the server's place. A field that is null counts as missing.
+A proxy or an admission webhook may answer instead of the server. So the models at the end of this file validate every
+field that the scheduler reads.
 """
 
 from __future__ import annotations
@@ -24,89 +23,6 @@ from elastic_train.config.scheduler.kubernetes_schema import KubernetesConfig
 from elastic_train.config.scheduler.kubernetes_template import WORKER
 from elastic_train.net.bounded_json import parse_json
 from elastic_train.orchestrator.scheduler.kubernetes.objects import MESH_GROUP, MESH_PLURAL, MESH_VERSION, Object
-
-
-class _Part(BaseModel):
-    model_config = ConfigDict(alias_generator=to_camel, extra="allow", strict=True, defer_build=True)
-
-
-class _Metadata(_Part):
-    name: Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9.-]*$", max_length=253)]
-    """It becomes the name of a log file."""
-    uid: str
-    labels: dict[str, str] | None = None
-
-
-class _Explained(_Part):
-    reason: str | None = None
-    message: str | None = None
-
-
-class _ContainerState(_Part):
-    waiting: _Explained | None = None
-    terminated: _Explained | None = None
-
-
-class _Container(_Part):
-    state: _ContainerState | None = None
-    last_state: _ContainerState | None = None
-
-
-class _PodStatus(_Explained):
-    phase: str | None = None
-    conditions: list[_Explained] | None = None
-    init_container_statuses: list[_Container] | None = None
-    container_statuses: list[_Container] | None = None
-
-
-class _PodSpec(_Part):
-    node_name: str | None = None
-
-
-class _Stored(_Part):
-    metadata: _Metadata
-
-
-class _Pod(_Stored):
-    spec: _PodSpec | None = None
-    status: _PodStatus | None = None
-
-
-class _PodList(_Part):
-    items: list[_Pod] | None
-
-
-class _MeshSpec(_Part):
-    replicas: Annotated[int, Field(ge=0, lt=1 << 31)]
-
-
-class _Mesh(_Stored):
-    spec: _MeshSpec
-
-
-def checked_pods(answer: object) -> list[Object]:
-    """Return the pods of a list. Raises ValueError."""
-    return list(_checked(_PodList, answer).get("items", ()))
-
-
-def checked_object(answer: object) -> Object:
-    """Return an object that the server has created. Raises ValueError."""
-    return _checked(_Stored, answer)
-
-
-def checked_mesh(answer: object) -> Object:
-    """Return a MonarchMesh. Raises ValueError."""
-    return _checked(_Mesh, answer)
-
-
-def _checked(model: type[_Part], answer: object) -> Object:
-    try:
-        return model.model_validate(answer).model_dump(by_alias=True, exclude_none=True)
-    except ValidationError as error:
-        first = error.errors()[0]
-        # Not chained: pydantic's message quotes the input, which may be a Secret.
-        raise ValueError(f"{'.'.join(map(str, first['loc'])) or 'its body'}: {first['msg']}") from None
-
 
 MISSING = (
     'scheduler.kind = "kubernetes" needs the Kubernetes client, which is not installed: '
@@ -173,7 +89,7 @@ class KubernetesApi:
         """List matching pods, uncached. A cached list could miss a new pod."""
         with _answers():
             answer = self._core.list_namespaced_pod(self._namespace, label_selector=selector, **_raw())
-            return checked_pods(_object(answer))
+            return list(_validate(_PodList, _object(answer)).get("items", ()))
 
     def create_pod(self, pod: Object) -> Object:
         """Create a pod and return it."""
@@ -194,13 +110,13 @@ class KubernetesApi:
             if not 200 <= answer.status < 300:
                 answer.read()
                 raise ApiException(http_resp=answer)
-            return checked_object(_object(answer.response))
+            return _validate(_Stored, _object(answer.response))
 
     def create_secret(self, secret: Object) -> Object:
         """Create a Secret and return it."""
         with _answers():
             answer = self._core.create_namespaced_secret(self._namespace, secret, **self._changing())
-            return checked_object(_object(answer))
+            return _validate(_Stored, _object(answer))
 
     def patch_secret(self, name: str, change: Object) -> None:
         """Apply a merge patch, which replaces lists as a whole."""
@@ -242,7 +158,9 @@ class KubernetesApi:
     def mesh(self, name: str) -> Object:
         """Read a MonarchMesh."""
         with _answers():
-            return checked_mesh(_object(self._custom.get_namespaced_custom_object(*self._mesh_path, name, **_raw())))
+            return _validate(
+                _Mesh, _object(self._custom.get_namespaced_custom_object(*self._mesh_path, name, **_raw()))
+            )
 
     def create_mesh(self, mesh: Object) -> Object:
         """Create a MonarchMesh and return it."""
@@ -251,7 +169,7 @@ class KubernetesApi:
             answer = self._custom.create_namespaced_custom_object(
                 *self._mesh_path, mesh, field_validation="Strict", **self._changing()
             )
-            return checked_object(_object(answer))
+            return _validate(_Stored, _object(answer))
 
     def delete_mesh(self, name: str) -> None:
         """Delete a MonarchMesh and its pods."""
@@ -342,3 +260,71 @@ def _status_of(error: Any) -> tuple[str, str]:
         return str(status["reason"]), str(status["message"])
     except (ValueError, KeyError, TypeError):
         return str(error.reason or ""), " ".join(str(error.body or "").split())[:200]
+
+
+class _Part(BaseModel):
+    model_config = ConfigDict(alias_generator=to_camel, extra="allow", strict=True, defer_build=True)
+
+
+class _Metadata(_Part):
+    name: Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9.-]*$", max_length=253)]
+    """It becomes the name of a log file."""
+    uid: str
+    labels: dict[str, str] | None = None
+
+
+class _Explained(_Part):
+    reason: str | None = None
+    message: str | None = None
+
+
+class _ContainerState(_Part):
+    waiting: _Explained | None = None
+    terminated: _Explained | None = None
+
+
+class _Container(_Part):
+    state: _ContainerState | None = None
+    last_state: _ContainerState | None = None
+
+
+class _PodStatus(_Explained):
+    phase: str | None = None
+    conditions: list[_Explained] | None = None
+    init_container_statuses: list[_Container] | None = None
+    container_statuses: list[_Container] | None = None
+
+
+class _PodSpec(_Part):
+    node_name: str | None = None
+
+
+class _Stored(_Part):
+    metadata: _Metadata
+
+
+class _Pod(_Stored):
+    spec: _PodSpec | None = None
+    status: _PodStatus | None = None
+
+
+class _PodList(_Part):
+    items: list[_Pod] | None
+
+
+class _MeshSpec(_Part):
+    replicas: Annotated[int, Field(ge=0, lt=1 << 31)]
+
+
+class _Mesh(_Stored):
+    spec: _MeshSpec
+
+
+def _validate(model: type[_Part], answer: object) -> Object:
+    """Return a response without its null fields. Raises ValueError if it does not fit the model."""
+    try:
+        return model.model_validate(answer).model_dump(by_alias=True, exclude_none=True)
+    except ValidationError as error:
+        first = error.errors()[0]
+        # Not chained: pydantic's message quotes the input, which may be a Secret.
+        raise ValueError(f"{'.'.join(map(str, first['loc'])) or 'its body'}: {first['msg']}") from None

@@ -1,8 +1,6 @@
-"""Builds the Kubernetes objects of a job. Pure, so ``describe`` shows exactly what is submitted.
+"""Builds the Kubernetes objects of a job, with each pod merged over the user's pod template.
 
-Kubernetes' objects as the YAML that kubectl takes.
-
-Merges a pod over the user's pod template.
+The functions are pure, so ``describe`` shows exactly what is submitted.
 """
 
 from __future__ import annotations
@@ -23,64 +21,6 @@ from elastic_train.config.scheduler.kubernetes_template import (
     with_template_inside,
 )
 from elastic_train.orchestrator.scheduler.queue import JobRequest
-
-_JOINED = ("envFrom", "tolerations", "preferredDuringSchedulingIgnoredDuringExecution")
-"""Lists that keep the entries of both sides. Of other lists without a merge key, the upper one stays."""
-_WHOLE = ("env", "volumes", "volumeMounts", "preStop")
-"""Their fields exclude each other, as a variable's value and valueFrom do, so the upper entry replaces the lower."""
-_OF_WORKERS = ("resources", "resourceClaims", "automountServiceAccountToken")
-"""Fields that the controller does not inherit: it needs no accelerator, and it needs its account's token."""
-
-
-def over_template(template: dict[str, Any], pod: dict[str, Any]) -> dict[str, Any]:
-    """Return the pod with the template's fields added. Its first container is the main one, and stays first."""
-    main = pod["spec"]["containers"][0]["name"]
-    given = {container["name"]: container for container in template["spec"].get("containers", ())}
-    own, of_controller = given.pop(WORKER, {}), given.pop(CONTROLLER, {})
-    spec = template["spec"]
-    if main == CONTROLLER:
-        own = merged(_without(own, _OF_WORKERS), of_controller)
-        spec = _without(spec, _OF_WORKERS)
-    if "topologySpreadConstraints" in spec:
-        # Ours is only a default, and the server refuses two constraints for one topology key.
-        pod = pod | {"spec": _without(pod["spec"], ("topologySpreadConstraints",))}
-    spec = spec | {"containers": [own | {"name": main}, *given.values()]}
-    return dict(merged(template | {"spec": spec}, pod))
-
-
-def merged(lower: Any, upper: Any, field: str = "") -> Any:
-    """Return the union of two values of a field. Where they conflict, the upper one wins."""
-    if isinstance(lower, dict) and isinstance(upper, dict) and field not in _WHOLE:
-        both = {name: merged(lower.get(name), value, name) for name, value in upper.items()}
-        return both | {name: value for name, value in lower.items() if name not in upper}
-    if isinstance(lower, list) and isinstance(upper, list):
-        if field in _JOINED:
-            return [*(entry for entry in lower if entry not in upper), *upper]
-        if key := MERGE_KEYS.get(field):
-            entries = {entry[key]: entry for entry in lower}
-            for entry in upper:
-                entries[entry[key]] = merged(entries.get(entry[key]), entry, field)
-            return list(entries.values())
-    return upper
-
-
-def _without(part: dict[str, Any], fields: tuple[str, ...]) -> dict[str, Any]:
-    return {name: value for name, value in part.items() if name not in fields}
-
-
-def to_yaml(objects: Iterable[dict[str, Any]]) -> str:
-    """Return one YAML document per object, with multi-line text as blocks."""
-
-    class Dumper(yaml.SafeDumper):
-        def ignore_aliases(self, data: Any) -> bool:
-            return True
-
-    def text(dumper: yaml.SafeDumper, data: str) -> yaml.Node:
-        return dumper.represent_scalar("tag:yaml.org,2002:str", data, style="|" if "\n" in data else None)
-
-    Dumper.add_representer(str, text)
-    return yaml.dump_all(objects, Dumper=Dumper, sort_keys=False, allow_unicode=True, width=120)
-
 
 Object = dict[str, Any]
 
@@ -107,6 +47,13 @@ _MESH_PORT = 26600
 _SKEW_WHILE_AVOIDING = 5
 """A larger skew weakens the spreading. At 1 it outweighs the avoidance of a failed node, which is the emptiest."""
 _WARN = "import os, signal; os.kill(-1, signal.SIGTERM)"
+
+_JOINED = ("envFrom", "tolerations", "preferredDuringSchedulingIgnoredDuringExecution")
+"""Lists that keep the entries of both sides. Of other lists without a merge key, the upper one stays."""
+_WHOLE = ("env", "volumes", "volumeMounts", "preStop")
+"""Their fields exclude each other, as a variable's value and valueFrom do, so the upper entry replaces the lower."""
+_OF_WORKERS = ("resources", "resourceClaims", "automountServiceAccountToken")
+"""Fields that the controller does not inherit: it needs no accelerator, and it needs its account's token."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -164,7 +111,7 @@ def pods(settings: KubernetesConfig, request: JobRequest, run: str, owner: Owner
     pod = finished_pod(settings, {"metadata": {"labels": labels}, "spec": spec})
     return [
         {"apiVersion": "v1", "kind": "Pod"}
-        | merged(pod, {"metadata": _metadata(f"{request.name}-{part}", {PART_LABEL: str(part)}, owner)})
+        | _merged(pod, {"metadata": _metadata(f"{request.name}-{part}", {PART_LABEL: str(part)}, owner)})
         for part in range(request.hosts)
     ]
 
@@ -206,7 +153,7 @@ def finished_pod(settings: KubernetesConfig, pod: Object) -> Object:
         ConfigError: the template's file cannot be read, or is not a pod template.
     """
     if text := with_template_inside(settings).pod_template_text:
-        pod = over_template(parse_template(text), pod)
+        pod = _over_template(parse_template(text), pod)
     spec = pod["spec"]
     if settings.pod_security == "restricted":
         # The level also applies to the template's containers.
@@ -217,7 +164,7 @@ def finished_pod(settings: KubernetesConfig, pod: Object) -> Object:
             if field in spec
         }
     if settings.run_as_user:
-        spec = merged(spec, {"securityContext": {"runAsUser": settings.run_as_user}})
+        spec = _merged(spec, {"securityContext": {"runAsUser": settings.run_as_user}})
     return pod | {"spec": spec}
 
 
@@ -312,7 +259,7 @@ def _pod_spec(settings: KubernetesConfig, request: JobRequest, run: str, index_l
 
 def _secured(part: Object, defaults: Object) -> Object:
     """Add a security context to a pod's spec or a container. The template's own, such as a seccomp profile, wins."""
-    return part | {"securityContext": merged(defaults, part.get("securityContext", {}))}
+    return part | {"securityContext": _merged(defaults, part.get("securityContext", {}))}
 
 
 def _metadata(name: str, labels: dict[str, str], owner: Owner | None) -> Object:
@@ -334,3 +281,53 @@ def _elsewhere(nodes: tuple[str, ...]) -> Object:
     # Only a preference: with a requirement the pod would wait beside a free node.
     preferred = [{"weight": 100, "preference": {"matchFields": terms}}]
     return {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
+
+
+def _over_template(template: dict[str, Any], pod: dict[str, Any]) -> dict[str, Any]:
+    """Return the pod with the template's fields added. Its first container is the main one, and stays first."""
+    main = pod["spec"]["containers"][0]["name"]
+    given = {container["name"]: container for container in template["spec"].get("containers", ())}
+    own, of_controller = given.pop(WORKER, {}), given.pop(CONTROLLER, {})
+    spec = template["spec"]
+    if main == CONTROLLER:
+        own = _merged(_without(own, _OF_WORKERS), of_controller)
+        spec = _without(spec, _OF_WORKERS)
+    if "topologySpreadConstraints" in spec:
+        # Ours is only a default, and the server refuses two constraints for one topology key.
+        pod = pod | {"spec": _without(pod["spec"], ("topologySpreadConstraints",))}
+    spec = spec | {"containers": [own | {"name": main}, *given.values()]}
+    return dict(_merged(template | {"spec": spec}, pod))
+
+
+def _merged(lower: Any, upper: Any, field: str = "") -> Any:
+    """Return the union of two values of a field. Where they conflict, the upper one wins."""
+    if isinstance(lower, dict) and isinstance(upper, dict) and field not in _WHOLE:
+        both = {name: _merged(lower.get(name), value, name) for name, value in upper.items()}
+        return both | {name: value for name, value in lower.items() if name not in upper}
+    if isinstance(lower, list) and isinstance(upper, list):
+        if field in _JOINED:
+            return [*(entry for entry in lower if entry not in upper), *upper]
+        if key := MERGE_KEYS.get(field):
+            entries = {entry[key]: entry for entry in lower}
+            for entry in upper:
+                entries[entry[key]] = _merged(entries.get(entry[key]), entry, field)
+            return list(entries.values())
+    return upper
+
+
+def _without(part: dict[str, Any], fields: tuple[str, ...]) -> dict[str, Any]:
+    return {name: value for name, value in part.items() if name not in fields}
+
+
+def to_yaml(objects: Iterable[dict[str, Any]]) -> str:
+    """Return one YAML document per object, with multi-line text as blocks."""
+
+    class Dumper(yaml.SafeDumper):
+        def ignore_aliases(self, data: Any) -> bool:
+            return True
+
+    def text(dumper: yaml.SafeDumper, data: str) -> yaml.Node:
+        return dumper.represent_scalar("tag:yaml.org,2002:str", data, style="|" if "\n" in data else None)
+
+    Dumper.add_representer(str, text)
+    return yaml.dump_all(objects, Dumper=Dumper, sort_keys=False, allow_unicode=True, width=120)

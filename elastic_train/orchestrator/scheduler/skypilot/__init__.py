@@ -1,5 +1,5 @@
-"""TODO.
+"""Runs on SkyPilot: one cluster for each replica.
 
-- ``queue``: SkyPilot's queue
-- ``sdk``: calls SkyPilot in its own interpreter
+- ``queue``: builds a replica's task, and launches, polls and cancels its cluster
+- ``sdk``: calls SkyPilot; runs by its path, in SkyPilot's own interpreter
 """

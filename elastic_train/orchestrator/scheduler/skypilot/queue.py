@@ -1,7 +1,4 @@
-"""SkyPilot as a batch system: a job is a cluster of its own, which runs one command on each of its machines.
-
-A job as a SkyPilot task, with the fields of SkyPilot's task YAML.
-"""
+"""SkyPilot as a batch system: a job is a cluster of its own, which runs one command on each of its machines."""
 
 from __future__ import annotations
 
@@ -27,8 +24,17 @@ from elastic_train.orchestrator.scheduler.queue import (
 )
 from elastic_train.orchestrator.scheduler.skypilot import sdk
 
-_RESOURCES = ("instance_type", "cpus", "memory", "use_spot", "image_id", "disk_size")
+logger = logging.getLogger(__name__)
 
+_PROGRAM = Path(sdk.__file__)
+# Not run as a script: its folder would come first on the path, and this file would shadow the stdlib's queue.
+_RUN = "import runpy, sys; runpy.run_path(sys.argv[1], run_name='__main__')"
+_TIMEOUT_S = 120.0
+_CHECK_TIMEOUT_S = 300.0
+"""The first call starts SkyPilot's own API server, if none is set up."""
+_HIDDEN = "(secret)"
+_OVER = ("FAILED", "FAILED_SETUP", "FAILED_DRIVER", "CANCELLED", "SUCCEEDED")
+_RESOURCES = ("instance_type", "cpus", "memory", "use_spot", "image_id", "disk_size")
 # SkyPilot signals no task, but runs a hook and waits for it. This one warns all processes below the job's worker, whose
 # forks have the same arguments. It does not import elastic_train, which would take seconds of the notice.
 _NOTICE = """\
@@ -46,59 +52,6 @@ for worker in workers:
             process.terminate()
 psutil.wait_procs(workers)
 """
-
-
-def task_of(settings: SkypilotConfig, request: JobRequest) -> dict[str, Any]:
-    """Return the task of a job. It contains the job's secrets."""
-    buckets = {place: {"source": url, "mode": "MOUNT"} for place, url in map(mount_of, settings.buckets)}
-    notice = {
-        "run": shlex.join((request.command[0], "-P", "-c", _NOTICE, request.name)),
-        "events": ["preemption", "down"],
-        "timeout": settings.notice_s,
-    }
-    optional = {
-        "setup": "\n".join(settings.setup),
-        "file_mounts": {**dict(map(mount_of, settings.file_mounts)), **buckets},
-        "volumes": dict(map(mount_of, settings.volumes)),
-        "config": {"hooks": [notice]} if settings.notice_s else {},
-    }
-    return {
-        "name": request.name,
-        "num_nodes": request.hosts,
-        "resources": _resources(settings),
-        "run": shlex.join(request.command),
-        "secrets": dict(request.environment),
-        **_given(optional),
-    }
-
-
-def _resources(settings: SkypilotConfig) -> dict[str, Any]:
-    choices = [
-        _given({"infra": infra, "accelerators": accelerators})
-        for accelerators in (settings.accelerators, *settings.fallback_accelerators)
-        for infra in (settings.infra, *settings.fallback_infra)
-    ]
-    return {
-        **_given({name: getattr(settings, name) for name in _RESOURCES}),
-        **({"ordered": choices} if len(choices) > 1 else choices[0]),
-        "autostop": {"idle_minutes": settings.idle_minutes, "down": True},
-    }
-
-
-def _given(fields: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in fields.items() if value}
-
-
-logger = logging.getLogger(__name__)
-
-_PROGRAM = Path(sdk.__file__)
-# Not run as a script: its folder would come first on the path, and shadow the standard library's queue.
-_RUN = "import runpy, sys; runpy.run_path(sys.argv[1], run_name='__main__')"
-_TIMEOUT_S = 120.0
-_CHECK_TIMEOUT_S = 300.0
-"""The first call starts SkyPilot's own API server, if none is set up."""
-_HIDDEN = "(secret)"
-_OVER = ("FAILED", "FAILED_SETUP", "FAILED_DRIVER", "CANCELLED", "SUCCEEDED")
 
 
 class SkypilotQueue(BatchQueue):
@@ -190,6 +143,47 @@ class SkypilotQueue(BatchQueue):
             case dict():
                 return answer
         raise QueueUnreachable(f"SkyPilot's program printed {done.stdout[:80]!r}, which is not an answer")
+
+
+def task_of(settings: SkypilotConfig, request: JobRequest) -> dict[str, Any]:
+    """Return a job as a task, with the fields of SkyPilot's task YAML. It contains the job's secrets."""
+    buckets = {place: {"source": url, "mode": "MOUNT"} for place, url in map(mount_of, settings.buckets)}
+    notice = {
+        "run": shlex.join((request.command[0], "-P", "-c", _NOTICE, request.name)),
+        "events": ["preemption", "down"],
+        "timeout": settings.notice_s,
+    }
+    optional = {
+        "setup": "\n".join(settings.setup),
+        "file_mounts": {**dict(map(mount_of, settings.file_mounts)), **buckets},
+        "volumes": dict(map(mount_of, settings.volumes)),
+        "config": {"hooks": [notice]} if settings.notice_s else {},
+    }
+    return {
+        "name": request.name,
+        "num_nodes": request.hosts,
+        "resources": _resources(settings),
+        "run": shlex.join(request.command),
+        "secrets": dict(request.environment),
+        **_given(optional),
+    }
+
+
+def _resources(settings: SkypilotConfig) -> dict[str, Any]:
+    choices = [
+        _given({"infra": infra, "accelerators": accelerators})
+        for accelerators in (settings.accelerators, *settings.fallback_accelerators)
+        for infra in (settings.infra, *settings.fallback_infra)
+    ]
+    return {
+        **_given({name: getattr(settings, name) for name in _RESOURCES}),
+        **({"ordered": choices} if len(choices) > 1 else choices[0]),
+        "autostop": {"idle_minutes": settings.idle_minutes, "down": True},
+    }
+
+
+def _given(fields: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value}
 
 
 def look_of(answer: dict[str, Any]) -> JobLook:

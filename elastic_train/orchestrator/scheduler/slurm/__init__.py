@@ -1,8 +1,8 @@
-"""TODO.
+"""Runs on SLURM: one job for each replica, and optionally one for the controller.
 
-- ``queue``: SLURM's queue and job scripts
-- ``commands``: runs SLURM's commands and parses their output
-- ``controller_job``: the controller as a SLURM job
-- ``site_defaults``: keeps a site's variables and defaults out of jobs
-- ``sbatch_script``: wraps a worker in Pyxis or Apptainer
+- ``queue``: submits, polls and cancels the replicas' jobs
+- ``sbatch_script``: writes the jobs' scripts, with their containers
+- ``commands``: runs sbatch, scontrol, scancel and sinfo, and parses their output
+- ``site_defaults``: keeps a site's variables and a user's defaults out of the jobs
+- ``controller_job``: submits and requeues the controller's job, and finds the run that it resumes
 """

@@ -31,7 +31,7 @@ from elastic_train.orchestrator.resume import (
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
 from elastic_train.orchestrator.scheduler.slurm import commands
-from elastic_train.orchestrator.scheduler.slurm.queue import TIME_IS_UP, controller_script
+from elastic_train.orchestrator.scheduler.slurm.sbatch_script import TIME_IS_UP, controller_script
 from elastic_train.orchestrator.scheduler.slurm.site_defaults import job_environment, without_gpus
 from elastic_train.orchestrator.store_runs import job_on_store, refuse_ambiguous, require_store
 from elastic_train.replica.checkpoint.job_record import JobRecord, job_of

@@ -18,7 +18,7 @@ from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, Job
 from elastic_train.orchestrator.scheduler.skypilot import queue as skypilot
 from elastic_train.orchestrator.scheduler.skypilot.queue import SkypilotQueue, task_of
 
-FAKE = Path(__file__).parents[3] / "fake_sky"
+FAKE = Path(__file__).parents[4] / "fake_sky"
 JOB = "replica-0-abc123-1"
 
 

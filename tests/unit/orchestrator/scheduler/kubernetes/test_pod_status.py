@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.orchestrator.scheduler.kubernetes.queue import look_at
+from elastic_train.orchestrator.scheduler.kubernetes.pod_status import look_at
 from elastic_train.orchestrator.scheduler.queue import JobPhase
 
 RUNS = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}

@@ -5,7 +5,6 @@ import json
 import logging
 import math
 import socket
-import time
 from collections.abc import Iterator
 from typing import Any
 from urllib.parse import urlencode, urlsplit
@@ -15,9 +14,7 @@ import torch
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from elastic_train.net.bounded_json import DEPTH_LIMIT, parse_json
 from elastic_train.net.http_client import RequestFailed, request_json
-from elastic_train.net.http_connection import HEAD_LIMIT, BadHead, HttpConnection
 from elastic_train.peer_ckpt.channel import Invitation
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.layout import CHUNK_LIMIT, SECTION_LIMIT, STATE_LIMIT, Layout, LayoutError
@@ -31,26 +28,6 @@ TOKEN = "0123456789abcdef"
 SNAPSHOT = Snapshot({"outer_step": 4}, {"outer": {"w": torch.ones(2, 3), "none": torch.ones(0, 2)}})
 MANIFEST = json.loads(Layout.of(SNAPSHOT, ["outer"]).encode()[8:])
 STATUS = {"incarnation": 0, "outer_step": 4, "state_hash": -7, "left": False, "at_sync": True}
-
-
-def test_json_may_be_nested_up_to_the_limit() -> None:
-    assert parse_json("[" * DEPTH_LIMIT + "1" + "]" * DEPTH_LIMIT)
-    for text in ("[" * (DEPTH_LIMIT + 1) + "]" * (DEPTH_LIMIT + 1), DEEP):
-        with pytest.raises(ValueError, match="nested more than 64 levels"):
-            parse_json(text)
-
-
-@pytest.mark.parametrize("extra", [0, 1])
-def test_a_head_may_have_as_many_bytes_as_the_limit(extra: int) -> None:
-    near, far = socket.socketpair()
-    with near, far:
-        wire = HttpConnection(near)
-        # The head arrives in two pieces, each below the limit.
-        far.sendall(b"x")
-        assert wire.wait(60.0)
-        far.sendall(b"x" * (HEAD_LIMIT - 5 + extra) + b"\r\n\r\n")
-        with pytest.raises(BadHead) if extra else contextlib.nullcontext():
-            wire.read_head(time.monotonic() + 60.0, 60.0)
 
 
 # Requests

@@ -3,26 +3,25 @@
 from __future__ import annotations
 
 import os
-import shutil
 import socket
 import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 import torch
 import xxhash
-from tests.unit.peer_ckpt.test_tls import make_authority, make_member
 
 from elastic_train.net.http_connection import HttpConnection
+from elastic_train.orchestrator.certificates import Authority
 from elastic_train.peer_ckpt.client import Donor, PeerClient
 from elastic_train.peer_ckpt.layout import CHECKSUM_BYTES
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.system_calls import memfd_create
+from tests.support.identities import identity
 from tests.support.waiting import wait_until
 
 TOKEN = "0123456789abcdef"
@@ -186,11 +185,8 @@ def test_a_state_arrives_the_same_from_wherever_it_lies(
     assert sum(sent) > 2_000_000 if in_memory and host == OTHER_HOST else not sent
 
 
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="the openssl command makes the certificates")
-def test_what_is_encrypted_is_not_sent_from_the_file(
-    file: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    member = make_member(tmp_path, "member", make_authority(tmp_path, "run"))
+def test_what_is_encrypted_is_not_sent_from_the_file(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    member = identity(Authority())
     memory = SharedMemory(f"/proc/self/fd/{file}", room=ROOM)
 
     def fail(*arguments: object) -> None:
