@@ -31,9 +31,9 @@ from elastic_train.process_setup import raise_open_file_limit, redirect_output
 
 logger = logging.getLogger(__name__)
 
-_NAME = "torchft._torchft"
+_NATIVE_MODULE = "torchft._torchft"
 
-_CALL = timedelta(seconds=5)
+_CALL_TIMEOUT = timedelta(seconds=5)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -137,16 +137,16 @@ class LighthouseServices:
                 config.host, self._start_lighthouse(config.host, ports.lighthouse)
             )
         else:
-            inner = self._start_lighthouse(LOOPBACK, 0)
+            loopback_port = self._start_lighthouse(LOOPBACK, 0)
             self._gate = Gate(
                 config.host,
                 ports.lighthouse,
-                lighthouse_port=inner,
+                lighthouse_port=loopback_port,
                 tls=self._gate_tls,
                 token=self._page_token,
                 on_stranger=on_stranger,
             )
-            lighthouse, direct = _url(config.host, self._gate.port), _url(LOOPBACK, inner)
+            lighthouse, direct = _url(config.host, self._gate.port), _url(LOOPBACK, loopback_port)
         if self._grace_s is not None:
             self._relay = HeartbeatRelay.with_grace(direct, self._registry, self._timeout_ms, self._grace_s)
         elif self._timeout_ms < config.heartbeat_timeout_ms:
@@ -200,7 +200,7 @@ class HeartbeatRelay:
             alive: returns torchft's ids of the replicas that count as alive now.
             timeout_ms: the Lighthouse's.
         """
-        self._client = load_native().LighthouseClient(lighthouse, connect_timeout=_CALL)
+        self._client = load_native().LighthouseClient(lighthouse, connect_timeout=_CALL_TIMEOUT)
         self._alive = alive
         self._period_s = timeout_ms / 1000 / HEARTBEATS_PER_TIMEOUT
         self._closed = threading.Event()
@@ -223,7 +223,7 @@ class HeartbeatRelay:
         while not self._closed.wait(self._period_s):
             try:
                 for replica_id in self._alive():
-                    self._client.heartbeat(replica_id, _CALL)
+                    self._client.heartbeat(replica_id, _CALL_TIMEOUT)
             except (RuntimeError, TimeoutError) as error:
                 logger.warning("a heartbeat did not reach the Lighthouse: %s", error)
 
@@ -236,17 +236,17 @@ def load_native() -> ModuleType:
     Raises:
         ImportError: torchft is not installed, or is built in another way.
     """
-    if _NAME in sys.modules:
-        return sys.modules[_NAME]
+    if _NATIVE_MODULE in sys.modules:
+        return sys.modules[_NATIVE_MODULE]
     package = importlib.util.find_spec("torchft")
     folders = (package.submodule_search_locations or []) if package is not None else []
     for path in (Path(folder) / f"_torchft{suffix}" for folder in folders for suffix in EXTENSION_SUFFIXES):
         if path.exists():
-            loader = ExtensionFileLoader(_NAME, str(path))
-            spec = importlib.util.spec_from_file_location(_NAME, path, loader=loader)
+            loader = ExtensionFileLoader(_NATIVE_MODULE, str(path))
+            spec = importlib.util.spec_from_file_location(_NATIVE_MODULE, path, loader=loader)
             assert spec is not None, "a loader was given"
             module = importlib.util.module_from_spec(spec)
             loader.exec_module(module)
-            sys.modules[_NAME] = module
+            sys.modules[_NATIVE_MODULE] = module
             return module
-    raise ImportError("torchft has no compiled part: install the version of constraints.txt", name=_NAME)
+    raise ImportError("torchft has no compiled part: install the version of constraints.txt", name=_NATIVE_MODULE)

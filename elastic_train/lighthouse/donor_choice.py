@@ -78,7 +78,7 @@ class DonorRequest:
             and holder.member not in self.avoid
         )
 
-    def takes(self, state: HeldState) -> bool:
+    def accepts(self, state: HeldState) -> bool:
         """Whether the state's outer step is acceptable."""
         return self.at_least <= state.outer_step and (self.at_most is None or state.outer_step <= self.at_most)
 
@@ -92,7 +92,7 @@ class DonorChoice:
     """At least one, the best first."""
 
 
-def choose(request: DonorRequest, holders: Iterable[Holder]) -> DonorChoice | None:
+def choose_donors(request: DonorRequest, holders: Iterable[Holder]) -> DonorChoice | None:
     """Choose donors that all hold the same state, of the newest available outer step.
 
     If states of that step differ, the most common wins; on a tie, the smaller hash. Donors are ordered by load, then
@@ -104,39 +104,39 @@ def choose(request: DonorRequest, holders: Iterable[Holder]) -> DonorChoice | No
     Returns:
         None if no replica holds an acceptable state.
     """
-    able = [holder for holder in holders if request.may_take_from(holder)]
-    votes = Counter(state for holder in able for state in holder.held if request.takes(state))
+    eligible = [holder for holder in holders if request.may_take_from(holder)]
+    votes = Counter(state for holder in eligible for state in holder.held if request.accepts(state))
     if not votes:
         return None
     state = min(votes, key=lambda state: (-state.outer_step, -votes[state], state.state_hash))
-    having = sorted(
-        (holder for holder in able if state in holder.held),
+    donors = sorted(
+        (holder for holder in eligible if state in holder.held),
         key=lambda holder: (holder.load, holder.host != request.host, holder.slot < request.slot, holder.slot),
     )
-    return DonorChoice(state=state, donors=tuple(having[: request.count]))
+    return DonorChoice(state=state, donors=tuple(donors[: request.count]))
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Lease:
     donors: frozenset[Member]
-    given: float
+    granted_at: float
 
 
 class Leases:
     """The donors currently assigned to each joiner. Times are seconds of one monotonic clock."""
 
     def __init__(self) -> None:
-        self._given: dict[Member, _Lease] = {}
+        self._leases: dict[Member, _Lease] = {}
 
-    def give(self, joiner: Member, donors: Iterable[Member], now: float) -> None:
+    def grant(self, joiner: Member, donors: Iterable[Member], now: float) -> None:
         """Add donors to the joiner's lease, and renew it."""
-        before = self._given.get(joiner)
+        before = self._leases.get(joiner)
         known = frozenset() if before is None else before.donors
-        self._given[joiner] = _Lease(donors=known.union(donors), given=now)
+        self._leases[joiner] = _Lease(donors=known.union(donors), granted_at=now)
 
     def end(self, joiner: Member) -> None:
         """End the joiner's lease, if it has one."""
-        self._given.pop(joiner, None)
+        self._leases.pop(joiner, None)
 
     def load(self, is_dead: Callable[[int, int], bool], now: float) -> Mapping[Member, int]:
         """Return the number of joiners per donor. Drop expired leases and those of dead joiners.
@@ -144,9 +144,9 @@ class Leases:
         Args:
             is_dead: whether no process of a slot's incarnation is left.
         """
-        self._given = {
+        self._leases = {
             joiner: lease
-            for joiner, lease in self._given.items()
-            if now - lease.given < LEASE_S and not is_dead(*joiner)
+            for joiner, lease in self._leases.items()
+            if now - lease.granted_at < LEASE_S and not is_dead(*joiner)
         }
-        return Counter(donor for lease in self._given.values() for donor in lease.donors if not is_dead(*donor))
+        return Counter(donor for lease in self._leases.values() for donor in lease.donors if not is_dead(*donor))

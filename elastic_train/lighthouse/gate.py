@@ -31,9 +31,9 @@ from elastic_train.net.tls import Tls, host_tls
 MOST_STRANGERS = 16
 """Addresses that are reported. Later ones are refused silently."""
 
-_MOST_UNPROVEN = 256
+_MAX_UNAUTHENTICATED = 256
 """Connections that have not shown a certificate."""
-_UNPROVEN_S = 15.0
+_UNAUTHENTICATED_S = 15.0
 """Time for a handshake, or for a request to the page with its response."""
 _HEAD_BYTES = 1 << 14
 
@@ -71,7 +71,7 @@ class Gate:
         self._token = token
         self._on_stranger = on_stranger
         self._strangers: set[str] = set()
-        self._unproven: dict[asyncio.Task[Any], str] = {}
+        self._unauthenticated: dict[asyncio.Task[Any], str] = {}
         """Their peers' addresses, oldest first."""
         self._listener = LoopListener("lighthouse gate", host, port, self._serve)
         self.port = self._listener.port
@@ -81,8 +81,8 @@ class Gate:
         self._listener.close()
 
     async def _serve(self, connection: socket.socket, peer: str) -> None:
-        async with self._on_probation(peer):
-            if await _first_byte(connection) != _TLS_HANDSHAKE:
+        async with self._limit_unauthenticated(peer):
+            if await _peek_first_byte(connection) != _TLS_HANDSHAKE:
                 await self._serve_page(connection, peer)
                 return
             try:
@@ -104,7 +104,7 @@ class Gate:
             if head.startswith(_HTTP_2):
                 self._report(peer)
                 return
-            # Without a buffer, a client that does not read stays within the limits of its probation.
+            # Without a buffer, a client that does not read stays within the limits for unauthenticated clients.
             writer.transport.set_write_buffer_limits(0)
             routed = route(head, self._token, port)
             if not isinstance(routed, PageRequest):
@@ -116,24 +116,24 @@ class Gate:
                 await copy(response, writer)
 
     async def _connect(self) -> Streams:
-        return await asyncio.open_connection(LOOPBACK, self._lighthouse_port)
+        return Streams(*await asyncio.open_connection(LOOPBACK, self._lighthouse_port))
 
     @contextlib.asynccontextmanager
-    async def _on_probation(self, peer: str) -> AsyncIterator[None]:
-        """Limit the time and the number of unproven connections. The address with the most loses its oldest."""
-        if len(self._unproven) >= _MOST_UNPROVEN:
-            counts = Counter(self._unproven.values())
-            oldest = max(self._unproven, key=lambda task: counts[self._unproven[task]])
-            del self._unproven[oldest]
+    async def _limit_unauthenticated(self, peer: str) -> AsyncIterator[None]:
+        """Limit the time and the number of unauthenticated connections. The address with the most loses its oldest."""
+        if len(self._unauthenticated) >= _MAX_UNAUTHENTICATED:
+            counts = Counter(self._unauthenticated.values())
+            oldest = max(self._unauthenticated, key=lambda task: counts[self._unauthenticated[task]])
+            del self._unauthenticated[oldest]
             oldest.cancel()
         task = asyncio.current_task()
         assert task is not None, "each connection has a task"
-        self._unproven[task] = peer
+        self._unauthenticated[task] = peer
         try:
-            async with asyncio.timeout(_UNPROVEN_S):
+            async with asyncio.timeout(_UNAUTHENTICATED_S):
                 yield
         finally:
-            self._unproven.pop(task, None)
+            self._unauthenticated.pop(task, None)
 
     def _report(self, peer: str) -> None:
         if peer not in self._strangers and len(self._strangers) < MOST_STRANGERS:
@@ -141,7 +141,7 @@ class Gate:
             self._on_stranger(peer)
 
 
-async def _first_byte(connection: socket.socket) -> bytes:
+async def _peek_first_byte(connection: socket.socket) -> bytes:
     """Return the first byte without consuming it; empty if the client has closed."""
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(connection, readable.set)
@@ -180,12 +180,12 @@ def route(head: bytes, token: str, port: int) -> PageRequest | bytes:
         return _response(HTTPStatus.BAD_REQUEST, "this is no HTTP/1 request")
     method, (path, _, query) = request[1].decode(), request[2].decode().partition("?")
     cookie = f"lighthouse_{port}"
-    if method == "GET" and path == "/" and (given := parse_qs(query).get("token")):
-        if not _same(given[0], token):
+    if method == "GET" and path == "/" and (presented := parse_qs(query).get("token")):
+        if not _secrets_match(presented[0], token):
             return _response(HTTPStatus.FORBIDDEN, _NEEDS_TOKEN)
         # The redirect takes the token out of the address bar.
-        keep = f"Set-Cookie: {cookie}={token}; Path=/; HttpOnly; SameSite=Strict"
-        return _response(HTTPStatus.SEE_OTHER, "the token is accepted", "Location: /", keep)
+        set_cookie = f"Set-Cookie: {cookie}={token}; Path=/; HttpOnly; SameSite=Strict"
+        return _response(HTTPStatus.SEE_OTHER, "the token is accepted", "Location: /", set_cookie)
     if method == "GET" and path in ("/", "/status"):
         return PageRequest(method, path)
     if method == "POST" and _KILL.fullmatch(path):
@@ -195,17 +195,17 @@ def route(head: bytes, token: str, port: int) -> PageRequest | bytes:
 
 
 def _has_token(headers: Message, token: str, cookie: str) -> bool:
-    if _same(str(headers.get("Authorization", "")), f"Bearer {token}"):
+    if _secrets_match(str(headers.get("Authorization", "")), f"Bearer {token}"):
         return True
     # SameSite does not stop a page on another port of this host.
     origin = headers.get("Origin")
     if origin is not None and str(origin).partition("://")[2] != str(headers.get("Host")):
         return False
-    return any(_same(pair.strip(), f"{cookie}={token}") for pair in str(headers.get("Cookie", "")).split(";"))
+    return any(_secrets_match(pair.strip(), f"{cookie}={token}") for pair in str(headers.get("Cookie", "")).split(";"))
 
 
-def _same(given: str, wanted: str) -> bool:
-    return hmac.compare_digest(given.encode(errors="replace"), wanted.encode())
+def _secrets_match(presented: str, expected: str) -> bool:
+    return hmac.compare_digest(presented.encode(errors="replace"), expected.encode())
 
 
 def _response(status: HTTPStatus, text: str, *headers: str) -> bytes:

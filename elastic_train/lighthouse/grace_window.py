@@ -1,12 +1,13 @@
 """The grace window of ``diloco.grace_s``: when a quorum stops waiting for late replicas.
 
-It decides only when a quorum forms. Whether that quorum may commit is up to its members (``diloco/interval_length.py``), so a
-stale report can cost time but not split the run.
+It decides only when a quorum forms. Whether that quorum may commit is up to its members
+(``diloco/interval_length.py``), so a stale report can cost time but not split the run.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
 
 from elastic_train.lighthouse.members import ReplicaProgress
 
@@ -23,13 +24,17 @@ def majority_has_arrived(reports: Collection[ReplicaProgress]) -> bool:
     return bool(arrived) and 2 * len(arrived) > arrived[0].voters
 
 
+class _Opening(NamedTuple):
+    outer_step: int
+    time: float
+
+
 class GraceWindow:
     """Opens when a strict majority of the last commit's members has reached the sync."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
-        self._opened: tuple[int, float] | None = None
-        """The outer step, and the time."""
+        self._opened: _Opening | None = None
 
     def awaited(self, living: Iterable[int], reports: Mapping[int, ReplicaProgress], now: float) -> list[int]:
         """Return those of the ``living`` slots that a quorum may wait for, or include.
@@ -37,13 +42,13 @@ class GraceWindow:
         A replica that is behind needs no window. It may be catching up with a request pending, and would stall the
         quorum that includes it.
         """
-        known = {slot: reports.get(slot) for slot in living}
-        reported = [report for report in known.values() if report is not None]
+        by_slot = {slot: reports.get(slot) for slot in living}
+        reported = [report for report in by_slot.values() if report is not None]
         if self.is_over(reported, now):
-            return [slot for slot, report in known.items() if report is not None and report.at_sync]
+            return [slot for slot, report in by_slot.items() if report is not None and report.at_sync]
         newest = max((report.outer_step for report in reported), default=-1)
         return [
-            slot for slot, report in known.items() if report is None or report.at_sync or report.outer_step == newest
+            slot for slot, report in by_slot.items() if report is None or report.at_sync or report.outer_step == newest
         ]
 
     def is_over(self, reports: Collection[ReplicaProgress], now: float) -> bool:
@@ -52,6 +57,6 @@ class GraceWindow:
             self._opened = None
             return False
         newest = max(report.outer_step for report in reports)
-        if self._opened is None or self._opened[0] != newest:
-            self._opened = (newest, now)
-        return now - self._opened[1] >= self._seconds
+        if self._opened is None or self._opened.outer_step != newest:
+            self._opened = _Opening(newest, now)
+        return now - self._opened.time >= self._seconds

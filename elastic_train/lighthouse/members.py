@@ -54,7 +54,7 @@ class Membership:
     """Permanently retired slots, in the order reported. Append-only, so a length identifies a prefix."""
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
-        """Whether no process of that incarnation is left: it was seen to end, or a newer one has its place."""
+        """Whether no process of that incarnation is left: it was seen to end, or a newer one has replaced it."""
         entry = self.peers.get(slot)
         newer = entry is not None and entry.incarnation > incarnation
         return newer or self.ended.get(slot, -1) >= incarnation
@@ -65,8 +65,8 @@ class Membership:
         The longer ``retired`` list wins. If neither extends the other, ours stays, because its order is already in use.
         """
         ended = {**self.ended, **{slot: max(last, self.ended.get(slot, last)) for slot, last in other.ended.items()}}
-        news = {slot: entry for slot, entry in other.peers.items() if not self.is_dead(slot, entry.incarnation)}
-        peers = {**self.peers, **news}
+        living = {slot: entry for slot, entry in other.peers.items() if not self.is_dead(slot, entry.incarnation)}
+        peers = {**self.peers, **living}
         for slot in other.ended:
             if slot in peers and peers[slot].incarnation <= ended[slot]:
                 del peers[slot]
@@ -195,7 +195,7 @@ class DonorList:
 def _parse(kind: type[_Message], value: Any) -> _Message:
     """Validate JSON against a dataclass. Every field is required, even one with a default."""
     try:
-        return cast(_Message, _adapter(kind).validate_python({each.name: value[each.name] for each in fields(kind)}))
+        return cast(_Message, _adapter(kind).validate_python({spec.name: value[spec.name] for spec in fields(kind)}))
     except ValidationError as error:
         first = error.errors()[0]
         raise ValueError(f"invalid {kind.__name__}: {'.'.join(map(str, first['loc'])):.80}: {first['msg']}") from error

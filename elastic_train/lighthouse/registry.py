@@ -11,11 +11,11 @@ import threading
 from concurrent.futures import Future
 from dataclasses import replace
 from http import HTTPStatus
-from typing import Any, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.event_types import REPLICA_LIMIT
-from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose
+from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose_donors
 from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.members import (
     INT64,
@@ -36,13 +36,20 @@ from elastic_train.net.http_client import RequestRefused
 from elastic_train.net.http_server import BadRequest, HttpRequest, TokenServer
 from elastic_train.net.tls import Tls
 
-_HELD = 2
+_STATES_SERVED = 2
 """Outer steps that a replica serves at once."""
 _POSTS = ("/register", "/ended", "/retired", "/held", "/taken", "/heartbeat", "/progress", "/readiness", "/donors")
 
 
 class IncarnationEnded(ValueError):
     """A dead incarnation tried to register, to offer a state or to request one."""
+
+
+class _Heartbeat(NamedTuple):
+    incarnation: int
+    replica_id: str
+    """torchft's id."""
+    valid_until: float
 
 
 class Registry:
@@ -58,97 +65,97 @@ class Registry:
         self.state = VersionedState(membership)
         self._holders: dict[int, Holder] = {}
         self._leases = Leases()
-        self._heartbeats: dict[int, tuple[int, str, float]] = {}
-        """By slot: incarnation, torchft's id, and until when it counts as alive."""
-        self._guard = threading.Lock()
+        self._heartbeats: dict[int, _Heartbeat] = {}
+        """By slot."""
+        self._lock = threading.Lock()
 
     @property
     def membership(self) -> Membership:
         return self.state.membership
 
     def register(self, slot: int, entry: PeerEntry) -> None:
-        """Put a replica into its slot, in the place of an older incarnation.
+        """Put a replica into its slot, replacing an older incarnation.
 
         Raises:
-            IncarnationEnded: it has ended, or a newer one has its place.
+            IncarnationEnded: it has ended, or a newer one has replaced it.
         """
-        with self._guard:
+        with self._lock:
             self._check_not_ended(slot, entry.incarnation)
             self._add(Membership(peers={slot: entry}))
 
-    def ended(self, slot: int, incarnation: int) -> None:
-        """Note that no process of an incarnation is left, nor of one before it."""
-        with self._guard:
+    def record_ended(self, slot: int, incarnation: int) -> None:
+        """Record that no process of an incarnation is left, nor of one before it."""
+        with self._lock:
             self._add(Membership(ended={slot: incarnation}))
 
-    def heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
+    def record_heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
         """Count a replica as alive for ``valid_ms`` from now, unless its end is reported."""
-        with self._guard:
+        with self._lock:
             if not self.membership.is_dead(slot, incarnation):
-                self._heartbeats[slot] = (incarnation, replica_id, self._clock.monotonic() + valid_ms / 1000)
+                self._heartbeats[slot] = _Heartbeat(incarnation, replica_id, self._clock.monotonic() + valid_ms / 1000)
 
     def alive(self, window: GraceWindow | None = None) -> list[str]:
         """Return torchft's ids of the replicas that count as alive; with a ``window``, of those that it awaits."""
-        with self._guard:
+        with self._lock:
             now = self._clock.monotonic()
             living = {
-                slot: replica_id
-                for slot, (incarnation, replica_id, until) in self._heartbeats.items()
-                if now < until and not self.membership.is_dead(slot, incarnation)
+                slot: heartbeat.replica_id
+                for slot, heartbeat in self._heartbeats.items()
+                if now < heartbeat.valid_until and not self.membership.is_dead(slot, heartbeat.incarnation)
             }
         return [living[slot] for slot in (window.awaited(living, self.state.progress, now) if window else living)]
 
-    def retired(self, slot: int) -> None:
+    def record_retired(self, slot: int) -> None:
         """Record that a replica is permanently retired."""
-        with self._guard:
+        with self._lock:
             if slot not in self.membership.retired:
                 self._add(Membership(retired=(*self.membership.retired, slot)))
 
-    def progress(self, slot: int, report: ReplicaProgress) -> None:
-        """Note how far a replica is, unless it has ended."""
+    def record_progress(self, slot: int, report: ReplicaProgress) -> None:
+        """Record how far a replica is, unless it has ended."""
         self.state.apply(Changes(progress={slot: report}))
 
-    def readiness(self, slot: int, report: Readiness) -> None:
-        """Note a replica's stage and plans, unless a later report has come."""
+    def record_readiness(self, slot: int, report: Readiness) -> None:
+        """Record a replica's stage and plans, unless a later report has come."""
         self.state.apply(Changes(readiness={slot: report}))
 
-    def held(self, slot: int, incarnation: int, state: HeldState, *, host: str, load: int) -> None:
-        """Note that a replica serves a state, as the newest of its last two.
+    def record_state(self, slot: int, incarnation: int, state: HeldState, *, host: str, load: int) -> None:
+        """Record that a replica serves a state, as the newest of its last two.
 
         Args:
             host: where it runs.
             load: joiners that it serves now.
 
         Raises:
-            IncarnationEnded: it has ended, or a newer one has its place.
+            IncarnationEnded: it has ended, or a newer one has replaced it.
         """
-        with self._guard:
+        with self._lock:
             self._check_not_ended(slot, incarnation)
             # A replica that serves a state is no longer fetching one.
             self._leases.end((slot, incarnation))
-            known = self._holders.get(slot)
+            holder = self._holders.get(slot)
             held: tuple[HeldState, ...] = ()
-            if known is not None and known.incarnation == incarnation:
-                held = tuple(older for older in known.held if older.outer_step != state.outer_step)
+            if holder is not None and holder.incarnation == incarnation:
+                held = tuple(older for older in holder.held if older.outer_step != state.outer_step)
             self._holders[slot] = Holder(
-                slot=slot, incarnation=incarnation, host=host, held=(*held, state)[-_HELD:], load=load
+                slot=slot, incarnation=incarnation, host=host, held=(*held, state)[-_STATES_SERVED:], load=load
             )
 
-    def donors(self, wanted: DonorRequest) -> DonorList:
+    def assign_donors(self, request: DonorRequest) -> DonorList:
         """Choose donors for a joiner, which count as busy with it from now on.
 
         Raises:
-            IncarnationEnded: the joiner has ended, or a newer one has its place.
+            IncarnationEnded: the joiner has ended, or a newer one has replaced it.
         """
-        with self._guard:
-            self._check_not_ended(wanted.slot, wanted.incarnation)
-            if not wanted.replaces:
+        with self._lock:
+            self._check_not_ended(request.slot, request.incarnation)
+            if not request.replaces:
                 # The joiner is done with its earlier donors, so it no longer adds to their load.
-                self._leases.end(wanted.member)
-            choice = choose(wanted, self._living())
+                self._leases.end(request.member)
+            choice = choose_donors(request, self._living())
             if choice is None:
                 return DonorList()
-            self._leases.give(wanted.member, (donor.member for donor in choice.donors), self._clock.monotonic())
+            self._leases.grant(request.member, (donor.member for donor in choice.donors), self._clock.monotonic())
             return DonorList(
                 outer_step=choice.state.outer_step,
                 state_hash=choice.state.state_hash,
@@ -162,13 +169,13 @@ class Registry:
                 ),
             )
 
-    def taken(self, slot: int, incarnation: int) -> None:
+    def release_donors(self, slot: int, incarnation: int) -> None:
         """Record that a joiner no longer needs its donors."""
-        with self._guard:
+        with self._lock:
             self._leases.end((slot, incarnation))
 
-    def _add(self, news: Membership) -> None:
-        self.state.apply(Changes(membership=news))
+    def _add(self, update: Membership) -> None:
+        self.state.apply(Changes(membership=update))
 
     def _check_not_ended(self, slot: int, incarnation: int) -> None:
         if self.membership.is_dead(slot, incarnation):
@@ -236,56 +243,56 @@ class RegistryServer:
         self._links.close()
 
     def _respond(self, request: HttpRequest) -> None:
-        match request.command, request.place:
-            case "GET", place if place == LINK_ROUTE:
+        match request.method, request.path:
+            case "GET", path if path == LINK_ROUTE:
                 self._links.adopt(request.upgrade())
             case "GET", "/roll":
                 request.answer(self._registry.membership.to_json())
-            case "POST", place if place in _POSTS:
+            case "POST", path if path in _POSTS:
                 try:
-                    answer = self._carry_out(place, request.read_json())
+                    answer = self._dispatch(path, request.read_json())
                 except IncarnationEnded as error:
                     request.refuse(HTTPStatus.CONFLICT, str(error))
                 else:
                     request.answer(self._registry.membership.to_json() if answer is None else answer)
-            case method, place:
-                request.refuse(HTTPStatus.NOT_FOUND, f"there is no {method} {place}")
+            case method, path:
+                request.refuse(HTTPStatus.NOT_FOUND, f"there is no {method} {path}")
 
     def _answer(self, target: str, body: Any) -> Future[Any]:
         """Answer a link's call. It has the membership already."""
         future: Future[Any] = Future()
         try:
-            future.set_result(None if target == "/roll" else self._carry_out(target, body))
+            future.set_result(None if target == "/roll" else self._dispatch(target, body))
         except (IncarnationEnded, BadRequest) as error:
             status = HTTPStatus.BAD_REQUEST if isinstance(error, BadRequest) else HTTPStatus.CONFLICT
             future.set_exception(RequestRefused(f"{status.value} {error}"))
         return future
 
-    def _carry_out(self, target: str, value: Any) -> dict[str, Any] | None:
+    def _dispatch(self, target: str, value: Any) -> dict[str, Any] | None:
         """Return the answer; None: it is the membership. Raises BadRequest and IncarnationEnded."""
         body = _object(value)
         match target:
             case "/register":
                 self._register(body)
             case "/ended":
-                self._registry.ended(*_member(body))
+                self._registry.record_ended(*_member(body))
             case "/retired":
-                self._registry.retired(_slot(body))
+                self._registry.record_retired(_slot(body))
             case "/held":
-                self._held(body)
+                self._record_state(body)
             case "/taken":
-                self._registry.taken(*_member(body))
+                self._registry.release_donors(*_member(body))
             case "/heartbeat":
-                self._registry.heartbeat(*_member(body), _text(body, "id"), _number(body, "valid_ms"))
+                self._registry.record_heartbeat(*_member(body), _text(body, "id"), _number(body, "valid_ms"))
                 return {}
             case "/progress":
-                self._registry.progress(_slot(body), _progress(body))
+                self._registry.record_progress(_slot(body), _progress(body))
                 return {}
             case "/readiness":
-                self._registry.readiness(_slot(body), _readiness(body))
+                self._registry.record_readiness(_slot(body), _readiness(body))
                 return {}
             case "/donors":
-                return self._registry.donors(_donor_request(body)).to_json()
+                return self._registry.assign_donors(_donor_request(body)).to_json()
             case _:
                 raise BadRequest(f"there is no {target!a:.80}")
         return None
@@ -297,12 +304,12 @@ class RegistryServer:
             raise BadRequest(f"addresses must be a list of strings, at least one, of at most {TEXT_LIMIT} characters")
         self._registry.register(slot, PeerEntry(incarnation=incarnation, addresses=tuple(addresses)))
 
-    def _held(self, body: dict[str, Any]) -> None:
+    def _record_state(self, body: dict[str, Any]) -> None:
         state_hash = body.get("state_hash")
         if type(state_hash) is not int or not -INT64 <= state_hash < INT64:
             raise BadRequest("state_hash must be a signed 64-bit number")
         state = HeldState(outer_step=_number(body, "outer_step"), state_hash=state_hash)
-        self._registry.held(*_member(body), state, host=_text(body, "host"), load=_number(body, "load"))
+        self._registry.record_state(*_member(body), state, host=_text(body, "host"), load=_number(body, "load"))
 
 
 def _object(body: Any) -> dict[str, Any]:

@@ -29,7 +29,7 @@ _DONORS_TIMEOUT_S = 5.0
 _REPORT_TIMEOUT_S = 10.0
 """Timeout of reports."""
 
-_STANDING = ("/register", "/progress", "/readiness")
+_RESENT_TARGETS = ("/register", "/progress", "/readiness")
 """The last of each of these reports is sent again on every new connection."""
 
 
@@ -52,11 +52,11 @@ class RegistryClient:
         self._url = url
         self.state = VersionedState()
         """The local copy."""
-        self._standing: dict[str, Any] = {}
+        self._last_reports: dict[str, Any] = {}
         self._outage = OutageLogger("the registry of the replicas", logger)
         # The link's thread must not keep this object alive.
         self._link = Link(
-            url, token, tls, on_changes=partial(_take_changes, self.state, self._standing), outage=self._outage
+            url, token, tls, on_changes=partial(_apply_changes, self.state, self._last_reports), outage=self._outage
         )
         weakref.finalize(self, self._link.close).atexit = False
 
@@ -66,8 +66,8 @@ class RegistryClient:
 
     def send(self, target: str, body: Any = None) -> Future[Any]:
         """Send a request without waiting, as ``Link.call``."""
-        if target in _STANDING:
-            self._standing[target] = body
+        if target in _RESENT_TARGETS:
+            self._last_reports[target] = body
         return self._link.call(target, body)
 
     def register(self, slot: int, incarnation: int, addresses: Sequence[str]) -> bool:
@@ -123,11 +123,11 @@ class RegistryClient:
         It sends a request only to confirm one, since the local copy may lack the successor.
         """
 
-        def locally() -> set[int]:
-            known = self.membership
-            return {slot for slot in among if slot in known.ended and slot not in known.peers}
+        def vacant_locally() -> set[int]:
+            local = self.membership
+            return {slot for slot in among if slot in local.ended and slot not in local.peers}
 
-        return locally() if locally() and self.refresh() else set()
+        return vacant_locally() if vacant_locally() and self.refresh() else set()
 
     def report_retired(self, slot: int) -> bool:
         """Report that a replica is permanently retired. Return False if the request failed."""
@@ -248,19 +248,19 @@ class RegistryClient:
         return answer
 
 
-def _take_changes(bulletin: VersionedState, standing: Mapping[str, Any], value: Any, is_first: bool) -> list[Call]:
+def _apply_changes(state: VersionedState, last_reports: Mapping[str, Any], value: Any, is_first: bool) -> list[Call]:
     """Apply changes to the local copy. On a new connection, return the reports that the registry lacks."""
     changes = Changes.from_json(value)
-    bulletin.apply(changes)
+    state.apply(changes)
     if not is_first:
         return []
-    known, remote = bulletin.membership, changes.membership
-    calls: list[Call] = [
-        ("/ended", {"slot": slot, "incarnation": incarnation})
-        for slot, incarnation in known.ended.items()
+    local, remote = state.membership, changes.membership
+    calls = [
+        Call("/ended", {"slot": slot, "incarnation": incarnation})
+        for slot, incarnation in local.ended.items()
         if remote.ended.get(slot, -1) < incarnation
     ]
-    calls += [(target, standing[target]) for target in _STANDING if target in standing]
-    if known.retired[: len(remote.retired)] == remote.retired:
-        calls += [("/retired", {"slot": slot}) for slot in known.retired[len(remote.retired) :]]
+    calls += [Call(target, last_reports[target]) for target in _RESENT_TARGETS if target in last_reports]
+    if local.retired[: len(remote.retired)] == remote.retired:
+        calls += [Call("/retired", {"slot": slot}) for slot in local.retired[len(remote.retired) :]]
     return calls

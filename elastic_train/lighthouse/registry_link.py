@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from elastic_train.net.bounded_json import parse_json
 from elastic_train.net.http_client import Connection, RequestFailed, RequestRefused
@@ -31,8 +31,6 @@ from elastic_train.net.tls import Tls
 LINK_ROUTE = "/link"
 PING = b"{}\n"
 
-Call = tuple[str, Any]
-"""Target and body."""
 
 _PING_S = 5.0
 _SILENCE_S = 10.0
@@ -40,10 +38,22 @@ _SILENCE_S = 10.0
 _CONNECT_S = 5.0
 _FIRST_PAUSE_S = 0.1
 _LONGEST_PAUSE_S = 2.0
-_LOOK_MS = 1000
+_POLL_MS = 1000
 _LINE_LIMIT = 64 << 20
 _CHUNK_BYTES = 1 << 16
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class Call(NamedTuple):
+    """A request to one of the registry's routes."""
+
+    target: str
+    body: Any
+
+
+class _PendingCall(NamedTuple):
+    line: bytes
+    future: Future[Any]
 
 
 def encode(message: object) -> bytes:
@@ -60,22 +70,22 @@ class LinkEnd:
         """
         connection.setblocking(False)
         self.descriptor = connection.fileno()
-        self.heard_at = time.monotonic()
+        self.received_at = time.monotonic()
         self._connection = connection
         self._limit = limit
         self._received = bytearray()
         self._unsent = bytearray()
         # OpenSSL allows one call at a time.
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
 
     @property
-    def is_clogged(self) -> bool:
+    def has_unsent(self) -> bool:
         """Whether bytes wait for the next ``send``."""
         return bool(self._unsent)
 
     def send(self, lines: bytes = b"") -> None:
         """Send as much as the kernel takes, and keep the rest. The receiving thread learns of an error."""
-        with self._guard:
+        with self._lock:
             self._unsent += lines
             try:
                 while self._unsent:
@@ -93,7 +103,7 @@ class LinkEnd:
             OSError: the connection has ended.
             ValueError: a line is too long, or no JSON object.
         """
-        with self._guard:
+        with self._lock:
             try:
                 # More than a TLS record, so that nothing stays behind in OpenSSL.
                 chunk = self._connection.recv(_CHUNK_BYTES)
@@ -101,7 +111,7 @@ class LinkEnd:
                 return []
         if not chunk:
             raise ConnectionAbortedError("the other side has closed the link")
-        self.heard_at = time.monotonic()
+        self.received_at = time.monotonic()
         self._received += chunk
         if len(self._received) > self._limit:
             raise ValueError(f"a line of more than {self._limit} bytes")
@@ -115,12 +125,12 @@ class LinkEnd:
 
     def cut_off(self) -> None:
         """End the connection from any thread."""
-        with self._guard:
+        with self._lock:
             self._shut_down()
 
     def close(self) -> None:
         """Release the descriptor, in the receiving thread."""
-        with self._guard:
+        with self._lock:
             self._connection.close()
 
     def _shut_down(self) -> None:
@@ -151,14 +161,14 @@ class Link:
         self._tls = tls
         self._on_changes = on_changes
         self._outage = outage
-        self._numbers = itertools.count(1)
-        self._calls: dict[int, tuple[bytes, Future[Any]]] = {}
+        self._call_ids = itertools.count(1)
+        self._calls: dict[int, _PendingCall] = {}
         """The unanswered calls, in their order."""
         self._end: LinkEnd | None = None
         self._is_closed = False
-        self._wanted = threading.Event()
-        self._guard = threading.Lock()
-        threading.Thread(target=self._keep, name="registry link", daemon=True).start()
+        self._call_waiting = threading.Event()
+        self._lock = threading.Lock()
+        threading.Thread(target=self._keep_connected, name="registry link", daemon=True).start()
 
     def call(self, target: str, body: Any = None) -> Future[Any]:
         """Send a call. If the connection is lost, it is repeated on the next, so it must be idempotent.
@@ -166,15 +176,15 @@ class Link:
         The future fails with RequestRefused, or with RequestFailed once an attempt to connect has failed.
         """
         future: Future[Any] = Future()
-        with self._guard:
+        with self._lock:
             if self._is_closed:
                 future.set_exception(RequestFailed(f"the link to {self._url} is closed"))
                 return future
-            number = next(self._numbers)
-            line = encode({"id": number, "target": target, "body": body})
-            self._calls[number] = line, future
+            call_id = next(self._call_ids)
+            line = encode({"id": call_id, "target": target, "body": body})
+            self._calls[call_id] = _PendingCall(line, future)
             if self._end is None:
-                self._wanted.set()
+                self._call_waiting.set()
             else:
                 self._end.send(line)
         return future
@@ -186,18 +196,18 @@ class Link:
         if (end := self._end) is not None:
             threading.Thread(target=end.cut_off, daemon=True).start()
 
-    def _keep(self) -> None:
+    def _keep_connected(self) -> None:
         pause_s = _FIRST_PAUSE_S
         while not self._is_closed:
-            with self._guard:
-                self._wanted.clear()
+            with self._lock:
+                self._call_waiting.clear()
                 tried = list(self._calls)
             began = time.monotonic()
             try:
                 self._serve(self._connect())
             except (RequestFailed, OSError, ValueError) as error:
                 failure = error if isinstance(error, RequestFailed) else RequestFailed(f"{self._url}: {error}")
-            with self._guard:
+            with self._lock:
                 was_linked, self._end = self._end is not None, None
             if was_linked:
                 # A call that two connections did not answer may be what ends them.
@@ -209,11 +219,11 @@ class Link:
                 self._outage.record_failure(failure)
                 self._fail(tried, failure)
             # The jitter spreads the handshakes. The global generator is the training's, and alike on all replicas.
-            self._wanted.wait(pause_s * random.SystemRandom().uniform(0.5, 1.0))
+            self._call_waiting.wait(pause_s * random.SystemRandom().uniform(0.5, 1.0))
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-        with self._guard:
-            left = list(self._calls)
-        self._fail(left, RequestFailed(f"the link to {self._url} is closed"))
+        with self._lock:
+            unanswered = list(self._calls)
+        self._fail(unanswered, RequestFailed(f"the link to {self._url} is closed"))
 
     def _connect(self) -> LinkEnd:
         with Connection(self._url, self._token, tls=self._tls) as connection:
@@ -221,35 +231,35 @@ class Link:
 
     def _serve(self, end: LinkEnd) -> None:
         """Receive until the connection fails, which always raises."""
-        ready, pinged_at = select.poll(), time.monotonic()
+        poller, pinged_at = select.poll(), time.monotonic()
         try:
             end.send(PING)
             while not self._is_closed:
-                ready.register(end.descriptor, select.POLLIN | (select.POLLOUT if end.is_clogged else 0))
-                if ready.poll(_LOOK_MS):
+                poller.register(end.descriptor, select.POLLIN | (select.POLLOUT if end.has_unsent else 0))
+                if poller.poll(_POLL_MS):
                     end.send()
                     for message in end.receive():
-                        self._take(message, end)
-                elif pinged_at < end.heard_at < time.monotonic() - _PING_S:
+                        self._handle_message(message, end)
+                elif pinged_at < end.received_at < time.monotonic() - _PING_S:
                     pinged_at = time.monotonic()
                     end.send(PING)
-                elif end.heard_at <= pinged_at < time.monotonic() - (_SILENCE_S - _PING_S):
+                elif end.received_at <= pinged_at < time.monotonic() - (_SILENCE_S - _PING_S):
                     raise TimeoutError("no response")
             raise ConnectionAbortedError("this side has closed the link")
         finally:
             end.close()
 
-    def _take(self, message: dict[str, Any], end: LinkEnd) -> None:
+    def _handle_message(self, message: dict[str, Any], end: LinkEnd) -> None:
         if "changes" in message:
             is_first = self._end is None
             urgent = self._on_changes(message["changes"], is_first)
             end.send(b"".join(encode({"id": 0, "target": target, "body": body}) for target, body in urgent))
             if is_first:
                 self._outage.record_success()
-                with self._guard:
+                with self._lock:
                     self._end = end
-                    end.send(b"".join(line for line, _ in self._calls.values()))
-        elif type(number := message.get("id")) is int and (future := self._pop(number)) is not None:
+                    end.send(b"".join(call.line for call in self._calls.values()))
+        elif type(call_id := message.get("id")) is int and (future := self._pop(call_id)) is not None:
             if "refused" in message:
                 future.set_exception(RequestRefused(f"{self._url} refuses the call: {message['refused']!s:.300}"))
             elif "answer" in message:
@@ -257,11 +267,12 @@ class Link:
             else:
                 future.set_exception(RequestFailed(f"{message.get('failed')!s:.300}"))
 
-    def _pop(self, number: int) -> Future[Any] | None:
-        with self._guard:
-            return self._calls.pop(number, (b"", None))[1]
+    def _pop(self, call_id: int) -> Future[Any] | None:
+        with self._lock:
+            call = self._calls.pop(call_id, None)
+        return None if call is None else call.future
 
-    def _fail(self, numbers: Iterable[int], error: RequestFailed) -> None:
-        for number in numbers:
-            if (future := self._pop(number)) is not None:
+    def _fail(self, call_ids: Iterable[int], error: RequestFailed) -> None:
+        for call_id in call_ids:
+            if (future := self._pop(call_id)) is not None:
                 future.set_exception(type(error)(str(error)))

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, NamedTuple
 
 from elastic_train.lighthouse.registry_link import PING, LinkEnd, encode
 from elastic_train.lighthouse.versioned_state import VersionedState
@@ -35,66 +35,71 @@ _SWEEP_S = 30.0
 class _Client:
     end: LinkEnd
     version: int | None = None
-    """Of the bulletin, as far as it was sent. None: the client has not spoken yet."""
-    is_watched_for_room: bool = False
+    """Of the state, as far as it was sent. None: the client has not spoken yet."""
+    awaits_writable: bool = False
+
+
+class _EncodedChanges(NamedTuple):
+    version: int
+    line: bytes
 
 
 class LinkServer:
     """Serves the connections that it is given, until ``close``."""
 
-    def __init__(self, bulletin: VersionedState, answer: Callable[[str, Any], Future[Any]]) -> None:
+    def __init__(self, state: VersionedState, answer: Callable[[str, Any], Future[Any]]) -> None:
         """
         Args:
             answer: gets a call's target and body, and must not block. Its future may fail with RequestRefused.
         """
-        self._bulletin = bulletin
+        self._state = state
         self._answer = answer
         self._clients: set[_Client] = set()
         self._tasks: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._selector = selectors.DefaultSelector()
-        self._bell, self._ringer = socket.socketpair()
-        self._ringer.setblocking(False)
-        self._selector.register(self._bell, selectors.EVENT_READ)
-        self._encoded: dict[int, tuple[int, bytes]] = {}
+        self._wake_reader, self._wake_writer = socket.socketpair()
+        self._wake_writer.setblocking(False)
+        self._selector.register(self._wake_reader, selectors.EVENT_READ)
+        self._encoded: dict[int, _EncodedChanges] = {}
         """The last changes that were encoded, by the version that they begin after."""
-        self._pushed, self._pushed_at = bulletin.version, 0.0
+        self._pushed_version, self._pushed_at = state.version, 0.0
         self._is_closed = False
         self._thread = threading.Thread(target=self._run, name="links", daemon=True)
-        bulletin.on_change = self._ring
+        state.on_change = self._wake
         self._thread.start()
 
     def adopt(self, connection: socket.socket) -> None:
         """Serve an authenticated connection, and close it in the end."""
-        self._soon(partial(self._add, connection))
+        self._call_soon(partial(self._add, connection))
 
     def close(self) -> None:
         """End all links. Idempotent."""
         self._is_closed = True
-        self._ring()
+        self._wake()
         self._thread.join()
 
-    def _soon(self, task: Callable[[], None]) -> None:
+    def _call_soon(self, task: Callable[[], None]) -> None:
         self._tasks.put(task)
-        self._ring()
+        self._wake()
 
-    def _ring(self) -> None:
+    def _wake(self) -> None:
         if threading.current_thread() is not self._thread:
-            # It is full of rings already, or closed.
+            # The socket is full of wake-ups already, or closed.
             with suppress(OSError):
-                self._ringer.send(b".")
+                self._wake_writer.send(b".")
 
     def _run(self) -> None:
         sweep_at = time.monotonic() + _SWEEP_S
-        with self._selector, self._bell, self._ringer:
+        with self._selector, self._wake_reader, self._wake_writer:
             while not self._is_closed:
                 for key, events in self._selector.select(min(self._push_at(), sweep_at) - time.monotonic()):
                     if key.data is None:
-                        self._bell.recv(4096)
+                        self._wake_reader.recv(4096)
                     else:
                         self._serve(key.data, events)
                 self._run_tasks()
                 if (now := time.monotonic()) >= self._push_at():
-                    self._pushed, self._pushed_at = self._bulletin.version, now
+                    self._pushed_version, self._pushed_at = self._state.version, now
                     for client in self._clients:
                         self._push(client)
                 if now >= sweep_at:
@@ -111,9 +116,9 @@ class LinkServer:
             self._tasks.get()()
 
     def _push_at(self) -> float:
-        if self._bulletin.version == self._pushed:
+        if self._state.version == self._pushed_version:
             return float("inf")
-        pace_s = _MEMBERSHIP_PACE_S if self._bulletin.membership_version > self._pushed else _PROGRESS_PACE_S
+        pace_s = _MEMBERSHIP_PACE_S if self._state.membership_version > self._pushed_version else _PROGRESS_PACE_S
         return self._pushed_at + pace_s * len(self._clients)
 
     def _add(self, connection: socket.socket) -> None:
@@ -135,7 +140,7 @@ class LinkServer:
             return
         for message in messages:
             if not isinstance(target := message.get("target"), str):
-                self._send(client, self._news(client) + PING)
+                self._send(client, self._take_changes(client) + PING)
                 continue
             reply = partial(self._reply, client, message.get("id"), target)
             if (future := self._answer(target, message.get("body"))).done():
@@ -144,39 +149,39 @@ class LinkServer:
                 future.add_done_callback(partial(self._reply_soon, reply))
 
     def _reply_soon(self, reply: Callable[[Future[Any]], None], future: Future[Any]) -> None:
-        self._soon(partial(reply, future))
+        self._call_soon(partial(reply, future))
 
-    def _reply(self, client: _Client, number: Any, target: str, future: Future[Any]) -> None:
+    def _reply(self, client: _Client, call_id: Any, target: str, future: Future[Any]) -> None:
         if (error := future.exception()) is None:
             result = {"answer": future.result()}
         else:
             result = {"refused" if isinstance(error, RequestRefused) else "failed": str(error)}
         if client in self._clients:
-            news = b"" if target in _REPORTS else self._news(client)
-            self._send(client, news + encode({"id": number, **result}))
+            changes = b"" if target in _REPORTS else self._take_changes(client)
+            self._send(client, changes + encode({"id": call_id, **result}))
 
     def _push(self, client: _Client, more: bytes = b"") -> None:
         # A client that does not read costs no memory: it gets all that it has missed at once, later.
-        if client.version is not None and not client.end.is_clogged and (lines := self._news(client) + more):
+        if client.version is not None and not client.end.has_unsent and (lines := self._take_changes(client) + more):
             self._send(client, lines)
 
-    def _news(self, client: _Client) -> bytes:
+    def _take_changes(self, client: _Client) -> bytes:
         """Return the line with the changes that the client lacks, which then count as sent."""
-        current, since = self._bulletin.version, client.version or 0
+        current, since = self._state.version, client.version or 0
         if client.version == current:
             return b""
-        if self._encoded and next(iter(self._encoded.values()))[0] != current:
+        if self._encoded and next(iter(self._encoded.values())).version != current:
             self._encoded.clear()
         if since not in self._encoded:
-            version, changes = self._bulletin.since(since)
-            self._encoded[since] = version, encode({"changes": changes.to_json()})
+            version, changes = self._state.since(since)
+            self._encoded[since] = _EncodedChanges(version, encode({"changes": changes.to_json()}))
         client.version, line = self._encoded[since]
         return line
 
     def _send(self, client: _Client, lines: bytes) -> None:
         client.end.send(lines)
-        if client.end.is_clogged != client.is_watched_for_room:
-            client.is_watched_for_room = client.end.is_clogged
+        if client.end.has_unsent != client.awaits_writable:
+            client.awaits_writable = client.end.has_unsent
             # Its calls wait until it has read the last answers.
-            events = selectors.EVENT_WRITE if client.is_watched_for_room else selectors.EVENT_READ
+            events = selectors.EVENT_WRITE if client.awaits_writable else selectors.EVENT_READ
             self._selector.modify(client.end.descriptor, events, client)

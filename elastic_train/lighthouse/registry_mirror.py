@@ -32,7 +32,7 @@ class RegistryMirror:
         self.client.close()
 
     def _respond(self, request: HttpRequest) -> None:
-        if (request.command, request.place) == ("GET", LINK_ROUTE):
+        if (request.method, request.path) == ("GET", LINK_ROUTE):
             self._links.adopt(request.upgrade())
         else:
             request.refuse(HTTPStatus.NOT_FOUND, f"this mirror of the registry has only GET {LINK_ROUTE}")

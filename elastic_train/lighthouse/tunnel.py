@@ -51,7 +51,9 @@ class Tunnel:
         """
         while True:
             try:
-                streams = await asyncio.open_connection(self._gate.hostname, self._gate.port, ssl=self._context)
+                streams = Streams(
+                    *await asyncio.open_connection(self._gate.hostname, self._gate.port, ssl=self._context)
+                )
             except OSError as error:
                 self._outage.record_failure(error)
                 await asyncio.sleep(_RETRY_S)

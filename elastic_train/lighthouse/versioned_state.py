@@ -25,13 +25,13 @@ class VersionedState:
         self._progress_versions: dict[int, int] = {}
         self._readiness_versions: dict[int, int] = {}
         self._retired_version = 0
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self.apply(Changes(membership=membership or Membership()))
 
     @property
     def progress(self) -> Mapping[int, ReplicaProgress]:
         """By slot, the last report of the registered incarnation."""
-        with self._guard:
+        with self._lock:
             peers = self.membership.peers
             return {
                 slot: report
@@ -42,23 +42,23 @@ class VersionedState:
     @property
     def readiness(self) -> Mapping[int, Readiness]:
         """By slot, the last report of an incarnation that is not known to be dead. It need not be registered."""
-        with self._guard:
+        with self._lock:
             is_dead = self.membership.is_dead
             return {slot: report for slot, report in self._readiness.items() if not is_dead(slot, report.incarnation)}
 
     def apply(self, changes: Changes) -> None:
         """Merge changes in. What is dead stays dead."""
-        with self._guard:
+        with self._lock:
             version = self.version + 1
             is_new = changes.membership != Membership() and self._merge(changes.membership, version)
             for slot, report in changes.progress.items():
                 if report != self._progress.get(slot) and not self.membership.is_dead(slot, report.incarnation):
                     self._progress[slot], is_new = report, True
                     _stamp(self._progress_versions, slot, version)
-            for slot, news in changes.readiness.items():
+            for slot, readiness in changes.readiness.items():
                 last = self._readiness.get(slot)
-                if last is None or (news.incarnation, news.number) > (last.incarnation, last.number):
-                    self._readiness[slot], self.membership_version, is_new = news, version, True
+                if last is None or (readiness.incarnation, readiness.number) > (last.incarnation, last.number):
+                    self._readiness[slot], self.membership_version, is_new = readiness, version, True
                     _stamp(self._readiness_versions, slot, version)
             if not is_new:
                 return
@@ -67,22 +67,24 @@ class VersionedState:
 
     def since(self, version: int) -> tuple[int, Changes]:
         """Return the current version, and what has changed after ``version``; after 0: everything."""
-        with self._guard:
-            known, slots = self.membership, _after(self._member_versions, version)
+        with self._lock:
+            current, slots = self.membership, _slots_changed_after(self._member_versions, version)
             membership = Membership(
-                peers={slot: known.peers[slot] for slot in slots if slot in known.peers},
-                ended={slot: known.ended[slot] for slot in slots if slot in known.ended},
-                retired=known.retired if self._retired_version > version else (),
+                peers={slot: current.peers[slot] for slot in slots if slot in current.peers},
+                ended={slot: current.ended[slot] for slot in slots if slot in current.ended},
+                retired=current.retired if self._retired_version > version else (),
             )
-            progress = {slot: self._progress[slot] for slot in _after(self._progress_versions, version)}
-            readiness = {slot: self._readiness[slot] for slot in _after(self._readiness_versions, version)}
+            progress = {slot: self._progress[slot] for slot in _slots_changed_after(self._progress_versions, version)}
+            readiness = {
+                slot: self._readiness[slot] for slot in _slots_changed_after(self._readiness_versions, version)
+            }
             return self.version, Changes(membership=membership, progress=progress, readiness=readiness)
 
-    def _merge(self, news: Membership, version: int) -> bool:
-        before, after = self.membership, self.membership.merged(news)
+    def _merge(self, update: Membership, version: int) -> bool:
+        before, after = self.membership, self.membership.merged(update)
         slots = [
             slot
-            for slot in {**news.peers, **news.ended}
+            for slot in {**update.peers, **update.ended}
             if (before.peers.get(slot), before.ended.get(slot)) != (after.peers.get(slot), after.ended.get(slot))
         ]
         for slot in slots:
@@ -100,5 +102,5 @@ def _stamp(versions: dict[int, int], slot: int, version: int) -> None:
     versions[slot] = version
 
 
-def _after(versions: dict[int, int], version: int) -> list[int]:
+def _slots_changed_after(versions: dict[int, int], version: int) -> list[int]:
     return list(takewhile(lambda slot: versions[slot] > version, reversed(versions)))[::-1]

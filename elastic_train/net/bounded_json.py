@@ -18,8 +18,8 @@ def parse_json(text: str | bytes | bytearray) -> Any:
         raise too_deep from None
     level = [value]
     for _ in range(DEPTH_LIMIT + 1):
-        containers = [each for each in level if isinstance(each, (dict, list))]
+        containers = [node for node in level if isinstance(node, (dict, list))]
         if not containers:
             return value
-        level = [item for each in containers for item in (each.values() if isinstance(each, dict) else each)]
+        level = [item for node in containers for item in (node.values() if isinstance(node, dict) else node)]
     raise too_deep

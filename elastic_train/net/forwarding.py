@@ -9,16 +9,23 @@ import socket
 import ssl
 import threading
 from collections.abc import Awaitable, Callable, Iterator
+from typing import NamedTuple
 
 logger = logging.getLogger(__name__)
 
 LOOPBACK = "127.0.0.1"
 
-Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 _CHUNK_BYTES = 1 << 16
 _BACKLOG = 1024
 _ACCEPT_PAUSE_S = 0.1
+
+
+class Streams(NamedTuple):
+    """Both directions of a connection."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
 
 
 class LoopListener:
@@ -33,8 +40,8 @@ class LoopListener:
         Raises:
             OSError: the host is not this machine, or the port is taken.
         """
-        family, *_, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        self._socket = socket.create_server(place, family=family, backlog=_BACKLOG)
+        family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        self._socket = socket.create_server(address, family=family, backlog=_BACKLOG)
         self._socket.setblocking(False)
         self.port: int = self._socket.getsockname()[1]
         self._serve = serve
@@ -64,13 +71,13 @@ class LoopListener:
                 logger.warning("cannot accept a connection on port %d: %s", self.port, error)
                 await asyncio.sleep(_ACCEPT_PAUSE_S)
                 continue
-            task = self._loop.create_task(self._serve_one(connection, peer[0]))
+            task = self._loop.create_task(self._serve_connection(connection, peer[0]))
             tasks.add(task)
             task.add_done_callback(tasks.discard)
             # sock_accept does not yield while connections are waiting.
             await asyncio.sleep(0)
 
-    async def _serve_one(self, connection: socket.socket, peer: str) -> None:
+    async def _serve_connection(self, connection: socket.socket, peer: str) -> None:
         with connection, contextlib.suppress(OSError):
             # asyncio sets TCP_NODELAY only on connections that it made itself.
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -90,20 +97,21 @@ async def open_streams(
     loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(limit)
     protocol = asyncio.StreamReaderProtocol(reader)
     # The transport may outlive the caller, to send what is left. So it takes the descriptor over.
-    own = socket.socket(fileno=connection.detach())
-    transport, _ = await loop.connect_accepted_socket(lambda: protocol, own, ssl=tls)
-    return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
+    detached = socket.socket(fileno=connection.detach())
+    transport, _ = await loop.connect_accepted_socket(lambda: protocol, detached, ssl=tls)
+    return Streams(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
 
 
 @contextlib.contextmanager
 def closed_after(streams: Streams) -> Iterator[Streams]:
     """Close a connection after the block: in order, or at once after an error or a cancellation."""
+    _, writer = streams
     try:
         yield streams
     except BaseException:
-        streams[1].transport.abort()
+        writer.transport.abort()
         raise
-    streams[1].close()
+    writer.close()
 
 
 async def copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
@@ -114,11 +122,14 @@ async def copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> No
             await target.drain()
 
 
-async def pipe(one: Streams, other: Streams) -> None:
+async def pipe(client: Streams, server: Streams) -> None:
     """Copy bytes both ways until either side ends. gRPC never closes one direction alone."""
-    ways = [asyncio.ensure_future(copy(one[0], other[1])), asyncio.ensure_future(copy(other[0], one[1]))]
+    copies = [
+        asyncio.ensure_future(copy(client.reader, server.writer)),
+        asyncio.ensure_future(copy(server.reader, client.writer)),
+    ]
     try:
-        await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for way in ways:
-            way.cancel()
+        for task in copies:
+            task.cancel()

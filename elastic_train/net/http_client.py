@@ -18,7 +18,7 @@ from elastic_train.net.bounded_json import parse_json
 from elastic_train.net.http_connection import BadHead, Headers, HttpConnection
 from elastic_train.net.tls import Tls
 
-_SILENCE_S = 10.0
+_IDLE_S = 10.0
 """Idle timeout, independent of the request's deadline."""
 _JSON_LIMIT = 16 << 20
 _REASON_LIMIT = 300
@@ -37,25 +37,25 @@ class RequestRefused(RequestFailed):
 class HttpResponse:
     """A response whose body is read as it arrives."""
 
-    def __init__(self, head: Headers, wire: HttpConnection, deadline: float, idle_s: float) -> None:
+    def __init__(self, head: Headers, connection: HttpConnection, deadline: float, idle_s: float) -> None:
         """
         Raises:
             BadHead: the status line is invalid.
         """
         if (line := _STATUS_LINE.fullmatch(head.start)) is None:
             raise BadHead(f"{head.start[:80]!r} is not an HTTP status line")
-        self._wire = wire
+        self._connection = connection
         self._deadline = deadline
         self._idle_s = idle_s
         self.status = int(line[2])
         self._is_last = line[1] == "HTTP/1.0" or head.is_last or "content-length" not in head.fields
-        self.kind = head.fields.get("content-type", "")
+        self.content_type = head.fields.get("content-type", "")
         """The content type."""
         self.length = head.length
         """Bytes that are still to be read."""
 
     @property
-    def leaves_open(self) -> bool:
+    def keeps_alive(self) -> bool:
         """Whether it was read to its end and another request may follow on its connection."""
         return not self.length and not self._is_last
 
@@ -75,17 +75,17 @@ class HttpResponse:
         Raises:
             OSError: timeout, or the response is too short.
         """
-        there = target[: self.length]
-        self._wire.read_into(there, self._deadline, self._idle_s)
-        self.length -= len(there)
-        if len(there) < len(target):
+        available = target[: self.length]
+        self._connection.read_into(available, self._deadline, self._idle_s)
+        self.length -= len(available)
+        if len(available) < len(target):
             raise ConnectionError("the answer ends too early")
 
 
 class Connection:
     """A keep-alive connection to one server. One thread sends requests at a time; any thread may close it."""
 
-    def __init__(self, address: str, token: str, *, idle_s: float = _SILENCE_S, tls: Tls | None = None) -> None:
+    def __init__(self, address: str, token: str, *, idle_s: float = _IDLE_S, tls: Tls | None = None) -> None:
         """Connects with the first request.
 
         Args:
@@ -96,10 +96,10 @@ class Connection:
         self._token = token
         self._idle_s = idle_s
         self._tls = tls
-        self._wire: HttpConnection | None = None
+        self._connection: HttpConnection | None = None
         self._in_request = False
         self._closed = False
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
 
     def __enter__(self) -> Self:
         return self
@@ -109,14 +109,14 @@ class Connection:
 
     def close(self) -> None:
         """Close permanently. A request in another thread fails at once. Idempotent."""
-        with self._guard:
+        with self._lock:
             self._closed = True
-            if self._wire is None:
+            if self._connection is None:
                 return
-            self._wire.cut_off()
+            self._connection.cut_off()
             if not self._in_request:
-                self._wire.close()
-                self._wire = None
+                self._connection.close()
+                self._connection = None
 
     @contextmanager
     def request(self, target: str, *, deadline: float, body: object = None) -> Iterator[HttpResponse]:
@@ -133,7 +133,7 @@ class Connection:
             RequestFailed: no connection, no response, or a timeout. Also wraps an OSError or ValueError from the
                 ``with`` block.
         """
-        with self._guard:
+        with self._lock:
             self._in_request = True
         response = None
         try:
@@ -145,23 +145,23 @@ class Connection:
         except (OSError, ValueError) as error:
             raise RequestFailed(f"{self._address}{target}: {str(error) or type(error).__name__}") from error
         finally:
-            with self._guard:
+            with self._lock:
                 self._in_request = False
-                if self._wire is not None and (self._closed or response is None or not response.leaves_open):
-                    self._wire.close()
-                    self._wire = None
+                if self._connection is not None and (self._closed or response is None or not response.keeps_alive):
+                    self._connection.close()
+                    self._connection = None
 
     def upgrade(self, target: str, *, deadline: float) -> socket.socket:
         """Request ``target``, and take the connection over for another protocol. Errors as for ``request``."""
         with self.request(target, deadline=deadline) as response:
             response.read(min(response.length, _REASON_LIMIT))
             response.end_connection()
-            assert self._wire is not None, "it is kept during a request"
-            return self._wire.detach()
+            assert self._connection is not None, "it is kept during a request"
+            return self._connection.detach()
 
     def _message(self, target: str, body: object) -> bytes:
-        place = urlsplit(self._address).netloc
-        head = f"Host: {place}\r\nAuthorization: Bearer {self._token}\r\n"
+        host = urlsplit(self._address).netloc
+        head = f"Host: {host}\r\nAuthorization: Bearer {self._token}\r\n"
         if body is None:
             return f"GET {target} HTTP/1.1\r\n{head}\r\n".encode("iso-8859-1")
         content = json.dumps(body).encode()
@@ -169,19 +169,19 @@ class Connection:
         return f"POST {target} HTTP/1.1\r\n{head}\r\n".encode("iso-8859-1") + content
 
     def _send(self, message: bytes, deadline: float) -> HttpResponse:
-        if self._wire is not None:
+        if self._connection is not None:
             try:
-                return self._round_trip(self._wire, message, deadline)
+                return self._round_trip(self._connection, message, deadline)
             except _CLOSED_MEANWHILE:
                 # A server may close an idle connection while a request is on its way.
-                self._drop()
-        wire = self._connect(deadline)
-        wire.shake_hands(deadline, self._idle_s)
-        return self._round_trip(wire, message, deadline)
+                self._drop_connection()
+        connection = self._connect(deadline)
+        connection.handshake(deadline, self._idle_s)
+        return self._round_trip(connection, message, deadline)
 
-    def _round_trip(self, wire: HttpConnection, message: bytes, deadline: float) -> HttpResponse:
-        wire.send(message, deadline, self._idle_s)
-        return HttpResponse(wire.read_head(deadline, self._idle_s), wire, deadline, self._idle_s)
+    def _round_trip(self, connection: HttpConnection, message: bytes, deadline: float) -> HttpResponse:
+        connection.send(message, deadline, self._idle_s)
+        return HttpResponse(connection.read_head(deadline, self._idle_s), connection, deadline, self._idle_s)
 
     def _connect(self, deadline: float) -> HttpConnection:
         parts = urlsplit(self._address)
@@ -190,33 +190,35 @@ class Connection:
             raise ValueError(f"expected an address of the form {scheme}://host:port")
         context = None if self._tls is None else self._tls.client_context()
         failure = OSError("the host has no address")
-        for family, kind, protocol, _, place in socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM):
-            connection = socket.socket(family, kind, protocol)
+        for family, kind, protocol, _, address in socket.getaddrinfo(
+            parts.hostname, parts.port, type=socket.SOCK_STREAM
+        ):
+            sock = socket.socket(family, kind, protocol)
             if context is not None:
-                connection = context.wrap_socket(connection, do_handshake_on_connect=False)
-            wire = self._hold(HttpConnection(connection))
+                sock = context.wrap_socket(sock, do_handshake_on_connect=False)
+            connection = self._set_connection(HttpConnection(sock))
             try:
-                wire.connect(place, deadline, self._idle_s)
+                connection.connect(address, deadline, self._idle_s)
             except OSError as error:
-                self._drop()
+                self._drop_connection()
                 failure = error
                 continue
-            return wire
+            return connection
         raise failure
 
-    def _hold(self, wire: HttpConnection) -> HttpConnection:
-        with self._guard:
+    def _set_connection(self, connection: HttpConnection) -> HttpConnection:
+        with self._lock:
             if self._closed:
-                wire.close()
+                connection.close()
                 raise ConnectionAbortedError("this side has closed it")
-            self._wire = wire
-            return wire
+            self._connection = connection
+            return connection
 
-    def _drop(self) -> None:
-        with self._guard:
-            if self._wire is not None:
-                self._wire.close()
-                self._wire = None
+    def _drop_connection(self) -> None:
+        with self._lock:
+            if self._connection is not None:
+                self._connection.close()
+                self._connection = None
 
 
 @contextmanager

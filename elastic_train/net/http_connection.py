@@ -24,8 +24,8 @@ FIELD_LIMIT = 32
 _END = b"\r\n\r\n"
 _NAME = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 _LENGTH = re.compile(r"[0-9]{1,15}")
-_SHOWN = 80
-_PIECE = 4 << 20
+_QUOTED_CHARACTERS = 80
+_PIECE_BYTES = 4 << 20
 
 
 class BadHead(ValueError):
@@ -54,7 +54,7 @@ class Headers:
             name, colon, value = line.partition(":")
             # A repeated field would be ambiguous.
             if not colon or not _NAME.fullmatch(name) or name.lower() in fields:
-                raise BadHead(f"{line[:_SHOWN]!r} is an invalid or repeated field")
+                raise BadHead(f"{line[:_QUOTED_CHARACTERS]!r} is an invalid or repeated field")
             fields[name.lower()] = value.strip(" \t")
         length = fields.get("content-length", "0")
         if "transfer-encoding" in fields or not _LENGTH.fullmatch(length):
@@ -70,46 +70,46 @@ class Headers:
 class HttpConnection:
     """A connection, used by one thread and cut off from any."""
 
-    def __init__(self, connection: socket.socket) -> None:
+    def __init__(self, sock: socket.socket) -> None:
         """
         Args:
-            connection: owned by this object from now on. A TLS socket must not do its handshake on connect.
+            sock: owned by this object from now on. A TLS socket must not do its handshake on connect.
         """
-        self._connection = connection
+        self._socket = sock
         self._timeout_s = -1.0
-        self._held = bytearray()
+        self._buffer = bytearray()
         self._is_cut_off = False
 
-    def connect(self, place: Any, deadline: float, idle_s: float) -> None:
+    def connect(self, address: Any, deadline: float, idle_s: float) -> None:
         """Connect to a socket address. Raises OSError."""
         self._timeout_s = 0.0
-        self._connection.settimeout(self._timeout_s)
-        failure = self._connection.connect_ex(place)
+        self._socket.settimeout(self._timeout_s)
+        error_code = self._socket.connect_ex(address)
         # From here on ``cut_off`` aborts the connect. An earlier call had nothing to abort.
         if self._is_cut_off:
             raise ConnectionAbortedError("it was cut off")
-        if failure == errno.EINPROGRESS:
-            attempt = select.poll()
-            attempt.register(self._connection, select.POLLOUT)
-            if not attempt.poll(max(0.0, min(deadline - time.monotonic(), idle_s)) * 1000):
+        if error_code == errno.EINPROGRESS:
+            poller = select.poll()
+            poller.register(self._socket, select.POLLOUT)
+            if not poller.poll(max(0.0, min(deadline - time.monotonic(), idle_s)) * 1000):
                 raise TimeoutError("timed out")
-            failure = self._connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-        if failure:
-            raise OSError(failure, os.strerror(failure))
-        self._connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            error_code = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if error_code:
+            raise OSError(error_code, os.strerror(error_code))
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
-    def shake_hands(self, deadline: float, idle_s: float) -> None:
+    def handshake(self, deadline: float, idle_s: float) -> None:
         """Do the handshake, if this is a TLS connection. Raises OSError."""
-        if isinstance(self._connection, ssl.SSLSocket):
+        if isinstance(self._socket, ssl.SSLSocket):
             self._set_timeout(deadline, idle_s)
-            self._connection.do_handshake()
+            self._socket.do_handshake()
 
     def wait(self, timeout_s: float) -> bool:
         """Wait for the next message to begin. Return False on a timeout or a closed connection."""
-        if self._held:
+        if self._buffer:
             return True
         try:
-            self._held += self._receive(time.monotonic() + timeout_s, timeout_s)
+            self._buffer += self._receive(time.monotonic() + timeout_s, timeout_s)
         except OSError:
             return False
         return True
@@ -126,25 +126,25 @@ class HttpConnection:
             OSError: closed connection or timeout.
         """
         searched = 0
-        while (end := self._held.find(_END, max(0, searched - len(_END) + 1), HEAD_LIMIT)) < 0:
-            searched = len(self._held)
+        while (end := self._buffer.find(_END, max(0, searched - len(_END) + 1), HEAD_LIMIT)) < 0:
+            searched = len(self._buffer)
             if searched >= HEAD_LIMIT:
                 raise BadHead(f"a head of more than {HEAD_LIMIT} bytes")
-            self._held += self._receive(deadline, idle_s)
-        content = bytes(self._held[:end])
-        del self._held[: end + len(_END)]
+            self._buffer += self._receive(deadline, idle_s)
+        content = bytes(self._buffer[:end])
+        del self._buffer[: end + len(_END)]
         return Headers.parse(content)
 
     def read_into(self, target: memoryview, deadline: float, idle_s: float) -> None:
         """Fill the byte view ``target`` straight from the socket; timeouts and errors as for ``read_head``."""
-        if self._held:
-            count = min(len(self._held), len(target))
-            target[:count] = self._held[:count]
-            del self._held[:count]
+        if self._buffer:
+            count = min(len(self._buffer), len(target))
+            target[:count] = self._buffer[:count]
+            del self._buffer[:count]
             target = target[count:]
         while target:
             self._set_timeout(deadline, idle_s)
-            count = self._connection.recv_into(target)
+            count = self._socket.recv_into(target)
             if not count:
                 raise ConnectionAbortedError("the connection was cut off")
             target = target[count:]
@@ -152,21 +152,21 @@ class HttpConnection:
     def send(self, content: bytes | memoryview, deadline: float, idle_s: float) -> None:
         """Send ``content`` without a copy. ``idle_s`` applies to every few megabytes. Raises OSError."""
         view = memoryview(content)
-        for start in range(0, len(view), _PIECE):
+        for start in range(0, len(view), _PIECE_BYTES):
             self._set_timeout(deadline, idle_s)
-            self._connection.sendall(view[start : start + _PIECE])
+            self._socket.sendall(view[start : start + _PIECE_BYTES])
 
     @property
-    def takes_files(self) -> bool:
+    def prefers_sendfile(self) -> bool:
         """Whether ``send_file`` saves anything. Raises OSError.
 
         Not with TLS, which has to read what it encrypts; nor on one host, where the other side's copy from the file's
         pages costs more than the one that is saved.
         """
-        if isinstance(self._connection, ssl.SSLSocket):
+        if isinstance(self._socket, ssl.SSLSocket):
             return False
         # The first of an address is the host.
-        return bool(self._connection.getpeername()[:1] != self._connection.getsockname()[:1])
+        return bool(self._socket.getpeername()[:1] != self._socket.getsockname()[:1])
 
     def send_file(self, file: int, start: int, size: int, deadline: float, idle_s: float) -> None:
         """Send bytes of a file without a copy; otherwise as ``send``.
@@ -181,12 +181,12 @@ class HttpConnection:
         while start < stop:
             self._set_timeout(deadline, idle_s)
             until = time.monotonic() + self._timeout_s
-            end = min(start + _PIECE, stop)
+            end = min(start + _PIECE_BYTES, stop)
             while start < end:
                 try:
-                    sent = os.sendfile(self._connection.fileno(), file, start, end - start)
+                    sent = os.sendfile(self._socket.fileno(), file, start, end - start)
                 except BlockingIOError:
-                    self._wait_for_room(until)
+                    self._wait_until_writable(until)
                     continue
                 if not sent:
                     raise OSError(f"the file ends at byte {start}")
@@ -200,41 +200,41 @@ class HttpConnection:
         self._is_cut_off = True
         try:
             # Not TLS's own shutdown, after which a thread that is sending would go on in plain text.
-            socket.socket.shutdown(self._connection, socket.SHUT_RDWR)
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
         except OSError:
             # The other side was faster, or there is no connection yet.
             return
 
     def detach(self) -> socket.socket:
         """Give the socket to the caller, between two messages. Closing this object no longer affects it."""
-        connection, self._connection = self._connection, socket.socket()
-        self._connection.close()
-        return connection
+        sock, self._socket = self._socket, socket.socket()
+        self._socket.close()
+        return sock
 
     def close(self) -> None:
         """Close the socket, from the thread that uses it."""
-        self._connection.close()
+        self._socket.close()
 
     def _receive(self, deadline: float, idle_s: float) -> bytes:
         self._set_timeout(deadline, idle_s)
-        content = self._connection.recv(HEAD_LIMIT)
+        content = self._socket.recv(HEAD_LIMIT)
         if not content:
             raise ConnectionAbortedError("a closed connection where a message should begin or go on")
         return content
 
-    def _wait_for_room(self, until: float) -> None:
-        left = until - time.monotonic()
-        room = select.poll()
-        room.register(self._connection, select.POLLOUT)
-        if left <= 0 or not room.poll(left * 1000):
+    def _wait_until_writable(self, until: float) -> None:
+        remaining_s = until - time.monotonic()
+        poller = select.poll()
+        poller.register(self._socket, select.POLLOUT)
+        if remaining_s <= 0 or not poller.poll(remaining_s * 1000):
             raise TimeoutError("timed out")
 
     def _set_timeout(self, deadline: float, idle_s: float) -> None:
-        left = deadline - time.monotonic()
-        if left <= 0:
+        remaining_s = deadline - time.monotonic()
+        if remaining_s <= 0:
             raise TimeoutError("timed out")
-        timeout_s = min(left, idle_s)
+        timeout_s = min(remaining_s, idle_s)
         if timeout_s != self._timeout_s:
             # Only on a change: the system call would slow large bodies.
-            self._connection.settimeout(timeout_s)
+            self._socket.settimeout(timeout_s)
             self._timeout_s = timeout_s

@@ -24,7 +24,7 @@ from elastic_train.net.tls import Tls
 
 logger = logging.getLogger(__name__)
 
-_UNPROVEN = 64
+_MAX_UNAUTHENTICATED = 64
 """Maximum of unauthenticated connections, each with its thread."""
 _HEAD_S = 5.0
 """How long the head of a request may take, with TLS's handshake if there is one."""
@@ -36,7 +36,7 @@ BODY_LIMIT = 1 << 20
 # Large enough for a burst of peers, or for a peer behind many unauthenticated clients.
 _BACKLOG = 1024
 _POLL_S = 0.05
-_LEAVE_S = 1.0
+_CLOSE_S = 1.0
 _QUIET_S = 1.0
 
 
@@ -54,7 +54,7 @@ class HttpRequest:
     """One authenticated request, with the methods to respond."""
 
     def __init__(
-        self, wire: HttpConnection, peer: str, head: Headers, connection_state: dict[str, Closeable] | None = None
+        self, connection: HttpConnection, peer: str, head: Headers, connection_state: dict[str, Closeable] | None = None
     ) -> None:
         """
         Args:
@@ -65,46 +65,46 @@ class HttpRequest:
             BadRequest: the request line is invalid.
         """
         match head.start.split(" "):
-            case ["GET" | "POST" as command, path, "HTTP/1.0" | "HTTP/1.1" as version]:
+            case ["GET" | "POST" as method, target, "HTTP/1.0" | "HTTP/1.1" as version]:
                 pass
             case _:
                 raise BadRequest("expected a GET or POST of HTTP/1.1")
-        self.command = command
-        self.path = path
+        self.method = method
+        self.target = target
         self.connection_state = {} if connection_state is None else connection_state
         """Objects kept for later requests on this connection; closed with the connection."""
-        self._wire = wire
+        self._connection = connection
         self._peer = peer
         self._unread = head.length
-        self._owed: int | None = None
+        self._unsent: int | None = None
         self._is_last = version == "HTTP/1.0" or head.is_last
 
     @property
-    def place(self) -> str:
+    def path(self) -> str:
         """The path without the query, such as ``/status``."""
-        return self.path.partition("?")[0]
+        return self.target.partition("?")[0]
 
     @property
     def arguments(self) -> dict[str, str]:
         """The query parameters."""
-        return dict(parse_qsl(self.path.partition("?")[2], keep_blank_values=True))
+        return dict(parse_qsl(self.target.partition("?")[2], keep_blank_values=True))
 
     @property
     def has_begun(self) -> bool:
         """Whether an answer was begun."""
-        return self._owed is not None
+        return self._unsent is not None
 
     @property
-    def leaves_open(self) -> bool:
+    def keeps_alive(self) -> bool:
         """Whether all was read and answered, and another request may follow."""
-        return self._owed == 0 and not self._is_last
+        return self._unsent == 0 and not self._is_last
 
     def read_json(self) -> Any:
         """Read the JSON body. Raises BadRequest."""
         if self._unread > BODY_LIMIT:
             raise BadRequest(f"a body of {self._unread} bytes, above the limit of {BODY_LIMIT}")
         body = bytearray(self._unread)
-        self._wire.read_into(memoryview(body), time.monotonic() + _SILENCE_S, _SILENCE_S)
+        self._connection.read_into(memoryview(body), time.monotonic() + _SILENCE_S, _SILENCE_S)
         self._unread = 0
         try:
             return parse_json(body)
@@ -123,15 +123,15 @@ class HttpRequest:
         """Answer, and take the connection over for a protocol in which the client speaks first."""
         self.answer({})
         self._is_last = True
-        return self._wire.detach()
+        return self._connection.detach()
 
-    def begin(self, length: int, kind: str, status: HTTPStatus = HTTPStatus.OK) -> None:
+    def begin_response(self, length: int, content_type: str, status: HTTPStatus = HTTPStatus.OK) -> None:
         """Begin a response of ``length`` bytes, to be sent with ``send``. A short body ends the connection.
 
         Raises:
             OSError: as for ``send``.
         """
-        self._transmit(self._opened(length, kind, status))
+        self._transmit(self._start_response(length, content_type, status))
 
     def send(self, content: memoryview) -> None:
         """Send bytes of the response without a copy.
@@ -140,12 +140,12 @@ class HttpRequest:
             OSError: the connection is closed or timed out.
         """
         self._transmit(content)
-        self._owed = (self._owed or 0) - len(content)
+        self._unsent = (self._unsent or 0) - len(content)
 
     @property
-    def takes_files(self) -> bool:
+    def prefers_sendfile(self) -> bool:
         """Whether ``send_file`` saves anything. Raises OSError."""
-        return self._wire.takes_files
+        return self._connection.prefers_sendfile
 
     def send_file(self, file: int, start: int, size: int) -> None:
         """Send bytes of a file in the response, without a copy.
@@ -158,29 +158,29 @@ class HttpRequest:
         Raises:
             OSError: as for ``send``.
         """
-        self._wire.send_file(file, start, size, float("inf"), _SILENCE_S)
-        self._owed = (self._owed or 0) - size
+        self._connection.send_file(file, start, size, float("inf"), _SILENCE_S)
+        self._unsent = (self._unsent or 0) - size
 
     def cut_off(self) -> None:
         """End the connection from another thread.
 
         Later writes to memory are never sent, except in file pages that are already in transit.
         """
-        self._wire.cut_off()
+        self._connection.cut_off()
 
-    def _send_response(self, status: HTTPStatus, kind: str, body: bytes) -> None:
-        self._transmit(self._opened(len(body), kind, status) + body)
-        self._owed = 0
+    def _send_response(self, status: HTTPStatus, content_type: str, body: bytes) -> None:
+        self._transmit(self._start_response(len(body), content_type, status) + body)
+        self._unsent = 0
 
-    def _opened(self, length: int, kind: str, status: HTTPStatus) -> bytes:
-        logger.debug("%s: %s %s: %d", self._peer, self.command, self.path, status)
+    def _start_response(self, length: int, content_type: str, status: HTTPStatus) -> bytes:
+        logger.debug("%s: %s %s: %d", self._peer, self.method, self.target, status)
         # An unread body would be parsed as the next request.
         self._is_last = self._is_last or self._unread > 0
-        self._owed = length
-        return _response_head(status, kind, length, self._is_last)
+        self._unsent = length
+        return _response_head(status, content_type, length, self._is_last)
 
     def _transmit(self, content: bytes | memoryview) -> None:
-        self._wire.send(content, float("inf"), _SILENCE_S)
+        self._connection.send(content, float("inf"), _SILENCE_S)
 
 
 class TokenServer:
@@ -211,7 +211,7 @@ class TokenServer:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         self._listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
         # ``close`` interrupts ``accept`` by a shutdown. This is for kernels that ignore it.
-        self._listener.settimeout(_LEAVE_S)
+        self._listener.settimeout(_CLOSE_S)
         name = f"[{host}]" if ":" in host else host
         scheme = "http" if tls is None else "https"
         self.address = f"{scheme}://{name}:{self._listener.getsockname()[1]}"
@@ -227,13 +227,13 @@ class TokenServer:
         self._thread.join()
         self._listener.close()
         # A handler may stay busy for longer: do not wait for it.
-        self._connections.wait_until_gone(_LEAVE_S)
+        self._connections.wait_until_gone(_CLOSE_S)
         self._rejections.flush()
 
     def _listen(self) -> None:
         while not self._closing.is_set():
             try:
-                connection, place = self._listener.accept()
+                sock, address = self._listener.accept()
             except TimeoutError:
                 continue
             except OSError as error:
@@ -244,71 +244,73 @@ class TokenServer:
                 self._connections.cut_off_oldest()
                 self._closing.wait(_POLL_S)
                 continue
-            self._accept(connection, str(place[0]))
+            self._accept(sock, str(address[0]))
 
-    def _accept(self, connection: socket.socket, peer: str) -> None:
+    def _accept(self, sock: socket.socket, peer: str) -> None:
         try:
             if self._context is not None:
-                connection = self._context.wrap_socket(connection, server_side=True, do_handshake_on_connect=False)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock = self._context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         except OSError as error:
-            connection.close()
+            sock.close()
             self._rejections.note(f"a connection of {peer} ended at once: {error}")
             return
-        wire = HttpConnection(connection)
-        if not self._connections.admit(wire):
-            wire.close()
+        connection = HttpConnection(sock)
+        if not self._connections.admit(connection):
+            connection.close()
             return
-        thread = threading.Thread(target=self._run_connection, args=(wire, peer), name=f"answers {peer}", daemon=True)
+        thread = threading.Thread(
+            target=self._run_connection, args=(connection, peer), name=f"answers {peer}", daemon=True
+        )
         try:
             thread.start()
         except RuntimeError as error:
             self._rejections.note(f"a connection of {peer} gets no thread: {error}")
-            self._connections.remove(wire)
+            self._connections.remove(connection)
 
-    def _run_connection(self, wire: HttpConnection, peer: str) -> None:
+    def _run_connection(self, connection: HttpConnection, peer: str) -> None:
         try:
-            self._serve_connection(wire, peer)
+            self._serve_connection(connection, peer)
         except OSError as error:
-            if self._connections.is_proven(wire):
+            if self._connections.is_authenticated(connection):
                 logger.info("a connection of %s broke: %r", peer, error)
             else:
                 self._rejections.note(f"{peer} did not show the token of the run: {error}")
         finally:
-            self._connections.remove(wire)
+            self._connections.remove(connection)
 
-    def _serve_connection(self, wire: HttpConnection, peer: str) -> None:
+    def _serve_connection(self, connection: HttpConnection, peer: str) -> None:
         connection_state: dict[str, Closeable] = {}
         try:
-            self._answer_requests(wire, peer, connection_state)
+            self._answer_requests(connection, peer, connection_state)
         finally:
             for resource in connection_state.values():
                 resource.close()
 
-    def _answer_requests(self, wire: HttpConnection, peer: str, connection_state: dict[str, Closeable]) -> None:
+    def _answer_requests(self, connection: HttpConnection, peer: str, connection_state: dict[str, Closeable]) -> None:
         deadline = time.monotonic() + _HEAD_S
-        wire.shake_hands(deadline, _HEAD_S)
+        connection.handshake(deadline, _HEAD_S)
         while True:
             try:
-                head = wire.read_head(deadline, _HEAD_S)
+                head = connection.read_head(deadline, _HEAD_S)
                 if not self._has_token(head):
                     self._rejections.note(f"{peer} does not have the token of the run")
-                    _reject(wire, HTTPStatus.UNAUTHORIZED, "this needs the token of the run")
+                    _reject(connection, HTTPStatus.UNAUTHORIZED, "this needs the token of the run")
                     return
-                request = HttpRequest(wire, peer, head, connection_state)
+                request = HttpRequest(connection, peer, head, connection_state)
             except (BadHead, BadRequest) as error:
                 self._rejections.note(f"{peer} sent an invalid request")
-                _reject(wire, HTTPStatus.BAD_REQUEST, str(error))
+                _reject(connection, HTTPStatus.BAD_REQUEST, str(error))
                 return
-            self._connections.prove(wire)
+            self._connections.mark_authenticated(connection)
             self._serve(request)
-            if not request.leaves_open or not wire.wait(_IDLE_S):
+            if not request.keeps_alive or not connection.wait(_IDLE_S):
                 return
             deadline = time.monotonic() + _HEAD_S
 
     def _has_token(self, head: Headers) -> bool:
-        given = head.fields.get("authorization", "").encode("iso-8859-1")
-        return hmac.compare_digest(given, self._token)
+        authorization = head.fields.get("authorization", "").encode("iso-8859-1")
+        return hmac.compare_digest(authorization, self._token)
 
     def _serve(self, request: HttpRequest) -> None:
         try:
@@ -318,7 +320,7 @@ class TokenServer:
         except OSError:
             raise
         except Exception:
-            logger.exception("%s could not be answered", request.place)
+            logger.exception("%s could not be answered", request.path)
         if not request.has_begun:
             request.refuse(HTTPStatus.INTERNAL_SERVER_ERROR, "this could not be answered")
 
@@ -328,42 +330,42 @@ class _Connections:
 
     def __init__(self) -> None:
         self._open: set[HttpConnection] = set()
-        self._unproven: dict[HttpConnection, None] = {}
+        self._unauthenticated: dict[HttpConnection, None] = {}
         self._is_closed = False
         self._changed = threading.Condition()
 
-    def admit(self, wire: HttpConnection) -> bool:
+    def admit(self, connection: HttpConnection) -> bool:
         """Add a connection. Return False if the server is closed.
 
         At the limit, evict the oldest unauthenticated connection and wait for its thread. A peer sends the token in its
         first bytes, so it is rarely the oldest.
         """
         with self._changed:
-            while len(self._unproven) >= _UNPROVEN and not self._is_closed:
+            while len(self._unauthenticated) >= _MAX_UNAUTHENTICATED and not self._is_closed:
                 self._cut_off_oldest()
                 self._changed.wait()
             if not self._is_closed:
-                self._open.add(wire)
-                self._unproven[wire] = None
+                self._open.add(connection)
+                self._unauthenticated[connection] = None
             return not self._is_closed
 
-    def prove(self, wire: HttpConnection) -> None:
+    def mark_authenticated(self, connection: HttpConnection) -> None:
         """Mark a connection as authenticated."""
         with self._changed:
-            self._unproven.pop(wire, None)
+            self._unauthenticated.pop(connection, None)
             self._changed.notify_all()
 
-    def is_proven(self, wire: HttpConnection) -> bool:
+    def is_authenticated(self, connection: HttpConnection) -> bool:
         with self._changed:
-            return wire not in self._unproven
+            return connection not in self._unauthenticated
 
-    def remove(self, wire: HttpConnection) -> None:
+    def remove(self, connection: HttpConnection) -> None:
         """Close and remove a connection."""
         with self._changed:
             # Under the lock, so that no thread shuts down a descriptor that has been reused.
-            wire.close()
-            self._open.discard(wire)
-            self._unproven.pop(wire, None)
+            connection.close()
+            self._open.discard(connection)
+            self._unauthenticated.pop(connection, None)
             self._changed.notify_all()
 
     def cut_off_oldest(self) -> None:
@@ -375,8 +377,8 @@ class _Connections:
         """Shut down all connections, and reject new ones."""
         with self._changed:
             self._is_closed = True
-            for wire in self._open:
-                wire.cut_off()
+            for connection in self._open:
+                connection.cut_off()
             self._changed.notify_all()
 
     def wait_until_gone(self, timeout_s: float) -> None:
@@ -384,8 +386,8 @@ class _Connections:
             self._changed.wait_for(lambda: not self._open, timeout_s)
 
     def _cut_off_oldest(self) -> None:
-        for wire in self._unproven:
-            wire.cut_off()
+        for connection in self._unauthenticated:
+            connection.cut_off()
             return
 
 
@@ -395,11 +397,11 @@ class _RejectionLog:
     def __init__(self) -> None:
         self._quiet_until = 0.0
         self._suppressed = 0
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
 
     def note(self, text: str) -> None:
         """Log this, or count it."""
-        with self._guard:
+        with self._lock:
             now = time.monotonic()
             if now < self._quiet_until:
                 self._suppressed += 1
@@ -410,21 +412,21 @@ class _RejectionLog:
 
     def flush(self) -> None:
         """Log how many were only counted since the last line."""
-        with self._guard:
+        with self._lock:
             suppressed, self._suppressed = self._suppressed, 0
         if suppressed:
             logger.info("%d more clients did not show the token of the run", suppressed)
 
 
-def _reject(wire: HttpConnection, status: HTTPStatus, text: str) -> None:
+def _reject(connection: HttpConnection, status: HTTPStatus, text: str) -> None:
     body = text.encode()
-    opening = _response_head(status, "text/plain; charset=utf-8", len(body), is_last=True)
-    wire.send(opening + body, float("inf"), _HEAD_S)
+    head = _response_head(status, "text/plain; charset=utf-8", len(body), is_last=True)
+    connection.send(head + body, float("inf"), _HEAD_S)
 
 
-def _response_head(status: HTTPStatus, kind: str, length: int, is_last: bool) -> bytes:
+def _response_head(status: HTTPStatus, content_type: str, length: int, is_last: bool) -> bytes:
     """Return the status line and headers of a response."""
-    lines = [f"HTTP/1.1 {status.value} {status.phrase}", f"Content-Type: {kind}", f"Content-Length: {length}"]
+    lines = [f"HTTP/1.1 {status.value} {status.phrase}", f"Content-Type: {content_type}", f"Content-Length: {length}"]
     if status is HTTPStatus.UNAUTHORIZED:
         lines.append("WWW-Authenticate: Bearer")
     if is_last:

@@ -22,11 +22,11 @@ class OutageLogger:
         self._clock = clock or SystemClock()
         self._since: float | None = None
         self._logged_at = 0.0
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
 
     def record_failure(self, error: object) -> None:
         """Record a failed request."""
-        with self._guard:
+        with self._lock:
             now = self._clock.monotonic()
             if self._since is None:
                 self._since = self._logged_at = now
@@ -37,7 +37,7 @@ class OutageLogger:
 
     def record_success(self) -> None:
         """Record an answered request."""
-        with self._guard:
+        with self._lock:
             if self._since is not None:
                 since, self._since = self._since, None
                 self._logger.info("%s answers again, after %.1f s", self._name, self._clock.monotonic() - since)

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from datetime import timedelta
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -37,17 +37,17 @@ PIECE_BYTES = 4 << 20
 """Maximum bytes per channel operation."""
 CHECKSUMS = "application/x-checksums"
 """Content type of a response whose chunk comes over a channel."""
-_AHEAD = 4
+_MAX_IN_FLIGHT = 4
 """Operations that are started before the first one is waited for."""
 _NCCL_TIMEOUT_S = 60.0
 """Timeout of NCCL operations. The first one includes NCCL's set-up."""
-SHORTEST_S = 0.002
+MIN_TIMEOUT_S = 0.002
 """Least timeout of an operation. Half of less would round to 0 ms, which a store takes as no timeout."""
-_LONGEST_S = 30.0
+_MAX_TIMEOUT_S = 30.0
 _GREETING = 0x5A
-_CHANNELS = 64
+_MAX_CHANNELS = 64
 _FILE_AND_LINE = re.compile(r"^\[[^\]]*\] *")
-_SHOWN = 160
+_QUOTED_CHARACTERS = 160
 
 
 class ChannelBroken(ConnectionError):
@@ -81,7 +81,7 @@ class Invitation:
     port: Annotated[int, Field(strict=True, gt=0, lt=1 << 16)]
     secret: Annotated[str, Field(pattern=r"^[0-9A-Za-z]+$", max_length=255)]
     """Random prefix in the store. It prevents accidental joins, but any client of the store can find it."""
-    bound_s: Annotated[float, Field(strict=True, ge=SHORTEST_S, le=_LONGEST_S)]
+    bound_s: Annotated[float, Field(strict=True, ge=MIN_TIMEOUT_S, le=_MAX_TIMEOUT_S)]
     """Timeout of one operation. Connecting gets half of it."""
 
     def to_json(self) -> dict[str, Any]:
@@ -95,6 +95,13 @@ class Invitation:
         except ValidationError:
             # Not chained: pydantic's message may quote the secret.
             raise ValueError("invalid channel invitation") from None
+
+
+class _PieceInFlight(NamedTuple):
+    pending: Pending
+    memory: torch.Tensor
+    """What the library reads or writes: the piece itself, or its staging buffer."""
+    piece: memoryview
 
 
 class Channel:
@@ -125,9 +132,9 @@ class Channel:
         self._peer = JOINER if rank == DONOR else DONOR
         self._store = store
         self._on_close: Callable[[], None] | None = on_close
-        self._under_way: deque[tuple[Pending, torch.Tensor, memoryview]] = deque()
+        self._in_flight: deque[_PieceInFlight] = deque()
         self._staging: torch.Tensor | None = None
-        self._turn = 0
+        self._next_buffer = 0
         self._group: Group | None = None
         with self._closed_on_failure():
             if library_of(device) != invitation.library:
@@ -137,7 +144,7 @@ class Channel:
             with _as_channel_error("no channel could be made"):
                 group.configure(f"{host}:{invitation.port}/{invitation.secret}", str(rank), rank, 2)
                 if device.type != "cpu":
-                    self._staging = torch.empty((_AHEAD, PIECE_BYTES), dtype=torch.uint8, device=device)
+                    self._staging = torch.empty((_MAX_IN_FLIGHT, PIECE_BYTES), dtype=torch.uint8, device=device)
             self._greet(rank)
 
     def send(self, content: Iterable[memoryview], sent: Callable[[], None]) -> None:
@@ -152,12 +159,12 @@ class Channel:
         """
         with self._closed_on_failure():
             for piece in content:
-                if len(self._under_way) == _AHEAD:
-                    self._finish(is_sent=True)
+                if len(self._in_flight) == _MAX_IN_FLIGHT:
+                    self._finish(is_sender=True)
                     sent()
-                self._begin(piece, is_sent=True)
-            while self._under_way:
-                self._finish(is_sent=True)
+                self._begin(piece, is_sender=True)
+            while self._in_flight:
+                self._finish(is_sender=True)
                 sent()
 
     def receive(
@@ -176,19 +183,19 @@ class Channel:
 
         def finish() -> None:
             announced()
-            arrived(self._finish(is_sent=False))
+            arrived(self._finish(is_sender=False))
 
         with self._closed_on_failure():
             for piece in into:
-                if len(self._under_way) == _AHEAD:
+                if len(self._in_flight) == _MAX_IN_FLIGHT:
                     finish()
-                self._begin(piece, is_sent=False)
-            while self._under_way:
+                self._begin(piece, is_sender=False)
+            while self._in_flight:
                 finish()
 
     def close(self) -> None:
         """Close the channel, from the thread that uses it. Idempotent."""
-        self._under_way.clear()
+        self._in_flight.clear()
         group, self._group = self._group, None
         if group is not None:
             group.abort()
@@ -199,32 +206,32 @@ class Channel:
 
     def _greet(self, rank: int) -> None:
         greeting = bytearray([_GREETING if rank == DONOR else 0])
-        self._begin(memoryview(greeting), is_sent=rank == DONOR)
-        self._finish(is_sent=rank == DONOR)
+        self._begin(memoryview(greeting), is_sender=rank == DONOR)
+        self._finish(is_sender=rank == DONOR)
         if greeting[0] != _GREETING:
             raise ChannelBroken("the other side sent a wrong greeting byte")
 
-    def _begin(self, piece: memoryview, *, is_sent: bool) -> None:
+    def _begin(self, piece: memoryview, *, is_sender: bool) -> None:
         if self._group is None:
             raise ChannelBroken("it is closed")
         memory = torch.frombuffer(piece, dtype=torch.uint8)
         with _as_channel_error("the channel broke"):
             if self._staging is not None:
-                # The row of the operation that was finished longest ago.
-                staged = self._staging[self._turn][: len(piece)]
-                self._turn = (self._turn + 1) % _AHEAD
-                if is_sent:
+                # The buffer of the operation that was finished longest ago.
+                staged = self._staging[self._next_buffer][: len(piece)]
+                self._next_buffer = (self._next_buffer + 1) % _MAX_IN_FLIGHT
+                if is_sender:
                     staged.copy_(memory)
                 memory = staged
-            operation = Operation(Collective.SEND if is_sent else Collective.RECEIVE, memory, peer=self._peer)
-            self._under_way.append((self._group.start(operation), memory, piece))
+            operation = Operation(Collective.SEND if is_sender else Collective.RECEIVE, memory, peer=self._peer)
+            self._in_flight.append(_PieceInFlight(self._group.start(operation), memory, piece))
 
-    def _finish(self, *, is_sent: bool) -> memoryview:
+    def _finish(self, *, is_sender: bool) -> memoryview:
         """Wait for the oldest operation and return its piece."""
-        pending, memory, piece = self._under_way.popleft()
+        pending, memory, piece = self._in_flight.popleft()
         with _as_channel_error("the channel broke"):
             pending.wait()
-        if self._staging is not None and not is_sent:
+        if self._staging is not None and not is_sender:
             torch.frombuffer(piece, dtype=torch.uint8).copy_(memory)
         return piece
 
@@ -241,7 +248,7 @@ class Channel:
 class Channels:
     """The channels of one donor, up to a limit."""
 
-    def __init__(self, host: str, device: torch.device, limit: int = _CHANNELS) -> None:
+    def __init__(self, host: str, device: torch.device, limit: int = _MAX_CHANNELS) -> None:
         """
         Args:
             host: name or address at which it waits for joiners, and under which they find it.
@@ -251,7 +258,7 @@ class Channels:
         self._host = host
         self._device = device
         self._limit = limit
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self._count = 0
         self.library = library_of(device)
 
@@ -271,12 +278,12 @@ class Channels:
             ChannelBroken: the limit is reached, or the joiner did not connect.
             OSError: listening failed, or ``invite`` raised it.
         """
-        with self._guard:
+        with self._lock:
             if self._count >= self._limit:
                 raise ChannelBroken(f"{self._count} channels are open, and no more can be")
             self._count += 1
         try:
-            bound_s = min(bound_s, _LONGEST_S)
+            bound_s = min(bound_s, _MAX_TIMEOUT_S)
             with _as_channel_error("no channel could be made"):
                 store = open_store(self._host, timedelta(seconds=bound_s / 2))
             invitation = Invitation(
@@ -284,12 +291,12 @@ class Channels:
             )
             invite(invitation)
         except BaseException:
-            self._closed()
+            self._on_channel_closed()
             raise
-        return Channel(invitation, self._device, DONOR, store=store, on_close=self._closed)
+        return Channel(invitation, self._device, DONOR, store=store, on_close=self._on_channel_closed)
 
-    def _closed(self) -> None:
-        with self._guard:
+    def _on_channel_closed(self) -> None:
+        with self._lock:
             self._count -= 1
 
 
@@ -301,10 +308,10 @@ def _make_group(device: torch.device, bound_s: float) -> Group:
 
 
 @contextmanager
-def _as_channel_error(what: str) -> Iterator[None]:
+def _as_channel_error(context: str) -> Iterator[None]:
     """Convert a collective library's errors to ChannelBroken."""
     try:
         yield
     except RuntimeError as error:
         reason = _FILE_AND_LINE.sub("", str(error)).partition("\n")[0]
-        raise ChannelBroken(f"{what}: {reason[:_SHOWN]}") from error
+        raise ChannelBroken(f"{context}: {reason[:_QUOTED_CHARACTERS]}") from error

@@ -21,7 +21,7 @@ from elastic_train.peer_ckpt.shared_memory import prefault
 
 logger = logging.getLogger(__name__)
 
-_PIECE = 1 << 20
+_PIECE_BYTES = 1 << 20
 """Bytes: still in the processor's cache when their checksum is computed."""
 _INVITATION_BYTES = 4096
 
@@ -85,7 +85,7 @@ class ChunkStream:
         if self._channel is not None:
             target += "&by=channel"
         with self._connection.request(target, deadline=self._deadline) as response:
-            if self._channel is not None and response.kind == CHECKSUMS:
+            if self._channel is not None and response.content_type == CHECKSUMS:
                 self._receive(response, self._channel, tensors, chunk)
                 return
             if self._channel is not None:
@@ -99,8 +99,8 @@ class ChunkStream:
             raise LayoutError(f"the chunk has {response.length} bytes")
         digest = xxhash.xxh3_64()
         for view in views(tensors, chunk):
-            for start in range(0, len(view), _PIECE):
-                piece = view[start : start + _PIECE]
+            for start in range(0, len(view), _PIECE_BYTES):
+                piece = view[start : start + _PIECE_BYTES]
                 prefault(piece)
                 response.read_into(piece)
                 digest.update(piece)
@@ -110,9 +110,9 @@ class ChunkStream:
 
     def _receive(self, response: HttpResponse, channel: Channel, tensors: Sequence[torch.Tensor], chunk: Chunk) -> None:
         """Receive a chunk from the channel. A checksum on the connection announces each sent piece."""
-        into = pieces(tensors, chunk)
-        if response.length != CHECKSUM_BYTES * len(into):
-            raise LayoutError(f"the chunk comes in {response.length / CHECKSUM_BYTES:g} pieces, not in {len(into)}")
+        buffers = pieces(tensors, chunk)
+        if response.length != CHECKSUM_BYTES * len(buffers):
+            raise LayoutError(f"the chunk comes in {response.length / CHECKSUM_BYTES:g} pieces, not in {len(buffers)}")
         checksums: deque[bytes] = deque()
 
         def check(piece: memoryview) -> None:
@@ -121,7 +121,7 @@ class ChunkStream:
             if xxhash.xxh3_64_digest(piece) != checksums.popleft():
                 raise _damaged(chunk)
 
-        channel.receive(into, lambda: checksums.append(response.read(CHECKSUM_BYTES)), check)
+        channel.receive(buffers, lambda: checksums.append(response.read(CHECKSUM_BYTES)), check)
 
 
 def _damaged(chunk: Chunk) -> LayoutError:

@@ -35,7 +35,7 @@ _IDLE_S = 10.0
 _INT64 = 2**63
 
 
-def _on_host(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
+def _allocate_on_host(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
     return torch.empty(shape, dtype=dtype)
 
 
@@ -82,10 +82,12 @@ class PeerClient:
         if (status := self.status(address, attempt, dead, timeout_s)) is None:
             return None
         numbers = ("incarnation", "outer_step", "state_hash")
-        wrong = [name for name in numbers if type(status.get(name)) is not int or not -_INT64 <= status[name] < _INT64]
-        wrong += [name for name in ("left", "at_sync") if not isinstance(status.get(name), bool)]
-        if wrong:
-            logger.warning("the status of the peer at %s has no valid %s", address, wrong[0])
+        invalid = [
+            name for name in numbers if type(status.get(name)) is not int or not -_INT64 <= status[name] < _INT64
+        ]
+        invalid += [name for name in ("left", "at_sync") if not isinstance(status.get(name), bool)]
+        if invalid:
+            logger.warning("the status of the peer at %s has no valid %s", address, invalid[0])
             return None
         return status
 
@@ -103,7 +105,7 @@ class PeerClient:
         replace: Replace = _no_donors,
         on_progress: OnProgress = _ignore_progress,
         alive: Callable[[], None] = lambda: None,
-        into: Allocate = _on_host,
+        into: Allocate = _allocate_on_host,
         destination: Destination | None = None,
     ) -> Fetched:
         """Fetch the state after an outer step into host tensors, from all donors that have it.
@@ -147,7 +149,7 @@ class PeerClient:
             timeout_s=timeout_s,
             idle_s=idle_s,
             streams=streams,
-            into=destination or (lambda place: into(place.shape, place.dtype)),
+            into=destination or (lambda spec: into(spec.shape, spec.dtype)),
             channel_device=self._channel_device,
         )
         return transfer.run(donors, replace, on_progress, alive)

@@ -14,7 +14,7 @@ import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import xxhash
@@ -24,10 +24,10 @@ from elastic_train.net.http_client import HttpResponse
 from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
-PART_BYTES = 32 << 20
+CHUNK_BYTES = 32 << 20
 """Maximum chunk size. A chunk is fetched again if its donor fails in the middle."""
-_LEAST = 1 << 20
-_WANTED = 16
+_MIN_CHUNK_BYTES = 1 << 20
+_TARGET_CHUNKS = 16
 """Target number of chunks, so that several donors can share a state."""
 
 LENGTH_BYTES = 8
@@ -81,12 +81,20 @@ class Chunk:
         return self.stop - self.start
 
 
-def part_bytes_of(size: int, most: int = PART_BYTES) -> int:
-    """Return the chunk size for a state of ``size`` bytes, at most ``most``."""
-    return min(most, max(_LEAST, size // _WANTED))
+class TensorSpan(NamedTuple):
+    """The bytes of one tensor that lie in a chunk; never empty."""
+
+    tensor_index: int
+    start: int
+    stop: int
 
 
-def cut(section: str, size: int, limit: int = PART_BYTES) -> tuple[Chunk, ...]:
+def chunk_bytes_of(size: int, limit: int = CHUNK_BYTES) -> int:
+    """Return the chunk size for a state of ``size`` bytes, at most ``limit``."""
+    return min(limit, max(_MIN_CHUNK_BYTES, size // _TARGET_CHUNKS))
+
+
+def split_section(section: str, size: int, limit: int = CHUNK_BYTES) -> tuple[Chunk, ...]:
     """Split a section of ``size`` bytes into consecutive chunks of ``limit`` bytes. The last may be shorter.
 
     Raises:
@@ -94,14 +102,11 @@ def cut(section: str, size: int, limit: int = PART_BYTES) -> tuple[Chunk, ...]:
     """
     if size < 0 or limit < 1:
         raise ValueError(f"{size} bytes cannot be cut into chunks of {limit}")
-    return tuple(Chunk(section=section, start=at, stop=min(at + limit, size)) for at in range(0, size, limit))
+    return tuple(Chunk(section=section, start=start, stop=min(start + limit, size)) for start in range(0, size, limit))
 
 
-def spans(sizes: Sequence[int], chunk: Chunk) -> Iterator[tuple[int, int, int]]:
+def spans(sizes: Sequence[int], chunk: Chunk) -> Iterator[TensorSpan]:
     """Locate a chunk in the consecutive tensors of its section, given their ``sizes`` in bytes.
-
-    Yields:
-        index of a tensor, and the range of its own bytes, which is never empty.
 
     Raises:
         ValueError: the section ends before the chunk.
@@ -111,7 +116,7 @@ def spans(sizes: Sequence[int], chunk: Chunk) -> Iterator[tuple[int, int, int]]:
         begin, end = end, end + size
         start, stop = max(chunk.start, begin), min(chunk.stop, end)
         if start < stop:
-            yield index, start - begin, stop - begin
+            yield TensorSpan(index, start - begin, stop - begin)
         if chunk.stop <= end:
             return
     raise ValueError(f"{chunk.section} ends at byte {end}, before byte {chunk.stop}")
@@ -168,7 +173,7 @@ class Layout:
     sections: tuple[str, ...]
     specs: tuple[TensorSpec, ...]
     """Section by section."""
-    part_bytes: int = PART_BYTES
+    part_bytes: int = CHUNK_BYTES
     """Maximum chunk size."""
 
     @property
@@ -185,13 +190,13 @@ class Layout:
         """Number of chunks."""
         return sum(-(-self.size_of(section) // self.part_bytes) for section in self.sections)
 
-    def parts(self) -> Iterator[Chunk]:
+    def chunks(self) -> Iterator[Chunk]:
         """All chunks, in order."""
         for section in self.sections:
-            yield from cut(section, self.size_of(section), self.part_bytes)
+            yield from split_section(section, self.size_of(section), self.part_bytes)
 
     @classmethod
-    def of(cls, snapshot: Snapshot, sections: Sequence[str], part_bytes: int = PART_BYTES) -> Layout:
+    def of(cls, snapshot: Snapshot, sections: Sequence[str], part_bytes: int = CHUNK_BYTES) -> Layout:
         """Raises KeyError if there is no such section."""
         specs = tuple(
             TensorSpec(section=section, name=name, dtype=tensor.dtype, shape=tuple(tensor.shape))
@@ -202,7 +207,7 @@ class Layout:
 
     def encode(self) -> bytes:
         """Encode the length and the header. Raises KeyError for an unsupported dtype."""
-        described: dict[str, Any] = {
+        entries: dict[str, Any] = {
             _METADATA: {
                 "header": json.dumps(dict(self.header)),
                 "sections": json.dumps(self.sections),
@@ -212,12 +217,12 @@ class Layout:
         end = 0
         for spec in self.specs:
             start, end = end, end + spec.size
-            described[f"{spec.section}/{spec.name}"] = {
+            entries[f"{spec.section}/{spec.name}"] = {
                 "dtype": DTYPE_NAMES[spec.dtype],
                 "shape": spec.shape,
                 "data_offsets": (start, end),
             }
-        text = json.dumps(described).encode()
+        text = json.dumps(entries).encode()
         text += b" " * (-len(text) % _ALIGN)
         return len(text).to_bytes(LENGTH_BYTES, "little") + text
 
@@ -229,8 +234,8 @@ class Layout:
             LayoutError: it describes no snapshot.
         """
         try:
-            described = parse_json(text)
-            metadata = described.pop(_METADATA)
+            entries = parse_json(text)
+            metadata = entries.pop(_METADATA)
             header, sections = parse_json(metadata["header"]), parse_json(metadata["sections"])
             if not isinstance(header, dict):
                 raise LayoutError("the snapshot's header is not an object")
@@ -242,14 +247,14 @@ class Layout:
                 raise LayoutError(f"its chunks have {part_bytes} bytes")
             if len(set(sections)) < len(sections):
                 raise LayoutError("a section is listed twice")
-            end, last, specs = 0, 0, []
-            for full_name, entry in described.items():
+            end, last_index, specs = 0, 0, []
+            for full_name, entry in entries.items():
                 section, _, name = full_name.partition("/")
                 if section not in sections:
                     raise LayoutError(f"{full_name} lies in no section")
-                if (at := sections.index(section)) < last:
+                if (section_index := sections.index(section)) < last_index:
                     raise LayoutError(f"{full_name} lies behind another section")
-                last = at
+                last_index = section_index
                 spec = TensorSpec.from_json(section, name, entry)
                 if entry["data_offsets"] != [end, end + spec.size]:
                     raise LayoutError(f"{full_name} has wrong offsets")

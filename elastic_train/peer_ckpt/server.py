@@ -15,14 +15,14 @@ import xxhash
 
 from elastic_train.net.http_server import BadRequest, HttpRequest, TokenServer
 from elastic_train.net.tls import Tls
-from elastic_train.peer_ckpt.channel import CHECKSUMS, SHORTEST_S, Channel, ChannelBroken, Channels, pieces
+from elastic_train.peer_ckpt.channel import CHECKSUMS, MIN_TIMEOUT_S, Channel, ChannelBroken, Channels, pieces
 from elastic_train.peer_ckpt.layout import (
     CHECKSUM_BYTES,
-    PART_BYTES,
+    CHUNK_BYTES,
     Chunk,
     Layout,
+    chunk_bytes_of,
     encode_manifest,
-    part_bytes_of,
     spans,
 )
 from elastic_train.peer_ckpt.shards import raw_bytes
@@ -39,12 +39,12 @@ _WAIT_S = 60.0
 """The longest that a peer may wait here for a state which is not published yet."""
 _NUMBER = re.compile(r"[0-9]{1,18}")
 _JOINER = re.compile(r"[0-9]{1,9}\.[0-9]{1,9}")
-_REMEMBERED = 64
+_MAX_SERVED_HEADERS = 64
 _BYTES = "application/octet-stream"
-_PIECE = 1 << 20
+_PIECE_BYTES = 1 << 20
 """Bytes: still in the processor's cache when they are sent, after their checksum was computed."""
 _CHANNEL = "channel"
-_WORTH_A_FILE = 64 << 10
+_MIN_SENDFILE_BYTES = 64 << 10
 """Bytes: a smaller tensor is faster to copy than to send with ``sendfile``."""
 
 
@@ -70,7 +70,7 @@ class PeerServer:
         on_served: Served = lambda header, joiner: None,
         *,
         keep: int = 2,
-        part_bytes: int = PART_BYTES,
+        part_bytes: int = CHUNK_BYTES,
         memory: SharedMemory | None = None,
         channels: Channels | None = None,
         tls: Tls | None = None,
@@ -100,8 +100,8 @@ class PeerServer:
         self._channels = channels
         self._changed = threading.Condition()
         self._published: list[Snapshot] = []
-        self._begun: OrderedDict[tuple[int, str], Mapping[str, Any]] = OrderedDict()
-        self._taking: Counter[str] = Counter()
+        self._served_headers: OrderedDict[tuple[int, str], Mapping[str, Any]] = OrderedDict()
+        self._requests_by_joiner: Counter[str] = Counter()
         self._closed = False
         self._server = TokenServer(host, 0, token, self._respond, tls=tls)
 
@@ -114,7 +114,7 @@ class PeerServer:
     def load(self) -> int:
         """How many joiners are being sent something right now."""
         with self._changed:
-            return len(self._taking)
+            return len(self._requests_by_joiner)
 
     def publish(self, snapshot: Snapshot) -> None:
         """Serve a snapshot under its outer step, beside the latest ones that are not fully retired.
@@ -128,12 +128,16 @@ class PeerServer:
         with self._changed:
             # A rank that resumes from an earlier state discards the later ones.
             older = [
-                shown
-                for shown in self._published
-                if _outer_step(shown) < outer_step and not all(map(shown.is_retired, shown.sections))
+                published
+                for published in self._published
+                if _outer_step(published) < outer_step and not all(map(published.is_retired, published.sections))
             ]
-            every = [*older, snapshot]
-            self._published = [shown for shown in every if shown in every[-self._keep :] or shown.is_being_read]
+            candidates = [*older, snapshot]
+            self._published = [
+                published
+                for published in candidates
+                if published in candidates[-self._keep :] or published.is_being_read
+            ]
             self._changed.notify_all()
 
     def close(self) -> None:
@@ -144,7 +148,7 @@ class PeerServer:
         self._server.close()
 
     def _respond(self, request: HttpRequest) -> None:
-        match request.place:
+        match request.path:
             case "/status":
                 self._send_status(request)
             case "/manifest":
@@ -154,16 +158,16 @@ class PeerServer:
             case "/channel":
                 self._open_channel(request)
             case "/taken":
-                self._note_taken(request)
+                self._confirm_taken(request)
             case other:
                 request.refuse(HTTPStatus.NOT_FOUND, f"there is no {other}")
 
     def _send_status(self, request: HttpRequest) -> None:
-        listed = request.arguments.get("dead", "")
+        dead_text = request.arguments.get("dead", "")
         try:
-            dead = frozenset(int(slot) for slot in listed.split(",") if slot)
+            dead = frozenset(int(slot) for slot in dead_text.split(",") if slot)
         except ValueError as error:
-            raise BadRequest(f"dead={listed} is not a list of slots") from error
+            raise BadRequest(f"dead={dead_text} is not a list of slots") from error
         request.answer(dict(self._status(request.arguments.get("attempt", ""), dead)))
 
     def _send_manifest(self, request: HttpRequest) -> None:
@@ -171,40 +175,40 @@ class PeerServer:
         sections = [section for section in request.arguments.get("sections", "").split(",") if section]
         if len(set(sections)) < len(sections):
             raise BadRequest("a section is listed twice")
-        shown = self._await(request)
-        if shown is None:
+        snapshots = self._wait_for_snapshots(request)
+        if snapshots is None:
             return
-        if (wanted := _number(request, "outer_step", max(shown))) not in shown:
+        if (outer_step := _number(request, "outer_step", max(snapshots))) not in snapshots:
             # Name the newest outer step instead.
-            self._send_layout(request, Layout(header={"outer_step": max(shown)}, sections=(), specs=()))
+            self._send_layout(request, Layout(header={"outer_step": max(snapshots)}, sections=(), specs=()))
             return
-        snapshot = shown[wanted]
-        if not _may_be_read(request, snapshot, sections):
+        snapshot = snapshots[outer_step]
+        if not _check_readable(request, snapshot, sections):
             return
         if joiner:
-            self._remember(snapshot, joiner)
+            self._remember_header(snapshot, joiner)
         size = sum(tensor.nbytes for section in sections for tensor in snapshot.sections[section].values())
-        layout = Layout.of(snapshot, sections, part_bytes_of(size, self._part_bytes))
+        layout = Layout.of(snapshot, sections, chunk_bytes_of(size, self._part_bytes))
         with self._sending_to(joiner):
             self._send_layout(request, layout)
 
     def _send_layout(self, request: HttpRequest, layout: Layout) -> None:
         manifest = encode_manifest(layout)
-        request.begin(len(manifest), _BYTES)
+        request.begin_response(len(manifest), _BYTES)
         request.send(memoryview(manifest))
 
     def _send_chunk(self, request: HttpRequest) -> None:
         joiner = _joiner(request)
         section = request.arguments.get("section", "")
         chunk = Chunk(section=section, start=_number(request, "start"), stop=_number(request, "stop"))
-        shown = self._await(request)
-        if shown is None:
+        snapshots = self._wait_for_snapshots(request)
+        if snapshots is None:
             return
-        if (wanted := _number(request, "outer_step", max(shown))) not in shown:
-            request.refuse(HTTPStatus.GONE, f"outer step {wanted} is not kept any more")
+        if (outer_step := _number(request, "outer_step", max(snapshots))) not in snapshots:
+            request.refuse(HTTPStatus.GONE, f"outer step {outer_step} is not kept any more")
             return
-        snapshot = shown[wanted]
-        if not _may_be_read(request, snapshot, [section]):
+        snapshot = snapshots[outer_step]
+        if not _check_readable(request, snapshot, [section]):
             return
         if not chunk.start < chunk.stop <= sum(tensor.nbytes for tensor in snapshot.sections[section].values()):
             raise BadRequest(f"{section} has no bytes {chunk.start} to {chunk.stop}")
@@ -213,11 +217,11 @@ class PeerServer:
                 if request.arguments.get("by") == _CHANNEL and _CHANNEL in request.connection_state:
                     _send_over_channel(request, pieces(list(tensors.values()), chunk))
                     return
-                request.begin(chunk.size + CHECKSUM_BYTES, _BYTES)
+                request.begin_response(chunk.size + CHECKSUM_BYTES, _BYTES)
                 digest = xxhash.xxh3_64()
-                listed = list(tensors.values())
-                for index, start, stop in spans([tensor.nbytes for tensor in listed], chunk):
-                    self._send_bytes(request, listed[index], start, stop, digest)
+                tensor_list = list(tensors.values())
+                for index, start, stop in spans([tensor.nbytes for tensor in tensor_list], chunk):
+                    self._send_bytes(request, tensor_list[index], start, stop, digest)
                 # File pages may still be queued in the socket when the section is overwritten. This checksum then
                 # fails, and the joiner discards the chunk.
                 request.send(memoryview(digest.digest()))
@@ -228,24 +232,24 @@ class PeerServer:
         self, request: HttpRequest, tensor: torch.Tensor, start: int, stop: int, digest: xxhash.xxh3_64
     ) -> None:
         """Send a byte range of a tensor, and add it to the checksum."""
-        place = None
-        if self._memory is not None and request.takes_files and stop - start >= _WORTH_A_FILE:
-            place = self._memory.locate(tensor)
+        position = None
+        if self._memory is not None and request.prefers_sendfile and stop - start >= _MIN_SENDFILE_BYTES:
+            position = self._memory.locate(tensor)
         content = raw_bytes(tensor)[start:stop]
-        for at in range(0, len(content), _PIECE):
-            piece = content[at : at + _PIECE]
+        for offset in range(0, len(content), _PIECE_BYTES):
+            piece = content[offset : offset + _PIECE_BYTES]
             digest.update(piece)
-            if place is None:
+            if position is None:
                 request.send(piece)
             else:
-                request.send_file(place.file, place.start + start + at, len(piece))
+                request.send_file(position.file, position.start + start + offset, len(piece))
 
     def _open_channel(self, request: HttpRequest) -> None:
         match request.read_json():
-            case {"library": str(library), "bound_s": int() | float() as bound_s} if bound_s >= SHORTEST_S:
+            case {"library": str(library), "bound_s": int() | float() as bound_s} if bound_s >= MIN_TIMEOUT_S:
                 pass
             case _:
-                raise BadRequest(f"a channel needs a library and a bound_s of {SHORTEST_S} or more")
+                raise BadRequest(f"a channel needs a library and a bound_s of {MIN_TIMEOUT_S} or more")
         if self._channels is None or library != self._channels.library:
             request.refuse(HTTPStatus.NOT_IMPLEMENTED, f"there are no channels of {library}")
             return
@@ -261,52 +265,52 @@ class PeerServer:
             return
         request.connection_state[_CHANNEL] = channel
 
-    def _note_taken(self, request: HttpRequest) -> None:
+    def _confirm_taken(self, request: HttpRequest) -> None:
         outer_step, joiner = _number(request, "outer_step"), _joiner(request)
         with self._changed:
-            header = self._begun.pop((outer_step, joiner), None)
+            header = self._served_headers.pop((outer_step, joiner), None)
         if header is None:
             request.refuse(HTTPStatus.NOT_FOUND, f"{joiner} has taken nothing of outer step {outer_step} here")
             return
         self._on_served(header, joiner)
         request.answer({})
 
-    def _await(self, request: HttpRequest) -> dict[int, Snapshot] | None:
+    def _wait_for_snapshots(self, request: HttpRequest) -> dict[int, Snapshot] | None:
         """Wait for the requested outer step and return all published snapshots; else refuse and return None."""
-        wanted = _number(request, "outer_step", 0)
+        outer_step = _number(request, "outer_step", 0)
         wait_s = min(_number(request, "wait_ms", 0) / 1000, _WAIT_S)
         with self._changed:
-            self._changed.wait_for(lambda: self._closed or self._newest() >= wanted, wait_s)
-            shown = {_outer_step(snapshot): snapshot for snapshot in self._published}
-        if not shown:
+            self._changed.wait_for(lambda: self._closed or self._newest() >= outer_step, wait_s)
+            snapshots = {_outer_step(snapshot): snapshot for snapshot in self._published}
+        if not snapshots:
             request.refuse(HTTPStatus.SERVICE_UNAVAILABLE, "nothing is published yet")
             return None
-        if max(shown) < wanted:
-            request.refuse(HTTPStatus.SERVICE_UNAVAILABLE, f"outer step {wanted} is not published yet")
+        if max(snapshots) < outer_step:
+            request.refuse(HTTPStatus.SERVICE_UNAVAILABLE, f"outer step {outer_step} is not published yet")
             return None
-        return shown
+        return snapshots
 
     def _newest(self) -> int:
         return _outer_step(self._published[-1]) if self._published else -1
 
-    def _remember(self, snapshot: Snapshot, joiner: str) -> None:
+    def _remember_header(self, snapshot: Snapshot, joiner: str) -> None:
         """Keep the header for ``/taken``, which may arrive after the snapshot is gone."""
         with self._changed:
-            self._begun[_outer_step(snapshot), joiner] = snapshot.header
-            while len(self._begun) > _REMEMBERED:
-                self._begun.popitem(last=False)
+            self._served_headers[_outer_step(snapshot), joiner] = snapshot.header
+            while len(self._served_headers) > _MAX_SERVED_HEADERS:
+                self._served_headers.popitem(last=False)
 
     @contextmanager
     def _sending_to(self, joiner: str) -> Iterator[None]:
         with self._changed:
-            self._taking[joiner] += 1
+            self._requests_by_joiner[joiner] += 1
         try:
             yield
         finally:
             with self._changed:
-                self._taking[joiner] -= 1
-                if not self._taking[joiner]:
-                    del self._taking[joiner]
+                self._requests_by_joiner[joiner] -= 1
+                if not self._requests_by_joiner[joiner]:
+                    del self._requests_by_joiner[joiner]
 
 
 def _send_over_channel(request: HttpRequest, content: list[memoryview]) -> None:
@@ -318,22 +322,22 @@ def _send_over_channel(request: HttpRequest, content: list[memoryview]) -> None:
     assert isinstance(channel, Channel)
     checksums: deque[bytes] = deque()
 
-    def checked() -> Iterator[memoryview]:
+    def record_checksums() -> Iterator[memoryview]:
         for piece in content:
             checksums.append(xxhash.xxh3_64_digest(piece))
             yield piece
 
-    request.begin(CHECKSUM_BYTES * len(content), CHECKSUMS)
-    channel.send(checked(), lambda: request.send(memoryview(checksums.popleft())))
+    request.begin_response(CHECKSUM_BYTES * len(content), CHECKSUMS)
+    channel.send(record_checksums(), lambda: request.send(memoryview(checksums.popleft())))
 
 
-def _may_be_read(request: HttpRequest, snapshot: Snapshot, sections: list[str]) -> bool:
+def _check_readable(request: HttpRequest, snapshot: Snapshot, sections: list[str]) -> bool:
     """Return whether the sections can be sent. If not, refuse the request."""
     if unknown := [section for section in sections if section not in snapshot.sections]:
         request.refuse(HTTPStatus.NOT_FOUND, f"there is no section {', '.join(unknown)}")
         return False
-    if gone := [section for section in sections if snapshot.is_retired(section)]:
-        request.refuse(HTTPStatus.GONE, f"being overwritten: {', '.join(gone)}")
+    if retired := [section for section in sections if snapshot.is_retired(section)]:
+        request.refuse(HTTPStatus.GONE, f"being overwritten: {', '.join(retired)}")
         return False
     return True
 

@@ -33,19 +33,19 @@ def host_copy(tensor: torch.Tensor) -> torch.Tensor:
 
 
 @torch.no_grad()
-def export_tensors(named: Iterable[tuple[str, torch.Tensor]]) -> Tensors:
+def export_tensors(named_tensors: Iterable[tuple[str, torch.Tensor]]) -> Tensors:
     """Host clones of this rank's part of each tensor, by name."""
-    return {name: host_copy(tensor) for name, tensor in named}
+    return {name: host_copy(tensor) for name, tensor in named_tensors}
 
 
 @torch.no_grad()
-def load_tensors(named: Iterable[tuple[str, torch.Tensor]], source: Mapping[str, torch.Tensor]) -> None:
+def load_tensors(named_tensors: Iterable[tuple[str, torch.Tensor]], source: Mapping[str, torch.Tensor]) -> None:
     """Copy ``source`` into this rank's part of each tensor.
 
     Raises:
         StateMismatch: names, shapes or types differ; nothing was copied.
     """
-    targets = {name: local(tensor.detach()) for name, tensor in named}
+    targets = {name: local(tensor.detach()) for name, tensor in named_tensors}
     if targets.keys() != source.keys():
         raise StateMismatch(f"tensors differ: {sorted(targets.keys() ^ source.keys())[:4]}")
     for name, target in targets.items():
@@ -80,12 +80,12 @@ def load_optimizer(optimizer: torch.optim.Optimizer, source: list[dict[str, Any]
     Raises:
         StateMismatch: the number of parameters or a shape differs; nothing was loaded.
     """
-    owned = [(group, parameter) for group in optimizer.param_groups for parameter in group["params"]]
-    if len(owned) != len(source):
-        raise StateMismatch(f"the optimizer has {len(owned)} parameters, the peer's {len(source)}")
+    parameters = [(group, parameter) for group in optimizer.param_groups for parameter in group["params"]]
+    if len(parameters) != len(source):
+        raise StateMismatch(f"the optimizer has {len(parameters)} parameters, the peer's {len(source)}")
     states: list[dict[str, Any]] = []
     copies: list[tuple[torch.Tensor, torch.Tensor]] = []
-    for (group, parameter), entries in zip(owned, source, strict=True):
+    for (group, parameter), entries in zip(parameters, source, strict=True):
         counters_on_device = group.get("fused") or group.get("capturable")
         state: dict[str, Any] = {}
         shape = local(parameter.detach()).shape
@@ -95,16 +95,19 @@ def load_optimizer(optimizer: torch.optim.Optimizer, source: list[dict[str, Any]
             elif value.dim() == 0 and shape != value.shape:
                 state[key] = value.to(parameter.device if counters_on_device else "cpu", copy=True)
             elif value.shape == shape:
-                own = optimizer.state.get(parameter, {}).get(key)
-                fits = isinstance(own, torch.Tensor) and (own.shape, own.dtype) == (parameter.shape, value.dtype)
-                state[key] = own if fits else torch.empty_like(parameter, dtype=value.dtype)
+                existing = optimizer.state.get(parameter, {}).get(key)
+                fits = isinstance(existing, torch.Tensor) and (existing.shape, existing.dtype) == (
+                    parameter.shape,
+                    value.dtype,
+                )
+                state[key] = existing if fits else torch.empty_like(parameter, dtype=value.dtype)
                 copies.append((local(state[key]), value))
             else:
                 raise StateMismatch(f"optimizer state {key} has shape {tuple(value.shape)}, not {tuple(shape)}")
         states.append(state)
     for target, value in copies:
         target.copy_(value)
-    for (_, parameter), state in zip(owned, states, strict=True):
+    for (_, parameter), state in zip(parameters, states, strict=True):
         if state:
             optimizer.state[parameter] = state
         else:
@@ -147,11 +150,11 @@ def hash_text(value: int) -> str:
 
 def hash_tensors(tensors: Mapping[str, torch.Tensor]) -> int:
     """Signed 64-bit hash of the names and the bytes of this rank's part of tensors, the same on every device."""
-    parts = {name: local(tensors[name].detach()) for name in sorted(tensors)}
+    shards = {name: local(tensors[name].detach()) for name in sorted(tensors)}
     # All are queued before an accelerator is waited for.
-    sums = [hash_sum(part) for part in parts.values()]
+    sums = [hash_sum(shard) for shard in shards.values()]
     return combine(
         value
-        for (name, part), total in zip(parts.items(), sums, strict=True)
-        for value in (xxhash.xxh3_64_intdigest(name.encode()), part.nbytes, int(total))
+        for (name, shard), total in zip(shards.items(), sums, strict=True)
+        for value in (xxhash.xxh3_64_intdigest(name.encode()), shard.nbytes, int(total))
     )

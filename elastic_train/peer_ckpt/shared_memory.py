@@ -28,7 +28,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import xxhash
@@ -65,17 +65,25 @@ _libc.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 _libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_int64]
 _libc.mmap.restype = ctypes.c_void_p
 
-_BLOCK = 1 << 20
+_BLOCK_BYTES = 1 << 20
 """Size of the blocks that small tensors share. Pages are allocated and locked per block."""
-_SMALL = _BLOCK // 4
+_SMALL_BYTES = _BLOCK_BYTES // 4
 
 
 @dataclass(frozen=True, kw_only=True)
-class FilePlace:
+class FilePosition:
     """Where some memory lies in a file."""
 
     file: int
     """Descriptor."""
+    start: int
+    """Its first byte."""
+
+
+class StoredTensor(NamedTuple):
+    """A tensor in the file."""
+
+    spec: TensorSpec
     start: int
     """Its first byte."""
 
@@ -96,8 +104,8 @@ class SharedMemory:
         """
         self._pin = pin
         self._accelerator = current_accelerator() if pin else None
-        self._end = self._made = HEAD_BYTES
-        self._growing = threading.Lock()
+        self._end = self._populated_end = HEAD_BYTES
+        self._allocation_lock = threading.Lock()
         self._allocations: list[int] = []
         """The sizes of all allocations up to ``_end``, in the file's order."""
         self._free: dict[int, list[int]] = {}
@@ -108,7 +116,7 @@ class SharedMemory:
         """Descriptor."""
         weakref.finalize(self, os.close, self.file)
         # Mapped once, so that a tensor's address gives its offset. Only allocated pages take memory.
-        self._size = HEAD_BYTES + _up(host_memory() if room is None else room, HUGE_PAGE)
+        self._size = HEAD_BYTES + _round_up(host_memory() if room is None else room, HUGE_PAGE)
         self._map = map_aligned(self.file, self._size)
         self._address = address_of(self._map)
         if node is not None and not prefer_node(self._map, node):
@@ -125,8 +133,8 @@ class SharedMemory:
         """Return an uninitialized contiguous host tensor. Fall back to ordinary memory if the file is full."""
         size = math.prod(shape) * dtype.itemsize
         try:
-            with self._growing:
-                start = self._take(size) if size else 0
+            with self._allocation_lock:
+                start = self._reserve(size) if size else 0
         except OSError as error:
             if not self._full:
                 logger.warning("no room for %d bytes in shared memory, so it is ordinary memory: %s", size, error)
@@ -134,19 +142,19 @@ class SharedMemory:
             return torch.empty(shape, dtype=dtype, pin_memory=self._pin)
         return self._tensor_at(start, shape, dtype)
 
-    def prepare(self, size: int, most: int) -> None:
-        """Make pages for the next ``size`` bytes of allocations, up to ``most`` in this call; from any thread."""
+    def prepare(self, size: int, limit: int) -> None:
+        """Make pages for the next ``size`` bytes of allocations, up to ``limit`` in this call; from any thread."""
         # The allocation reports a lack of memory.
-        with self._growing, suppress(OSError):
-            free = sum(each * len(starts) for each, starts in self._free.items())
-            self._make_pages(min(self._end + size - free, self._made + most))
+        with self._allocation_lock, suppress(OSError):
+            free = sum(length * len(starts) for length, starts in self._free.items())
+            self._allocate_pages(min(self._end + size - free, self._populated_end + limit))
 
-    def locate(self, tensor: torch.Tensor) -> FilePlace | None:
+    def locate(self, tensor: torch.Tensor) -> FilePosition | None:
         """Return a contiguous tensor's position in the file; None if it lies elsewhere."""
         start = tensor.data_ptr() - self._address
         if start < HEAD_BYTES or start + tensor.nbytes > self._end:
             return None
-        return FilePlace(file=self.file, start=start)
+        return FilePosition(file=self.file, start=start)
 
     def keep(self, snapshot: Snapshot) -> None:
         """Record this snapshot for the next incarnation, replacing the previous one, until ``forget``.
@@ -154,15 +162,15 @@ class SharedMemory:
         If any tensor lies outside the file, the index stays empty.
         """
         self.forget(self._kept)
-        sections: dict[str, dict[str, tuple[TensorSpec, int]]] = {}
+        sections: dict[str, dict[str, StoredTensor]] = {}
         for section, tensors in snapshot.sections.items():
             sections[section] = {}
             for name, tensor in tensors.items():
-                found = self.locate(tensor)
-                if found is None and tensor.nbytes:
+                position = self.locate(tensor)
+                if position is None and tensor.nbytes:
                     return
                 spec = TensorSpec(section=section, name=name, dtype=tensor.dtype, shape=tuple(tensor.shape))
-                sections[section][name] = spec, found.start if found is not None else 0
+                sections[section][name] = StoredTensor(spec, position.start if position is not None else 0)
         try:
             write_index(self.file, Index(header=snapshot.header, sections=sections, allocations=self._allocations))
         except (OSError, ValueError) as error:
@@ -181,26 +189,28 @@ class SharedMemory:
             if (index := read_index(self.file)) is None:
                 return None
             sections = {
-                section: {name: self._tensor_at(start, spec.shape, spec.dtype) for name, (spec, start) in at.items()}
-                for section, at in index.sections.items()
+                section: {
+                    name: self._tensor_at(start, spec.shape, spec.dtype) for name, (spec, start) in tensors.items()
+                }
+                for section, tensors in index.sections.items()
             }
-            remains = Snapshot(index.header, sections)
+            snapshot = Snapshot(index.header, sections)
             self._inherit(index)
         except (ValueError, OSError) as error:
             logger.warning("the previous incarnation's snapshot is unusable: %s", error)
             return None
-        return remains
+        return snapshot
 
     def _inherit(self, index: Index) -> None:
         """Take over the allocations of an index. Lock those of its tensors, and free the others. Raises OSError."""
         starts = list(accumulate(index.allocations, initial=HEAD_BYTES))
-        self._make_pages(starts[-1])
+        self._allocate_pages(starts[-1])
         self._allocations, self._end = list(index.allocations), starts[-1]
-        places = (start for tensors in index.sections.values() for spec, start in tensors.values() if spec.size)
-        used = {starts[bisect_right(starts, start) - 1] for start in places}
+        offsets = (start for tensors in index.sections.values() for spec, start in tensors.values() if spec.size)
+        used = {starts[bisect_right(starts, start) - 1] for start in offsets}
         for start, stop in pairwise(starts):
             if start in used:
-                self._lock(start, stop - start)
+                self._page_lock(start, stop - start)
             else:
                 self._free.setdefault(stop - start, []).append(start)
 
@@ -211,42 +221,42 @@ class SharedMemory:
             return torch.empty(shape, dtype=dtype)
         return torch.frombuffer(self._map, dtype=torch.uint8, count=size, offset=start).view(dtype).view(shape)
 
-    def _take(self, size: int) -> int:
+    def _reserve(self, size: int) -> int:
         """Reserve ``size`` bytes and return their offset. Raises OSError."""
-        if size > _SMALL:
+        if size > _SMALL_BYTES:
             return self._grow(size)
-        start = _up(self._block.start, ALIGN)
+        start = _round_up(self._block.start, ALIGN)
         if start + size > self._block.stop:
-            start = self._grow(_BLOCK)
-            self._block = range(start, start + _BLOCK)
+            start = self._grow(_BLOCK_BYTES)
+            self._block = range(start, start + _BLOCK_BYTES)
         self._block = range(start + size, self._block.stop)
         return start
 
     def _grow(self, size: int) -> int:
         """Allocate pages for ``size`` bytes. No tensor spans two allocations: a copy must not cross locked ranges."""
-        size = _up(size, mmap.PAGESIZE)
+        size = _round_up(size, mmap.PAGESIZE)
         if self._free.get(size):
             start = self._free[size].pop()
         else:
             start = self._end
-            self._make_pages(start + size)
+            self._allocate_pages(start + size)
             self._allocations.append(size)
             self._end += size
-        self._lock(start, size)
+        self._page_lock(start, size)
         return start
 
-    def _make_pages(self, end: int) -> None:
+    def _allocate_pages(self, end: int) -> None:
         """Allocate and map all pages up to that byte. Raises OSError."""
         if end > self._size:
             raise OSError(f"{self._size - self._end} bytes are left")
-        if (stop := _up(end, HUGE_PAGE)) > self._made:
-            if not make_huge_pages(self._map[self._made : stop]):
+        if (stop := _round_up(end, HUGE_PAGE)) > self._populated_end:
+            if not make_huge_pages(self._map[self._populated_end : stop]):
                 # Otherwise touching a page that cannot be allocated would kill the process.
-                os.posix_fallocate(self.file, self._made, stop - self._made)
-            prefault(self._map[self._made : stop])
-            self._made = stop
+                os.posix_fallocate(self.file, self._populated_end, stop - self._populated_end)
+            prefault(self._map[self._populated_end : stop])
+            self._populated_end = stop
 
-    def _lock(self, start: int, size: int) -> None:
+    def _page_lock(self, start: int, size: int) -> None:
         if self._pin:
             try:
                 page_lock(self._address + start, size, self._accelerator)
@@ -276,23 +286,21 @@ class Index:
 
     header: Mapping[str, Any]
     """The snapshot's."""
-    sections: Mapping[str, Mapping[str, tuple[TensorSpec, int]]]
-    """By section and name: the tensor, and the byte of the file at which it begins."""
+    sections: Mapping[str, Mapping[str, StoredTensor]]
+    """By section and name."""
     allocations: Sequence[int] = ()
     """The sizes of the file's allocations, which follow each other from ``HEAD_BYTES`` on. Each tensor lies in one."""
 
     def encode(self) -> bytes:
         """Encode as JSON. Raises KeyError for an unsupported dtype."""
-        described = {
+        document = {
             section: {
                 name: {"dtype": DTYPE_NAMES[spec.dtype], "shape": spec.shape, "offset": start}
                 for name, (spec, start) in tensors.items()
             }
             for section, tensors in self.sections.items()
         }
-        return json.dumps(
-            {"header": dict(self.header), "sections": described, "allocations": self.allocations}
-        ).encode()
+        return json.dumps({"header": dict(self.header), "sections": document, "allocations": self.allocations}).encode()
 
     @classmethod
     def decode(cls, text: bytes, size: int) -> Index:
@@ -304,19 +312,19 @@ class Index:
             IndexDamaged: it describes no snapshot.
         """
         try:
-            described = parse_json(text)
-            header = described["header"]
+            document = parse_json(text)
+            header = document["header"]
             if not isinstance(header, dict):
                 raise IndexDamaged("the snapshot's header is not an object")
-            allocations = described["allocations"]
-            if any(type(each) is not int or each <= 0 or each % mmap.PAGESIZE for each in allocations):
+            allocations = document["allocations"]
+            if any(type(length) is not int or length <= 0 or length % mmap.PAGESIZE for length in allocations):
                 raise IndexDamaged("an allocation has an invalid size")
             starts = list(accumulate(allocations, initial=HEAD_BYTES))
             if allocations and starts[-1] > size:
                 raise IndexDamaged(f"its allocations end at byte {starts[-1]}")
             sections = {
-                section: {name: _tensor(section, name, entry, starts) for name, entry in tensors.items()}
-                for section, tensors in described["sections"].items()
+                section: {name: _parse_tensor(section, name, entry, starts) for name, entry in tensors.items()}
+                for section, tensors in document["sections"].items()
             }
         except IndexDamaged:
             raise
@@ -370,14 +378,14 @@ def read_index(file: int) -> Index | None:
     return Index.decode(text, os.fstat(file).st_size)
 
 
-def _tensor(section: str, name: str, entry: Mapping[str, Any], starts: Sequence[int]) -> tuple[TensorSpec, int]:
+def _parse_tensor(section: str, name: str, entry: Mapping[str, Any], starts: Sequence[int]) -> StoredTensor:
     spec, start = TensorSpec.from_json(section, name, entry), entry["offset"]
     if type(start) is not int or start < 0:
         raise IndexDamaged(f"{section}/{name} has an invalid position")
     following = bisect_right(starts, start)
     if spec.size and (not 0 < following < len(starts) or start % ALIGN or start + spec.size > starts[following]):
         raise IndexDamaged(f"{section}/{name} cannot lie at byte {start}")
-    return spec, start
+    return StoredTensor(spec, start)
 
 
 def _write(file: int, content: bytes, start: int) -> None:
@@ -443,5 +451,5 @@ def prefer_node(target: memoryview, node: int) -> bool:
     return bool(_libc.syscall(*map(ctypes.c_long, arguments)) == 0)
 
 
-def _up(size: int, step: int) -> int:
+def _round_up(size: int, step: int) -> int:
     return -(-size // step) * step

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -23,6 +23,11 @@ _BETWEEN_CHUNKS_S = 1.0
 
 class Retired(Exception):
     """The memory of a section belongs to a newer snapshot by now."""
+
+
+class _Reader(NamedTuple):
+    section: str
+    cut_off: Callable[[], None]
 
 
 class Snapshot:
@@ -49,9 +54,9 @@ class Snapshot:
         self._sections: Mapping[str, Mapping[str, torch.Tensor]] = MappingProxyType(
             {section: MappingProxyType(dict(tensors)) for section, tensors in sections.items()}
         )
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self._retired: set[str] = set()
-        self._readers: dict[object, tuple[str, Callable[[], None]]] = {}
+        self._readers: dict[object, _Reader] = {}
         self._read_at = -math.inf
 
     @property
@@ -83,12 +88,12 @@ class Snapshot:
         """
         if section not in self._sections:
             raise KeyError(section)
-        with self._guard:
+        with self._lock:
             self._retired.add(section)
             # Under the lock, so that a reader that is just leaving keeps its connection until it was cut off.
-            for reading, cut_off in self._readers.values():
-                if reading == section:
-                    cut_off()
+            for reader in self._readers.values():
+                if reader.section == section:
+                    reader.cut_off()
 
     @contextmanager
     def reading(self, section: str, cut_off: Callable[[], None]) -> Iterator[Mapping[str, torch.Tensor]]:
@@ -102,17 +107,17 @@ class Snapshot:
             KeyError: there is no such section.
             Retired: the section is already retired.
         """
-        tensors, reader = self._sections[section], object()
-        with self._guard:
+        tensors, key = self._sections[section], object()
+        with self._lock:
             if section in self._retired:
                 raise Retired(section)
-            self._readers[reader] = (section, cut_off)
+            self._readers[key] = _Reader(section, cut_off)
         try:
             yield tensors
         finally:
-            with self._guard:
+            with self._lock:
                 self._read_at = time.monotonic()
-                del self._readers[reader]
+                del self._readers[key]
 
 
 class Loan:

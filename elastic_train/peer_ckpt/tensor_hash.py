@@ -38,8 +38,8 @@ def hash_sum(tensor: torch.Tensor, start: int = 0) -> torch.Tensor:
 def sum_on_device(words: torch.Tensor, start: int) -> torch.Tensor:
     """Compute ``hash_sum`` of int32 ``[n]`` with torch's operations."""
     total = torch.zeros((), dtype=torch.int64, device=words.device)
-    for at in range(0, words.numel(), _AT_ONCE):
-        piece, (first, before) = words[at : at + _AT_ONCE], divmod(start + at, ROW)
+    for offset in range(0, words.numel(), _AT_ONCE):
+        piece, (first, before) = words[offset : offset + _AT_ONCE], divmod(start + offset, ROW)
         after = -(before + piece.numel()) % ROW
         rows = (pad(piece, (before, after)) if before or after else piece).view(-1, ROW)
         keys = torch.arange(first + 1, first + 1 + len(rows), device=words.device)

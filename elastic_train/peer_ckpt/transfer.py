@@ -17,6 +17,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from typing import NamedTuple
 from urllib.parse import urlencode
 
 import torch
@@ -30,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 _POLL_S = 0.1
 """Poll interval of the caller's thread."""
-_PATIENCE = 0.8
+_PUBLISH_WAIT_FRACTION = 0.8
 """Fraction of the idle timeout that a donor may wait for a state that it is about to publish."""
 
 
@@ -46,7 +47,7 @@ class Donor:
 
 @dataclass(frozen=True, kw_only=True)
 class Fetched:
-    """A state that arrived whole."""
+    """A state that arrived completely."""
 
     snapshot: Snapshot
     primary: Donor
@@ -81,6 +82,14 @@ Destination = Callable[[TensorSpec], torch.Tensor]
 """Returns the contiguous host tensor into which that one is received."""
 
 
+class _Progress(NamedTuple):
+    """The arguments of ``OnProgress``."""
+
+    verified: int
+    total: int
+    by_donor: Mapping[Donor, int]
+
+
 class _Download:
     """Sections that are fetched together, and their progress. Guarded by the transfer's lock."""
 
@@ -88,14 +97,14 @@ class _Download:
         self.sections = tuple(sections)
         self.layout: Layout | None = None
         self.tensors: dict[str, dict[str, torch.Tensor]] = {}
-        self.settled: Counter[_DonorSession] = Counter()
+        self.verified: Counter[_DonorSession] = Counter()
         """Verified bytes per donor."""
         self.missing: deque[Chunk] = deque()
         self.in_flight = 0
 
     @property
     def finished(self) -> bool:
-        """Whether everything is in place."""
+        """Whether all chunks are verified."""
         return not self.sections or (self.layout is not None and not self.missing and not self.in_flight)
 
     def begin(self, layout: Layout, into: Destination) -> None:
@@ -103,16 +112,16 @@ class _Download:
         if self.layout is None or self.layout.specs != layout.specs:
             # Free the old tensors first: there is no room for both.
             self.tensors = {section: {} for section in self.sections}
-            for place in layout.specs:
-                tensor = into(place)
-                if (tuple(tensor.shape), tensor.dtype) != (place.shape, place.dtype):
+            for spec in layout.specs:
+                tensor = into(spec)
+                if (tuple(tensor.shape), tensor.dtype) != (spec.shape, spec.dtype):
                     raise ValueError(
-                        f"{place.section}/{place.name} cannot be received into {tensor.dtype}{list(tensor.shape)}"
+                        f"{spec.section}/{spec.name} cannot be received into {tensor.dtype}{list(tensor.shape)}"
                     )
-                self.tensors[place.section][place.name] = tensor
+                self.tensors[spec.section][spec.name] = tensor
         self.layout = layout
-        self.missing = deque(layout.parts())
-        self.settled.clear()
+        self.missing = deque(layout.chunks())
+        self.verified.clear()
 
 
 class _DonorSession:
@@ -120,11 +129,11 @@ class _DonorSession:
 
     def __init__(self, donor: Donor) -> None:
         self.donor = donor
-        self.lost: str | None = None
+        self.drop_reason: str | None = None
         """Why the donor was dropped."""
-        self.newer: int | None = None
+        self.newer_step: int | None = None
         """The outer step that it has instead, if that is the reason."""
-        self.offers: dict[_Download, Layout] = {}
+        self.layouts: dict[_Download, Layout] = {}
         """The donor's layout of each download."""
         self.serves: set[_Download] = set()
         """The downloads whose chunks this donor may serve."""
@@ -133,7 +142,7 @@ class _DonorSession:
         self.running = 0
         """Threads that may still touch the new tensors."""
         self.streams: list[ChunkStream] = []
-        self.takes_channels = True
+        self.offers_channels = True
         """False once opening a channel has failed."""
 
 
@@ -171,20 +180,20 @@ class Transfer:
         self._joiner = joiner
         self._timeout_s = timeout_s
         self._idle_s = idle_s
-        self._wait_ms = int(idle_s * 1000 * _PATIENCE)
+        self._wait_ms = int(idle_s * 1000 * _PUBLISH_WAIT_FRACTION)
         self._streams = streams
         self._into = into
         self._channel_device = channel_device
         self._deadline = time.monotonic() + timeout_s
         self._shared = _Download([section for section in sections if section in shared])
-        self._own = _Download([section for section in sections if section not in shared])
+        self._unshared = _Download([section for section in sections if section not in shared])
         self._primary: _DonorSession | None = None
         self._reference: _DonorSession | None = None
         self._sessions: dict[Donor, _DonorSession] = {}
         self._changed = threading.Condition()
         self._replaced: set[Donor] = set()
-        self._news = False
-        self._over = False
+        self._has_changed = False
+        self._has_ended = False
 
     def run(
         self, donors: Sequence[Donor], replace: Replace, on_progress: OnProgress, alive: Callable[[], None]
@@ -192,20 +201,20 @@ class Transfer:
         """Run the transfer. All its threads end before this returns or raises.
 
         Raises:
-            TransferFailed: it did not arrive whole.
+            TransferFailed: it did not arrive completely.
         """
         try:
-            self._add(donors)
+            self._add_donors(donors)
             while True:
                 self._poll(replace)
-                finished = self._finished()
+                finished = self._is_finished()
                 alive()
                 on_progress(*self._progress())
                 if finished:
                     break
                 with self._changed:
-                    self._changed.wait_for(lambda: self._news, _POLL_S)
-                    self._news = False
+                    self._changed.wait_for(lambda: self._has_changed, _POLL_S)
+                    self._has_changed = False
                 if time.monotonic() > self._deadline:
                     raise TransferFailed(f"it did not arrive within {self._timeout_s:g} s{self._reasons()}")
         finally:
@@ -214,7 +223,7 @@ class Transfer:
 
     # In the caller's thread.
 
-    def _add(self, donors: Iterable[Donor]) -> None:
+    def _add_donors(self, donors: Iterable[Donor]) -> None:
         for donor in donors:
             if donor not in self._sessions:
                 session = self._sessions[donor] = _DonorSession(donor)
@@ -225,28 +234,28 @@ class Transfer:
         """Accept new layouts, and replace lost donors."""
         for session in self._living():
             with self._changed:
-                offers = [
-                    (download, layout) for download, layout in session.offers.items() if download not in session.serves
+                layouts = [
+                    (download, layout) for download, layout in session.layouts.items() if download not in session.serves
                 ]
-            for download, layout in offers:
+            for download, layout in layouts:
                 self._accept_layout(session, download, layout)
-        lost = {session.donor for session in self._sessions.values() if session.lost is not None}
-        if lost != self._replaced and not self._finished():
+        lost = {session.donor for session in self._sessions.values() if session.drop_reason is not None}
+        if lost != self._replaced and not self._is_finished():
             self._replaced = lost
-            self._add(replace(lost))
+            self._add_donors(replace(lost))
         self._find_primary()
         # A donor lost since the check above gets its replacement in the next poll.
-        if len(self._replaced) == len(self._sessions) and not self._finished():
+        if len(self._replaced) == len(self._sessions) and not self._is_finished():
             text = f"no donor is left{self._reasons()}"
-            newer = [session.newer for session in self._sessions.values() if session.newer is not None]
-            if newer and len(newer) == len(self._sessions):
-                raise Unwanted(text, max(newer))
+            newer_step = [session.newer_step for session in self._sessions.values() if session.newer_step is not None]
+            if newer_step and len(newer_step) == len(self._sessions):
+                raise Unwanted(text, max(newer_step))
             raise TransferFailed(text)
 
     def _accept_layout(self, session: _DonorSession, download: _Download, layout: Layout) -> None:
         """Start fetching from a donor, if its layout matches the other donors'."""
         if download is self._shared and self._reference is not None:
-            reference = self._reference.offers[download]
+            reference = self._reference.layouts[download]
             if (layout.specs, layout.part_bytes) != (reference.specs, reference.part_bytes):
                 self._drop(session, f"it has other tensors than replica {self._reference.donor.slot}")
                 return
@@ -264,26 +273,30 @@ class Transfer:
             self._changed.notify_all()
         if not is_fetching:
             for number in range(self._streams):
-                self._start(session, f"chunks {number}", self._fetch_chunks)
+                self._start_thread(session, f"chunks {number}", self._fetch_chunks)
 
     def _find_primary(self) -> None:
         """Choose a primary for the unshared sections, if one is needed."""
         primary = self._primary
-        if self._own.finished or (primary is not None and (primary.lost is None or primary.running)):
+        if self._unshared.finished or (primary is not None and (primary.drop_reason is None or primary.running)):
             return
         for session in self._living():
             self._primary = session
-            self._request_manifest(session, self._own)
+            self._request_manifest(session, self._unshared)
             return
 
     def _request_manifest(self, session: _DonorSession, download: _Download) -> None:
-        self._start(session, "manifest", lambda session, connection: self._read_manifest(session, download, connection))
+        self._start_thread(
+            session, "manifest", lambda session, connection: self._read_manifest(session, download, connection)
+        )
 
-    def _start(self, session: _DonorSession, name: str, run: Callable[[_DonorSession, Connection], None]) -> None:
+    def _start_thread(
+        self, session: _DonorSession, name: str, run: Callable[[_DonorSession, Connection], None]
+    ) -> None:
         """Start a thread with its own connection. Both end with the session."""
         connection = self._connect(session.donor.address)
 
-        def body() -> None:
+        def run_session() -> None:
             try:
                 with connection:
                     run(session, connection)
@@ -297,9 +310,9 @@ class Transfer:
                     session.running -= 1
                     self._notify()
 
-        thread = threading.Thread(target=body, name=f"{name} of replica {session.donor.slot}", daemon=True)
+        thread = threading.Thread(target=run_session, name=f"{name} of replica {session.donor.slot}", daemon=True)
         with self._changed:
-            if session.lost is not None:
+            if session.drop_reason is not None:
                 return
             session.connections.append(connection)
             session.running += 1
@@ -313,48 +326,50 @@ class Transfer:
             session.threads.append(thread)
 
     def _living(self) -> list[_DonorSession]:
-        return [session for session in self._sessions.values() if session.lost is None]
+        return [session for session in self._sessions.values() if session.drop_reason is None]
 
-    def _finished(self) -> bool:
+    def _is_finished(self) -> bool:
         with self._changed:
-            return self._shared.finished and self._own.finished
+            return self._shared.finished and self._unshared.finished
 
-    def _progress(self) -> tuple[int, int, Mapping[Donor, int]]:
+    def _progress(self) -> _Progress:
         with self._changed:
-            settled = self._shared.settled + self._own.settled
-            total = sum(download.layout.size for download in (self._shared, self._own) if download.layout is not None)
-        return settled.total(), total, {session.donor: size for session, size in settled.items()}
+            verified = self._shared.verified + self._unshared.verified
+            total = sum(
+                download.layout.size for download in (self._shared, self._unshared) if download.layout is not None
+            )
+        return _Progress(verified.total(), total, {session.donor: size for session, size in verified.items()})
 
     def _reasons(self) -> str:
         lost = [
-            f"replica {session.donor.slot}: {session.lost}"
+            f"replica {session.donor.slot}: {session.drop_reason}"
             for session in self._sessions.values()
-            if session.lost is not None
+            if session.drop_reason is not None
         ]
         return f": {'; '.join(lost)}" if lost else ""
 
     def _fetched(self) -> Fetched:
-        described = self._primary if self._own.sections else self._reference
-        assert described is not None, "nothing is finished before it was described"
-        header = described.offers[self._own if self._own.sections else self._shared].header
-        tensors = self._own.tensors | self._shared.tensors
-        received, _, donors = self._progress()
+        source = self._primary if self._unshared.sections else self._reference
+        assert source is not None, "nothing is finished before it was described"
+        header = source.layouts[self._unshared if self._unshared.sections else self._shared].header
+        tensors = self._unshared.tensors | self._shared.tensors
+        progress = self._progress()
         streams = [stream for session in self._sessions.values() for stream in session.streams]
         by_channel = sum(stream.by_channel for stream in streams)
         if self._channel_device is not None:
             logger.info("%d bytes of outer step %d came over channels", by_channel, self._want)
         return Fetched(
             snapshot=Snapshot(header, {section: tensors[section] for section in self._sections}),
-            primary=described.donor,
-            donors=donors,
-            refetched=sum(stream.arrived for stream in streams) - received,
+            primary=source.donor,
+            donors=progress.by_donor,
+            refetched=sum(stream.arrived for stream in streams) - progress.verified,
             by_channel=by_channel,
         )
 
     def _end(self) -> None:
         """Stop and join all threads, so that none touches the tensors."""
         with self._changed:
-            self._over = True
+            self._has_ended = True
             for session in self._sessions.values():
                 for connection in session.connections:
                     connection.close()
@@ -368,17 +383,17 @@ class Transfer:
     def _read_manifest(self, session: _DonorSession, download: _Download, connection: Connection) -> None:
         """Read a manifest."""
         target = self._target("manifest", sections=",".join(download.sections), wait_ms=self._wait_ms)
-        with connection.request(target, deadline=self._deadline) as answer:
-            layout = read_manifest(answer)
+        with connection.request(target, deadline=self._deadline) as response:
+            layout = read_manifest(response)
             outer_step = layout.header.get("outer_step")
             if outer_step != self._want:
                 if type(outer_step) is int and outer_step > self._want:
-                    session.newer = outer_step
+                    session.newer_step = outer_step
                 raise LayoutError(f"it has outer step {outer_step}, not {self._want}")
             if layout.sections != download.sections:
                 raise LayoutError(f"it has the sections {', '.join(map(str, layout.sections))}")
         with self._changed:
-            session.offers[download] = layout
+            session.layouts[download] = layout
             self._notify()
 
     def _fetch_chunks(self, session: _DonorSession, connection: Connection) -> None:
@@ -388,46 +403,48 @@ class Transfer:
             session.streams.append(stream)
         with closing(stream):
             self._open_channel(session, stream)
-            while (taken := self._take(session)) is not None:
-                download, chunk = taken
-                is_right = False
+            while (assignment := self._take_chunk(session)) is not None:
+                download, chunk = assignment
+                is_verified = False
                 try:
                     target = self._target("part", section=chunk.section, start=chunk.start, stop=chunk.stop)
                     stream.fetch(target, list(download.tensors[chunk.section].values()), chunk)
-                    is_right = True
+                    is_verified = True
                 finally:
                     with self._changed:
                         download.in_flight -= 1
-                        if is_right and not self._is_over(session):
-                            download.settled[session] += chunk.size
+                        if is_verified and not self._is_over(session):
+                            download.verified[session] += chunk.size
                         else:
                             download.missing.appendleft(chunk)
                         self._notify()
 
     def _open_channel(self, session: _DonorSession, stream: ChunkStream) -> None:
         """Open a channel if configured. Fall back to the connection if the donor offers none."""
-        if self._channel_device is None or not session.takes_channels:
+        if self._channel_device is None or not session.offers_channels:
             return
         try:
             stream.open_channel(self._target("channel"), self._channel_device, self._idle_s)
         except RequestFailed as error:
-            self._do_without_channels(session, str(error))
+            self._disable_channels(session, str(error))
 
-    def _do_without_channels(self, session: _DonorSession, reason: str) -> None:
+    def _disable_channels(self, session: _DonorSession, reason: str) -> None:
         with self._changed:
-            is_known = not session.takes_channels or self._is_over(session)
-            session.takes_channels = False
+            is_known = not session.offers_channels or self._is_over(session)
+            session.offers_channels = False
         if not is_known:
             logger.info("chunks of replica %d come over connections, not channels: %s", session.donor.slot, reason)
 
-    def _take(self, session: _DonorSession) -> tuple[_Download, Chunk] | None:
+    def _take_chunk(self, session: _DonorSession) -> tuple[_Download, Chunk] | None:
         """Wait for this donor's next chunk. Return None when the session is over."""
         with self._changed:
             while not self._is_over(session):
                 # The primary serves the unshared sections first, and waits for their manifest. Other donors serve the
                 # rest meanwhile.
-                waits = session is self._primary and self._own not in session.serves and not self._own.finished
-                for download in (self._own,) if waits else (self._own, self._shared):
+                waits = (
+                    session is self._primary and self._unshared not in session.serves and not self._unshared.finished
+                )
+                for download in (self._unshared,) if waits else (self._unshared, self._shared):
                     if download in session.serves and download.missing:
                         download.in_flight += 1
                         return download, download.missing.popleft()
@@ -439,20 +456,20 @@ class Transfer:
         with self._changed:
             if self._is_over(session):
                 return
-            session.lost = reason
+            session.drop_reason = reason
             for connection in session.connections:
                 connection.close()
             self._notify()
         logger.info("dropped replica %d as a donor: %s", session.donor.slot, reason)
 
     def _is_over(self, session: _DonorSession) -> bool:
-        return self._over or session.lost is not None
+        return self._has_ended or session.drop_reason is not None
 
     def _notify(self) -> None:
         """Wake all threads, including the caller's."""
-        self._news = True
+        self._has_changed = True
         self._changed.notify_all()
 
-    def _target(self, place: str, **arguments: object) -> str:
+    def _target(self, route: str, **arguments: object) -> str:
         joiner = {"for": self._joiner} if self._joiner else {}
-        return f"/{place}?{urlencode({'outer_step': self._want, **arguments, **joiner})}"
+        return f"/{route}?{urlencode({'outer_step': self._want, **arguments, **joiner})}"

@@ -25,7 +25,7 @@ _LIGHT = {
 }
 _RESERVE_BYTES = 2e9
 """The run is ended if less memory is free."""
-_LOOK_S = 0.2
+_POLL_S = 0.2
 
 
 class RunFailed(RuntimeError):
@@ -61,10 +61,10 @@ class _Watch:
         self._limit_s = limit_s
 
     def measure(self, figures: dict[str, Any], syncs: int, kills: int) -> None:
-        first = self._commit_of_all(after=0)
+        first = self._wait_for_commit_of_all(after=0)
         figures["start_s"] = first["t"] - self._began
         before = self._cpu_s()
-        last = self._commit_of_all(after=first["outer_step"] + syncs - 1)
+        last = self._wait_for_commit_of_all(after=first["outer_step"] + syncs - 1)
         used, count = self._cpu_s(), last["outer_step"] - first["outer_step"]
         used.subtract(before)
         for role, seconds in {"cpu": used.total(), **used}.items():
@@ -75,10 +75,10 @@ class _Watch:
             victim = process_of_rank(self._run.events(), slot, 0)
             assert victim is not None, "it has committed"
             kill_process(victim)
-            last = self._commit_of_all(after=last["outer_step"], with_new=slot, since=killed_at)
+            last = self._wait_for_commit_of_all(after=last["outer_step"], with_new=slot, since=killed_at)
             figures["return_s"] = max(figures.get("return_s", 0.0), last["t"] - killed_at)
 
-    def _commit_of_all(self, *, after: int, with_new: int | None = None, since: float = 0.0) -> Record:
+    def _wait_for_commit_of_all(self, *, after: int, with_new: int | None = None, since: float = 0.0) -> Record:
         """Wait until all replicas have logged one commit after that outer step, and return the last of these events.
 
         Args:
@@ -100,7 +100,7 @@ class _Watch:
                 raise RunFailed(f"no commit of all replicas after outer step {after} within {self._limit_s:g} s")
             if psutil.virtual_memory().available < _RESERVE_BYTES:
                 raise RunFailed("the memory is full")
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
 
     def _cpu_s(self) -> Counter[str]:
         """Return the processor time so far, by the role of the processes."""

@@ -51,7 +51,7 @@ _CPU = torch.device("cpu")
 _JOINER = 100
 _SILENCE_S = 60.0
 _ANSWER_S = 900.0
-_LEAVE_S = 10.0
+_EXIT_S = 10.0
 
 Sections = dict[str, dict[str, torch.Tensor]]
 
@@ -122,14 +122,14 @@ class Peers:
         self._streams = streams
         self._namespace = joiner
         self._token = secrets.token_hex(16)
-        self._turn = 0
-        self._ends: list[Connection] = []
+        self._outer_step = 0
+        self._connections: list[Connection] = []
         self.processes: list[BaseProcess] = []
         try:
-            for place in donors:
-                self._ends.append(self._start(_give, place, self._token, self._numel, streams))
-            for slot, end in enumerate(self._ends):
-                answer_of(end, f"donor {slot}")
+            for donor_host in donors:
+                self._connections.append(self._start(_run_donor, donor_host, self._token, self._numel, streams))
+            for slot, connection in enumerate(self._connections):
+                answer_of(connection, f"donor {slot}")
         except BaseException:
             self.end()
             raise
@@ -142,48 +142,50 @@ class Peers:
     ) -> None:
         self.end()
 
-    def transfer(self, way: TransferMethod, donors: int = 1) -> TimedTransfer:
+    def transfer(self, method: TransferMethod, donors: int = 1) -> TimedTransfer:
         """Let a new joiner have the state from the first ``donors`` donors; only OURS takes it from more than one.
 
         Raises:
             PeerFailed: a process failed, or the received state differs.
         """
-        if donors > 1 and way.transport != OURS:
-            raise ValueError(f"{way.transport} takes a state from one donor")
-        self._turn += 1
-        offers: list[Offer] = [self._ask(slot, "offer", way.transport, self._turn) for slot in range(donors)]
-        end = self._start(_take, self._namespace, self._token, self._numel, self._streams, way, self._turn, offers)
+        if donors > 1 and method.transport != OURS:
+            raise ValueError(f"{method.transport} takes a state from one donor")
+        self._outer_step += 1
+        offers: list[Offer] = [self._ask(slot, "offer", method.transport, self._outer_step) for slot in range(donors)]
+        connection = self._start(
+            _run_joiner, self._namespace, self._token, self._numel, self._streams, method, self._outer_step, offers
+        )
         joiner = self.processes.pop()
         try:
-            timed: TimedTransfer = answer_of(end, "the joiner")
+            timed: TimedTransfer = answer_of(connection, "the joiner")
         finally:
             joiner.kill()
-            joiner.join(_LEAVE_S)
-            end.close()
+            joiner.join(_EXIT_S)
+            connection.close()
         for slot in range(donors):
-            self._ask(slot, "withdraw", way.transport)
+            self._ask(slot, "withdraw", method.transport)
         if any(timed.hash != offer.hash for offer in offers):
-            raise PeerFailed(f"{way.transport}: what arrived is not what was sent")
+            raise PeerFailed(f"{method.transport}: what arrived is not what was sent")
         return timed
 
     def end(self) -> None:
         """Kill all processes."""
-        children.end(self.processes, self._ends)
+        children.end(self.processes, self._connections)
 
     def _start(self, target: Callable[..., None], *arguments: Any) -> Connection:
-        ours, theirs = self._context.Pipe()
-        process = self._context.Process(target=target, args=(theirs, *arguments), daemon=True)
+        parent_end, child_end = self._context.Pipe()
+        process = self._context.Process(target=target, args=(child_end, *arguments), daemon=True)
         process.start()
-        theirs.close()
+        child_end.close()
         self.processes.append(process)
-        return ours
+        return parent_end
 
-    def _ask(self, slot: int, *order: Any) -> Any:
+    def _ask(self, slot: int, *command: Any) -> Any:
         try:
-            self._ends[slot].send(order)
+            self._connections[slot].send(command)
         except OSError as error:
             raise PeerFailed(f"donor {slot} is gone") from error
-        return answer_of(self._ends[slot], f"donor {slot}")
+        return answer_of(self._connections[slot], f"donor {slot}")
 
 
 def needed_bytes(size: int, donors: int) -> int:
@@ -199,12 +201,12 @@ def peer_context(module: str) -> ForkServerContext:
     return context
 
 
-def answer_of(end: Connection, label: str, within_s: float = _ANSWER_S) -> Any:
+def answer_of(connection: Connection, label: str, within_s: float = _ANSWER_S) -> Any:
     """Return the next message of a process in :func:`child_setup`. Raise PeerFailed if it failed."""
-    if not end.poll(within_s):
+    if not connection.poll(within_s):
         raise PeerFailed(f"{label} did not answer in {within_s:.0f} s")
     try:
-        answer = end.recv()
+        answer = connection.recv()
     except (EOFError, OSError) as error:
         raise PeerFailed(f"{label} is gone") from error
     if isinstance(answer, PeerFailed):
@@ -264,8 +266,8 @@ def receive_raw(address: str, tensors: Sequence[torch.Tensor], streams: int) -> 
                     content = content[count:]
 
     with ThreadPoolExecutor(streams) as pool:
-        for done in [pool.submit(receive, stream) for stream in range(streams)]:
-            done.result()
+        for future in [pool.submit(receive, stream) for stream in range(streams)]:
+            future.result()
 
 
 def make_state(numel: int, make: Callable[[int], torch.Tensor]) -> Sections:
@@ -281,7 +283,7 @@ def state_hash(state: Mapping[str, Mapping[str, torch.Tensor]]) -> int:
     return combine(hash_tensors(state[section]) for section in _KINDS)
 
 
-def _listed(state: Mapping[str, Mapping[str, torch.Tensor]]) -> list[torch.Tensor]:
+def _all_tensors(state: Mapping[str, Mapping[str, torch.Tensor]]) -> list[torch.Tensor]:
     return [tensor for section in _KINDS for tensor in state[section].values()]
 
 
@@ -295,26 +297,32 @@ class _Donor:
         self._state = make_state(numel, lambda numel: torch.rand(numel, generator=generator))
         self._hash = state_hash(self._state)
         self._server = PeerServer(host, token, lambda attempt, dead: {}, channels=Channels(host, _CPU))
-        self._http = _http_end(host)
+        self._http = _open_http_transport(host)
         self._raw: RawServer | None = None
 
-    def obey(self, order: str, *arguments: Any) -> Any:
-        match order, *arguments:
-            case "offer", transport, turn:
-                return Offer(address=self._offer(transport, turn), hash=self._hash)
+    def handle(self, command: str, *arguments: Any) -> Any:
+        match command, *arguments:
+            case "offer", transport, outer_step:
+                return Offer(address=self._offer(transport, outer_step), hash=self._hash)
             case "withdraw", transport:
                 return self._withdraw(transport)
-        raise ValueError(f"no such order: {order}")
+        raise ValueError(f"no such order: {command}")
 
-    def _offer(self, transport: str, turn: int) -> str:
+    def _offer(self, transport: str, outer_step: int) -> str:
         if transport == RAW:
-            self._raw = RawServer(self._host, _listed(self._state), self._streams)
+            self._raw = RawServer(self._host, _all_tensors(self._state), self._streams)
             return self._raw.address
         if transport == HTTP:
-            self._http.send_checkpoint([1], turn, self._state, timedelta(seconds=_ANSWER_S))
+            self._http.send_checkpoint([1], outer_step, self._state, timedelta(seconds=_ANSWER_S))
             return self._http.address()
         # A snapshot of its own for every transfer, so that the checksums are made in each, as after an outer step.
-        header = {"outer_step": turn, "rank_hash": 0, "state_hash": self._hash, "whole_hash": self._hash, "history": {}}
+        header = {
+            "outer_step": outer_step,
+            "rank_hash": 0,
+            "state_hash": self._hash,
+            "whole_hash": self._hash,
+            "history": {},
+        }
         self._server.publish(Snapshot(header, self._state))
         return self._server.address
 
@@ -327,74 +335,74 @@ class _Donor:
 
 
 def _fetch(
-    way: TransferMethod, token: str, numel: int, streams: int, turn: int, offers: Sequence[Offer]
+    method: TransferMethod, token: str, numel: int, streams: int, outer_step: int, offers: Sequence[Offer]
 ) -> TimedTransfer:
     addresses = [offer.address for offer in offers]
     # Not zeros(), which leaves it to the kernel to make the memory when it is first written.
-    spare = _listed(make_state(numel, lambda numel: torch.full((numel,), 1.0))) if way.warm else []
+    spare = _all_tensors(make_state(numel, lambda numel: torch.full((numel,), 1.0))) if method.warm else []
 
-    def memory(shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
+    def allocate(shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
         return spare.pop() if spare else torch.empty(shape, dtype=dtype)
 
     shares: tuple[int, ...] = ()
-    if way.transport == RAW:
+    if method.transport == RAW:
         began = time.perf_counter()
-        state = make_state(numel, lambda numel: memory((numel,), torch.float32))
-        receive_raw(addresses[0], _listed(state), streams)
-    elif way.transport == HTTP:
-        transport = _http_end(_LOOPBACK)
+        state = make_state(numel, lambda numel: allocate((numel,), torch.float32))
+        receive_raw(addresses[0], _all_tensors(state), streams)
+    elif method.transport == HTTP:
+        transport = _open_http_transport(_LOOPBACK)
         # torch warns of torchft's read-only bytes, which are never written here.
         warnings.simplefilter("ignore", UserWarning)
         began = time.perf_counter()
-        state = transport.recv_checkpoint(0, addresses[0], turn, timedelta(seconds=_ANSWER_S))
+        state = transport.recv_checkpoint(0, addresses[0], outer_step, timedelta(seconds=_ANSWER_S))
     else:
         donors = [Donor(slot=slot, incarnation=1, address=address) for slot, address in enumerate(addresses)]
-        client = PeerClient(token, channel_device=_CPU if way.transport == GROUP else None)
+        client = PeerClient(token, channel_device=_CPU if method.transport == GROUP else None)
         began = time.perf_counter()
         fetched = client.fetch(
             donors,
             (INNER, OUTER),
-            want=turn,
+            want=outer_step,
             timeout_s=_ANSWER_S,
             shared=(OUTER,),
             joiner=f"{_JOINER}.1",
             streams=streams,
             idle_s=_SILENCE_S,
-            into=memory,
+            into=allocate,
         )
         state = {section: dict(tensors) for section, tensors in fetched.snapshot.sections.items()}
-        if way.transport == GROUP and fetched.by_channel != sum(fetched.donors.values()):
+        if method.transport == GROUP and fetched.by_channel != sum(fetched.donors.values()):
             raise PeerFailed("not everything came by process groups")
         shares = tuple(fetched.donors.get(donor, 0) for donor in donors)
     seconds = time.perf_counter() - began
-    size = sum(tensor.nbytes for tensor in _listed(state))
+    size = sum(tensor.nbytes for tensor in _all_tensors(state))
     return TimedTransfer(seconds=seconds, bytes=size, hash=state_hash(state), shares=shares)
 
 
-def _http_end(host: str) -> MeteredHTTPTransport:
+def _open_http_transport(host: str) -> MeteredHTTPTransport:
     return MeteredHTTPTransport(timeout_s=_ANSWER_S, chunks=0, advertise_host=host, on_receive=lambda: None)
 
 
-def _take(
+def _run_joiner(
     connection: Connection,
     namespace: str,
     token: str,
     numel: int,
     streams: int,
-    way: TransferMethod,
-    turn: int,
+    method: TransferMethod,
+    outer_step: int,
     offers: Sequence[Offer],
 ) -> None:
     with child_setup(connection, namespace, "the joiner"):
-        connection.send(_fetch(way, token, numel, streams, turn, offers))
+        connection.send(_fetch(method, token, numel, streams, outer_step, offers))
 
 
-def _give(connection: Connection, place: DonorHost, token: str, numel: int, streams: int) -> None:
-    with child_setup(connection, place.namespace, "a donor"):
-        giver = _Donor(place.host, token, numel, streams)
+def _run_donor(connection: Connection, donor_host: DonorHost, token: str, numel: int, streams: int) -> None:
+    with child_setup(connection, donor_host.namespace, "a donor"):
+        donor = _Donor(donor_host.host, token, numel, streams)
         connection.send(None)
         while True:
-            connection.send(giver.obey(*connection.recv()))
+            connection.send(donor.handle(*connection.recv()))
 
 
 @contextlib.contextmanager

@@ -41,7 +41,7 @@ from elastic_train.orchestrator.scheduler.worker_link import (
     JobWorkers,
     WorkerLink,
     WorkerRendezvous,
-    reached_at,
+    rendezvous_address,
 )
 from elastic_train.replica.health.process_watch import ProcessId
 
@@ -51,10 +51,10 @@ T = TypeVar("T")
 
 _PAUSE_MAX_S = 60.0
 _CANCEL_PAUSE_MAX_S = 10.0
-_MARK_BYTES = 3
+_SUFFIX_BYTES = 3
 _CANCEL_S = 30.0
 """How long the next job, or the end of the run, waits for one to be cancelled."""
-_CALLS = 16
+_MAX_CALLS = 16
 """Maximum of concurrent calls to the batch system."""
 _REASON_S = 3.0
 """Timeout for querying why a host was lost. The loss itself is already known."""
@@ -65,13 +65,13 @@ class BatchHost(Host):
     """A host of a job."""
 
     link: WorkerLink
-    why: Callable[[], Awaitable[str]]
+    query_reason: Callable[[], Awaitable[str]]
     """Queries the batch system for the reason of the loss."""
 
     async def lost(self) -> str:
-        await self.link.over()
-        how = "its connection ended"
-        return f"{how} ({reason})" if (reason := await self.why()) else how
+        await self.link.wait_closed()
+        description = "its connection ended"
+        return f"{description} ({reason})" if (reason := await self.query_reason()) else description
 
     async def exit_status(self, process: ProcessId) -> int | None:
         return await self.link.exit_status(process)
@@ -94,7 +94,7 @@ class BatchJob(JobTrait):
         super().__init__()
         self._queue = queue
         self.request = request
-        self.number = ""
+        self.job_id = ""
         """The batch system's job id, once submitted."""
         self.workers: list[ConnectedWorker] = []
         """The workers on its hosts, once connected."""
@@ -105,7 +105,7 @@ class BatchJob(JobTrait):
         Raises:
             QueueUnreachable: the batch system did not answer.
         """
-        return self._queue.look(self.number)
+        return self._queue.look(self.job_id)
 
     def can_run(self, spec: JobTrait) -> bool:
         """Return False: jobs are never reused."""
@@ -114,19 +114,19 @@ class BatchJob(JobTrait):
     def _create(self, client_script: str | None) -> None:
         if client_script is not None:
             raise NotImplementedError("the controller is submitted by `elastic-train submit`")
-        self.number = self._queue.submit(self.request)
+        self.job_id = self._queue.submit(self.request)
 
     def _state(self) -> JobState:
-        """Each host as a mesh of its own, under the number of its part."""
+        """Each host as a mesh of its own, under its index in the job."""
         return JobState(
             {
-                str(part): worker.link.attach(f"{self.request.name.replace('-', '_')}_{part}")
-                for part, worker in enumerate(self.workers)
+                str(host_index): worker.link.attach(f"{self.request.name.replace('-', '_')}_{host_index}")
+                for host_index, worker in enumerate(self.workers)
             }
         )
 
     def _kill(self) -> None:
-        self._queue.cancel(self.number)
+        self._queue.cancel(self.job_id)
 
 
 class BatchScheduler(Scheduler):
@@ -144,15 +144,15 @@ class BatchScheduler(Scheduler):
         self._rendezvous = WorkerRendezvous(authority_of(config))
         self._opening = asyncio.Lock()
         self._failed_hosts = FailedHosts(config.scheduler.cool_down_s)
-        self._mark = secrets.token_hex(_MARK_BYTES)
+        self._run_suffix = secrets.token_hex(_SUFFIX_BYTES)
         """Sets the jobs of this run apart from those of others."""
-        self._asked = 0
+        self._job_count = 0
         self._was_accepted = False
-        self._marked: set[str] = set()
+        self._leaving_hosts: set[str] = set()
         self._submissions: set[asyncio.Future[None]] = set()
         self._watching: asyncio.Task[None] | None = None
-        self._threads = ThreadPoolExecutor(_CALLS, thread_name_prefix="batch")
-        self._held: set[BatchJob] = set()
+        self._threads = ThreadPoolExecutor(_MAX_CALLS, thread_name_prefix="batch")
+        self._allocated_jobs: set[BatchJob] = set()
         """Jobs whose hosts are allocated."""
         self._ending: dict[BatchJob, asyncio.Task[None]] = {}
         """Released jobs that may still run, with the tasks that cancel them."""
@@ -162,43 +162,43 @@ class BatchScheduler(Scheduler):
         return False
 
     async def allocate(self, name: str) -> Allocation:
-        told: set[str] = set()
+        reported: set[str] = set()
 
         def on_failure(failure: BaseException) -> None:
-            if isinstance(failure, HostFailed) or _is_new(str(failure), told):
+            if isinstance(failure, HostFailed) or _add_if_new(str(failure), reported):
                 self._note(f"{name}: no hosts: {failure}")
 
         await self._open()
-        asking = retry_until_cancelled(
+        retrying = retry_until_cancelled(
             HostFailed, QueueUnreachable, JobRefused, on_failure=on_failure, pause_max_s=_PAUSE_MAX_S
         )
-        return await asking(self._try_allocate, name)
+        return await retrying(self._try_allocate, name)
 
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
         assert isinstance(allocation, BatchAllocation)
-        gone_by = _now() + within_s
+        deadline = _now() + within_s
         links = [host.link for host in allocation.hosts if isinstance(host, BatchHost)]
-        lost = [host.name for host in allocation.hosts if isinstance(host, BatchHost) and host.link.is_over]
+        lost = [host.name for host in allocation.hosts if isinstance(host, BatchHost) and host.link.is_closed]
         if failed:
-            self._failed_hosts.failed(lost or allocation.host_names, _now())
+            self._failed_hosts.record(lost or allocation.host_names, _now())
         ended = await asyncio.gather(*(link.end() for link in links))
         # Nothing runs there any more, whatever status the batch system reports.
-        self._give_up(allocation.job)
+        self._start_ending(allocation.job)
         if not all(ended):
-            await asyncio.sleep(gone_by - _now())
+            await asyncio.sleep(deadline - _now())
 
     async def close(self) -> None:
         self._rendezvous.close()
         if self._watching is not None:
             self._watching.cancel()
-        for job in list(self._held):
-            self._give_up(job, job.workers)
+        for job in list(self._allocated_jobs):
+            self._start_ending(job, job.workers)
         if self._ending:
             await asyncio.wait(self._ending.values(), timeout=_CANCEL_S)
         for job, ending in self._ending.items():
             ending.cancel()
-            called = job.number or job.request.name
-            self._note(f"job {called} could not be cancelled: check whether it has ended, or cancel it by hand")
+            label = job.job_id or job.request.name
+            self._note(f"job {label} could not be cancelled: check whether it has ended, or cancel it by hand")
         self._threads.shutdown(wait=False)
 
     async def _open(self) -> None:
@@ -213,24 +213,24 @@ class BatchScheduler(Scheduler):
                     f"the hosts cannot call at {address}, scheduler.port = {port} ({error.strerror or error}): choose "
                     "another port, or 0 for any"
                 ) from error
-            self._watching = asyncio.ensure_future(self._watch_marks())
+            self._watching = asyncio.ensure_future(self._watch_leaving_hosts())
 
     def is_leaving(self, host: str) -> bool:
-        return host in self._marked
+        return host in self._leaving_hosts
 
-    async def _watch_marks(self) -> None:
+    async def _watch_leaving_hosts(self) -> None:
         """Poll which of the run's hosts an operator wants emptied."""
         while True:
             await asyncio.sleep(self._settings.poll_s)
-            names = {worker.host for job in self._held for worker in job.workers}
+            names = {worker.host for job in self._allocated_jobs for worker in job.workers}
             try:
-                marked = await self._in_thread(partial(self._queue.leaving, names)) if names else {}
+                reasons = await self._run_in_thread(partial(self._queue.leaving, names)) if names else {}
             except QueueUnreachable as error:
                 logger.warning("the state of the hosts is unknown: %s", error)
                 continue
-            for host in sorted(names & marked.keys() - self._marked):
-                self._note(f"{host} is to be emptied ({marked[host]}): its replica leaves")
-            self._marked = names & marked.keys()
+            for host in sorted(names & reasons.keys() - self._leaving_hosts):
+                self._note(f"{host} is to be emptied ({reasons[host]}): its replica leaves")
+            self._leaving_hosts = names & reasons.keys()
 
     async def _try_allocate(self, name: str) -> BatchAllocation:
         try:
@@ -245,37 +245,37 @@ class BatchScheduler(Scheduler):
 
     async def _run_job(self, name: str) -> BatchAllocation:
         """Submit one job and wait for all its hosts."""
-        self._asked += 1
+        self._job_count += 1
         avoid = self._failed_hosts.names(_now()) if self._queue.can_avoid else ()
         request = job_request(
             self._config,
             self._queue,
-            name=f"{name.replace('_', '-')}-{self._mark}-{self._asked}",
-            call=reached_at(self._config.orchestrator.advertise_host, self._rendezvous.port),
+            name=f"{name.replace('_', '-')}-{self._run_suffix}-{self._job_count}",
+            call=rendezvous_address(self._config.orchestrator.advertise_host, self._rendezvous.port),
             token=self._rendezvous.token,
             avoid=avoid,
         )
         job = BatchJob(self._queue, request)
         expected = self._rendezvous.expect(request.name, request.hosts)
-        submitting = asyncio.ensure_future(self._in_thread(job.apply))
+        submitting = asyncio.ensure_future(self._run_in_thread(job.apply))
         self._submissions.add(submitting)
-        submitting.add_done_callback(self._note_submission)
+        submitting.add_done_callback(self._on_submitted)
         try:
-            await self._submitted(job, submitting)
-            return await self._arrived(name, job, expected)
+            await self._wait_for_submission(job, submitting)
+            return await self._attach_hosts(name, job, expected)
         except BaseException:
             # Reject further workers of this job. The cancellation continues even if this wait is interrupted.
             self._rendezvous.forget(request.name)
-            await asyncio.wait({self._give_up(job, expected.workers, submitting)}, timeout=_CANCEL_S)
+            await asyncio.wait({self._start_ending(job, expected.workers, submitting)}, timeout=_CANCEL_S)
             raise
         finally:
             self._rendezvous.forget(request.name)
 
-    def _note_submission(self, submitting: asyncio.Future[None]) -> None:
+    def _on_submitted(self, submitting: asyncio.Future[None]) -> None:
         self._submissions.discard(submitting)
         self._was_accepted |= not submitting.cancelled() and submitting.exception() is None
 
-    async def _submitted(self, job: BatchJob, submitting: asyncio.Future[None]) -> None:
+    async def _wait_for_submission(self, job: BatchJob, submitting: asyncio.Future[None]) -> None:
         try:
             # Shielded: a job submitted while the caller is cancelled would leak.
             await asyncio.shield(submitting)
@@ -284,17 +284,17 @@ class BatchScheduler(Scheduler):
                 self._failed_hosts.forget()
                 raise HostFailed(f"none without {', '.join(avoid)}, which has failed: {refusal}") from refusal
             raise
-        logger.info("job %s is %s", job.request.name, job.number)
+        logger.info("job %s is %s", job.request.name, job.job_id)
 
-    async def _arrived(self, name: str, job: BatchJob, expected: JobWorkers) -> BatchAllocation:
-        workers = await self._all_connected(name, job, expected)
+    async def _attach_hosts(self, name: str, job: BatchJob, expected: JobWorkers) -> BatchAllocation:
+        workers = await self._wait_for_workers(name, job, expected)
         job.workers = workers
-        listening = [asyncio.ensure_future(worker.link.port()) for worker in workers]
+        listening = [asyncio.ensure_future(worker.link.wait_for_port()) for worker in workers]
         try:
             await asyncio.wait(listening, timeout=self._settings.start_timeout_s)
             for worker, port in zip(workers, listening, strict=True):
                 if not port.done() or port.result() is None:
-                    self._failed_hosts.failed([worker.host], _now())
+                    self._failed_hosts.record([worker.host], _now())
                     raise HostFailed(f"{worker.host} called, but did not start a worker: see logs/hosts")
         finally:
             for port in listening:
@@ -303,53 +303,53 @@ class BatchScheduler(Scheduler):
         hosts = tuple(
             BatchHost(
                 name=worker.host,
-                mesh=getattr(meshes, str(part)),
+                mesh=getattr(meshes, str(host_index)),
                 address=worker.address,
-                place=f"{job.request.name}.{part}",
+                place=f"{job.request.name}.{host_index}",
                 starts_warm=worker.link.starts_warm,
                 link=worker.link,
-                why=partial(self._reason, job),
+                query_reason=partial(self._query_reason, job),
             )
-            for part, worker in enumerate(workers)
+            for host_index, worker in enumerate(workers)
         )
-        self._held.add(job)
+        self._allocated_jobs.add(job)
         return BatchAllocation(name=name, hosts=hosts, job=job)
 
-    async def _all_connected(self, name: str, job: BatchJob, expected: JobWorkers) -> list[ConnectedWorker]:
+    async def _wait_for_workers(self, name: str, job: BatchJob, expected: JobWorkers) -> list[ConnectedWorker]:
         """Wait for the hosts, however long the job is pending.
 
         Raises:
             HostFailed: the job has ended, or its hosts do not connect.
         """
         complete = asyncio.ensure_future(expected.complete())
-        told, runs_since = set[str](), None
+        reported, runs_since = set[str](), None
         try:
             while True:
                 await asyncio.wait({complete}, timeout=self._settings.poll_s)
-                look = None if complete.done() else await self._poll(job, complete)
+                status = None if complete.done() else await self._poll(job, complete)
                 # Connected hosts override any polled status.
                 if complete.done():
                     return complete.result()
-                if look is None:
+                if status is None:
                     continue
-                match look.phase:
+                match status.phase:
                     case JobPhase.PENDING:
                         runs_since = None
-                        if look.reason and _is_new(look.reason, told):
-                            self._note(f"{name}: job {job.number} waits for hosts: {look.reason}")
+                        if status.reason and _add_if_new(status.reason, reported):
+                            self._note(f"{name}: job {job.job_id} waits for hosts: {status.reason}")
                         if self._excludes(job) and not self._failed_hosts.names(_now()):
                             raise HostFailed(f"none without {', '.join(job.request.avoid)}, which may serve again")
                     case JobPhase.RUNNING:
                         runs_since = runs_since or _now()
                         if _now() - runs_since > self._settings.start_timeout_s:
-                            called = {worker.host for worker in expected.workers}
-                            self._failed_hosts.failed(set(look.hosts) - called, _now())
+                            connected = {worker.host for worker in expected.workers}
+                            self._failed_hosts.record(set(status.hosts) - connected, _now())
                             raise HostFailed(
-                                f"job {job.number} runs, but its hosts did not call within scheduler.start_timeout_s = "
+                                f"job {job.job_id} runs, but its hosts did not call within scheduler.start_timeout_s = "
                                 f"{self._settings.start_timeout_s:g} s: see logs/hosts"
                             )
                     case JobPhase.ENDED:
-                        raise HostFailed(f"job {job.number} ended before its hosts called: {look.reason}")
+                        raise HostFailed(f"job {job.job_id} ended before its hosts called: {status.reason}")
         finally:
             complete.cancel()
 
@@ -357,35 +357,35 @@ class BatchScheduler(Scheduler):
         """Return the hosts that the job cannot get."""
         return () if self._queue.avoids_softly else job.request.avoid
 
-    async def _reason(self, job: BatchJob) -> str:
+    async def _query_reason(self, job: BatchJob) -> str:
         """Return the batch system's reason for a job's status; empty if there is none in time."""
         try:
-            look = await asyncio.wait_for(self._in_thread(job.look), _REASON_S)
+            status = await asyncio.wait_for(self._run_in_thread(job.look), _REASON_S)
         except (QueueUnreachable, TimeoutError) as error:
-            logger.info("status of job %s unknown: %s", job.number, str(error) or type(error).__name__)
+            logger.info("status of job %s unknown: %s", job.job_id, str(error) or type(error).__name__)
             return ""
-        return f"{self._settings.kind}: {look.reason}" if look.reason else ""
+        return f"{self._settings.kind}: {status.reason}" if status.reason else ""
 
     async def _poll(self, job: BatchJob, complete: asyncio.Future[list[ConnectedWorker]]) -> JobLook | None:
         """Poll a job's status. Return None if the poll fails, or all hosts connect first."""
-        looking = asyncio.ensure_future(self._in_thread(job.look))
-        either: set[asyncio.Future[Any]] = {looking, complete}
+        polling = asyncio.ensure_future(self._run_in_thread(job.look))
+        futures: set[asyncio.Future[Any]] = {polling, complete}
         try:
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-            return looking.result() if looking.done() else None
+            await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+            return polling.result() if polling.done() else None
         except QueueUnreachable as error:
-            logger.warning("job %s: no answer: %s", job.number, error)
+            logger.warning("job %s: no answer: %s", job.job_id, error)
             return None
         finally:
-            looking.cancel()
+            polling.cancel()
 
-    def _give_up(
+    def _start_ending(
         self, job: BatchJob, workers: Sequence[ConnectedWorker] = (), submitting: asyncio.Future[None] | None = None
     ) -> asyncio.Task[None]:
         """Return a task that ends a job and its workers. The task runs even if it is not awaited."""
-        self._held.discard(job)
-        if (under_way := self._ending.get(job)) is not None:
-            return under_way
+        self._allocated_jobs.discard(job)
+        if (existing := self._ending.get(job)) is not None:
+            return existing
         ending = self._ending[job] = asyncio.ensure_future(self._end(job, workers, submitting))
         ending.add_done_callback(lambda _: self._ending.pop(job))
         return ending
@@ -398,16 +398,16 @@ class BatchScheduler(Scheduler):
             await asyncio.wait({submitting})
             if not submitting.cancelled() and (error := submitting.exception()) is not None:
                 logger.info("job %s was not submitted: %s", job.request.name, error)
-        if job.number:
+        if job.job_id:
             cancelling = retry_until_cancelled(
-                QueueUnreachable, on_failure=partial(_uncancelled, job), pause_max_s=_CANCEL_PAUSE_MAX_S
+                QueueUnreachable, on_failure=partial(_log_failed_cancel, job), pause_max_s=_CANCEL_PAUSE_MAX_S
             )
             try:
-                await cancelling(self._in_thread, job.kill)
+                await cancelling(self._run_in_thread, job.kill)
             except JobRefused as refusal:
-                self._note(f"job {job.number} could not be cancelled: {refusal}")
+                self._note(f"job {job.job_id} could not be cancelled: {refusal}")
 
-    async def _in_thread(self, call: Callable[[], T]) -> T:
+    async def _run_in_thread(self, call: Callable[[], T]) -> T:
         """Run a blocking call to the batch system in a dedicated thread pool."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, call)
 
@@ -423,28 +423,28 @@ class FailedHosts:
         self._cool_down_s = cool_down_s
         self._failed_at: dict[str, float] = {}
 
-    def failed(self, names: Iterable[str], now: float) -> None:
+    def record(self, names: Iterable[str], now: float) -> None:
         """Record a failure of these hosts."""
         self._failed_at |= dict.fromkeys(names, now)
 
     def names(self, now: float) -> tuple[str, ...]:
         """Return the hosts that are still cooling down."""
-        return tuple(sorted(name for name, at in self._failed_at.items() if now - at < self._cool_down_s))
+        return tuple(sorted(name for name, failed_at in self._failed_at.items() if now - failed_at < self._cool_down_s))
 
     def forget(self) -> None:
         """Allow all hosts again, because there are no others."""
         self._failed_at.clear()
 
 
-def _is_new(reason: str, told: set[str]) -> bool:
+def _add_if_new(reason: str, reported: set[str]) -> bool:
     """Remember a reason, and return whether it is new. Its numbers, such as counts of nodes, change all the time."""
-    wording, known = re.sub(r"\d+", "", reason), len(told)
-    told.add(wording)
-    return len(told) > known
+    wording, count = re.sub(r"\d+", "", reason), len(reported)
+    reported.add(wording)
+    return len(reported) > count
 
 
-def _uncancelled(job: BatchJob, failure: BaseException) -> None:
-    logger.warning("job %s: not cancelled: %s", job.number, failure)
+def _log_failed_cancel(job: BatchJob, failure: BaseException) -> None:
+    logger.warning("job %s: not cancelled: %s", job.job_id, failure)
 
 
 def _now() -> float:

@@ -70,7 +70,7 @@ class ControllerLink:
             connection: None: stdin and stdout.
         """
         self._connection = connection
-        self._begun = b""
+        self._partial_line = b""
         if connection is not None:
             connection.setblocking(False)
 
@@ -92,7 +92,7 @@ class ControllerLink:
             return []
         if not received:
             raise EOFError("the controller has closed the connection")
-        lines, self._begun = whole_lines(self._begun + received)
+        lines, self._partial_line = split_lines(self._partial_line + received)
         if END.encode() in lines:
             raise Released("the controller has released this host")
         return [line.decode(errors="replace") for line in lines]
@@ -105,17 +105,17 @@ class ControllerLink:
             else:
                 self._connection.sendall(f"{line}\n".encode())
 
-    def certificates(self, public_key: bytes, timeout_s: float) -> tuple[bytes, bytes]:
+    def request_certificates(self, public_key: bytes, timeout_s: float) -> tuple[bytes, bytes]:
         """Have a key signed. Return its certificate and the authority's.
 
         Raises:
             EnvironmentProblem: the controller sent none.
         """
         try:
-            own, authority = map(from_word, self._ask(f"{KEY} {as_word(public_key)}", CERTIFICATE, timeout_s))
+            certificate, authority = map(from_word, self._ask(f"{KEY} {as_word(public_key)}", CERTIFICATE, timeout_s))
         except ValueError as error:
             raise EnvironmentProblem(f"this host got no certificate: {error}") from error
-        return own, authority
+        return certificate, authority
 
     def claim_port(self, port: int, timeout_s: float) -> bool:
         """Return whether the worker may listen at this port.
@@ -140,37 +140,37 @@ class ControllerLink:
             raise EnvironmentProblem(f"this host got no {prefix}: {error}") from error
         raise EnvironmentProblem(f"this host got no {prefix} from the controller within {timeout_s:g} s")
 
-    def leave_to_parent(self) -> None:
+    def close_in_child(self) -> None:
         """Close it in a fork, so that the connection ends with the process that owns it."""
         if self._connection is not None:
             self._connection.close()
         os.dup2(2, 1)
-        with open(os.devnull, "rb") as nothing:
-            os.dup2(nothing.fileno(), 0)
+        with open(os.devnull, "rb") as devnull:
+            os.dup2(devnull.fileno(), 0)
 
 
-def call(
-    where: str, job: str, part_variable: str, host_variable: str, *, tls: bool, site: Tls | None
+def connect_to_controller(
+    controller: str, job: str, part_variable: str, host_variable: str, *, tls: bool, site: Tls | None
 ) -> tuple[ControllerLink, str]:
     """Connect to the controller at ``host:port``. Return the link and its local address.
 
     Raises:
         EnvironmentProblem: the controller is unreachable or not the run's, or this host's index in the job is missing.
     """
-    host, _, port = where.rpartition(":")
-    part = os.environ.get(part_variable, "")
-    if part_variable and not part.isdecimal():
-        raise EnvironmentProblem(f"this host's index in its job is unknown: {part_variable} is {part!r}")
+    host, _, port = controller.rpartition(":")
+    host_index = os.environ.get(part_variable, "")
+    if part_variable and not host_index.isdecimal():
+        raise EnvironmentProblem(f"this host's index in its job is unknown: {part_variable} is {host_index!r}")
     token = os.environ.pop(TOKEN_VARIABLE, "-")
     name = os.environ.get(host_variable) or socket.gethostname()
-    connection = _connect(host.strip("[]"), int(port), _trusting(site) if tls else None)
+    connection = _connect(host.strip("[]"), int(port), _make_client_context(site) if tls else None)
     address = str(connection.getsockname()[0])
     link = ControllerLink(connection)
-    link.send(f"{CALL} {token} {job} {part or 0} {address} {name}")
+    link.send(f"{CALL} {token} {job} {host_index or 0} {address} {name}")
     return link, address
 
 
-def _trusting(site: Tls | None) -> ssl.SSLContext:
+def _make_client_context(site: Tls | None) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -200,10 +200,10 @@ def _connect(host: str, port: int, context: ssl.SSLContext | None) -> socket.soc
             pause.wait(_CALL_PAUSE_S)
 
 
-def whole_lines(received: bytes) -> tuple[list[bytes], bytes]:
+def split_lines(received: bytes) -> tuple[list[bytes], bytes]:
     """Split input into its whole lines and the start of the next, which is cut at ``LINE_BYTES``."""
-    *lines, begun = received.split(b"\n")
-    return [line.removesuffix(b"\r") for line in lines], begun[:LINE_BYTES]
+    *lines, partial_line = received.split(b"\n")
+    return [line.removesuffix(b"\r") for line in lines], partial_line[:LINE_BYTES]
 
 
 def as_word(content: bytes) -> str:

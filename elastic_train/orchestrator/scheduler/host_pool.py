@@ -47,7 +47,7 @@ class HostPool:
 
     def has_failed(self, host: str, now: float) -> bool:
         """Whether the host is cooling down."""
-        return self._failure(host, now) > -float("inf")
+        return self._failure_time(host, now) > -float("inf")
 
     def has_room(self, count: int) -> bool:
         """Whether ``count`` hosts have a free share."""
@@ -61,18 +61,18 @@ class HostPool:
         if not self.has_room(count):
             return ()
         evenly = sorted(self._free, key=lambda host: -len(self._free[host]))
-        best = sorted(evenly, key=lambda host: (not self._free[host], self._failure(host, now)))[:count]
-        if self._rooms(count) - self._rooms(count, without=best) > 1:
+        best = sorted(evenly, key=lambda host: (not self._free[host], self._failure_time(host, now)))[:count]
+        if self._groups_that_fit(count) - self._groups_that_fit(count, without=best) > 1:
             # The remaining shares would be concentrated on too few hosts.
             best = evenly[:count]
         return tuple(self._take(host) for host in best)
 
-    def give_back(self, place: HostShare, *, failed: bool, now: float) -> None:
+    def give_back(self, share: HostShare, *, failed: bool, now: float) -> None:
         """Release a share."""
-        (self._removed if self.is_leaving(place.host) else self._free)[place.host].append(place.position)
+        (self._removed if self.is_leaving(share.host) else self._free)[share.host].append(share.position)
         self.taken -= 1
         if failed:
-            self._failed_at[place.host] = now
+            self._failed_at[share.host] = now
 
     def _take(self, host: str) -> HostShare:
         position = min(self._free[host])
@@ -80,15 +80,15 @@ class HostPool:
         self.taken += 1
         return HostShare(host=host, position=position)
 
-    def _rooms(self, count: int, without: Collection[str] = ()) -> int:
+    def _groups_that_fit(self, count: int, without: Collection[str] = ()) -> int:
         """Count how many more groups of ``count`` hosts fit, after taking a share of each host in ``without``."""
         free = [len(positions) - (host in without) for host, positions in self._free.items()]
-        rooms = 0
-        while sum(min(parts, rooms + 1) for parts in free) >= (rooms + 1) * count:
-            rooms += 1
-        return rooms
+        groups = 0
+        while sum(min(shares, groups + 1) for shares in free) >= (groups + 1) * count:
+            groups += 1
+        return groups
 
-    def _failure(self, host: str, now: float) -> float:
+    def _failure_time(self, host: str, now: float) -> float:
         """Return the time of the host's failure while it cools down, else -inf."""
         failed_at = self._failed_at.get(host, -float("inf"))
         return failed_at if now - failed_at < self._cool_down_s else -float("inf")

@@ -37,7 +37,7 @@ from elastic_train.orchestrator.scheduler.controller_link import (
     WATCH,
     ControllerLink,
     Released,
-    call,
+    connect_to_controller,
 )
 from elastic_train.orchestrator.visible_devices import find
 from elastic_train.process_setup import choose_temporary_folder
@@ -55,7 +55,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 _PORT_ATTEMPTS = 100
 _ORPHANS_POLL_S = 0.2
 _LAST_LINES_S = 2.0
-_SETTLE_S = 0.3
+_REPORT_DELAY_S = 0.3
 """How long the report of a death is held back. If the whole host is going down, this process ends meanwhile."""
 _WATCH_LINE = re.compile(rf"{WATCH} ([1-9][0-9]{{0,6}}) ([0-9]{{1,15}})")
 
@@ -63,9 +63,9 @@ _WATCH_LINE = re.compile(rf"{WATCH} ([1-9][0-9]{{0,6}}) ([0-9]{{1,15}})")
 def main(arguments: Sequence[str] | None = None) -> int:
     """Serve until the input ends, or the worker does; 0 in the first case."""
     parser = argparse.ArgumentParser(description=__doc__)
-    way = parser.add_mutually_exclusive_group(required=True)
-    way.add_argument("--address", help="address of this host, for the controller and other hosts")
-    way.add_argument("--call", help="host:port of the controller; the connection replaces stdin and stdout")
+    connection_mode = parser.add_mutually_exclusive_group(required=True)
+    connection_mode.add_argument("--address", help="address of this host, for the controller and other hosts")
+    connection_mode.add_argument("--call", help="host:port of the controller; the connection replaces stdin and stdout")
     parser.add_argument("--job", default="-", help="name of this host's job")
     parser.add_argument("--part_variable", default="", help="variable with the number of this host in its job")
     parser.add_argument("--host_variable", default="", help="variable with the name of this host")
@@ -76,43 +76,45 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--isolation", type=float, default=60.0, help="seconds without input after which it ends")
     parser.add_argument("--tls", action="store_true", help="get a certificate from the controller, and require TLS")
     parser.add_argument("--site_tls", nargs=3, type=Path, help="the site's own certificate, key and authority")
-    given = parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname).1s %(name)s: %(message)s")
-    if given.folder and os.path.isdir(given.folder):
-        os.chdir(given.folder)
+    if options.folder and os.path.isdir(options.folder):
+        os.chdir(options.folder)
     configure()
     if note := choose_temporary_folder():
         logger.warning("%s", note)
     if refusal := refused_call():
         logger.error("%s", refusal)
         return 1
-    with keep_segments([None], given.procs), serving_if_slow():
-        return _serve(given)
+    with keep_segments([None], options.procs), serving_if_slow():
+        return _serve(options)
 
 
-def _serve(given: argparse.Namespace) -> int:
+def _serve(options: argparse.Namespace) -> int:
     accelerators = find(os.environ)
-    site = Tls(*given.site_tls) if given.site_tls else None
+    site = Tls(*options.site_tls) if options.site_tls else None
     try:
-        accelerators.check(given.replicas, given.procs)
+        accelerators.check(options.replicas, options.procs)
         if site is not None:
             site.check()
         link, address = (
-            (ControllerLink(), given.address)
-            if given.address
-            else call(given.call, given.job, given.part_variable, given.host_variable, tls=given.tls, site=site)
+            (ControllerLink(), options.address)
+            if options.address
+            else connect_to_controller(
+                options.call, options.job, options.part_variable, options.host_variable, tls=options.tls, site=site
+            )
         )
-        dialled = _identity(link, address, site, given.isolation) if given.tls else address
-        reserved = _unused_port(link, address, given.isolation)
+        dial_name = _obtain_certificate(link, address, site, options.isolation) if options.tls else address
+        reserved = _reserve_unused_port(link, address, options.isolation)
     except Released:
         link.send(ENDED)
         return 0
     except (EnvironmentProblem, TlsProblem) as problem:
         logger.error("%s", problem)
         return 1
-    for name, value in host_environment(address, given.replicas, given.procs).items():
+    for name, value in host_environment(address, options.replicas, options.procs).items():
         os.environ.setdefault(name, value)
-    os.environ.update(accelerators.share(given.position, given.procs) | accelerators.allocator(os.environ))
+    os.environ.update(accelerators.share(options.position, options.procs) | accelerators.allocator(os.environ))
     # Preemption sends SIGTERM to every process. The ranks handle it; the others must live until the ranks leave.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     # Adopt orphans, so that no process on the host escapes the cleanup.
@@ -121,34 +123,34 @@ def _serve(given: argparse.Namespace) -> int:
     forks = ForkSupervisor({}, accelerators=bool(accelerators.ids))
     worker = os.fork()
     if worker == 0:
-        _work(monarch_address(dialled, port, tls=given.tls), link)
+        _run_monarch_worker(monarch_address(dial_name, port, tls=options.tls), link)
     with contextlib.closing(reserved), forks:
-        link.send(f"{LISTENING} {port} {dialled} {WARM if is_serving() else ''}")
+        link.send(f"{LISTENING} {port} {dial_name} {WARM if is_serving() else ''}")
         try:
-            wanted = _wait(worker, link, given.isolation)
+            is_orderly = _wait(worker, link, options.isolation)
             forks.close()
             _await_orphans(link)
         except Released:
-            wanted = True
-    _end_all_below()
+            is_orderly = True
+    _end_descendants()
     link.send(ENDED)
-    return 0 if wanted else 1
+    return 0 if is_orderly else 1
 
 
-def _identity(link: ControllerLink, address: str, site: Tls | None, timeout_s: float) -> str:
+def _obtain_certificate(link: ControllerLink, address: str, site: Tls | None, timeout_s: float) -> str:
     """Get this host's certificate. Return the name to dial it by.
 
     Raises:
         EnvironmentProblem: the controller sent none.
     """
     key = HostKey()
-    name, note = adopt(key.files(*link.certificates(key.public, timeout_s)), address, site)
+    name, note = adopt(key.files(*link.request_certificates(key.public, timeout_s)), address, site)
     if note:
         logger.warning("%s", note)
     return name
 
 
-def _unused_port(link: ControllerLink, address: str, timeout_s: float) -> ReservedPort:
+def _reserve_unused_port(link: ControllerLink, address: str, timeout_s: float) -> ReservedPort:
     """Reserve a port that no earlier worker of the run had here. The kernel repeats one after about a hundred.
 
     Raises:
@@ -179,14 +181,15 @@ def host_environment(address: str, replicas: int, procs: int) -> dict[str, str]:
 def interface_of(address: str) -> str:
     """Name of the interface of this host that has an address; "" if none has."""
     return next(
-        (name for name, found in psutil.net_if_addrs().items() if any(each.address == address for each in found)), ""
+        (name for name, entries in psutil.net_if_addrs().items() if any(entry.address == address for entry in entries)),
+        "",
     )
 
 
-def _work(address: str, link: ControllerLink) -> None:
+def _run_monarch_worker(address: str, link: ControllerLink) -> None:
     """Run Monarch's worker in this process, which dies with its parent."""
     end_with(os.getppid())
-    link.leave_to_parent()
+    link.close_in_child()
     try:
         from monarch.actor import run_worker_loop_forever
 
@@ -197,21 +200,21 @@ def _work(address: str, link: ControllerLink) -> None:
 
 def _wait(worker: int, link: ControllerLink, isolation_s: float) -> bool:
     """Wait until the link closes or times out (True), or the worker ends (False). May raise ``Released``."""
-    ended, watches = pidfd_open(worker), list[ProcessWatch]()
+    worker_pidfd, watches = pidfd_open(worker), list[ProcessWatch]()
     while True:
-        found = readable([ended, link.fileno(), *(watch.descriptor for watch in watches)], isolation_s)
+        ready = readable([worker_pidfd, link.fileno(), *(watch.descriptor for watch in watches)], isolation_s)
         _reap_orphans()
-        if not found:
+        if not ready:
             logger.error("no heartbeat from the controller for %g s: ending all processes on this host", isolation_s)
             return True
-        if link.fileno() in found:
+        if link.fileno() in ready:
             if (lines := _read(link)) is None:
                 return True
-            orders = filter(None, map(_WATCH_LINE.fullmatch, lines))
-            watches += [ProcessWatch((int(order[1]), int(order[2]) / 1000)) for order in orders]
-        dead = [watch for watch in watches if watch.descriptor < 0 or watch.descriptor in found or watch.ended]
+            requests = filter(None, map(_WATCH_LINE.fullmatch, lines))
+            watches += [ProcessWatch((int(request[1]), int(request[2]) / 1000)) for request in requests]
+        dead = [watch for watch in watches if watch.descriptor < 0 or watch.descriptor in ready or watch.ended]
         # Processes die with Monarch's worker. That is the loss of the host.
-        if readable([ended], _SETTLE_S if dead else 0.0):
+        if readable([worker_pidfd], _REPORT_DELAY_S if dead else 0.0):
             return False
         for watch in dead:
             status = watch.status()
@@ -225,11 +228,11 @@ def _await_orphans(link: ControllerLink) -> None:
     for process in descendants_but_ranks(psutil.Process()):
         with contextlib.suppress(psutil.NoSuchProcess):
             process.kill()
-    waiting = select.poll()
-    waiting.register(link, select.POLLIN)
+    poller = select.poll()
+    poller.register(link, select.POLLIN)
     while rank_parents(psutil.Process()):
-        if waiting.poll(_ORPHANS_POLL_S * 1000) and _read(link) is None:
-            waiting.unregister(link)
+        if poller.poll(_ORPHANS_POLL_S * 1000) and _read(link) is None:
+            poller.unregister(link)
     psutil.wait_procs(list(filter(is_relay, psutil.Process().children(recursive=True))), _LAST_LINES_S)
 
 
@@ -243,7 +246,7 @@ def _read(link: ControllerLink) -> list[str] | None:
         logger.error("the input broke off: %s", error)
         return None
     if STRIKE in lines:
-        _kill_all_below()
+        _kill_descendants()
         os.kill(os.getpid(), signal.SIGKILL)
         # The first process of a container cannot kill itself.
         os._exit(1)
@@ -257,17 +260,17 @@ def _reap_orphans() -> None:
             continue
 
 
-def _end_all_below() -> None:
+def _end_descendants() -> None:
     """Kill and reap all descendants."""
     while True:
-        _kill_all_below()
+        _kill_descendants()
         try:
             os.waitpid(-1, 0)
         except ChildProcessError:
             return
 
 
-def _kill_all_below() -> None:
+def _kill_descendants() -> None:
     for process in psutil.Process().children(recursive=True):
         try:
             process.kill()

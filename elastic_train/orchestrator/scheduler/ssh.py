@@ -31,7 +31,7 @@ class SshScheduler(WorkerScheduler):
         self._hosts = HostPool(
             settings.hosts, replicas_per_host=config.replicas_per_host, cool_down_s=settings.cool_down_s
         )
-        self._returned = asyncio.Condition()
+        self._hosts_changed = asyncio.Condition()
         self._shell = RemoteShell(settings.ssh_command)
         self._logins: dict[str, list[str]] = {}
         self._addresses: dict[str, str] = {}
@@ -73,22 +73,22 @@ class SshScheduler(WorkerScheduler):
                 raise EnvironmentProblem(f"a run has at most {MAX_HOSTS:,} hosts: remove some first")
             if add:
                 await self._check_new(add)
-            async with self._returned:
+            async with self._hosts_changed:
                 for host in removed:
                     self._hosts.remove(host)
                 for host in add:
                     self._hosts.add(host)
-                self._returned.notify_all()
+                self._hosts_changed.notify_all()
             return removed
 
     def _listed(self, hosts: Sequence[str]) -> list[str]:
         """Return hosts as the list spells them. The user name may be left out."""
-        listed = {_bare(host): host for host in self.hosts}
+        listed = {_without_user(host): host for host in self.hosts}
         for host in hosts:
-            if _bare(host) not in listed:
-                why = "is removed already" if self.is_leaving(host) else "is not a host of this run"
-                raise EnvironmentProblem(f"{host} {why}: `elastic-train hosts` lists the hosts")
-        return [listed[_bare(host)] for host in hosts]
+            if _without_user(host) not in listed:
+                reason = "is removed already" if self.is_leaving(host) else "is not a host of this run"
+                raise EnvironmentProblem(f"{host} {reason}: `elastic-train hosts` lists the hosts")
+        return [listed[_without_user(host)] for host in hosts]
 
     async def _check_new(self, hosts: Sequence[str]) -> None:
         new = await asyncio.to_thread(host_addresses, self._shell, hosts)
@@ -97,34 +97,34 @@ class SshScheduler(WorkerScheduler):
         self._addresses |= await asyncio.to_thread(host_addresses, self._shell, unused, skip_unknown=True)
         listed = set(self.hosts)
         # Under a second name, a host would hand out its accelerators twice.
-        known = {address: host for host, address in self._addresses.items() if self._hosts.may_be_used(host)}
+        host_by_address = {address: host for host, address in self._addresses.items() if self._hosts.may_be_used(host)}
         for host, address in new.items():
             if host in listed:
                 raise EnvironmentProblem(f"{host} is a host of this run already")
-            if (other := known.setdefault(address, host)) != host:
+            if (other := host_by_address.setdefault(address, host)) != host:
                 raise EnvironmentProblem(f"{other} and {host} are the same host, {address}: use one name for it")
         self._addresses |= new
 
-    async def _allocation(self, name: str) -> Allocation:
+    async def _try_allocate(self, name: str) -> Allocation:
         while True:
             if not self._hosts.has_room(self._config.orchestrator.hosts_per_replica):
                 self._note(f"{name} waits for a free host: add one with `elastic-train hosts --add HOST`")
-            allocation = await super()._allocation(name)
+            allocation = await super()._try_allocate(name)
             # A host may have been removed while its worker started.
             if not any(map(self.is_leaving, allocation.host_names)):
                 return allocation
             await self.release(allocation)
 
     async def _take(self) -> tuple[HostShare, ...]:
-        async with self._returned:
-            while not (parts := self._hosts.take(_now(), self._config.orchestrator.hosts_per_replica)):
-                await self._returned.wait()
-            return parts
+        async with self._hosts_changed:
+            while not (shares := self._hosts.take(_now(), self._config.orchestrator.hosts_per_replica)):
+                await self._hosts_changed.wait()
+            return shares
 
     async def _give_back(self, part: HostShare, *, failed: bool) -> None:
-        async with self._returned:
+        async with self._hosts_changed:
             self._hosts.give_back(part, failed=failed, now=_now())
-            self._returned.notify_all()
+            self._hosts_changed.notify_all()
 
     async def _address(self, part: HostShare) -> str:
         try:
@@ -149,14 +149,14 @@ class ProcessScheduler(WorkerScheduler):
 
     def __init__(self, config: RunConfig, logs: Path, note: Callable[[str], object]) -> None:
         super().__init__(config, logs, note)
-        self._made = 0
-        self._taken: set[int] = set()
+        self._process_count = 0
+        self._used_positions: set[int] = set()
 
     async def _take(self) -> tuple[HostShare, ...]:
-        return tuple(self._new() for _ in range(self._config.orchestrator.hosts_per_replica))
+        return tuple(self._add_host() for _ in range(self._config.orchestrator.hosts_per_replica))
 
     async def _give_back(self, part: HostShare, *, failed: bool) -> None:
-        self._taken.discard(part.position)
+        self._used_positions.discard(part.position)
 
     async def _address(self, part: HostShare) -> str:
         return self._config.orchestrator.advertise_host
@@ -164,14 +164,14 @@ class ProcessScheduler(WorkerScheduler):
     def _command(self, part: HostShare, address: str) -> list[str]:
         return worker_command(self._config, "--address", address, position=part.position)
 
-    def _new(self) -> HostShare:
-        position = next(number for number in range(len(self._taken) + 1) if number not in self._taken)
-        self._taken.add(position)
-        self._made += 1
-        return HostShare(host=f"process_{self._made}", position=position)
+    def _add_host(self) -> HostShare:
+        position = next(number for number in range(len(self._used_positions) + 1) if number not in self._used_positions)
+        self._used_positions.add(position)
+        self._process_count += 1
+        return HostShare(host=f"process_{self._process_count}", position=position)
 
 
-def _bare(host: str) -> str:
+def _without_user(host: str) -> str:
     return host.rpartition("@")[2].casefold()
 
 

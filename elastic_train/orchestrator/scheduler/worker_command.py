@@ -20,11 +20,11 @@ _READ_VARIABLES = 'IFS= read -r line && eval "export $(printf %b "$line")" && ex
 """A script for sh. It takes only the first line of its input, and leaves the rest to the program."""
 
 
-def worker_command(config: RunConfig, *way: str, position: int = 0) -> list[str]:
+def worker_command(config: RunConfig, *connection_arguments: str, position: int = 0) -> list[str]:
     """Return the command line of a host's worker.
 
     Args:
-        way: the arguments by which ``host_worker`` and the controller reach each other.
+        connection_arguments: the arguments by which ``host_worker`` and the controller reach each other.
         position: among the replicas that share the host.
     """
     orchestrator, site = config.orchestrator, Tls.of_site(config.peer_ckpt)
@@ -33,7 +33,7 @@ def worker_command(config: RunConfig, *way: str, position: int = 0) -> list[str]
         "-P",
         "-m",
         "elastic_train.orchestrator.scheduler.host_worker",
-        *way,
+        *connection_arguments,
         *("--folder", current_folder()),
         *("--position", str(position)),
         *("--replicas", str(config.replicas_per_host)),
@@ -47,8 +47,8 @@ def worker_command(config: RunConfig, *way: str, position: int = 0) -> list[str]
 def python_command(config: RunConfig) -> list[str]:
     """Return the command that starts a host's interpreter, with ``given_variables``."""
     # A batch job has them in its environment. Its command begins with the interpreter, which queues rely on.
-    given = given_variables(config) if config.scheduler.kind in ("process", "ssh") else {}
-    settings = ["env", *(f"{name}={value}" for name, value in given.items())] if given else []
+    variables = given_variables(config) if config.scheduler.kind in ("process", "ssh") else {}
+    settings = ["env", *(f"{name}={value}" for name, value in variables.items())] if variables else []
     return [*settings, config.scheduler.python or sys.executable]
 
 
@@ -96,16 +96,16 @@ def remote_worker(config: RunConfig, address: str, *, position: int = 0) -> str:
     return remote_command(config, ["env", *settings, *worker_command(config, "--address", address, position=position)])
 
 
-def remote_command(config: RunConfig, words: Sequence[str]) -> str:
-    """Return the shell command that runs ``words`` on a host. Its input must begin with ``remote_input``."""
+def remote_command(config: RunConfig, command: Sequence[str]) -> str:
+    """Return the shell command that runs ``command`` on a host. Its input must begin with ``remote_input``."""
     reader = ["sh", "-c", _READ_VARIABLES, "sh"] if passed_variables(config) else []
-    return shlex.join(["exec", *reader, *words])
+    return shlex.join(["exec", *reader, *command])
 
 
 def remote_input(config: RunConfig) -> bytes:
     """Return the line that carries the passed variables, if any. On a command line, other users could read them."""
-    words = shlex.join(f"{name}={value}" for name, value in passed_variables(config).items())
-    return os.fsencode(words.replace("\\", "\\\\").replace("\n", "\\n") + "\n") if words else b""
+    assignments = shlex.join(f"{name}={value}" for name, value in passed_variables(config).items())
+    return os.fsencode(assignments.replace("\\", "\\\\").replace("\n", "\\n") + "\n") if assignments else b""
 
 
 def job_request(

@@ -46,7 +46,7 @@ from elastic_train.replica.health.process_watch import ProcessId
 
 logger = logging.getLogger(__name__)
 
-_BEAT_S = 1.0
+_HEARTBEAT_S = 1.0
 """Interval of the controller's heartbeats."""
 _END_S = 10.0
 """How long a host may take to end what runs there."""
@@ -77,45 +77,45 @@ class WorkerLink:
             address: at which other hosts reach it.
             authority: signs its key for that address; None: the run has no TLS.
         """
-        self._address = self._dialled = address
+        self._address = self._dial_name = address
         self._authority = authority
         self._host = host
         self._writer = writer
         self._port: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._over = asyncio.Event()
+        self._closed = asyncio.Event()
         self._exits: dict[str, asyncio.Future[int | None]] = {}
         """The statuses of the watched processes, by pid."""
         self._reading = asyncio.ensure_future(self._read(reader))
-        self._beating = asyncio.ensure_future(self._beat())
+        self._beating = asyncio.ensure_future(self._send_heartbeats())
         self.starts_warm = False
-        """As ``Host.starts_warm``, once ``port`` has returned one."""
+        """As ``Host.starts_warm``, once ``wait_for_port`` has returned one."""
         self.has_ended = False
         """Whether the host has confirmed that all its processes ended."""
 
     @property
-    def is_over(self) -> bool:
+    def is_closed(self) -> bool:
         """Whether the connection has ended."""
-        return self._over.is_set()
+        return self._closed.is_set()
 
-    async def port(self) -> int | None:
+    async def wait_for_port(self) -> int | None:
         """Wait for the worker's port. Return None if the connection ends first."""
-        over = asyncio.ensure_future(self._over.wait())
-        ends: set[asyncio.Future[Any]] = {self._port, over}
+        closed = asyncio.ensure_future(self._closed.wait())
+        futures: set[asyncio.Future[Any]] = {self._port, closed}
         try:
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            over.cancel()
+            closed.cancel()
         return self._port.result() if self._port.done() else None
 
     def attach(self, name: str) -> Any:
-        """Attach to the worker once ``port`` has returned one, and return its HostMesh."""
-        address = monarch_address(self._dialled, self._port.result(), tls=self._authority is not None)
+        """Attach to the worker once ``wait_for_port`` has returned one, and return its HostMesh."""
+        address = monarch_address(self._dial_name, self._port.result(), tls=self._authority is not None)
         # Monarch takes no other value here. It checks certificates by the address's scheme.
         return attach_to_workers(name=name, ca="trust_all_connections", workers=[address])
 
-    async def over(self) -> None:
+    async def wait_closed(self) -> None:
         """Returns when the connection has ended."""
-        await self._over.wait()
+        await self._closed.wait()
 
     async def exit_status(self, process: ProcessId) -> int | None:
         """As ``Host.exit_status``."""
@@ -136,7 +136,7 @@ class WorkerLink:
             if self._writer.can_write_eof():
                 self._writer.write_eof()
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._over.wait(), _END_S)
+            await asyncio.wait_for(self._closed.wait(), _END_S)
         self.close()
         return self.has_ended
 
@@ -150,10 +150,10 @@ class WorkerLink:
         """Inject a host failure: kill everything on it at once, without confirmation."""
         self._writer.write(f"{STRIKE}\n".encode())
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         while not self._writer.is_closing():
             self._writer.write(b"\n")
-            await asyncio.sleep(_BEAT_S)
+            await asyncio.sleep(_HEARTBEAT_S)
 
     async def _read(self, reader: asyncio.StreamReader) -> None:
         try:
@@ -164,7 +164,7 @@ class WorkerLink:
                     case [word, port] if word == PORT and _is_port(port):
                         self._answer_claim(int(port))
                     case [word, port, *name] if word == LISTENING and _is_port(port) and not self._port.done():
-                        self._dialled = name[0] if name else self._address
+                        self._dial_name = name[0] if name else self._address
                         self.starts_warm = name[1:] == [WARM]
                         self._port.set_result(int(port))
                     case [word, pid, *status] if word == EXITED and all(map(_is_status, status)):
@@ -179,7 +179,7 @@ class WorkerLink:
         except ValueError:
             logger.error("%s sent an overlong line, so its connection ends", self._host)
         finally:
-            self._over.set()
+            self._closed.set()
 
     def _answer_claim(self, port: int) -> None:
         self._send(f"{PORT} {'' if (self._address, port) in _used_ports else UNUSED}")
@@ -221,20 +221,20 @@ class JobWorkers:
     @property
     def workers(self) -> list[ConnectedWorker]:
         """The connected workers, by host index."""
-        return [self._workers[part] for part in sorted(self._workers)]
+        return [self._workers[host_index] for host_index in sorted(self._workers)]
 
     async def complete(self) -> list[ConnectedWorker]:
         """Wait for all workers, and return them by host index."""
         await self._complete.wait()
         return self.workers
 
-    def wants(self, part: int) -> bool:
+    def expects(self, host_index: int) -> bool:
         """Whether the worker with that host index is still expected."""
-        return 0 <= part < self._size and part not in self._workers
+        return 0 <= host_index < self._size and host_index not in self._workers
 
-    def add(self, part: int, worker: ConnectedWorker) -> None:
+    def add(self, host_index: int, worker: ConnectedWorker) -> None:
         """Add a connected worker."""
-        self._workers[part] = worker
+        self._workers[host_index] = worker
         if len(self._workers) == self._size:
             self._complete.set()
 
@@ -301,12 +301,18 @@ class WorkerRendezvous:
             return
         # Without its line end, the greeting was cut off.
         match hello.decode(errors="replace").split() if hello.endswith(b"\n") else []:
-            case [word, token, job, part, address, host] if word == CALL and part.isdecimal() and _is_address(address):
+            case [word, token, job, host_index, address, host] if (
+                word == CALL and host_index.isdecimal() and _is_address(address)
+            ):
                 workers = self._jobs.get(job)
-                if hmac.compare_digest(token.encode(), self.token.encode()) and workers and workers.wants(int(part)):
+                if (
+                    hmac.compare_digest(token.encode(), self.token.encode())
+                    and workers
+                    and workers.expects(int(host_index))
+                ):
                     logger.info("%s (%s) connected for job %s", host, address, job)
                     workers.add(
-                        int(part),
+                        int(host_index),
                         ConnectedWorker(
                             host=host, address=address, link=WorkerLink(host, reader, writer, address, self._authority)
                         ),
@@ -316,7 +322,7 @@ class WorkerRendezvous:
         writer.close()
 
 
-def reached_at(address: str, port: int) -> str:
+def rendezvous_address(address: str, port: int) -> str:
     """Return the host:port that workers connect to."""
     return f"{bracketed(address)}:{port}"
 

@@ -41,7 +41,7 @@ _LOGOUT_S = 5.0
 """How long the program may go on after it has closed its output."""
 
 _PAUSE_MAX_S = 30.0
-_MARK_BYTES = 4
+_SUFFIX_BYTES = 4
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,18 +57,18 @@ class RemoteWorker:
     """One worker, and the local program that starts it."""
 
     def __init__(
-        self, host: str, words: Sequence[str], log: Path, program: str = "its remote shell", first_input: bytes = b""
+        self, host: str, command: Sequence[str], log: Path, program: str = "its remote shell", first_input: bytes = b""
     ) -> None:
         """
         Args:
-            words: the program and its arguments.
+            command: the program and its arguments.
             log: file for the host's output.
             program: the program's name in messages.
             first_input: what the program reads before the link's first line.
         """
         self._first_input = first_input
         self._host = host
-        self._words = words
+        self._command = command
         self._log = log
         self._program = program
         self._process: asyncio.subprocess.Process | None = None
@@ -84,7 +84,7 @@ class RemoteWorker:
             with contextlib.closing(Relay(self._log)) as log:
                 log.write(_LOG_BEGIN)
                 self._process = process = await asyncio.create_subprocess_exec(
-                    *self._words,
+                    *self._command,
                     stdin=asyncio.subprocess.PIPE,
                     stdout=asyncio.subprocess.PIPE,
                     stderr=log.descriptor,
@@ -92,17 +92,17 @@ class RemoteWorker:
                     start_new_session=True,
                 )
         except OSError as error:
-            raise HostFailed(f"{self._program} {self._words[0]} cannot be started ({error.strerror})") from error
+            raise HostFailed(f"{self._program} {self._command[0]} cannot be started ({error.strerror})") from error
         assert process.stdout is not None
         assert process.stdin is not None
         process.stdin.write(self._first_input)
         self._link = WorkerLink(self._host, process.stdout, process.stdin, address, authority)
         try:
-            port = await asyncio.wait_for(self._link.port(), timeout_s)
+            port = await asyncio.wait_for(self._link.wait_for_port(), timeout_s)
         except TimeoutError as error:
             raise HostFailed(f"it did not start a worker within scheduler.start_timeout_s = {timeout_s:g} s") from error
         if port is None:
-            raise HostFailed(f"{await self.lost()}{await self._last_log_line(log)}")
+            raise HostFailed(f"{await self.lost()}{await self._read_last_log_line(log)}")
         return port
 
     @property
@@ -119,7 +119,7 @@ class RemoteWorker:
         """Wait for the program to exit, and describe the exit."""
         assert self._process is not None
         assert self._link is not None
-        await self._link.over()
+        await self._link.wait_closed()
         code = await self._process.wait()
         return f"{self._program} ended by signal {-code}" if code < 0 else f"{self._program} ended with code {code}"
 
@@ -135,7 +135,7 @@ class RemoteWorker:
             return True
         await link.end()
         try:
-            if link.is_over:
+            if link.is_closed:
                 # An ssh that is killed while it logs out may reset its connection. A reset is sent only once: if the
                 # network loses it, the session stays on the host until TCP's keepalive, two hours later.
                 with contextlib.suppress(TimeoutError):
@@ -152,16 +152,16 @@ class RemoteWorker:
         assert self._link is not None
         self._link.strike()
 
-    async def _last_log_line(self, relay: Relay) -> str:
+    async def _read_last_log_line(self, relay: Relay) -> str:
         # The relay's end shows that the disk answers.
         if not await from_storage(relay.wait, _LOG_WAIT_S) or relay.has_failed:
             return ""
-        tail = await from_storage(_tail, self._log)
+        tail = await from_storage(_read_tail, self._log)
         reason = last_words(tail.rpartition(_LOG_BEGIN)[2].decode(errors="replace"))
         return f": {reason}" if reason else ""
 
 
-def _tail(path: Path) -> bytes:
+def _read_tail(path: Path) -> bytes:
     with contextlib.suppress(OSError), path.open("rb") as log:
         log.seek(max(0, os.fstat(log.fileno()).st_size - _LOG_TAIL_BYTES))
         return log.read()
@@ -172,7 +172,7 @@ def _tail(path: Path) -> bytes:
 class WorkerHost(Host):
     """A share of a host, and its worker."""
 
-    part: HostShare
+    share: HostShare
     worker: RemoteWorker
 
     async def lost(self) -> str:
@@ -200,8 +200,8 @@ class WorkerScheduler(Scheduler):
         self._config = config
         self._logs = logs
         self._note = note
-        self._given = 0
-        self._mark = secrets.token_hex(_MARK_BYTES)
+        self._host_count = 0
+        self._run_suffix = secrets.token_hex(_SUFFIX_BYTES)
         """Distinguishes this run's files on a host from those of other runs."""
 
     @abstractmethod
@@ -237,56 +237,56 @@ class WorkerScheduler(Scheduler):
             self._note(f"{name}: no hosts: {failure}")
 
         return await retry_until_cancelled(HostFailed, on_failure=on_failure, pause_max_s=_PAUSE_MAX_S)(
-            self._allocation, name
+            self._try_allocate, name
         )
 
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
-        gone_by = _now() + within_s
+        deadline = _now() + within_s
         hosts = [host for host in allocation.hosts if isinstance(host, WorkerHost)]
         silent: list[WorkerHost] = []
         try:
             ended = await asyncio.gather(*(host.worker.end() for host in hosts))
             silent = [host for host, has_ended in zip(hosts, ended, strict=True) if not has_ended]
             if silent:
-                await asyncio.sleep(gone_by - _now())
+                await asyncio.sleep(deadline - _now())
         finally:
             for host in hosts:
                 # If some hosts were lost, only those count as failed.
-                await self._give_back(host.part, failed=failed and (host in silent or not silent))
+                await self._give_back(host.share, failed=failed and (host in silent or not silent))
 
-    async def _allocation(self, name: str) -> Allocation:
-        parts = await self._take()
-        starts = [asyncio.ensure_future(self._start(part)) for part in parts]
+    async def _try_allocate(self, name: str) -> Allocation:
+        shares = await self._take()
+        starts = [asyncio.ensure_future(self._start(share)) for share in shares]
         try:
             return Allocation(name=name, hosts=tuple(await asyncio.gather(*starts)))
         except HostFailed:
-            failed = await self._give_up(parts, starts)
-            raise HostFailed("; ".join(f"{part.host} cannot be used: {why}" for part, why in failed)) from None
+            failed = await self._release_incomplete(shares, starts)
+            raise HostFailed("; ".join(f"{share.host} cannot be used: {error}" for share, error in failed)) from None
         except BaseException:
-            await self._give_up(parts, starts)
+            await self._release_incomplete(shares, starts)
             raise
 
-    async def _give_up(
-        self, parts: Sequence[HostShare], starts: Sequence[asyncio.Future[WorkerHost]]
+    async def _release_incomplete(
+        self, shares: Sequence[HostShare], starts: Sequence[asyncio.Future[WorkerHost]]
     ) -> list[tuple[HostShare, HostFailed]]:
         """Release the hosts of an incomplete allocation. Return the failed ones with their errors."""
         for start in starts:
             start.cancel()
         failed = []
-        for part, started in zip(parts, await asyncio.gather(*starts, return_exceptions=True), strict=True):
+        for share, started in zip(shares, await asyncio.gather(*starts, return_exceptions=True), strict=True):
             if isinstance(started, WorkerHost):
                 await started.worker.end()
             if isinstance(started, HostFailed):
-                failed.append((part, started))
-            await self._give_back(part, failed=isinstance(started, HostFailed))
+                failed.append((share, started))
+            await self._give_back(share, failed=isinstance(started, HostFailed))
         return failed
 
-    async def _start(self, part: HostShare) -> WorkerHost:
-        address = await self._address(part)
-        self._given += 1
-        mesh_name, place = f"host_{self._given}", f"{part.host}.{self._given}-{self._mark}"
-        command = self._command(part, address)
-        worker = RemoteWorker(part.host, command, self._logs / f"{place}.log", self.program, self._first_input())
+    async def _start(self, share: HostShare) -> WorkerHost:
+        address = await self._address(share)
+        self._host_count += 1
+        mesh_name, unique_name = f"host_{self._host_count}", f"{share.host}.{self._host_count}-{self._run_suffix}"
+        command = self._command(share, address)
+        worker = RemoteWorker(share.host, command, self._logs / f"{unique_name}.log", self.program, self._first_input())
         try:
             await worker.start(self._config.scheduler.start_timeout_s, address, authority_of(self._config))
             mesh = worker.attach(mesh_name)
@@ -294,12 +294,12 @@ class WorkerScheduler(Scheduler):
             await worker.end()
             raise
         return WorkerHost(
-            name=part.host,
+            name=share.host,
             mesh=mesh,
             address=address,
-            place=place,
+            place=unique_name,
             starts_warm=worker.starts_warm,
-            part=part,
+            share=share,
             worker=worker,
         )
 

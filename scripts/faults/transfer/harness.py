@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import torch
@@ -40,12 +40,12 @@ _IDLE_S = 6.0
 _TAKEN_S = 5.0
 _WAIT_S = 90.0
 """Timeout of each wait, far above the normal duration."""
-_LOOK_S = 0.05
-_LEAVE_S = 10.0
+_POLL_S = 0.05
+_EXIT_S = 10.0
 _CROWD = 200
 """Connections of strangers before the transfers, and again in their middle."""
 _LINGERING = 100
-_IMPATIENCE_S = 1.0
+_CONNECT_S = 1.0
 
 Sections = dict[str, dict[str, torch.Tensor]]
 
@@ -53,7 +53,7 @@ RESULTS = "transfers.jsonl"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Account:
+class TrialResult:
     """The result of a trial."""
 
     results: Mapping[int, JoinerResult]
@@ -63,6 +63,11 @@ class Account:
     """Why it failed; empty if it passed."""
 
 
+class _Child(NamedTuple):
+    process: BaseProcess
+    connection: Connection
+
+
 class TransferTrial:
     """One trial in real processes. It is used once, by :meth:`run`."""
 
@@ -70,123 +75,123 @@ class TransferTrial:
         self._plan = plan
         self._context = peer_context(__name__)
         self._token = secrets.token_hex(16)
-        self._donors: list[tuple[BaseProcess, Connection]] = []
-        self._joiners: list[tuple[BaseProcess, Connection]] = []
-        self._crowd: tuple[BaseProcess, Connection] | None = None
-        self._held: list[DonorState] = []
-        self._endings: dict[int, JoinerResult] = {}
+        self._donors: list[_Child] = []
+        self._joiners: list[_Child] = []
+        self._crowd: _Child | None = None
+        self._states: list[DonorState] = []
+        self._results: dict[int, JoinerResult] = {}
 
-    def run(self) -> Account:
+    def run(self) -> TrialResult:
         """Run the trial until all its processes have ended."""
         began = time.monotonic()
         reasons: list[str] = []
         try:
-            self._play(reasons)
+            self._run_transfers(reasons)
         except PeerFailed as error:
             reasons.append(str(error))
         finally:
             reasons += self._end_all()
-        return Account(
-            results=self._endings,
+        return TrialResult(
+            results=self._results,
             wall_s=time.monotonic() - began,
-            reasons=(*reasons, *judge(self._plan, self._held, self._endings)),
+            reasons=(*reasons, *judge(self._plan, self._states, self._results)),
         )
 
-    def _play(self, reasons: list[str]) -> None:
+    def _run_transfers(self, reasons: list[str]) -> None:
         plan = self._plan
-        self._donors = [self._start(_give, self._token, plan, slot) for slot in range(plan.donors)]
-        self._held = [self._answer(slot) for slot in range(plan.donors)]
+        self._donors = [self._start(_run_donor, self._token, plan, slot) for slot in range(plan.donors)]
+        self._states = [self._receive(slot) for slot in range(plan.donors)]
         if plan.fault == "strangers":
-            self._crowd = self._start(_crowd, [held.address for held in self._held])
+            self._crowd = self._start(_run_crowd, [state.address for state in self._states])
             self._gather_crowd()
-        with contextlib.closing(self._proxy()) as proxy:
+        with contextlib.closing(self._start_proxy()) as proxy:
             donors = [Donor(slot=slot, incarnation=0, address=address) for slot, address in enumerate(proxy.addresses)]
             self._joiners = [
-                self._start(_join, self._token, number, [donors[slot] for slot in order], donors)
+                self._start(_run_joiner, self._token, number, [donors[slot] for slot in order], donors)
                 for number, order in enumerate(plan.orders)
             ]
-            if self._await_moment(proxy):
-                self._strike()
+            if self._await_fault_point(proxy):
+                self._inject_fault()
             else:
                 reasons.append("the transfers ended before the fault could strike")
             proxy.release()
-            for number, (process, end) in enumerate(self._joiners):
-                self._endings[number] = answer_of(end, f"joiner {number}", _WAIT_S)
-                process.join(_LEAVE_S)
+            for number, (process, connection) in enumerate(self._joiners):
+                self._results[number] = answer_of(connection, f"joiner {number}", _WAIT_S)
+                process.join(_EXIT_S)
 
-    def _proxy(self) -> FaultProxy:
+    def _start_proxy(self) -> FaultProxy:
         plan = self._plan
-        addresses = [held.address for held in self._held]
+        addresses = [state.address for state in self._states]
         if plan.fault == "mislead":
             return FaultProxy(addresses, NetworkFault.MISLEAD, plan.manifest_byte)
-        act = NetworkFault.FLIP if plan.fault == "flip" else NetworkFault.STALL
-        return FaultProxy(addresses, act, int(plan.fraction * plan.mib * MIB * len(plan.orders)))
+        network_fault = NetworkFault.FLIP if plan.fault == "flip" else NetworkFault.STALL
+        return FaultProxy(addresses, network_fault, int(plan.fraction * plan.mib * MIB * len(plan.orders)))
 
-    def _await_moment(self, proxy: FaultProxy) -> bool:
+    def _await_fault_point(self, proxy: FaultProxy) -> bool:
         """Return whether the proxy injected its fault before all joiners ended."""
         deadline = time.monotonic() + _WAIT_S
-        while not proxy.acted.wait(_LOOK_S):
-            if all(end.poll() for _, end in self._joiners) or time.monotonic() > deadline:
+        while not proxy.acted.wait(_POLL_S):
+            if all(connection.poll() for _, connection in self._joiners) or time.monotonic() > deadline:
                 return proxy.acted.is_set()
         return True
 
-    def _strike(self) -> None:
+    def _inject_fault(self) -> None:
         """Inject the fault. All forwarded bytes have arrived, and the donors are stalled meanwhile."""
         match self._plan.fault:
             case "kill" | "primary" | "most":
                 for slot in self._plan.struck:
-                    self._donors[slot][0].kill()
+                    self._donors[slot].process.kill()
                 for slot in self._plan.struck:
-                    self._donors[slot][0].join(_LEAVE_S)
+                    self._donors[slot].process.join(_EXIT_S)
             case "stop":
                 for slot in self._plan.struck:
-                    os.kill(self._donors[slot][0].pid or 0, signal.SIGSTOP)
+                    os.kill(self._donors[slot].process.pid or 0, signal.SIGSTOP)
             case "retire":
-                self._order(self._plan.struck, "retire", self._plan.section)
+                self._send_command(self._plan.struck, "retire", self._plan.section)
             case "publish":
-                self._order(range(self._plan.donors), "publish", 1)
+                self._send_command(range(self._plan.donors), "publish", 1)
             case "overtake":
-                self._order(self._plan.struck, "publish", 2)
+                self._send_command(self._plan.struck, "publish", 2)
             case "strangers":
                 self._gather_crowd()
 
     def _gather_crowd(self) -> None:
         if self._crowd is not None:
-            self._crowd[1].send(_CROWD)
-            answer_of(self._crowd[1], "the crowd", _WAIT_S)
+            self._crowd.connection.send(_CROWD)
+            answer_of(self._crowd.connection, "the crowd", _WAIT_S)
 
-    def _order(self, slots: Collection[int], *order: Any) -> None:
+    def _send_command(self, slots: Collection[int], *command: Any) -> None:
         for slot in slots:
             try:
-                self._donors[slot][1].send(order)
+                self._donors[slot].connection.send(command)
             except OSError as error:
                 raise PeerFailed(f"donor {slot} is gone") from error
         for slot in slots:
-            self._answer(slot)
+            self._receive(slot)
 
-    def _answer(self, slot: int) -> Any:
-        return answer_of(self._donors[slot][1], f"donor {slot}", _WAIT_S)
+    def _receive(self, slot: int) -> Any:
+        return answer_of(self._donors[slot].connection, f"donor {slot}", _WAIT_S)
 
-    def _start(self, target: Callable[..., None], *arguments: Any) -> tuple[BaseProcess, Connection]:
-        ours, theirs = self._context.Pipe()
-        process = self._context.Process(target=target, args=(theirs, *arguments), daemon=True)
+    def _start(self, target: Callable[..., None], *arguments: Any) -> _Child:
+        parent_end, child_end = self._context.Pipe()
+        process = self._context.Process(target=target, args=(child_end, *arguments), daemon=True)
         process.start()
-        theirs.close()
-        return process, ours
+        child_end.close()
+        return _Child(process, parent_end)
 
     def _end_all(self) -> list[str]:
         """End all processes. Report those that should have exited already, or could not be killed."""
         left = [
             f"joiner {number} was still there after its transfer"
             for number, (process, _) in enumerate(self._joiners)
-            if number in self._endings and process.is_alive()
+            if number in self._results and process.is_alive()
         ]
         started = [*self._donors, *self._joiners, *([] if self._crowd is None else [self._crowd])]
         for process, _ in started:
             process.kill()
-        for process, end in started:
-            process.join(_LEAVE_S)
-            end.close()
+        for process, connection in started:
+            process.join(_EXIT_S)
+            connection.close()
         return left + [f"process {process.pid} could not be ended" for process, _ in started if process.is_alive()]
 
 
@@ -197,12 +202,12 @@ def make_section(section: str, size: int, seed: int, content: object) -> dict[st
         seed: decides their shapes.
         content: decides what is in them.
     """
-    chance = random.Random(f"{section} {seed}")
-    shares = [chance.random() ** 3 for _ in range(_TENSORS)]
+    rng = random.Random(f"{section} {seed}")
+    shares = [rng.random() ** 3 for _ in range(_TENSORS)]
     generator = torch.Generator().manual_seed(random.Random(f"{section} {content}").getrandbits(60))
     tensors: dict[str, torch.Tensor] = {}
     for index, share in enumerate(shares):
-        dtype = chance.choice(_DTYPES)
+        dtype = rng.choice(_DTYPES)
         numel = int(size * share / sum(shares)) // dtype.itemsize if index else 0
         raw = torch.randint(0, 256, (numel * dtype.itemsize,), dtype=torch.uint8, generator=generator)
         tensors[f"layers.{index}.{section}"] = raw.view(dtype)
@@ -228,12 +233,12 @@ class _Donor:
         self._server.publish(self._snapshot)
 
     @property
-    def held(self) -> DonorState:
+    def state(self) -> DonorState:
         hashes = {section: hash_tensors(tensors) for section, tensors in self._snapshot.sections.items()}
         return DonorState(address=self._server.address, header=dict(self._snapshot.header), hashes=hashes)
 
-    def obey(self, order: str, argument: Any) -> None:
-        match order:
+    def handle(self, command: str, argument: Any) -> None:
+        match command:
             case "retire":
                 self._snapshot.retire(argument)
                 for tensor in self._snapshot.sections[argument].values():
@@ -254,16 +259,18 @@ def _filled(state: Sections, value: int) -> Sections:
     }
 
 
-def _give(connection: Connection, token: str, plan: Plan, slot: int) -> None:
+def _run_donor(connection: Connection, token: str, plan: Plan, slot: int) -> None:
     with child_setup(connection, "", f"donor {slot}"):
-        giver = _Donor(token, plan, slot)
-        connection.send(giver.held)
+        donor = _Donor(token, plan, slot)
+        connection.send(donor.state)
         while True:
-            giver.obey(*connection.recv())
+            donor.handle(*connection.recv())
             connection.send(None)
 
 
-def _join(connection: Connection, token: str, number: int, first: Sequence[Donor], donors: Sequence[Donor]) -> None:
+def _run_joiner(
+    connection: Connection, token: str, number: int, first: Sequence[Donor], donors: Sequence[Donor]
+) -> None:
     with child_setup(connection, "", f"joiner {number}"):
         connection.send(_fetch(token, f"{100 + number}.0", first, donors))
 
@@ -308,19 +315,19 @@ def _threads() -> tuple[str, ...]:
     return tuple(thread.name for thread in threading.enumerate() if thread is not threading.main_thread())
 
 
-def _crowd(connection: Connection, addresses: Sequence[str]) -> None:
+def _run_crowd(connection: Connection, addresses: Sequence[str]) -> None:
     with child_setup(connection, "", "the crowd"):
-        ways = _rude_ways(addresses)
+        strangers = _connect_strangers(addresses)
         while True:
             for _ in range(connection.recv()):
-                next(ways)
+                next(strangers)
             connection.send(None)
             # Keep connecting until the next command.
             while not connection.poll():
-                next(ways)
+                next(strangers)
 
 
-def _rude_ways(addresses: Sequence[str]) -> Iterator[None]:
+def _connect_strangers(addresses: Sequence[str]) -> Iterator[None]:
     """Each time, one more stranger does something at one of the addresses; the last ones stay."""
     lingering: deque[socket.socket] = deque()
     greetings = (
@@ -330,13 +337,13 @@ def _rude_ways(addresses: Sequence[str]) -> Iterator[None]:
         b"\x16\x03\x01" + bytes(range(256)) * 8,
         b"POST /taken HTTP/1.1\r\n" + b"X: y\r\n" * 5000,
     )
-    chance = random.Random(0)
+    rng = random.Random(0)
     while True:
-        parts = urlsplit(chance.choice(addresses))
+        parts = urlsplit(rng.choice(addresses))
         with contextlib.suppress(OSError):
-            connection = socket.create_connection((parts.hostname, parts.port), _IMPATIENCE_S)
+            connection = socket.create_connection((parts.hostname, parts.port), _CONNECT_S)
             lingering.append(connection)
-            connection.sendall(chance.choice(greetings))
+            connection.sendall(rng.choice(greetings))
         if len(lingering) > _LINGERING:
             lingering.popleft().close()
         yield
@@ -349,17 +356,17 @@ def make(fault: str, seed: int) -> Trial:
     the joiners had to fetch again.
     """
     plan = draw(fault, seed)
-    account = TransferTrial(plan).run()
-    results = account.results.values()
+    outcome = TransferTrial(plan).run()
+    results = outcome.results.values()
     return Trial(
         kind=fault,
         seed=seed,
         fault=str(plan),
-        wall_s=round(account.wall_s, 1),
+        wall_s=round(outcome.wall_s, 1),
         counts={
             "joiners": len(plan.orders),
-            "without_donor": sum(bool(ending.error) for ending in results),
-            "refetched_bytes": sum(ending.refetched for ending in results),
+            "without_donor": sum(bool(result.error) for result in results),
+            "refetched_bytes": sum(result.refetched for result in results),
         },
-        reasons=account.reasons,
+        reasons=outcome.reasons,
     )

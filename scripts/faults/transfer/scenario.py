@@ -28,7 +28,7 @@ OUTER_STEP = 7
 _MOST = 3
 _LEAST_MIB, _MOST_MIB = 8, 64
 _FRACTIONS = (0.1, 0.5, 0.9)
-_ON_THE_WAY = ("flip", "mislead")
+_NETWORK_FAULTS = ("flip", "mislead")
 _IN_MANIFESTS = 6000
 """Bytes: no more than two manifests have."""
 MIB = 1 << 20
@@ -70,29 +70,27 @@ class Plan:
 
 def draw(fault: str, seed: int) -> Plan:
     """The trial of that seed."""
-    chance = random.Random(f"{fault} {seed}")
-    donors = chance.randint(2 if fault == "most" else 1, _MOST)
-    orders = tuple(
-        tuple(chance.sample(range(donors), chance.randint(1, donors))) for _ in range(chance.randint(1, _MOST))
-    )
+    rng = random.Random(f"{fault} {seed}")
+    donors = rng.randint(2 if fault == "most" else 1, _MOST)
+    orders = tuple(tuple(rng.sample(range(donors), rng.randint(1, donors))) for _ in range(rng.randint(1, _MOST)))
     struck: tuple[int, ...] = ()
     match fault:
         case "kill" | "stop" | "retire" | "overtake":
-            struck = (chance.randrange(donors),)
+            struck = (rng.randrange(donors),)
         case "primary":
             struck = orders[0][:1]
         case "most":
-            struck = tuple(sorted(chance.sample(range(donors), donors - 1)))
+            struck = tuple(sorted(rng.sample(range(donors), donors - 1)))
     return Plan(
         fault=fault,
         seed=seed,
         donors=donors,
         orders=orders,
-        mib=chance.randint(_LEAST_MIB, _MOST_MIB),
-        fraction=chance.choice(_FRACTIONS),
+        mib=rng.randint(_LEAST_MIB, _MOST_MIB),
+        fraction=rng.choice(_FRACTIONS),
         struck=struck,
-        section=chance.choice((INNER, OUTER)) if fault == "retire" else "",
-        manifest_byte=chance.randrange(_IN_MANIFESTS) if fault == "mislead" else 0,
+        section=rng.choice((INNER, OUTER)) if fault == "retire" else "",
+        manifest_byte=rng.randrange(_IN_MANIFESTS) if fault == "mislead" else 0,
     )
 
 
@@ -128,46 +126,46 @@ class JoinerResult:
     """Those that were left when it had ended."""
 
 
-def judge(plan: Plan, held: Sequence[DonorState], results: Mapping[int, JoinerResult]) -> list[str]:
+def judge(plan: Plan, states: Sequence[DonorState], results: Mapping[int, JoinerResult]) -> list[str]:
     """Return all violations, one sentence each.
 
     Args:
-        held: by slot.
+        states: by slot.
         results: by joiner; one that is not there did not end.
     """
-    found: list[str] = []
-    failed = [number for number, ending in results.items() if ending.error]
+    violations: list[str] = []
+    failed = [number for number, result in results.items() if result.error]
     for number, _ in enumerate(plan.orders):
-        if (ending := results.get(number)) is None:
-            found.append(f"joiner {number} did not end")
+        if (result := results.get(number)) is None:
+            violations.append(f"joiner {number} did not end")
             continue
-        found += [f"joiner {number} {complaint}" for complaint in _complaints(plan, held, ending)]
-    if plan.fault in _ON_THE_WAY:
+        violations += [f"joiner {number} {complaint}" for complaint in _complaints(plan, states, result)]
+    if plan.fault in _NETWORK_FAULTS:
         # It strikes one joiner on the way from one donor.
         if len(failed) > (plan.donors == 1):
-            found.append(f"one bit was flipped, and {len(failed)} joiners failed: {results[failed[0]].error}")
-        if plan.fault == "flip" and not failed and not any(ending.refetched for ending in results.values()):
-            found.append("no joiner noticed the flipped bit")
+            violations.append(f"one bit was flipped, and {len(failed)} joiners failed: {results[failed[0]].error}")
+        if plan.fault == "flip" and not failed and not any(result.refetched for result in results.values()):
+            violations.append("no joiner noticed the flipped bit")
     elif failed and len(plan.struck) < plan.donors:
-        found.append(f"joiner {failed[0]} failed with a sound donor at hand: {results[failed[0]].error}")
-    return found
+        violations.append(f"joiner {failed[0]} failed with a sound donor at hand: {results[failed[0]].error}")
+    return violations
 
 
-def _complaints(plan: Plan, held: Sequence[DonorState], ending: JoinerResult) -> list[str]:
-    found: list[str] = []
-    if ending.threads:
-        found.append(f"has left threads behind: {', '.join(ending.threads)}")
-    if plan.fault not in _ON_THE_WAY and (innocent := sorted(set(ending.lost) - set(plan.struck))):
-        found.append(f"gave up {innocent}, which nothing had struck")
-    if ending.error:
-        return found if ending.failed else [*found, f"ended in something else: {ending.error}"]
-    if ending.primary not in range(len(held)):
-        return [*found, f"has the state of {ending.primary}, which was no donor"]
-    if not ending.confirmed and ending.primary not in plan.struck:
-        found.append(f"could not tell replica {ending.primary} that the state arrived")
-    primary = held[ending.primary]
-    if ending.header != primary.header:
-        found.append(f"has another header than replica {ending.primary}")
-    if ending.hashes != primary.hashes:
-        found.append(f"has another state than replica {ending.primary}")
-    return found
+def _complaints(plan: Plan, states: Sequence[DonorState], result: JoinerResult) -> list[str]:
+    violations: list[str] = []
+    if result.threads:
+        violations.append(f"has left threads behind: {', '.join(result.threads)}")
+    if plan.fault not in _NETWORK_FAULTS and (healthy := sorted(set(result.lost) - set(plan.struck))):
+        violations.append(f"gave up {healthy}, which nothing had struck")
+    if result.error:
+        return violations if result.failed else [*violations, f"ended in something else: {result.error}"]
+    if result.primary not in range(len(states)):
+        return [*violations, f"has the state of {result.primary}, which was no donor"]
+    if not result.confirmed and result.primary not in plan.struck:
+        violations.append(f"could not tell replica {result.primary} that the state arrived")
+    primary = states[result.primary]
+    if result.header != primary.header:
+        violations.append(f"has another header than replica {result.primary}")
+    if result.hashes != primary.hashes:
+        violations.append(f"has another state than replica {result.primary}")
+    return violations

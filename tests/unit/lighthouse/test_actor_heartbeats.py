@@ -20,14 +20,14 @@ from tests.support.waiting import wait_until
 def test_a_replica_is_alive_until_its_heartbeat_expires_or_its_end_is_known():
     clock = ManualClock()
     registry = Registry(clock)
-    registry.heartbeat(0, 0, "silent", 5000)
-    registry.heartbeat(1, 0, "killed", 5000)
+    registry.record_heartbeat(0, 0, "silent", 5000)
+    registry.record_heartbeat(1, 0, "killed", 5000)
     clock.advance(4.9)
     assert registry.alive() == ["silent", "killed"]
-    registry.ended(1, 0)
+    registry.record_ended(1, 0)
     assert registry.alive() == ["silent"]
-    registry.heartbeat(1, 1, "successor", 5000)
-    registry.heartbeat(1, 0, "delayed", 5000)
+    registry.record_heartbeat(1, 1, "successor", 5000)
+    registry.record_heartbeat(1, 0, "delayed", 5000)
     clock.advance(0.2)
     assert registry.alive() == ["successor"]
 

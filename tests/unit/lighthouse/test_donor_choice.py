@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.clock import ManualClock
-from elastic_train.lighthouse.donor_choice import LEASE_S, DonorRequest, HeldState, Holder, Leases, choose
+from elastic_train.lighthouse.donor_choice import LEASE_S, DonorRequest, HeldState, Holder, Leases, choose_donors
 from elastic_train.lighthouse.members import Member, PeerEntry
 from elastic_train.lighthouse.registry import IncarnationEnded, Registry
 
@@ -52,7 +52,7 @@ HOLDERS = st.lists(
 
 
 def chosen(made: DonorRequest, *holders: Holder) -> list[int]:
-    choice = choose(made, holders)
+    choice = choose_donors(made, holders)
     return [] if choice is None else [donor.slot for donor in choice.donors]
 
 
@@ -98,29 +98,29 @@ def test_no_more_are_named_than_can_be_used() -> None:
 def test_a_choice_is_as_wished_and_no_matter_of_order(
     made: DonorRequest, holders: list[Holder], random: Random
 ) -> None:
-    choice = choose(made, holders)
+    choice = choose_donors(made, holders)
     random.shuffle(holders)
-    assert choose(made, holders) == choice
-    able = [held for held in holders if made.may_take_from(held)]
-    steps = [held.outer_step for one in able for held in one.held if made.takes(held)]
+    assert choose_donors(made, holders) == choice
+    eligible = [held for held in holders if made.may_take_from(held)]
+    steps = [held.outer_step for one in eligible for held in one.held if made.accepts(held)]
     if choice is None:
         assert steps == []
         return
     assert choice.state.outer_step == max(steps)
     assert 1 <= len(choice.donors) <= made.count
-    assert all(donor in able and choice.state in donor.held for donor in choice.donors)
-    left_out = [held for held in able if choice.state in held.held and held not in choice.donors]
+    assert all(donor in eligible and choice.state in donor.held for donor in choice.donors)
+    left_out = [held for held in eligible if choice.state in held.held and held not in choice.donors]
     assert max(donor.load for donor in choice.donors) <= min((held.load for held in left_out), default=99)
     assert left_out == [] or len(choice.donors) == made.count
 
 
 def test_a_lease_lasts_until_its_joiner_is_done_or_asks_again() -> None:
     leases = Leases()
-    leases.give((5, 0), [(0, 0), (1, 0)], now=0.0)
-    leases.give((6, 0), [(1, 0)], now=0.0)
+    leases.grant((5, 0), [(0, 0), (1, 0)], now=0.0)
+    leases.grant((6, 0), [(1, 0)], now=0.0)
     assert leases.load(none_is_dead, now=1.0) == {(0, 0): 1, (1, 0): 2}
     # One that helps those that it has already.
-    leases.give((5, 0), [(2, 0)], now=1.0)
+    leases.grant((5, 0), [(2, 0)], now=1.0)
     assert leases.load(none_is_dead, now=1.0) == {(0, 0): 1, (1, 0): 2, (2, 0): 1}
     leases.end((5, 0))
     assert leases.load(none_is_dead, now=1.0) == {(1, 0): 1}
@@ -131,16 +131,16 @@ def test_a_lease_lasts_until_its_joiner_is_done_or_asks_again() -> None:
 
 def test_a_lease_ends_with_either_side() -> None:
     leases = Leases()
-    leases.give((5, 0), [(0, 0), (1, 0)], now=0.0)
-    leases.give((6, 0), [(1, 0)], now=0.0)
+    leases.grant((5, 0), [(0, 0), (1, 0)], now=0.0)
+    leases.grant((6, 0), [(1, 0)], now=0.0)
     assert leases.load(lambda slot, incarnation: slot == 0, now=0.0) == {(1, 0): 2}
     assert leases.load(lambda slot, incarnation: slot == 5, now=0.0) == {(1, 0): 1}
 
 
 def test_a_joiner_that_says_nothing_is_forgotten() -> None:
     leases = Leases()
-    leases.give((5, 0), [(0, 0)], now=0.0)
-    leases.give((6, 0), [(0, 0)], now=1.0)
+    leases.grant((5, 0), [(0, 0)], now=0.0)
+    leases.grant((6, 0), [(0, 0)], now=1.0)
     assert leases.load(none_is_dead, now=LEASE_S) == {(0, 0): 1}
     assert leases.load(none_is_dead, now=2 * LEASE_S) == {}
 
@@ -157,12 +157,12 @@ def registry_of(slots: int, clock: ManualClock | None = None) -> Registry:
     registry = Registry(clock)
     for slot in range(slots):
         registry.register(slot, entry())
-        registry.held(slot, 0, state(1), host="a", load=0)
+        registry.record_state(slot, 0, state(1), host="a", load=0)
     return registry
 
 
 def members(registry: Registry, made: DonorRequest) -> list[Member]:
-    return [(donor.slot, donor.incarnation) for donor in registry.donors(made).donors]
+    return [(donor.slot, donor.incarnation) for donor in registry.assign_donors(made).donors]
 
 
 @given(donors=st.integers(1, 6), joiners=st.integers(1, 12), count=st.integers(1, 3))
@@ -176,7 +176,7 @@ def test_several_joiners_are_spread(donors: int, joiners: int, count: int) -> No
 
 def test_what_a_donor_reports_counts_too() -> None:
     registry = registry_of(2)
-    registry.held(0, 0, state(1), host="a", load=2)
+    registry.record_state(0, 0, state(1), host="a", load=2)
     asked = [members(registry, wish(joiner, count=1)) for joiner in range(5, 8)]
     assert asked == [[(1, 0)], [(1, 0)], [(0, 0)]]
 
@@ -186,7 +186,7 @@ def test_a_joiner_that_is_done_leaves_room() -> None:
     registry = registry_of(2, clock)
     assert members(registry, wish(5, count=1)) == [(0, 0)]
     assert members(registry, wish(6, count=1)) == [(1, 0)]
-    registry.taken(6, 0)
+    registry.release_donors(6, 0)
     assert members(registry, wish(7, count=1)) == [(1, 0)]
     # Its own lease does not drive it elsewhere.
     assert members(registry, wish(7, count=1)) == [(1, 0)]
@@ -194,41 +194,41 @@ def test_a_joiner_that_is_done_leaves_room() -> None:
     registry.register(7, entry())
     clock.advance(LEASE_S / 2)
     assert members(registry, wish(8, count=1)) == [(0, 0)]
-    registry.ended(7, 0)
-    registry.ended(8, 0)
+    registry.record_ended(7, 0)
+    registry.record_ended(8, 0)
     assert members(registry, wish(9, count=1)) == [(0, 0)]
 
 
 def test_a_replica_gives_its_last_two_outer_steps() -> None:
     registry = registry_of(1)
     for outer_step in (2, 3):
-        registry.held(0, 0, state(outer_step), host="a", load=0)
-    found = {k: registry.donors(replace(wish(at_least=k), at_most=k)).outer_step for k in (1, 2, 3)}
+        registry.record_state(0, 0, state(outer_step), host="a", load=0)
+    found = {k: registry.assign_donors(replace(wish(at_least=k), at_most=k)).outer_step for k in (1, 2, 3)}
     assert found == {1: -1, 2: 2, 3: 3}
-    registry.held(0, 0, state(3, 8), host="a", load=0)
-    answer = registry.donors(wish())
+    registry.record_state(0, 0, state(3, 8), host="a", load=0)
+    answer = registry.assign_donors(wish())
     assert (answer.outer_step, answer.state_hash) == (3, 8)
-    assert registry.donors(replace(wish(), at_most=2)).outer_step == 2
+    assert registry.assign_donors(replace(wish(), at_most=2)).outer_step == 2
 
 
 def test_a_new_incarnation_has_nothing_of_the_old() -> None:
     registry = registry_of(2)
     registry.register(0, entry(1))
     assert members(registry, wish()) == [(1, 0)]
-    registry.held(0, 1, state(1), host="a", load=0)
+    registry.record_state(0, 1, state(1), host="a", load=0)
     assert members(registry, wish()) == [(0, 1), (1, 0)]
     with pytest.raises(IncarnationEnded, match="incarnation 0 of replica 0 has ended"):
-        registry.held(0, 0, state(9), host="a", load=0)
+        registry.record_state(0, 0, state(9), host="a", load=0)
     with pytest.raises(IncarnationEnded):
-        registry.donors(wish(0, incarnation=0))
+        registry.assign_donors(wish(0, incarnation=0))
 
 
 def test_an_unreachable_replica_is_no_donor() -> None:
     registry = Registry()
-    registry.held(0, 3, state(1), host="a", load=0)
+    registry.record_state(0, 3, state(1), host="a", load=0)
     assert members(registry, wish()) == []
     registry.register(0, entry(3))
-    answer = registry.donors(wish())
+    answer = registry.assign_donors(wish())
     assert [donor.addresses for donor in answer.donors] == [("http://a:3",)]
 
 
@@ -256,13 +256,13 @@ def act(registry: Registry, what: str, slot: int, incarnation: int, outer_step: 
             case "register":
                 registry.register(slot, entry(incarnation))
             case "held":
-                registry.held(slot, incarnation, state(outer_step), host="a", load=0)
+                registry.record_state(slot, incarnation, state(outer_step), host="a", load=0)
             case "ended":
-                registry.ended(slot, incarnation)
+                registry.record_ended(slot, incarnation)
             case "donors":
                 return members(registry, wish(slot, incarnation=incarnation, count=2))
             case _:
-                registry.taken(slot, incarnation)
+                registry.release_donors(slot, incarnation)
     except IncarnationEnded:
         assert registry.membership.is_dead(slot, incarnation)
     return []

@@ -173,8 +173,8 @@ def test_a_restart_closes_connections_and_new_ones_wait_for_the_gate(
 
 
 def test_idle_clients_displace_only_their_own_address(gated: Gated, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gate_module, "_MOST_UNPROVEN", 3)
-    monkeypatch.setattr(gate_module, "_UNPROVEN_S", 10 * WAIT_S)
+    monkeypatch.setattr(gate_module, "_MAX_UNAUTHENTICATED", 3)
+    monkeypatch.setattr(gate_module, "_UNAUTHENTICATED_S", 10 * WAIT_S)
     with contextlib.ExitStack() as stack:
         own = stack.enter_context(gated.connect())
         idle = [stack.enter_context(gated.connect("127.0.0.2")) for _ in range(4)]
@@ -185,7 +185,7 @@ def test_idle_clients_displace_only_their_own_address(gated: Gated, monkeypatch:
 
 @pytest.mark.parametrize("sent", [b"", b"\x16\x03", b"GET / HT"])
 def test_a_client_that_stalls_is_closed(gated: Gated, monkeypatch: pytest.MonkeyPatch, sent: bytes) -> None:
-    monkeypatch.setattr(gate_module, "_UNPROVEN_S", 0.05)
+    monkeypatch.setattr(gate_module, "_UNAUTHENTICATED_S", 0.05)
     with gated.connect() as connection:
         connection.sendall(sent)
         assert is_closed(connection)

@@ -33,7 +33,7 @@ def directory(server: RegistryServer) -> RegistryClient:
 
 def test_the_dead_cannot_register() -> None:
     registry = Registry()
-    registry.ended(0, 1)
+    registry.record_ended(0, 1)
     with pytest.raises(IncarnationEnded, match="incarnation 1 of replica 0"):
         registry.register(0, entry(1))
     registry.register(0, entry(2))
@@ -49,7 +49,7 @@ def test_nothing_is_lost_when_several_register_at_once() -> None:
         start.wait()
         for incarnation in range(50):
             registry.register(slot, entry(incarnation))
-            registry.ended(slot, incarnation)
+            registry.record_ended(slot, incarnation)
 
     threads = [threading.Thread(target=register, args=(slot,)) for slot in range(8)]
     for thread in threads:
@@ -79,7 +79,7 @@ def test_an_end_reaches_every_client(server: RegistryServer, directory: Registry
 def test_the_retired_stay_in_the_order_in_which_they_were_told() -> None:
     registry = Registry()
     for slot in (3, 1, 3, 2):
-        registry.retired(slot)
+        registry.record_retired(slot)
     assert registry.membership.retired == (3, 1, 2)
 
 

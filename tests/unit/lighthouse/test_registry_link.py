@@ -122,7 +122,7 @@ def test_a_vacancy_costs_a_request_only_if_it_is_a_members_and_is_confirmed(keep
 def test_a_connection_that_has_gone_silent_is_replaced(keep, monkeypatch):
     monkeypatch.setattr(registry_link, "_PING_S", 0.01)
     monkeypatch.setattr(registry_link, "_SILENCE_S", 0.02)
-    monkeypatch.setattr(registry_link, "_LOOK_MS", 5)
+    monkeypatch.setattr(registry_link, "_POLL_MS", 5)
     taken: list[socket.socket] = []
 
     def swallow(request: HttpRequest) -> None:

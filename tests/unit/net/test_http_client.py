@@ -32,10 +32,10 @@ class Servant:
 
     def respond(self, exchange: HttpRequest) -> None:
         self.threads.append(threading.current_thread())
-        if exchange.place == "/none":
+        if exchange.path == "/none":
             exchange.refuse(HTTPStatus.NOT_FOUND, exchange.arguments.get("reason", ""))
         else:
-            exchange.answer(exchange.read_json() if exchange.command == "POST" else exchange.path)
+            exchange.answer(exchange.read_json() if exchange.method == "POST" else exchange.target)
 
 
 @pytest.fixture
@@ -254,7 +254,7 @@ def test_another_thread_can_close_it_while_it_connects() -> None:
 
         asker = threading.Thread(target=ask_in_vain)
         asker.start()
-        while asker.is_alive() and connection._wire is None:
+        while asker.is_alive() and connection._connection is None:
             asker.join(0.01)
         connection.close()
         asker.join(TIMEOUT_S)

@@ -29,14 +29,14 @@ AUTHORIZED = b"Authorization: Bearer " + TOKEN.encode() + b"\r\n"
 
 
 def respond(exchange: HttpRequest) -> None:
-    match exchange.place:
+    match exchange.path:
         case "/fails":
             raise RuntimeError("no idea")
         case "/fails/later":
-            exchange.begin(10, "text/plain")
+            exchange.begin_response(10, "text/plain")
             raise RuntimeError("no idea")
         case "/short":
-            exchange.begin(10, "text/plain")
+            exchange.begin_response(10, "text/plain")
             exchange.send(memoryview(b"short"))
         case "/mute":
             return
@@ -45,7 +45,7 @@ def respond(exchange: HttpRequest) -> None:
         case "/refuses":
             exchange.refuse(HTTPStatus.GONE, "not here")
         case _:
-            exchange.answer([exchange.command, exchange.place, exchange.arguments])
+            exchange.answer([exchange.method, exchange.path, exchange.arguments])
 
 
 @contextmanager
@@ -207,7 +207,7 @@ def test_an_idle_connection_ends(server: TokenServer, monkeypatch: pytest.Monkey
 
 
 def test_a_further_stranger_takes_the_place_of_the_oldest(server: TokenServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_server, "_UNPROVEN", 2)
+    monkeypatch.setattr(http_server, "_MAX_UNAUTHENTICATED", 2)
     with Connection(server.address, TOKEN) as peer, connect(server) as first, connect(server) as second:
         # The peer is the third stranger, until it has shown the token.
         get(peer)
@@ -349,8 +349,8 @@ def withstand(strangers: int) -> dict[str, float]:
     assert not failures
     assert answers
     # What has given its place back may need a moment more to be gone.
-    assert most_threads <= http_server._UNPROVEN * 3 // 2
-    assert most_files <= http_server._UNPROVEN * 3 // 2
+    assert most_threads <= http_server._MAX_UNAUTHENTICATED * 3 // 2
+    assert most_files <= http_server._MAX_UNAUTHENTICATED * 3 // 2
     assert lines.qsize() <= took / http_server._QUIET_S + 2
     assert all(lines.get().levelno <= logging.INFO for _ in range(lines.qsize()))
     return {"strangers": strangers, "answers": answers, "most_threads": most_threads, "seconds": round(took, 1)}

@@ -60,7 +60,7 @@ def stranger(folder: Path, member: Tls) -> Tls:
 
 
 def echo(exchange: HttpRequest) -> None:
-    exchange.answer([exchange.place, exchange.read_json() if exchange.command == "POST" else None])
+    exchange.answer([exchange.path, exchange.read_json() if exchange.method == "POST" else None])
 
 
 @contextmanager
@@ -81,7 +81,7 @@ def test_much_goes_over_one_connection(member: Tls) -> None:
     content = bytes(range(256)) * (20 << 10)
 
     def send(exchange: HttpRequest) -> None:
-        exchange.begin(len(content), "application/octet-stream")
+        exchange.begin_response(len(content), "application/octet-stream")
         exchange.send(memoryview(content))
 
     with serving(member, send) as address, Connection(address, TOKEN, tls=member) as connection:
@@ -138,7 +138,7 @@ def test_a_transfer_that_is_cut_off_never_goes_on_in_plain_text(member: Tls) -> 
 
     def send(exchange: HttpRequest) -> None:
         exchanges.append(exchange)
-        exchange.begin(len(content), "application/octet-stream")
+        exchange.begin_response(len(content), "application/octet-stream")
         exchange.send(memoryview(content))
 
     def read(connection: Connection) -> None:

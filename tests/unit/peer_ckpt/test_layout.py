@@ -31,7 +31,7 @@ def test_what_is_written_can_be_read(sections: dict[str, Any], chance: Any) -> N
     assert int.from_bytes(encoded[:LENGTH_BYTES], "little") == len(encoded) - LENGTH_BYTES
     assert len(encoded) % 8 == 0
     assert Layout.decode(encoded[LENGTH_BYTES:]) == layout
-    parts = list(layout.parts())
+    parts = list(layout.chunks())
     assert len(parts) == layout.count
     assert sum(part.size for part in parts) == layout.size == sum(map(layout.size_of, order))
     assert list(dict.fromkeys(part.section for part in parts)) == [name for name in order if layout.size_of(name)]

@@ -5,14 +5,14 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.peer_ckpt.layout import Chunk, cut, spans, views
+from elastic_train.peer_ckpt.layout import Chunk, spans, split_section, views
 
 SIZES = st.lists(st.integers(0, 40), max_size=8)
 
 
 @given(st.integers(0, 500), st.integers(1, 100))
 def test_parts_cover_a_section_without_gap_or_overlap(size: int, limit: int) -> None:
-    parts = cut("outer", size, limit)
+    parts = split_section("outer", size, limit)
     assert sum(part.size for part in parts) == size
     assert all(before.stop == after.start for before, after in pairwise(parts))
     assert all(part.size == limit for part in parts[:-1])
@@ -24,12 +24,12 @@ def test_parts_cover_a_section_without_gap_or_overlap(size: int, limit: int) -> 
 @pytest.mark.parametrize(("size", "limit"), [(-1, 1), (1, 0), (0, -3)])
 def test_what_cannot_be_cut_is_refused(size: int, limit: int) -> None:
     with pytest.raises(ValueError, match="cannot be cut"):
-        cut("outer", size, limit)
+        split_section("outer", size, limit)
 
 
 @given(SIZES, st.integers(1, 50))
 def test_the_spans_of_all_parts_are_the_section(sizes: list[int], limit: int) -> None:
-    seen = [span for part in cut("a", sum(sizes), limit) for span in spans(sizes, part)]
+    seen = [span for part in split_section("a", sum(sizes), limit) for span in spans(sizes, part)]
     assert all(start < stop for _, start, stop in seen)
     covered = [(index, byte) for index, start, stop in seen for byte in range(start, stop)]
     assert covered == [(index, byte) for index, size in enumerate(sizes) for byte in range(size)]
@@ -45,7 +45,7 @@ def test_a_part_that_goes_beyond_its_section_is_refused(sizes: list[int], more: 
 def test_the_views_of_all_parts_are_the_tensors_bytes(counts: list[int], limit: int) -> None:
     tensors = [torch.arange(count, dtype=torch.float32) + index for index, count in enumerate(counts)]
     size = sum(tensor.nbytes for tensor in tensors)
-    seen = b"".join(bytes(view) for part in cut("a", size, limit) for view in views(tensors, part))
+    seen = b"".join(bytes(view) for part in split_section("a", size, limit) for view in views(tensors, part))
     assert seen == b"".join(tensor.numpy().tobytes() for tensor in tensors)
 
 

@@ -97,7 +97,7 @@ def test_a_manifest_says_what_the_parts_are_that_can_be_fetched(server: PeerServ
     server.publish(snapshot())
     layout = manifest(server.address, "outer_step=12&sections=inner,outer,none")
     assert layout == Layout.of(snapshot(), ["inner", "outer", "none"], PART)
-    parts = list(layout.parts())
+    parts = list(layout.chunks())
     assert [(part.section, part.start, part.stop) for part in parts] == [
         ("inner", 0, 10),
         ("outer", 0, 10),
@@ -112,7 +112,7 @@ def test_a_manifest_says_what_the_parts_are_that_can_be_fetched(server: PeerServ
 def test_layout_and_parts_are_a_safetensors_file(server: PeerServer) -> None:
     server.publish(snapshot())
     layout = manifest(server.address, "sections=outer,inner")
-    parts = [f"section={part.section}&start={part.start}&stop={part.stop}" for part in layout.parts()]
+    parts = [f"section={part.section}&start={part.start}&stop={part.stop}" for part in layout.chunks()]
     read = load(layout.encode() + b"".join(content(server.address, part) for part in parts))
     assert torch.equal(read["outer/weight"], sections()["outer"]["weight"])
     assert torch.equal(read["outer/momentum/1"], sections()["outer"]["momentum/1"])

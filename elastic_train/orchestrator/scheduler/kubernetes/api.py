@@ -85,17 +85,17 @@ class KubernetesApi:
         """The API server's URL."""
         return str(self._client.configuration.host)
 
-    def pods(self, selector: str) -> list[Object]:
+    def list_pods(self, selector: str) -> list[Object]:
         """List matching pods, uncached. A cached list could miss a new pod."""
-        with _answers():
-            answer = self._core.list_namespaced_pod(self._namespace, label_selector=selector, **_raw())
-            return list(_validate(_PodList, _object(answer)).get("items", ()))
+        with _translate_errors():
+            response = self._core.list_namespaced_pod(self._namespace, label_selector=selector, **_raw())
+            return list(_validate(_PodList, _read_object(response)).get("items", ()))
 
     def create_pod(self, pod: Object) -> Object:
         """Create a pod and return it."""
         from kubernetes.client.exceptions import ApiException
 
-        with _answers():
+        with _translate_errors():
             # Not create_namespaced_pod: the server must judge the template's fields, which may be newer than the
             # client. Without Strict it would drop a misspelled one.
             request = self._client.param_serialize(
@@ -106,46 +106,46 @@ class KubernetesApi:
                 body=pod,
                 auth_settings=["BearerToken"],
             )
-            answer = self._client.call_api(*request, _request_timeout=_TIMEOUT_S)
-            if not 200 <= answer.status < 300:
-                answer.read()
-                raise ApiException(http_resp=answer)
-            return _validate(_Stored, _object(answer.response))
+            response = self._client.call_api(*request, _request_timeout=_TIMEOUT_S)
+            if not 200 <= response.status < 300:
+                response.read()
+                raise ApiException(http_resp=response)
+            return _validate(_Stored, _read_object(response.response))
 
     def create_secret(self, secret: Object) -> Object:
         """Create a Secret and return it."""
-        with _answers():
-            answer = self._core.create_namespaced_secret(self._namespace, secret, **self._changing())
-            return _validate(_Stored, _object(answer))
+        with _translate_errors():
+            response = self._core.create_namespaced_secret(self._namespace, secret, **self._write_options())
+            return _validate(_Stored, _read_object(response))
 
     def patch_secret(self, name: str, change: Object) -> None:
         """Apply a merge patch, which replaces lists as a whole."""
-        with _answers():
-            answer = self._core.patch_namespaced_secret(
-                name, self._namespace, change, _content_type="application/merge-patch+json", **self._changing()
+        with _translate_errors():
+            response = self._core.patch_namespaced_secret(
+                name, self._namespace, change, _content_type="application/merge-patch+json", **self._write_options()
             )
-            _object(answer)
+            _read_object(response)
 
     def delete_pods(self, selector: str, grace_s: int) -> None:
         """Delete matching pods, if any."""
-        with _answers():
-            answer = self._core.delete_collection_namespaced_pod(
-                self._namespace, label_selector=selector, grace_period_seconds=grace_s, **self._changing()
+        with _translate_errors():
+            response = self._core.delete_collection_namespaced_pod(
+                self._namespace, label_selector=selector, grace_period_seconds=grace_s, **self._write_options()
             )
-            _object(answer)
+            _read_object(response)
 
     def delete_secrets(self, selector: str) -> None:
         """Delete matching Secrets, if any."""
-        with _answers():
-            answer = self._core.delete_collection_namespaced_secret(
-                self._namespace, label_selector=selector, **self._changing()
+        with _translate_errors():
+            response = self._core.delete_collection_namespaced_secret(
+                self._namespace, label_selector=selector, **self._write_options()
             )
-            _object(answer)
+            _read_object(response)
 
-    def log_of(self, pod: str) -> str:
+    def read_log(self, pod: str) -> str:
         """Return the tail of a pod's log."""
-        with _answers():
-            answer = self._core.read_namespaced_pod_log(
+        with _translate_errors():
+            response = self._core.read_namespaced_pod_log(
                 pod,
                 self._namespace,
                 container=WORKER,
@@ -153,30 +153,30 @@ class KubernetesApi:
                 limit_bytes=_LOG_BYTES,
                 **_raw(_LOG_TIMEOUT_S),
             )
-            return str(answer.data.decode(errors="replace"))
+            return str(response.data.decode(errors="replace"))
 
-    def mesh(self, name: str) -> Object:
+    def read_mesh(self, name: str) -> Object:
         """Read a MonarchMesh."""
-        with _answers():
+        with _translate_errors():
             return _validate(
-                _Mesh, _object(self._custom.get_namespaced_custom_object(*self._mesh_path, name, **_raw()))
+                _Mesh, _read_object(self._custom.get_namespaced_custom_object(*self._mesh_path, name, **_raw()))
             )
 
     def create_mesh(self, mesh: Object) -> Object:
         """Create a MonarchMesh and return it."""
-        with _answers():
+        with _translate_errors():
             # Otherwise the server drops unknown fields, such as a podTemplate of another form.
-            answer = self._custom.create_namespaced_custom_object(
-                *self._mesh_path, mesh, field_validation="Strict", **self._changing()
+            response = self._custom.create_namespaced_custom_object(
+                *self._mesh_path, mesh, field_validation="Strict", **self._write_options()
             )
-            return _validate(_Stored, _object(answer))
+            return _validate(_Stored, _read_object(response))
 
     def delete_mesh(self, name: str) -> None:
         """Delete a MonarchMesh and its pods."""
-        with _answers():
-            _object(self._custom.delete_namespaced_custom_object(*self._mesh_path, name, **self._changing()))
+        with _translate_errors():
+            _read_object(self._custom.delete_namespaced_custom_object(*self._mesh_path, name, **self._write_options()))
 
-    def _changing(self) -> dict[str, Any]:
+    def _write_options(self) -> dict[str, Any]:
         """Return the options of a request that changes something."""
         return _raw() | ({"dry_run": _ALL} if self._is_dry else {})
 
@@ -219,19 +219,19 @@ def _raw(timeout_s: tuple[float, float] = _TIMEOUT_S) -> dict[str, Any]:
     return {"_preload_content": False, "_request_timeout": timeout_s}
 
 
-def _object(answer: Any) -> Object:
+def _read_object(response: Any) -> Object:
     """Read a response. Raises ValueError."""
-    with answer:
-        body = answer.read(ANSWER_LIMIT + 1)
+    with response:
+        body = response.read(ANSWER_LIMIT + 1)
     if len(body) > ANSWER_LIMIT:
         raise ValueError(f"it has more than {ANSWER_LIMIT} bytes")
-    if not isinstance(found := parse_json(body), dict):
+    if not isinstance(parsed := parse_json(body), dict):
         raise ValueError("it is not a JSON object")
-    return found
+    return parsed
 
 
 @contextmanager
-def _answers() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     """
     Raises:
         ApiFailed: the request or its response failed in any way.
@@ -262,28 +262,28 @@ def _status_of(error: Any) -> tuple[str, str]:
         return str(error.reason or ""), " ".join(str(error.body or "").split())[:200]
 
 
-class _Part(BaseModel):
+class _Model(BaseModel):
     model_config = ConfigDict(alias_generator=to_camel, extra="allow", strict=True, defer_build=True)
 
 
-class _Metadata(_Part):
+class _Metadata(_Model):
     name: Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9.-]*$", max_length=253)]
     """It becomes the name of a log file."""
     uid: str
     labels: dict[str, str] | None = None
 
 
-class _Explained(_Part):
+class _Explained(_Model):
     reason: str | None = None
     message: str | None = None
 
 
-class _ContainerState(_Part):
+class _ContainerState(_Model):
     waiting: _Explained | None = None
     terminated: _Explained | None = None
 
 
-class _Container(_Part):
+class _Container(_Model):
     state: _ContainerState | None = None
     last_state: _ContainerState | None = None
 
@@ -295,11 +295,11 @@ class _PodStatus(_Explained):
     container_statuses: list[_Container] | None = None
 
 
-class _PodSpec(_Part):
+class _PodSpec(_Model):
     node_name: str | None = None
 
 
-class _Stored(_Part):
+class _Stored(_Model):
     metadata: _Metadata
 
 
@@ -308,11 +308,11 @@ class _Pod(_Stored):
     status: _PodStatus | None = None
 
 
-class _PodList(_Part):
+class _PodList(_Model):
     items: list[_Pod] | None
 
 
-class _MeshSpec(_Part):
+class _MeshSpec(_Model):
     replicas: Annotated[int, Field(ge=0, lt=1 << 31)]
 
 
@@ -320,10 +320,10 @@ class _Mesh(_Stored):
     spec: _MeshSpec
 
 
-def _validate(model: type[_Part], answer: object) -> Object:
+def _validate(model: type[_Model], response: object) -> Object:
     """Return a response without its null fields. Raises ValueError if it does not fit the model."""
     try:
-        return model.model_validate(answer).model_dump(by_alias=True, exclude_none=True)
+        return model.model_validate(response).model_dump(by_alias=True, exclude_none=True)
     except ValidationError as error:
         first = error.errors()[0]
         # Not chained: pydantic's message quotes the input, which may be a Secret.

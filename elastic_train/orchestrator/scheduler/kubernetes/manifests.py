@@ -87,31 +87,31 @@ def manifests(
         raise ConfigError(
             f"--resume {resume!r} is on none of scheduler.kubernetes.volumes: give the absolute path that the pods see"
         )
-    called = _object_name(name)
-    config = _in_cluster(config, called)
+    object_name = _object_name(name)
+    config = _in_cluster(config, object_name)
     text = toml_without(config, left_open)
     # The digest is in the Job's pod template, which is immutable, so kubectl refuses another config. The ConfigMap and
     # the run's folder have it too: no controller reads another run's config, or continues its checkpoints.
     digest = hashlib.blake2b(os.fsencode(f"{text}\0{resume or ''}"), digest_size=5).hexdigest()
-    folder = PurePosixPath(config.job.dump_folder) / f"{called.removeprefix(f'{objects.APP}-')}-{digest}"
+    folder = PurePosixPath(config.job.dump_folder) / f"{object_name.removeprefix(f'{objects.APP}-')}-{digest}"
     # The run takes its name from the file. Kubernetes reserves names that start with two dots.
-    file = f"{name if name.isprintable() and not name.startswith('.') else called}.toml"
+    file = f"{name if name.isprintable() and not name.startswith('.') else object_name}.toml"
     arguments = [f"{_MOUNT}/{file}", "--run_dir", str(folder), *(("--resume", resume) if resume else ())]
-    config_map = f"{called}-{digest}"
+    config_map = f"{object_name}-{digest}"
     settings = config.scheduler.kubernetes
-    labels = {objects.APP_LABEL: objects.APP, INSTANCE_LABEL: called}
-    in_namespace = {"name": called, "namespace": settings.namespace, "labels": labels}
-    made = [_namespace(settings.namespace)] if with_namespace and settings.namespace != "default" else []
+    labels = {objects.APP_LABEL: objects.APP, INSTANCE_LABEL: object_name}
+    in_namespace = {"name": object_name, "namespace": settings.namespace, "labels": labels}
+    namespace = [_namespace(settings.namespace)] if with_namespace and settings.namespace != "default" else []
     return [
-        *made,
+        *namespace,
         {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": in_namespace},
         {"apiVersion": f"{_RBAC}/v1", "kind": "Role", "metadata": in_namespace, "rules": rules(config)},
         {
             "apiVersion": f"{_RBAC}/v1",
             "kind": "RoleBinding",
             "metadata": in_namespace,
-            "roleRef": {"apiGroup": _RBAC, "kind": "Role", "name": called},
-            "subjects": [{"kind": "ServiceAccount", "name": called, "namespace": settings.namespace}],
+            "roleRef": {"apiGroup": _RBAC, "kind": "Role", "name": object_name},
+            "subjects": [{"kind": "ServiceAccount", "name": object_name, "namespace": settings.namespace}],
         },
         _network_policy(config, in_namespace, monitoring_namespace),
         {
@@ -128,10 +128,10 @@ def manifests(
 def manifest_notes(config: RunConfig) -> list[str]:
     """Return what the user may not expect of this config in a cluster."""
     notes = []
-    again = "a controller that is evicted starts again from step 0"
+    restart_note = "a controller that is evicted starts again from step 0"
     is_on_volume, is_on_store = _is_on_volume(config, config.job.dump_folder), is_url(config.checkpoint.folder)
     if not is_on_volume:
-        lost = "logs are lost with the pods" if is_on_store else f"results are lost with the pods, and {again}"
+        lost = "logs are lost with the pods" if is_on_store else f"results are lost with the pods, and {restart_note}"
         notes.append(f'job.dump_folder = "{config.job.dump_folder}" is on none of scheduler.kubernetes.volumes: {lost}')
     if (is_on_volume or is_on_store) and not config.checkpoint.enable:
         notes.append("checkpoint.enable = false: if all replicas die at once, the training is lost")
@@ -156,12 +156,12 @@ def _is_on_volume(config: RunConfig, path: str) -> bool:
 
 def _object_name(name: str) -> str:
     """Return the name of a run's objects. A hash keeps names apart that lose letters on the way."""
-    whole = f"{objects.APP}-{objects.label_of(name).lower()}"
+    full_name = f"{objects.APP}-{objects.label_of(name).lower()}"
     # Underscores and dots alone get no hash: the first release named such runs without one.
-    if len(whole) <= _NAME_LETTERS and re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{,62}", name):
-        return whole
-    mark = hashlib.blake2b(os.fsencode(name), digest_size=3).hexdigest()
-    return f"{whole[: _NAME_LETTERS - len(mark) - 1].rstrip('-')}-{mark}"
+    if len(full_name) <= _NAME_LETTERS and re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{,62}", name):
+        return full_name
+    suffix = hashlib.blake2b(os.fsencode(name), digest_size=3).hexdigest()
+    return f"{full_name[: _NAME_LETTERS - len(suffix) - 1].rstrip('-')}-{suffix}"
 
 
 def rules(config: RunConfig) -> list[Object]:
@@ -179,16 +179,16 @@ def rules(config: RunConfig) -> list[Object]:
     ]
 
 
-def write(made: list[Object], folder: Path) -> list[Path]:
+def write(documents: list[Object], folder: Path) -> list[Path]:
     """Write one file per object. The names sort in the order to apply them."""
     folder.mkdir(parents=True, exist_ok=True)
-    files = [folder / f"{number:02d}-{each['kind'].lower()}.yaml" for number, each in enumerate(made)]
+    files = [folder / f"{number:02d}-{document['kind'].lower()}.yaml" for number, document in enumerate(documents)]
     # kubectl applies the whole folder, and earlier files have other numbers if the Namespace came or went.
-    for kind in {"namespace", *(each["kind"].lower() for each in made)}:
+    for kind in {"namespace", *(document["kind"].lower() for document in documents)}:
         for earlier in folder.glob(f"0[0-6]-{kind}.yaml"):
             earlier.unlink()
-    for file, each in zip(files, made, strict=True):
-        file.write_text(to_yaml([each]), encoding="utf-8")
+    for file, document in zip(files, documents, strict=True):
+        file.write_text(to_yaml([document]), encoding="utf-8")
     return files
 
 
@@ -198,8 +198,8 @@ def _namespace(name: str) -> Object:
 
 def _network_policy(config: RunConfig, metadata: Object, monitoring_namespace: str) -> Object:
     """Admit only pods of the same run. The ports of torchft, the stores and the collectives ask for no secret."""
-    own: Object = {"matchLabels": {INSTANCE_LABEL: metadata["name"]}}
-    ingress: list[Object] = [{"from": [{"podSelector": own}]}]
+    selector: Object = {"matchLabels": {INSTANCE_LABEL: metadata["name"]}}
+    ingress: list[Object] = [{"from": [{"podSelector": selector}]}]
     if _is_scraped(config):
         monitoring = {"matchLabels": {"kubernetes.io/metadata.name": monitoring_namespace}}
         # By name, the rule opens nothing on a worker that happens to listen on the same number.
@@ -210,14 +210,17 @@ def _network_policy(config: RunConfig, metadata: Object, monitoring_namespace: s
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
         "metadata": metadata,
-        "spec": {"podSelector": own, "policyTypes": ["Ingress"], "ingress": ingress},
+        "spec": {"podSelector": selector, "policyTypes": ["Ingress"], "ingress": ingress},
     }
 
 
 def _in_cluster(config: RunConfig, instance: str) -> RunConfig:
     """Return the config for the controller's pod: with the pod's own account, and the network policy's label."""
     settings = with_template_inside(config.scheduler.kubernetes)
-    labels = (*(each for each in settings.labels if label(each)[0] != INSTANCE_LABEL), f"{INSTANCE_LABEL}={instance}")
+    labels = (
+        *(entry for entry in settings.labels if label(entry)[0] != INSTANCE_LABEL),
+        f"{INSTANCE_LABEL}={instance}",
+    )
     changed = dataclasses.replace(settings, kubeconfig="", context="", labels=labels)
     dashboard = config.dashboard
     if dashboard.enable:

@@ -46,13 +46,13 @@ _MESH_PORT = 26600
 
 _SKEW_WHILE_AVOIDING = 5
 """A larger skew weakens the spreading. At 1 it outweighs the avoidance of a failed node, which is the emptiest."""
-_WARN = "import os, signal; os.kill(-1, signal.SIGTERM)"
+_SIGNAL_RANKS = "import os, signal; os.kill(-1, signal.SIGTERM)"
 
 _JOINED = ("envFrom", "tolerations", "preferredDuringSchedulingIgnoredDuringExecution")
 """Lists that keep the entries of both sides. Of other lists without a merge key, the upper one stays."""
-_WHOLE = ("env", "volumes", "volumeMounts", "preStop")
+_REPLACED = ("env", "volumes", "volumeMounts", "preStop")
 """Their fields exclude each other, as a variable's value and valueFrom do, so the upper entry replaces the lower."""
-_OF_WORKERS = ("resources", "resourceClaims", "automountServiceAccountToken")
+_WORKER_ONLY = ("resources", "resourceClaims", "automountServiceAccountToken")
 """Fields that the controller does not inherit: it needs no accelerator, and it needs its account's token."""
 
 
@@ -70,9 +70,9 @@ class Owner:
         return {"apiVersion": self.api_version, "kind": self.kind, "name": self.name, "uid": self.uid}
 
     @classmethod
-    def of(cls, made: Mapping[str, Any], *, api_version: str = "v1", kind: str = "Pod") -> Owner:
+    def of(cls, created: Mapping[str, Any], *, api_version: str = "v1", kind: str = "Pod") -> Owner:
         """Build from an object that the API server created. List responses omit the kind."""
-        metadata = made["metadata"]
+        metadata = created["metadata"]
         return cls(api_version=api_version, kind=kind, name=metadata["name"], uid=metadata["uid"])
 
 
@@ -111,8 +111,8 @@ def pods(settings: KubernetesConfig, request: JobRequest, run: str, owner: Owner
     pod = finished_pod(settings, {"metadata": {"labels": labels}, "spec": spec})
     return [
         {"apiVersion": "v1", "kind": "Pod"}
-        | _merged(pod, {"metadata": _metadata(f"{request.name}-{part}", {PART_LABEL: str(part)}, owner)})
-        for part in range(request.hosts)
+        | _merged(pod, {"metadata": _metadata(f"{request.name}-{host_index}", {PART_LABEL: str(host_index)}, owner)})
+        for host_index in range(request.hosts)
     ]
 
 
@@ -197,8 +197,8 @@ def amounts(entries: tuple[str, ...]) -> Object:
     """Requests that are limits as well: accelerators must be both, and a pod with both is evicted last."""
     if not entries:
         return {}
-    named = dict(map(forms.resource, entries))
-    return {"resources": {"requests": named, "limits": named}}
+    quantities = dict(map(forms.resource, entries))
+    return {"resources": {"requests": quantities, "limits": quantities}}
 
 
 def from_field(name: str, path: str) -> Object:
@@ -223,7 +223,7 @@ def _pod_spec(settings: KubernetesConfig, request: JobRequest, run: str, index_l
         ],
         "envFrom": [{"secretRef": {"name": name}} for name in (*settings.environment_from, request.name)],
         # Eviction signals only the pod's first process, so this hook signals the ranks.
-        "lifecycle": {"preStop": {"exec": {"command": [request.command[0], "-c", _WARN]}}},
+        "lifecycle": {"preStop": {"exec": {"command": [request.command[0], "-c", _SIGNAL_RANKS]}}},
         **amounts(settings.resources),
         **({"volumeMounts": mounts} if mounts else {}),
     }
@@ -253,13 +253,13 @@ def _pod_spec(settings: KubernetesConfig, request: JobRequest, run: str, index_l
     if settings.host_network:
         spec |= {"hostNetwork": True, "dnsPolicy": "ClusterFirstWithHostNet"}
     if request.avoid:
-        spec["affinity"] = _elsewhere(request.avoid)
+        spec["affinity"] = _avoidance_affinity(request.avoid)
     return spec
 
 
-def _secured(part: Object, defaults: Object) -> Object:
+def _secured(spec: Object, defaults: Object) -> Object:
     """Add a security context to a pod's spec or a container. The template's own, such as a seccomp profile, wins."""
-    return part | {"securityContext": _merged(defaults, part.get("securityContext", {}))}
+    return spec | {"securityContext": _merged(defaults, spec.get("securityContext", {}))}
 
 
 def _metadata(name: str, labels: dict[str, str], owner: Owner | None) -> Object:
@@ -271,11 +271,11 @@ def _metadata(name: str, labels: dict[str, str], owner: Owner | None) -> Object:
 def toleration_of(entry: str) -> Object:
     """Return an entry of ``tolerations`` as a pod has it."""
     taint = forms.toleration(entry)
-    how = {"operator": "Exists"} if taint.value is None else {"operator": "Equal", "value": taint.value}
-    return {"key": taint.key, **how, **({"effect": taint.effect} if taint.effect else {})}
+    operator = {"operator": "Exists"} if taint.value is None else {"operator": "Equal", "value": taint.value}
+    return {"key": taint.key, **operator, **({"effect": taint.effect} if taint.effect else {})}
 
 
-def _elsewhere(nodes: tuple[str, ...]) -> Object:
+def _avoidance_affinity(nodes: tuple[str, ...]) -> Object:
     # Match the node's name, which may differ from its label kubernetes.io/hostname. Each term takes one name.
     terms = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in nodes]
     # Only a preference: with a requirement the pod would wait beside a free node.
@@ -286,24 +286,24 @@ def _elsewhere(nodes: tuple[str, ...]) -> Object:
 def _over_template(template: dict[str, Any], pod: dict[str, Any]) -> dict[str, Any]:
     """Return the pod with the template's fields added. Its first container is the main one, and stays first."""
     main = pod["spec"]["containers"][0]["name"]
-    given = {container["name"]: container for container in template["spec"].get("containers", ())}
-    own, of_controller = given.pop(WORKER, {}), given.pop(CONTROLLER, {})
+    containers = {container["name"]: container for container in template["spec"].get("containers", ())}
+    main_container, controller_container = containers.pop(WORKER, {}), containers.pop(CONTROLLER, {})
     spec = template["spec"]
     if main == CONTROLLER:
-        own = _merged(_without(own, _OF_WORKERS), of_controller)
-        spec = _without(spec, _OF_WORKERS)
+        main_container = _merged(_without(main_container, _WORKER_ONLY), controller_container)
+        spec = _without(spec, _WORKER_ONLY)
     if "topologySpreadConstraints" in spec:
         # Ours is only a default, and the server refuses two constraints for one topology key.
         pod = pod | {"spec": _without(pod["spec"], ("topologySpreadConstraints",))}
-    spec = spec | {"containers": [own | {"name": main}, *given.values()]}
+    spec = spec | {"containers": [main_container | {"name": main}, *containers.values()]}
     return dict(_merged(template | {"spec": spec}, pod))
 
 
 def _merged(lower: Any, upper: Any, field: str = "") -> Any:
     """Return the union of two values of a field. Where they conflict, the upper one wins."""
-    if isinstance(lower, dict) and isinstance(upper, dict) and field not in _WHOLE:
-        both = {name: _merged(lower.get(name), value, name) for name, value in upper.items()}
-        return both | {name: value for name, value in lower.items() if name not in upper}
+    if isinstance(lower, dict) and isinstance(upper, dict) and field not in _REPLACED:
+        combined = {name: _merged(lower.get(name), value, name) for name, value in upper.items()}
+        return combined | {name: value for name, value in lower.items() if name not in upper}
     if isinstance(lower, list) and isinstance(upper, list):
         if field in _JOINED:
             return [*(entry for entry in lower if entry not in upper), *upper]
@@ -315,8 +315,8 @@ def _merged(lower: Any, upper: Any, field: str = "") -> Any:
     return upper
 
 
-def _without(part: dict[str, Any], fields: tuple[str, ...]) -> dict[str, Any]:
-    return {name: value for name, value in part.items() if name not in fields}
+def _without(spec: dict[str, Any], fields: tuple[str, ...]) -> dict[str, Any]:
+    return {name: value for name, value in spec.items() if name not in fields}
 
 
 def to_yaml(objects: Iterable[dict[str, Any]]) -> str:

@@ -16,50 +16,50 @@ from elastic_train.orchestrator.scheduler.queue import (
 Pod = Mapping[str, Any]
 
 
-def look_at(pods: Sequence[Pod], parts: int, *, made_by: str = "") -> JobLook:
+def job_status(pods: Sequence[Pod], pod_count: int, *, created_by: str = "") -> JobLook:
     """Derive a job's status from its pods.
 
     Args:
-        parts: the job's number of pods.
-        made_by: the operator that creates the pods later; empty: all were created at submission.
+        pod_count: the job's number of pods.
+        created_by: the operator that creates the pods later; empty: all were created at submission.
     """
     hosts = tuple(node for pod in pods if (node := pod.get("spec", {}).get("nodeName")))
     for pod in pods:
-        if reason := _end_of(pod):
+        if reason := _end_reason(pod):
             return JobLook(phase=JobPhase.ENDED, reason=reason, hosts=hosts)
-    if missing := parts - len(pods):
-        if made_by:
-            waits = f"{made_by} has made {len(pods)} of {parts} pods"
-            return JobLook(phase=JobPhase.PENDING, reason=waits, hosts=hosts)
-        return JobLook(phase=JobPhase.ENDED, reason=f"{missing} of its {parts} pods gone", hosts=hosts)
+    if missing := pod_count - len(pods):
+        if created_by:
+            progress = f"{created_by} has made {len(pods)} of {pod_count} pods"
+            return JobLook(phase=JobPhase.PENDING, reason=progress, hosts=hosts)
+        return JobLook(phase=JobPhase.ENDED, reason=f"{missing} of its {pod_count} pods gone", hosts=hosts)
     for pod in pods:
-        if reason := _wait_of(pod):
+        if reason := _pending_reason(pod):
             return JobLook(phase=JobPhase.PENDING, reason=reason, hosts=hosts)
     warnings = [warning for pod in pods if (warning := _warning_of(pod))]
     return JobLook(phase=JobPhase.RUNNING, reason=warnings[0] if warnings else "", hosts=hosts)
 
 
-def parts_of(pods: Sequence[Pod]) -> int:
+def pod_count_of(pods: Sequence[Pod]) -> int:
     """Return a job's number of pods, from their label; 0 if there are none. Raises QueueUnreachable."""
     if not pods:
         return 0
     metadata = pods[0]["metadata"]
-    parts = metadata.get("labels", {}).get(PARTS_LABEL, "")
-    if not parts.isdecimal() or len(parts) > 9:
-        raise QueueUnreachable(f"pod {metadata['name']} has {parts[:80]!r} as its label {PARTS_LABEL}, not a count")
-    return int(parts)
+    pod_count = metadata.get("labels", {}).get(PARTS_LABEL, "")
+    if not pod_count.isdecimal() or len(pod_count) > 9:
+        raise QueueUnreachable(f"pod {metadata['name']} has {pod_count[:80]!r} as its label {PARTS_LABEL}, not a count")
+    return int(pod_count)
 
 
-def _end_of(pod: Pod) -> str:
+def _end_reason(pod: Pod) -> str:
     """How a pod has ended or is about to; empty: it has not."""
     name, status = pod["metadata"]["name"], pod.get("status", {})
     # A sidecar may end or restart while the worker runs.
     workers = (container for container in _containers(status) if container.get("name", WORKER) == WORKER)
     ended = [state for container in workers if (state := _terminated(container)) is not None]
     is_over = status.get("phase") in ("Failed", "Succeeded")
-    is_taken = "deletionTimestamp" in pod["metadata"]
+    is_deleted = "deletionTimestamp" in pod["metadata"]
     # A restarted container counts as ended: the controller does not expect its new worker.
-    if not (is_over or is_taken or ended):
+    if not (is_over or is_deleted or ended):
         return ""
     causes = [
         _joined(status.get("reason"), status.get("message")),
@@ -67,11 +67,11 @@ def _end_of(pod: Pod) -> str:
         *(_exit(state) for state in ended),
         *_failed_inits(status),
     ]
-    what = "is being deleted" if is_taken else "has ended"
-    return _joined(f"pod {name} {what}", "; ".join(cause for cause in causes if cause))
+    outcome = "is being deleted" if is_deleted else "has ended"
+    return _joined(f"pod {name} {outcome}", "; ".join(cause for cause in causes if cause))
 
 
-def _wait_of(pod: Pod) -> str:
+def _pending_reason(pod: Pod) -> str:
     """Why a pod does not run yet; empty: it runs."""
     name, status = pod["metadata"]["name"], pod.get("status", {})
     if status.get("phase", "Pending") != "Pending":
@@ -96,8 +96,8 @@ def _warning_of(pod: Pod) -> str:
     for condition in status.get("conditions") or ():
         # Our containers have no probes, so that a pod which runs is ready for as long as its node is.
         if condition.get("type") == "Ready" and condition.get("status") != "True":
-            why = _joined(condition.get("reason"), condition.get("message"))
-            return _joined(f"pod {name} is not ready, so {node} may not be either", why)
+            reason = _joined(condition.get("reason"), condition.get("message"))
+            return _joined(f"pod {name} is not ready, so {node} may not be either", reason)
     return ""
 
 
@@ -118,7 +118,11 @@ def _terminated(container: Mapping[str, Any]) -> Mapping[str, Any] | None:
 
 def _disrupted(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     conditions = status.get("conditions") or ()
-    return [each for each in conditions if each.get("type") == "DisruptionTarget" and each.get("status") == "True"]
+    return [
+        condition
+        for condition in conditions
+        if condition.get("type") == "DisruptionTarget" and condition.get("status") == "True"
+    ]
 
 
 def _exit(state: Mapping[str, Any]) -> str:

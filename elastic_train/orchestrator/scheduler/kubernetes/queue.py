@@ -21,7 +21,7 @@ from elastic_train.config.scheduler.kubernetes_template import with_template_ins
 from elastic_train.orchestrator.scheduler.kubernetes import objects
 from elastic_train.orchestrator.scheduler.kubernetes.api import ApiFailed, KubernetesApi
 from elastic_train.orchestrator.scheduler.kubernetes.objects import Object, Owner, to_yaml
-from elastic_train.orchestrator.scheduler.kubernetes.pod_status import look_at, parts_of
+from elastic_train.orchestrator.scheduler.kubernetes.pod_status import job_status, pod_count_of
 from elastic_train.orchestrator.scheduler.queue import (
     BatchQueue,
     JobLook,
@@ -46,7 +46,7 @@ _CANCEL_GRACE_S = 5
 """Short, because a released host has no work left."""
 _REFUSALS = (400, 401, 403, 404, 405, 409, 413, 422)
 """HTTP statuses of requests that the server rejects."""
-_TAKEN = "AlreadyExists"
+_ALREADY_EXISTS = "AlreadyExists"
 """The name belongs to a foreign object, which must not be deleted."""
 _CONFLICT = "Conflict"
 """A concurrent update, such as of a quota's count. A retry may succeed."""
@@ -126,9 +126,9 @@ class KubernetesQueue(BatchQueue):
         job = f"check-{secrets.token_hex(6)}"
         api = self._api.dry()
         try:
-            api.pods(self._selector(job))
+            api.list_pods(self._selector(job))
             if self._is_mesh:
-                self._ignore_missing(lambda: api.mesh(objects.mesh_name(job)))
+                self._ignore_missing(lambda: api.read_mesh(objects.mesh_name(job)))
             self._delete(api, job)
             if self._hands_over_secret:
                 self._ignore_missing(lambda: api.patch_secret(job, {"metadata": {"ownerReferences": []}}))
@@ -140,11 +140,11 @@ class KubernetesQueue(BatchQueue):
     def submit(self, request: JobRequest) -> str:
         job = request.name
         try:
-            made = self._create(self._api, request)
+            owners = self._create(self._api, request)
             if self._hands_over_secret:
-                self._api.patch_secret(job, {"metadata": {"ownerReferences": [owner.reference() for owner in made]}})
+                self._api.patch_secret(job, {"metadata": {"ownerReferences": [owner.reference() for owner in owners]}})
         except ApiFailed as error:
-            if error.reason != _TAKEN:
+            if error.reason != _ALREADY_EXISTS:
                 self._undo(job)
             raise self._failure(error) from error
         return job
@@ -152,20 +152,22 @@ class KubernetesQueue(BatchQueue):
     def look(self, job: str) -> JobLook:
         try:
             if not self._is_mesh:
-                pods = self._api.pods(_of_job(job))
+                pods = self._api.list_pods(_job_selector(job))
                 return (
-                    look_at(pods, parts_of(pods)) if pods else JobLook(phase=JobPhase.ENDED, reason="its pods are gone")
+                    job_status(pods, pod_count_of(pods))
+                    if pods
+                    else JobLook(phase=JobPhase.ENDED, reason="its pods are gone")
                 )
             name = objects.mesh_name(job)
-            replicas = int(self._api.mesh(name)["spec"]["replicas"])
-            return look_at(self._api.pods(self._selector(job)), replicas, made_by="Monarch's operator")
+            replicas = int(self._api.read_mesh(name)["spec"]["replicas"])
+            return job_status(self._api.list_pods(self._selector(job)), replicas, created_by="Monarch's operator")
         except ApiFailed as error:
             if error.status == 404 and error.reason == "NotFound":
                 return JobLook(phase=JobPhase.ENDED, reason=f"the MonarchMesh {objects.mesh_name(job)} is gone")
             raise QueueUnreachable(str(error)) from error
 
     def cancel(self, job: str) -> None:
-        self._keep_logs(job)
+        self._save_logs(job)
         try:
             self._delete(self._api, job)
         except ApiFailed as error:
@@ -177,12 +179,12 @@ class KubernetesQueue(BatchQueue):
     def describe(self, request: JobRequest) -> str:
         secret = objects.secret(request, self._run, self._owner)
         hidden = secret | {"stringData": dict.fromkeys(secret["stringData"], _HIDDEN)}
-        made = (
+        workload = (
             [objects.mesh(self._settings, request, self._run, self._owner)]
             if self._is_mesh
             else objects.pods(self._settings, request, self._run, None)
         )
-        return to_yaml([hidden, *made])
+        return to_yaml([hidden, *workload])
 
     @property
     def _is_mesh(self) -> bool:
@@ -197,22 +199,22 @@ class KubernetesQueue(BatchQueue):
         return self._is_mesh or self._owner is None
 
     def _selector(self, job: str) -> str:
-        return f"{objects.MESH_LABEL}={objects.mesh_name(job)}" if self._is_mesh else _of_job(job)
+        return f"{objects.MESH_LABEL}={objects.mesh_name(job)}" if self._is_mesh else _job_selector(job)
 
     def _failure(self, error: ApiFailed) -> JobRefused | QueueUnreachable:
         """Classify a failed submission, and add the remedy where the server's message does not imply it."""
-        said = str(error)
-        if error.status == 403 and any(words in said for words in _QUOTA_WAITS):
-            return QuotaFull(f"waiting for quota: {said}")
+        message = str(error)
+        if error.status == 403 and any(phrase in message for phrase in _QUOTA_WAITS):
+            return QuotaFull(f"waiting for quota: {message}")
         if error.status not in _REFUSALS or error.reason == _CONFLICT:
-            return QueueUnreachable(said)
-        if "violates PodSecurity" in said and self._settings.pod_security == "none":
-            said += ': set scheduler.kubernetes.pod_security = "restricted"'
-        elif f'namespaces "{self._settings.namespace}" not found' in said:
-            said += ": create it, or change scheduler.kubernetes.namespace"
-        elif error.status == 403 and " in API group " in said:
-            said += ": ask for the rights of the Role that `elastic-train manifests` prints"
-        return JobRefused(said)
+            return QueueUnreachable(message)
+        if "violates PodSecurity" in message and self._settings.pod_security == "none":
+            message += ': set scheduler.kubernetes.pod_security = "restricted"'
+        elif f'namespaces "{self._settings.namespace}" not found' in message:
+            message += ": create it, or change scheduler.kubernetes.namespace"
+        elif error.status == 403 and " in API group " in message:
+            message += ": ask for the rights of the Role that `elastic-train manifests` prints"
+        return JobRefused(message)
 
     def _create(self, api: KubernetesApi, request: JobRequest) -> list[Owner]:
         """Create a job's objects, and return its pods or its mesh."""
@@ -226,33 +228,33 @@ class KubernetesQueue(BatchQueue):
         return [Owner.of(api.create_pod(pod)) for pod in pods]
 
     def _create_mesh(self, api: KubernetesApi, request: JobRequest) -> Owner:
-        def make(*, bare: bool) -> Object:
+        def create(*, bare: bool) -> Object:
             mesh = objects.mesh(self._settings, request, self._run, self._owner, bare=bare)
             return api.create_mesh(mesh)
 
         try:
-            made = make(bare=False)
+            created = create(bare=False)
         except ApiFailed as error:
             if error.status == 404:
                 raise ApiFailed(error.status, error.reason, f"{_NO_OPERATOR} ({error})") from error
             # Monarch and its operator do not agree on the form in every version.
             if error.status not in (400, 422) or "podTemplate" not in str(error):
                 raise
-            made = make(bare=True)
-        return Owner.of(made, api_version=f"{objects.MESH_GROUP}/{objects.MESH_VERSION}", kind="MonarchMesh")
+            created = create(bare=True)
+        return Owner.of(created, api_version=f"{objects.MESH_GROUP}/{objects.MESH_VERSION}", kind="MonarchMesh")
 
     def _delete(self, api: KubernetesApi, job: str) -> None:
         try:
             if self._is_mesh:
                 self._ignore_missing(lambda: api.delete_mesh(objects.mesh_name(job)))
             else:
-                api.delete_pods(_of_job(job), _CANCEL_GRACE_S)
+                api.delete_pods(_job_selector(job), _CANCEL_GRACE_S)
         except ApiFailed as error:
             if error.status == 403:
                 # The Secret has the run's token, and takes its pods with it.
-                api.delete_secrets(_of_job(job))
+                api.delete_secrets(_job_selector(job))
             raise
-        api.delete_secrets(_of_job(job))
+        api.delete_secrets(_job_selector(job))
 
     def _undo(self, job: str) -> None:
         """Delete a partly created job. Leftover pods end by themselves, because the controller rejects them."""
@@ -268,27 +270,27 @@ class KubernetesQueue(BatchQueue):
             if error.status != 404:
                 raise
 
-    def _keep_logs(self, job: str) -> None:
+    def _save_logs(self, job: str) -> None:
         if self._logs is None:
             return
         try:
-            for pod in self._api.pods(self._selector(job)):
-                self._keep_log(pod["metadata"]["name"], self._logs)
+            for pod in self._api.list_pods(self._selector(job)):
+                self._save_log(pod["metadata"]["name"], self._logs)
         except ApiFailed as error:
             logger.info("cannot save the pod logs of job %s: %s", job, error)
 
-    def _keep_log(self, pod: str, folder: Path) -> None:
+    def _save_log(self, pod: str, folder: Path) -> None:
         try:
-            printed = self._api.log_of(pod)
+            output = self._api.read_log(pod)
             with closing(Relay(folder / f"{pod}.log", "new text")) as log:
-                log.write(printed.encode())
+                log.write(output.encode())
             log.wait(_LOG_WAIT_S)
         except (ApiFailed, OSError) as error:
             # The pod has not started, or its node is gone. Delete it anyway.
             logger.info("cannot save the log of pod %s: %s", pod, error)
 
 
-def _of_job(job: str) -> str:
+def _job_selector(job: str) -> str:
     return f"{objects.JOB_LABEL}={job}"
 
 

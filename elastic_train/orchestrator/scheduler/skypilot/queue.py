@@ -33,7 +33,7 @@ _TIMEOUT_S = 120.0
 _CHECK_TIMEOUT_S = 300.0
 """The first call starts SkyPilot's own API server, if none is set up."""
 _HIDDEN = "(secret)"
-_OVER = ("FAILED", "FAILED_SETUP", "FAILED_DRIVER", "CANCELLED", "SUCCEEDED")
+_FINAL_STATES = ("FAILED", "FAILED_SETUP", "FAILED_DRIVER", "CANCELLED", "SUCCEEDED")
 _RESOURCES = ("instance_type", "cpus", "memory", "use_spot", "image_id", "disk_size")
 # SkyPilot signals no task, but runs a hook and waits for it. This one warns all processes below the job's worker, whose
 # forks have the same arguments. It does not import elastic_train, which would take seconds of the notice.
@@ -89,7 +89,7 @@ class SkypilotQueue(BatchQueue):
         self._ask("rehearse", task=task_of(self._settings, request), timeout_s=_CHECK_TIMEOUT_S)
 
     def look(self, job: str) -> JobLook:
-        return look_of(self._ask("look", cluster=job, request=self._launches.get(job, "")))
+        return job_status(self._ask("look", cluster=job, request=self._launches.get(job, "")))
 
     def cancel(self, job: str) -> None:
         self._ask("cancel", cluster=job, request=self._launches.get(job, ""))
@@ -113,7 +113,7 @@ class SkypilotQueue(BatchQueue):
         python = self._settings.sdk_python or sys.executable
         environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
         try:
-            done = subprocess.run(
+            completed = subprocess.run(
                 [python, "-c", _RUN, str(_PROGRAM)],
                 input=json.dumps({"question": question} | arguments),
                 capture_output=True,
@@ -129,10 +129,10 @@ class SkypilotQueue(BatchQueue):
         except OSError as error:
             raise QueueUnreachable(_missing(python, error.strerror or str(error))) from error
         try:
-            answer = parse_json(done.stdout)
+            answer = parse_json(completed.stdout)
         except ValueError as error:
-            last = " ".join(done.stderr.split())[-300:]
-            raise QueueUnreachable(f"SkyPilot's program ended with {done.returncode}: {last}") from error
+            stderr_tail = " ".join(completed.stderr.split())[-300:]
+            raise QueueUnreachable(f"SkyPilot's program ended with {completed.returncode}: {stderr_tail}") from error
         match answer:
             case {"missing": str(reason)}:
                 raise QueueUnreachable(_missing(python, reason))
@@ -142,12 +142,12 @@ class SkypilotQueue(BatchQueue):
                 raise QueueUnreachable(reason)
             case dict():
                 return answer
-        raise QueueUnreachable(f"SkyPilot's program printed {done.stdout[:80]!r}, which is not an answer")
+        raise QueueUnreachable(f"SkyPilot's program printed {completed.stdout[:80]!r}, which is not an answer")
 
 
 def task_of(settings: SkypilotConfig, request: JobRequest) -> dict[str, Any]:
     """Return a job as a task, with the fields of SkyPilot's task YAML. It contains the job's secrets."""
-    buckets = {place: {"source": url, "mode": "MOUNT"} for place, url in map(mount_of, settings.buckets)}
+    buckets = {mount_path: {"source": url, "mode": "MOUNT"} for mount_path, url in map(mount_of, settings.buckets)}
     notice = {
         "run": shlex.join((request.command[0], "-P", "-c", _NOTICE, request.name)),
         "events": ["preemption", "down"],
@@ -165,49 +165,49 @@ def task_of(settings: SkypilotConfig, request: JobRequest) -> dict[str, Any]:
         "resources": _resources(settings),
         "run": shlex.join(request.command),
         "secrets": dict(request.environment),
-        **_given(optional),
+        **_without_empty(optional),
     }
 
 
 def _resources(settings: SkypilotConfig) -> dict[str, Any]:
     choices = [
-        _given({"infra": infra, "accelerators": accelerators})
+        _without_empty({"infra": infra, "accelerators": accelerators})
         for accelerators in (settings.accelerators, *settings.fallback_accelerators)
         for infra in (settings.infra, *settings.fallback_infra)
     ]
     return {
-        **_given({name: getattr(settings, name) for name in _RESOURCES}),
+        **_without_empty({name: getattr(settings, name) for name in _RESOURCES}),
         **({"ordered": choices} if len(choices) > 1 else choices[0]),
         "autostop": {"idle_minutes": settings.idle_minutes, "down": True},
     }
 
 
-def _given(fields: dict[str, Any]) -> dict[str, Any]:
+def _without_empty(fields: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value}
 
 
-def look_of(answer: dict[str, Any]) -> JobLook:
+def job_status(answer: dict[str, Any]) -> JobLook:
     """Derive a job's status from those of its launch, its cluster and its command. Raises QueueUnreachable."""
-    launch, cluster, job, said, why, nodes = (
+    launch, cluster, job, launch_message, cluster_reason, nodes = (
         _text(answer, name) for name in ("launch", "cluster", "job", "said", "reason", "nodes")
     )
     hosts = tuple(name.strip() for name in nodes.split(",") if name.strip())
-    is_asking = launch in ("PENDING", "WAITING", "RUNNING")
+    is_launching = launch in ("PENDING", "WAITING", "RUNNING")
     if launch in ("FAILED", "CANCELLED"):
-        return JobLook(phase=JobPhase.ENDED, reason=said or f"the launch is {launch}", hosts=hosts)
-    if is_asking:
-        reason = said or why or "SkyPilot starts its machines"
+        return JobLook(phase=JobPhase.ENDED, reason=launch_message or f"the launch is {launch}", hosts=hosts)
+    if is_launching:
+        reason = launch_message or cluster_reason or "SkyPilot starts its machines"
         return JobLook(phase=JobPhase.PENDING, reason=reason, hosts=hosts)
     if not cluster:
         return JobLook(phase=JobPhase.ENDED, reason="its machines are gone")
     if cluster != "UP":
         # After the launch, any other state means that the cluster has lost machines.
-        return JobLook(phase=JobPhase.ENDED, reason=why or f"the cluster is {cluster}", hosts=hosts)
-    if job in _OVER:
+        return JobLook(phase=JobPhase.ENDED, reason=cluster_reason or f"the cluster is {cluster}", hosts=hosts)
+    if job in _FINAL_STATES:
         return JobLook(phase=JobPhase.ENDED, reason=f"the command is {job}: see `sky logs`", hosts=hosts)
-    waits = job not in ("", "RUNNING")
-    phase = JobPhase.PENDING if waits else JobPhase.RUNNING
-    return JobLook(phase=phase, reason=f"the command is {job}" if waits else "", hosts=hosts)
+    is_pending = job not in ("", "RUNNING")
+    phase = JobPhase.PENDING if is_pending else JobPhase.RUNNING
+    return JobLook(phase=phase, reason=f"the command is {job}" if is_pending else "", hosts=hosts)
 
 
 def _text(answer: dict[str, Any], name: str) -> str:

@@ -63,11 +63,11 @@ def look(sky: Any, *, cluster: str, request: str) -> Answer:
         if launches[0].status == "FAILED":
             answer["said"] = _failure_of(sky, request)
     # AUTO queries the cloud for machines that may vanish: spot machines, and those that shut themselves down.
-    found = sky.get(sky.status(cluster_names=[cluster], refresh=sky.StatusRefreshMode.AUTO))
-    if found:
-        answer["cluster"] = found[0].status.value
-        answer["reason"] = found[0].init_status_reason or ""
-        answer["nodes"] = found[0].node_names or ""
+    clusters = sky.get(sky.status(cluster_names=[cluster], refresh=sky.StatusRefreshMode.AUTO))
+    if clusters:
+        answer["cluster"] = clusters[0].status.value
+        answer["reason"] = clusters[0].init_status_reason or ""
+        answer["nodes"] = clusters[0].node_names or ""
     if answer["cluster"] == "UP" and answer["launch"] == "SUCCEEDED":
         states = [state for state in sky.get(sky.job_status(cluster)).values() if state is not None]
         answer["job"] = states[0].value if states else None
@@ -83,16 +83,18 @@ def cancel(sky: Any, *, cluster: str, request: str) -> Answer:
     return {}
 
 
-QUESTIONS: dict[str, Callable[..., Answer]] = {each.__name__: each for each in (check, rehearse, launch, look, cancel)}
+HANDLERS: dict[str, Callable[..., Answer]] = {
+    handler.__name__: handler for handler in (check, rehearse, launch, look, cancel)
+}
 
 
 def main() -> None:
     """Handle the request on stdin."""
-    answers = os.fdopen(os.dup(1), "w", encoding="utf-8")
+    output = os.fdopen(os.dup(1), "w", encoding="utf-8")
     os.dup2(2, 1)
     question = json.load(sys.stdin)
-    answers.write(json.dumps(_answer(question.pop("question"), question)))
-    answers.flush()
+    output.write(json.dumps(_answer(question.pop("question"), question)))
+    output.flush()
 
 
 def _answer(name: str, arguments: dict[str, Any]) -> Answer:
@@ -101,7 +103,7 @@ def _answer(name: str, arguments: dict[str, Any]) -> Answer:
     except ImportError as error:
         return {"missing": str(error)}
     try:
-        return QUESTIONS[name](sky, **arguments)
+        return HANDLERS[name](sky, **arguments)
     # Report all errors of SkyPilot, its server and the clouds in one format.
     except Exception as error:
         kind = type(error).__name__

@@ -15,16 +15,20 @@ from dataclasses import dataclass
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, QueueUnreachable
-from elastic_train.orchestrator.scheduler.slurm.site_defaults import binding_defaults, job_environment, without_rivals
+from elastic_train.orchestrator.scheduler.slurm.site_defaults import (
+    binding_defaults,
+    job_environment,
+    without_conflicts,
+)
 
 _COMMANDS = ("sbatch", "squeue", "scancel", "scontrol", "sinfo")
-_ANSWER_S = 30.0
-_NUMBER = re.compile(r"^([0-9]{1,20})(?:;\S+)?$", re.MULTILINE)
+_TIMEOUT_S = 30.0
+_JOB_ID = re.compile(r"^([0-9]{1,20})(?:;\S+)?$", re.MULTILINE)
 _MESSAGE_LIMIT = 2000
 _DIRECTIVE = "#SBATCH "
 _CLUSTER_LINE = re.compile(r"^CLUSTER: \S+\n", re.MULTILINE)
 """With SLURM_CLUSTERS, it heads an answer."""
-_EMPTIED = ("drain", "fail")
+_DRAIN_STATES = ("drain", "fail")
 """The states of a node that is set to DRAIN or FAIL begin so."""
 _COMMAND_PREFIX = re.compile(r"^(?:sbatch|squeue|scancel|scontrol|sinfo): (?:error: )?|^slurm_load_jobs error: ")
 _OUTAGES = (
@@ -49,9 +53,9 @@ _OUTAGES = (
     "slurmctld is in shutdown",
 )
 """Messages that indicate a temporary outage of slurmctld."""
-_FULL = re.compile(r"(?:Max|Grp)SubmitJob")
+_SUBMIT_LIMIT = re.compile(r"(?:Max|Grp)SubmitJob")
 _UNKNOWN_JOB = "invalid job id"
-_OVER = ("already completing or completed", _UNKNOWN_JOB)
+_ALREADY_ENDED = ("already completing or completed", _UNKNOWN_JOB)
 
 _ENDED = frozenset(
     {
@@ -103,7 +107,7 @@ class SubmitLimitReached(QueueUnreachable):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ShownJob:
+class SlurmJob:
     """The status of one job."""
 
     phase: JobPhase
@@ -126,7 +130,7 @@ def check() -> None:
                 "node of the cluster, with its SLURM on the PATH"
             )
     try:
-        _answer("squeue", "--me", "--noheader", "--format=%i")
+        _read_output("squeue", "--me", "--noheader", "--format=%i")
     except QueueUnreachable as error:
         raise EnvironmentProblem(f'scheduler.kind = "slurm", but SLURM does not answer: {error}') from error
 
@@ -139,41 +143,41 @@ def sbatch(script: str, environment: Mapping[str, str]) -> str:
         SubmitLimitReached: it does not take it now.
         QueueUnreachable: there was no answer. It may have been taken all the same.
     """
-    done = _sbatch("--parsable", script, environment)
-    message = _message(done)
-    if done.returncode == 0:
-        if numbers := _NUMBER.findall(done.stdout):
-            return str(numbers[-1])
+    completed = _sbatch("--parsable", script, environment)
+    message = _message(completed)
+    if completed.returncode == 0:
+        if job_ids := _JOB_ID.findall(completed.stdout):
+            return str(job_ids[-1])
         raise QueueUnreachable(f"sbatch named no job: {message}")
-    if _FULL.search(message):
+    if _SUBMIT_LIMIT.search(message):
         raise SubmitLimitReached(message)
     raise QueueUnreachable(message) if _is_outage(message) else JobRefused(message)
 
 
-def test(script: str, environment: Mapping[str, str]) -> None:
+def test_script(script: str, environment: Mapping[str, str]) -> None:
     """Check that SLURM would accept a script.
 
     Raises:
         JobRefused: it would not.
         QueueUnreachable: there was no answer.
     """
-    done = _sbatch("--test-only", script, environment)
-    if done.returncode != 0:
-        message = _message(done)
+    completed = _sbatch("--test-only", script, environment)
+    if completed.returncode != 0:
+        message = _message(completed)
         raise QueueUnreachable(message) if _is_outage(message) else JobRefused(message)
 
 
-def show_job(job: str) -> ShownJob | None:
+def show_job(job: str) -> SlurmJob | None:
     """Return a job's status; None if SLURM says that there is no such job.
 
     Raises:
         QueueUnreachable: there was no answer.
     """
-    done = _run("scontrol", "--oneliner", "show", "job", job)
-    line = next((line for line in done.stdout.splitlines() if line.startswith(f"JobId={job} ")), None)
-    if done.returncode == 0 and line is not None:
-        return read_job(line)
-    if _UNKNOWN_JOB in (message := _message(done)).lower():
+    completed = _run("scontrol", "--oneliner", "show", "job", job)
+    line = next((line for line in completed.stdout.splitlines() if line.startswith(f"JobId={job} ")), None)
+    if completed.returncode == 0 and line is not None:
+        return parse_job(line)
+    if _UNKNOWN_JOB in (message := _message(completed)).lower():
         return None
     raise QueueUnreachable(message)
 
@@ -184,19 +188,19 @@ def is_preempted(job: str) -> bool:
     Raises:
         QueueUnreachable: there was no answer.
     """
-    return (shown := show_job(job)) is not None and shown.is_preempted
+    return (status := show_job(job)) is not None and status.is_preempted
 
 
-def scancel(*what: str) -> None:
+def scancel(*selectors: str) -> None:
     """Cancel jobs by id or by an option of scancel. Ended jobs are ignored.
 
     Raises:
         JobRefused: this user may not.
         QueueUnreachable: there was no answer.
     """
-    done = _run("scancel", "--quiet", *what)
-    message = _message(done)
-    if done.returncode != 0 and not any(words in message.lower() for words in _OVER):
+    completed = _run("scancel", "--quiet", *selectors)
+    message = _message(completed)
+    if completed.returncode != 0 and not any(phrase in message.lower() for phrase in _ALREADY_ENDED):
         raise JobRefused(message) if "access/permission denied" in message.lower() else QueueUnreachable(message)
 
 
@@ -207,13 +211,13 @@ def requeue(job: str) -> None:
         JobRefused: SLURM refuses.
         QueueUnreachable: there was no answer.
     """
-    done = _run("scontrol", "requeue", job)
-    if done.returncode != 0:
-        message = _message(done)
+    completed = _run("scontrol", "requeue", job)
+    if completed.returncode != 0:
+        message = _message(completed)
         raise QueueUnreachable(message) if _is_outage(message) else JobRefused(message)
 
 
-def names(nodes: str) -> tuple[str, ...]:
+def expand_hostlist(nodes: str) -> tuple[str, ...]:
     """Expand a SLURM hostlist.
 
     Raises:
@@ -221,119 +225,120 @@ def names(nodes: str) -> tuple[str, ...]:
     """
     if "[" not in nodes:
         return tuple(name for name in nodes.split(",") if name)
-    return tuple(_answer("scontrol", "show", "hostnames", nodes).split())
+    return tuple(_read_output("scontrol", "show", "hostnames", nodes).split())
 
 
-def compressed(nodes: tuple[str, ...]) -> str:
+def compress_hostlist(nodes: tuple[str, ...]) -> str:
     """Compress node names into a SLURM hostlist.
 
     Raises:
         QueueUnreachable: there was no answer.
     """
-    return _answer("scontrol", "show", "hostlist", ",".join(nodes)).strip() if nodes else ""
+    return _read_output("scontrol", "show", "hostlist", ",".join(nodes)).strip() if nodes else ""
 
 
-def all_nodes() -> tuple[str, ...]:
+def list_nodes() -> tuple[str, ...]:
     """Every node of the cluster.
 
     Raises:
         QueueUnreachable: there was no answer.
     """
-    return tuple(sorted(set(_answer("sinfo", "--all", "--noheader", "--Node", "--format=%N").split())))
+    return tuple(sorted(set(_read_output("sinfo", "--all", "--noheader", "--Node", "--format=%N").split())))
 
 
-def draining(nodes: Collection[str]) -> dict[str, str]:
+def list_draining(nodes: Collection[str]) -> dict[str, str]:
     """Return those of the nodes that are set to DRAIN or FAIL, each with its state and the operator's reason.
 
     Raises:
         QueueUnreachable: there was no answer.
     """
-    listed = _answer("sinfo", "--all", "--noheader", "--Node", f"--nodes={','.join(nodes)}", "--format=%N|%T|%E")
-    found = {}
-    for line in listed.splitlines():
+    selection = f"--nodes={','.join(nodes)}"
+    output = _read_output("sinfo", "--all", "--noheader", "--Node", selection, "--format=%N|%T|%E")
+    reasons = {}
+    for line in output.splitlines():
         node, _, rest = line.partition("|")
         state, _, reason = rest.partition("|")
-        if node in nodes and state.lower().startswith(_EMPTIED):
-            found[node] = f"{state}: {reason.strip()}"[:_MESSAGE_LIMIT]
-    return found
+        if node in nodes and state.lower().startswith(_DRAIN_STATES):
+            reasons[node] = f"{state}: {reason.strip()}"[:_MESSAGE_LIMIT]
+    return reasons
 
 
 def _sbatch(mode: str, script: str, environment: Mapping[str, str]) -> subprocess.CompletedProcess[str]:
     """Run sbatch with the script's options on its command line too, where no variable overrides them."""
     lines = [line.removeprefix(_DIRECTIVE) for line in script.split("\n") if line.startswith(_DIRECTIVE)]
     try:
-        words = [word for line in lines for word in shlex.split(line, comments=True)]
+        arguments = [argument for line in lines for argument in shlex.split(line, comments=True)]
     except ValueError as error:
         raise JobRefused(f"an #SBATCH line is cut off ({error}): use folders without a line break") from error
-    options = {word.removeprefix("--").partition("=")[0] for word in words}
+    options = {argument.removeprefix("--").partition("=")[0] for argument in arguments}
     _refuse_binding_defaults(options)
-    return _run("sbatch", mode, *words, given=script, environment=without_rivals(environment, options))
+    return _run("sbatch", mode, *arguments, stdin=script, environment=without_conflicts(environment, options))
 
 
 def _refuse_binding_defaults(options: Collection[str]) -> None:
     if not (defaults := list(binding_defaults(options))):
         return
-    settings = dict(re.findall(r"^(\w+) *= (.*)$", _answer("scontrol", "show", "config"), re.MULTILINE))
+    settings = dict(re.findall(r"^(\w+) *= (.*)$", _read_output("scontrol", "show", "config"), re.MULTILINE))
     if "user_defaults" not in settings.get("CliFilterPlugins", ""):
         return
     for default in defaults:
         if default.cluster in ("*", settings.get("ClusterName")):
             raise JobRefused(
-                f"{default.where} adds --{default.option} to every job, and sbatch has no option that takes it back: "
+                f"{default.location} adds --{default.option} to every job, and sbatch has no option that takes it back: "
                 f"remove the line, or limit it to another command, as in salloc:*:{default.option}"
             )
 
 
-def _answer(*words: str) -> str:
-    done = _run(*words)
-    if done.returncode != 0:
-        raise QueueUnreachable(_message(done))
-    return done.stdout
+def _read_output(*arguments: str) -> str:
+    completed = _run(*arguments)
+    if completed.returncode != 0:
+        raise QueueUnreachable(_message(completed))
+    return completed.stdout
 
 
 def _run(
-    *words: str, given: str = "", environment: Mapping[str, str] | None = None
+    *arguments: str, stdin: str = "", environment: Mapping[str, str] | None = None
 ) -> subprocess.CompletedProcess[str]:
     """
     Raises:
         QueueUnreachable: it did not end in time, or was not even started.
     """
     try:
-        done = subprocess.run(
-            words,
+        completed = subprocess.run(
+            arguments,
             # scheduler.environment may set the hosts' PATH.
-            executable=shutil.which(words[0]),
-            input=given,
+            executable=shutil.which(arguments[0]),
+            input=stdin,
             capture_output=True,
             encoding="utf-8",
             errors="replace",
             check=False,
-            timeout=_ANSWER_S,
+            timeout=_TIMEOUT_S,
             env=job_environment(os.environ, {}) if environment is None else dict(environment),
         )
     except subprocess.TimeoutExpired as error:
         # Its stderr may name the cause.
         message = (error.stderr or b"").decode(errors="replace").strip().splitlines()
-        why = f": {_COMMAND_PREFIX.sub('', message[-1].strip())}" if message else ""
-        raise QueueUnreachable(f"{words[0]} did not answer within {_ANSWER_S:g} s{why}") from error
+        cause = f": {_COMMAND_PREFIX.sub('', message[-1].strip())}" if message else ""
+        raise QueueUnreachable(f"{arguments[0]} did not answer within {_TIMEOUT_S:g} s{cause}") from error
     except OSError as error:
-        raise QueueUnreachable(f"{words[0]} cannot be started ({error.strerror})") from error
-    done.stdout = _CLUSTER_LINE.sub("", done.stdout)
-    return done
+        raise QueueUnreachable(f"{arguments[0]} cannot be started ({error.strerror})") from error
+    completed.stdout = _CLUSTER_LINE.sub("", completed.stdout)
+    return completed
 
 
-def _message(done: subprocess.CompletedProcess[str]) -> str:
+def _message(completed: subprocess.CompletedProcess[str]) -> str:
     """Return a command's message as one line."""
-    lines = (done.stderr.strip() or done.stdout.strip()).splitlines()
+    lines = (completed.stderr.strip() or completed.stdout.strip()).splitlines()
     stripped = [_COMMAND_PREFIX.sub("", line.strip()) for line in lines if line.strip()]
-    return "; ".join(stripped)[-_MESSAGE_LIMIT:] or f"{done.args[0]} ended with exit code {done.returncode}"
+    return "; ".join(stripped)[-_MESSAGE_LIMIT:] or f"{completed.args[0]} ended with exit code {completed.returncode}"
 
 
 def _is_outage(message: str) -> bool:
-    return any(words in message.lower() for words in _OUTAGES)
+    return any(phrase in message.lower() for phrase in _OUTAGES)
 
 
-def read_job(line: str) -> ShownJob:
+def parse_job(line: str) -> SlurmJob:
     """Parse a job's line.
 
     Raises:
@@ -346,23 +351,23 @@ def read_job(line: str) -> ShownJob:
     is_preempted = fields.get("PreemptTime", "None") != "None"
     if state in _ENDED:
         # COMPLETING hides the final state. A cancelled job's reason says why it waited, not why it ended.
-        how = "PREEMPTED" if state == "COMPLETING" and is_preempted else state
-        told = (how, "" if state == "CANCELLED" else reason, _exit(fields.get("ExitCode", "")))
-        return ShownJob(phase=JobPhase.ENDED, reason=" ".join(filter(None, told)), is_preempted=is_preempted)
+        final_state = "PREEMPTED" if state == "COMPLETING" and is_preempted else state
+        details = (final_state, "" if state == "CANCELLED" else reason, _describe_exit(fields.get("ExitCode", "")))
+        return SlurmJob(phase=JobPhase.ENDED, reason=" ".join(filter(None, details)), is_preempted=is_preempted)
     if state in _PENDING:
         # Some have a list of nodes behind them.
         meaning = _MEANINGS.get(reason.split(",")[0])
-        told = ("" if state == "PENDING" else state, reason, f"({meaning})" if meaning else "")
-        return ShownJob(phase=JobPhase.PENDING, reason=" ".join(filter(None, told)), is_preempted=is_preempted)
+        details = ("" if state == "PENDING" else state, reason, f"({meaning})" if meaning else "")
+        return SlurmJob(phase=JobPhase.PENDING, reason=" ".join(filter(None, details)), is_preempted=is_preempted)
     if state not in _RUNNING:
         raise QueueUnreachable(f"scontrol printed the job state {state[:80]!r}, which is not known")
     nodes = fields.get("NodeList", "").removeprefix("(null)")
     if len(nodes) > _HOSTLIST_LIMIT or nodes.startswith("-") or not nodes.isprintable():
         raise QueueUnreachable(f"scontrol printed {nodes[:80]!r}, which is not a list of nodes")
-    return ShownJob(phase=JobPhase.RUNNING, nodes=nodes, is_preempted=is_preempted)
+    return SlurmJob(phase=JobPhase.RUNNING, nodes=nodes, is_preempted=is_preempted)
 
 
-def _exit(text: str) -> str:
+def _describe_exit(text: str) -> str:
     """Describe CODE:SIGNAL; "" for success."""
-    code, signal = map(int, found.groups()) if (found := _EXIT.fullmatch(text)) else (0, 0)
+    code, signal = map(int, match.groups()) if (match := _EXIT.fullmatch(text)) else (0, 0)
     return f"(signal {signal})" if signal else f"(exit code {code})" if code else ""

@@ -47,7 +47,7 @@ _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9-]+")
 _MARGIN_S = 60.0
 """Time beyond the drain and the last checkpoint, to release the hosts."""
 
-_NUMBER = "SLURM_JOB_ID"
+_JOB_ID_VARIABLE = "SLURM_JOB_ID"
 
 
 def describe(config: RunConfig, *, name: str, run_dir: Path | None, resume: Location | None) -> str:
@@ -90,7 +90,7 @@ def submit(
     try:
         return commands.sbatch(script, without_gpus(job_environment(os.environ, {}))), folder
     except (JobRefused, commands.SubmitLimitReached) as refusal:
-        _forget(folder, name)
+        _remove_job_files(folder, name)
         raise EnvironmentProblem(f"SLURM does not take the controller's job: {refusal}") from refusal
     except QueueUnreachable as error:
         raise EnvironmentProblem(
@@ -113,7 +113,7 @@ def _resolve_resume(config: RunConfig, resume: Location | None) -> tuple[RunConf
     return without_load_step(config), resume
 
 
-def _forget(folder: Path, name: str) -> None:
+def _remove_job_files(folder: Path, name: str) -> None:
     """Remove the files of a refused job. Other files in the folder stay."""
     (folder / _SCRIPT).unlink()
     _config_file(folder, name).unlink()
@@ -191,11 +191,11 @@ def next_job_run(run_dir: Path, resume: Location | None, folder_name: str) -> Jo
         for run, folder in folders.items()
         if folder.is_dir() and any(folder.iterdir())
     }
-    own = next((run for run, folder in folders.items() if has_resumable(folder)), None)
+    resumable_run = next((run for run, folder in folders.items() if has_resumable(folder)), None)
     return JobRun(
         run_dir=upcoming,
-        resume=own or resume,
-        resumes_own=own is not None,
+        resume=resumable_run or resume,
+        resumes_own=resumable_run is not None,
         job=JobRecord(id=job_id, earlier=to_prune, first=str(run_dir.resolve())),
         previous=runs[0] if runs else next(iter(folders), None),
     )
@@ -209,11 +209,11 @@ def _runs_of_job(first: Path, resume: Location | None) -> tuple[str, dict[int, P
     folders = {int(match[1]): path for path in first.parent.iterdir() if (match := numbered.fullmatch(path.name))}
     records = {number: job_of(path) for number, path in (folders | {1: first}).items() if run_folder.holds_run(path)}
     job_id = first.name if records[1] is None else records[1].id
-    given = None if resume is None else resumed_run(resume)
+    resumed = None if resume is None else resumed_run(resume)
 
     def belongs(path: Path, record: JobRecord | None) -> bool:
         # A job that began with an earlier release has no records. Its runs are resumed, but never pruned.
-        return record.id == job_id if record is not None else records[1] is None and path.resolve() != given
+        return record.id == job_id if record is not None else records[1] is None and path.resolve() != resumed
 
     return job_id, {n: _numbered(first, n) for n, record in records.items() if belongs(_numbered(first, n), record)}
 
@@ -234,10 +234,10 @@ class TimeLimit:
 
     def is_over(self) -> bool:
         """Return whether the time is up, or the job is being preempted."""
-        if self._is_over or _NUMBER not in os.environ:
+        if self._is_over or _JOB_ID_VARIABLE not in os.environ:
             return self._is_over
         try:
-            return commands.is_preempted(os.environ[_NUMBER])
+            return commands.is_preempted(os.environ[_JOB_ID_VARIABLE])
         except QueueUnreachable as error:
             logger.warning("whether this job was preempted is not known: %s", error)
             return False
@@ -255,7 +255,7 @@ def requeue(config: RunConfig, job_run: JobRun) -> str:
     if job_run.resume is None and not has_resumable(checkpoint_folder(job_run.run_dir, config.checkpoint.folder)):
         return "the job is not queued again: there is no checkpoint to go on from"
     try:
-        commands.requeue(os.environ[_NUMBER])
+        commands.requeue(os.environ[_JOB_ID_VARIABLE])
     except (JobRefused, QueueUnreachable) as error:
         return f"the job is not queued again: {error}"
     return "the job is queued again, and goes on from its newest checkpoint"

@@ -18,7 +18,7 @@ from elastic_train.orchestrator.scheduler.queue import (
     QueueUnreachable,
 )
 from elastic_train.orchestrator.scheduler.slurm import commands
-from elastic_train.orchestrator.scheduler.slurm.sbatch_script import hosts_script
+from elastic_train.orchestrator.scheduler.slurm.sbatch_script import replica_script
 from elastic_train.orchestrator.scheduler.slurm.site_defaults import job_environment
 from elastic_train.process_setup import current_folder
 
@@ -41,11 +41,11 @@ class SlurmQueue(BatchQueue):
         self._grace_s = config.recovery.preemption_grace_s + _GRACE_S + save_margin_s(config, self._settings.time_limit)
         self._logs = logs.absolute()
         self._lock = threading.Lock()
-        self._doubtful: set[str] = set()
+        self._unconfirmed: set[str] = set()
         """Names of jobs that may have been submitted, but whose ids never arrived."""
 
     def submit(self, request: JobRequest) -> str:
-        self._cancel_doubtful()
+        self._cancel_unconfirmed()
         script = self._script(request)
         self._logs.mkdir(parents=True, exist_ok=True)
         try:
@@ -54,30 +54,30 @@ class SlurmQueue(BatchQueue):
             raise
         except QueueUnreachable:
             with self._lock:
-                self._doubtful.add(request.name)
+                self._unconfirmed.add(request.name)
             raise
 
     def rehearse(self, request: JobRequest) -> None:
-        commands.test(self._script(request), job_environment(os.environ, request.environment))
+        commands.test_script(self._script(request), job_environment(os.environ, request.environment))
 
     def look(self, job: str) -> JobLook:
-        shown = commands.show_job(job)
-        if shown is None:
+        status = commands.show_job(job)
+        if status is None:
             return JobLook(phase=JobPhase.ENDED, reason="SLURM does not know it any more")
-        return JobLook(phase=shown.phase, reason=shown.reason, hosts=commands.names(shown.nodes))
+        return JobLook(phase=status.phase, reason=status.reason, hosts=commands.expand_hostlist(status.nodes))
 
     def leaving(self, hosts: Collection[str]) -> Mapping[str, str]:
-        return commands.draining(hosts) if hosts else {}
+        return commands.list_draining(hosts) if hosts else {}
 
     def cancel(self, job: str) -> None:
         commands.scancel(job)
-        self._cancel_doubtful()
+        self._cancel_unconfirmed()
 
     def describe(self, request: JobRequest) -> str:
         return f"{self._script(request)}# in its environment: {', '.join(sorted(request.environment))}\n"
 
     def _script(self, request: JobRequest) -> str:
-        return hosts_script(
+        return replica_script(
             request,
             self._settings,
             output=self._logs / f"{request.name}.log",
@@ -88,20 +88,22 @@ class SlurmQueue(BatchQueue):
         )
 
     def _excluded(self, avoid: tuple[str, ...]) -> str:
-        wanted = commands.names(self._settings.nodelist)
+        wanted = commands.expand_hostlist(self._settings.nodelist)
         if not wanted:
             return ",".join(filter(None, (self._settings.exclude, *avoid)))
         # sbatch's --nodelist would require all listed nodes, so exclude the others instead.
-        there = commands.all_nodes()
-        if unknown := sorted(set(wanted) - set(there)):
+        cluster_nodes = commands.list_nodes()
+        if unknown := sorted(set(wanted) - set(cluster_nodes)):
             raise JobRefused(f"scheduler.slurm.nodelist names {unknown[0]}, which this cluster does not have")
-        unwanted = (set(there) - set(wanted)) | set(commands.names(self._settings.exclude)) | set(avoid)
-        return commands.compressed(tuple(sorted(unwanted)))
+        unwanted = (
+            (set(cluster_nodes) - set(wanted)) | set(commands.expand_hostlist(self._settings.exclude)) | set(avoid)
+        )
+        return commands.compress_hostlist(tuple(sorted(unwanted)))
 
-    def _cancel_doubtful(self) -> None:
+    def _cancel_unconfirmed(self) -> None:
         with self._lock:
-            doubtful = tuple(self._doubtful)
-        for name in doubtful:
+            unconfirmed = tuple(self._unconfirmed)
+        for name in unconfirmed:
             commands.scancel(f"--name={name}")
             with self._lock:
-                self._doubtful.discard(name)
+                self._unconfirmed.discard(name)

@@ -30,7 +30,7 @@ _APPTAINER = (
 """Runs on each node. APPTAINERENV_ beats the image's values and --cleanenv, and keeps the token out of arguments."""
 
 
-def hosts_script(
+def replica_script(
     request: JobRequest,
     settings: SlurmConfig,
     *,
@@ -58,11 +58,11 @@ def hosts_script(
         "nodes": str(request.hosts),
         "ntasks": str(request.hosts),
         "ntasks-per-node": "1",
-        "output": _pattern(output),
-        "error": _pattern(output),
+        "output": _escape_pattern(output),
+        "error": _escape_pattern(output),
         # Signals the processes on the nodes, not the shell.
         "signal": f"TERM@{math.ceil(grace_s)}",
-        **_shared(settings),
+        **_common_options(settings),
         "qos": settings.qos,
         "partition": settings.partition,
         "reservation": settings.reservation,
@@ -88,7 +88,7 @@ def hosts_script(
         *settings.srun_options,
     ]
     setup = (*settings.setup, *container_setup(settings))
-    return _script(options, flags, settings.extra, setup, [*srun, *contained(request, settings, folders)])
+    return _script(options, flags, settings.extra, setup, [*srun, *containerized_command(request, settings, folders)])
 
 
 def controller_script(name: str, command: Sequence[str], settings: SlurmConfig, *, output: Path, drain_s: float) -> str:
@@ -105,11 +105,11 @@ def controller_script(name: str, command: Sequence[str], settings: SlurmConfig, 
         "ntasks": "1",
         "ntasks-per-node": "1",
         "cpus-per-task": str(settings.controller_cpus),
-        "output": _pattern(output),
-        "error": _pattern(output),
+        "output": _escape_pattern(output),
+        "error": _escape_pattern(output),
         "open-mode": "append",
         "signal": f"B:{TIME_IS_UP}@{math.ceil(drain_s)}",
-        **_shared(settings),
+        **_common_options(settings),
         "qos": settings.controller_qos,
         "partition": settings.controller_partition or settings.partition,
         "time": settings.controller_time_limit,
@@ -119,7 +119,7 @@ def controller_script(name: str, command: Sequence[str], settings: SlurmConfig, 
     return _script(options, flags, settings.controller_extra, settings.setup, command)
 
 
-def _shared(settings: SlurmConfig) -> dict[str, str]:
+def _common_options(settings: SlurmConfig) -> dict[str, str]:
     return {
         "account": settings.account,
         "nice": str(settings.nice or ""),
@@ -139,26 +139,26 @@ def _lines(
     options: Mapping[str, str], flags: Sequence[str], extra: Sequence[str], setup: Sequence[str], command: Sequence[str]
 ) -> Iterator[str]:
     yield "#!/bin/bash"
-    yield from (f"#SBATCH --{name}={_value(value)}" for name, value in options.items() if value)
+    yield from (f"#SBATCH --{name}={_quote_value(value)}" for name, value in options.items() if value)
     yield from (f"#SBATCH --{flag}" for flag in flags)
-    yield from (f"#SBATCH {_option(option)}" for option in extra)
+    yield from (f"#SBATCH {_quote_option(option)}" for option in extra)
     yield from setup
     yield f"exec {shlex.join(command)}"
 
 
-def _option(option: str) -> str:
+def _quote_option(option: str) -> str:
     name, equals, value = option.partition("=")
-    return f"{name}={_value(value)}" if equals else option
+    return f"{name}={_quote_value(value)}" if equals else option
 
 
-def _value(value: str) -> str:
+def _quote_value(value: str) -> str:
     """Quote a value for sbatch, which handles quotes and comments like a shell, but little else."""
     if not any(char.isspace() or char in "#'\"\\" for char in value):
         return value
     return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-def _pattern(path: Path) -> str:
+def _escape_pattern(path: Path) -> str:
     """Escape a path so that sbatch does not expand it as a pattern."""
     return str(path).replace("%", "%%")
 
@@ -168,7 +168,7 @@ def container_setup(settings: SlurmConfig) -> tuple[str, ...]:
     return (_PYXIS_GPUS,) if settings.container_image and settings.container_runtime == "pyxis" else ()
 
 
-def contained(request: JobRequest, settings: SlurmConfig, folders: Sequence[Path]) -> list[str]:
+def containerized_command(request: JobRequest, settings: SlurmConfig, folders: Sequence[Path]) -> list[str]:
     """Return the last words of srun, which start the request's command, in the container if there is one.
 
     Args:
@@ -200,12 +200,12 @@ def contained(request: JobRequest, settings: SlurmConfig, folders: Sequence[Path
 
 
 def _mounts(settings: SlurmConfig, folders: Sequence[Path]) -> Iterable[str]:
-    own = [mount if ":" in mount else f"{mount}:{mount}" for mount in settings.container_mounts]
-    taken = {Path(mount.split(":")[1]) for mount in own}
-    for folder in sorted(set(folders) - taken - {Path("/")}):
+    configured = [mount if ":" in mount else f"{mount}:{mount}" for mount in settings.container_mounts]
+    targets = {Path(mount.split(":")[1]) for mount in configured}
+    for folder in sorted(set(folders) - targets - {Path("/")}):
         if set(str(folder)) & set(',:"'):
             raise JobRefused(
                 f"a container cannot mount {folder}, which has a comma, colon or quote: use another folder"
             )
         yield f"{folder}:{folder}"
-    yield from own
+    yield from configured

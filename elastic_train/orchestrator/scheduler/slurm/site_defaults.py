@@ -26,7 +26,7 @@ _DROPPED = (
 )
 """Prefixes of variables that filter answers, describe an enclosing job, or decide what a config never leaves open."""
 _WAIT = "SBATCH_WAIT"
-_ASIDE = "ELASTIC_TRAIN_SITE_"
+_HIDDEN_PREFIX = "ELASTIC_TRAIN_SITE_"
 """Prefix that hides a variable from one sbatch. The controller's job restores it for the replicas' jobs."""
 
 _GPUS = {
@@ -36,24 +36,24 @@ _GPUS = {
     "gpus-per-task": "SBATCH_GPUS_PER_TASK",
     "tres-per-task": "SBATCH_TRES_PER_TASK",
 }
-_RIVALS = (
+_CONFLICTS = (
     _GPUS,
     {"mem": "SBATCH_MEM_PER_NODE", "mem-per-cpu": "SBATCH_MEM_PER_CPU", "mem-per-gpu": "SBATCH_MEM_PER_GPU"},
     {"cpus-per-task": "SBATCH_CPUS_PER_TASK", "cpus-per-gpu": "SBATCH_CPUS_PER_GPU"},
 )
 """Options that request the same resource, with their variables. sbatch adds them up, or refuses the pair."""
-_NEVER = frozenset({"array", "wait", "wrap", "test-only", "exclusive", "no-kill", "overcommit", "container"})
+_WITHOUT_OPPOSITE = frozenset({"array", "wait", "wrap", "test-only", "exclusive", "no-kill", "overcommit", "container"})
 """Options of sbatch that have no opposite."""
 
 
-def job_environment(environ: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
+def job_environment(environ: Mapping[str, str], added: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of SLURM's commands and jobs. What a config can leave open stays, as SBATCH_ACCOUNT does.
 
     Args:
-        own: variables to add.
+        added: variables to add.
     """
     kept = {
-        name.removeprefix(_ASIDE): value
+        name.removeprefix(_HIDDEN_PREFIX): value
         for name, value in environ.items()
         if name in _CONNECTION or not (name in (*DEVICE_VARIABLES, _WAIT) or name.startswith(_DROPPED))
     }
@@ -61,13 +61,13 @@ def job_environment(environ: Mapping[str, str], own: Mapping[str, str]) -> dict[
     cluster = (environ.get("SBATCH_CLUSTERS") or environ.get("SLURM_CLUSTERS", "")).partition(",")[0]
     if cluster not in ("", "all"):
         kept["SLURM_CLUSTERS"] = cluster
-    return kept | dict(own)
+    return kept | dict(added)
 
 
-def without_rivals(environment: Mapping[str, str], options: Collection[str]) -> dict[str, str]:
+def without_conflicts(environment: Mapping[str, str], options: Collection[str]) -> dict[str, str]:
     """Hide the variables that request a resource which one of the options, named without dashes, requests too."""
-    rivals = set(_rivals(options).values())
-    return _hidden(environment, rivals)
+    conflicts = set(_conflicts(options).values())
+    return _hidden(environment, conflicts)
 
 
 def without_gpus(environment: Mapping[str, str]) -> dict[str, str]:
@@ -79,7 +79,7 @@ def without_gpus(environment: Mapping[str, str]) -> dict[str, str]:
 class SbatchDefault:
     """A line of ``~/.slurm/defaults``."""
 
-    where: str
+    location: str
     """File and line."""
     option: str
     cluster: str
@@ -94,18 +94,18 @@ def binding_defaults(options: Collection[str]) -> Iterator[SbatchDefault]:
         lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
     except (KeyError, OSError):
         return
-    binding = (_NEVER | set(_rivals(options))) - set(options)
+    binding = (_WITHOUT_OPPOSITE | set(_conflicts(options))) - set(options)
     for number, line in enumerate(lines, start=1):
         # [[command:]cluster:]option = value
         key, equals, _ = line.partition("#")[0].partition("=")
         command, cluster, option = ["*", "*", *(word.strip().lower() for word in key.split(":"))][-3:]
         if equals and option in binding and command in ("*", "sbatch"):
-            yield SbatchDefault(where=f"{path}:{number}", option=option, cluster=cluster)
+            yield SbatchDefault(location=f"{path}:{number}", option=option, cluster=cluster)
 
 
-def _rivals(options: Collection[str]) -> dict[str, str]:
-    return {name: group[name] for group in _RIVALS if not group.keys().isdisjoint(options) for name in group}
+def _conflicts(options: Collection[str]) -> dict[str, str]:
+    return {name: group[name] for group in _CONFLICTS if not group.keys().isdisjoint(options) for name in group}
 
 
 def _hidden(environment: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
-    return {_ASIDE + name if name in names else name: value for name, value in environment.items()}
+    return {_HIDDEN_PREFIX + name if name in names else name: value for name, value in environment.items()}

@@ -360,11 +360,11 @@ def test_a_host_is_lost_with_its_connection(answer: Answer, said: str) -> None:
 
 def test_a_failure_counts_for_a_while() -> None:
     avoidance = FailedHosts(cool_down_s=10)
-    avoidance.failed(["b", "a"], now=0)
-    avoidance.failed(["c"], now=5)
+    avoidance.record(["b", "a"], now=0)
+    avoidance.record(["c"], now=5)
     names: Callable[[float], tuple[str, ...]] = avoidance.names
     assert (names(6), names(10), names(15)) == (("a", "b", "c"), ("c",), ())
-    avoidance.failed(["d"], now=20)
+    avoidance.record(["d"], now=20)
     avoidance.forget()
     assert names(20) == ()
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from elastic_train.config.scheduler.kubernetes_schema import KubernetesConfig
 from elastic_train.config.scheduler.skypilot_schema import SkypilotConfig
 from elastic_train.orchestrator.certificates import Authority, HostKey
-from elastic_train.orchestrator.scheduler.controller_link import LINE_BYTES, as_word, whole_lines
+from elastic_train.orchestrator.scheduler.controller_link import LINE_BYTES, as_word, split_lines
 from elastic_train.orchestrator.scheduler.kubernetes import api as kubernetes_api
 from elastic_train.orchestrator.scheduler.kubernetes.objects import PARTS_LABEL
 from elastic_train.orchestrator.scheduler.kubernetes.queue import KubernetesQueue
@@ -75,11 +75,11 @@ def test_the_output_of_slurms_other_commands_is_a_value_or_an_error(stdout: byte
     with printing(stdout, code, stderr):
         with contextlib.suppress(QueueUnreachable, JobRefused):
             assert set(commands.sbatch("", {})) <= set("0123456789")
-        for call in (commands.draining, commands.is_preempted, commands.scancel):
+        for call in (commands.list_draining, commands.is_preempted, commands.scancel):
             with contextlib.suppress(QueueUnreachable, JobRefused):
                 call("3")
         with contextlib.suppress(QueueUnreachable):
-            assert all(commands.names("n[1-2]"))
+            assert all(commands.expand_hostlist("n[1-2]"))
 
 
 # SkyPilot
@@ -166,7 +166,7 @@ def test_a_workers_lines_give_a_port_or_none(content: bytes) -> None:
     async def scene() -> int | None:
         link = WorkerLink("host", reader_of(content), mock.Mock(), "127.0.0.1", Authority())
         await link._reading
-        return await link.port()
+        return await link.wait_for_port()
 
     port = asyncio.run(scene())
     assert port is None or 0 < port < 65536
@@ -205,11 +205,11 @@ def test_a_greeting_adds_a_worker_or_ends_the_connection(content: bytes) -> None
 @given(st.lists(st.sampled_from([b"\n", b"stri", b"ke", b"strike\r\n", b"x" * LINE_BYTES]) | st.binary(max_size=3)))
 @example([b"\nstri", b"ke\n"])
 def test_a_worker_finds_a_strike_however_its_input_is_split(pieces: list[bytes]) -> None:
-    found, begun = list[bytes](), b""
+    found, partial_line = list[bytes](), b""
     for piece in pieces:
-        lines, begun = whole_lines(begun + piece)
+        lines, partial_line = split_lines(partial_line + piece)
         found += lines
-        assert len(begun) <= LINE_BYTES
+        assert len(partial_line) <= LINE_BYTES
     assert found.count(b"strike") == sum(
         line in (b"strike", b"strike\r") for line in b"".join(pieces).split(b"\n")[:-1]
     )

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from elastic_train.orchestrator.scheduler.worker_link import ConnectedWorker, WorkerRendezvous, reached_at
+from elastic_train.orchestrator.scheduler.worker_link import ConnectedWorker, WorkerRendezvous, rendezvous_address
 
 TIMEOUT_S = 60.0
 
@@ -95,4 +95,4 @@ def test_it_never_listens_on_all_addresses() -> None:
 
 
 def test_a_caller_is_told_the_address_as_a_url_has_it() -> None:
-    assert reached_at("fe80::1", 7) == "[fe80::1]:7"
+    assert rendezvous_address("fe80::1", 7) == "[fe80::1]:7"

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.orchestrator.scheduler.kubernetes.pod_status import look_at
+from elastic_train.orchestrator.scheduler.kubernetes.pod_status import job_status
 from elastic_train.orchestrator.scheduler.queue import JobPhase
 
 RUNS = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
@@ -99,7 +99,7 @@ ENDED = {
 def test_a_pod_that_waits(name):
     waits, reason = PENDING[name]
     for pods in ([waits], [pod(RUNS, name="job-1"), waits]):
-        look = look_at(pods, len(pods))
+        look = job_status(pods, len(pods))
         assert (look.phase, look.reason) == (JobPhase.PENDING, reason)
 
 
@@ -107,25 +107,25 @@ def test_a_pod_that_waits(name):
 def test_a_pod_that_has_ended(name):
     gone, reason = ENDED[name]
     for pods in ([gone], [pod(waiting("ContainerCreating", ""), name="job-1"), gone]):
-        look = look_at(pods, len(pods))
+        look = job_status(pods, len(pods))
         assert (look.phase, look.reason) == (JobPhase.ENDED, reason)
 
 
 def test_all_pods_run():
-    look = look_at([pod(RUNS), pod(RUNS, name="job-1", node="n1")], 2)
+    look = job_status([pod(RUNS), pod(RUNS, name="job-1", node="n1")], 2)
     assert (look.phase, look.reason, look.hosts) == (JobPhase.RUNNING, "", ("n0", "n1"))
 
 
 def test_a_pod_that_is_gone_ends_the_job_unless_it_is_still_to_be_made():
-    assert look_at([pod(RUNS)], 2).phase is JobPhase.ENDED
-    look = look_at([pod(RUNS)], 2, made_by="the operator")
+    assert job_status([pod(RUNS)], 2).phase is JobPhase.ENDED
+    look = job_status([pod(RUNS)], 2, created_by="the operator")
     assert (look.phase, look.reason) == (JobPhase.PENDING, "the operator has made 1 of 2 pods")
 
 
 def test_a_node_that_does_not_answer_is_told_but_ends_nothing():
     not_ready = {"phase": "Running", "conditions": [{"type": "Ready", "status": "False", "reason": "NodeNotReady"}]}
-    look = look_at([pod(not_ready)], 1)
+    look = job_status([pod(not_ready)], 1)
     assert look.phase is JobPhase.RUNNING
     assert look.reason == "pod job-0 is not ready, so n0 may not be either: NodeNotReady"
-    look = look_at([pod({"phase": "Unknown"})], 1)
+    look = job_status([pod({"phase": "Unknown"})], 1)
     assert (look.phase, look.reason) == (JobPhase.RUNNING, "pod job-0: n0 does not answer")

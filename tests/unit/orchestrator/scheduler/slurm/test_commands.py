@@ -3,7 +3,7 @@
 import pytest
 
 from elastic_train.orchestrator.scheduler.queue import JobPhase, QueueUnreachable
-from elastic_train.orchestrator.scheduler.slurm.commands import ShownJob, read_job
+from elastic_train.orchestrator.scheduler.slurm.commands import SlurmJob, parse_job
 
 PENDING, RUNNING, ENDED = JobPhase.PENDING, JobPhase.RUNNING, JobPhase.ENDED
 
@@ -36,16 +36,16 @@ def line(state: str, reason: str = "None", code: str = "0:0", nodes: str = "(nul
     ],
 )
 def test_a_state_is_a_phase_with_its_reason(text: str, phase: JobPhase, reason: str) -> None:
-    assert read_job(text) == ShownJob(phase=phase, reason=reason)
+    assert parse_job(text) == SlurmJob(phase=phase, reason=reason)
 
 
 def test_a_running_job_has_its_own_nodes() -> None:
-    assert read_job(line("RUNNING", nodes="n[1-2]")) == ShownJob(phase=RUNNING, nodes="n[1-2]")
+    assert parse_job(line("RUNNING", nodes="n[1-2]")) == SlurmJob(phase=RUNNING, nodes="n[1-2]")
 
 
 def test_a_preempted_job_is_named_so_while_it_is_cleaned_up() -> None:
-    shown = read_job(line("COMPLETING", preempted="2026-01-01T00:00:09"))
-    assert shown == ShownJob(phase=ENDED, reason="PREEMPTED", is_preempted=True)
+    shown = parse_job(line("COMPLETING", preempted="2026-01-01T00:00:09"))
+    assert shown == SlurmJob(phase=ENDED, reason="PREEMPTED", is_preempted=True)
 
 
 @pytest.mark.parametrize(
@@ -53,4 +53,4 @@ def test_a_preempted_job_is_named_so_while_it_is_cleaned_up() -> None:
 )
 def test_what_is_not_understood_is_no_answer(text: str) -> None:
     with pytest.raises(QueueUnreachable, match="scontrol printed"):
-        read_job(text)
+        parse_job(text)

@@ -229,7 +229,7 @@ def test_what_a_command_said_before_it_was_given_up_is_told(monkeypatch) -> None
 
 
 def test_a_command_that_does_not_answer_is_given_up(cluster, queue_of, monkeypatch) -> None:
-    monkeypatch.setattr(commands, "_ANSWER_S", 0.2)
+    monkeypatch.setattr(commands, "_TIMEOUT_S", 0.2)
     program = Path(os.environ["PATH"].split(os.pathsep)[0]) / "scontrol"
     program.write_text("#!/bin/sh\nexec sleep 60\n")
     with pytest.raises(QueueUnreachable, match=r"scontrol did not answer within 0\.2 s"):

@@ -3,7 +3,7 @@ from pathlib import Path
 
 from elastic_train.config.scheduler.slurm_schema import SlurmConfig
 from elastic_train.orchestrator.scheduler.queue import JobRequest
-from elastic_train.orchestrator.scheduler.slurm.sbatch_script import controller_script, hosts_script
+from elastic_train.orchestrator.scheduler.slurm.sbatch_script import controller_script, replica_script
 
 SECRET = "d41d8cd98f00b204"
 COMMAND = ("/opt/env/bin/python", "-m", "worker", "--folder", "/data/a b")
@@ -11,7 +11,7 @@ COMMAND = ("/opt/env/bin/python", "-m", "worker", "--folder", "/data/a b")
 
 def script_of(settings: SlurmConfig, *, hosts: int = 1, exclude: str = "", output: str = "/runs/1/logs/a.log") -> str:
     request = JobRequest(name="replica-0-a-1", hosts=hosts, command=COMMAND, environment={"TOKEN": SECRET})
-    return hosts_script(request, settings, output=Path(output), exclude=exclude, grace_s=29.5)
+    return replica_script(request, settings, output=Path(output), exclude=exclude, grace_s=29.5)
 
 
 def test_a_script_of_nothing_but_defaults() -> None:

@@ -7,8 +7,8 @@ import pytest
 from elastic_train.orchestrator.scheduler.slurm.site_defaults import (
     binding_defaults,
     job_environment,
+    without_conflicts,
     without_gpus,
-    without_rivals,
 )
 
 
@@ -35,7 +35,7 @@ def test_all_commands_go_to_one_cluster(site: dict[str, str], expected: dict[str
 
 def test_what_is_hidden_from_the_controllers_job_still_fills_those_of_the_replicas() -> None:
     site = {"SBATCH_GRES": "gpu:8", "SBATCH_MEM_PER_CPU": "2G", "SBATCH_QOS": "high"}
-    controller = without_rivals(without_gpus(site), {"mem"})
+    controller = without_conflicts(without_gpus(site), {"mem"})
     assert [name for name in controller if name.startswith("SBATCH_")] == ["SBATCH_QOS"]
     assert job_environment(controller, {}) == site
 
