@@ -1,7 +1,9 @@
-"""TLS identities of hosts, as a run's authority issues them."""
+"""A run's token, and TLS identities of hosts as its authority issues them."""
 
 from elastic_train.net.tls import Tls
 from elastic_train.orchestrator.certificates import Authority, HostKey
+
+TOKEN = "0123456789abcdef"
 
 
 def identity(authority: Authority, trusts: Authority | None = None) -> Tls:

@@ -15,6 +15,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -33,6 +34,7 @@ _PATH = re.compile(
 )
 _LABEL = re.compile(r"([A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?)?")
 _NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
+_UID = re.compile(r'(?<="uid": ")[0-9a-f-]{36}(?=")')
 _MESH_NAME = re.compile(r"[a-z][a-z0-9]{0,62}")
 
 
@@ -48,7 +50,7 @@ class Failure:
     message: str = "injected"
     times: int = 1
     body: str | None = None
-    """In the place of a Status, as a proxy answers."""
+    """Instead of a Status, as a proxy answers."""
 
 
 @dataclass
@@ -96,23 +98,27 @@ class KubeApi:
     def all_of(self, plural: str) -> list[Object]:
         """Copies of all objects of a kind."""
         with self.changed:
-            return [json.loads(json.dumps(made)) for (kind, _), made in sorted(self.objects.items()) if kind == plural]
+            return [
+                json.loads(json.dumps(resource))
+                for (kind, _), resource in sorted(self.objects.items())
+                if kind == plural
+            ]
 
     def names(self, plural: str) -> list[str]:
-        return [made["metadata"]["name"] for made in self.all_of(plural)]
+        return [resource["metadata"]["name"] for resource in self.all_of(plural)]
 
-    def put(self, plural: str, made: Object) -> Object:
+    def put(self, plural: str, resource: Object) -> Object:
         """Keep an object, as the server does."""
         with self.changed:
-            made = json.loads(json.dumps(made))
-            made["metadata"].setdefault("uid", str(uuid.uuid4()))
+            resource = json.loads(json.dumps(resource))
+            resource["metadata"].setdefault("uid", str(uuid.uuid4()))
             self._version += 1
-            made["metadata"]["resourceVersion"] = str(self._version)
+            resource["metadata"]["resourceVersion"] = str(self._version)
             if plural == "pods":
-                made.setdefault("status", {"phase": "Pending"})
-            self.objects[plural, made["metadata"]["name"]] = made
+                resource.setdefault("status", {"phase": "Pending"})
+            self.objects[plural, resource["metadata"]["name"]] = resource
             self.changed.notify_all()
-            return made
+            return resource
 
     def update(self, plural: str, name: str, change: Callable[[Object], None]) -> None:
         """Let something happen to an object."""
@@ -149,7 +155,7 @@ class KubeApi:
         """A pod that was to be deleted is gone."""
         with self.changed:
             self.objects.pop(("pods", name), None)
-            self._collect()
+            self._collect_garbage()
             self.changed.notify_all()
 
     def delete_pod(self, name: str, grace: int = 30) -> None:
@@ -174,7 +180,7 @@ class KubeApi:
             if match is None or (match["group"] and not self.has_meshes):
                 return 404, "404 page not found"
             plural, name = match["plural"], match["name"]
-            self._note(method, plural, name, bool(match["sub"]))
+            self._record_use(method, plural, name, bool(match["sub"]))
             is_dry = query.get("dryRun") == "All"
             match method, bool(name):
                 case "GET", True if match["sub"]:
@@ -182,13 +188,13 @@ class KubeApi:
                         (200, self.logs[name]) if name in self.logs else _status(400, "BadRequest", "waiting to start")
                     )
                 case "GET", True:
-                    return self._found(plural, name)
+                    return self._get(plural, name)
                 case "GET", False:
                     return 200, {"kind": "List", "metadata": {}, "items": self._listed(plural, query)}
                 case "POST", False:
                     return self._create(plural, body, query)
                 case "PATCH" | "DELETE", True if is_dry:
-                    return self._found(plural, name)
+                    return self._get(plural, name)
                 case "DELETE", False if is_dry:
                     return 200, {"kind": "Status", "status": "Success"}
                 case "PATCH", True:
@@ -199,26 +205,26 @@ class KubeApi:
                     self._delete(plural, name, int(query.get("gracePeriodSeconds", 30)))
                     return 200, {"kind": "Status", "status": "Success"}
                 case "DELETE", False:
-                    for made in self._listed(plural, query):
-                        self._delete(plural, made["metadata"]["name"], int(query.get("gracePeriodSeconds", 30)))
+                    for resource in self._listed(plural, query):
+                        self._delete(plural, resource["metadata"]["name"], int(query.get("gracePeriodSeconds", 30)))
                     return 200, {"kind": "Status", "status": "Success"}
         return _status(405, "MethodNotAllowed", "the server does not allow this method on the requested resource")
 
-    def _note(self, method: str, plural: str, name: str | None, is_log: bool) -> None:
+    def _record_use(self, method: str, plural: str, name: str | None, is_log: bool) -> None:
         verb = {"POST": "create", "PATCH": "patch"}.get(method, "")
         verb = verb or (("get" if name else "list") if method == "GET" else ("delete" if name else "deletecollection"))
         self.used.append((verb, f"{plural}/log" if is_log else plural))
 
-    def _found(self, plural: str, name: str) -> tuple[int, Object]:
-        made = self.objects.get((plural, name))
-        return (200, made) if made is not None else _absent(plural, name)
+    def _get(self, plural: str, name: str) -> tuple[int, Object]:
+        resource = self.objects.get((plural, name))
+        return (200, resource) if resource is not None else _absent(plural, name)
 
     def _listed(self, plural: str, query: dict[str, str]) -> list[Object]:
         wanted = dict(part.split("=", 1) for part in query.get("labelSelector", "").split(",") if part)
         return [
-            made
-            for (kind, _), made in sorted(self.objects.items())
-            if kind == plural and wanted.items() <= made["metadata"].get("labels", {}).items()
+            resource
+            for (kind, _), resource in sorted(self.objects.items())
+            if kind == plural and wanted.items() <= resource["metadata"].get("labels", {}).items()
         ]
 
     def _create(self, plural: str, body: Object, query: dict[str, str]) -> tuple[int, Object]:
@@ -245,11 +251,7 @@ class KubeApi:
                 return f"spec.podTemplate: {'unknown field metadata' if is_strict else 'Required value: containers'}"
             pod = {"metadata": {}, "spec": template} if self.bare_meshes else template
             body = {"apiVersion": "v1", "kind": "Pod", **pod}
-        try:
-            kubernetes_validate.validate(body, SCHEMA, strict=True)
-        except kubernetes_validate.ValidationError as error:
-            return str(error.message)
-        return ""
+        return _schema_problem(_UID.sub(str(uuid.UUID(int=0)), json.dumps(body)))
 
     def _patch(self, plural: str, name: str, body: Object, kind: str) -> tuple[int, Object]:
         if kind != "application/merge-patch+json":
@@ -257,32 +259,32 @@ class KubeApi:
         if (plural, name) not in self.objects:
             return _absent(plural, name)
         _merge(self.objects[plural, name], body)
-        made = self.put(plural, self.objects[plural, name])
-        self._collect()
-        return 200, made
+        resource = self.put(plural, self.objects[plural, name])
+        self._collect_garbage()
+        return 200, resource
 
     def _delete(self, plural: str, name: str, grace: int) -> None:
-        made = self.objects[plural, name]
-        is_running = plural == "pods" and "nodeName" in made["spec"] and made["status"]["phase"] == "Running"
+        resource = self.objects[plural, name]
+        is_running = plural == "pods" and "nodeName" in resource["spec"] and resource["status"]["phase"] == "Running"
         if is_running and grace:
-            made["metadata"] |= {"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace}
-            self.put(plural, made)
+            resource["metadata"] |= {"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace}
+            self.put(plural, resource)
             if self.on_deletion is not None:
                 self.on_deletion(name)
         else:
             del self.objects[plural, name]
             if plural == "pods" and self.on_deletion is not None:
                 self.on_deletion(name)
-            self._collect()
+            self._collect_garbage()
         self.changed.notify_all()
 
-    def _collect(self) -> None:
+    def _collect_garbage(self) -> None:
         """What has only owners that are gone goes too."""
         while True:
-            living = {made["metadata"]["uid"] for made in self.objects.values()}
-            for (plural, name), made in list(self.objects.items()):
-                owners = made["metadata"].get("ownerReferences")
-                is_ending = "deletionTimestamp" in made["metadata"]
+            living = {resource["metadata"]["uid"] for resource in self.objects.values()}
+            for (plural, name), resource in list(self.objects.items()):
+                owners = resource["metadata"].get("ownerReferences")
+                is_ending = "deletionTimestamp" in resource["metadata"]
                 if owners and not is_ending and not any(owner["uid"] in living for owner in owners):
                     self._delete(plural, name, 0)
                     break
@@ -302,6 +304,8 @@ def kube_api(namespace: str = "") -> Iterator[KubeApi]:
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
+        # Head and body are two writes, and the second would wait 40 ms.
+        disable_nagle_algorithm = True
 
         def do_GET(self) -> None:
             self._serve()
@@ -321,13 +325,13 @@ def kube_api(namespace: str = "") -> Iterator[KubeApi]:
         def _serve(self) -> None:
             size = int(self.headers.get("Content-Length", 0))
             body = json.loads(self.rfile.read(size)) if size else None
-            said: Object | str
+            response: Object | str
             if self.headers.get("Authorization") != f"Bearer {api.token}":
-                status, said = _status(401, "Unauthorized", "Unauthorized")
+                status, response = _status(401, "Unauthorized", "Unauthorized")
             else:
-                status, said = api.answer(self.command, self.path, body, self.headers.get("Content-Type", ""))
+                status, response = api.answer(self.command, self.path, body, self.headers.get("Content-Type", ""))
             with api.changed:
-                raw = (said if isinstance(said, str) else json.dumps(said)).encode()
+                raw = (response if isinstance(response, str) else json.dumps(response)).encode()
             with contextlib.suppress(OSError):
                 self.send_response(status)
                 self.send_header("Content-Length", str(len(raw)))
@@ -339,7 +343,7 @@ def kube_api(namespace: str = "") -> Iterator[KubeApi]:
     server.socket.close()
     server.socket = _listen(namespace)
     api.port = server.socket.getsockname()[1]
-    serving = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05})
+    serving = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     serving.start()
     try:
         yield api
@@ -359,6 +363,16 @@ def wait_until(api: KubeApi, condition: Callable[[], bool], timeout_s: float = 6
     with api.changed:
         while not condition():
             assert api.changed.wait(deadline - time.monotonic()), "the API server's objects never came to it"
+
+
+@cache
+def _schema_problem(document: str) -> str:
+    """Cached, because each validation parses all schemas. Tests send the same objects, but for their owners' uids."""
+    try:
+        kubernetes_validate.validate(json.loads(document), SCHEMA, strict=True)
+    except kubernetes_validate.ValidationError as error:
+        return str(error.message)
+    return ""
 
 
 def _listen(namespace: str) -> socket.socket:
@@ -386,5 +400,5 @@ def _absent(plural: str, name: str) -> tuple[int, Object]:
 
 
 def _status(code: int, reason: str, message: str) -> tuple[int, Object]:
-    said = {"kind": "Status", "apiVersion": "v1", "status": "Failure", "code": code, "reason": reason}
-    return code, said | {"message": message}
+    response = {"kind": "Status", "apiVersion": "v1", "status": "Failure", "code": code, "reason": reason}
+    return code, response | {"message": message}

@@ -69,17 +69,17 @@ class Dag:
 
 
 def optimize(dag):
-    _called("optimize", task=dag.task)
+    _record_call("optimize", task=dag.task)
     return ("nothing", None)
 
 
 def api_info():
-    _called("api_info")
+    _record_call("api_info")
     return SimpleNamespace(version="0.0")
 
 
 def launch(task, cluster_name=None):
-    _called("launch", task=task, cluster_name=cluster_name)
+    _record_call("launch", task=task, cluster_name=cluster_name)
     with _State() as state:
         state.setdefault("clusters", {})[cluster_name] = {"status": None}
         state.setdefault("requests", {})["launch-1"] = {"status": "RUNNING", "status_msg": "looking for machines"}
@@ -87,12 +87,12 @@ def launch(task, cluster_name=None):
 
 
 def api_status(request_ids=None):
-    requests = _called("api_status").get("requests", {})
-    return [SimpleNamespace(**requests[each]) for each in request_ids if each in requests]
+    requests = _record_call("api_status").get("requests", {})
+    return [SimpleNamespace(**requests[request_id]) for request_id in request_ids if request_id in requests]
 
 
 def status(cluster_names=None, refresh=StatusRefreshMode.NONE):
-    _called("status", refresh=refresh.value)
+    _record_call("status", refresh=refresh.value)
     return ("status", cluster_names)
 
 
@@ -101,19 +101,19 @@ def job_status(cluster_name):
 
 
 def api_cancel(request_ids=None, silent=False):
-    _called("api_cancel", request_ids=request_ids)
+    _record_call("api_cancel", request_ids=request_ids)
     return ("nothing", None)
 
 
 def down(cluster_name):
-    _called("down", cluster_name=cluster_name)
+    _record_call("down", cluster_name=cluster_name)
     with _State() as state:
         del state["clusters"][cluster_name]
     return "down-1"
 
 
 def get(request_id):
-    state = _called("get")
+    state = _record_call("get")
     match request_id:
         case ("status", names):
             return [
@@ -144,10 +144,10 @@ class _State:
         self.file.write_text(json.dumps(self.content))
 
 
-def _called(name, **given):
+def _record_call(name, **arguments):
     """Note a call; what there is. Raises what the test wants to be raised."""
     with _State() as state:
-        state.setdefault("calls", []).append([name, given])
+        state.setdefault("calls", []).append([name, arguments])
     if error := state.get("raises", {}).get(name):
         kind, text = error
         raise (getattr(exceptions, kind, None) or getattr(builtins, kind))(text)

@@ -32,11 +32,11 @@ def test_a_replica_is_alive_until_its_heartbeat_expires_or_its_end_is_known():
     assert registry.alive() == ["successor"]
 
 
-def test_a_replica_renews_its_heartbeat_until_it_leaves():
+def test_a_replica_renews_its_heartbeat_until_it_leaves(keep):
     clock = ManualClock()
     with closing(RegistryServer(HOST, 0, "token", clock=clock)) as registry:
-        seat = ManagerAddress(slot=3, rank=0, ranks=1, lighthouse="", host=HOST, run="run")
-        heartbeat = RegistryHeartbeat(RegistryClient(registry.url, "token"), seat, 0, timeout_ms=100)
+        address = ManagerAddress(slot=3, rank=0, ranks=1, lighthouse="", host=HOST, run="run")
+        heartbeat = RegistryHeartbeat(keep(RegistryClient(registry.url, "token")), address, 0, timeout_ms=100)
         heartbeat.start()
         try:
             assert registry.alive() == ["replica_3:run"]

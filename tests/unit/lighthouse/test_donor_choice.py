@@ -13,7 +13,7 @@ from elastic_train.lighthouse.registry import IncarnationEnded, Registry
 
 HOSTS = st.sampled_from(["a", "b"])
 STATES = st.builds(HeldState, outer_step=st.integers(0, 3), state_hash=st.integers(-1, 1))
-WISHES = st.builds(
+REQUESTS = st.builds(
     DonorRequest,
     slot=st.integers(0, 5),
     incarnation=st.just(0),
@@ -34,7 +34,9 @@ def state(outer_step: int, state_hash: int = 7) -> HeldState:
     return HeldState(outer_step=outer_step, state_hash=state_hash)
 
 
-def wish(slot: int = 9, *, host: str = "z", at_least: int = 0, count: int = 8, incarnation: int = 0) -> DonorRequest:
+def donor_request(
+    slot: int = 9, *, host: str = "z", at_least: int = 0, count: int = 8, incarnation: int = 0
+) -> DonorRequest:
     return DonorRequest(slot=slot, incarnation=incarnation, host=host, at_least=at_least, count=count)
 
 
@@ -51,38 +53,38 @@ HOLDERS = st.lists(
 )
 
 
-def chosen(made: DonorRequest, *holders: Holder) -> list[int]:
-    choice = choose_donors(made, holders)
+def chosen(request: DonorRequest, *holders: Holder) -> list[int]:
+    choice = choose_donors(request, holders)
     return [] if choice is None else [donor.slot for donor in choice.donors]
 
 
-def test_the_newest_outer_step_is_given() -> None:
+def test_donors_of_the_newest_outer_step_are_chosen() -> None:
     holders = holder(0, state(3), state(4)), holder(1, state(4), state(5)), holder(2, state(5))
-    assert chosen(wish(), *holders) == [1, 2]
-    assert chosen(wish(at_least=6), *holders) == []
+    assert chosen(donor_request(), *holders) == [1, 2]
+    assert chosen(donor_request(at_least=6), *holders) == []
 
 
 def test_a_joiner_that_lost_a_donor_gets_another_with_the_same_outer_step() -> None:
     holders = holder(0, state(3), state(4)), holder(1, state(4), state(5)), holder(2, state(5))
-    assert chosen(replace(wish(at_least=4), at_most=4), *holders) == [0, 1]
-    assert chosen(replace(wish(at_least=4), at_most=4, avoid=frozenset({(0, 0)})), *holders) == [1]
+    assert chosen(replace(donor_request(at_least=4), at_most=4), *holders) == [0, 1]
+    assert chosen(replace(donor_request(at_least=4), at_most=4, avoid=frozenset({(0, 0)})), *holders) == [1]
 
 
-def test_only_what_most_hold_is_given() -> None:
-    assert chosen(wish(), holder(0, state(3, 1)), holder(1, state(3, 2)), holder(2, state(3, 2))) == [1, 2]
-    assert chosen(wish(), holder(0, state(3, 1)), holder(1, state(3, -2))) == [1]
+def test_the_most_common_state_is_chosen() -> None:
+    assert chosen(donor_request(), holder(0, state(3, 1)), holder(1, state(3, 2)), holder(2, state(3, 2))) == [1, 2]
+    assert chosen(donor_request(), holder(0, state(3, 1)), holder(1, state(3, -2))) == [1]
 
 
 def test_neither_the_joiner_nor_a_failed_donor_nor_another_slot_is_chosen() -> None:
     holders = [holder(slot, state(1)) for slot in range(4)]
-    assert chosen(wish(2), *holders) == [3, 0, 1]
-    assert chosen(replace(wish(2), avoid=frozenset({(3, 0), (0, 1)})), *holders) == [0, 1]
-    assert chosen(replace(wish(2), among=frozenset({1, 2})), *holders) == [1]
+    assert chosen(donor_request(2), *holders) == [3, 0, 1]
+    assert chosen(replace(donor_request(2), avoid=frozenset({(3, 0), (0, 1)})), *holders) == [0, 1]
+    assert chosen(replace(donor_request(2), among=frozenset({1, 2})), *holders) == [1]
 
 
 def test_load_comes_before_the_host_and_the_host_before_the_slot() -> None:
     assert chosen(
-        wish(2, host="b"),
+        donor_request(2, host="b"),
         holder(0, state(1), host="b", load=1),
         holder(1, state(1), host="b"),
         holder(3, state(1)),
@@ -90,28 +92,28 @@ def test_load_comes_before_the_host_and_the_host_before_the_slot() -> None:
     ) == [4, 1, 3, 0]
 
 
-def test_no_more_are_named_than_can_be_used() -> None:
-    assert chosen(wish(count=2), *(holder(slot, state(1)) for slot in range(4))) == [0, 1]
+def test_count_limits_the_chosen_donors() -> None:
+    assert chosen(donor_request(count=2), *(holder(slot, state(1)) for slot in range(4))) == [0, 1]
 
 
-@given(WISHES, HOLDERS, st.randoms(use_true_random=False))
-def test_a_choice_is_as_wished_and_no_matter_of_order(
-    made: DonorRequest, holders: list[Holder], random: Random
+@given(REQUESTS, HOLDERS, st.randoms(use_true_random=False))
+def test_a_choice_meets_the_request_in_any_order_of_holders(
+    request: DonorRequest, holders: list[Holder], random: Random
 ) -> None:
-    choice = choose_donors(made, holders)
+    choice = choose_donors(request, holders)
     random.shuffle(holders)
-    assert choose_donors(made, holders) == choice
-    eligible = [held for held in holders if made.may_take_from(held)]
-    steps = [held.outer_step for one in eligible for held in one.held if made.accepts(held)]
+    assert choose_donors(request, holders) == choice
+    eligible = [held for held in holders if request.may_take_from(held)]
+    steps = [held.outer_step for candidate in eligible for held in candidate.held if request.accepts(held)]
     if choice is None:
         assert steps == []
         return
     assert choice.state.outer_step == max(steps)
-    assert 1 <= len(choice.donors) <= made.count
+    assert 1 <= len(choice.donors) <= request.count
     assert all(donor in eligible and choice.state in donor.held for donor in choice.donors)
     left_out = [held for held in eligible if choice.state in held.held and held not in choice.donors]
     assert max(donor.load for donor in choice.donors) <= min((held.load for held in left_out), default=99)
-    assert left_out == [] or len(choice.donors) == made.count
+    assert left_out == [] or len(choice.donors) == request.count
 
 
 def test_a_lease_lasts_until_its_joiner_is_done_or_asks_again() -> None:
@@ -137,7 +139,7 @@ def test_a_lease_ends_with_either_side() -> None:
     assert leases.load(lambda slot, incarnation: slot == 5, now=0.0) == {(1, 0): 1}
 
 
-def test_a_joiner_that_says_nothing_is_forgotten() -> None:
+def test_an_unreleased_lease_expires() -> None:
     leases = Leases()
     leases.grant((5, 0), [(0, 0)], now=0.0)
     leases.grant((6, 0), [(0, 0)], now=1.0)
@@ -161,74 +163,74 @@ def registry_of(slots: int, clock: ManualClock | None = None) -> Registry:
     return registry
 
 
-def members(registry: Registry, made: DonorRequest) -> list[Member]:
-    return [(donor.slot, donor.incarnation) for donor in registry.assign_donors(made).donors]
+def members(registry: Registry, request: DonorRequest) -> list[Member]:
+    return [(donor.slot, donor.incarnation) for donor in registry.assign_donors(request).donors]
 
 
 @given(donors=st.integers(1, 6), joiners=st.integers(1, 12), count=st.integers(1, 3))
 def test_several_joiners_are_spread(donors: int, joiners: int, count: int) -> None:
     registry, load = registry_of(donors), Counter[int]()
     for joiner in range(donors, donors + joiners):
-        load.update(slot for slot, _ in members(registry, wish(joiner, count=count)))
+        load.update(slot for slot, _ in members(registry, donor_request(joiner, count=count)))
         loads = [load[slot] for slot in range(donors)]
         assert max(loads) - min(loads) <= 1
 
 
-def test_what_a_donor_reports_counts_too() -> None:
+def test_a_donors_reported_load_counts_in_the_choice() -> None:
     registry = registry_of(2)
     registry.record_state(0, 0, state(1), host="a", load=2)
-    asked = [members(registry, wish(joiner, count=1)) for joiner in range(5, 8)]
-    assert asked == [[(1, 0)], [(1, 0)], [(0, 0)]]
+    choices = [members(registry, donor_request(joiner, count=1)) for joiner in range(5, 8)]
+    assert choices == [[(1, 0)], [(1, 0)], [(0, 0)]]
 
 
-def test_a_joiner_that_is_done_leaves_room() -> None:
+def test_a_finished_joiner_no_longer_counts_as_load() -> None:
     clock = ManualClock()
     registry = registry_of(2, clock)
-    assert members(registry, wish(5, count=1)) == [(0, 0)]
-    assert members(registry, wish(6, count=1)) == [(1, 0)]
+    assert members(registry, donor_request(5, count=1)) == [(0, 0)]
+    assert members(registry, donor_request(6, count=1)) == [(1, 0)]
     registry.release_donors(6, 0)
-    assert members(registry, wish(7, count=1)) == [(1, 0)]
+    assert members(registry, donor_request(7, count=1)) == [(1, 0)]
     # Its own lease does not drive it elsewhere.
-    assert members(registry, wish(7, count=1)) == [(1, 0)]
+    assert members(registry, donor_request(7, count=1)) == [(1, 0)]
     clock.advance(LEASE_S / 2)
     registry.register(7, entry())
     clock.advance(LEASE_S / 2)
-    assert members(registry, wish(8, count=1)) == [(0, 0)]
+    assert members(registry, donor_request(8, count=1)) == [(0, 0)]
     registry.record_ended(7, 0)
     registry.record_ended(8, 0)
-    assert members(registry, wish(9, count=1)) == [(0, 0)]
+    assert members(registry, donor_request(9, count=1)) == [(0, 0)]
 
 
 def test_a_replica_gives_its_last_two_outer_steps() -> None:
     registry = registry_of(1)
     for outer_step in (2, 3):
         registry.record_state(0, 0, state(outer_step), host="a", load=0)
-    found = {k: registry.assign_donors(replace(wish(at_least=k), at_most=k)).outer_step for k in (1, 2, 3)}
-    assert found == {1: -1, 2: 2, 3: 3}
+    offered = {k: registry.assign_donors(replace(donor_request(at_least=k), at_most=k)).outer_step for k in (1, 2, 3)}
+    assert offered == {1: -1, 2: 2, 3: 3}
     registry.record_state(0, 0, state(3, 8), host="a", load=0)
-    answer = registry.assign_donors(wish())
+    answer = registry.assign_donors(donor_request())
     assert (answer.outer_step, answer.state_hash) == (3, 8)
-    assert registry.assign_donors(replace(wish(), at_most=2)).outer_step == 2
+    assert registry.assign_donors(replace(donor_request(), at_most=2)).outer_step == 2
 
 
 def test_a_new_incarnation_has_nothing_of_the_old() -> None:
     registry = registry_of(2)
     registry.register(0, entry(1))
-    assert members(registry, wish()) == [(1, 0)]
+    assert members(registry, donor_request()) == [(1, 0)]
     registry.record_state(0, 1, state(1), host="a", load=0)
-    assert members(registry, wish()) == [(0, 1), (1, 0)]
+    assert members(registry, donor_request()) == [(0, 1), (1, 0)]
     with pytest.raises(IncarnationEnded, match="incarnation 0 of replica 0 has ended"):
         registry.record_state(0, 0, state(9), host="a", load=0)
     with pytest.raises(IncarnationEnded):
-        registry.assign_donors(wish(0, incarnation=0))
+        registry.assign_donors(donor_request(0, incarnation=0))
 
 
 def test_an_unreachable_replica_is_no_donor() -> None:
     registry = Registry()
     registry.record_state(0, 3, state(1), host="a", load=0)
-    assert members(registry, wish()) == []
+    assert members(registry, donor_request()) == []
     registry.register(0, entry(3))
-    answer = registry.assign_donors(wish())
+    answer = registry.assign_donors(donor_request())
     assert [donor.addresses for donor in answer.donors] == [("http://a:3",)]
 
 
@@ -241,8 +243,8 @@ ACTIONS = st.lists(
 @given(ACTIONS)
 def test_a_donor_is_never_dead_nor_the_joiner(actions: list[tuple[str, int, int]]) -> None:
     registry, twin = Registry(ManualClock()), Registry(ManualClock())
-    for number, (what, slot, incarnation) in enumerate(actions):
-        answers = [act(one, what, slot, incarnation, outer_step=number // 4) for one in (registry, twin)]
+    for number, (action, slot, incarnation) in enumerate(actions):
+        answers = [act(instance, action, slot, incarnation, outer_step=number // 4) for instance in (registry, twin)]
         assert answers[0] == answers[1]
         for donor_slot, donor_incarnation in answers[0]:
             assert donor_slot != slot
@@ -250,9 +252,9 @@ def test_a_donor_is_never_dead_nor_the_joiner(actions: list[tuple[str, int, int]
             assert registry.membership.peers[donor_slot].incarnation == donor_incarnation
 
 
-def act(registry: Registry, what: str, slot: int, incarnation: int, outer_step: int) -> list[Member]:
+def act(registry: Registry, action: str, slot: int, incarnation: int, outer_step: int) -> list[Member]:
     try:
-        match what:
+        match action:
             case "register":
                 registry.register(slot, entry(incarnation))
             case "held":
@@ -260,7 +262,7 @@ def act(registry: Registry, what: str, slot: int, incarnation: int, outer_step: 
             case "ended":
                 registry.record_ended(slot, incarnation)
             case "donors":
-                return members(registry, wish(slot, incarnation=incarnation, count=2))
+                return members(registry, donor_request(slot, incarnation=incarnation, count=2))
             case _:
                 registry.release_donors(slot, incarnation)
     except IncarnationEnded:

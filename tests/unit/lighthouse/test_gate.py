@@ -36,8 +36,8 @@ class Gated:
         self.authority = Authority()
         self.tls = identity(self.authority)
         self.strangers: queue.Queue[str] = queue.Queue()
-        self.held = ReservedPort(HOST, 0)
-        self.port = self.held.number
+        self.reserved = ReservedPort(HOST, 0)
+        self.port = self.reserved.number
         self.address = f"http://{HOST}:{self.port}"
         self.start()
 
@@ -64,16 +64,16 @@ class Gated:
 
 @pytest.fixture
 def gated() -> Iterator[Gated]:
-    made = Gated()
-    yield made
-    made.stop()
-    made.held.close()
+    lighthouse = Gated()
+    yield lighthouse
+    lighthouse.stop()
+    lighthouse.reserved.close()
 
 
 @pytest.fixture
 def tunnel(gated: Gated) -> Iterator[Tunnel]:
-    with contextlib.closing(Tunnel(gated.address, identity(gated.authority), WAIT_S)) as made:
-        yield made
+    with contextlib.closing(Tunnel(gated.address, identity(gated.authority), WAIT_S)) as opened:
+        yield opened
 
 
 def client(address: str) -> Any:
@@ -81,7 +81,7 @@ def client(address: str) -> Any:
 
 
 def members(address: str, replica_id: str) -> list[str]:
-    return [each.replica_id for each in client(address).quorum(replica_id=replica_id, timeout=WAIT).participants]
+    return [member.replica_id for member in client(address).quorum(replica_id=replica_id, timeout=WAIT).participants]
 
 
 def is_closed(connection: socket.socket) -> bool:
@@ -133,7 +133,9 @@ def test_the_named_addresses_are_limited(gated: Gated) -> None:
         ("POST", "/torchft.LighthouseService/Heartbeat", {"Authorization": f"Bearer {TOKEN}"}, 404),
     ],
 )
-def test_the_page_without_its_token(gated: Gated, method: str, path: str, headers: dict[str, str], status: int) -> None:
+def test_the_page_can_only_be_viewed_without_its_token(
+    gated: Gated, method: str, path: str, headers: dict[str, str], status: int
+) -> None:
     assert gated.ask(method, path, **headers)[0].status == status
 
 

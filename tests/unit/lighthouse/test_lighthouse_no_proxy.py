@@ -27,21 +27,21 @@ def broken_proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-def test_the_registry_is_reached() -> None:
+def test_the_registry_client_ignores_proxy_variables(keep) -> None:
     server = RegistryServer("127.0.0.1", 0, "token")
     try:
-        assert RegistryClient(server.url, "token").register(0, 0, ["http://127.0.0.1:1"])
+        assert keep(RegistryClient(server.url, "token")).register(0, 0, ["http://127.0.0.1:1"])
     finally:
         server.close()
 
 
-def test_the_lighthouse_is_probed() -> None:
+def test_the_liveness_probe_ignores_proxy_variables() -> None:
     with closing(CannedServer(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")) as lighthouse:
         assert is_responding(lighthouse.address, TIMEOUT.total_seconds())
 
 
 @pytest.mark.parametrize("chunks", [0, 2])
-def test_torchfts_transport_reaches_its_donor(chunks: int) -> None:
+def test_torchfts_transport_ignores_proxy_variables(chunks: int) -> None:
     transport = MeteredHTTPTransport(timeout_s=60.0, chunks=chunks, advertise_host="127.0.0.1", on_receive=lambda: None)
     try:
         transport.send_checkpoint([1], step=7, state_dict={"a": 1, "b": 2}, timeout=TIMEOUT)

@@ -10,51 +10,53 @@ from elastic_train.lighthouse.members import Membership, PeerEntry
 SLOTS = st.integers(0, 2)
 INCARNATIONS = st.integers(0, 3)
 RETIRED = st.lists(st.integers(0, 9), max_size=6, unique=True)
-NEWS = st.lists(st.tuples(st.booleans(), SLOTS, INCARNATIONS), max_size=8)
+REPORTS = st.lists(st.tuples(st.booleans(), SLOTS, INCARNATIONS), max_size=8)
 
 
 def entry(incarnation: int) -> PeerEntry:
     return PeerEntry(incarnation=incarnation, addresses=(f"http://a:{incarnation}", f"http://b:{incarnation}"))
 
 
-def after_one(roll: Membership, is_end: bool, slot: int, incarnation: int) -> Membership:
-    return roll.merged(
+def after_one(membership: Membership, is_end: bool, slot: int, incarnation: int) -> Membership:
+    return membership.merged(
         Membership(ended={slot: incarnation}) if is_end else Membership(peers={slot: entry(incarnation)})
     )
 
 
-def after(news: list[tuple[bool, int, int]], roll: Membership | None = None) -> Membership:
-    roll = roll or Membership()
-    for is_end, slot, incarnation in news:
-        roll = after_one(roll, is_end, slot, incarnation)
-    return roll
+def after(reports: list[tuple[bool, int, int]], membership: Membership | None = None) -> Membership:
+    membership = membership or Membership()
+    for is_end, slot, incarnation in reports:
+        membership = after_one(membership, is_end, slot, incarnation)
+    return membership
 
 
-def without(slots: list[int]) -> Membership:
+def with_retired(slots: list[int]) -> Membership:
     return Membership(retired=tuple(slots))
 
 
-def dead(roll: Membership) -> set[tuple[int, int]]:
-    return {(slot, incarnation) for slot in range(3) for incarnation in range(5) if roll.is_dead(slot, incarnation)}
+def dead(membership: Membership) -> set[tuple[int, int]]:
+    return {
+        (slot, incarnation) for slot in range(3) for incarnation in range(5) if membership.is_dead(slot, incarnation)
+    }
 
 
 def test_an_incarnation_is_dead_once_it_has_ended_or_a_newer_one_is_there() -> None:
-    roll = after([(False, 0, 1)])
-    assert dead(roll) == {(0, 0)}
-    assert dead(after_one(roll, True, 0, 1)) == {(0, 0), (0, 1)}
-    assert dead(after_one(roll, False, 0, 3)) == {(0, 0), (0, 1), (0, 2)}
+    membership = after([(False, 0, 1)])
+    assert dead(membership) == {(0, 0)}
+    assert dead(after_one(membership, True, 0, 1)) == {(0, 0), (0, 1)}
+    assert dead(after_one(membership, False, 0, 3)) == {(0, 0), (0, 1), (0, 2)}
 
 
 def test_an_end_removes_only_the_ended_incarnation() -> None:
-    roll = after([(False, 0, 1), (False, 1, 0)])
-    assert after_one(roll, True, 0, 0).peers == roll.peers
-    assert after_one(roll, True, 0, 1).peers == {1: entry(0)}
+    membership = after([(False, 0, 1), (False, 1, 0)])
+    assert after_one(membership, True, 0, 0).peers == membership.peers
+    assert after_one(membership, True, 0, 1).peers == {1: entry(0)}
 
 
-def test_the_dead_do_not_come_back() -> None:
-    roll = after([(False, 0, 2), (True, 0, 1)])
-    assert after_one(roll, False, 0, 1) == roll
-    ended = after_one(roll, True, 0, 2)
+def test_a_merge_revives_no_dead_incarnation() -> None:
+    membership = after([(False, 0, 2), (True, 0, 1)])
+    assert after_one(membership, False, 0, 1) == membership
+    ended = after_one(membership, True, 0, 2)
     assert after_one(ended, False, 0, 2) == ended
     assert after_one(ended, True, 0, 1) == ended
 
@@ -64,15 +66,15 @@ def test_a_replica_that_registers_again_has_new_addresses() -> None:
     assert after([(False, 0, 1)]).merged(Membership(peers={0: moved})).peers == {0: moved}
 
 
-@given(NEWS, NEWS)
+@given(REPORTS, REPORTS)
 def test_news_never_bring_a_replica_back_to_life(
-    before: list[tuple[bool, int, int]], news: list[tuple[bool, int, int]]
+    before: list[tuple[bool, int, int]], reports: list[tuple[bool, int, int]]
 ) -> None:
-    assert dead(after(before)) <= dead(after(news, after(before)))
+    assert dead(after(before)) <= dead(after(reports, after(before)))
 
 
-@given(NEWS, NEWS)
-def test_together_two_rolls_know_all_of_the_dead(
+@given(REPORTS, REPORTS)
+def test_a_merge_keeps_the_dead_of_both_memberships(
     left: list[tuple[bool, int, int]], right: list[tuple[bool, int, int]]
 ) -> None:
     both = after(left).merged(after(right))
@@ -82,20 +84,22 @@ def test_together_two_rolls_know_all_of_the_dead(
     assert dead(after(right).merged(after(left))) == dead(both)
 
 
-@given(NEWS, RETIRED)
-def test_a_membership_can_be_sent(news: list[tuple[bool, int, int]], retired: list[int]) -> None:
-    roll = after(news, without(retired))
-    assert Membership.from_json(json.loads(json.dumps(roll.to_json()))) == roll
+@given(REPORTS, RETIRED)
+def test_a_membership_survives_json(reports: list[tuple[bool, int, int]], retired: list[int]) -> None:
+    membership = after(reports, with_retired(retired))
+    assert Membership.from_json(json.loads(json.dumps(membership.to_json()))) == membership
 
 
-@given(NEWS, RETIRED, st.integers(0, 6))
-def test_the_longer_list_of_the_retired_counts(news: list[tuple[bool, int, int]], retired: list[int], cut: int) -> None:
-    longer, shorter = without(retired), after(news, without(retired[:cut]))
+@given(REPORTS, RETIRED, st.integers(0, 6))
+def test_the_longer_list_of_the_retired_counts(
+    reports: list[tuple[bool, int, int]], retired: list[int], cut: int
+) -> None:
+    longer, shorter = with_retired(retired), after(reports, with_retired(retired[:cut]))
     assert longer.merged(shorter).retired == shorter.merged(longer).retired == tuple(retired)
 
 
-def test_an_order_that_is_known_is_not_changed(caplog: pytest.LogCaptureFixture) -> None:
-    assert without([3]).merged(without([1, 3])).retired == (3,)
+def test_a_conflicting_order_of_retired_slots_is_ignored(caplog: pytest.LogCaptureFixture) -> None:
+    assert with_retired([3]).merged(with_retired([1, 3])).retired == (3,)
     assert "(1, 3) conflict with the known order (3,)" in caplog.text
 
 

@@ -1,4 +1,3 @@
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -7,128 +6,116 @@ from elastic_train.lighthouse.members import DonorList, ListedDonor
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.http_client import RequestFailed, request_json
+from tests.support.identities import TOKEN
 
-TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
 RANKS = ("http://127.0.0.1:1", "http://127.0.0.1:2")
 HASH = -(2**63)
 
 
-@pytest.fixture
-def server() -> Iterator[RegistryServer]:
-    made = RegistryServer("127.0.0.1", 0, TOKEN)
-    yield made
-    made.close()
+def hold(client: RegistryClient, slot: int, outer_step: int, incarnation: int = 0) -> None:
+    client.report_state(slot, incarnation, outer_step=outer_step, state_hash=HASH, host="a")
 
 
-@pytest.fixture
-def directory(server: RegistryServer) -> RegistryClient:
-    return RegistryClient(server.url, TOKEN)
-
-
-def hold(directory: RegistryClient, slot: int, outer_step: int, incarnation: int = 0) -> None:
-    directory.report_state(slot, incarnation, outer_step=outer_step, state_hash=HASH, host="a")
-
-
-def slots(found: DonorList | None) -> list[int]:
-    assert found is not None
-    return [donor.slot for donor in found.donors]
+def slots(donor_list: DonorList | None) -> list[int]:
+    assert donor_list is not None
+    return [donor.slot for donor in donor_list.donors]
 
 
 def successor_of(server: RegistryServer) -> RegistryServer:
-    """Started anew at the same place, knowing nothing."""
+    """Restart the registry at its port, without its state."""
     server.close()
     return RegistryServer("127.0.0.1", int(server.url.rpartition(":")[2]), TOKEN)
 
 
-def test_a_joiner_gets_the_donors_with_the_newest_state(directory: RegistryClient) -> None:
+def test_a_joiner_gets_the_donors_with_the_newest_state(client: RegistryClient) -> None:
     for slot in (0, 1):
-        directory.register(slot, 2, RANKS[: slot + 1])
-        hold(directory, slot, slot + 4, incarnation=2)
+        client.register(slot, 2, RANKS[: slot + 1])
+        hold(client, slot, slot + 4, incarnation=2)
     donor = ListedDonor(slot=1, incarnation=2, addresses=RANKS)
     expected = DonorList(outer_step=5, state_hash=HASH, donors=(donor,))
-    assert directory.request_donors(3, 0, "b", at_least=0, count=2) == expected
-    assert directory.request_donors(3, 0, "b", at_least=6, count=2) == DonorList()
+    assert client.request_donors(3, 0, "b", at_least=0, count=2) == expected
+    assert client.request_donors(3, 0, "b", at_least=6, count=2) == DonorList()
 
 
-def test_a_joiner_can_restrict_its_donors(directory: RegistryClient) -> None:
+def test_a_joiner_can_restrict_its_donors(client: RegistryClient) -> None:
     for slot in range(4):
-        directory.register(slot, 0, RANKS)
-        hold(directory, slot, 4)
-        hold(directory, slot, 5)
-    assert slots(directory.request_donors(2, 0, "a", at_least=0, count=2, avoid={(3, 0)})) == [0, 1]
-    assert slots(directory.request_donors(2, 0, "a", at_least=0, count=4, among={1, 2})) == [1]
-    replaced = directory.request_donors(2, 0, "a", at_least=4, at_most=4, count=1)
+        client.register(slot, 0, RANKS)
+        hold(client, slot, 4)
+        hold(client, slot, 5)
+    assert slots(client.request_donors(2, 0, "a", at_least=0, count=2, avoid={(3, 0)})) == [0, 1]
+    assert slots(client.request_donors(2, 0, "a", at_least=0, count=4, among={1, 2})) == [1]
+    replaced = client.request_donors(2, 0, "a", at_least=4, at_most=4, count=1)
     assert replaced is not None
     assert replaced.outer_step == 4
 
 
-def test_joiners_are_sent_to_different_donors_until_they_are_done(directory: RegistryClient) -> None:
+def test_joiners_are_sent_to_different_donors_until_they_are_done(client: RegistryClient) -> None:
     for slot in (0, 1):
-        directory.register(slot, 0, RANKS)
-        hold(directory, slot, 4)
-    asked = [slots(directory.request_donors(joiner, 0, "a", at_least=0, count=1)) for joiner in (2, 3)]
-    assert asked == [[0], [1]]
-    directory.release_donors(3, 0)
-    assert slots(directory.request_donors(4, 0, "a", at_least=0, count=1)) == [1]
+        client.register(slot, 0, RANKS)
+        hold(client, slot, 4)
+    choices = [slots(client.request_donors(joiner, 0, "a", at_least=0, count=1)) for joiner in (2, 3)]
+    assert choices == [[0], [1]]
+    client.release_donors(3, 0)
+    assert slots(client.request_donors(4, 0, "a", at_least=0, count=1)) == [1]
 
 
-def test_the_dead_neither_give_nor_take(directory: RegistryClient) -> None:
-    directory.register(0, 0, RANKS)
-    hold(directory, 0, 4)
-    directory.report_ended(0, 0)
-    hold(directory, 0, 5)
-    assert directory.request_donors(1, 0, "a", at_least=0, count=1) == DonorList()
-    assert directory.request_donors(0, 0, "a", at_least=0, count=1) is None
+def test_a_dead_incarnation_is_neither_donor_nor_joiner(client: RegistryClient) -> None:
+    client.register(0, 0, RANKS)
+    hold(client, 0, 4)
+    client.report_ended(0, 0)
+    hold(client, 0, 5)
+    assert client.request_donors(1, 0, "a", at_least=0, count=1) == DonorList()
+    assert client.request_donors(0, 0, "a", at_least=0, count=1) is None
 
 
-def test_no_client_waits_for_a_registry_that_is_away(server: RegistryServer, directory: RegistryClient) -> None:
-    directory.register(0, 0, RANKS)
+def test_no_client_waits_for_a_registry_that_is_away(server: RegistryServer, client: RegistryClient) -> None:
+    client.register(0, 0, RANKS)
     server.close()
-    hold(directory, 0, 4)
-    directory.release_donors(0, 0)
-    assert directory.request_donors(1, 0, "a", at_least=0, count=1) is None
-    assert not directory.report_retired(2)
+    hold(client, 0, 4)
+    client.release_donors(0, 0)
+    assert client.request_donors(1, 0, "a", at_least=0, count=1) is None
+    assert not client.report_retired(2)
 
 
-def test_every_client_learns_of_the_retired_in_one_order(server: RegistryServer, directory: RegistryClient) -> None:
-    other = RegistryClient(server.url, TOKEN)
-    for teller, slot in ((directory, 3), (other, 1), (directory, 3)):
-        assert teller.report_retired(slot)
-    assert directory.fetch_membership().retired == other.fetch_membership().retired == (3, 1)
+def test_every_client_learns_of_the_retired_in_one_order(keep, server: RegistryServer, client: RegistryClient) -> None:
+    other = keep(RegistryClient(server.url, TOKEN))
+    for reporter, slot in ((client, 3), (other, 1), (client, 3)):
+        assert reporter.report_retired(slot)
+    assert client.fetch_membership().retired == other.fetch_membership().retired == (3, 1)
 
 
 def test_a_registry_that_starts_anew_learns_again_what_is_held(
-    server: RegistryServer, directory: RegistryClient
+    keep, server: RegistryServer, client: RegistryClient
 ) -> None:
-    directory.register(0, 1, RANKS)
-    hold(directory, 0, 4, incarnation=1)
-    directory.report_retired(3)
-    directory.report_retired(2)
-    with_nothing = successor_of(server)
+    client.register(0, 1, RANKS)
+    hold(client, 0, 4, incarnation=1)
+    client.report_retired(3)
+    client.report_retired(2)
+    successor = successor_of(server)
     try:
-        fresh = RegistryClient(with_nothing.url, TOKEN)
+        fresh = keep(RegistryClient(successor.url, TOKEN))
         assert fresh.request_donors(1, 0, "a", at_least=0, count=1) == DonorList()
-        hold(directory, 0, 5, incarnation=1)
-        found = fresh.request_donors(1, 0, "a", at_least=0, count=1)
-        assert found is not None
-        assert [donor.addresses for donor in found.donors] == [RANKS]
+        hold(client, 0, 5, incarnation=1)
+        donor_list = fresh.request_donors(1, 0, "a", at_least=0, count=1)
+        assert donor_list is not None
+        assert [donor.addresses for donor in donor_list.donors] == [RANKS]
         assert fresh.fetch_membership().retired == (3, 2)
     finally:
-        with_nothing.close()
+        successor.close()
 
 
-def test_the_order_of_the_retired_outlives_the_registry(server: RegistryServer, directory: RegistryClient) -> None:
-    directory.report_retired(3)
-    with_nothing = successor_of(server)
+def test_the_order_of_the_retired_outlives_the_registry(keep, server: RegistryServer, client: RegistryClient) -> None:
+    client.report_retired(3)
+    successor = successor_of(server)
     try:
-        assert directory.report_retired(1)
-        assert RegistryClient(with_nothing.url, TOKEN).fetch_membership().retired == (3, 1)
+        assert client.report_retired(1)
+        assert keep(RegistryClient(successor.url, TOKEN)).fetch_membership().retired == (3, 1)
     finally:
-        with_nothing.close()
+        successor.close()
 
 
-GOOD_WISH = {"slot": 1, "incarnation": 0, "host": "a", "at_least": 0, "count": 1, "among": None, "avoid": []}
+GOOD_REQUEST = {"slot": 1, "incarnation": 0, "host": "a", "at_least": 0, "count": 1, "among": None, "avoid": []}
 GOOD_STATE = {"slot": 0, "incarnation": 0, "outer_step": 1, "state_hash": 1, "host": "a", "load": 0}
 
 
@@ -142,29 +129,29 @@ GOOD_STATE = {"slot": 0, "incarnation": 0, "outer_step": 1, "state_hash": 1, "ho
         ("/held", {**GOOD_STATE, "state_hash": "1"}),
         ("/held", {**GOOD_STATE, "host": None}),
         ("/held", {**GOOD_STATE, "load": True}),
-        ("/donors", {**GOOD_WISH, "count": 0}),
-        ("/donors", {**GOOD_WISH, "at_least": None}),
-        ("/donors", {**GOOD_WISH, "at_most": "x"}),
-        ("/donors", {**GOOD_WISH, "among": 3}),
-        ("/donors", {**GOOD_WISH, "among": ["0"]}),
-        ("/donors", {**GOOD_WISH, "avoid": None}),
-        ("/donors", {**GOOD_WISH, "avoid": [[0]]}),
-        ("/donors", {**GOOD_WISH, "avoid": [[0, "x"]]}),
+        ("/donors", {**GOOD_REQUEST, "count": 0}),
+        ("/donors", {**GOOD_REQUEST, "at_least": None}),
+        ("/donors", {**GOOD_REQUEST, "at_most": "x"}),
+        ("/donors", {**GOOD_REQUEST, "among": 3}),
+        ("/donors", {**GOOD_REQUEST, "among": ["0"]}),
+        ("/donors", {**GOOD_REQUEST, "avoid": None}),
+        ("/donors", {**GOOD_REQUEST, "avoid": [[0]]}),
+        ("/donors", {**GOOD_REQUEST, "avoid": [[0, "x"]]}),
         ("/taken", {"slot": 0}),
         ("/retired", {"slot": None}),
         ("/retired", 3),
     ],
 )
-def test_what_makes_no_sense_is_refused(server: RegistryServer, target: str, body: Any) -> None:
+def test_an_invalid_request_body_is_refused(server: RegistryServer, target: str, body: Any) -> None:
     with pytest.raises(RequestFailed, match="400"):
         request_json(server.url, target, TOKEN, timeout_s=TIMEOUT_S, body=body)
 
 
 @pytest.mark.parametrize("target", ["/held", "/donors", "/taken", "/retired"])
-def test_without_the_token_nothing_is_told_or_taken(server: RegistryServer, target: str) -> None:
+def test_a_request_without_the_token_gets_401(keep, server: RegistryServer, target: str) -> None:
     with pytest.raises(RequestFailed, match="401"):
-        request_json(server.url, target, "another", timeout_s=TIMEOUT_S, body={**GOOD_WISH, **GOOD_STATE})
-    assert RegistryClient(server.url, TOKEN).fetch_membership().retired == ()
+        request_json(server.url, target, "another", timeout_s=TIMEOUT_S, body={**GOOD_REQUEST, **GOOD_STATE})
+    assert keep(RegistryClient(server.url, TOKEN)).fetch_membership().retired == ()
 
 
 @pytest.mark.parametrize(
@@ -178,6 +165,6 @@ def test_without_the_token_nothing_is_told_or_taken(server: RegistryServer, targ
         {"donors": [{"slot": 0, "incarnation": 0, "addresses": []}]},
     ],
 )
-def test_what_is_no_list_of_donors_is_refused(value: Any) -> None:
+def test_an_invalid_donor_list_is_refused(value: Any) -> None:
     with pytest.raises(ValueError, match="invalid DonorList"):
         DonorList.from_json(value)

@@ -15,9 +15,9 @@ from elastic_train.lighthouse.members import INT64, DonorList, Membership
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.net.http_client import RequestRefused, request_json
 from tests.support.canned_server import CannedServer
+from tests.support.identities import TOKEN
 from tests.support.mutations import changed, damaged, fuzz
 
-TOKEN = "0123456789abcdef"
 MEMBER = {"slot": 1, "incarnation": 2}
 PEER = MEMBER | {"addresses": ["http://127.0.0.1:1"]}
 REQUESTS = {
@@ -63,12 +63,12 @@ def test_a_request_is_refused_or_leaves_a_membership_that_clients_accept(
 @example({"peers": {"1": PEER | {"addresses": []}}, "ended": {}, "retired": []})
 def test_a_membership_is_usable_or_refused(answer: Any) -> None:
     try:
-        roll = Membership().merged(Membership.from_json(answer))
+        membership = Membership().merged(Membership.from_json(answer))
     except ValueError:
         return
-    assert all(0 <= slot < REPLICA_LIMIT for slot in (*roll.peers, *roll.ended, *roll.retired))
-    assert all(entry.addresses and 0 <= entry.incarnation < INT64 for entry in roll.peers.values())
-    assert Membership.from_json(json.loads(json.dumps(roll.to_json()))) == roll
+    assert all(0 <= slot < REPLICA_LIMIT for slot in (*membership.peers, *membership.ended, *membership.retired))
+    assert all(entry.addresses and 0 <= entry.incarnation < INT64 for entry in membership.peers.values())
+    assert Membership.from_json(json.loads(json.dumps(membership.to_json()))) == membership
 
 
 @fuzz()
@@ -76,10 +76,14 @@ def test_a_membership_is_usable_or_refused(answer: Any) -> None:
 @example({"outer_step": 3, "state_hash": INT64, "donors": [PEER]})
 def test_a_list_of_donors_fits_a_broadcast_or_is_refused(answer: Any) -> None:
     try:
-        found = DonorList.from_json(answer)
+        donor_list = DonorList.from_json(answer)
     except ValueError:
         return
-    numbers = [found.outer_step, found.state_hash, *(n for each in found.donors for n in (each.slot, each.incarnation))]
+    numbers = [
+        donor_list.outer_step,
+        donor_list.state_hash,
+        *(n for donor in donor_list.donors for n in (donor.slot, donor.incarnation)),
+    ]
     assert all(-INT64 <= number < INT64 for number in numbers)
 
 

@@ -4,9 +4,8 @@ import gc
 import json
 import socket
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
-from typing import Any
+from collections.abc import Iterator
+from contextlib import closing, suppress
 
 import psutil
 import pytest
@@ -30,11 +29,12 @@ from elastic_train.lighthouse.registry_mirror import RegistryMirror
 from elastic_train.lighthouse.versioned_state import VersionedState
 from elastic_train.net.http_client import Connection, RequestRefused
 from elastic_train.net.http_server import HttpRequest, TokenServer
-from elastic_train.orchestrator.certificates import Authority, HostKey
+from elastic_train.orchestrator.certificates import Authority
+from tests.support.identities import TOKEN, identity
 from tests.support.mutations import changed, damaged, fuzz
 from tests.support.waiting import wait_until
 
-HOST, TOKEN, WAIT_S = "127.0.0.1", "0123456789abcdef", 60.0
+HOST, WAIT_S = "127.0.0.1", 60.0
 RANKS = ("http://127.0.0.1:1",)
 AT_SYNC = ReplicaProgress(incarnation=0, outer_step=3, at_sync=True, left=False)
 PLANNING = Readiness(
@@ -42,24 +42,21 @@ PLANNING = Readiness(
 )
 
 
-@pytest.fixture
-def keep() -> Iterator[Callable[[Any], Any]]:
-    with ExitStack() as stack:
-        yield lambda made: stack.enter_context(closing(made))
-
-
 def port_of(url: str) -> int:
     return int(url.rpartition(":")[2])
 
 
 def connections_to(url: str) -> set[int]:
-    found = psutil.Process().net_connections("tcp")
-    return {each.laddr.port for each in found if each.raddr and each.raddr.port == port_of(url)}
+    connections = psutil.Process().net_connections("tcp")
+    return {
+        connection.laddr.port
+        for connection in connections
+        if connection.raddr and connection.raddr.port == port_of(url)
+    }
 
 
 def test_all_ranks_share_one_connection_and_get_changes_without_asking(keep):
-    authority, key = Authority(), HostKey()
-    tls = key.files(authority.sign(key.public, HOST), authority.certificate)
+    tls = identity(Authority())
     registry = keep(RegistryServer(HOST, 0, TOKEN, tls=tls))
     mirror = keep(RegistryMirror(registry.url, TOKEN, tls))
     ranks = [keep(RegistryClient(mirror.url, TOKEN, tls=tls)) for _ in range(8)]
@@ -97,15 +94,15 @@ def test_a_new_registry_gets_what_it_lacks_without_a_request_of_the_ranks(keep):
 
 
 def test_readiness_counts_until_a_later_report_or_the_end_of_its_incarnation():
-    bulletin, successor = VersionedState(), Readiness(incarnation=1, number=1, stage=JoinStage.BUILDING)
+    state, successor = VersionedState(), Readiness(incarnation=1, number=1, stage=JoinStage.BUILDING)
     for report in (PLANNING, Readiness(incarnation=0, number=1, stage=JoinStage.WAITING)):
-        bulletin.apply(Changes(readiness={0: report}))
-    assert bulletin.readiness == {0: PLANNING}
-    bulletin.apply(Changes(membership=Membership(ended={0: 0})))
-    assert bulletin.readiness == {}
+        state.apply(Changes(readiness={0: report}))
+    assert state.readiness == {0: PLANNING}
+    state.apply(Changes(membership=Membership(ended={0: 0})))
+    assert state.readiness == {}
     for report in (successor, PLANNING):
-        bulletin.apply(Changes(readiness={0: report}))
-    assert bulletin.readiness == {0: successor}
+        state.apply(Changes(readiness={0: report}))
+    assert state.readiness == {0: successor}
 
 
 def test_a_vacancy_costs_a_request_only_if_it_is_a_members_and_is_confirmed(keep, monkeypatch):
@@ -123,13 +120,13 @@ def test_a_connection_that_has_gone_silent_is_replaced(keep, monkeypatch):
     monkeypatch.setattr(registry_link, "_PING_S", 0.01)
     monkeypatch.setattr(registry_link, "_SILENCE_S", 0.02)
     monkeypatch.setattr(registry_link, "_POLL_MS", 5)
-    taken: list[socket.socket] = []
+    accepted: list[socket.socket] = []
 
     def swallow(request: HttpRequest) -> None:
-        taken.append(keep(request.upgrade()))
+        accepted.append(keep(request.upgrade()))
 
     keep(RegistryClient(keep(TokenServer(HOST, 0, TOKEN, swallow)).address, TOKEN))
-    wait_until(lambda: len(taken) > 1)
+    wait_until(lambda: len(accepted) > 1)
 
 
 def test_a_client_that_does_not_read_delays_no_other_and_gets_the_latest_state_later(keep):
@@ -180,18 +177,18 @@ def test_the_changes_add_up_to_the_whole_however_many_are_sent_at_once(steps):
     for changes, is_sent in steps:
         original.apply(changes)
         if is_sent:
-            version, news = original.since(version)
-            copy.apply(Changes.from_json(json.loads(encode(news.to_json()))))
+            version, delta = original.since(version)
+            copy.apply(Changes.from_json(json.loads(encode(delta.to_json()))))
             assert (copy.membership, copy.progress) == (original.membership, original.progress)
             assert copy.readiness == original.readiness
             assert original.since(version) == (version, Changes())
 
 
 def test_a_change_names_only_its_own_slot():
-    bulletin = VersionedState(Membership(peers=dict.fromkeys(range(100), PeerEntry(incarnation=0, addresses=RANKS))))
-    version, change = bulletin.version, Changes(membership=Membership(ended={4: 0}), progress={9: AT_SYNC})
-    bulletin.apply(change)
-    assert bulletin.since(version)[1] == change
+    state = VersionedState(Membership(peers=dict.fromkeys(range(100), PeerEntry(incarnation=0, addresses=RANKS))))
+    version, change = state.version, Changes(membership=Membership(ended={4: 0}), progress={9: AT_SYNC})
+    state.apply(change)
+    assert state.since(version)[1] == change
 
 
 @fuzz()

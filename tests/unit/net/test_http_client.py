@@ -13,16 +13,13 @@ import pytest
 from elastic_train.net import http_server
 from elastic_train.net.http_client import Connection, RequestFailed, request, request_json
 from elastic_train.net.http_server import HttpRequest, TokenServer
+from tests.support.identities import TOKEN
+from tests.support.waiting import soon
 
-TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
 
 
-def soon() -> float:
-    return time.monotonic() + TIMEOUT_S
-
-
-class Servant:
+class EchoServer:
     """Answers with what was sent; knows which thread, and so which connection, each request came over."""
 
     def __init__(self, port: int = 0) -> None:
@@ -30,30 +27,30 @@ class Servant:
         self.server = TokenServer("127.0.0.1", port, TOKEN, self.respond)
         self.address = self.server.address
 
-    def respond(self, exchange: HttpRequest) -> None:
+    def respond(self, incoming: HttpRequest) -> None:
         self.threads.append(threading.current_thread())
-        if exchange.path == "/none":
-            exchange.refuse(HTTPStatus.NOT_FOUND, exchange.arguments.get("reason", ""))
+        if incoming.path == "/none":
+            incoming.refuse(HTTPStatus.NOT_FOUND, incoming.arguments.get("reason", ""))
         else:
-            exchange.answer(exchange.read_json() if exchange.method == "POST" else exchange.target)
+            incoming.answer(incoming.read_json() if incoming.method == "POST" else incoming.target)
 
 
 @pytest.fixture
-def servant() -> Iterator[Servant]:
-    made = Servant()
-    yield made
-    made.server.close()
+def echo() -> Iterator[EchoServer]:
+    server = EchoServer()
+    yield server
+    server.server.close()
 
 
 @pytest.fixture
-def connection(servant: Servant) -> Iterator[Connection]:
-    with Connection(servant.address, TOKEN) as made:
-        yield made
+def connection(echo: EchoServer) -> Iterator[Connection]:
+    with Connection(echo.address, TOKEN) as opened:
+        yield opened
 
 
 def get(connection: Connection, target: str, body: object = None) -> object:
-    with connection.request(target, deadline=soon(), body=body) as answer:
-        return json.loads(answer.read(answer.length))
+    with connection.request(target, deadline=soon(), body=body) as response:
+        return json.loads(response.read(response.length))
 
 
 @contextmanager
@@ -65,10 +62,10 @@ def scripted(*scripts: Callable[[socket.socket], None]) -> Iterator[str]:
         with listener:
             listener.settimeout(TIMEOUT_S)
             for script in scripts:
-                taken, _ = listener.accept()
-                with taken:
-                    taken.settimeout(TIMEOUT_S)
-                    script(taken)
+                accepted, _ = listener.accept()
+                with accepted:
+                    accepted.settimeout(TIMEOUT_S)
+                    script(accepted)
 
     thread = threading.Thread(target=serve)
     thread.start()
@@ -76,34 +73,34 @@ def scripted(*scripts: Callable[[socket.socket], None]) -> Iterator[str]:
     thread.join()
 
 
-def saying(content: bytes) -> Callable[[socket.socket], None]:
-    def script(taken: socket.socket) -> None:
-        taken.recv(65536)
-        taken.sendall(content)
+def responding(content: bytes) -> Callable[[socket.socket], None]:
+    def script(accepted: socket.socket) -> None:
+        accepted.recv(65536)
+        accepted.sendall(content)
 
     return script
 
 
-def test_several_requests_go_over_one_connection(servant: Servant, connection: Connection) -> None:
+def test_several_requests_go_over_one_connection(echo: EchoServer, connection: Connection) -> None:
     assert get(connection, "/a?b=c") == "/a?b=c"
     assert get(connection, "/", {"ä": [1, None]}) == {"ä": [1, None]}
     with pytest.raises(RequestFailed, match="404 not here"):
         get(connection, "/none?reason=not+here")
     assert get(connection, "/again") == "/again"
-    assert len(set(servant.threads)) == 1
+    assert len(set(echo.threads)) == 1
 
 
-def test_an_answer_that_was_not_read_is_not_taken_for_the_next(servant: Servant, connection: Connection) -> None:
-    with connection.request("/first", deadline=soon()) as answer:
-        answer.read(1)
+def test_an_answer_that_was_not_read_is_not_taken_for_the_next(echo: EchoServer, connection: Connection) -> None:
+    with connection.request("/first", deadline=soon()) as response:
+        response.read(1)
     assert get(connection, "/second") == "/second"
     with pytest.raises(RequestFailed, match="404"):
         get(connection, "/none?reason=" + "x" * 1000)
     assert get(connection, "/third") == "/third"
-    assert len(set(servant.threads)) == 3
+    assert len(set(echo.threads)) == 3
 
 
-def test_a_reader_that_fails_leaves_nothing_behind(servant: Servant, connection: Connection) -> None:
+def test_a_connection_stays_usable_after_its_reader_raises(echo: EchoServer, connection: Connection) -> None:
     with pytest.raises(KeyError), connection.request("/first", deadline=soon()):
         raise KeyError
     with pytest.raises(RequestFailed, match="disk full"), connection.request("/first", deadline=soon()):
@@ -112,28 +109,28 @@ def test_a_reader_that_fails_leaves_nothing_behind(servant: Servant, connection:
 
 
 def test_a_connection_that_was_closed_meanwhile_is_made_again(
-    servant: Servant, connection: Connection, monkeypatch: pytest.MonkeyPatch
+    echo: EchoServer, connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_server, "_IDLE_S", 0.0)
     assert get(connection, "/a") == "/a"
-    servant.threads[0].join(TIMEOUT_S)
+    echo.threads[0].join(TIMEOUT_S)
     assert get(connection, "/b", ["b"]) == ["b"]
-    assert len(set(servant.threads)) == 2
+    assert len(set(echo.threads)) == 2
 
 
-def test_a_server_that_was_started_anew_is_found_again(servant: Servant, connection: Connection) -> None:
+def test_a_server_that_was_started_anew_is_found_again(echo: EchoServer, connection: Connection) -> None:
     assert get(connection, "/a") == "/a"
-    servant.server.close()
+    echo.server.close()
     with pytest.raises(RequestFailed):
         get(connection, "/b")
-    successor = Servant(int(servant.address.rpartition(":")[2]))
+    successor = EchoServer(int(echo.address.rpartition(":")[2]))
     assert get(connection, "/b") == "/b"
     successor.server.close()
 
 
-def test_only_a_kept_connection_is_tried_again() -> None:
+def test_a_request_on_a_new_connection_is_not_retried() -> None:
     with (
-        scripted(lambda taken: None) as address,
+        scripted(lambda accepted: None) as address,
         Connection(address, TOKEN) as connection,
         pytest.raises(RequestFailed, match=r"(?i)connection|pipe"),
     ):
@@ -141,8 +138,8 @@ def test_only_a_kept_connection_is_tried_again() -> None:
 
 
 def test_an_answer_of_the_old_protocol_ends_its_connection() -> None:
-    old = saying(b"HTTP/1.0 200 OK\r\nContent-Length: 1\r\n\r\n7")
-    last = saying(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nConnection: close\r\n\r\n8")
+    old = responding(b"HTTP/1.0 200 OK\r\nContent-Length: 1\r\n\r\n7")
+    last = responding(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nConnection: close\r\n\r\n8")
     with scripted(old, last) as address, Connection(address, TOKEN) as connection:
         assert [get(connection, "/"), get(connection, "/")] == [7, 8]
 
@@ -164,21 +161,21 @@ def test_an_answer_of_the_old_protocol_ends_its_connection() -> None:
         b"x" * 100_000,
     ],
 )
-def test_what_is_no_answer_is_a_failed_request(content: bytes) -> None:
-    with scripted(saying(content)) as address, pytest.raises(RequestFailed, match=address):
+def test_an_invalid_response_fails_the_request(content: bytes) -> None:
+    with scripted(responding(content)) as address, pytest.raises(RequestFailed, match=address):
         request_json(address, "/", TOKEN, timeout_s=TIMEOUT_S)
 
 
 @pytest.mark.parametrize("beginning", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n"])
-def test_a_server_that_sends_a_little_now_and_then_is_given_up_in_the_end(beginning: bytes) -> None:
-    def dribble(taken: socket.socket) -> None:
-        taken.sendall(beginning)
+def test_a_trickling_response_times_out_at_the_deadline(beginning: bytes) -> None:
+    def dribble(accepted: socket.socket) -> None:
+        accepted.sendall(beginning)
         try:
             for _ in range(10_000):
-                taken.sendall(b"x")
-                taken.settimeout(0.01)
+                accepted.sendall(b"x")
+                accepted.settimeout(0.01)
                 try:
-                    if not taken.recv(65536):
+                    if not accepted.recv(65536):
                         return
                 except TimeoutError:
                     continue
@@ -189,15 +186,15 @@ def test_a_server_that_sends_a_little_now_and_then_is_given_up_in_the_end(beginn
         request_json(address, "/", TOKEN, timeout_s=0.2)
 
 
-def wait_for_the_end(taken: socket.socket) -> None:
+def wait_for_the_end(accepted: socket.socket) -> None:
     try:
-        while taken.recv(65536):
+        while accepted.recv(65536):
             continue
     except ConnectionError:
         return
 
 
-def test_a_server_that_sends_nothing_is_given_up_sooner() -> None:
+def test_a_silent_server_hits_the_idle_timeout() -> None:
     with (
         scripted(wait_for_the_end) as address,
         Connection(address, TOKEN, idle_s=0.05) as connection,
@@ -206,18 +203,18 @@ def test_a_server_that_sends_nothing_is_given_up_sooner() -> None:
         get(connection, "/")
 
 
-def test_no_time_is_no_request(connection: Connection) -> None:
+def test_a_request_past_its_deadline_times_out(connection: Connection) -> None:
     with pytest.raises(RequestFailed, match="timed out"), connection.request("/", deadline=time.monotonic()):
         pass
 
 
-def test_another_thread_can_close_it_in_the_middle() -> None:
+def test_closing_from_another_thread_aborts_a_request() -> None:
     asked = threading.Event()
 
-    def hold(taken: socket.socket) -> None:
-        taken.recv(65536)
+    def hold(accepted: socket.socket) -> None:
+        accepted.recv(65536)
         asked.set()
-        wait_for_the_end(taken)
+        wait_for_the_end(accepted)
 
     with scripted(hold) as address:
         connection = Connection(address, TOKEN)
@@ -236,13 +233,13 @@ def test_another_thread_can_close_it_in_the_middle() -> None:
         connection.close()
 
 
-def test_another_thread_can_close_it_while_it_connects() -> None:
+def test_closing_from_another_thread_aborts_a_connect() -> None:
     # A full queue of connections that are never accepted: the next one is not answered.
     with socket.create_server(("127.0.0.1", 0), backlog=0) as listener, ExitStack() as waiting:
         for _ in range(3):
-            one = waiting.enter_context(socket.socket())
-            one.setblocking(False)
-            one.connect_ex(listener.getsockname())
+            queued = waiting.enter_context(socket.socket())
+            queued.setblocking(False)
+            queued.connect_ex(listener.getsockname())
         connection = Connection(f"http://127.0.0.1:{listener.getsockname()[1]}", TOKEN, idle_s=TIMEOUT_S)
         failures: list[RequestFailed] = []
 
@@ -265,18 +262,18 @@ def test_another_thread_can_close_it_while_it_connects() -> None:
     "address",
     ["", "nonsense", "127.0.0.1:80", "http://", "http://127.0.0.1", "http://127.0.0.1:x", "ftp://a:1", "http://["],
 )
-def test_an_address_must_be_one(address: str) -> None:
+def test_an_invalid_address_fails_the_request(address: str) -> None:
     with pytest.raises(RequestFailed), request(address, "/", TOKEN, timeout_s=TIMEOUT_S):
         pass
 
 
-def test_the_body_goes_where_it_is_wanted(servant: Servant) -> None:
+def test_read_into_fills_the_given_buffer(echo: EchoServer) -> None:
     target = bytearray(b"." * 8)
-    with request(servant.address, "/abc", TOKEN, timeout_s=TIMEOUT_S) as answer:
-        assert answer.length == 6
-        answer.read_into(memoryview(target)[1:3])
-        answer.read_into(memoryview(target)[3:7])
-        assert answer.length == 0
+    with request(echo.address, "/abc", TOKEN, timeout_s=TIMEOUT_S) as response:
+        assert response.length == 6
+        response.read_into(memoryview(target)[1:3])
+        response.read_into(memoryview(target)[3:7])
+        assert response.length == 0
         with pytest.raises(ConnectionError, match="too early"):
-            answer.read(1)
+            response.read(1)
     assert target == b'."/abc".'

@@ -22,30 +22,31 @@ from elastic_train.net import http_server
 from elastic_train.net.http_client import Connection, RequestFailed, request_json
 from elastic_train.net.http_connection import HEAD_LIMIT
 from elastic_train.net.http_server import HttpRequest, TokenServer
+from tests.support.identities import TOKEN
+from tests.support.waiting import soon
 
-TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
 AUTHORIZED = b"Authorization: Bearer " + TOKEN.encode() + b"\r\n"
 
 
-def respond(exchange: HttpRequest) -> None:
-    match exchange.path:
+def respond(request: HttpRequest) -> None:
+    match request.path:
         case "/fails":
             raise RuntimeError("no idea")
         case "/fails/later":
-            exchange.begin_response(10, "text/plain")
+            request.begin_response(10, "text/plain")
             raise RuntimeError("no idea")
         case "/short":
-            exchange.begin_response(10, "text/plain")
-            exchange.send(memoryview(b"short"))
+            request.begin_response(10, "text/plain")
+            request.send(memoryview(b"short"))
         case "/mute":
             return
         case "/body":
-            exchange.answer(exchange.read_json())
+            request.answer(request.read_json())
         case "/refuses":
-            exchange.refuse(HTTPStatus.GONE, "not here")
+            request.refuse(HTTPStatus.GONE, "not here")
         case _:
-            exchange.answer([exchange.method, exchange.path, exchange.arguments])
+            request.answer([request.method, request.path, request.arguments])
 
 
 @contextmanager
@@ -59,8 +60,8 @@ def serving(answer: Callable[[HttpRequest], None] = respond) -> Iterator[TokenSe
 
 @pytest.fixture
 def server() -> Iterator[TokenServer]:
-    with serving() as made:
-        yield made
+    with serving() as started:
+        yield started
 
 
 def connect(server: TokenServer) -> socket.socket:
@@ -79,15 +80,15 @@ def read_all(connection: socket.socket) -> bytes:
     return content
 
 
-def say(server: TokenServer, *words: bytes) -> bytes:
+def send_raw(server: TokenServer, *content: bytes) -> bytes:
     with connect(server) as connection:
-        for word in words:
-            connection.sendall(word)
+        for piece in content:
+            connection.sendall(piece)
         return read_all(connection)
 
 
 def get(peer: Connection, target: str = "/") -> None:
-    with peer.request(target, deadline=time.monotonic() + TIMEOUT_S) as answer:
+    with peer.request(target, deadline=soon()) as answer:
         answer.read(answer.length)
 
 
@@ -98,9 +99,9 @@ def threads() -> list[threading.Thread]:
 def test_requests_are_answered_in_their_order(server: TokenServer) -> None:
     request = b"GET /a?b=%%20&c=%d HTTP/1.1\r\n" + AUTHORIZED + b"\r\n"
     last = b"POST /body HTTP/1.1\r\nContent-Length: 3\r\nConnection: close\r\n" + AUTHORIZED + b"\r\n[7]"
-    said = say(server, request % 1 + request % 2 + last)
-    assert said.count(b"HTTP/1.1 200 OK\r\n") == 3
-    assert said.index(b'["GET", "/a", {"b": " ", "c": "1"}]') < said.index(b'"2"') < said.index(b"[7]")
+    response = send_raw(server, request % 1 + request % 2 + last)
+    assert response.count(b"HTTP/1.1 200 OK\r\n") == 3
+    assert response.index(b'["GET", "/a", {"b": " ", "c": "1"}]') < response.index(b'"2"') < response.index(b"[7]")
 
 
 @pytest.mark.parametrize(
@@ -120,30 +121,32 @@ def test_requests_are_answered_in_their_order(server: TokenServer) -> None:
         (b"POST /body HTTP/1.1\r\nContent-Length: 100000", b"[" * 100000),
     ],
 )
-def test_a_request_that_makes_no_sense_is_refused(server: TokenServer, head: bytes, body: bytes) -> None:
-    said = say(server, head + b"\r\nConnection: close\r\n" + AUTHORIZED + b"\r\n" + body)
-    assert said.startswith(b"HTTP/1.1 400 Bad Request\r\n")
+def test_a_malformed_request_gets_400(server: TokenServer, head: bytes, body: bytes) -> None:
+    response = send_raw(server, head + b"\r\nConnection: close\r\n" + AUTHORIZED + b"\r\n" + body)
+    assert response.startswith(b"HTTP/1.1 400 Bad Request\r\n")
 
 
 def test_an_unread_body_is_no_request(server: TokenServer) -> None:
     hidden = b"GET /hidden HTTP/1.1\r\n" + AUTHORIZED + b"\r\n"
-    said = say(server, b"POST /refuses HTTP/1.1\r\nContent-Length: %d\r\n%b\r\n%b" % (len(hidden), AUTHORIZED, hidden))
-    assert said.startswith(b"HTTP/1.1 410 Gone\r\n")
-    assert b"hidden" not in said
+    response = send_raw(
+        server, b"POST /refuses HTTP/1.1\r\nContent-Length: %d\r\n%b\r\n%b" % (len(hidden), AUTHORIZED, hidden)
+    )
+    assert response.startswith(b"HTTP/1.1 410 Gone\r\n")
+    assert b"hidden" not in response
 
 
-@pytest.mark.parametrize(("place", "said"), [("/fails/later", "cut off|closed"), ("/short", "cut off")])
-def test_an_answer_that_is_too_short_ends_the_connection(server: TokenServer, place: str, said: str) -> None:
-    with pytest.raises(RequestFailed, match=said):
-        request_json(server.address, place, TOKEN, timeout_s=TIMEOUT_S)
+@pytest.mark.parametrize(("path", "message"), [("/fails/later", "cut off|closed"), ("/short", "cut off")])
+def test_an_answer_that_is_too_short_ends_the_connection(server: TokenServer, path: str, message: str) -> None:
+    with pytest.raises(RequestFailed, match=message):
+        request_json(server.address, path, TOKEN, timeout_s=TIMEOUT_S)
 
 
-@pytest.mark.parametrize("place", ["/fails", "/mute"])
-def test_what_cannot_be_answered_is_said_so(server: TokenServer, place: str) -> None:
+@pytest.mark.parametrize("path", ["/fails", "/mute"])
+def test_a_failing_or_silent_handler_gives_500(server: TokenServer, path: str) -> None:
     with Connection(server.address, TOKEN) as connection:
         for _ in range(2):
             with pytest.raises(RequestFailed, match="500 this could not be answered"):
-                get(connection, place)
+                get(connection, path)
 
 
 def test_garbage_is_refused_or_cut_off() -> None:
@@ -154,8 +157,8 @@ def test_garbage_is_refused_or_cut_off() -> None:
             with connect(server) as connection:
                 connection.sendall(junk)
                 connection.shutdown(socket.SHUT_WR)
-                said = read_all(connection)
-            assert not said or said.startswith((b"HTTP/1.1 400 ", b"HTTP/1.1 401 "))
+                response = read_all(connection)
+            assert not response or response.startswith((b"HTTP/1.1 400 ", b"HTTP/1.1 401 "))
 
         refuses()
         assert request_json(server.address, "/", TOKEN, timeout_s=TIMEOUT_S) == ["GET", "/", {}]
@@ -164,13 +167,13 @@ def test_garbage_is_refused_or_cut_off() -> None:
 def test_a_wrong_token_ends_the_connection(server: TokenServer) -> None:
     wrong = b"GET / HTTP/1.1\r\nAuthorization: Bearer wrong\r\n\r\n"
     right = b"GET / HTTP/1.1\r\n" + AUTHORIZED + b"\r\n"
-    said = say(server, wrong + right)
-    assert said.startswith(b"HTTP/1.1 401 ")
-    assert said.count(b"HTTP/1.1") == 1
+    response = send_raw(server, wrong + right)
+    assert response.startswith(b"HTTP/1.1 401 ")
+    assert response.count(b"HTTP/1.1") == 1
     # Nor is a client that had it once believed from then on.
-    said = say(server, right + wrong + right)
-    assert said.count(b"HTTP/1.1 200 ") == 1
-    assert said.count(b"HTTP/1.1 401 ") == 1
+    response = send_raw(server, right + wrong + right)
+    assert response.count(b"HTTP/1.1 200 ") == 1
+    assert response.count(b"HTTP/1.1 401 ") == 1
 
 
 @pytest.mark.parametrize("beginning", [b"", AUTHORIZED, b"GET / HTTP/1.1\r\n" + AUTHORIZED, b"\0"])
@@ -196,17 +199,19 @@ def test_a_head_that_is_never_complete_is_not_waited_for(
 
 
 def test_an_endless_head_is_refused(server: TokenServer) -> None:
-    assert say(server, b"x" * HEAD_LIMIT)[:13] in (b"", b"HTTP/1.1 400 ")
+    assert send_raw(server, b"x" * HEAD_LIMIT)[:13] in (b"", b"HTTP/1.1 400 ")
     many = b"".join(b"f%d: x\r\n" % number for number in range(100))
-    assert say(server, b"GET / HTTP/1.1\r\n" + AUTHORIZED + many + b"\r\n").startswith(b"HTTP/1.1 400 ")
+    assert send_raw(server, b"GET / HTTP/1.1\r\n" + AUTHORIZED + many + b"\r\n").startswith(b"HTTP/1.1 400 ")
 
 
 def test_an_idle_connection_ends(server: TokenServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "_IDLE_S", 0.05)
-    assert say(server, b"GET / HTTP/1.1\r\n" + AUTHORIZED + b"\r\n").startswith(b"HTTP/1.1 200 ")
+    assert send_raw(server, b"GET / HTTP/1.1\r\n" + AUTHORIZED + b"\r\n").startswith(b"HTTP/1.1 200 ")
 
 
-def test_a_further_stranger_takes_the_place_of_the_oldest(server: TokenServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_connection_evicts_the_oldest_unauthenticated_one(
+    server: TokenServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(http_server, "_MAX_UNAUTHENTICATED", 2)
     with Connection(server.address, TOKEN) as peer, connect(server) as first, connect(server) as second:
         # The peer is the third stranger, until it has shown the token.
@@ -219,7 +224,7 @@ def test_a_further_stranger_takes_the_place_of_the_oldest(server: TokenServer, m
             assert read_all(third).startswith(b"HTTP/1.1 200 ")
 
 
-def test_it_accepts_again_once_there_are_file_descriptors(
+def test_the_server_accepts_again_after_a_lack_of_descriptors(
     server: TokenServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     failing = iter(range(3))
@@ -242,13 +247,13 @@ def test_it_accepts_again_once_there_are_file_descriptors(
     assert "Too many open files" in caplog.text
 
 
-def test_it_serves_again_once_there_are_threads(server: TokenServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_server_serves_again_after_a_lack_of_threads(server: TokenServer, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", fail)
-        assert say(server) == b""
+        assert send_raw(server) == b""
     assert request_json(server.address, "/", TOKEN, timeout_s=TIMEOUT_S) == ["GET", "/", {}]
 
 
@@ -258,7 +263,7 @@ def test_strangers_are_counted_rather_than_logged(
     monkeypatch.setattr(http_server, "_QUIET_S", 3600.0)
     with caplog.at_level(logging.INFO), serving() as server:
         for _ in range(5):
-            say(server, b"GET / HTTP/1.1\r\nAuthorization: Bearer secret\r\n\r\n")
+            send_raw(server, b"GET / HTTP/1.1\r\nAuthorization: Bearer secret\r\n\r\n")
     assert [record.levelno for record in caplog.records] == [logging.INFO] * 2
     assert "127.0.0.1 does not have the token of the run" in caplog.text
     assert "4 more" in caplog.text
@@ -331,24 +336,24 @@ def withstand(strangers: int) -> dict[str, float]:
             stranger = held.enter_context(connect(server))
             crowd.append(stranger)
             # One that came earlier says a little more, if it is still there.
-            for one, words in ((stranger, STRANGERS[number % len(STRANGERS)]()), (crowd[number // 2], b"x")):
+            for client, content in ((stranger, STRANGERS[number % len(STRANGERS)]()), (crowd[number // 2], b"x")):
                 with suppress(ConnectionError):
-                    one.sendall(words)
+                    client.sendall(content)
             if number % 10 == 0:
                 most_threads = max(most_threads, len(threads()))
                 most_files = max(most_files, len(os.listdir("/proc/self/fd")) - len(crowd) - files_before)
         flooded.set()
         peer.join()
         for stranger in crowd:
-            said = read_all(stranger)
-            assert not said or said.startswith((b"HTTP/1.1 400 ", b"HTTP/1.1 401 ")), said
+            response = read_all(stranger)
+            assert not response or response.startswith((b"HTTP/1.1 400 ", b"HTTP/1.1 401 ")), response
     took = time.monotonic() - began
     http_server.logger.removeHandler(handler)
     http_server.logger.setLevel(level)
 
     assert not failures
     assert answers
-    # What has given its place back may need a moment more to be gone.
+    # An evicted connection may need a moment more to be gone.
     assert most_threads <= http_server._MAX_UNAUTHENTICATED * 3 // 2
     assert most_files <= http_server._MAX_UNAUTHENTICATED * 3 // 2
     assert lines.qsize() <= took / http_server._QUIET_S + 2

@@ -6,7 +6,7 @@ from elastic_train.clock import ManualClock
 from elastic_train.net.outage import OutageLogger
 
 
-def test_a_line_at_first_then_one_a_minute_and_one_at_the_end(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_outage_is_logged_at_its_start_every_minute_and_at_its_end(caplog: pytest.LogCaptureFixture) -> None:
     clock = ManualClock()
     outage = OutageLogger("it", logging.getLogger("outage"), clock)
     caplog.set_level(logging.INFO)

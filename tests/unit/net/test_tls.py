@@ -15,11 +15,11 @@ from elastic_train.net import http_server
 from elastic_train.net.http_client import Connection, RequestFailed, request_json
 from elastic_train.net.http_server import HttpRequest, TokenServer
 from elastic_train.net.tls import Tls, TlsProblem
-from elastic_train.orchestrator.certificates import Authority, HostKey
+from elastic_train.orchestrator.certificates import Authority
+from tests.support.identities import TOKEN, identity
 
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="the openssl command makes the certificates")
 
-TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
 CURVE = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2")
 
@@ -35,10 +35,10 @@ def make_authority(folder: Path, name: str) -> Path:
 
 
 def make_member(folder: Path, name: str, authority: Path) -> Tls:
-    wish, key, certificate = (folder / f"{name}.{kind}" for kind in ("csr", "key", "pem"))
-    openssl("req", "-new", *CURVE[:-2], "-subj", f"/CN={name}", "-keyout", key, "-out", wish)
+    signing_request, key, certificate = (folder / f"{name}.{kind}" for kind in ("csr", "key", "pem"))
+    openssl("req", "-new", *CURVE[:-2], "-subj", f"/CN={name}", "-keyout", key, "-out", signing_request)
     signer = ("-CA", authority, "-CAkey", authority.with_suffix(".key"), "-CAcreateserial", "-days", "2")
-    openssl("x509", "-req", "-in", wish, *signer, "-out", certificate)
+    openssl("x509", "-req", "-in", signing_request, *signer, "-out", certificate)
     return Tls(certificate=certificate, key=key, authority=authority)
 
 
@@ -55,12 +55,12 @@ def member(folder: Path) -> Tls:
 @pytest.fixture(scope="module")
 def stranger(folder: Path, member: Tls) -> Tls:
     """Has a certificate of another authority, though it trusts that of the run."""
-    made = make_member(folder, "stranger", make_authority(folder, "another"))
-    return Tls(certificate=made.certificate, key=made.key, authority=member.authority)
+    foreign = make_member(folder, "stranger", make_authority(folder, "another"))
+    return Tls(certificate=foreign.certificate, key=foreign.key, authority=member.authority)
 
 
-def echo(exchange: HttpRequest) -> None:
-    exchange.answer([exchange.path, exchange.read_json() if exchange.method == "POST" else None])
+def echo(request: HttpRequest) -> None:
+    request.answer([request.path, request.read_json() if request.method == "POST" else None])
 
 
 @contextmanager
@@ -70,24 +70,24 @@ def serving(tls: Tls | None, respond: Callable[[HttpRequest], None] = echo) -> I
     server.close()
 
 
-def test_members_of_the_run_talk(member: Tls) -> None:
+def test_requests_succeed_between_certificates_of_one_authority(member: Tls) -> None:
     with serving(member) as address:
         assert address.startswith("https://127.0.0.1:")
         assert request_json(address, "/a", TOKEN, timeout_s=TIMEOUT_S, body=[1], tls=member) == ["/a", [1]]
         assert request_json(address, "/b", TOKEN, timeout_s=TIMEOUT_S, tls=member) == ["/b", None]
 
 
-def test_much_goes_over_one_connection(member: Tls) -> None:
+def test_large_responses_arrive_over_one_tls_connection(member: Tls) -> None:
     content = bytes(range(256)) * (20 << 10)
 
-    def send(exchange: HttpRequest) -> None:
-        exchange.begin_response(len(content), "application/octet-stream")
-        exchange.send(memoryview(content))
+    def send(request: HttpRequest) -> None:
+        request.begin_response(len(content), "application/octet-stream")
+        request.send(memoryview(content))
 
     with serving(member, send) as address, Connection(address, TOKEN, tls=member) as connection:
         for _ in range(2):
-            with connection.request("/", deadline=float("inf")) as answer:
-                assert answer.read(answer.length) == content
+            with connection.request("/", deadline=float("inf")) as response:
+                assert response.read(response.length) == content
 
 
 def test_a_member_still_needs_the_token(member: Tls) -> None:
@@ -134,18 +134,18 @@ def test_a_client_without_a_handshake_is_let_go(member: Tls, monkeypatch: pytest
 
 def test_a_transfer_that_is_cut_off_never_goes_on_in_plain_text(member: Tls) -> None:
     content = bytes(64 << 20)
-    exchanges: list[HttpRequest] = []
+    requests: list[HttpRequest] = []
 
-    def send(exchange: HttpRequest) -> None:
-        exchanges.append(exchange)
-        exchange.begin_response(len(content), "application/octet-stream")
-        exchange.send(memoryview(content))
+    def send(request: HttpRequest) -> None:
+        requests.append(request)
+        request.begin_response(len(content), "application/octet-stream")
+        request.send(memoryview(content))
 
     def read(connection: Connection) -> None:
-        with connection.request("/", deadline=float("inf")) as answer:
-            answer.read(1)
-            exchanges[0].cut_off()
-            answer.read(answer.length)
+        with connection.request("/", deadline=float("inf")) as response:
+            response.read(1)
+            requests[0].cut_off()
+            response.read(response.length)
 
     with (
         serving(member, send) as address,
@@ -158,7 +158,7 @@ def test_a_transfer_that_is_cut_off_never_goes_on_in_plain_text(member: Tls) -> 
 
 @pytest.mark.parametrize("file", ["certificate", "key", "authority"])
 @pytest.mark.parametrize("side", ["server_context", "client_context"])
-def test_a_file_that_is_not_as_it_must_be_is_named(member: Tls, file: str, side: str, tmp_path: Path) -> None:
+def test_the_error_names_a_missing_or_invalid_file(member: Tls, file: str, side: str, tmp_path: Path) -> None:
     files = {"certificate": member.certificate, "key": member.key, "authority": member.authority}
     wrong = tmp_path / "wrong.pem"
     make = getattr(Tls(**files | {file: wrong}), side)
@@ -169,7 +169,7 @@ def test_a_file_that_is_not_as_it_must_be_is_named(member: Tls, file: str, side:
         make()
 
 
-def test_a_key_of_something_else_is_named(member: Tls, stranger: Tls) -> None:
+def test_the_error_names_a_key_of_another_certificate(member: Tls, stranger: Tls) -> None:
     mixed = Tls(certificate=member.certificate, key=stranger.key, authority=member.authority)
     with pytest.raises(TlsProblem, match=r"stranger\.key is not the private key of .*member\.pem"):
         mixed.client_context()
@@ -188,14 +188,13 @@ def test_a_server_with_bad_files_does_not_start(member: Tls, tmp_path: Path) -> 
         TokenServer("127.0.0.1", 0, TOKEN, echo, tls=bad)
 
 
-def test_certificates_that_would_not_do_are_found_at_the_start(member: Tls, stranger: Tls) -> None:
+def test_check_refuses_a_certificate_of_another_authority(member: Tls, stranger: Tls) -> None:
     member.check()
     with pytest.raises(TlsProblem, match=r"stranger\.pem is no certificate that .*run\.pem lets in"):
         stranger.check()
 
 
 def test_the_files_are_loaded_once_and_can_still_be_sent_to_an_actor() -> None:
-    authority, key = Authority(), HostKey()
-    tls = key.files(authority.sign(key.public, "127.0.0.1"), authority.certificate)
+    tls = identity(Authority())
     assert tls.client_context() is tls.client_context()
     assert pickle.loads(pickle.dumps(tls)) == tls

@@ -32,18 +32,17 @@ from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import hash_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from scripts.testbed.fault_proxy import FaultProxy, NetworkFault
-from tests.support.identities import identity
+from tests.support.identities import TOKEN, identity
 from tests.support.programs import running
 from tests.support.waiting import wait_until
 
 HOST = "127.0.0.1"
-TOKEN = "0123456789abcdef"
 CPU = torch.device("cpu")
 TIMEOUT_S = 30.0
 BOUND_S = 10.0
 BRIEF_S = 1.0
 STEP = 12
-PART = 64 << 10
+CHUNK_BYTES = 64 << 10
 SECTIONS = ["inner", "outer"]
 
 
@@ -52,22 +51,22 @@ def on_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
 
 
-def open_things() -> tuple[int, int]:
+def open_resources() -> tuple[int, int]:
     """Threads, those of libraries too, and file descriptors of this process."""
     gc.collect()
     return len(os.listdir("/proc/self/task")), len(os.listdir("/proc/self/fd"))
 
 
-def settled() -> tuple[int, int]:
+def stable_resources() -> tuple[int, int]:
     """The same, once it changes no more: a library's threads end a little later than what they were made for."""
-    seen = [open_things()]
+    counts = [open_resources()]
 
-    def is_settled() -> bool:
-        seen.append(open_things())
-        return seen[-1] == seen[-2]
+    def is_stable() -> bool:
+        counts.append(open_resources())
+        return counts[-1] == counts[-2]
 
-    wait_until(is_settled)
-    return seen[-1]
+    wait_until(is_stable)
+    return counts[-1]
 
 
 @contextmanager
@@ -87,7 +86,7 @@ def nothing() -> None:
     return
 
 
-def room(size: int) -> memoryview:
+def buffer(size: int) -> memoryview:
     return memoryview(bytearray(size))
 
 
@@ -95,12 +94,12 @@ def room(size: int) -> memoryview:
 
 
 @pytest.mark.parametrize("sizes", [[1], [PIECE_BYTES], [3, 1, PIECE_BYTES, 8] * 5, [PIECE_BYTES] * 9])
-def test_pieces_arrive_in_their_order_and_are_told_of_in_it(sizes: list[int]) -> None:
-    given = [
+def test_pieces_arrive_and_are_announced_in_order(sizes: list[int]) -> None:
+    source = [
         torch.randint(256, (size,), dtype=torch.uint8, generator=torch.Generator().manual_seed(i))
         for i, size in enumerate(sizes)
     ]
-    taken = [torch.zeros(size, dtype=torch.uint8) for size in sizes]
+    received = [torch.zeros(size, dtype=torch.uint8) for size in sizes]
     sent, arrived = threading.Semaphore(0), list[int]()
 
     def announced() -> None:
@@ -108,17 +107,19 @@ def test_pieces_arrive_in_their_order_and_are_told_of_in_it(sizes: list[int]) ->
 
     with connected(Channels(HOST, CPU)) as (donor, joiner), ThreadPoolExecutor(1) as pool:
         for _ in range(2):
-            sending = pool.submit(donor.send, [one.numpy().data for one in given], sent.release)
-            joiner.receive([one.numpy().data for one in taken], announced, lambda piece: arrived.append(len(piece)))
+            sending = pool.submit(donor.send, [tensor.numpy().data for tensor in source], sent.release)
+            joiner.receive(
+                [tensor.numpy().data for tensor in received], announced, lambda piece: arrived.append(len(piece))
+            )
             sending.result(TIMEOUT_S)
-            assert all(map(torch.equal, given, taken))
+            assert all(map(torch.equal, source, received))
             assert arrived == sizes
             arrived.clear()
-            for one in taken:
-                one.zero_()
+            for tensor in received:
+                tensor.zero_()
 
 
-def test_a_part_is_cut_where_its_tensors_and_pieces_end() -> None:
+def test_a_chunk_is_split_at_tensor_and_piece_borders() -> None:
     tensors = [torch.zeros(3, dtype=torch.uint8), torch.empty(0), torch.zeros(PIECE_BYTES + 5, dtype=torch.uint8)]
     sizes = [len(piece) for piece in pieces(tensors, Chunk(section="a", start=1, stop=PIECE_BYTES + 8))]
     assert sizes == [2, PIECE_BYTES, 5]
@@ -141,7 +142,7 @@ def test_an_expired_invitation_opens_no_channel() -> None:
         Channel(invited[0], CPU, JOINER)
 
 
-def test_only_so_many_are_open_at_once() -> None:
+def test_channels_beyond_the_limit_are_refused() -> None:
     channels = Channels(HOST, CPU, limit=1)
     with connected(channels):
         assert channels.count == 1
@@ -152,7 +153,7 @@ def test_only_so_many_are_open_at_once() -> None:
         pass
 
 
-def test_an_invitation_that_cannot_be_told_holds_no_place() -> None:
+def test_a_failed_invitation_does_not_count_as_an_open_channel() -> None:
     channels = Channels(HOST, CPU)
 
     def fail(invitation: Invitation) -> None:
@@ -175,7 +176,7 @@ def test_both_sides_need_the_same_library() -> None:
 @pytest.mark.parametrize(
     "wrong", [{"port": 0}, {"port": "1"}, {"bound_s": 0}, {"bound_s": 1e9}, {"host": None}, {"secret": 3}]
 )
-def test_what_is_no_invitation_is_not_taken_for_one(wrong: dict[str, Any]) -> None:
+def test_an_invalid_invitation_is_refused(wrong: dict[str, Any]) -> None:
     right = Invitation(library="gloo", host=HOST, port=1, secret="a", bound_s=2.5)
     assert Invitation.from_json(right.to_json()) == right
     with pytest.raises(ValueError, match="invalid channel invitation"):
@@ -185,63 +186,66 @@ def test_what_is_no_invitation_is_not_taken_for_one(wrong: dict[str, Any]) -> No
 
 
 def test_nothing_is_written_any_more_once_a_receiver_has_given_up() -> None:
-    taken = torch.zeros(4, PIECE_BYTES, dtype=torch.uint8)
+    received = torch.zeros(4, PIECE_BYTES, dtype=torch.uint8)
 
     def give_up() -> None:
         raise RequestFailed("cut off")
 
     with connected(Channels(HOST, CPU), BRIEF_S) as (donor, joiner):
         with pytest.raises(RequestFailed):
-            joiner.receive([row.numpy().data for row in taken], give_up, lambda piece: None)
+            joiner.receive([row.numpy().data for row in received], give_up, lambda piece: None)
         with pytest.raises(ChannelBroken):
             donor.send([torch.ones(PIECE_BYTES, dtype=torch.uint8).numpy().data] * 9, nothing)
-        assert not taken.any()
+        assert not received.any()
         for end in (donor, joiner):
             with pytest.raises(ChannelBroken, match="closed"):
-                end.send([room(1)], nothing)
+                end.send([buffer(1)], nothing)
 
 
-def test_a_receiver_that_goes_in_the_middle_leaves_a_sender_that_gives_up() -> None:
+def test_a_send_fails_if_the_receiver_closes_midway() -> None:
     channels = Channels(HOST, CPU)
-    given = torch.ones(16 * PIECE_BYTES, dtype=torch.uint8)
-    taken = torch.zeros(4 * PIECE_BYTES, dtype=torch.uint8)
+    source = torch.ones(16 * PIECE_BYTES, dtype=torch.uint8)
+    received = torch.zeros(4 * PIECE_BYTES, dtype=torch.uint8)
     with connected(channels, BRIEF_S) as (donor, joiner), ThreadPoolExecutor(1) as pool:
-        part = Chunk(section="a", start=0, stop=given.nbytes)
-        sending = pool.submit(donor.send, pieces([given], part), nothing)
-        # Four pieces and no more: the rest finds no place.
-        joiner.receive(pieces([taken], Chunk(section="a", start=0, stop=taken.nbytes)), nothing, lambda piece: None)
+        chunk = Chunk(section="a", start=0, stop=source.nbytes)
+        sending = pool.submit(donor.send, pieces([source], chunk), nothing)
+        # Four pieces and no more: the rest is never received.
+        joiner.receive(
+            pieces([received], Chunk(section="a", start=0, stop=received.nbytes)), nothing, lambda piece: None
+        )
         joiner.close()
         with pytest.raises(ChannelBroken, match="the channel broke"):
             sending.result(TIMEOUT_S)
         assert channels.count == 0
-    assert taken.all()
+    assert received.all()
 
 
 def test_a_sender_that_is_gone_is_noticed_at_once() -> None:
     with connected(Channels(HOST, CPU), bound_s=30.0) as (donor, joiner):
         donor.close()
         with pytest.raises(ChannelBroken, match="the channel broke"):
-            joiner.receive([room(PIECE_BYTES)], nothing, lambda piece: None)
+            joiner.receive([buffer(PIECE_BYTES)], nothing, lambda piece: None)
 
 
-def test_a_sender_that_says_it_has_sent_and_has_not_is_given_up() -> None:
+def test_a_receive_times_out_if_an_announced_piece_never_comes() -> None:
     with connected(Channels(HOST, CPU), BRIEF_S) as (_, joiner), pytest.raises(ChannelBroken, match="timed out"):
-        joiner.receive([room(8)], nothing, lambda piece: None)
+        joiner.receive([buffer(8)], nothing, lambda piece: None)
 
 
+@pytest.mark.slow
 def test_closed_channels_leave_nothing_behind() -> None:
     channels = Channels(HOST, CPU)
     with connected(channels):
         pass
-    before = settled()
+    before = stable_resources()
     for _ in range(3):
         with connected(channels) as (donor, joiner), ThreadPoolExecutor(1) as pool:
-            sending = pool.submit(donor.send, [room(100)], nothing)
-            joiner.receive([room(100)], nothing, lambda piece: None)
+            sending = pool.submit(donor.send, [buffer(100)], nothing)
+            joiner.receive([buffer(100)], nothing, lambda piece: None)
             sending.result(TIMEOUT_S)
     with pytest.raises(ChannelBroken):
         channels.open(BRIEF_S, lambda invitation: None)
-    wait_until(lambda: open_things() <= before)
+    wait_until(lambda: open_resources() <= before)
 
 
 # -- states ------------------------------------------------------------------------------------------------------------
@@ -283,14 +287,14 @@ class Flipping(Channels):
         return channel
 
 
-class World:
+class Donors:
     """Replicas of one rank each, and whatever stands between them and the joiner."""
 
     def __init__(self) -> None:
         self.servers: dict[int, PeerServer] = {}
         self.snapshots: dict[int, Snapshot] = {}
         self.channels: dict[int, Channels] = {}
-        self.meddlers: list[FaultProxy] = []
+        self.proxies: list[FaultProxy] = []
 
     def replica(
         self, slot: int, channels: Channels | None = None, *, has_channels: bool = True, tls: Tls | None = None
@@ -300,7 +304,7 @@ class World:
             HOST,
             TOKEN,
             lambda attempt, dead: {},
-            part_bytes=PART,
+            part_bytes=CHUNK_BYTES,
             channels=self.channels[slot] if has_channels else None,
             tls=tls,
         )
@@ -309,23 +313,23 @@ class World:
         server.publish(self.snapshots[slot])
         return Donor(slot=slot, incarnation=0, address=server.address)
 
-    def meddled(self, donor: Donor, act: NetworkFault, after: int) -> tuple[Donor, FaultProxy]:
-        """The same donor behind a network that is bad for what is said on connections."""
-        meddler = FaultProxy([donor.address], act, after)
-        self.meddlers.append(meddler)
-        return Donor(slot=donor.slot, incarnation=0, address=meddler.address), meddler
+    def behind_proxy(self, donor: Donor, fault: NetworkFault, after: int) -> tuple[Donor, FaultProxy]:
+        """The same donor behind a network that disturbs its HTTP connections."""
+        proxy = FaultProxy([donor.address], fault, after)
+        self.proxies.append(proxy)
+        return Donor(slot=donor.slot, incarnation=0, address=proxy.address), proxy
 
     def close(self) -> None:
-        ends: list[FaultProxy | PeerServer] = [*self.meddlers, *self.servers.values()]
+        ends: list[FaultProxy | PeerServer] = [*self.proxies, *self.servers.values()]
         for end in ends:
             end.close()
         wait_until(lambda: not any(channels.count for channels in self.channels.values()))
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
-    with closing(World()) as made:
-        yield made
+def replicas() -> Iterator[Donors]:
+    with closing(Donors()) as donors:
+        yield donors
 
 
 def fetch(donors: Sequence[Donor], sections: Sequence[str] = SECTIONS, **settings: Any) -> Fetched:
@@ -337,7 +341,7 @@ def total() -> int:
     return sum(tensor.nbytes for tensor in (*outer().values(), *inner(0).values()))
 
 
-def is_whole(fetched: Fetched) -> bool:
+def is_complete(fetched: Fetched) -> bool:
     """Whether it is the state of its primary."""
     expected = {"outer": outer(), "inner": inner(fetched.primary.slot)}
     assert sum(fetched.donors.values()) == total()
@@ -349,32 +353,32 @@ def is_whole(fetched: Fetched) -> bool:
     )
 
 
-def test_channels_work_beside_connections_with_tls(world: World) -> None:
+def test_channels_work_beside_connections_with_tls(replicas: Donors) -> None:
     authority = Authority()
     client = PeerClient(TOKEN, channel_device=CPU, tls=identity(authority))
-    fetched = client.fetch([world.replica(0, tls=identity(authority))], SECTIONS, want=STEP, timeout_s=TIMEOUT_S)
-    assert is_whole(fetched)
+    fetched = client.fetch([replicas.replica(0, tls=identity(authority))], SECTIONS, want=STEP, timeout_s=TIMEOUT_S)
+    assert is_complete(fetched)
     assert fetched.by_channel == total()
 
 
 @pytest.mark.parametrize("streams", [1, 3])
-def test_a_state_comes_over_channels_alone(world: World, streams: int) -> None:
-    fetched = fetch([world.replica(0)], streams=streams)
-    assert is_whole(fetched)
+def test_a_state_comes_over_channels_alone(replicas: Donors, streams: int) -> None:
+    fetched = fetch([replicas.replica(0)], streams=streams)
+    assert is_complete(fetched)
     assert (fetched.by_channel, fetched.refetched) == (total(), 0)
-    wait_until(lambda: world.channels[0].count == 0)
+    wait_until(lambda: replicas.channels[0].count == 0)
 
 
-def test_two_donors_share_the_work(world: World) -> None:
-    first, hold = world.meddled(world.replica(0), NetworkFault.STALL, 4000)
-    second = world.replica(1)
+def test_two_donors_share_the_work(replicas: Donors) -> None:
+    first, hold = replicas.behind_proxy(replicas.replica(0), NetworkFault.STALL, 4000)
+    second = replicas.replica(1)
 
     def progress(received: int, total: int, by_donor: Any) -> None:
         if hold.acted.is_set() and by_donor.get(second):
             hold.release()
 
     fetched = fetch([first, second], on_progress=progress)
-    assert is_whole(fetched)
+    assert is_complete(fetched)
     assert (fetched.by_channel, set(fetched.donors)) == (total(), {first, second})
 
 
@@ -383,68 +387,69 @@ import sys, torch
 from elastic_train.peer_ckpt.channel import Channels
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from tests.unit.peer_ckpt.test_channel import CPU, HOST, PART, STEP, TOKEN, inner, outer
+from tests.unit.peer_ckpt.test_channel import CPU, HOST, CHUNK_BYTES, STEP, TOKEN, inner, outer
 channels = Channels(HOST, CPU)
-server = PeerServer(HOST, TOKEN, lambda attempt, dead: {}, part_bytes=PART, channels=channels)
+server = PeerServer(HOST, TOKEN, lambda attempt, dead: {}, part_bytes=CHUNK_BYTES, channels=channels)
 server.publish(Snapshot({"outer_step": STEP, "slot": 0}, {"outer": outer(), "inner": inner(0)}))
 print(server.address, flush=True)
 sys.stdin.read()
 """
 
 
-def test_a_donor_that_is_killed_in_the_middle_is_replaced(world: World) -> None:
+@pytest.mark.slow
+def test_a_donor_that_is_killed_in_the_middle_is_replaced(replicas: Donors) -> None:
     with running(DONOR_PROGRAM) as process:
         assert process.stdout is not None
         donor = Donor(slot=0, incarnation=0, address=process.stdout.readline().strip())
-        bad, meddler = world.meddled(donor, NetworkFault.STALL, 4000)
+        bad, proxy = replicas.behind_proxy(donor, NetworkFault.STALL, 4000)
 
         def progress(received: int, total: int, by_donor: Any) -> None:
-            if meddler.acted.is_set() and process.poll() is None:
+            if proxy.acted.is_set() and process.poll() is None:
                 process.kill()
                 process.wait()
-                meddler.release()
+                proxy.release()
 
         lost: list[Collection[Donor]] = []
 
         def replace(donors: Collection[Donor]) -> Sequence[Donor]:
             lost.append(donors)
-            return [world.replica(1)]
+            return [replicas.replica(1)]
 
         fetched = fetch([bad], on_progress=progress, replace=replace)
-    assert is_whole(fetched)
+    assert is_complete(fetched)
     assert lost == [{bad}]
     assert (fetched.primary.slot, fetched.by_channel >= total()) == (1, True)
 
 
-@pytest.mark.parametrize("after", [0, 300, 1000, 4000])
-@pytest.mark.parametrize("act", [NetworkFault.CUT, NetworkFault.STALL])
-def test_a_donor_that_says_no_more_is_replaced(world: World, act: NetworkFault, after: int) -> None:
-    bad, _ = world.meddled(world.replica(0), act, after)
-    assert is_whole(fetch([bad], replace=lambda lost: [world.replica(1)], idle_s=BRIEF_S))
+@pytest.mark.parametrize("after", [*(pytest.param(after, marks=pytest.mark.slow) for after in (0, 300, 1000)), 4000])
+@pytest.mark.parametrize("fault", [NetworkFault.CUT, NetworkFault.STALL])
+def test_a_cut_or_stalled_donor_is_replaced(replicas: Donors, fault: NetworkFault, after: int) -> None:
+    bad, _ = replicas.behind_proxy(replicas.replica(0), fault, after)
+    assert is_complete(fetch([bad], replace=lambda lost: [replicas.replica(1)], idle_s=BRIEF_S))
 
 
-def test_memory_that_is_written_anew_is_fetched_elsewhere(world: World) -> None:
-    slow, meddler = world.meddled(world.replica(0), NetworkFault.STALL, 4000)
+def test_an_overwritten_section_is_fetched_from_another_donor(replicas: Donors) -> None:
+    slow, proxy = replicas.behind_proxy(replicas.replica(0), NetworkFault.STALL, 4000)
 
     def progress(received: int, total: int, by_donor: Any) -> None:
-        if meddler.acted.is_set() and not world.snapshots[0].is_retired("inner"):
-            world.snapshots[0].retire("inner")
-            for tensor in world.snapshots[0].sections["inner"].values():
+        if proxy.acted.is_set() and not replicas.snapshots[0].is_retired("inner"):
+            replicas.snapshots[0].retire("inner")
+            for tensor in replicas.snapshots[0].sections["inner"].values():
                 tensor.zero_()
-            meddler.release()
+            proxy.release()
 
-    fetched = fetch([slow, world.replica(1)], on_progress=progress)
-    assert is_whole(fetched)
+    fetched = fetch([slow, replicas.replica(1)], on_progress=progress)
+    assert is_complete(fetched)
     assert fetched.primary.slot == 1
 
 
-def test_retiring_waits_for_no_joiner_and_nothing_after_it_counts(world: World) -> None:
+def test_retiring_a_section_does_not_block_and_fails_its_running_fetch(replicas: Donors) -> None:
     tensors = {"big": torch.ones(16 * PIECE_BYTES, dtype=torch.uint8)}
     server = PeerServer(HOST, TOKEN, lambda attempt, dead: {}, channels=Channels(HOST, CPU))
     snapshot = Snapshot({"outer_step": STEP}, {"outer": tensors})
     server.publish(snapshot)
-    part = Chunk(section="outer", start=0, stop=tensors["big"].nbytes)
-    taken = [torch.empty_like(tensors["big"])]
+    chunk = Chunk(section="outer", start=0, stop=tensors["big"].nbytes)
+    received = [torch.empty_like(tensors["big"])]
     donor = Donor(slot=0, incarnation=0, address=server.address)
     begun, retired = threading.Event(), threading.Event()
     with closing(server), streaming(donor, BRIEF_S) as stream, ThreadPoolExecutor(1) as pool:
@@ -453,15 +458,15 @@ def test_retiring_waits_for_no_joiner_and_nothing_after_it_counts(world: World) 
         receive = channel.receive
 
         def slowly(into: Any, announced: Any, arrived: Any) -> None:
-            def look(piece: memoryview) -> None:
+            def on_arrived(piece: memoryview) -> None:
                 begun.set()
                 assert retired.wait(TIMEOUT_S)
                 arrived(piece)
 
-            receive(into, announced, look)
+            receive(into, announced, on_arrived)
 
         channel.receive = slowly  # type: ignore[method-assign]
-        fetching = pool.submit(stream.fetch, target(part), taken, part)
+        fetching = pool.submit(stream.fetch, target(chunk), received, chunk)
         assert begun.wait(TIMEOUT_S)
         snapshot.retire("outer")
         tensors["big"].zero_()
@@ -470,8 +475,8 @@ def test_retiring_waits_for_no_joiner_and_nothing_after_it_counts(world: World) 
             fetching.result(TIMEOUT_S)
 
 
-def target(part: Chunk) -> str:
-    return f"/part?outer_step={STEP}&section={part.section}&start={part.start}&stop={part.stop}"
+def target(chunk: Chunk) -> str:
+    return f"/part?outer_step={STEP}&section={chunk.section}&start={chunk.start}&stop={chunk.stop}"
 
 
 @contextmanager
@@ -489,81 +494,81 @@ def blank(tensors: dict[str, torch.Tensor]) -> list[torch.Tensor]:
     return [torch.zeros_like(tensor) for tensor in tensors.values()]
 
 
-def test_a_part_that_is_refused_is_not_waited_for_and_the_next_comes(world: World) -> None:
-    with streaming(world.replica(0)) as stream:
-        world.snapshots[0].retire("inner")
+def test_a_refused_chunk_leaves_the_channel_usable(replicas: Donors) -> None:
+    with streaming(replicas.replica(0)) as stream:
+        replicas.snapshots[0].retire("inner")
         with pytest.raises(RequestFailed, match="410 being overwritten: inner"):
             stream.fetch(
                 target(Chunk(section="inner", start=0, stop=100)),
                 blank(inner(0)),
                 Chunk(section="inner", start=0, stop=100),
             )
-        taken = blank(outer())
-        part = Chunk(section="outer", start=0, stop=sum(tensor.nbytes for tensor in taken))
-        stream.fetch(target(part), taken, part)
-        assert stream.by_channel == part.size
-    assert all(map(torch.equal, taken, outer().values()))
+        received = blank(outer())
+        chunk = Chunk(section="outer", start=0, stop=sum(tensor.nbytes for tensor in received))
+        stream.fetch(target(chunk), received, chunk)
+        assert stream.by_channel == chunk.size
+    assert all(map(torch.equal, received, outer().values()))
 
 
 def test_a_donor_whose_end_was_idle_for_long_sends_over_the_connection(
-    world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    replicas: Donors, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(http_server, "_IDLE_S", 0.05)
     caplog.set_level("INFO")
-    with streaming(world.replica(3)) as stream:
-        wait_until(lambda: world.channels[3].count == 0)
-        taken = blank(inner(3))
-        part = Chunk(section="inner", start=0, stop=sum(tensor.nbytes for tensor in taken))
+    with streaming(replicas.replica(3)) as stream:
+        wait_until(lambda: replicas.channels[3].count == 0)
+        received = blank(inner(3))
+        chunk = Chunk(section="inner", start=0, stop=sum(tensor.nbytes for tensor in received))
         for _ in range(2):
-            stream.fetch(target(part), taken, part)
-        assert (stream.arrived, stream.by_channel) == (2 * part.size, 0)
-    assert all(map(torch.equal, taken, inner(3).values()))
+            stream.fetch(target(chunk), received, chunk)
+        assert (stream.arrived, stream.by_channel) == (2 * chunk.size, 0)
+    assert all(map(torch.equal, received, inner(3).values()))
     assert [text for text in caplog.messages if "closed its end" in text] == [
         "replica 3 has closed its end of a channel: chunks come over the connection"
     ]
 
 
 @pytest.mark.parametrize("channels", [None, Channels(HOST, torch.device("cuda")), Channels(HOST, CPU, limit=0)])
-def test_a_donor_without_a_channel_gives_its_parts_over_connections(
-    world: World, channels: Channels | None, caplog: pytest.LogCaptureFixture
+def test_a_donor_without_a_channel_sends_chunks_over_http(
+    replicas: Donors, channels: Channels | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
-    fetched = fetch([world.replica(0, channels, has_channels=channels is not None)], streams=2)
-    assert is_whole(fetched)
+    fetched = fetch([replicas.replica(0, channels, has_channels=channels is not None)], streams=2)
+    assert is_complete(fetched)
     assert fetched.by_channel == 0
     assert len([text for text in caplog.messages if "come over connections" in text]) == 1
 
 
-def test_a_channel_that_cannot_be_made_costs_the_donor_nothing(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_channel_that_cannot_connect_falls_back_to_http(replicas: Donors, monkeypatch: pytest.MonkeyPatch) -> None:
     class Elsewhere(Channels):
-        """Its joiners are sent to a place without a donor."""
+        """Its joiners are sent to a store prefix without a donor."""
 
         def open(self, bound_s: float, invite: Callable[[Invitation], None]) -> Channel:
             return super().open(
-                bound_s, lambda one: invite(Invitation.from_json(one.to_json() | {"secret": "another"}))
+                bound_s, lambda invitation: invite(Invitation.from_json(invitation.to_json() | {"secret": "another"}))
             )
 
-    fetched = fetch([world.replica(0, Elsewhere(HOST, CPU))], idle_s=2 * BRIEF_S, streams=1)
-    assert is_whole(fetched)
+    fetched = fetch([replicas.replica(0, Elsewhere(HOST, CPU))], idle_s=2 * BRIEF_S, streams=1)
+    assert is_complete(fetched)
     assert (fetched.by_channel, fetched.refetched) == (0, 0)
 
 
-def test_one_channel_more_than_there_may_be_is_done_without(world: World) -> None:
-    fetched = fetch([world.replica(0, Channels(HOST, CPU, limit=1))], streams=3)
-    assert is_whole(fetched)
+def test_a_fetch_succeeds_with_more_streams_than_channels(replicas: Donors) -> None:
+    fetched = fetch([replicas.replica(0, Channels(HOST, CPU, limit=1))], streams=3)
+    assert is_complete(fetched)
 
 
-def test_what_arrives_damaged_does_not_count(world: World) -> None:
-    bad = world.replica(0, Flipping(HOST, CPU))
+def test_a_corrupt_chunk_is_fetched_again_from_another_donor(replicas: Donors) -> None:
+    bad = replicas.replica(0, Flipping(HOST, CPU))
     with pytest.raises(TransferFailed, match=r"replica 0: .* arrived damaged"):
         fetch([bad])
-    fetched = fetch([bad], replace=lambda lost: [world.replica(1)])
-    assert is_whole(fetched)
+    fetched = fetch([bad], replace=lambda lost: [replicas.replica(1)])
+    assert is_complete(fetched)
     assert (fetched.primary.slot, fetched.refetched > 0) == (1, True)
 
 
-def test_a_request_for_a_channel_that_means_nothing_is_refused(world: World) -> None:
-    donor = world.replica(0)
+def test_an_invalid_or_second_channel_request_is_refused(replicas: Donors) -> None:
+    donor = replicas.replica(0)
     with Connection(donor.address, TOKEN) as connection:
         bodies: list[object] = [[], {"library": "gloo"}, {"library": "gloo", "bound_s": 0}]
         for body in bodies:
@@ -576,26 +581,26 @@ def test_a_request_for_a_channel_that_means_nothing_is_refused(world: World) -> 
         stream.open_channel("/channel", CPU, BOUND_S)
 
 
-def test_a_server_that_closes_ends_its_channels(world: World) -> None:
-    slow, meddler = world.meddled(world.replica(0), NetworkFault.STALL, 4000)
+def test_a_server_that_closes_ends_its_channels(replicas: Donors) -> None:
+    slow, proxy = replicas.behind_proxy(replicas.replica(0), NetworkFault.STALL, 4000)
 
     def progress(received: int, total: int, by_donor: Any) -> None:
-        if meddler.acted.is_set():
-            world.servers[0].close()
+        if proxy.acted.is_set():
+            replicas.servers[0].close()
 
     with pytest.raises(TransferFailed, match="no donor is left"):
         fetch([slow], on_progress=progress, idle_s=BRIEF_S)
-    wait_until(lambda: world.channels[0].count == 0)
+    wait_until(lambda: replicas.channels[0].count == 0)
 
 
-def test_transfers_leave_no_thread_and_no_socket(world: World) -> None:
-    donors = [world.replica(0), world.replica(1)]
+def test_transfers_leave_no_thread_and_no_socket(replicas: Donors) -> None:
+    donors = [replicas.replica(0), replicas.replica(1)]
     fetch(donors)
-    wait_until(lambda: not any(channels.count for channels in world.channels.values()))
-    before = settled()
+    wait_until(lambda: not any(channels.count for channels in replicas.channels.values()))
+    before = stable_resources()
     for _ in range(3):
-        assert is_whole(fetch(donors))
-    bad, _ = world.meddled(donors[0], NetworkFault.CUT, 4000)
-    assert is_whole(fetch([bad, donors[1]], idle_s=BRIEF_S))
-    world.meddlers.pop().close()
-    wait_until(lambda: open_things() <= before)
+        assert is_complete(fetch(donors))
+    bad, _ = replicas.behind_proxy(donors[0], NetworkFault.CUT, 4000)
+    assert is_complete(fetch([bad, donors[1]], idle_s=BRIEF_S))
+    replicas.proxies.pop().close()
+    wait_until(lambda: open_resources() <= before)

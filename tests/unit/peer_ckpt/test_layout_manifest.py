@@ -1,4 +1,4 @@
-"""What stands before a transfer, and how it is told from what arrived damaged."""
+"""The manifest that precedes a transfer, and the detection of a corrupt one."""
 
 import io
 from typing import Any
@@ -39,12 +39,12 @@ def test_a_layout_arrives_as_it_was_sent() -> None:
     assert read(MANIFEST) == LAYOUT
 
 
-def test_it_is_a_safetensors_header_with_a_checksum_behind_it() -> None:
+def test_a_manifest_is_a_safetensors_header_and_its_checksum() -> None:
     assert LAYOUT.encode() + xxhash.xxh3_64_digest(LAYOUT.encode()) == MANIFEST
 
 
 @given(st.integers(0, 8 * len(MANIFEST) - 1))
-def test_one_flipped_bit_is_noticed(bit: int) -> None:
+def test_a_manifest_with_a_flipped_bit_is_refused(bit: int) -> None:
     damaged = bytearray(MANIFEST)
     damaged[bit // 8] ^= 1 << bit % 8
     with pytest.raises(LayoutError):
@@ -52,11 +52,11 @@ def test_one_flipped_bit_is_noticed(bit: int) -> None:
 
 
 @pytest.mark.parametrize("content", [MANIFEST + b"1", MANIFEST[:-1], MANIFEST[:8], bytes(16)])
-def test_what_has_another_length_is_none(content: bytes) -> None:
+def test_a_manifest_of_the_wrong_length_is_refused(content: bytes) -> None:
     with pytest.raises(LayoutError):
         read(content)
 
 
-def test_what_ends_before_its_length_is_none() -> None:
+def test_a_manifest_cut_inside_its_length_raises() -> None:
     with pytest.raises(OSError, match="too early"):
         read(MANIFEST[:5])

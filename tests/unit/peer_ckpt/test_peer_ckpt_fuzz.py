@@ -22,9 +22,9 @@ from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shared_memory import HEAD_BYTES, Index, IndexDamaged
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from tests.support.canned_server import CannedServer
+from tests.support.identities import TOKEN
 from tests.support.mutations import DEEP, changed, damaged, fuzz, json_like, values
 
-TOKEN = "0123456789abcdef"
 SNAPSHOT = Snapshot({"outer_step": 4}, {"outer": {"w": torch.ones(2, 3), "none": torch.ones(0, 2)}})
 MANIFEST = json.loads(Layout.of(SNAPSHOT, ["outer"]).encode()[8:])
 STATUS = {"incarnation": 0, "outer_step": 4, "state_hash": -7, "left": False, "at_sync": True}
@@ -64,9 +64,9 @@ def send(donor: PeerServer, content: bytes) -> bytes:
 def requests(draw: st.DrawFn) -> bytes:
     query: dict[str, Any] = {"outer_step": 4, "sections": "outer", "section": "outer", "start": 0, "stop": 24}
     query |= draw(st.dictionaries(st.sampled_from([*query, "for", "dead", "attempt", "by"]), values, max_size=2))
-    place = draw(st.sampled_from(["status", "manifest", "part", "channel", "taken"]))
-    body = draw(json_like({"library": "gloo", "bound_s": 1.0})) if place == "channel" else b""
-    valid = message(f"/{place}?{urlencode(query, errors='surrogatepass')}", body)
+    route = draw(st.sampled_from(["status", "manifest", "part", "channel", "taken"]))
+    body = draw(json_like({"library": "gloo", "bound_s": 1.0})) if route == "channel" else b""
+    valid = message(f"/{route}?{urlencode(query, errors='surrogatepass')}", body)
     return draw(st.just(valid) | damaged(valid))
 
 
@@ -186,9 +186,9 @@ def index(shape: list[int]) -> dict[str, Any]:
 def test_an_index_describes_tensors_inside_the_file_or_is_refused(text: bytes) -> None:
     size = HEAD_BYTES + 4096
     try:
-        found = Index.decode(text, size)
+        decoded = Index.decode(text, size)
     except IndexDamaged:
         return
-    for spec, start in (each for section in found.sections.values() for each in section.values()):
+    for spec, start in (stored for section in decoded.sections.values() for stored in section.values()):
         torch.empty(spec.shape, dtype=spec.dtype, device="meta")
         assert not spec.size or HEAD_BYTES <= start <= size - spec.size

@@ -18,10 +18,10 @@ from elastic_train.peer_ckpt.layout import CHECKSUM_BYTES, LENGTH_BYTES, Layout,
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from tests.support.canned_server import CannedServer
+from tests.support.identities import TOKEN
 
-TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
-PART = 10
+CHUNK_BYTES = 10
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
 
 
@@ -43,23 +43,23 @@ def snapshot(outer_step: int = 12) -> Snapshot:
     return Snapshot(HEADER | {"outer_step": outer_step}, sections())
 
 
-def stands(attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
+def echo_status(attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
     return {"attempt": attempt, "dead": sorted(dead)}
 
 
 @contextmanager
 def serving(*arguments: Any, **settings: Any) -> Iterator[PeerServer]:
-    made = PeerServer("127.0.0.1", TOKEN, stands, *arguments, part_bytes=PART, **settings)
+    peer_server = PeerServer("127.0.0.1", TOKEN, echo_status, *arguments, part_bytes=CHUNK_BYTES, **settings)
     try:
-        yield made
+        yield peer_server
     finally:
-        made.close()
+        peer_server.close()
 
 
 @pytest.fixture
 def server() -> Iterator[PeerServer]:
-    with serving() as made:
-        yield made
+    with serving() as peer_server:
+        yield peer_server
 
 
 @pytest.fixture
@@ -93,27 +93,27 @@ def content(address: str, query: str) -> bytes:
     return content
 
 
-def test_a_manifest_says_what_the_parts_are_that_can_be_fetched(server: PeerServer) -> None:
+def test_a_manifest_lists_the_chunks_that_can_be_fetched(server: PeerServer) -> None:
     server.publish(snapshot())
     layout = manifest(server.address, "outer_step=12&sections=inner,outer,none")
-    assert layout == Layout.of(snapshot(), ["inner", "outer", "none"], PART)
-    parts = list(layout.chunks())
-    assert [(part.section, part.start, part.stop) for part in parts] == [
+    assert layout == Layout.of(snapshot(), ["inner", "outer", "none"], CHUNK_BYTES)
+    chunks = list(layout.chunks())
+    assert [(chunk.section, chunk.start, chunk.stop) for chunk in chunks] == [
         ("inner", 0, 10),
         ("outer", 0, 10),
         ("outer", 10, 20),
         ("outer", 20, 28),
     ]
-    for part in parts:
-        query = f"outer_step=12&section={part.section}&start={part.start}&stop={part.stop}"
-        assert len(content(server.address, query)) == part.size
+    for chunk in chunks:
+        query = f"outer_step=12&section={chunk.section}&start={chunk.start}&stop={chunk.stop}"
+        assert len(content(server.address, query)) == chunk.size
 
 
-def test_layout_and_parts_are_a_safetensors_file(server: PeerServer) -> None:
+def test_layout_and_chunks_form_a_safetensors_file(server: PeerServer) -> None:
     server.publish(snapshot())
     layout = manifest(server.address, "sections=outer,inner")
-    parts = [f"section={part.section}&start={part.start}&stop={part.stop}" for part in layout.chunks()]
-    read = load(layout.encode() + b"".join(content(server.address, part) for part in parts))
+    chunks = [f"section={chunk.section}&start={chunk.start}&stop={chunk.stop}" for chunk in layout.chunks()]
+    read = load(layout.encode() + b"".join(content(server.address, chunk) for chunk in chunks))
     assert torch.equal(read["outer/weight"], sections()["outer"]["weight"])
     assert torch.equal(read["outer/momentum/1"], sections()["outer"]["momentum/1"])
     assert read["inner/step"].item() == 7
@@ -139,14 +139,14 @@ def test_a_state_that_was_left_behind_is_not_served_but_the_newest_is_named(serv
     )
 
 
-def test_only_so_many_states_are_kept() -> None:
+def test_keep_limits_the_served_snapshots() -> None:
     with serving(keep=1) as server:
         server.publish(snapshot(11))
         server.publish(snapshot(12))
         assert manifest(server.address, "outer_step=11&sections=outer").sections == ()
 
 
-def test_a_state_whose_memory_is_all_written_anew_is_forgotten(server: PeerServer) -> None:
+def test_a_fully_retired_snapshot_is_no_longer_served(server: PeerServer) -> None:
     first = snapshot(11)
     server.publish(first)
     for section in first.sections:
@@ -165,7 +165,7 @@ def test_a_rank_that_goes_on_from_an_earlier_state_serves_no_later_one(server: P
 @pytest.mark.parametrize("settings", [{"keep": 0}, {"part_bytes": 0}])
 def test_a_server_that_could_serve_nothing_does_not_start(settings: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="cannot be served"):
-        PeerServer("127.0.0.1", TOKEN, stands, **settings)
+        PeerServer("127.0.0.1", TOKEN, echo_status, **settings)
 
 
 @pytest.mark.parametrize("header", [{}, {"outer_step": "12"}, {"outer_step": -1}, {"outer_step": True}])
@@ -176,11 +176,11 @@ def test_a_state_of_no_outer_step_cannot_be_published(server: PeerServer, header
 
 @pytest.mark.parametrize("query", ["", "outer_step=0&", "outer_step=12&"])
 @pytest.mark.parametrize("rest", ["/manifest?{}sections=outer", "/part?{}section=outer&start=0&stop=1"])
-def test_before_anything_is_published_there_is_nothing(server: PeerServer, query: str, rest: str) -> None:
+def test_requests_before_the_first_publish_get_503(server: PeerServer, query: str, rest: str) -> None:
     assert get(server.address, rest.format(query)) == (503, b"nothing is published yet")
 
 
-def test_what_is_about_to_be_published_can_be_waited_for(server: PeerServer) -> None:
+def test_a_request_can_wait_for_the_next_snapshot(server: PeerServer) -> None:
     server.publish(snapshot(11))
     target = "/manifest?outer_step=12&sections=outer"
     assert get(server.address, target) == (503, b"outer step 12 is not published yet")
@@ -211,11 +211,11 @@ def test_a_joiner_waiting_for_a_state_is_not_kept_by_a_server_that_closes(server
 
 
 def test_only_a_section_that_is_there_can_be_fetched(server: PeerServer) -> None:
-    made = snapshot()
-    server.publish(made)
+    published = snapshot()
+    server.publish(published)
     assert get(server.address, "/manifest?sections=outer,other") == (404, b"there is no section other")
     assert get(server.address, "/part?section=other&start=0&stop=1") == (404, b"there is no section other")
-    made.retire("inner")
+    published.retire("inner")
     assert get(server.address, "/manifest?sections=outer,inner") == (410, b"being overwritten: inner")
     assert get(server.address, "/part?section=inner&start=0&stop=1") == (410, b"being overwritten: inner")
     assert manifest(server.address, "sections=outer").sections == ("outer",)
@@ -240,32 +240,32 @@ def test_only_a_section_that_is_there_can_be_fetched(server: PeerServer) -> None
         "/taken?outer_step=12&for=x",
     ],
 )
-def test_a_question_that_makes_no_sense_is_refused(server: PeerServer, target: str) -> None:
+def test_an_invalid_query_gets_400(server: PeerServer, target: str) -> None:
     server.publish(snapshot())
     assert get(server.address, target)[0] == 400
 
 
-def test_other_places_do_not_exist(server: PeerServer) -> None:
+def test_an_unknown_path_gets_404(server: PeerServer) -> None:
     for target in ("/nowhere", "/state?sections=outer"):
         assert get(server.address, target)[0] == 404
 
 
 @pytest.mark.parametrize("target", ["/status", "/manifest?sections=outer", "/part?section=outer&start=0&stop=1"])
 @pytest.mark.parametrize(
-    "given", [None, "", "Bearer", "Bearer ", f"Bearer {TOKEN[:-1]}", TOKEN, f"Bearer {TOKEN}0", "\xe4"]
+    "authorization", [None, "", "Bearer", "Bearer ", f"Bearer {TOKEN[:-1]}", TOKEN, f"Bearer {TOKEN}0", "\xe4"]
 )
-def test_without_the_token_nothing_is_told(server: PeerServer, target: str, given: str | None) -> None:
+def test_a_request_without_the_token_gets_401(server: PeerServer, target: str, authorization: str | None) -> None:
     server.publish(snapshot())
-    headers = {} if given is None else {"Authorization": given}
+    headers = {} if authorization is None else {"Authorization": authorization}
     assert get(server.address, target, headers) == (401, b"this needs the token of the run")
 
 
 def test_a_server_without_a_token_does_not_start() -> None:
     with pytest.raises(ValueError, match="token"):
-        PeerServer("127.0.0.1", "", stands)
+        PeerServer("127.0.0.1", "", echo_status)
 
 
-def test_a_joiner_says_once_that_it_has_a_state(client: PeerClient) -> None:
+def test_a_joiners_confirmation_is_accepted_once(client: PeerClient) -> None:
     seen: list[tuple[Mapping[str, Any], str]] = []
     with serving(lambda header, joiner: seen.append((header, joiner))) as server:
         donor = Donor(slot=0, incarnation=0, address=server.address)
@@ -310,16 +310,16 @@ def test_the_token_is_never_logged(server: PeerServer, client: PeerClient, caplo
     assert TOKEN not in caplog.text
 
 
-def test_a_question_carries_the_attempt_and_the_dead(server: PeerServer, client: PeerClient) -> None:
+def test_a_status_request_carries_the_attempt_and_the_dead_slots(server: PeerServer, client: PeerClient) -> None:
     assert client.status(server.address, "3/1 &=ü", {4, 0}, TIMEOUT_S) == {"attempt": "3/1 &=ü", "dead": [0, 4]}
     assert client.status(server.address, timeout_s=TIMEOUT_S) == {"attempt": "", "dead": []}
 
 
-def test_a_client_with_another_token_is_told_nothing(server: PeerServer) -> None:
+def test_status_is_none_with_a_wrong_token(server: PeerServer) -> None:
     assert PeerClient("another").status(server.address, timeout_s=TIMEOUT_S) is None
 
 
-def test_a_peer_that_cannot_answer_is_no_answer(client: PeerClient, caplog: pytest.LogCaptureFixture) -> None:
+def test_status_is_none_if_the_peers_handler_fails(client: PeerClient, caplog: pytest.LogCaptureFixture) -> None:
     def fails(attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
         raise RuntimeError("no idea")
 
@@ -329,23 +329,23 @@ def test_a_peer_that_cannot_answer_is_no_answer(client: PeerClient, caplog: pyte
     assert "no idea" in caplog.text
 
 
-def test_a_peer_that_is_gone_is_no_answer(server: PeerServer, client: PeerClient) -> None:
+def test_status_is_none_if_the_peer_is_gone(server: PeerServer, client: PeerClient) -> None:
     server.close()
     server.close()
     assert client.status(server.address, timeout_s=TIMEOUT_S) is None
 
 
 @pytest.mark.parametrize("address", ["", "nonsense", "http://127.0.0.1:x", "http://"])
-def test_an_address_that_is_none_is_no_answer(client: PeerClient, address: str) -> None:
+def test_status_is_none_for_an_invalid_address(client: PeerClient, address: str) -> None:
     assert client.status(address) is None
 
 
 @pytest.mark.parametrize("body", [b"[1]", b"nonsense", b"\xff"])
-def test_a_status_that_is_no_object_is_no_answer(client: PeerClient, body: bytes) -> None:
-    with closing(CannedServer(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))) as liar:
-        assert client.status(liar.address, timeout_s=TIMEOUT_S) is None
+def test_status_is_none_if_the_response_is_no_json_object(client: PeerClient, body: bytes) -> None:
+    with closing(CannedServer(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))) as canned:
+        assert client.status(canned.address, timeout_s=TIMEOUT_S) is None
 
 
-def test_a_peer_that_falls_silent_is_waited_for_so_long(client: PeerClient) -> None:
-    with closing(CannedServer(b"", then_silent=True)) as liar:
-        assert client.status(liar.address, timeout_s=0.1) is None
+def test_status_is_none_after_the_timeout(client: PeerClient) -> None:
+    with closing(CannedServer(b"", then_silent=True)) as canned:
+        assert client.status(canned.address, timeout_s=0.1) is None

@@ -1,4 +1,4 @@
-"""Parts that leave from shared memory without a copy: the same bytes, the same bounds, and never a mixture."""
+"""Chunks that leave from shared memory without a copy: the same bytes, the same bounds, and never a mixture."""
 
 from __future__ import annotations
 
@@ -21,37 +21,25 @@ from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.system_calls import memfd_create
-from tests.support.identities import identity
-from tests.support.waiting import wait_until
+from tests.support.identities import TOKEN, identity
+from tests.support.waiting import soon, wait_until
 
-TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
 ROOM = 64 << 20
 STEP = 4
-PART = 128 << 10
+CHUNK_BYTES = 128 << 10
 HOST = "127.0.0.1"
 OTHER_HOST = "127.0.0.2"
 """Its clients connect from ``HOST``."""
 
 
 @pytest.fixture
-def file() -> Iterator[int]:
-    made = memfd_create("test")
-    yield made
-    os.close(made)
-
-
-@pytest.fixture
 def ends() -> Iterator[tuple[HttpConnection, socket.socket]]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        there = socket.create_connection(listener.getsockname(), TIMEOUT_S)
-        here, _ = listener.accept()
-    with closing(HttpConnection(here)) as wire, there:
-        yield wire, there
-
-
-def soon() -> float:
-    return time.monotonic() + TIMEOUT_S
+        remote = socket.create_connection(listener.getsockname(), TIMEOUT_S)
+        local, _ = listener.accept()
+    with closing(HttpConnection(local)) as connection, remote:
+        yield connection, remote
 
 
 def read(connection: socket.socket, size: int) -> bytes:
@@ -65,25 +53,27 @@ def read(connection: socket.socket, size: int) -> bytes:
 
 
 def test_bytes_of_a_file_arrive_as_they_are(file: int, ends: tuple[HttpConnection, socket.socket]) -> None:
-    wire, there = ends
+    connection, remote = ends
     content = torch.arange(3 << 20, dtype=torch.int32).numpy().tobytes()
     os.write(file, content)
     # More than the sockets hold, so that it has to wait for room.
-    sender = threading.Thread(target=wire.send_file, args=(file, 5, len(content) - 9, soon(), TIMEOUT_S))
+    sender = threading.Thread(target=connection.send_file, args=(file, 5, len(content) - 9, soon(), TIMEOUT_S))
     sender.start()
 
-    assert read(there, len(content) - 9) == content[5:-4]
+    assert read(remote, len(content) - 9) == content[5:-4]
     sender.join()
 
 
-def test_it_waits_for_room_so_long(file: int, ends: tuple[HttpConnection, socket.socket]) -> None:
-    wire, _ = ends
+def test_send_file_times_out_if_the_receiver_does_not_read(
+    file: int, ends: tuple[HttpConnection, socket.socket]
+) -> None:
+    connection, _ = ends
     os.truncate(file, 64 << 20)
 
     with pytest.raises(TimeoutError):
-        wire.send_file(file, 0, 64 << 20, soon(), 0.05)
+        connection.send_file(file, 0, 64 << 20, soon(), 0.05)
     with pytest.raises(TimeoutError):
-        wire.send_file(file, 0, 1, time.monotonic(), TIMEOUT_S)
+        connection.send_file(file, 0, 1, time.monotonic(), TIMEOUT_S)
 
 
 def test_a_file_that_ends_too_early_is_an_error(file: int, ends: tuple[HttpConnection, socket.socket]) -> None:
@@ -93,20 +83,20 @@ def test_a_file_that_ends_too_early_is_an_error(file: int, ends: tuple[HttpConne
 
 
 def test_a_blocked_sender_is_cut_off(file: int, ends: tuple[HttpConnection, socket.socket]) -> None:
-    wire, there = ends
+    connection, remote = ends
     os.truncate(file, 64 << 20)
     failures: list[OSError] = []
 
     def send() -> None:
         try:
-            wire.send_file(file, 0, 64 << 20, soon(), TIMEOUT_S)
+            connection.send_file(file, 0, 64 << 20, soon(), TIMEOUT_S)
         except OSError as error:
             failures.append(error)
 
     sender = threading.Thread(target=send)
     sender.start()
-    assert read(there, 1 << 20) == bytes(1 << 20)
-    wire.cut_off()
+    assert read(remote, 1 << 20) == bytes(1 << 20)
+    connection.cut_off()
     sender.join(TIMEOUT_S)
 
     assert [type(error) for error in failures] == [BrokenPipeError]
@@ -131,9 +121,10 @@ def state(memory: SharedMemory | None) -> Snapshot:
     if memory is not None:
         sections = {
             section: {
-                name: memory.allocate(tuple(tensor.shape), tensor.dtype).copy_(tensor) for name, tensor in those.items()
+                name: memory.allocate(tuple(tensor.shape), tensor.dtype).copy_(tensor)
+                for name, tensor in by_name.items()
             }
-            for section, those in sections.items()
+            for section, by_name in sections.items()
         }
     return Snapshot({"outer_step": STEP}, sections)
 
@@ -144,18 +135,18 @@ def serve(snapshot: Snapshot, memory: SharedMemory | None, host: str = OTHER_HOS
         TOKEN,
         lambda attempt, dead: {},
         memory=memory,
-        part_bytes=PART,
+        part_bytes=CHUNK_BYTES,
         **settings,  # type: ignore[arg-type]
     )
     server.publish(snapshot)
     return server
 
 
-def is_whole(sections: Mapping[str, Mapping[str, torch.Tensor]]) -> bool:
+def is_complete(sections: Mapping[str, Mapping[str, torch.Tensor]]) -> bool:
     return all(
         torch.equal(sections[section][name].view(torch.uint8), tensor.view(torch.uint8))
-        for section, those in tensors().items()
-        for name, tensor in those.items()
+        for section, by_name in tensors().items()
+        for name, tensor in by_name.items()
         if tensor.dim()
     ) and bool(sections["inner"]["step"] == 3)
 
@@ -165,27 +156,27 @@ def donor(server: PeerServer, slot: int = 0) -> Donor:
 
 
 @pytest.mark.parametrize(("in_memory", "host"), [(True, OTHER_HOST), (True, HOST), (False, OTHER_HOST)])
-def test_a_state_arrives_the_same_from_wherever_it_lies(
+def test_sendfile_is_used_only_from_shared_memory_to_another_host(
     file: int, in_memory: bool, host: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     memory = SharedMemory(f"/proc/self/fd/{file}", room=ROOM)
     sent: list[int] = []
     send_file = HttpConnection.send_file
 
-    def counted(wire: HttpConnection, file: int, start: int, size: int, deadline: float, idle_s: float) -> None:
+    def counted(connection: HttpConnection, file: int, start: int, size: int, deadline: float, idle_s: float) -> None:
         sent.append(size)
-        send_file(wire, file, start, size, deadline, idle_s)
+        send_file(connection, file, start, size, deadline, idle_s)
 
     monkeypatch.setattr(HttpConnection, "send_file", counted)
     with closing(serve(state(memory if in_memory else None), memory, host)) as server:
         fetched = PeerClient(TOKEN).fetch([donor(server)], ["outer", "inner"], want=STEP, timeout_s=TIMEOUT_S)
 
-    assert is_whole(fetched.snapshot.sections)
+    assert is_complete(fetched.snapshot.sections)
     # Nearly all of it, but for what is too small.
     assert sum(sent) > 2_000_000 if in_memory and host == OTHER_HOST else not sent
 
 
-def test_what_is_encrypted_is_not_sent_from_the_file(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sendfile_is_not_used_with_tls(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
     member = identity(Authority())
     memory = SharedMemory(f"/proc/self/fd/{file}", room=ROOM)
 
@@ -199,11 +190,11 @@ def test_what_is_encrypted_is_not_sent_from_the_file(file: int, monkeypatch: pyt
     assert torch.equal(fetched.snapshot.sections["outer"]["anchor"], tensors()["outer"]["anchor"])
 
 
-def test_what_is_written_while_it_is_on_its_way_does_not_fit_its_checksum(file: int) -> None:
+def test_a_chunk_overwritten_in_transit_fails_its_checksum(file: int) -> None:
     memory = SharedMemory(f"/proc/self/fd/{file}", room=ROOM)
     snapshot = state(memory)
-    start, stop = 36, 36 + PART
-    original = snapshot.sections["outer"]["anchor"].numpy().tobytes()[:PART]
+    start, stop = 36, 36 + CHUNK_BYTES
+    original = snapshot.sections["outer"]["anchor"].numpy().tobytes()[:CHUNK_BYTES]
     with closing(serve(snapshot, memory)) as server:
         host, _, port = server.address.removeprefix("http://").rpartition(":")
         with socket.create_connection((host, int(port)), TIMEOUT_S) as connection:
@@ -214,11 +205,11 @@ def test_what_is_written_while_it_is_on_its_way_does_not_fit_its_checksum(file: 
             wait_until(lambda: server.load == 0)
             snapshot.retire("outer")
             snapshot.sections["outer"]["anchor"].fill_(-1)
-            body = read(connection, PART + CHECKSUM_BYTES)
+            body = read(connection, CHUNK_BYTES + CHECKSUM_BYTES)
 
     assert b"200 OK" in head
     content, checksum = body[:-CHECKSUM_BYTES], body[-CHECKSUM_BYTES:]
-    assert len(content) == PART
+    assert len(content) == CHUNK_BYTES
     # A kernel that had copied them sends what they were.
     assert content == original or xxhash.xxh3_64_digest(content) != checksum
 
@@ -230,7 +221,7 @@ def read_head(connection: socket.socket) -> bytes:
     return head
 
 
-def test_a_part_that_was_written_meanwhile_comes_from_another_donor() -> None:
+def test_a_chunk_overwritten_in_transit_comes_from_another_donor() -> None:
     first, second = (memfd_create("test") for _ in range(2))
     memories = [SharedMemory(f"/proc/self/fd/{file}", room=ROOM) for file in (first, second)]
     snapshots = [state(memory) for memory in memories]
@@ -259,4 +250,4 @@ def test_a_part_that_was_written_meanwhile_comes_from_another_donor() -> None:
         os.close(second)
 
     assert written.is_set()
-    assert is_whole(fetched.snapshot.sections)
+    assert is_complete(fetched.snapshot.sections)

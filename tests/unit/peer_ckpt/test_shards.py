@@ -75,17 +75,17 @@ def same(left: Any, right: Any) -> bool:
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_what_was_exported_stays_while_training_goes_on(make_model: Any, name: str) -> None:
+def test_an_export_is_unchanged_by_further_training(make_model: Any, name: str) -> None:
     model = make_model(0)
     optimizer = OPTIMIZERS[name](model.parameters())
     train(model, optimizer, 2)
     tensors, moments = export_tensors(model.named_parameters()), export_optimizer(optimizer)
-    as_they_were = copy.deepcopy((tensors, moments))
+    originals = copy.deepcopy((tensors, moments))
 
     train(model, optimizer, 1)
 
     assert not same(export_tensors(model.named_parameters()), tensors)
-    assert same([tensors, moments], list(as_they_were))
+    assert same([tensors, moments], list(originals))
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
@@ -112,11 +112,11 @@ def test_a_loaded_state_shares_no_memory_with_its_source(make_model: Any) -> Non
     tensors, moments = export_tensors(model.named_parameters()), export_optimizer(optimizer)
     load_tensors(model.named_parameters(), tensors)
     load_optimizer(optimizer, moments)
-    as_they_were = copy.deepcopy((tensors, moments))
+    originals = copy.deepcopy((tensors, moments))
 
     train(model, optimizer, 1)
 
-    assert same([tensors, moments], list(as_they_were))
+    assert same([tensors, moments], list(originals))
 
 
 def test_moments_are_sharded_like_their_parameters(make_model: Any) -> None:
@@ -215,10 +215,10 @@ TENSORS = st.dictionaries(
 def test_every_bit_counts_in_the_hash(tensors: dict[str, torch.Tensor], data: st.DataObject) -> None:
     before = hash_tensors(tensors)
     name = data.draw(st.sampled_from(sorted(tensors)))
-    bytes_of_it = tensors[name].view(torch.uint8)
-    place = data.draw(st.integers(0, bytes_of_it.numel() - 1))
+    content = tensors[name].view(torch.uint8)
+    offset = data.draw(st.integers(0, content.numel() - 1))
 
-    bytes_of_it[place] ^= 1 << data.draw(st.integers(0, 7))
+    content[offset] ^= 1 << data.draw(st.integers(0, 7))
 
     assert hash_tensors(tensors) != before
 

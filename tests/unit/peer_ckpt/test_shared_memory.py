@@ -11,7 +11,7 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
@@ -31,18 +31,9 @@ from elastic_train.peer_ckpt.shared_memory import (
     write_index,
 )
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from elastic_train.system_calls import memfd_create
 
 ROOM = 64 << 20
 HEADER = {"outer_step": 3, "state_hash": -7, "rank_hash": 5, "extra": {"lr": [0.1]}}
-
-
-@pytest.fixture
-def file() -> Iterator[int]:
-    """A file as a ReplicaActor makes one."""
-    made = memfd_create("test")
-    yield made
-    os.close(made)
 
 
 def path_of(file: int) -> str:
@@ -76,25 +67,25 @@ def state(memory: SharedMemory, first: int = 0) -> Snapshot:
     )
 
 
-def is_same(found: Snapshot | None, wanted: Snapshot) -> bool:
+def is_same(recovered: Snapshot | None, expected: Snapshot) -> bool:
     return (
-        found is not None
-        and found.header == wanted.header
-        and list(found.sections) == list(wanted.sections)
+        recovered is not None
+        and recovered.header == expected.header
+        and list(recovered.sections) == list(expected.sections)
         and all(
-            list(found.sections[section]) == list(tensors)
+            list(recovered.sections[section]) == list(tensors)
             and all(
                 (tensor.dtype, tensor.shape)
-                == (found.sections[section][name].dtype, found.sections[section][name].shape)
-                and torch.equal(found.sections[section][name], tensor)
+                == (recovered.sections[section][name].dtype, recovered.sections[section][name].shape)
+                and torch.equal(recovered.sections[section][name], tensor)
                 for name, tensor in tensors.items()
             )
-            for section, tensors in wanted.sections.items()
+            for section, tensors in expected.sections.items()
         )
     )
 
 
-def held(file: int) -> int:
+def allocated_bytes(file: int) -> int:
     """Bytes that exist."""
     return os.fstat(file).st_blocks * 512
 
@@ -111,10 +102,10 @@ def test_a_tensor_lies_in_the_file(file: int, shape: tuple[int, ...], dtype: tor
     tensor = memory.allocate(shape, dtype)
 
     assert (tuple(tensor.shape), tensor.dtype, tensor.is_contiguous()) == (shape, dtype, True)
-    place = memory.locate(tensor)
-    assert place is not None
+    position = memory.locate(tensor)
+    assert position is not None
     content = bytes(range(1, 1 + min(tensor.nbytes, 200)))
-    os.pwrite(file, content, place.start)
+    os.pwrite(file, content, position.start)
     assert bytes(tensor.reshape(-1).view(torch.uint8).numpy())[: len(content)] == content
 
 
@@ -122,33 +113,35 @@ def test_tensors_do_not_lie_in_each_other_nor_in_the_index(file: int) -> None:
     memory = memory_in(file)
     tensors = [memory.allocate((size,), torch.uint8) for size in (1, 63, 64, 65, 200_000, 300_000, 10, 1 << 20)]
 
-    specs = sorted((place.start, place.start + tensor.nbytes) for tensor in tensors if (place := memory.locate(tensor)))
+    ranges = sorted(
+        (position.start, position.start + tensor.nbytes) for tensor in tensors if (position := memory.locate(tensor))
+    )
 
-    assert len(specs) == len(tensors)
-    assert specs[0][0] >= HEAD_BYTES
-    assert all(start % shared_memory.ALIGN == 0 for start, _ in specs)
-    assert all(stop <= start for (_, stop), (start, _) in pairwise(specs))
+    assert len(ranges) == len(tensors)
+    assert ranges[0][0] >= HEAD_BYTES
+    assert all(start % shared_memory.ALIGN == 0 for start, _ in ranges)
+    assert all(stop <= start for (_, stop), (start, _) in pairwise(ranges))
 
 
 def test_a_part_of_a_tensor_is_located_and_ordinary_memory_is_not(file: int) -> None:
     memory = memory_in(file)
     tensor = memory.allocate((100,), torch.float32)
-    whole, part = memory.locate(tensor), memory.locate(tensor[10:])
+    of_tensor, of_slice = memory.locate(tensor), memory.locate(tensor[10:])
 
-    assert whole is not None
-    assert part is not None
-    assert part.start == whole.start + 40
+    assert of_tensor is not None
+    assert of_slice is not None
+    assert of_slice.start == of_tensor.start + 40
     assert memory.locate(torch.zeros(100)) is None
     assert memory.locate(torch.zeros(0)) is None
 
 
-def test_what_is_not_allocated_takes_no_memory(file: int) -> None:
+def test_unallocated_room_takes_no_memory(file: int) -> None:
     memory = memory_in(file, room=1 << 40)
-    assert held(file) <= mmap.PAGESIZE
+    assert allocated_bytes(file) <= mmap.PAGESIZE
 
     memory.allocate((10 << 20,), torch.uint8)
 
-    assert 10 << 20 <= held(file) <= (10 << 20) + 2 * mmap.PAGESIZE
+    assert 10 << 20 <= allocated_bytes(file) <= (10 << 20) + 2 * mmap.PAGESIZE
 
 
 def small_room(file: int, monkeypatch: pytest.MonkeyPatch) -> SharedMemory:
@@ -167,7 +160,7 @@ def full_machine(file: int, monkeypatch: pytest.MonkeyPatch) -> SharedMemory:
 
 
 @pytest.mark.parametrize("lacking", [small_room, full_machine])
-def test_without_room_it_is_ordinary_memory_and_one_line(
+def test_a_full_file_falls_back_to_ordinary_memory_with_one_warning(
     file: int,
     lacking: Callable[[int, pytest.MonkeyPatch], SharedMemory],
     monkeypatch: pytest.MonkeyPatch,
@@ -184,7 +177,7 @@ def test_without_room_it_is_ordinary_memory_and_one_line(
     assert "ordinary memory" in caplog.text
 
 
-def test_where_it_cannot_be_opened_there_is_none(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
+def test_open_memory_returns_none_without_a_usable_path(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
     assert open_memory("", pin=False) is None
     assert not caplog.records
     assert open_memory(str(tmp_path / "gone"), pin=False) is None
@@ -226,7 +219,7 @@ def test_descriptors_are_given_back(file: int) -> None:
 # -- what a later process finds ----------------------------------------------------------------------------------------
 
 
-def test_what_was_kept_is_found(file: int) -> None:
+def test_a_kept_snapshot_is_found_until_it_is_forgotten(file: int) -> None:
     memory = memory_in(file)
     snapshot = state(memory)
     memory.keep(snapshot)
@@ -245,7 +238,7 @@ def test_new_tensors_take_the_pages_around_what_was_kept_and_no_others(file: int
     tensors = [memory.allocate((size,), torch.float32).fill_(1) for size in 2 * sizes]
     kept = Snapshot(HEADER, {"outer": {"a": tensors[0], "b": tensors[4], "c": tensors[2]}})
     memory.keep(kept)
-    pages = held(file)
+    pages = allocated_bytes(file)
 
     for _ in range(3):
         sizes.append(sizes.pop(0))
@@ -254,7 +247,7 @@ def test_new_tensors_take_the_pages_around_what_was_kept_and_no_others(file: int
         assert all(tensor.eq(1).all() for tensor in memory.previous_snapshot.sections["outer"].values())
         memory.keep(memory.previous_snapshot)
 
-    assert held(file) == pages
+    assert allocated_bytes(file) == pages
 
 
 _CHILD = """
@@ -277,8 +270,8 @@ while True:
 """
 
 
-@pytest.mark.parametrize("overwriting", [False, True])
-def test_it_outlives_a_process_that_is_killed(file: int, overwriting: bool) -> None:
+@pytest.mark.parametrize("overwriting", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_kept_snapshot_outlives_a_killed_process(file: int, overwriting: bool) -> None:
     arguments = [sys.executable, "-c", _CHILD, path_of(file)]
     with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
         assert child.stdin is not None
@@ -292,16 +285,16 @@ def test_it_outlives_a_process_that_is_killed(file: int, overwriting: bool) -> N
         finally:
             child.send_signal(signal.SIGKILL)
 
-    found = memory_in(file).previous_snapshot
+    recovered = memory_in(file).previous_snapshot
 
     if overwriting:
-        assert found is None
+        assert recovered is None
     else:
-        assert found is not None
-        assert torch.equal(found.sections["outer"]["0.anchor"], torch.full((500_000,), 2.0))
+        assert recovered is not None
+        assert torch.equal(recovered.sections["outer"]["0.anchor"], torch.full((500_000,), 2.0))
 
 
-def test_it_names_nothing_from_before_its_memory_is_written(file: int) -> None:
+def test_forget_clears_the_index_only_for_the_kept_snapshot(file: int) -> None:
     memory = memory_in(file)
     snapshot, later = state(memory), state(memory, first=1)
     memory.keep(snapshot)
@@ -383,7 +376,7 @@ def test_an_index_that_ends_too_early_is_refused(file: int) -> None:
         {"dtype": "F31"},
     ],
 )
-def test_a_tensor_that_cannot_be_there_is_refused(file: int, change: dict[str, object]) -> None:
+def test_an_index_with_an_invalid_tensor_is_refused(file: int, change: dict[str, object]) -> None:
     memory_in(file)
     tensor = {"dtype": "F32", "shape": [4], "offset": HEAD_BYTES} | change
     described = {"header": {}, "sections": {"a": {"b": tensor}}, "allocations": [mmap.PAGESIZE] * 2}
@@ -393,7 +386,7 @@ def test_a_tensor_that_cannot_be_there_is_refused(file: int, change: dict[str, o
 
 
 @pytest.mark.parametrize("size", [0, -mmap.PAGESIZE, 100, 4096.0, 2 * ROOM])
-def test_an_allocation_that_cannot_be_is_refused(size: float) -> None:
+def test_an_index_with_an_invalid_allocation_is_refused(size: float) -> None:
     with pytest.raises(IndexDamaged, match="allocation"):
         Index.decode(json.dumps({"header": {}, "sections": {}, "allocations": [size]}).encode(), ROOM)
 
@@ -401,7 +394,7 @@ def test_an_allocation_that_cannot_be_is_refused(size: float) -> None:
 @pytest.mark.parametrize(
     "text", [b"", b"[]", b"{}", b'{"header": 1, "sections": {}}', b'{"header": {}, "sections": 3}']
 )
-def test_what_describes_nothing_is_refused(text: bytes) -> None:
+def test_a_malformed_index_is_refused(text: bytes) -> None:
     with pytest.raises(IndexDamaged):
         Index.decode(text, ROOM)
 
@@ -420,10 +413,10 @@ def test_an_unused_file_holds_nothing(file: int, caplog: pytest.LogCaptureFixtur
 
 def test_the_next_incarnation_gets_the_same_pages(file: int) -> None:
     memory_in(file).allocate((8 << 20,), torch.uint8).fill_(7)
-    before = held(file)
+    before = allocated_bytes(file)
 
     assert memory_in(file).allocate((8 << 20,), torch.uint8).eq(7).all()
-    assert held(file) == before
+    assert allocated_bytes(file) == before
 
 
 def mapping_of(memory: SharedMemory, table: str) -> str:
@@ -432,7 +425,7 @@ def mapping_of(memory: SharedMemory, table: str) -> str:
     return Path("/proc/self", table).read_text().partition(f"\n{tensor.data_ptr() - HEAD_BYTES:x}")[2]
 
 
-def test_it_lies_in_huge_pages(file: int) -> None:
+def test_shared_memory_lies_in_huge_pages(file: int) -> None:
     setting = Path("/sys/kernel/mm/transparent_hugepage/shmem_enabled")
     release = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
     if release < (6, 1) or not setting.exists() or "[deny]" in setting.read_text():
@@ -442,7 +435,7 @@ def test_it_lies_in_huge_pages(file: int) -> None:
         assert int(re.search(r"ShmemPmdMapped: +(\d+)", mapping_of(memory_in(file), "smaps"))[1]) > 0
 
 
-def test_it_prefers_the_node_of_the_accelerator(file: int) -> None:
+def test_shared_memory_prefers_the_given_numa_node(file: int) -> None:
     if not Path("/proc/self/numa_maps").exists() or "Seccomp:\t0" not in Path("/proc/self/status").read_text():
         pytest.skip("no NUMA policies here")
 
@@ -451,8 +444,8 @@ def test_it_prefers_the_node_of_the_accelerator(file: int) -> None:
 
 @pytest.mark.parametrize(("text", "node"), [("1\n", 1), ("-1\n", None), ("", None)])
 def test_the_kernel_tells_the_node_of_an_accelerator(text, node, tmp_path, monkeypatch) -> None:
-    found = SimpleNamespace(pci_domain_id=0, pci_bus_id=0xC1, pci_device_id=0)
-    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: found)
+    properties = SimpleNamespace(pci_domain_id=0, pci_bus_id=0xC1, pci_device_id=0)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: properties)
     (tmp_path / "0000:c1:00.0").mkdir()
     (tmp_path / "0000:c1:00.0" / "numa_node").write_text(text)
 

@@ -25,7 +25,7 @@ def memory() -> mmap.mmap:
     return memory
 
 
-def test_writing_to_them_costs_no_fault(memory: mmap.mmap) -> None:
+def test_writing_to_prefaulted_pages_causes_no_faults(memory: mmap.mmap) -> None:
     source = b"1" * len(memory)
     assert prefault(memoryview(memory))
     before = faults()
@@ -33,14 +33,14 @@ def test_writing_to_them_costs_no_fault(memory: mmap.mmap) -> None:
     assert faults() - before < PAGES // 2
 
 
-def test_without_it_each_page_is_a_fault(memory: mmap.mmap) -> None:
+def test_each_page_faults_without_prefaulting(memory: mmap.mmap) -> None:
     source = b"1" * len(memory)
     before = faults()
     memory[:] = source
     assert faults() - before >= PAGES - 1
 
 
-def test_what_the_memory_has_stays(memory: mmap.mmap) -> None:
+def test_prefaulting_keeps_the_content(memory: mmap.mmap) -> None:
     memory[10:15] = b"state"
     assert prefault(memoryview(memory)[12:5000])
     assert memory[10:15] == b"state"

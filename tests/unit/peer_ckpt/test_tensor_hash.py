@@ -50,7 +50,7 @@ def test_flipped_bits_and_swapped_numbers_change_the_hash():
     changed[3][[0, ROW]] = values[[ROW, 0]]
     changed[4][: 2 * ROW] = values[: 2 * ROW].roll(ROW)
     changed[5].neg_()
-    assert len({int(hash_sum(each)) for each in (values, *changed)}) == 7
+    assert len({int(hash_sum(tensor)) for tensor in (values, *changed)}) == 7
 
 
 def test_a_single_number_may_have_any_stride():

@@ -17,12 +17,12 @@ from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.peer_ckpt.transfer import Transfer
 from scripts.testbed.fault_proxy import FaultProxy, NetworkFault
 from tests.support.canned_server import CannedServer
+from tests.support.identities import TOKEN
 from tests.support.waiting import wait_until
 
-TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
 STEP = 12
-PART = 64 << 10
+CHUNK_BYTES = 64 << 10
 OUTER_BYTES = 2 << 20
 INNER_BYTES = 1 << 20
 ALL = OUTER_BYTES + INNER_BYTES
@@ -39,17 +39,21 @@ def inner(slot: int) -> dict[str, torch.Tensor]:
     return {"moment": torch.arange(INNER_BYTES // 4, dtype=torch.int32) * (slot + 2), "step": torch.tensor([slot])}
 
 
-class World:
+class Donors:
     """Replicas of one rank each, and whatever stands between them."""
 
     def __init__(self) -> None:
         self.servers: dict[int, PeerServer] = {}
         self.snapshots: dict[int, Snapshot] = {}
-        self.meddlers: list[Any] = []
+        self.proxies: list[Any] = []
         self.served: list[tuple[int, str]] = []
 
     def replica(
-        self, slot: int, outer_step: int = STEP, tensors: dict[str, torch.Tensor] | None = None, part: int = PART
+        self,
+        slot: int,
+        outer_step: int = STEP,
+        tensors: dict[str, torch.Tensor] | None = None,
+        chunk_bytes: int = CHUNK_BYTES,
     ) -> Donor:
         """A replica that has published one state."""
         server = PeerServer(
@@ -57,7 +61,7 @@ class World:
             TOKEN,
             lambda attempt, dead: {},
             lambda header, joiner: self.served.append((header["slot"], joiner)),
-            part_bytes=part,
+            part_bytes=chunk_bytes,
         )
         self.servers[slot] = server
         self.publish(slot, outer_step, tensors)
@@ -69,21 +73,21 @@ class World:
         self.snapshots[slot] = Snapshot(header, sections)
         self.servers[slot].publish(self.snapshots[slot])
 
-    def meddled(self, donor: Donor, act: NetworkFault, after: int) -> tuple[Donor, FaultProxy]:
+    def behind_proxy(self, donor: Donor, fault: NetworkFault, after: int) -> tuple[Donor, FaultProxy]:
         """The same donor as seen through a bad network."""
-        meddler = FaultProxy([donor.address], act, after)
-        self.meddlers.append(meddler)
-        return Donor(slot=donor.slot, incarnation=0, address=meddler.address), meddler
+        proxy = FaultProxy([donor.address], fault, after)
+        self.proxies.append(proxy)
+        return Donor(slot=donor.slot, incarnation=0, address=proxy.address), proxy
 
     def close(self) -> None:
-        for end in (*self.meddlers, *self.servers.values()):
+        for end in (*self.proxies, *self.servers.values()):
             end.close()
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
-    with closing(World()) as made:
-        yield made
+def replicas() -> Iterator[Donors]:
+    with closing(Donors()) as donors:
+        yield donors
 
 
 def left_behind() -> list[str]:
@@ -98,7 +102,7 @@ def fetch(donors: Sequence[Donor], sections: Sequence[str] = SECTIONS, **setting
         assert left_behind() == []
 
 
-def is_whole(fetched: Fetched) -> bool:
+def is_complete(fetched: Fetched) -> bool:
     """Whether it is the state of its primary."""
     snapshot, slot = fetched.snapshot, fetched.primary.slot
     expected = {"outer": outer(), "inner": inner(slot), "none": {}}
@@ -116,203 +120,207 @@ def is_whole(fetched: Fetched) -> bool:
     )
 
 
-def test_a_state_arrives_as_it_was_published(world: World) -> None:
-    donor = world.replica(0)
-    seen: list[tuple[int, int]] = []
-    fetched = fetch([donor], ["none", *SECTIONS], on_progress=lambda done, total, by: seen.append((done, total)))
-    assert is_whole(fetched)
+def test_a_state_arrives_as_it_was_published(replicas: Donors) -> None:
+    donor = replicas.replica(0)
+    reports: list[tuple[int, int]] = []
+    fetched = fetch([donor], ["none", *SECTIONS], on_progress=lambda done, total, by: reports.append((done, total)))
+    assert is_complete(fetched)
     assert list(fetched.snapshot.sections) == ["none", *SECTIONS]
     assert fetched.donors == {donor: ALL + 8}
     assert fetched.refetched == 0
-    assert seen[-1] == (ALL + 8, ALL + 8)
-    assert seen == sorted(seen)
+    assert reports[-1] == (ALL + 8, ALL + 8)
+    assert reports == sorted(reports)
 
 
 @pytest.mark.parametrize("sections", [["outer"], ["inner"], ["outer", "inner"], ["none"]])
-def test_only_the_sections_that_were_asked_for_arrive(world: World, sections: list[str]) -> None:
-    fetched = fetch([world.replica(0)], sections)
+def test_only_the_sections_that_were_asked_for_arrive(replicas: Donors, sections: list[str]) -> None:
+    fetched = fetch([replicas.replica(0)], sections)
     assert list(fetched.snapshot.sections) == sections
-    assert is_whole(fetched)
+    assert is_complete(fetched)
 
 
 @pytest.mark.parametrize("shared", [set(), {"outer", "inner", "elsewhere"}])
 @pytest.mark.parametrize("streams", [1, 3])
-def test_nothing_or_everything_may_be_shared(world: World, shared: set[str], streams: int) -> None:
-    assert is_whole(fetch([world.replica(0)], shared=shared, streams=streams))
+def test_a_fetch_succeeds_with_no_or_all_sections_shared(replicas: Donors, shared: set[str], streams: int) -> None:
+    assert is_complete(fetch([replicas.replica(0)], shared=shared, streams=streams))
 
 
-def test_what_was_fetched_can_be_published_again(world: World) -> None:
-    donor = world.replica(0)
+def test_a_fetched_snapshot_can_be_published_again(replicas: Donors) -> None:
+    donor = replicas.replica(0)
     first = fetch([donor])
-    world.servers[0].publish(first.snapshot)
-    assert is_whole(fetch([donor]))
+    replicas.servers[0].publish(first.snapshot)
+    assert is_complete(fetch([donor]))
 
 
-def test_nothing_that_makes_no_sense_is_fetched(world: World) -> None:
-    donor = world.replica(0)
+def test_invalid_sections_or_streams_are_refused(replicas: Donors) -> None:
+    donor = replicas.replica(0)
     for sections, settings in (([], {}), (["outer", "outer"], {}), (["outer"], {"streams": 0})):
         with pytest.raises(ValueError, match=r"cannot be fetched|nothing can be fetched"):
             fetch([donor], sections, **settings)
 
 
-def test_two_donors_give_their_share_and_what_is_not_shared_comes_from_one(world: World) -> None:
-    first, meddler = world.meddled(world.replica(0), NetworkFault.STALL, INNER_BYTES // 2)
-    second = world.replica(1)
+def test_two_donors_give_their_share_and_what_is_not_shared_comes_from_one(replicas: Donors) -> None:
+    first, proxy = replicas.behind_proxy(replicas.replica(0), NetworkFault.STALL, INNER_BYTES // 2)
+    second = replicas.replica(1)
 
     def progress(received: int, total: int, by_donor: Mapping[Donor, int]) -> None:
-        if by_donor.get(second) and meddler.acted.is_set():
-            meddler.release()
+        if by_donor.get(second) and proxy.acted.is_set():
+            proxy.release()
 
     fetched = fetch([first, second], on_progress=progress)
-    assert is_whole(fetched)
+    assert is_complete(fetched)
     assert fetched.primary == first
     assert fetched.donors[first] >= INNER_BYTES
     assert fetched.donors[second] > 0
     assert fetched.refetched == 0
 
 
-POINTS = [0, 1, 100, 20_000, INNER_BYTES // 2, INNER_BYTES + PART, ALL - 1]
+POINTS = [0, 1, 100, 20_000, INNER_BYTES // 2, INNER_BYTES + CHUNK_BYTES, ALL - 1]
 
 
 @pytest.mark.parametrize("after", POINTS)
 @pytest.mark.parametrize("is_primary", [True, False])
-def test_a_donor_that_dies_is_replaced_by_another(world: World, after: int, is_primary: bool) -> None:
-    bad, _ = world.meddled(world.replica(0), NetworkFault.CUT, after)
-    good = world.replica(1)
+def test_a_donor_that_dies_is_replaced_by_another(replicas: Donors, after: int, is_primary: bool) -> None:
+    bad, _ = replicas.behind_proxy(replicas.replica(0), NetworkFault.CUT, after)
+    good = replicas.replica(1)
     fetched = fetch([bad, good] if is_primary else [good, bad])
-    assert is_whole(fetched)
+    assert is_complete(fetched)
     assert fetched.primary == good or is_primary
 
 
-def test_the_last_donor_is_replaced_at_whatever_moment_it_dies(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    bad, meddler = world.meddled(world.replica(0), NetworkFault.STALL, 0)
-    good = world.replica(1)
+def test_the_last_donor_is_replaced_at_whatever_moment_it_dies(
+    replicas: Donors, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bad, proxy = replicas.behind_proxy(replicas.replica(0), NetworkFault.STALL, 0)
+    good = replicas.replica(1)
     find_primary = Transfer._find_primary
 
     def behind_its_death(transfer: Transfer) -> None:
         if len(transfer._sessions) == 1:
-            meddler.close()
+            proxy.close()
             wait_until(lambda: not transfer._living())
         find_primary(transfer)
 
     monkeypatch.setattr(Transfer, "_find_primary", behind_its_death)
-    assert is_whole(fetch([bad], replace=lambda lost: [good]))
+    assert is_complete(fetch([bad], replace=lambda lost: [good]))
 
 
-@pytest.mark.parametrize("after", [0, 20_000, INNER_BYTES // 2])
-def test_a_donor_that_falls_silent_is_replaced_by_another(world: World, after: int) -> None:
-    bad, _ = world.meddled(world.replica(0), NetworkFault.STALL, after)
-    fetched = fetch([bad, world.replica(1)], idle_s=2.0)
-    assert is_whole(fetched)
+@pytest.mark.parametrize(
+    "after", [pytest.param(0, marks=pytest.mark.slow), pytest.param(20_000, marks=pytest.mark.slow), INNER_BYTES // 2]
+)
+def test_a_donor_that_falls_silent_is_replaced_by_another(replicas: Donors, after: int) -> None:
+    bad, _ = replicas.behind_proxy(replicas.replica(0), NetworkFault.STALL, after)
+    fetched = fetch([bad, replicas.replica(1)], idle_s=2.0)
+    assert is_complete(fetched)
 
 
-def test_only_what_is_missing_is_fetched_again(world: World) -> None:
-    bad, _ = world.meddled(world.replica(0), NetworkFault.CUT, OUTER_BYTES // 2)
-    good = world.replica(1)
-    asked: list[set[Donor]] = []
+def test_only_missing_chunks_are_fetched_from_a_replacement(replicas: Donors) -> None:
+    bad, _ = replicas.behind_proxy(replicas.replica(0), NetworkFault.CUT, OUTER_BYTES // 2)
+    good = replicas.replica(1)
+    lost_sets: list[set[Donor]] = []
 
     def replace(lost: Collection[Donor]) -> Sequence[Donor]:
-        asked.append(set(lost))
+        lost_sets.append(set(lost))
         return [bad, good]
 
     fetched = fetch([bad], ["outer"], replace=replace, streams=2)
-    assert is_whole(fetched)
-    assert asked == [{bad}]
-    assert fetched.donors[bad] >= OUTER_BYTES // 2 - 4 * PART
-    assert fetched.refetched <= 2 * PART
+    assert is_complete(fetched)
+    assert lost_sets == [{bad}]
+    assert fetched.donors[bad] >= OUTER_BYTES // 2 - 4 * CHUNK_BYTES
+    assert fetched.refetched <= 2 * CHUNK_BYTES
 
 
-def test_memory_is_used_again_when_the_primary_is_replaced(world: World) -> None:
-    bad, _ = world.meddled(world.replica(0), NetworkFault.CUT, INNER_BYTES // 2)
-    made: list[int] = []
+def test_memory_is_used_again_when_the_primary_is_replaced(replicas: Donors) -> None:
+    bad, _ = replicas.behind_proxy(replicas.replica(0), NetworkFault.CUT, INNER_BYTES // 2)
+    allocated: list[int] = []
 
     def allocate(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
-        made.append(torch.Size(shape).numel() * dtype.itemsize)
+        allocated.append(torch.Size(shape).numel() * dtype.itemsize)
         return torch.empty(shape, dtype=dtype)
 
-    fetched = fetch([bad], ["inner"], replace=lambda lost: [world.replica(1)], into=allocate)
-    assert is_whole(fetched)
+    fetched = fetch([bad], ["inner"], replace=lambda lost: [replicas.replica(1)], into=allocate)
+    assert is_complete(fetched)
     assert fetched.primary.slot == 1
     assert fetched.refetched >= INNER_BYTES // 4
-    assert sum(made) == INNER_BYTES + 8
+    assert sum(allocated) == INNER_BYTES + 8
 
 
-@pytest.mark.parametrize("after", [0, 30_000, INNER_BYTES + 3 * PART])
-def test_what_arrives_damaged_does_not_count(world: World, after: int) -> None:
-    bad, meddler = world.meddled(world.replica(0), NetworkFault.FLIP, after)
+@pytest.mark.parametrize("after", [0, 30_000, INNER_BYTES + 3 * CHUNK_BYTES])
+def test_a_corrupt_chunk_is_fetched_again_from_another_donor(replicas: Donors, after: int) -> None:
+    bad, proxy = replicas.behind_proxy(replicas.replica(0), NetworkFault.FLIP, after)
     lost: list[Collection[Donor]] = []
 
     def replace(donors: Collection[Donor]) -> Sequence[Donor]:
         lost.append(donors)
-        return [world.replica(1)]
+        return [replicas.replica(1)]
 
     fetched = fetch([bad], replace=replace)
-    assert meddler.acted.is_set()
+    assert proxy.acted.is_set()
     assert lost == [{bad}]
-    assert is_whole(fetched)
+    assert is_complete(fetched)
     assert fetched.refetched > 0
 
 
-def test_damage_without_another_donor_is_a_failure_that_says_so(world: World) -> None:
-    bad, _ = world.meddled(world.replica(3), NetworkFault.FLIP, 30_000)
+def test_damage_without_another_donor_is_a_failure_that_says_so(replicas: Donors) -> None:
+    bad, _ = replicas.behind_proxy(replicas.replica(3), NetworkFault.FLIP, 30_000)
     with pytest.raises(TransferFailed, match=r"no donor is left: replica 3: .* arrived damaged"):
         fetch([bad])
 
 
 @pytest.mark.parametrize("after", [70, 110, 200, 300])
 @pytest.mark.parametrize("section", ["inner", "outer"])
-def test_a_manifest_that_arrives_damaged_does_not_count(world: World, after: int, section: str) -> None:
-    bad, meddler = world.meddled(world.replica(0), NetworkFault.MISLEAD, after)
-    fetched = fetch([bad], [section], replace=lambda lost: [world.replica(1)])
-    assert meddler.acted.is_set()
-    assert is_whole(fetched)
+def test_a_manifest_that_arrives_damaged_does_not_count(replicas: Donors, after: int, section: str) -> None:
+    bad, proxy = replicas.behind_proxy(replicas.replica(0), NetworkFault.MISLEAD, after)
+    fetched = fetch([bad], [section], replace=lambda lost: [replicas.replica(1)])
+    assert proxy.acted.is_set()
+    assert is_complete(fetched)
 
 
 @pytest.mark.parametrize("section", ["inner", "outer"])
-def test_memory_that_is_written_anew_is_fetched_elsewhere(world: World, section: str) -> None:
-    slow, meddler = world.meddled(world.replica(0), NetworkFault.STALL, INNER_BYTES // 2)
-    good = world.replica(1)
+def test_an_overwritten_section_is_fetched_from_another_donor(replicas: Donors, section: str) -> None:
+    slow, proxy = replicas.behind_proxy(replicas.replica(0), NetworkFault.STALL, INNER_BYTES // 2)
+    good = replicas.replica(1)
 
     def progress(received: int, total: int, by_donor: Mapping[Donor, int]) -> None:
-        if meddler.acted.is_set() and not world.snapshots[0].is_retired(section):
-            world.snapshots[0].retire(section)
-            for tensor in world.snapshots[0].sections[section].values():
+        if proxy.acted.is_set() and not replicas.snapshots[0].is_retired(section):
+            replicas.snapshots[0].retire(section)
+            for tensor in replicas.snapshots[0].sections[section].values():
                 tensor.zero_()
-            meddler.release()
+            proxy.release()
 
     fetched = fetch([slow, good], on_progress=progress)
-    assert is_whole(fetched)
+    assert is_complete(fetched)
     assert fetched.primary == good or section == "outer"
 
 
-def test_memory_that_is_written_anew_and_nowhere_else_is_a_failure(world: World) -> None:
-    slow, meddler = world.meddled(world.replica(0), NetworkFault.STALL, INNER_BYTES // 2)
+def test_a_fetch_fails_if_the_only_donor_overwrites_its_section(replicas: Donors) -> None:
+    slow, proxy = replicas.behind_proxy(replicas.replica(0), NetworkFault.STALL, INNER_BYTES // 2)
 
     def progress(received: int, total: int, by_donor: Mapping[Donor, int]) -> None:
-        if meddler.acted.is_set():
-            world.snapshots[0].retire("inner")
-            meddler.release()
+        if proxy.acted.is_set():
+            replicas.snapshots[0].retire("inner")
+            proxy.release()
 
     with pytest.raises(TransferFailed, match="replica 0: "):
         fetch([slow], on_progress=progress)
 
 
-def test_a_transfer_outlives_the_publication_of_the_next_states(world: World) -> None:
-    slow, meddler = world.meddled(world.replica(0), NetworkFault.STALL, INNER_BYTES // 2)
+def test_a_transfer_outlives_the_publication_of_the_next_states(replicas: Donors) -> None:
+    slow, proxy = replicas.behind_proxy(replicas.replica(0), NetworkFault.STALL, INNER_BYTES // 2)
 
     def progress(received: int, total: int, by_donor: Mapping[Donor, int]) -> None:
-        if meddler.acted.is_set():
-            world.publish(0, STEP + 1)
-            meddler.release()
+        if proxy.acted.is_set():
+            replicas.publish(0, STEP + 1)
+            proxy.release()
 
-    assert is_whole(fetch([slow], on_progress=progress))
+    assert is_complete(fetch([slow], on_progress=progress))
 
 
-def test_no_donor_is_a_failure(world: World) -> None:
+def test_a_fetch_without_a_reachable_donor_fails(replicas: Donors) -> None:
     with pytest.raises(TransferFailed, match="no donor is left"):
         fetch([])
-    gone = world.replica(0)
-    world.servers[0].close()
+    gone = replicas.replica(0)
+    replicas.servers[0].close()
     with (
         closing(ReservedPort("127.0.0.1", 0)) as refusing,
         pytest.raises(TransferFailed, match=r"replica 0: http://127\.0\.0\.1.*replica 1: http://127\.0\.0\.1"),
@@ -320,35 +328,35 @@ def test_no_donor_is_a_failure(world: World) -> None:
         fetch([gone, Donor(slot=1, incarnation=0, address=f"http://127.0.0.1:{refusing.number}")])
 
 
-def test_a_donor_that_is_not_there_yet_is_waited_for(world: World) -> None:
-    late = world.replica(0, STEP - 1)
-    looks: list[None] = []
+def test_a_donor_that_is_not_there_yet_is_waited_for(replicas: Donors) -> None:
+    late = replicas.replica(0, STEP - 1)
+    polls: list[None] = []
 
     def alive() -> None:
-        looks.append(None)
-        if len(looks) == 3:
-            world.publish(0, STEP)
+        polls.append(None)
+        if len(polls) == 3:
+            replicas.publish(0, STEP)
 
-    assert is_whole(fetch([late], alive=alive))
+    assert is_complete(fetch([late], alive=alive))
 
 
-def test_a_donor_that_stays_behind_is_given_up(world: World) -> None:
+def test_a_donor_that_stays_behind_is_given_up(replicas: Donors) -> None:
     with pytest.raises(TransferFailed, match=r"outer step 12 is not published yet|timed out") as failure:
-        fetch([world.replica(0, STEP - 1)], idle_s=2.0)
+        fetch([replicas.replica(0, STEP - 1)], idle_s=2.0)
     assert not isinstance(failure.value, Unwanted)
 
 
-def test_donors_that_have_all_gone_on_are_not_what_was_wanted(world: World) -> None:
+def test_donors_that_are_all_past_the_outer_step_raise_unwanted(replicas: Donors) -> None:
     with pytest.raises(Unwanted, match="it has outer step 13, not 12") as failure:
-        fetch([world.replica(0, STEP + 1), world.replica(1, STEP + 3)])
+        fetch([replicas.replica(0, STEP + 1), replicas.replica(1, STEP + 3)])
     assert failure.value.outer_step == STEP + 3
-    assert is_whole(fetch([world.replica(2, STEP + 1), world.replica(3)]))
+    assert is_complete(fetch([replicas.replica(2, STEP + 1), replicas.replica(3)]))
 
 
-def odd_one_is_left_out(world: World, tensors: dict[str, torch.Tensor]) -> bool:
+def odd_one_is_left_out(replicas: Donors, tensors: dict[str, torch.Tensor]) -> bool:
     """Whether a donor is, that shows those tensors when another one has given almost everything."""
-    first, hold = world.meddled(world.replica(0), NetworkFault.STALL, ALL - 3 * PART)
-    odd, late = world.meddled(world.replica(1, tensors=tensors), NetworkFault.STALL, 0)
+    first, hold = replicas.behind_proxy(replicas.replica(0), NetworkFault.STALL, ALL - 3 * CHUNK_BYTES)
+    odd, late = replicas.behind_proxy(replicas.replica(1, tensors=tensors), NetworkFault.STALL, 0)
     lost: list[Collection[Donor]] = []
 
     def replace(donors: Collection[Donor]) -> Sequence[Donor]:
@@ -361,31 +369,31 @@ def odd_one_is_left_out(world: World, tensors: dict[str, torch.Tensor]) -> bool:
             late.release()
 
     fetched = fetch([first, odd], replace=replace, on_progress=progress)
-    return is_whole(fetched) and lost == [{odd}]
+    return is_complete(fetched) and lost == [{odd}]
 
 
-def test_a_donor_with_other_tensors_than_the_first_is_left_out(world: World) -> None:
-    assert odd_one_is_left_out(world, {name: tensor for name, tensor in outer().items() if name != "none"})
+def test_a_donor_with_other_tensors_than_the_first_is_left_out(replicas: Donors) -> None:
+    assert odd_one_is_left_out(replicas, {name: tensor for name, tensor in outer().items() if name != "none"})
 
 
-def test_several_joiners_are_served_at_once(world: World) -> None:
-    donors = [world.replica(0), world.replica(1)]
+def test_several_joiners_are_served_at_once(replicas: Donors) -> None:
+    donors = [replicas.replica(0), replicas.replica(1)]
     fetched: list[Fetched] = []
 
     def join(number: int) -> None:
         order = donors if number % 2 else donors[::-1]
         client, joiner = PeerClient(TOKEN), f"{number}.0"
-        got = client.fetch(order, SECTIONS, want=STEP, timeout_s=TIMEOUT_S, shared={"outer"}, joiner=joiner)
-        assert client.taken(got.primary, STEP, joiner, TIMEOUT_S)
-        fetched.append(got)
+        result = client.fetch(order, SECTIONS, want=STEP, timeout_s=TIMEOUT_S, shared={"outer"}, joiner=joiner)
+        assert client.taken(result.primary, STEP, joiner, TIMEOUT_S)
+        fetched.append(result)
 
     threads = [threading.Thread(target=join, args=(number,)) for number in range(6)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert [is_whole(got) for got in fetched] == [True] * 6
-    assert sorted(joiner for _, joiner in world.served) == [f"{number}.0" for number in range(6)]
+    assert [is_complete(result) for result in fetched] == [True] * 6
+    assert sorted(joiner for _, joiner in replicas.served) == [f"{number}.0" for number in range(6)]
     assert left_behind() == []
 
 
@@ -400,85 +408,85 @@ def ends(*arguments: Any) -> Any:
 @pytest.mark.parametrize(
     "settings", [{"alive": ends}, {"on_progress": ends}, {"into": ends}, {"replace": ends}], ids=lambda s: next(iter(s))
 )
-def test_the_caller_can_end_it(world: World, settings: dict[str, Any]) -> None:
-    donor = world.replica(0)
+def test_an_exception_in_a_callback_ends_the_fetch(replicas: Donors, settings: dict[str, Any]) -> None:
+    donor = replicas.replica(0)
     if "replace" in settings:
-        world.servers[0].close()
+        replicas.servers[0].close()
     with pytest.raises(Ended):
         fetch([donor], **settings)
 
 
-def test_the_caller_looks_around_also_when_nothing_arrives(world: World) -> None:
-    silent, _ = world.meddled(world.replica(0), NetworkFault.STALL, 0)
-    looks: list[None] = []
-    seen: list[tuple[int, int, Mapping[Donor, int]]] = []
+def test_callbacks_run_even_when_nothing_arrives(replicas: Donors) -> None:
+    silent, _ = replicas.behind_proxy(replicas.replica(0), NetworkFault.STALL, 0)
+    polls: list[None] = []
+    reports: list[tuple[int, int, Mapping[Donor, int]]] = []
 
     def alive() -> None:
-        looks.append(None)
-        if len(looks) > 3:
+        polls.append(None)
+        if len(polls) > 3:
             raise Ended
 
     with pytest.raises(Ended):
-        fetch([silent], alive=alive, on_progress=lambda *figures: seen.append(figures))
-    assert seen == [(0, 0, {})] * 3
+        fetch([silent], alive=alive, on_progress=lambda *figures: reports.append(figures))
+    assert reports == [(0, 0, {})] * 3
 
 
-def test_it_takes_no_longer_than_it_may(world: World) -> None:
-    silent, _ = world.meddled(world.replica(0), NetworkFault.STALL, INNER_BYTES)
+def test_a_fetch_fails_at_its_timeout(replicas: Donors) -> None:
+    silent, _ = replicas.behind_proxy(replicas.replica(0), NetworkFault.STALL, INNER_BYTES)
     with pytest.raises(TransferFailed, match=r"did not arrive within 0\.2 s|timed out"):
         fetch([silent], timeout_s=0.2)
 
 
-def test_memory_of_another_kind_is_refused(world: World) -> None:
+def test_a_destination_of_another_dtype_is_refused(replicas: Donors) -> None:
     with pytest.raises(ValueError, match="cannot be received into"):
-        fetch([world.replica(0)], into=lambda shape, dtype: torch.empty(shape, dtype=torch.float64))
+        fetch([replicas.replica(0)], into=lambda shape, dtype: torch.empty(shape, dtype=torch.float64))
 
 
-def test_a_client_with_another_token_gets_nothing(world: World) -> None:
-    donor = world.replica(0)
+def test_a_client_with_another_token_gets_nothing(replicas: Donors) -> None:
+    donor = replicas.replica(0)
     with pytest.raises(TransferFailed, match="401") as failure:
         PeerClient("another").fetch([donor], ["outer"], want=STEP, timeout_s=TIMEOUT_S)
     assert "another" not in str(failure.value)
 
 
-def test_a_donor_is_told_of_a_joiner_only_by_itself(world: World) -> None:
-    donor = world.replica(0)
+def test_on_served_runs_only_after_the_joiners_confirmation(replicas: Donors) -> None:
+    donor = replicas.replica(0)
     fetch([donor], joiner="7.2")
     fetch([donor])
-    assert world.served == []
+    assert replicas.served == []
     assert PeerClient(TOKEN).taken(donor, STEP, "7.2", TIMEOUT_S)
-    assert world.served == [(0, "7.2")]
+    assert replicas.served == [(0, "7.2")]
 
 
-def answered(body: bytes, length: int | None = None) -> bytes:
+def http_response(body: bytes, length: int | None = None) -> bytes:
     return b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body) if length is None else length, body)
 
 
-def described(header: dict[str, Any], sections: list[str], tensor: torch.Tensor) -> bytes:
+def manifest_of(header: dict[str, Any], sections: list[str], tensor: torch.Tensor) -> bytes:
     return encode_manifest(Layout.of(Snapshot(header, {section: {"w": tensor} for section in sections}), sections))
 
 
 NO_LAYOUT = (8).to_bytes(8, "little") + b"[1, 2]  "
-WHOLE = described({"outer_step": STEP}, ["outer"], torch.ones(4))
+MANIFEST = manifest_of({"outer_step": STEP}, ["outer"], torch.ones(4))
 
 
 @pytest.mark.parametrize(
-    ("answer", "words"),
+    ("answer", "message"),
     [
         (b"", "replica 0"),
         (b"nonsense\r\n\r\n", "nonsense"),
-        (answered(b""), "too early"),
-        (answered((1 << 62).to_bytes(8, "little") + bytes(100)), "a header of"),
-        (answered(NO_LAYOUT + xxhash.xxh3_64_digest(NO_LAYOUT)), "cannot be parsed"),
-        (answered(WHOLE[:-1] + bytes(1)), "its layout arrived damaged"),
-        (answered(WHOLE + bytes(7)), "a header of"),
-        (answered(WHOLE, len(WHOLE) + 16), "replica 0"),
-        (answered(described({"outer_step": STEP}, ["inner"], torch.ones(4))), "has the sections inner"),
-        (answered(described({}, ["outer"], torch.ones(4))), "it has outer step None"),
+        (http_response(b""), "too early"),
+        (http_response((1 << 62).to_bytes(8, "little") + bytes(100)), "a header of"),
+        (http_response(NO_LAYOUT + xxhash.xxh3_64_digest(NO_LAYOUT)), "cannot be parsed"),
+        (http_response(MANIFEST[:-1] + bytes(1)), "its layout arrived damaged"),
+        (http_response(MANIFEST + bytes(7)), "a header of"),
+        (http_response(MANIFEST, len(MANIFEST) + 16), "replica 0"),
+        (http_response(manifest_of({"outer_step": STEP}, ["inner"], torch.ones(4))), "has the sections inner"),
+        (http_response(manifest_of({}, ["outer"], torch.ones(4))), "it has outer step None"),
         # It answers the same to everything.
-        (answered(WHOLE), "the chunk has"),
+        (http_response(MANIFEST), "the chunk has"),
     ],
 )
-def test_an_answer_that_is_no_snapshot_is_a_failed_transfer(answer: bytes, words: str) -> None:
-    with closing(CannedServer(answer)) as liar, pytest.raises(TransferFailed, match=words):
-        fetch([Donor(slot=0, incarnation=0, address=liar.address)], ["outer"])
+def test_an_answer_that_is_no_snapshot_is_a_failed_transfer(answer: bytes, message: str) -> None:
+    with closing(CannedServer(answer)) as canned, pytest.raises(TransferFailed, match=message):
+        fetch([Donor(slot=0, incarnation=0, address=canned.address)], ["outer"])

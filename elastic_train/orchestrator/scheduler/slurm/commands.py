@@ -284,8 +284,8 @@ def _refuse_binding_defaults(options: Collection[str]) -> None:
     for default in defaults:
         if default.cluster in ("*", settings.get("ClusterName")):
             raise JobRefused(
-                f"{default.location} adds --{default.option} to every job, and sbatch has no option that takes it back: "
-                f"remove the line, or limit it to another command, as in salloc:*:{default.option}"
+                f"{default.location} adds --{default.option} to every job, and sbatch has no option that takes it "
+                f"back: remove the line, or limit it to another command, as in salloc:*:{default.option}"
             )
 
 

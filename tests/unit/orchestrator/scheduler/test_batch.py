@@ -20,7 +20,7 @@ from elastic_train.orchestrator.scheduler.queue import (
     JobRequest,
     QueueUnreachable,
 )
-from tests.support.waiting import wait_until
+from tests.support.waiting import until
 
 TIMEOUT_S = 60.0
 PENDING = JobLook(phase=JobPhase.PENDING, reason="Priority")
@@ -43,21 +43,21 @@ class Scripted(BatchQueue):
         self.requests: list[JobRequest] = []
         self.cancelled: list[str] = []
         self.cancel_failures = 0
-        self.says = "listening 7\n"
+        self.worker_output = "listening 7\n"
         """What a host says once it has called."""
-        self.slow = threading.Event()
+        self.answers_submit = threading.Event()
         """Not set: a submission is not answered."""
-        self.slow.set()
-        self.mute = threading.Event()
+        self.answers_submit.set()
+        self.answers_poll = threading.Event()
         """Not set: a look is not answered, though hosts may have called since."""
-        self.mute.set()
+        self.answers_poll.set()
         self.loop = asyncio.get_running_loop()
         self.hosts: list[asyncio.StreamWriter] = []
         self.serving: set[asyncio.Task[None]] = set()
 
     def submit(self, request: JobRequest) -> str:
         self.requests.append(request)
-        assert self.slow.wait(TIMEOUT_S)
+        assert self.answers_submit.wait(TIMEOUT_S)
         if self.refusals:
             raise self.refusals.pop(0)
         return str(len(self.requests))
@@ -68,7 +68,7 @@ class Scripted(BatchQueue):
             raise answer
         if answer.phase is JobPhase.RUNNING and int(job) >= self.calls:
             asyncio.run_coroutine_threadsafe(self._call(self.requests[-1]), self.loop).result(TIMEOUT_S)
-        assert self.mute.wait(TIMEOUT_S)
+        assert self.answers_poll.wait(TIMEOUT_S)
         return answer
 
     def cancel(self, job: str) -> None:
@@ -82,11 +82,12 @@ class Scripted(BatchQueue):
 
     async def _call(self, request: JobRequest) -> None:
         words = dict(zip(request.command, request.command[1:], strict=False))
-        for part in reversed(range(request.hosts)):
+        for host_index in reversed(range(request.hosts)):
             host, _, port = words["--call"].rpartition(":")
             reader, writer = await asyncio.open_connection(host, int(port))
             token = request.environment["ELASTIC_TRAIN_CALL_TOKEN"]
-            writer.write(f"call {token} {words['--job']} {part} 127.0.0.{part + 1} node{part}\n{self.says}".encode())
+            greeting = f"call {token} {words['--job']} {host_index} 127.0.0.{host_index + 1} node{host_index}\n"
+            writer.write((greeting + self.worker_output).encode())
             self.hosts.append(writer)
             self.serving.add(asyncio.ensure_future(self._serve(reader, writer)))
 
@@ -129,8 +130,8 @@ async def scheduler_of(
         await scheduler.close()
 
 
-def test_hosts_come_in_the_order_of_their_parts_and_go_when_they_say_so(meshes: list[str]) -> None:
-    async def scene() -> tuple[Scripted, BatchAllocation, list[str]]:
+def test_hosts_are_ordered_by_index_and_released_once_they_confirm(meshes: list[str]) -> None:
+    async def scenario() -> tuple[Scripted, BatchAllocation, list[str]]:
         queue, notes = Scripted(PENDING, PENDING, RUNNING), list[str]()
         async with scheduler_of(queue, notes, hosts=2) as scheduler:
             allocation = await asyncio.wait_for(scheduler.allocate("replica_1"), TIMEOUT_S)
@@ -138,7 +139,7 @@ def test_hosts_come_in_the_order_of_their_parts_and_go_when_they_say_so(meshes: 
             await asyncio.wait_for(scheduler.release(allocation, within_s=600), TIMEOUT_S)
         return queue, allocation, notes
 
-    queue, allocation, notes = asyncio.run(scene())
+    queue, allocation, notes = asyncio.run(scenario())
     assert allocation.host_names == ["node0", "node1"]
     assert [host.address for host in allocation.hosts] == ["127.0.0.1", "127.0.0.2"]
     assert meshes == ["tcp://127.0.0.1:7", "tcp://127.0.0.2:7"]
@@ -153,57 +154,57 @@ def test_hosts_come_in_the_order_of_their_parts_and_go_when_they_say_so(meshes: 
 
 
 def test_a_failed_poll_costs_no_hosts() -> None:
-    async def scene() -> Scripted:
+    async def scenario() -> Scripted:
         away = QueueUnreachable("squeue printed nothing")
         queue, notes = Scripted(away, PENDING, away, away, RUNNING), list[str]()
         async with scheduler_of(queue, notes) as scheduler:
             await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
         return queue
 
-    queue = asyncio.run(scene())
+    queue = asyncio.run(scenario())
     assert len(queue.requests) == 1
-    # By the end of the scene, since its hosts were not released before.
+    # By the end of the scenario, since its hosts were not released before.
     assert queue.cancelled == ["1"]
 
 
 def test_hosts_that_have_called_do_not_wait_for_the_batch_system_to_answer() -> None:
-    async def scene() -> Scripted:
+    async def scenario() -> Scripted:
         queue, notes = Scripted(RUNNING), list[str]()
-        queue.mute.clear()
+        queue.answers_poll.clear()
         async with scheduler_of(queue, notes) as scheduler:
             await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S / 2)
-            queue.mute.set()
+            queue.answers_poll.set()
         return queue
 
-    assert len(asyncio.run(scene()).requests) == 1
+    assert len(asyncio.run(scenario()).requests) == 1
 
 
 @pytest.mark.parametrize(
-    ("answers", "settings", "calls", "said"),
+    ("answers", "settings", "calls", "message"),
     [
         ([ENDED, RUNNING], {}, 1, "job 1 ended before its hosts called: CANCELLED"),
         ([RUNNING], {"start_timeout_s": 0.05}, 2, "job 1 runs, but its hosts did not call within"),
     ],
     ids=["cancelled", "mute"],
 )
-def test_a_job_that_comes_to_nothing_is_followed_by_another(
-    answers: list[Answer], settings: dict[str, Any], calls: int, said: str
+def test_a_job_whose_hosts_never_connect_is_replaced(
+    answers: list[Answer], settings: dict[str, Any], calls: int, message: str
 ) -> None:
-    async def scene() -> tuple[Scripted, list[str]]:
+    async def scenario() -> tuple[Scripted, list[str]]:
         queue, notes = Scripted(*answers, calls=calls), list[str]()
         async with scheduler_of(queue, notes, **settings) as scheduler:
             await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
         return queue, notes
 
-    queue, notes = asyncio.run(scene())
+    queue, notes = asyncio.run(scenario())
     assert len(queue.requests) == 2
     assert queue.cancelled == ["1", "2"]
     assert len({request.name for request in queue.requests}) == 2
-    assert said in notes[0]
+    assert message in notes[0]
 
 
 def test_a_refusal_stops_a_run_that_never_had_hosts_and_no_other() -> None:
-    async def scene() -> list[str]:
+    async def scenario() -> list[str]:
         queue, notes = Scripted(RUNNING, refusals=[JobRefused("invalid partition specified")]), list[str]()
         async with scheduler_of(queue, notes) as scheduler:
             with pytest.raises(EnvironmentProblem, match="replica_0 gets no hosts: invalid partition specified"):
@@ -213,11 +214,11 @@ def test_a_refusal_stops_a_run_that_never_had_hosts_and_no_other() -> None:
             await asyncio.wait_for(scheduler.allocate("replica_1"), TIMEOUT_S)
         return notes
 
-    assert asyncio.run(scene()) == ["replica_1: no hosts: job violates a limit"]
+    assert asyncio.run(scenario()) == ["replica_1: no hosts: job violates a limit"]
 
 
 def test_a_host_that_failed_is_avoided_unless_there_is_no_other() -> None:
-    async def scene() -> list[tuple[str, ...]]:
+    async def scenario() -> list[tuple[str, ...]]:
         queue, notes = Scripted(RUNNING), list[str]()
         async with scheduler_of(queue, notes) as scheduler:
             allocation = await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
@@ -226,64 +227,61 @@ def test_a_host_that_failed_is_avoided_unless_there_is_no_other() -> None:
             await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
         return [request.avoid for request in queue.requests]
 
-    assert asyncio.run(scene()) == [(), ("node0",), ()]
+    assert asyncio.run(scenario()) == [(), ("node0",), ()]
 
 
-def test_a_job_that_waits_for_hosts_that_are_avoided_is_asked_for_anew_when_they_may_serve_again() -> None:
-    async def scene() -> Scripted:
+def test_a_pending_job_is_resubmitted_when_its_excluded_hosts_have_cooled_down() -> None:
+    async def scenario() -> Scripted:
         queue, notes = Scripted(RUNNING), list[str]()
         async with scheduler_of(queue, notes, cool_down_s=0.2) as scheduler:
             allocation = await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
             await scheduler.release(allocation, failed=True)
             queue.answers, queue.calls = [PENDING], 3
             again = asyncio.ensure_future(scheduler.allocate("replica_0"))
-            while len(queue.requests) < 3:
-                await asyncio.sleep(0.01)
+            await until(lambda: len(queue.requests) >= 3)
             queue.answers = [RUNNING]
             await asyncio.wait_for(again, TIMEOUT_S)
         return queue
 
-    queue = asyncio.run(scene())
+    queue = asyncio.run(scenario())
     assert [request.avoid for request in queue.requests] == [(), ("node0",), ()]
     assert queue.cancelled == ["1", "2", "3"]
 
 
 def test_a_job_is_cancelled_when_no_caller_waits_for_it_any_more() -> None:
-    async def scene() -> tuple[list[str], list[str]]:
+    async def scenario() -> tuple[list[str], list[str]]:
         queue, notes = Scripted(PENDING), list[str]()
         queue.cancel_failures = 2
         async with scheduler_of(queue, notes) as scheduler:
-            asking = asyncio.ensure_future(scheduler.allocate("replica_0"))
-            while not notes:
-                await asyncio.sleep(0.01)
-            asking.cancel()
-            await asyncio.wait({asking})
-            assert asking.cancelled()
+            allocating = asyncio.ensure_future(scheduler.allocate("replica_0"))
+            await until(lambda: notes)
+            allocating.cancel()
+            await asyncio.wait({allocating})
+            assert allocating.cancelled()
         return queue.cancelled, notes
 
-    assert asyncio.run(scene()) == (["1"], ["replica_0: job 1 waits for hosts: Priority"])
+    assert asyncio.run(scenario()) == (["1"], ["replica_0: job 1 waits for hosts: Priority"])
 
 
 def test_a_job_that_is_being_submitted_is_cancelled_however_often_the_caller_gives_up() -> None:
-    async def scene() -> list[str]:
+    async def scenario() -> list[str]:
         queue, notes = Scripted(PENDING), list[str]()
-        queue.slow.clear()
+        queue.answers_submit.clear()
         async with scheduler_of(queue, notes) as scheduler:
-            asking = asyncio.ensure_future(scheduler.allocate("replica_0"))
-            while not queue.requests:
-                await asyncio.sleep(0.01)
+            allocating = asyncio.ensure_future(scheduler.allocate("replica_0"))
+            await until(lambda: queue.requests)
             for _ in range(3):
-                asking.cancel()
+                allocating.cancel()
                 await asyncio.sleep(0)
-            await asyncio.wait({asking})
-            queue.slow.set()
+            await asyncio.wait({allocating})
+            queue.answers_submit.set()
         return queue.cancelled
 
-    assert asyncio.run(scene()) == ["1"]
+    assert asyncio.run(scenario()) == ["1"]
 
 
 def test_a_job_that_cannot_be_cancelled_is_tried_again_and_in_the_end_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scene(failures: int, within_s: float) -> tuple[list[str], list[str]]:
+    async def scenario(failures: int, within_s: float) -> tuple[list[str], list[str]]:
         monkeypatch.setattr(batch, "_CANCEL_S", within_s)
         queue, notes = Scripted(RUNNING), list[str]()
         async with scheduler_of(queue, notes) as scheduler:
@@ -292,30 +290,29 @@ def test_a_job_that_cannot_be_cancelled_is_tried_again_and_in_the_end_named(monk
             await scheduler.release(allocation)
         return queue.cancelled, notes
 
-    assert asyncio.run(scene(3, TIMEOUT_S)) == (["1"], [])
-    assert asyncio.run(scene(1000, 0.05)) == (
+    assert asyncio.run(scenario(3, TIMEOUT_S)) == (["1"], [])
+    assert asyncio.run(scenario(1000, 0.05)) == (
         [],
         ["job 1 could not be cancelled: check whether it has ended, or cancel it by hand"],
     )
 
 
-def test_a_host_that_calls_and_then_says_nothing_costs_its_job_and_no_more() -> None:
-    async def scene() -> list[str]:
+def test_a_job_whose_host_starts_no_worker_is_replaced() -> None:
+    async def scenario() -> list[str]:
         queue, notes = Scripted(RUNNING), list[str]()
-        queue.says = ""
+        queue.worker_output = ""
         async with scheduler_of(queue, notes, start_timeout_s=0.2) as scheduler:
-            asking = asyncio.ensure_future(scheduler.allocate("replica_0"))
-            while not notes:
-                await asyncio.sleep(0.01)
-            queue.says = "listening 7\n"
-            await asyncio.wait_for(asking, TIMEOUT_S)
+            allocating = asyncio.ensure_future(scheduler.allocate("replica_0"))
+            await until(lambda: notes)
+            queue.worker_output = "listening 7\n"
+            await asyncio.wait_for(allocating, TIMEOUT_S)
         return notes
 
-    assert asyncio.run(scene()) == ["replica_0: no hosts: node0 called, but did not start a worker: see logs/hosts"]
+    assert asyncio.run(scenario()) == ["replica_0: no hosts: node0 called, but did not start a worker: see logs/hosts"]
 
 
 def test_a_batch_system_that_cannot_leave_hosts_out_is_not_asked_to() -> None:
-    async def scene() -> list[tuple[str, ...]]:
+    async def scenario() -> list[tuple[str, ...]]:
         queue, notes = Scripted(RUNNING), list[str]()
         queue.can_avoid = False
         async with scheduler_of(queue, notes) as scheduler:
@@ -324,19 +321,19 @@ def test_a_batch_system_that_cannot_leave_hosts_out_is_not_asked_to() -> None:
             await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
         return [request.avoid for request in queue.requests]
 
-    assert asyncio.run(scene()) == [(), ()]
+    assert asyncio.run(scenario()) == [(), ()]
 
 
 @pytest.mark.parametrize(
-    ("answer", "said"),
+    ("answer", "message"),
     [
         (ENDED, "its connection ended (slurm: CANCELLED)"),
         (QueueUnreachable("away"), "its connection ended"),
     ],
     ids=["said", "unsaid"],
 )
-def test_a_host_is_lost_with_its_connection(answer: Answer, said: str) -> None:
-    async def scene() -> tuple[str, float]:
+def test_a_host_is_lost_with_its_connection(answer: Answer, message: str) -> None:
+    async def scenario() -> tuple[str, float]:
         queue, notes = Scripted(RUNNING), list[str]()
         async with scheduler_of(queue, notes) as scheduler:
             allocation = await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
@@ -347,65 +344,65 @@ def test_a_host_is_lost_with_its_connection(answer: Answer, said: str) -> None:
             for serving in queue.serving:
                 serving.cancel()
             queue.hosts[0].close()
-            how = await asyncio.wait_for(losing, TIMEOUT_S)
+            description = await asyncio.wait_for(losing, TIMEOUT_S)
             began = asyncio.get_running_loop().time()
             # It cannot say that nothing is left, so that is waited for.
             await scheduler.release(allocation, failed=True, within_s=0.3)
-            return how, asyncio.get_running_loop().time() - began
+            return description, asyncio.get_running_loop().time() - began
 
-    how, waited_s = asyncio.run(scene())
-    assert how == said
+    description, waited_s = asyncio.run(scenario())
+    assert description == message
     assert waited_s >= 0.3
 
 
-def test_a_failure_counts_for_a_while() -> None:
-    avoidance = FailedHosts(cool_down_s=10)
-    avoidance.record(["b", "a"], now=0)
-    avoidance.record(["c"], now=5)
-    names: Callable[[float], tuple[str, ...]] = avoidance.names
+def test_a_failed_host_is_listed_until_it_has_cooled_down() -> None:
+    failed_hosts = FailedHosts(cool_down_s=10)
+    failed_hosts.record(["b", "a"], now=0)
+    failed_hosts.record(["c"], now=5)
+    names: Callable[[float], tuple[str, ...]] = failed_hosts.names
     assert (names(6), names(10), names(15)) == (("a", "b", "c"), ("c",), ())
-    avoidance.record(["d"], now=20)
-    avoidance.forget()
+    failed_hosts.record(["d"], now=20)
+    failed_hosts.forget()
     assert names(20) == ()
 
 
-def test_a_waiting_reason_is_told_once_whatever_its_numbers() -> None:
+def test_a_waiting_reason_is_reported_once_whatever_its_numbers() -> None:
     reasons = ["0/120 nodes", "ErrImagePull", "0/121 nodes", "ImagePullBackOff", "ErrImagePull"]
 
-    async def scene() -> list[str]:
-        queue, notes = Scripted(*(JobLook(phase=JobPhase.PENDING, reason=each) for each in reasons), RUNNING), []
+    async def scenario() -> list[str]:
+        queue, notes = Scripted(*(JobLook(phase=JobPhase.PENDING, reason=reason) for reason in reasons), RUNNING), []
         async with scheduler_of(queue, notes) as scheduler:
             await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
         return notes
 
-    assert [note.rpartition(": ")[2] for note in asyncio.run(scene())] == [*reasons[:2], reasons[3]]
+    assert [note.rpartition(": ")[2] for note in asyncio.run(scenario())] == [*reasons[:2], reasons[3]]
 
 
 def test_a_refusal_beside_a_job_that_was_accepted_is_retried() -> None:
-    async def scene() -> list[str]:
+    async def scenario() -> list[str]:
         queue, notes = Scripted(PENDING, refusals=[JobRefused("job limit")]), []
         async with scheduler_of(queue, notes) as scheduler:
             both = [asyncio.ensure_future(scheduler.allocate(f"replica_{slot}")) for slot in (0, 1)]
-            await asyncio.to_thread(wait_until, lambda: len(queue.requests) == 3, within_s=TIMEOUT_S)
-            assert not any(each.done() for each in both)
+            await until(lambda: len(queue.requests) == 3, within_s=TIMEOUT_S)
+            assert not any(task.done() for task in both)
             await cancel_all(both)
         return notes
 
-    assert sum("no hosts: job limit" in note for note in asyncio.run(scene())) == 1
+    assert sum("no hosts: job limit" in note for note in asyncio.run(scenario())) == 1
 
 
-def test_a_refused_cancel_is_told_once() -> None:
+def test_a_refused_cancel_is_reported_once() -> None:
     class Refusing(Scripted):
         def cancel(self, job: str) -> None:
             raise JobRefused("pods is forbidden")
 
-    async def scene() -> list[str]:
+    async def scenario() -> list[str]:
         notes: list[str] = []
         async with scheduler_of(Refusing(RUNNING), notes) as scheduler:
             await scheduler.release(await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S))
         return notes
 
-    assert asyncio.run(scene()) == ["job 1 could not be cancelled: pods is forbidden"]
+    assert asyncio.run(scenario()) == ["job 1 could not be cancelled: pods is forbidden"]
 
 
 def test_only_a_host_that_an_operator_has_marked_is_leaving() -> None:
@@ -413,11 +410,11 @@ def test_only_a_host_that_an_operator_has_marked_is_leaving() -> None:
         def leaving(self, hosts):
             return {"node1": "new kernel"}
 
-    async def scene() -> tuple[list[bool], list[str]]:
+    async def scenario() -> tuple[list[bool], list[str]]:
         notes: list[str] = []
         async with scheduler_of(Draining(RUNNING), notes, hosts=2) as scheduler:
             await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
-            await asyncio.to_thread(wait_until, lambda: scheduler.is_leaving("node1"), within_s=TIMEOUT_S)
+            await until(lambda: scheduler.is_leaving("node1"), within_s=TIMEOUT_S)
             return [scheduler.is_leaving(host) for host in ("node0", "node1")], list(notes)
 
-    assert asyncio.run(scene()) == ([False, True], ["node1 is to be emptied (new kernel): its replica leaves"])
+    assert asyncio.run(scenario()) == ([False, True], ["node1 is to be emptied (new kernel): its replica leaves"])

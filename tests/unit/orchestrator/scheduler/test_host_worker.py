@@ -17,27 +17,27 @@ from elastic_train.orchestrator.scheduler.worker_scheduler import RemoteWorker
 TIMEOUT_S = 60.0
 
 
-@pytest.mark.parametrize("way", ["input", "silence"])
-def test_the_program_on_the_host_ends_all_that_it_has_started(tmp_path: Path, way: str) -> None:
-    isolation_s = "600" if way == "input" else "1"
+@pytest.mark.parametrize("trigger", ["input", "silence"])
+def test_the_host_worker_ends_all_its_descendants(tmp_path: Path, trigger: str) -> None:
+    isolation_s = "600" if trigger == "input" else "1"
     module = "elastic_train.orchestrator.scheduler.host_worker"
     command = [sys.executable, "-m", module, "--address", "127.0.0.1", "--isolation", isolation_s]
 
-    async def scene() -> tuple[bool, list[psutil.Process]]:
+    async def scenario() -> tuple[bool, list[psutil.Process]]:
         worker = RemoteWorker("a", command, tmp_path / "a.log")
         await worker.start(TIMEOUT_S)
         assert worker._process is not None
         assert worker._link is not None
-        below = psutil.Process(worker._process.pid).children(recursive=True)
-        assert below
-        if way == "silence":
+        descendants = psutil.Process(worker._process.pid).children(recursive=True)
+        assert descendants
+        if trigger == "silence":
             worker._link._beating.cancel()
             await asyncio.wait_for(worker.lost(), TIMEOUT_S)
-        return await worker.end(), below
+        return await worker.end(), descendants
 
-    has_ended, below = asyncio.run(scene())
+    has_ended, descendants = asyncio.run(scenario())
     assert has_ended
-    assert psutil.wait_procs(below, timeout=TIMEOUT_S)[1] == []
+    assert psutil.wait_procs(descendants, timeout=TIMEOUT_S)[1] == []
 
 
 def test_no_worker_gets_the_port_of_an_earlier_one_at_its_address(tmp_path: Path) -> None:
@@ -65,13 +65,15 @@ sys.exit(host_worker.main(["--address", sys.argv[2]]))
 @pytest.mark.parametrize(
     ("answer", "code", "questions", "last_words"),
     [
-        ("end", 0, 1, "ended"),
+        pytest.param("end", 0, 1, "ended", marks=pytest.mark.slow),
         ("port", 1, 100, "have used all ports that this host offers at 127.0.0.1"),
-        (None, 1, 1, "this host got no port: the controller has closed the connection"),
+        pytest.param(
+            None, 1, 1, "this host got no port: the controller has closed the connection", marks=pytest.mark.slow
+        ),
     ],
     ids=["released", "all are refused", "the controller is gone"],
 )
-def test_the_program_on_the_host_ends_if_it_gets_no_port(answer, code, questions, last_words) -> None:
+def test_the_host_worker_exits_if_it_gets_no_port(answer, code, questions, last_words) -> None:
     command = [sys.executable, "-m", "elastic_train.orchestrator.scheduler.host_worker", "--address", "127.0.0.1"]
     ports, others = [], []
     with subprocess.Popen(
@@ -91,26 +93,26 @@ def test_the_program_on_the_host_ends_if_it_gets_no_port(answer, code, questions
     assert others[-1].endswith(last_words)
 
 
-def test_the_program_on_the_host_reports_deaths_unless_its_own_worker_has_died(tmp_path: Path) -> None:
+def test_the_host_worker_reports_deaths_unless_monarchs_worker_has_died(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "elastic_train.orchestrator.scheduler.host_worker", "--address", "127.0.0.1"]
 
-    async def scene(first: psutil.Process, second: psutil.Process) -> None:
+    async def scenario(first: psutil.Process, second: psutil.Process) -> None:
         worker = RemoteWorker("a", command, tmp_path / "a.log")
         await worker.start(TIMEOUT_S)
         try:
-            told, untold = (
+            reported, unreported = (
                 asyncio.ensure_future(worker.exit_status((p.pid, p.create_time()))) for p in (first, second)
             )
             first.terminate()
-            assert await asyncio.wait_for(told, TIMEOUT_S) == signal.SIGTERM
+            assert await asyncio.wait_for(reported, TIMEOUT_S) == signal.SIGTERM
             # Another process has this pid now.
             assert await asyncio.wait_for(worker.exit_status((os.getpid(), 1.0)), TIMEOUT_S) is None
             for process in (*psutil.Process(worker._process.pid).children(), second):
                 process.kill()
             await asyncio.wait_for(worker.lost(), TIMEOUT_S)
-            assert not untold.done()
+            assert not unreported.done()
         finally:
             await worker.end()
 
     with psutil.Popen(["cat"], stdin=subprocess.PIPE) as first, psutil.Popen(["cat"], stdin=subprocess.PIPE) as second:
-        asyncio.run(scene(first, second))
+        asyncio.run(scenario(first, second))

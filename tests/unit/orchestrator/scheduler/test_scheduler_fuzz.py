@@ -40,8 +40,8 @@ def printing(stdout: bytes, code: int = 0, stderr: bytes = b"") -> contextlib.Ab
 
 def check_look(look: Callable[[], JobLook]) -> None:
     with contextlib.suppress(QueueUnreachable):
-        found = look()
-        assert all(isinstance(text, str) for text in (found.reason, *found.hosts))
+        status = look()
+        assert all(isinstance(text, str) for text in (status.reason, *status.hosts))
 
 
 # SLURM
@@ -58,10 +58,10 @@ SHOWN = [
 @example(b"JobId=3 JobState=RUNNING NodeList=n[1\0]")
 def test_scontrols_output_is_a_status_or_no_answer(output: bytes) -> None:
     with printing(output), contextlib.suppress(QueueUnreachable):
-        if shown := commands.show_job("3"):
+        if job := commands.show_job("3"):
             # It becomes an argument of scontrol.
-            assert "\0" not in shown.nodes
-            assert not shown.nodes.startswith("-")
+            assert "\0" not in job.nodes
+            assert not job.nodes.startswith("-")
 
 
 @fuzz()
@@ -163,12 +163,12 @@ def reader_of(content: bytes) -> asyncio.StreamReader:
 @given(damaged(b"Welcome\nkey " + as_word(HostKey().public).encode() + b"\nport 4000\nlistening 4000 node\nended\n"))
 @example(b"listening 65536\n")
 def test_a_workers_lines_give_a_port_or_none(content: bytes) -> None:
-    async def scene() -> int | None:
+    async def scenario() -> int | None:
         link = WorkerLink("host", reader_of(content), mock.Mock(), "127.0.0.1", Authority())
         await link._reading
         return await link.wait_for_port()
 
-    port = asyncio.run(scene())
+    port = asyncio.run(scenario())
     assert port is None or 0 < port < 65536
 
 
@@ -176,13 +176,13 @@ def test_a_workers_lines_give_a_port_or_none(content: bytes) -> None:
 @given(damaged(b"exited 7 9\nexited 7\n"))
 @example(b"exited 7 65536\n")
 def test_a_workers_lines_give_a_wait_status_or_none(content: bytes) -> None:
-    async def scene() -> int | None:
+    async def scenario() -> int | None:
         reader = asyncio.StreamReader(limit=1 << 30)
         link = WorkerLink("host", reader, mock.Mock())
         reader.feed_data(content + b"\nexited 7\n")
         return await link.exit_status((7, 1.0))
 
-    status = asyncio.run(scene())
+    status = asyncio.run(scenario())
     assert status is None or 0 <= status < 65536
 
 
@@ -190,7 +190,7 @@ def test_a_workers_lines_give_a_wait_status_or_none(content: bytes) -> None:
 @given(damaged(b"call token job-1 0 127.0.0.1 node\n"))
 @example(b"call token job-1 0 127.0.0.1 no")
 def test_a_greeting_adds_a_worker_or_ends_the_connection(content: bytes) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         rendezvous, writer = WorkerRendezvous(), mock.Mock()
         rendezvous.token = "token"
         job = rendezvous.expect("job-1", 1)
@@ -198,18 +198,18 @@ def test_a_greeting_adds_a_worker_or_ends_the_connection(content: bytes) -> None
         assert writer.close.called != bool(job.workers)
         assert not job.workers or (b"token" in content and b"\n" in content)
 
-    asyncio.run(scene())
+    asyncio.run(scenario())
 
 
 @fuzz()
 @given(st.lists(st.sampled_from([b"\n", b"stri", b"ke", b"strike\r\n", b"x" * LINE_BYTES]) | st.binary(max_size=3)))
 @example([b"\nstri", b"ke\n"])
 def test_a_worker_finds_a_strike_however_its_input_is_split(pieces: list[bytes]) -> None:
-    found, partial_line = list[bytes](), b""
+    all_lines, partial_line = list[bytes](), b""
     for piece in pieces:
         lines, partial_line = split_lines(partial_line + piece)
-        found += lines
+        all_lines += lines
         assert len(partial_line) <= LINE_BYTES
-    assert found.count(b"strike") == sum(
+    assert all_lines.count(b"strike") == sum(
         line in (b"strike", b"strike\r") for line in b"".join(pieces).split(b"\n")[:-1]
     )

@@ -37,20 +37,20 @@ def test_a_remote_shell_gets_the_exact_values_and_no_secret_as_an_argument(shell
     command = remote_command(config, [*python_command(config), "-c", SHOW])
     assert "second line" not in command
     (tmp_path / "sh").symlink_to(shutil.which(shell) or shell)
-    done = subprocess.run(
+    completed = subprocess.run(
         ["/bin/sh", "-c", command],
         input=remote_input(config) + b"the link\n",
         env={"PATH": f"{tmp_path}:/usr/bin:/bin"},
         capture_output=True,
         check=True,
     )
-    found, rest = json.loads(done.stdout)
-    assert [found.get(name) for name in ("GIVEN", "EMPTY", "SECRET", "UNSET")] == ["a=b $HOME", "", SECRET, None]
+    environment, rest = json.loads(completed.stdout)
+    assert [environment.get(name) for name in ("GIVEN", "EMPTY", "SECRET", "UNSET")] == ["a=b $HOME", "", SECRET, None]
     assert rest == "the link\n"
     assert unset_variables_note(config).startswith("scheduler.environment names UNSET, which")
 
 
-def test_a_batch_job_has_them_in_its_environment() -> None:
+def test_a_batch_job_has_the_variables_in_its_environment() -> None:
     config = RunConfig(scheduler=SchedulerConfig(kind="slurm", python="/opt/python", environment=ENTRIES))
     queue: Any = SimpleNamespace(part_variable="PART", host_variable="HOST")
     with pytest.MonkeyPatch.context() as patch:
@@ -106,12 +106,14 @@ def test_no_error_shows_a_value(
     with pytest.raises(SystemExit, match="2"):
         main(["run", str(tmp_path / "run.toml"), "--dry_run", *flags])
 
-    said = capsys.readouterr().err
-    assert "TOKEN" in said or FLAG in said
-    assert "hunter2" not in said
+    stderr = capsys.readouterr().err
+    assert "TOKEN" in stderr or FLAG in stderr
+    assert "hunter2" not in stderr
 
 
 def test_a_report_compares_variables_by_their_names() -> None:
-    runs: Any = [SimpleNamespace(settings={"scheduler": {"environment": each}}) for each in (["TOKEN=hunter2"], [])]
+    runs: Any = [
+        SimpleNamespace(settings={"scheduler": {"environment": entries}}) for entries in (["TOKEN=hunter2"], [])
+    ]
 
     assert [row.values for row in differences(runs)] == [["['TOKEN=...']", "[]"]]

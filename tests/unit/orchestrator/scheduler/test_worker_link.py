@@ -23,21 +23,23 @@ async def opened() -> WorkerRendezvous:
 
 
 def test_all_hosts_of_a_job_are_there_once_each_has_called() -> None:
-    async def scene() -> list[ConnectedWorker]:
+    async def scenario() -> list[ConnectedWorker]:
         rendezvous = await opened()
-        party = rendezvous.expect("job-1", 2)
+        job = rendezvous.expect("job-1", 2)
         writers = []
-        for part in (1, 0):
-            _, writer = await call(rendezvous, f"call {rendezvous.token} job-1 {part} 10.0.0.{part} node{part}\n")
+        for host_index in (1, 0):
+            _, writer = await call(
+                rendezvous, f"call {rendezvous.token} job-1 {host_index} 10.0.0.{host_index} node{host_index}\n"
+            )
             writers.append(writer)
-        workers = await asyncio.wait_for(party.complete(), TIMEOUT_S)
-        for writer, caller in zip(writers, workers, strict=True):
+        workers = await asyncio.wait_for(job.complete(), TIMEOUT_S)
+        for writer, worker in zip(writers, workers, strict=True):
             writer.close()
-            caller.link.close()
+            worker.link.close()
         rendezvous.close()
         return workers
 
-    assert [(caller.host, caller.address) for caller in asyncio.run(scene())] == [
+    assert [(worker.host, worker.address) for worker in asyncio.run(scenario())] == [
         ("node0", "10.0.0.0"),
         ("node1", "10.0.0.1"),
     ]
@@ -56,43 +58,43 @@ def test_all_hosts_of_a_job_are_there_once_each_has_called() -> None:
     ids=["secret", "job", "part", "address", "stranger", "endless"],
 )
 def test_an_unexpected_worker_is_turned_away(line: Callable[[str], str]) -> None:
-    async def scene() -> tuple[bytes, list[ConnectedWorker]]:
+    async def scenario() -> tuple[bytes, list[ConnectedWorker]]:
         rendezvous = await opened()
-        party = rendezvous.expect("job-1", 1)
+        job = rendezvous.expect("job-1", 1)
         reader, writer = await call(rendezvous, line(rendezvous.token))
         try:
-            said = await asyncio.wait_for(reader.read(), TIMEOUT_S)
+            response = await asyncio.wait_for(reader.read(), TIMEOUT_S)
         except ConnectionResetError:
             # What was left unread ends a connection like this.
-            said = b""
+            response = b""
         writer.close()
         rendezvous.close()
-        return said, party.workers
+        return response, job.workers
 
-    assert asyncio.run(scene()) == (b"", [])
+    assert asyncio.run(scenario()) == (b"", [])
 
 
-def test_a_part_has_one_host() -> None:
-    async def scene() -> list[ConnectedWorker]:
+def test_a_second_worker_with_the_same_index_is_rejected() -> None:
+    async def scenario() -> list[ConnectedWorker]:
         rendezvous = await opened()
-        party = rendezvous.expect("job-1", 1)
+        job = rendezvous.expect("job-1", 1)
         _, first = await call(rendezvous, f"call {rendezvous.token} job-1 0 10.0.0.1 first\n")
-        await asyncio.wait_for(party.complete(), TIMEOUT_S)
+        await asyncio.wait_for(job.complete(), TIMEOUT_S)
         reader, second = await call(rendezvous, f"call {rendezvous.token} job-1 0 10.0.0.2 second\n")
         assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
         for writer in (first, second):
             writer.close()
-        party.workers[0].link.close()
+        job.workers[0].link.close()
         rendezvous.close()
-        return party.workers
+        return job.workers
 
-    assert [caller.host for caller in asyncio.run(scene())] == ["first"]
+    assert [worker.host for worker in asyncio.run(scenario())] == ["first"]
 
 
-def test_it_never_listens_on_all_addresses() -> None:
+def test_the_rendezvous_binds_only_the_given_address() -> None:
     with pytest.raises(OSError, match="bind"):
         asyncio.run(WorkerRendezvous().open("203.0.113.1", 0))
 
 
-def test_a_caller_is_told_the_address_as_a_url_has_it() -> None:
+def test_an_ipv6_rendezvous_address_has_brackets() -> None:
     assert rendezvous_address("fe80::1", 7) == "[fe80::1]:7"

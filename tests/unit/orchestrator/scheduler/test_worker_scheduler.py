@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.orchestrator.scheduler import worker_scheduler
+from elastic_train.orchestrator.scheduler import worker_link, worker_scheduler
 from elastic_train.orchestrator.scheduler.interface import HostFailed
 from elastic_train.orchestrator.scheduler.worker_scheduler import RemoteWorker
 
@@ -18,33 +18,33 @@ def worker_of(script: str, log: Path, shell: str = "sh") -> RemoteWorker:
     return RemoteWorker("a", [shell, "-c", script], log)
 
 
-def test_it_tells_where_it_listens_and_ends_with_its_input(tmp_path: Path) -> None:
-    async def scene() -> tuple[int, bool]:
+def test_a_worker_reports_its_port_and_ends_with_its_input(tmp_path: Path) -> None:
+    async def scenario() -> tuple[int, bool]:
         worker = worker_of("echo listening 4711; cat > /dev/null; echo ended", tmp_path / "a.log")
         return await worker.start(TIMEOUT_S), await worker.end()
 
-    assert asyncio.run(scene()) == (4711, True)
+    assert asyncio.run(scenario()) == (4711, True)
 
 
 @pytest.mark.parametrize("confirms", [True, False])
 @pytest.mark.parametrize(
-    ("logout", "limit_s", "how"),
+    ("logout", "limit_s", "description"),
     [(shlex.join([sys.executable, "-c", "pass"]), TIMEOUT_S, "with code 0"), ("tail -f /dev/null", 0.1, "by signal 9")],
     ids=["slow", "never"],
 )
 def test_the_shell_gets_a_limited_time_to_log_out(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, confirms: bool, logout: str, limit_s: float, how: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, confirms: bool, logout: str, limit_s: float, description: str
 ) -> None:
     monkeypatch.setattr(worker_scheduler, "_LOGOUT_S", limit_s)
     # Like ssh, it closes its output before it is done.
     script = f"echo listening 1; cat > /dev/null; {'echo ended;' if confirms else ''} exec > /dev/null; {logout}"
 
-    async def scene() -> tuple[bool, str]:
+    async def scenario() -> tuple[bool, str]:
         worker = worker_of(script, tmp_path / "a.log")
         await worker.start(TIMEOUT_S)
         return await worker.end(), await worker.lost()
 
-    assert asyncio.run(scene()) == (confirms, f"its remote shell ended {how}")
+    assert asyncio.run(scenario()) == (confirms, f"its remote shell ended {description}")
 
 
 def test_a_shell_that_hangs_in_its_logout_is_killed_when_the_wait_is_cancelled(
@@ -52,7 +52,7 @@ def test_a_shell_that_hangs_in_its_logout_is_killed_when_the_wait_is_cancelled(
 ) -> None:
     monkeypatch.setattr(worker_scheduler, "_LOGOUT_S", 2 * TIMEOUT_S)
 
-    async def scene() -> str:
+    async def scenario() -> str:
         worker = worker_of(f"echo listening 1; cat > /dev/null; exec sleep {TIMEOUT_S:g} >&-", tmp_path / "a.log")
         await worker.start(TIMEOUT_S)
         ending = asyncio.ensure_future(worker.end())
@@ -63,30 +63,32 @@ def test_a_shell_that_hangs_in_its_logout_is_killed_when_the_wait_is_cancelled(
             await ending
         return await worker.lost()
 
-    assert asyncio.run(scene()) == "its remote shell ended by signal 9"
+    assert asyncio.run(scenario()) == "its remote shell ended by signal 9"
 
 
-def test_it_is_told_all_the_time_that_it_is_wanted(tmp_path: Path) -> None:
-    async def scene() -> str:
+def test_a_worker_gets_repeated_heartbeats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(worker_link, "_HEARTBEAT_S", 0.01)
+
+    async def scenario() -> str:
         worker = worker_of("echo listening 1; read first; read second; exit 7", tmp_path / "a.log")
         await worker.start(TIMEOUT_S)
-        how = await asyncio.wait_for(worker.lost(), TIMEOUT_S)
+        description = await asyncio.wait_for(worker.lost(), TIMEOUT_S)
         assert not await worker.end()
-        return how
+        return description
 
-    assert asyncio.run(scene()) == "its remote shell ended with code 7"
+    assert asyncio.run(scenario()) == "its remote shell ended with code 7"
 
 
-def test_a_host_that_was_struck_says_nothing(tmp_path: Path) -> None:
+def test_a_struck_host_does_not_confirm_its_end(tmp_path: Path) -> None:
     script = 'echo listening 1; while read line; do [ "$line" = strike ] && kill -9 $$; done'
 
-    async def scene() -> tuple[str, bool]:
+    async def scenario() -> tuple[str, bool]:
         worker = worker_of(script, tmp_path / "a.log")
         await worker.start(TIMEOUT_S)
         worker.strike()
         return await asyncio.wait_for(worker.lost(), TIMEOUT_S), await worker.end()
 
-    assert asyncio.run(scene()) == ("its remote shell ended by signal 9", False)
+    assert asyncio.run(scenario()) == ("its remote shell ended by signal 9", False)
 
 
 @pytest.mark.parametrize(
@@ -97,25 +99,25 @@ def test_a_host_that_was_struck_says_nothing(tmp_path: Path) -> None:
         ("true", "/no/such/shell", "its remote shell /no/such/shell cannot be started (No such file or directory)"),
     ],
 )
-def test_one_that_does_not_start_says_why(tmp_path: Path, script: str, shell: str, text: str) -> None:
+def test_a_failed_start_raises_with_its_reason(tmp_path: Path, script: str, shell: str, text: str) -> None:
     (tmp_path / "a.log").write_text("the last words of an earlier attempt\n")
 
-    async def scene() -> str:
+    async def scenario() -> str:
         worker = worker_of(script, tmp_path / "a.log", shell)
         with pytest.raises(HostFailed) as failed:
             await worker.start(TIMEOUT_S)
         await worker.end()
         return str(failed.value)
 
-    assert asyncio.run(scene()) == text
+    assert asyncio.run(scenario()) == text
 
 
-def test_one_that_says_nothing_is_given_up(tmp_path: Path) -> None:
-    async def scene() -> str:
+def test_a_silent_worker_hits_the_start_timeout(tmp_path: Path) -> None:
+    async def scenario() -> str:
         worker = worker_of("cat > /dev/null", tmp_path / "a.log")
         with pytest.raises(HostFailed) as failed:
             await worker.start(0.2)
         await worker.end()
         return str(failed.value)
 
-    assert "scheduler.start_timeout_s = 0.2" in asyncio.run(scene())
+    assert "scheduler.start_timeout_s = 0.2" in asyncio.run(scenario())

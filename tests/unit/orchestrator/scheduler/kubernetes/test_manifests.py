@@ -39,36 +39,38 @@ KINDS = ["Namespace", "ServiceAccount", "Role", "RoleBinding", "NetworkPolicy", 
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    made = tmp_path / "Llama3_Tiny.toml"
-    made.write_text("")
-    return made
+    path = tmp_path / "Llama3_Tiny.toml"
+    path.write_text("")
+    return path
 
 
-def made_of(file: Path, **changes: str) -> list[dict[str, Any]]:
+def manifests_of(file: Path, **changes: str) -> list[dict[str, Any]]:
     return manifests(load_config(file, FLAGS | changes, {}).config, file.stem)
 
 
-def pod_of(made: list[dict[str, Any]]) -> dict[str, Any]:
-    return made[-1]["spec"]["template"]
+def pod_of(documents: list[dict[str, Any]]) -> dict[str, Any]:
+    return documents[-1]["spec"]["template"]
 
 
 @pytest.mark.parametrize("provision", ["pods", "monarchmesh"])
 def test_all_objects_fit_the_schema(file, provision):
     changes = {"scheduler.kubernetes.provision": provision, "scheduler.kubernetes.host_network": "true"}
-    made = made_of(file, **changes, **QUEUED, **{"dashboard.enable": "true", "dashboard.host": "0.0.0.0"})
-    assert [each["kind"] for each in made] == KINDS
-    for each in made:
-        kubernetes_validate.validate(each, SCHEMA, strict=True)
+    documents = manifests_of(file, **changes, **QUEUED, **{"dashboard.enable": "true", "dashboard.host": "0.0.0.0"})
+    assert [document["kind"] for document in documents] == KINDS
+    for document in documents:
+        kubernetes_validate.validate(document, SCHEMA, strict=True)
 
 
 @pytest.mark.parametrize("provision", ["pods", "monarchmesh"])
-def test_they_belong_together(file, provision):
-    made = made_of(file, **{"scheduler.kubernetes.provision": provision})
-    _, account, role, binding, policy, config_map, job = made
+def test_the_objects_refer_to_each_other_by_name_and_label(file, provision):
+    documents = manifests_of(file, **{"scheduler.kubernetes.provision": provision})
+    _, account, role, binding, policy, config_map, job = documents
     spec = job["spec"]["template"]["spec"]
     name = "elastic-train-llama3-tiny"
-    assert {each["metadata"]["name"] for each in (account, role, binding, policy, job)} == {name}
-    assert {each["metadata"]["namespace"] for each in (account, role, binding, policy, config_map, job)} == {"train"}
+    assert {document["metadata"]["name"] for document in (account, role, binding, policy, job)} == {name}
+    assert {document["metadata"]["namespace"] for document in (account, role, binding, policy, config_map, job)} == {
+        "train"
+    }
     assert binding["roleRef"]["name"] == binding["subjects"][0]["name"] == spec["serviceAccountName"] == name
     assert spec["volumes"][-1]["configMap"]["name"] == config_map["metadata"]["name"]
     chosen = policy["spec"]["podSelector"]["matchLabels"]
@@ -78,24 +80,26 @@ def test_they_belong_together(file, provision):
 
 
 def test_the_config_in_the_cluster_is_the_same_but_for_how_the_cluster_is_reached(file, tmp_path):
-    made = made_of(file)
+    documents = manifests_of(file)
     inside = tmp_path / "run.toml"
-    inside.write_text(made[5]["data"]["run.toml"])
+    inside.write_text(documents[5]["data"]["run.toml"])
     loaded = load_config(inside, {}, {}).config
     settings = loaded.scheduler.kubernetes
     assert (settings.kubeconfig, settings.context) == ("", "")
     assert settings.labels == ("team=a", "app.kubernetes.io/instance=elastic-train-llama3-tiny")
     assert loaded.job.dump_folder == "/runs"
-    command = made[6]["spec"]["template"]["spec"]["containers"][0]["command"]
-    mount = made[6]["spec"]["template"]["spec"]["containers"][0]["volumeMounts"][-1]["mountPath"]
+    command = documents[6]["spec"]["template"]["spec"]["containers"][0]["command"]
+    mount = documents[6]["spec"]["template"]["spec"]["containers"][0]["volumeMounts"][-1]["mountPath"]
     assert command[4:6] == ["controller-job", f"{mount}/Llama3_Tiny.toml"]
-    assert pod_of(made)["spec"]["volumes"][-1]["configMap"]["items"] == [
+    assert pod_of(documents)["spec"]["volumes"][-1]["configMap"]["items"] == [
         {"key": "run.toml", "path": "Llama3_Tiny.toml"}
     ]
 
 
 def test_the_default_namespace_is_not_made(file):
-    assert [each["kind"] for each in made_of(file, **{"scheduler.kubernetes.namespace": "default"})] == KINDS[1:]
+    assert [
+        document["kind"] for document in manifests_of(file, **{"scheduler.kubernetes.namespace": "default"})
+    ] == KINDS[1:]
 
 
 @pytest.mark.parametrize("provision", ["pods", "monarchmesh"])
@@ -119,17 +123,17 @@ def test_the_role_has_the_rights_that_are_used_and_no_others(file, tmp_path, pro
     assert used | {("delete", "secrets")} == allowed
 
 
-def test_the_command_prints_them_or_writes_a_file_for_each(file, tmp_path, capsys):
+def test_the_command_prints_the_objects_or_writes_a_file_for_each(file, tmp_path, capsys):
     flags = [word for key, value in FLAGS.items() for word in (f"--{key}", value)]
     with pytest.raises(SystemExit) as ended:
         cli.main(["manifests", str(file), *flags])
     assert ended.value.code == 0
     printed = list(yaml.safe_load_all(capsys.readouterr().out))
-    assert printed == made_of(file)
+    assert printed == manifests_of(file)
     with pytest.raises(SystemExit):
         cli.main(["manifests", str(file), *flags, "--out", str(tmp_path / "out")])
     files = [Path(line) for line in capsys.readouterr().out.split()]
-    assert [yaml.safe_load(each.read_text()) for each in files] == printed
+    assert [yaml.safe_load(path.read_text()) for path in files] == printed
     assert files == sorted(files)
 
 
@@ -145,22 +149,22 @@ def test_runs_with_different_names_get_different_objects(file):
     long = "llama3_8b_diloco_sync50_lr3e-4_outer0.7_seed"
     names = ["llama3_tiny", f"{long}1", f"{long}2", "训练", "测试", "a" + "_" * 70 + "b", "c" + "_" * 70 + "b"]
 
-    called = [manifests(config, name)[-1]["metadata"]["name"] for name in names]
+    object_names = [manifests(config, name)[-1]["metadata"]["name"] for name in names]
 
-    assert called[0] == "elastic-train-llama3-tiny"
-    assert len(set(called)) == len(names)
-    assert all(re.fullmatch(r"[a-z][a-z0-9-]{,50}[a-z0-9]", name) for name in called)
+    assert object_names[0] == "elastic-train-llama3-tiny"
+    assert len(set(object_names)) == len(names)
+    assert all(re.fullmatch(r"[a-z][a-z0-9-]{,50}[a-z0-9]", name) for name in object_names)
 
 
 def test_only_the_same_config_shares_a_folder_and_a_config_map(file, tmp_path):
     template = tmp_path / "pod.yaml"
 
     def identity(resume: str | None = None, **changes: str) -> tuple[str, str]:
-        made = manifests(load_config(file, FLAGS | changes, {}).config, file.stem, resume=resume)
-        command = pod_of(made)["spec"]["containers"][0]["command"]
-        assert made[5]["immutable"]
+        documents = manifests(load_config(file, FLAGS | changes, {}).config, file.stem, resume=resume)
+        command = pod_of(documents)["spec"]["containers"][0]["command"]
+        assert documents[5]["immutable"]
         assert command[8:] == (["--resume", resume] if resume else [])
-        return command[7], made[5]["metadata"]["name"]
+        return command[7], documents[5]["metadata"]["name"]
 
     def with_runtime(name: str) -> tuple[str, str]:
         template.write_text(f"spec:\n  runtimeClassName: {name}\n", encoding="utf-8")
@@ -174,9 +178,9 @@ def test_only_the_same_config_shares_a_folder_and_a_config_map(file, tmp_path):
 
 
 def test_the_controller_is_queued_and_placed_like_the_workers(file):
-    made = made_of(file, **QUEUED)
-    pod = pod_of(made)
-    assert made[-1]["metadata"]["labels"]["kueue.x-k8s.io/queue-name"] == "team"
+    documents = manifests_of(file, **QUEUED)
+    pod = pod_of(documents)
+    assert documents[-1]["metadata"]["labels"]["kueue.x-k8s.io/queue-name"] == "team"
     assert pod["spec"]["priorityClassName"] == "high"
     assert pod["spec"]["tolerations"] == [
         {"key": "pool", "operator": "Equal", "value": "train", "effect": "NoSchedule"}
@@ -189,7 +193,7 @@ def test_the_controller_is_queued_and_placed_like_the_workers(file):
 
 
 def test_an_interrupted_controller_is_replaced_and_a_failed_run_is_not(file):
-    disrupted, *by_code = made_of(file)[-1]["spec"]["podFailurePolicy"]["rules"]
+    disrupted, *by_code = manifests_of(file)[-1]["spec"]["podFailurePolicy"]["rules"]
     actions = {code: rule["action"] for rule in by_code for code in rule["onExitCodes"]["values"]}
     assert disrupted["action"] == actions[RunResult(status="interrupted").exit_code] == "Ignore"
     assert actions[RunResult(status="failed").exit_code] == actions[cli.WRONG_CONFIG] == "FailJob"
@@ -205,9 +209,9 @@ def test_an_interrupted_controller_is_replaced_and_a_failed_run_is_not(file):
 )
 def test_the_monitoring_namespace_reaches_the_dashboard_alone(file, changes, host, port):
     config = load_config(file, FLAGS | {"dashboard.enable": "true"} | changes, {}).config
-    made = manifests(config, file.stem, monitoring_namespace="watch")
-    dashboard, pod = tomllib.loads(made[5]["data"]["run.toml"])["dashboard"], pod_of(made)
-    opened = made[4]["spec"]["ingress"][1:]
+    documents = manifests(config, file.stem, monitoring_namespace="watch")
+    dashboard, pod = tomllib.loads(documents[5]["data"]["run.toml"])["dashboard"], pod_of(documents)
+    opened = documents[4]["spec"]["ingress"][1:]
     assert dashboard["host"] == host
     if port is None:
         assert not opened
@@ -221,23 +225,23 @@ def test_the_monitoring_namespace_reaches_the_dashboard_alone(file, changes, hos
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "keys"),
     [
         ({"checkpoint.enable": "true"}, []),
         ({}, ["checkpoint.enable"]),
         ({"checkpoint.enable": "true", "job.dump_folder": "/runs2"}, ["job.dump_folder"]),
     ],
 )
-def test_a_run_that_could_not_resume_gets_a_note(file, changes, said):
-    assert [note.split()[0] for note in manifest_notes(load_config(file, FLAGS | changes, {}).config)] == said
+def test_a_run_that_could_not_resume_gets_a_note(file, changes, keys):
+    assert [note.split()[0] for note in manifest_notes(load_config(file, FLAGS | changes, {}).config)] == keys
 
 
 @pytest.mark.parametrize(
-    "given", [{"resume": "runs/old"}, {"resume": "/runs/../old"}, {"resume": ""}, {"monitoring_namespace": "A b"}]
+    "arguments", [{"resume": "runs/old"}, {"resume": "/runs/../old"}, {"resume": ""}, {"monitoring_namespace": "A b"}]
 )
-def test_a_flag_that_cannot_work_in_the_cluster_is_refused(file, given):
-    with pytest.raises(ConfigError, match=f"--{next(iter(given))} "):
-        manifests(load_config(file, FLAGS, {}).config, file.stem, **given)
+def test_a_flag_that_cannot_work_in_the_cluster_is_refused(file, arguments):
+    with pytest.raises(ConfigError, match=f"--{next(iter(arguments))} "):
+        manifests(load_config(file, FLAGS, {}).config, file.stem, **arguments)
 
 
 def test_without_the_namespace_no_earlier_file_stays(file, tmp_path):
@@ -245,5 +249,5 @@ def test_without_the_namespace_no_earlier_file_stays(file, tmp_path):
     write(manifests(config, file.stem), out)
     (out / "07-mine.yaml").touch()
     files = write(manifests(config, file.stem, with_namespace=False), out)
-    assert [yaml.safe_load(each.read_bytes())["kind"] for each in files] == KINDS[1:]
+    assert [yaml.safe_load(path.read_bytes())["kind"] for path in files] == KINDS[1:]
     assert sorted(out.iterdir()) == [*files, out / "07-mine.yaml"]

@@ -40,16 +40,16 @@ def request(**changes: Any) -> JobRequest:
     return JobRequest(**(fields | changes))  # type: ignore[arg-type]
 
 
-def check(made: objects.Object) -> None:
-    kubernetes_validate.validate(made, SCHEMA, strict=True)
+def check(resource: objects.Object) -> None:
+    kubernetes_validate.validate(resource, SCHEMA, strict=True)
 
 
 @pytest.mark.parametrize("settings", [KubernetesConfig(image="i"), FULL], ids=["least", "full"])
 def test_pods_and_their_secret_fit_the_schema(settings):
-    made = objects.pods(settings, request(avoid=("node-3", "node-4")), "run", OWNER)
-    assert len(made) == 2
-    for each in [*made, objects.secret(request(), "run", OWNER)]:
-        check(each)
+    pods = objects.pods(settings, request(avoid=("node-3", "node-4")), "run", OWNER)
+    assert len(pods) == 2
+    for resource in [*pods, objects.secret(request(), "run", OWNER)]:
+        check(resource)
 
 
 @pytest.mark.parametrize("version", ["1.28", "1.33"])
@@ -58,14 +58,14 @@ def test_pods_fit_older_clusters(version):
         kubernetes_validate.validate(pod, version, strict=True)
 
 
-def test_the_schema_finds_what_is_wrong():
+def test_the_schema_rejects_an_unknown_field():
     pod = objects.pods(FULL, request(), "run", None)[0]
     pod["spec"]["restartPolicies"] = "Never"
     with pytest.raises(kubernetes_validate.ValidationError):
         check(pod)
 
 
-def test_a_pod_says_what_the_config_says():
+def test_a_pod_has_every_setting_of_the_config():
     pod = objects.pods(FULL, request(avoid=("node-3", "node-4")), "run-1", OWNER)[1]
     spec = pod["spec"]
     (container,) = spec["containers"]
@@ -127,7 +127,7 @@ def test_the_secret_is_in_no_pod_and_the_command_is_taken_literally():
     assert pod["spec"]["containers"][0]["command"][-2:] == ["$$(HOME)", "$$HOME"]
 
 
-def test_each_pod_knows_its_part_and_its_node():
+def test_each_pod_gets_its_index_and_its_node_as_variables():
     for pod in objects.pods(FULL, request(), "run", None):
         fields = {
             entry["name"]: entry["valueFrom"]["fieldRef"]["fieldPath"] for entry in pod["spec"]["containers"][0]["env"]
@@ -198,7 +198,7 @@ def test_a_template_adds_its_fields_and_ours_win():
     assert worker["resources"]["limits"].items() >= {"rdma/hca": 1, "cpu": "64"}.items()
     assert spec["volumes"] == [plain["volumes"][2], {"name": "cache", "emptyDir": {}}, *plain["volumes"][:2]]
     assert spec["tolerations"] == [{"key": "theirs", "operator": "Exists"}, *plain["tolerations"]]
-    assert [each["topologyKey"] for each in spec["topologySpreadConstraints"]] == ["rack"]
+    assert [constraint["topologyKey"] for constraint in spec["topologySpreadConstraints"]] == ["rack"]
 
 
 def test_the_controller_gets_the_template_without_the_workers_devices():

@@ -1,4 +1,4 @@
-"""How a job stands by what its pods say."""
+"""A job's status, derived from its pods."""
 
 from typing import Any
 
@@ -96,36 +96,36 @@ ENDED = {
 
 
 @pytest.mark.parametrize("name", PENDING)
-def test_a_pod_that_waits(name):
+def test_a_pending_pod_makes_the_job_pending_with_its_reason(name):
     waits, reason = PENDING[name]
     for pods in ([waits], [pod(RUNS, name="job-1"), waits]):
-        look = job_status(pods, len(pods))
-        assert (look.phase, look.reason) == (JobPhase.PENDING, reason)
+        status = job_status(pods, len(pods))
+        assert (status.phase, status.reason) == (JobPhase.PENDING, reason)
 
 
 @pytest.mark.parametrize("name", ENDED)
-def test_a_pod_that_has_ended(name):
+def test_an_ended_pod_ends_the_job_with_its_reason(name):
     gone, reason = ENDED[name]
     for pods in ([gone], [pod(waiting("ContainerCreating", ""), name="job-1"), gone]):
-        look = job_status(pods, len(pods))
-        assert (look.phase, look.reason) == (JobPhase.ENDED, reason)
+        status = job_status(pods, len(pods))
+        assert (status.phase, status.reason) == (JobPhase.ENDED, reason)
 
 
-def test_all_pods_run():
-    look = job_status([pod(RUNS), pod(RUNS, name="job-1", node="n1")], 2)
-    assert (look.phase, look.reason, look.hosts) == (JobPhase.RUNNING, "", ("n0", "n1"))
+def test_a_job_runs_when_all_its_pods_run():
+    status = job_status([pod(RUNS), pod(RUNS, name="job-1", node="n1")], 2)
+    assert (status.phase, status.reason, status.hosts) == (JobPhase.RUNNING, "", ("n0", "n1"))
 
 
 def test_a_pod_that_is_gone_ends_the_job_unless_it_is_still_to_be_made():
     assert job_status([pod(RUNS)], 2).phase is JobPhase.ENDED
-    look = job_status([pod(RUNS)], 2, created_by="the operator")
-    assert (look.phase, look.reason) == (JobPhase.PENDING, "the operator has made 1 of 2 pods")
+    status = job_status([pod(RUNS)], 2, created_by="the operator")
+    assert (status.phase, status.reason) == (JobPhase.PENDING, "the operator has made 1 of 2 pods")
 
 
-def test_a_node_that_does_not_answer_is_told_but_ends_nothing():
+def test_a_node_that_does_not_answer_is_reported_but_ends_nothing():
     not_ready = {"phase": "Running", "conditions": [{"type": "Ready", "status": "False", "reason": "NodeNotReady"}]}
-    look = job_status([pod(not_ready)], 1)
-    assert look.phase is JobPhase.RUNNING
-    assert look.reason == "pod job-0 is not ready, so n0 may not be either: NodeNotReady"
-    look = job_status([pod({"phase": "Unknown"})], 1)
-    assert (look.phase, look.reason) == (JobPhase.RUNNING, "pod job-0: n0 does not answer")
+    status = job_status([pod(not_ready)], 1)
+    assert status.phase is JobPhase.RUNNING
+    assert status.reason == "pod job-0 is not ready, so n0 may not be either: NodeNotReady"
+    status = job_status([pod({"phase": "Unknown"})], 1)
+    assert (status.phase, status.reason) == (JobPhase.RUNNING, "pod job-0: n0 does not answer")

@@ -39,7 +39,7 @@ class Cloud:
         self.set(clusters={JOB: cluster}, requests={"launch-1": {"status": launch, "status_msg": None}})
 
     def calls(self, name: str) -> list[dict[str, Any]]:
-        return [given for called, given in json.loads(self.file.read_text()).get("calls", []) if called == name]
+        return [arguments for called, arguments in json.loads(self.file.read_text()).get("calls", []) if called == name]
 
 
 @pytest.fixture
@@ -48,16 +48,16 @@ def cloud(tmp_path: Path) -> Cloud:
 
 
 @pytest.fixture
-def make(cloud: Cloud) -> Callable[..., SkypilotQueue]:
+def make_queue(cloud: Cloud) -> Callable[..., SkypilotQueue]:
     return lambda **settings: SkypilotQueue(SkypilotConfig(**({"sdk_python": str(cloud.python)} | settings)))
 
 
-def asked() -> JobRequest:
+def job_request() -> JobRequest:
     return JobRequest(name=JOB, hosts=2, command=("python3", "-c", "print('a b')"), environment={"TOKEN": "s3cret"})
 
 
-def test_what_is_asked_for_is_what_the_config_says(cloud, make):
-    queue = make(
+def test_the_launched_task_has_the_settings_of_the_config(cloud, make_queue):
+    queue = make_queue(
         infra="aws/us-east-1",
         accelerators="H100:8",
         cpus="16+",
@@ -67,7 +67,7 @@ def test_what_is_asked_for_is_what_the_config_says(cloud, make):
         idle_minutes=3,
         notice_s=0,
     )
-    assert queue.submit(asked()) == JOB
+    assert queue.submit(job_request()) == JOB
     (launched,) = cloud.calls("launch")
     assert launched == {
         "task": {
@@ -87,36 +87,38 @@ def test_what_is_asked_for_is_what_the_config_says(cloud, make):
         },
         "cluster_name": JOB,
     }
-    described = json.loads(queue.describe(asked()))
+    described = json.loads(queue.describe(job_request()))
     assert described["secrets"] == {"TOKEN": "(secret)"}
     assert described["resources"] == launched["task"]["resources"]
 
 
-def test_every_place_is_tried_before_other_accelerators():
+def test_every_infra_is_tried_before_other_accelerators():
     settings = SkypilotConfig(infra="a", fallback_infra=("b",), accelerators="X:8", fallback_accelerators=("Y:8",))
-    tried = [(each["infra"], each["accelerators"]) for each in task_of(settings, asked())["resources"]["ordered"]]
+    tried = [
+        (choice["infra"], choice["accelerators"]) for choice in task_of(settings, job_request())["resources"]["ordered"]
+    ]
     assert tried == [("a", "X:8"), ("b", "X:8"), ("a", "Y:8"), ("b", "Y:8")]
 
 
 def test_files_are_copied_and_storage_is_mounted():
     settings = SkypilotConfig(file_mounts=("~/d/ = /e=1",), buckets=("/b=s3://b",), volumes=("/v=name",))
-    task = task_of(settings, asked())
+    task = task_of(settings, job_request())
     assert task["file_mounts"] == {"~/d": "/e=1", "/b": {"source": "s3://b", "mode": "MOUNT"}}
     assert task["volumes"] == {"/v": "name"}
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("arguments", "message"),
     [
         ({"python": "~/venv/bin/python"}, "write an absolute path"),
         ({"skypilot.accelerators": "H100:8", "skypilot.fallback_accelerators": '["A100"]'}, "each machine needs 8"),
         ({"skypilot.instance_type": "p5", "skypilot.fallback_accelerators": '["A100"]'}, "fixes the accelerators"),
     ],
 )
-def test_keys_that_do_not_fit_together(tmp_path, given, said):
+def test_conflicting_keys_are_refused(tmp_path, arguments, message):
     (tmp_path / "run.toml").write_text("")
-    flags = {f"scheduler.{key}": text for key, text in {"kind": "skypilot", **given}.items()}
-    with pytest.raises(ConfigError, match=said):
+    flags = {f"scheduler.{key}": text for key, text in {"kind": "skypilot", **arguments}.items()}
+    with pytest.raises(ConfigError, match=message):
         load_config(tmp_path / "run.toml", flags, {})
 
 
@@ -138,17 +140,17 @@ def test_the_notice_warns_the_processes_of_its_job_and_waits_for_the_worker():
     assert neighbour.returncode == 0
 
 
-def test_a_rehearsal_launches_nothing(cloud, make):
-    make().rehearse(asked())
+def test_a_rehearsal_launches_nothing(cloud, make_queue):
+    make_queue().rehearse(job_request())
     cloud.set(raises={"optimize": ["ResourcesUnavailableError", "\x1b[33mno such\x1b[0m machine"]})
     with pytest.raises(JobRefused, match=": no such machine"):
-        make().rehearse(asked())
+        make_queue().rehearse(job_request())
     assert not cloud.calls("launch")
 
 
-def test_a_job_from_its_request_to_its_end(cloud, make):
-    queue = make()
-    job = queue.submit(asked())
+def test_a_job_is_pending_then_runs_and_ends_when_cancelled(cloud, make_queue):
+    queue = make_queue()
+    job = queue.submit(job_request())
     assert queue.look(job).reason == "looking for machines"
     assert queue.look(job).phase is JobPhase.PENDING
     cloud.cluster(launch="RUNNING", status="INIT", reason="waiting for ssh")
@@ -156,8 +158,8 @@ def test_a_job_from_its_request_to_its_end(cloud, make):
     cloud.cluster(status="UP", nodes="m1, m2", job="SETTING_UP")
     assert queue.look(job).phase is JobPhase.PENDING
     cloud.cluster(status="UP", nodes="m1, m2", job="RUNNING")
-    look = queue.look(job)
-    assert (look.phase, look.reason, look.hosts) == (JobPhase.RUNNING, "", ("m1", "m2"))
+    status = queue.look(job)
+    assert (status.phase, status.reason, status.hosts) == (JobPhase.RUNNING, "", ("m1", "m2"))
     assert {"refresh": "AUTO"} in cloud.calls("status")
     queue.cancel(job)
     assert cloud.calls("down") == [{"cluster_name": JOB}]
@@ -167,9 +169,9 @@ def test_a_job_from_its_request_to_its_end(cloud, make):
     assert len(cloud.calls("down")) == 1
 
 
-def test_a_launch_that_is_cancelled_before_there_are_machines_takes_nothing_down(cloud, make):
-    queue = make()
-    queue.cancel(queue.submit(asked()))
+def test_a_launch_that_is_cancelled_before_there_are_machines_takes_nothing_down(cloud, make_queue):
+    queue = make_queue()
+    queue.cancel(queue.submit(job_request()))
     assert len(cloud.calls("api_cancel")) == 1
     assert not cloud.calls("down")
 
@@ -184,51 +186,51 @@ ENDS: dict[str, tuple[dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("name", ENDS)
-def test_a_job_that_has_ended(cloud, make, name):
-    queue = make()
-    job = queue.submit(asked())
+def test_a_lost_cluster_or_failed_command_ends_the_job_with_its_reason(cloud, make_queue, name):
+    queue = make_queue()
+    job = queue.submit(job_request())
     cluster, reason = ENDS[name]
     cloud.cluster(**cluster)
-    look = queue.look(job)
-    assert (look.phase, look.reason) == (JobPhase.ENDED, reason)
+    status = queue.look(job)
+    assert (status.phase, status.reason) == (JobPhase.ENDED, reason)
 
 
-def test_a_launch_that_finds_no_machines_says_so(cloud, make):
-    queue = make()
-    job = queue.submit(asked())
+def test_a_launch_that_finds_no_machines_says_so(cloud, make_queue):
+    queue = make_queue()
+    job = queue.submit(job_request())
     failed = {"status": "FAILED", "status_msg": None, "error": "no H100:8\n in any zone"}
     cloud.set(requests={"launch-1": failed}, clusters={})
-    look = queue.look(job)
-    assert (look.phase, look.reason) == (JobPhase.ENDED, "ResourcesUnavailableError: no H100:8 in any zone")
+    status = queue.look(job)
+    assert (status.phase, status.reason) == (JobPhase.ENDED, "ResourcesUnavailableError: no H100:8 in any zone")
 
 
 @pytest.mark.parametrize("kind", ["NoCloudAccessError", "ResourcesMismatchError", "ValueError", "NotSupportedError"])
-def test_a_refusal(cloud, make, kind):
+def test_a_permanent_launch_error_raises_job_refused(cloud, make_queue, kind):
     cloud.set(raises={"launch": [kind, "not like this"]})
     with pytest.raises(JobRefused, match="not like this"):
-        make().submit(asked())
+        make_queue().submit(job_request())
 
 
 @pytest.mark.parametrize("question", ["launch", "api_status", "status", "get"])
-def test_a_server_that_does_not_answer_is_unreachable(cloud, make, question):
-    queue = make()
+def test_a_server_that_does_not_answer_is_unreachable(cloud, make_queue, question):
+    queue = make_queue()
     if question != "launch":
-        job = queue.submit(asked())
+        job = queue.submit(job_request())
     cloud.set(raises={question: ["ApiServerConnectionError", "refused"]})
     with pytest.raises(QueueUnreachable, match="ApiServerConnectionError: refused"):
-        queue.submit(asked()) if question == "launch" else queue.look(job)
+        queue.submit(job_request()) if question == "launch" else queue.look(job)
 
 
-def test_a_refusal_of_a_look_says_nothing_of_the_job(cloud, make):
-    queue = make()
-    job = queue.submit(asked())
+def test_a_refused_poll_raises_unreachable(cloud, make_queue):
+    queue = make_queue()
+    job = queue.submit(job_request())
     cloud.set(raises={"status": ["PermissionDeniedError", "no"]})
     with pytest.raises(QueueUnreachable):
         queue.look(job)
 
 
-def test_a_program_that_hangs_or_breaks_is_unreachable(cloud, make, monkeypatch):
-    queue = make()
+def test_a_program_that_hangs_or_breaks_is_unreachable(cloud, make_queue, monkeypatch):
+    queue = make_queue()
     cloud.python.write_text("#!/bin/sh\necho broken >&2; exit 3\n")
     with pytest.raises(QueueUnreachable, match="ended with 3: broken"):
         queue.look(JOB)
@@ -238,19 +240,19 @@ def test_a_program_that_hangs_or_breaks_is_unreachable(cloud, make, monkeypatch)
         queue.look(JOB)
 
 
-def test_the_check_says_what_to_install(cloud, make, monkeypatch):
-    make().check()
+def test_the_check_says_what_to_install(cloud, make_queue, monkeypatch):
+    make_queue().check()
     monkeypatch.setattr(skypilot, "_CHECK_TIMEOUT_S", 60.0)
     with pytest.raises(EnvironmentProblem, match=r"pip install skypilot .*scheduler\.skypilot\.sdk_python"):
-        make(sdk_python="/nowhere/python").check()
+        make_queue(sdk_python="/nowhere/python").check()
     cloud.python.write_text(f'#!/bin/sh\nexec "{sys.executable}" -S "$@"\n')
     with pytest.raises(EnvironmentProblem, match="has no skypilot"):
-        make().check()
-    assert make(sdk_python="").describe(asked())
+        make_queue().check()
+    assert make_queue(sdk_python="").describe(job_request())
 
 
 @pytest.mark.parametrize(
-    ("key", "text", "said"),
+    ("key", "text", "message"),
     [
         ("cpus", "many", 'scheduler.skypilot.cpus = "many" is not an amount'),
         ("memory", "64GB", 'scheduler.skypilot.memory = "64GB" is not an amount'),
@@ -265,9 +267,9 @@ def test_the_check_says_what_to_install(cloud, make, monkeypatch):
         ("image_id", "docker:a/b:c", "needs scheduler.python, the interpreter in that image"),
     ],
 )
-def test_a_wrong_key_is_one_line(tmp_path, key, text, said):
+def test_a_wrong_key_is_one_line(tmp_path, key, text, message):
     file = tmp_path / "run.toml"
     file.write_text("")
     with pytest.raises(ConfigError) as refused:
         load_config(file, {"scheduler.kind": "skypilot", f"scheduler.skypilot.{key}": text}, {})
-    assert said in str(refused.value)
+    assert message in str(refused.value)

@@ -51,6 +51,6 @@ def test_a_preempted_job_is_named_so_while_it_is_cleaned_up() -> None:
 @pytest.mark.parametrize(
     "text", [line("NEW"), line("RUNNING", nodes="-n"), line("RUNNING", nodes="n" * 100_001)], ids=len
 )
-def test_what_is_not_understood_is_no_answer(text: str) -> None:
+def test_an_unknown_state_or_invalid_node_list_raises_unreachable(text: str) -> None:
     with pytest.raises(QueueUnreachable, match="scontrol printed"):
         parse_job(text)

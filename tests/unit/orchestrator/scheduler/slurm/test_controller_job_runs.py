@@ -1,4 +1,4 @@
-"""The lives of a controller that is a job."""
+"""The successive runs of a controller's job: their folders, checkpoints and requeueing."""
 
 import json
 import os
@@ -23,22 +23,22 @@ from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish, sta
 FACTS = CheckpointInfo(step=20, outer_step=1, state_hash="a", full=True, origin={})
 
 
-def lived(folder: Path) -> Path:
+def create_run(folder: Path) -> Path:
     folder.mkdir(exist_ok=True)
     (folder / "events.jsonl").touch()
     return folder
 
 
-def saved(run_dir: Path, info: CheckpointInfo = FACTS, keep: int = 0) -> None:
+def save(run_dir: Path, info: CheckpointInfo = FACTS, keep: int = 0) -> None:
     staging = run_dir / "checkpoint" / "staging"
     staging.mkdir(parents=True)
     finish(staging, info, keep=keep, earlier=earlier_checkpoint_folders(run_dir))
 
 
-def begun(first: Path, resume: Path | None = None) -> Path:
+def begin_run(first: Path, resume: Path | None = None) -> Path:
     """Begin the job's next run, as the controller does, and return its folder."""
     job_run = next_job_run(first, resume, "checkpoint")
-    job_run.job.write(lived(job_run.run_dir))
+    job_run.job.write(create_run(job_run.run_dir))
     return job_run.run_dir
 
 
@@ -48,29 +48,31 @@ def upcoming(first: Path, resume: Path | None) -> tuple[str, Path | None]:
 
 
 def steps_below(folder: Path) -> dict[str, list[int]]:
-    found = {run.name: [step_in_name(path) for path in step_folders(run / "checkpoint")] for run in folder.iterdir()}
-    return {name: sorted(steps) for name, steps in found.items() if steps}
+    steps_by_run = {
+        run.name: [step_in_name(path) for path in step_folders(run / "checkpoint")] for run in folder.iterdir()
+    }
+    return {name: sorted(steps) for name, steps in steps_by_run.items() if steps}
 
 
-def test_each_life_has_a_folder_and_goes_on_from_the_newest_snapshot(tmp_path: Path) -> None:
+def test_each_run_of_a_job_has_a_folder_and_resumes_the_newest_checkpoint(tmp_path: Path) -> None:
     first, given = tmp_path / "run", tmp_path / "given"
     # Made when it was submitted.
     (first / "logs").mkdir(parents=True)
     assert upcoming(first, given) == ("run", given)
-    begun(first)
+    begin_run(first)
     assert upcoming(first, given) == ("run-2", given)
     assert upcoming(first, None) == ("run-2", None)
-    saved(first)
+    save(first)
     assert upcoming(first, given) == ("run-2", first)
     # One that ended before its first checkpoint, and one that left nothing but parameters.
-    begun(first)
-    saved(begun(first), replace(FACTS, full=False))
+    begin_run(first)
+    save(begin_run(first), replace(FACTS, full=False))
     assert upcoming(first, given) == ("run-4", first)
 
 
 def test_the_latest_k_stay_over_all_runs_of_the_job(tmp_path: Path) -> None:
-    first, given = tmp_path / "run", lived(tmp_path / "given")
-    saved(given, replace(FACTS, step=5))
+    first, given = tmp_path / "run", create_run(tmp_path / "given")
+    save(given, replace(FACTS, step=5))
     step = 0
     for count, left in [
         (3, {"run": [20, 30]}),
@@ -79,10 +81,10 @@ def test_the_latest_k_stay_over_all_runs_of_the_job(tmp_path: Path) -> None:
         (1, {"run-2": [40], "run-4": [50]}),
         (2, {"run-5": [60, 70]}),
     ]:
-        run_dir = begun(first, given)
+        run_dir = begin_run(first, given)
         for _ in range(count):
             step += 10
-            saved(run_dir, replace(FACTS, step=step), keep=2)
+            save(run_dir, replace(FACTS, step=step), keep=2)
         assert steps_below(tmp_path) == {"given": [5], **left}
         # Killed while it wrote the next.
         staging_folder(run_dir / "checkpoint", 0, 0).mkdir(parents=True)
@@ -90,32 +92,32 @@ def test_the_latest_k_stay_over_all_runs_of_the_job(tmp_path: Path) -> None:
 
 
 def test_weights_alone_never_replace_the_only_resumable_checkpoint(tmp_path: Path) -> None:
-    saved(begun(tmp_path / "run"), keep=1)
-    saved(begun(tmp_path / "run"), replace(FACTS, step=40, full=False), keep=1)
+    save(begin_run(tmp_path / "run"), keep=1)
+    save(begin_run(tmp_path / "run"), replace(FACTS, step=40, full=False), keep=1)
     assert steps_below(tmp_path) == {"run": [20], "run-2": [40]}
 
 
 def test_another_run_with_the_next_name_is_neither_resumed_nor_pruned(tmp_path: Path) -> None:
     first = tmp_path / "run"
-    saved(lived(tmp_path / "run-2"), replace(FACTS, step=90))
-    saved(begun(tmp_path / "run-3"), replace(FACTS, step=80))
-    saved(begun(first), keep=1)
+    save(create_run(tmp_path / "run-2"), replace(FACTS, step=90))
+    save(begin_run(tmp_path / "run-3"), replace(FACTS, step=80))
+    save(begin_run(first), keep=1)
     assert upcoming(first, None) == ("run-4", first)
-    saved(begun(first), replace(FACTS, step=40), keep=1)
+    save(begin_run(first), replace(FACTS, step=40), keep=1)
     assert steps_below(tmp_path) == {"run-2": [90], "run-3": [80], "run-4": [40]}
 
 
-def begun_in(shared: Path, first: Path) -> tuple[Path, Path]:
+def begin_run_in(shared: Path, first: Path) -> tuple[Path, Path]:
     """Begin a job's next run with an absolute checkpoint.folder. Return its folder and that of its checkpoints."""
     job_run = next_job_run(first, None, str(shared))
     config = RunConfig(checkpoint=CheckpointConfig(folder=str(shared)))
-    config, _ = claim_checkpoint_folder(config, lived(job_run.run_dir), job_run.resume, job_run.job)
+    config, _ = claim_checkpoint_folder(config, create_run(job_run.run_dir), job_run.resume, job_run.job)
     job_run.job.write(job_run.run_dir)
     (job_run.run_dir / "config.toml").write_text(to_toml(config))
     return job_run.run_dir, Path(config.checkpoint.folder)
 
 
-def saved_in(run_dir: Path, folder: Path, step: int) -> None:
+def save_in(run_dir: Path, folder: Path, step: int) -> None:
     (folder / "staging").mkdir(parents=True)
     finish(folder / "staging", replace(FACTS, step=step), keep=1, earlier=earlier_checkpoint_folders(run_dir))
 
@@ -124,17 +126,17 @@ def saved_in(run_dir: Path, folder: Path, step: int) -> None:
 def test_a_job_prunes_no_other_run_with_its_absolute_folder(tmp_path: Path, is_deleted: bool) -> None:
     shared = tmp_path / "ckpt"
     (shared / "lost+found").mkdir(parents=True)
-    first = begun_in(shared, tmp_path / "a")
-    saved_in(*first, 10)
-    second = begun_in(shared, tmp_path / "a")
-    saved_in(*second, 20)
+    first = begin_run_in(shared, tmp_path / "a")
+    save_in(*first, 10)
+    second = begin_run_in(shared, tmp_path / "a")
+    save_in(*second, 20)
     assert (first[1], step_folders(shared)) == (shared, [])
     if is_deleted:
         shutil.rmtree(shared)
-    other = begun_in(shared, tmp_path / "b")
-    saved_in(*other, 5)
+    other = begin_run_in(shared, tmp_path / "b")
+    save_in(*other, 5)
 
-    saved_in(*second, 30)
+    save_in(*second, 30)
 
     assert step_folders(other[1]) == [other[1] / "step-5"]
 
@@ -142,47 +144,47 @@ def test_a_job_prunes_no_other_run_with_its_absolute_folder(tmp_path: Path, is_d
 @pytest.mark.parametrize("is_deleted", [False, True])
 def test_a_job_without_a_checkpoint_resumes_no_other_run(tmp_path: Path, is_deleted: bool) -> None:
     shared = tmp_path / "ckpt"
-    begun_in(shared, tmp_path / "a")
+    begin_run_in(shared, tmp_path / "a")
     if is_deleted:
         shutil.rmtree(shared, ignore_errors=True)
-    saved_in(*begun_in(shared, tmp_path / "b"), 5)
+    save_in(*begin_run_in(shared, tmp_path / "b"), 5)
 
     assert next_job_run(tmp_path / "a", None, str(shared)).resume is None
 
 
 def test_a_job_that_an_earlier_release_began_goes_on_from_its_absolute_folder(tmp_path: Path) -> None:
-    shared, first = tmp_path / "ckpt", lived(tmp_path / "a")
-    saved_in(first, shared, 10)
+    shared, first = tmp_path / "ckpt", create_run(tmp_path / "a")
+    save_in(first, shared, 10)
 
     assert next_job_run(first, None, str(shared)).resume == first
-    saved_in(*begun_in(shared, first), 20)
+    save_in(*begin_run_in(shared, first), 20)
     assert step_folders(shared) == [shared / "step-10"]
 
 
 def test_the_user_may_delete_an_earlier_run_and_reuse_its_name(tmp_path: Path) -> None:
     first = tmp_path / "run"
-    begun(first)
-    saved(begun(first))
-    third = begun(first)
+    begin_run(first)
+    save(begin_run(first))
+    third = begin_run(first)
     shutil.rmtree(tmp_path / "run-2")
-    saved(third, replace(FACTS, step=40), keep=1)
+    save(third, replace(FACTS, step=40), keep=1)
     assert upcoming(first, None) == ("run-4", third)
-    saved(lived(tmp_path / "run-2"))
-    saved(third, replace(FACTS, step=60), keep=1)
+    save(create_run(tmp_path / "run-2"))
+    save(third, replace(FACTS, step=60), keep=1)
     assert steps_below(tmp_path) == {"run-2": [20], "run-3": [60]}
 
 
 def test_a_job_that_an_earlier_release_began_goes_on_and_keeps_those_checkpoints(tmp_path: Path) -> None:
-    first = lived(tmp_path / "run")
-    saved(lived(tmp_path / "run-2"))
+    first = create_run(tmp_path / "run")
+    save(create_run(tmp_path / "run-2"))
     assert upcoming(first, None) == ("run-3", tmp_path / "run-2")
     for step in (40, 60):
-        saved(begun(first), replace(FACTS, step=step), keep=1)
+        save(begin_run(first), replace(FACTS, step=step), keep=1)
     assert steps_below(tmp_path) == {"run-2": [20], "run-4": [60]}
 
 
 def test_the_named_step_holds_until_the_job_has_a_checkpoint(tmp_path, monkeypatch, restored_signals) -> None:
-    config, given = tmp_path / "mine.toml", lived(tmp_path / "given")
+    config, given = tmp_path / "mine.toml", create_run(tmp_path / "given")
     config.write_text("[checkpoint]\nload_step = 10\n", encoding="utf-8")
     (given / "config.toml").write_text("[diloco]\nouter_lr = 0.321\n", encoding="utf-8")
     began = []
@@ -190,10 +192,10 @@ def test_the_named_step_holds_until_the_job_has_a_checkpoint(tmp_path, monkeypat
     def train(loaded, name, run_dir, resume, job):
         began.append((resume.name, loaded.config.checkpoint.load_step, loaded.config.diloco.outer_lr))
         assert "as in the resumed run: diloco.outer_lr = 0.321" in "".join(loaded.notes)
-        job.write(lived(run_dir))
+        job.write(create_run(run_dir))
         (run_dir / "config.toml").write_text(to_toml(loaded.config), encoding="utf-8")
         if len(began) == 2:
-            saved(run_dir)
+            save(run_dir)
         return 0
 
     monkeypatch.setattr(train_commands, "_train", train)
@@ -212,7 +214,7 @@ def restored_signals():
         signal.signal(number, handler)
 
 
-def test_the_end_of_its_time_is_to_the_run_what_any_end_is(restored_signals, monkeypatch) -> None:
+def test_the_time_limit_signal_raises_sigterm(restored_signals, monkeypatch) -> None:
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)
     ended: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, frame: ended.append(number))
@@ -225,7 +227,7 @@ def test_the_end_of_its_time_is_to_the_run_what_any_end_is(restored_signals, mon
     assert ended == [signal.SIGTERM, signal.SIGTERM]
 
 
-def test_a_job_that_makes_room_for_another_comes_again(monkeypatch) -> None:
+def test_preemption_counts_as_the_time_limit(monkeypatch) -> None:
     monkeypatch.setenv("SLURM_JOB_ID", "5")
     answers: list[bool | Exception] = [True, False, QueueUnreachable("away")]
 
@@ -240,26 +242,26 @@ def test_a_job_that_makes_room_for_another_comes_again(monkeypatch) -> None:
     assert [TimeLimit().is_over() for _ in range(3)] == [True, False, False]
 
 
-def test_it_is_queued_again_only_if_it_can_go_on(tmp_path: Path, monkeypatch) -> None:
+def test_a_job_is_requeued_only_with_a_checkpoint(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("SLURM_JOB_ID", "5")
     queued: list[str] = []
     monkeypatch.setattr(commands, "requeue", queued.append)
     once = RunConfig(scheduler=SchedulerConfig(kind="slurm", slurm=SlurmConfig(controller_requeue=False)))
-    life = next_job_run(tmp_path / "run", None, "checkpoint")
-    lived(life.run_dir)
-    assert "there is no checkpoint" in requeue(RunConfig(), life)
-    saved(life.run_dir)
-    assert "controller_requeue = false" in requeue(once, life)
+    job_run = next_job_run(tmp_path / "run", None, "checkpoint")
+    create_run(job_run.run_dir)
+    assert "there is no checkpoint" in requeue(RunConfig(), job_run)
+    save(job_run.run_dir)
+    assert "controller_requeue = false" in requeue(once, job_run)
     assert queued == []
-    assert "is queued again" in requeue(RunConfig(), life)
-    assert "is queued again" in requeue(RunConfig(), next_job_run(life.run_dir, None, "checkpoint"))
+    assert "is queued again" in requeue(RunConfig(), job_run)
+    assert "is queued again" in requeue(RunConfig(), next_job_run(job_run.run_dir, None, "checkpoint"))
     assert queued == ["5", "5"]
 
     def refuse(job: str) -> None:
         raise JobRefused("Requested operation is presently disabled")
 
     monkeypatch.setattr(commands, "requeue", refuse)
-    assert requeue(RunConfig(), life) == "the job is not queued again: Requested operation is presently disabled"
+    assert requeue(RunConfig(), job_run) == "the job is not queued again: Requested operation is presently disabled"
 
 
 @pytest.mark.parametrize(
@@ -278,14 +280,14 @@ def test_a_finished_run_is_not_trained_again(
 ) -> None:
     config = tmp_path / "mine.toml"
     config.write_text("[training]\nsteps = 40\n", encoding="utf-8")
-    lived(tmp_path / "run-7")
-    latest = lived(tmp_path / "run-7-2")
+    create_run(tmp_path / "run-7")
+    latest = create_run(tmp_path / "run-7-2")
     events = [{"event": "sync_committed", "inner_step": step}]
     events += [{"event": "run_finished", "status": status}] if status else []
     lines = (json.dumps({"t": 1.0, "seq": seq} | event) + "\n" for seq, event in enumerate(events))
     (latest / "events.jsonl").write_text("".join(lines), encoding="utf-8")
     if has_checkpoint:
-        saved(latest, replace(FACTS, step=step))
+        save(latest, replace(FACTS, step=step))
     trained = []
     monkeypatch.setattr(train_commands, "_train", lambda loaded, name, run_dir, *_: trained.append(run_dir) or 0)
 

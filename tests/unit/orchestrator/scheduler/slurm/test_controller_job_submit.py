@@ -20,15 +20,15 @@ def config(tmp_path: Path) -> RunConfig:
 @pytest.fixture
 def scripts(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """What was submitted."""
-    taken: list[str] = []
+    submitted: list[str] = []
 
     def sbatch(script: str, environment: object) -> str:
-        taken.append(script)
+        submitted.append(script)
         return "5"
 
     monkeypatch.setattr(commands, "check", lambda: None)
     monkeypatch.setattr(commands, "sbatch", sbatch)
-    return taken
+    return submitted
 
 
 def test_the_folder_of_a_submitted_run_has_its_config_and_its_script(
@@ -48,7 +48,7 @@ def test_the_folder_of_a_submitted_run_has_its_config_and_its_script(
     assert "#SBATCH --signal=B:USR1@120\n" in scripts[0]
 
 
-def test_to_show_the_script_writes_nothing(config: RunConfig, scripts: list[str], tmp_path: Path) -> None:
+def test_describe_returns_the_script_and_writes_nothing(config: RunConfig, scripts: list[str], tmp_path: Path) -> None:
     shown = controller_job.describe(config, name="a", run_dir=tmp_path / "run", resume=None)
     assert shown.startswith("#!/bin/bash\n#SBATCH ")
     assert scripts == []
@@ -86,7 +86,7 @@ def fail_with(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(commands, "sbatch", fail)
 
 
-def test_what_slurm_does_not_take_is_told_and_leaves_nothing(
+def test_a_refused_job_raises_and_leaves_no_folder(
     config: RunConfig, scripts: list[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     with monkeypatch.context() as refusing:
@@ -108,7 +108,7 @@ def test_a_job_that_may_have_been_taken_keeps_its_folder(
     assert (tmp_path / "run" / "submit.sh").exists()
 
 
-def test_there_is_nothing_to_submit_to_without_slurm() -> None:
+def test_submit_refuses_other_schedulers() -> None:
     for act in (controller_job.describe, controller_job.submit):
         with pytest.raises(ConfigError, match=r'needs scheduler\.kind = "slurm", not "local": use elastic-train run'):
             act(RunConfig(), name="a", run_dir=None, resume=None)

@@ -63,28 +63,28 @@ class Cluster:
 
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    made = Cluster(tmp_path / "bin")
+    fake = Cluster(tmp_path / "bin")
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}")
-    return made
+    return fake
 
 
 @pytest.fixture
 def queue_of(tmp_path: Path) -> Callable[..., SlurmQueue]:
-    def make(**settings: object) -> SlurmQueue:
+    def make_queue(**settings: object) -> SlurmQueue:
         slurm = SlurmConfig(**settings)  # type: ignore[arg-type]
         return SlurmQueue(RunConfig(scheduler=SchedulerConfig(kind="slurm", slurm=slurm)), tmp_path / "logs")
 
-    return make
+    return make_queue
 
 
-def asked(name: str = "replica-0-a-1", *, avoid: tuple[str, ...] = ()) -> JobRequest:
+def job_request(name: str = "replica-0-a-1", *, avoid: tuple[str, ...] = ()) -> JobRequest:
     return JobRequest(name=name, hosts=1, command=("worker",), environment={"TOKEN": SECRET}, avoid=avoid)
 
 
 def test_a_job_is_handed_over_with_its_secret_in_the_environment_alone(cluster, queue_of, tmp_path) -> None:
     cluster.answer("sbatch", (0, "5;main\n", "sbatch: lua: thank you\n"))
     queue = queue_of(exclude="n9")
-    assert queue.submit(asked(avoid=("n1", "n2"))) == "5"
+    assert queue.submit(job_request(avoid=("n1", "n2"))) == "5"
     (call,) = cluster.calls("sbatch")
     assert call["arguments"] == ["--parsable", *re.findall(r"^#SBATCH (.*)", call["input"], re.MULTILINE)]
     assert call["token"] == SECRET
@@ -92,24 +92,24 @@ def test_a_job_is_handed_over_with_its_secret_in_the_environment_alone(cluster, 
     assert "#SBATCH --exclude=n9,n1,n2\n" in call["input"]
     assert f"#SBATCH --output={tmp_path}/logs/replica-0-a-1.log\n" in call["input"]
     assert (tmp_path / "logs").is_dir()
-    described = queue.describe(asked(avoid=("n1", "n2")))
+    described = queue.describe(job_request(avoid=("n1", "n2")))
     assert described == call["input"] + "# in its environment: TOKEN\n"
 
 
 def test_a_refusal_is_in_slurms_own_words(cluster, queue_of) -> None:
-    said = (
+    message = (
         "sbatch: error: invalid partition specified: x\n"
         "sbatch: error: Batch job submission failed: Invalid partition name specified\n"
     )
-    cluster.answer("sbatch", (1, "", said))
+    cluster.answer("sbatch", (1, "", message))
     with pytest.raises(JobRefused) as refused:
-        queue_of().submit(asked())
+        queue_of().submit(job_request())
     assert str(refused.value) == (
         "invalid partition specified: x; Batch job submission failed: Invalid partition name specified"
     )
 
 
-def test_it_is_asked_whether_a_job_would_be_taken(cluster, queue_of) -> None:
+def test_a_rehearsal_runs_sbatch_with_test_only(cluster, queue_of) -> None:
     cluster.answer(
         "sbatch",
         (0, "", "sbatch: Job 7 to start at 2026-01-01T00:00:00 using 4 processors on nodes n1 in partition main\n"),
@@ -117,18 +117,18 @@ def test_it_is_asked_whether_a_job_would_be_taken(cluster, queue_of) -> None:
         (1, "", f"{AWAY}\n"),
     )
     queue = queue_of(partition="main")
-    queue.rehearse(asked())
+    queue.rehearse(job_request())
     (call,) = cluster.calls("sbatch")
     assert call["arguments"][0] == "--test-only"
     assert "#SBATCH --partition=main\n" in call["input"]
     with pytest.raises(JobRefused, match="allocation failure: Invalid partition name specified"):
-        queue.rehearse(asked())
+        queue.rehearse(job_request())
     with pytest.raises(QueueUnreachable, match="Unable to contact"):
-        queue.rehearse(asked())
+        queue.rehearse(job_request())
 
 
 @pytest.mark.parametrize(
-    "said",
+    "message",
     [
         "sbatch: error: Batch job submission failed: Unable to contact slurm controller (connect failure)",
         "sbatch: error: Batch job submission failed: Socket timed out on send/recv operation",
@@ -138,38 +138,40 @@ def test_it_is_asked_whether_a_job_would_be_taken(cluster, queue_of) -> None:
         "sbatch: error: Batch job submission failed: Controller is in standby mode, try a different controller",
     ],
 )
-def test_a_job_that_may_have_been_taken_is_cancelled_by_its_name(cluster, queue_of, said) -> None:
-    cluster.answer("sbatch", (1, "", said), (0, "6\n", ""))
+def test_a_job_that_may_have_been_taken_is_cancelled_by_its_name(cluster, queue_of, message) -> None:
+    cluster.answer("sbatch", (1, "", message), (0, "6\n", ""))
     cluster.answer("scancel", (1, "", "scancel: error: Unable to contact slurm controller"), (0, "", ""))
     queue = queue_of()
     with pytest.raises(QueueUnreachable, match="submission failed"):
-        queue.submit(asked("first"))
+        queue.submit(job_request("first"))
     # What is not known to be gone is asked for again.
     with pytest.raises(QueueUnreachable, match="Unable to contact"):
-        queue.submit(asked("second"))
+        queue.submit(job_request("second"))
     assert len(cluster.calls("sbatch")) == 1
-    assert queue.submit(asked("third")) == "6"
+    assert queue.submit(job_request("third")) == "6"
     assert cluster.arguments("scancel") == [["--quiet", "--name=first"]] * 2
     queue.cancel("6")
     assert cluster.arguments("scancel")[2:] == [["--quiet", "6"]]
 
 
-def test_one_that_is_taken_without_a_number_is_doubtful_too(cluster, queue_of) -> None:
+def test_a_job_accepted_without_an_id_is_cancelled_by_its_name(cluster, queue_of) -> None:
     cluster.answer("sbatch", (0, "", ""))
     queue = queue_of()
     with pytest.raises(QueueUnreachable, match="named no job"):
-        queue.submit(asked("first"))
+        queue.submit(job_request("first"))
     queue.cancel("5")
     assert cluster.arguments("scancel") == [["--quiet", "5"], ["--quiet", "--name=first"]]
 
 
-def test_a_full_quota_is_asked_again_and_leaves_no_doubt(cluster, queue_of) -> None:
-    said = "sbatch: error: QOSMaxSubmitJobPerUserLimit\nsbatch: error: Batch job submission failed: Job violates policy"
-    cluster.answer("sbatch", (1, "", said), (0, "6\n", ""))
+def test_a_submit_limit_is_retried_without_a_cancel(cluster, queue_of) -> None:
+    message = (
+        "sbatch: error: QOSMaxSubmitJobPerUserLimit\nsbatch: error: Batch job submission failed: Job violates policy"
+    )
+    cluster.answer("sbatch", (1, "", message), (0, "6\n", ""))
     queue = queue_of()
     with pytest.raises(QueueUnreachable, match="QOSMaxSubmitJobPerUserLimit"):
-        queue.submit(asked())
-    assert queue.submit(asked()) == "6"
+        queue.submit(job_request())
+    assert queue.submit(job_request()) == "6"
     assert not cluster.calls("scancel")
 
 
@@ -193,7 +195,7 @@ def test_nodes_that_are_being_emptied_are_named_with_the_reason(cluster, queue_o
     assert queue_of().leaving(("n1", "n2", "n3", "n4")) == {"n2": "draining@: reboot", "n3": "failing: fan"}
 
 
-def test_nothing_is_wrong_with_cancelling_what_is_over(cluster, queue_of) -> None:
+def test_cancelling_an_ended_job_succeeds(cluster, queue_of) -> None:
     cluster.answer(
         "scancel",
         (1, "", "scancel: error: Kill job error on job id 5: Job/step already completing or completed"),
@@ -211,15 +213,15 @@ def test_nodes_that_are_not_named_are_excluded(cluster, queue_of) -> None:
     cluster.answer("sbatch", (0, "5\n", ""))
     cluster.answer("sinfo", (0, "n1\nn2\nn3\nn4\nn1\n", ""))
     cluster.answer("scontrol", (0, "n1\nn2\nn3\n", ""), (0, "n2,n4\n", ""))
-    queue_of(nodelist="n[1-3]").submit(asked(avoid=("n2",)))
+    queue_of(nodelist="n[1-3]").submit(job_request(avoid=("n2",)))
     assert cluster.arguments("scontrol") == [["show", "hostnames", "n[1-3]"], ["show", "hostlist", "n2,n4"]]
     assert "#SBATCH --exclude=n2,n4\n" in cluster.calls("sbatch")[0]["input"]
     assert "nodelist" not in cluster.calls("sbatch")[0]["input"]
     with pytest.raises(JobRefused, match="names n9, which this cluster does not have"):
-        queue_of(nodelist="n9").submit(asked())
+        queue_of(nodelist="n9").submit(job_request())
 
 
-def test_what_a_command_said_before_it_was_given_up_is_told(monkeypatch) -> None:
+def test_a_timeout_quotes_the_commands_last_error(monkeypatch) -> None:
     def run(words: tuple[str, ...], **_: object) -> None:
         raise subprocess.TimeoutExpired(words, 30, stderr=b"scontrol: error: resolve_ctls_from_dns_srv: Unknown host\n")
 
@@ -236,7 +238,7 @@ def test_a_command_that_does_not_answer_is_given_up(cluster, queue_of, monkeypat
         queue_of().look("5")
 
 
-def test_what_is_missing_is_said_before_the_run(cluster, monkeypatch) -> None:
+def test_the_check_reports_missing_or_unreachable_slurm(cluster, monkeypatch) -> None:
     cluster.answer("squeue", (0, "", ""), (1, "", AWAY))
     commands.check()
     with pytest.raises(EnvironmentProblem, match="but SLURM does not answer: Unable to contact"):

@@ -14,7 +14,7 @@ def script_of(settings: SlurmConfig, *, hosts: int = 1, exclude: str = "", outpu
     return replica_script(request, settings, output=Path(output), exclude=exclude, grace_s=29.5)
 
 
-def test_a_script_of_nothing_but_defaults() -> None:
+def test_default_settings_give_the_minimal_script() -> None:
     assert script_of(SlurmConfig()) == (
         "#!/bin/bash\n"
         "#SBATCH --job-name=replica-0-a-1\n"
@@ -88,11 +88,11 @@ def test_no_script_has_the_secret_in_it() -> None:
     assert SECRET not in script_of(SlurmConfig())
 
 
-def test_a_path_is_no_pattern() -> None:
+def test_percent_signs_in_the_output_path_are_escaped() -> None:
     assert '#SBATCH --output="/a b/100%%/x.log"\n' in script_of(SlurmConfig(), output="/a b/100%/x.log")
 
 
-def test_the_controllers_job_is_told_before_its_time_is_over_and_comes_again() -> None:
+def test_the_controllers_script_requests_a_signal_and_requeueing() -> None:
     settings = SlurmConfig(
         partition="gpu", account="llm", gpus_per_node=8, controller_time_limit="1-0", setup=("module load rocm",)
     )

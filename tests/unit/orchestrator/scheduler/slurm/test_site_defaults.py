@@ -33,7 +33,7 @@ def test_all_commands_go_to_one_cluster(site: dict[str, str], expected: dict[str
     assert job_environment(site, {}) == expected
 
 
-def test_what_is_hidden_from_the_controllers_job_still_fills_those_of_the_replicas() -> None:
+def test_variables_hidden_from_the_controllers_job_reach_the_replicas_jobs() -> None:
     site = {"SBATCH_GRES": "gpu:8", "SBATCH_MEM_PER_CPU": "2G", "SBATCH_QOS": "high"}
     controller = without_conflicts(without_gpus(site), {"mem"})
     assert [name for name in controller if name.startswith("SBATCH_")] == ["SBATCH_QOS"]
@@ -46,6 +46,6 @@ def test_only_defaults_that_no_option_overrides_are_binding(tmp_path: Path, monk
     (tmp_path / ".slurm").mkdir()
     lines = "# array=1\nmem=1G\nsalloc:*:exclusive=user\nsbatch:big:mem-per-cpu = 1G\ngres=gpu:1\nexclusive=user\n"
     (tmp_path / ".slurm" / "defaults").write_text(lines, encoding="utf-8")
-    found = [(default.option, default.cluster) for default in binding_defaults({"mem"})]
-    assert found == [("mem-per-cpu", "big"), ("exclusive", "*")]
+    defaults = [(default.option, default.cluster) for default in binding_defaults({"mem"})]
+    assert defaults == [("mem-per-cpu", "big"), ("exclusive", "*")]
     assert not list(binding_defaults({"exclusive"}))
