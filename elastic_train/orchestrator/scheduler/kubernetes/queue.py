@@ -223,7 +223,7 @@ class KubernetesQueue(BatchQueue):
         if self._is_mesh:
             return [self._create_mesh(api, request)]
         # The Secret controls the pods, so they have a controller also if ours is outside the cluster. With the
-        # controller's pod in that place, Kueue would take them for parts of its Job, and admit them without quota.
+        # controller's pod as their owner, Kueue would take them for parts of its Job, and admit them without quota.
         pods = objects.pods(self._settings, request, self._run, Owner.of(secret, kind="Secret"))
         return [Owner.of(api.create_pod(pod)) for pod in pods]
 
