@@ -34,7 +34,7 @@ def asks_for_accelerators(config: RunConfig) -> str:
         "scheduler.kubernetes.resources": scheduler.kind == "kubernetes"
         and any("gpu" in name for name in scheduler.kubernetes.resources),
     }
-    return next((key for key, does in asks.items() if does), "")
+    return next((key for key, is_asking in asks.items() if is_asking), "")
 
 
 def refused_by_accelerators(config: RunConfig) -> Iterator[Problem]:
@@ -62,19 +62,23 @@ def check_shared_torch(config: RunConfig, version: str, requirements: Iterable[s
     scheduler, key = config.scheduler, asks_for_accelerators(config)
     if scheduler.kind != "slurm" or scheduler.python or scheduler.slurm.container_image or not key:
         return
-    here = f"the hosts will use this environment's torch {version}"
-    other = "or name the hosts' own environment in scheduler.python"
+    finding = f"the hosts will use this environment's torch {version}"
+    alternative = "or name the hosts' own environment in scheduler.python"
     if version.endswith("+cpu"):
         raise EnvironmentProblem(
-            f"{setting_text(config, key)} asks for accelerators, but {here}: install a build for them, {other}"
+            f"{setting_text(config, key)} asks for accelerators, but {finding}: install a build for them, {alternative}"
         )
     # PyPI's build for CUDA names no platform, and neither do some builds for ROCm.
     platform = version.partition("+")[2]
-    is_cuda = platform.startswith("cu") if platform else any(each.startswith("nvidia-") for each in requirements)
+    is_cuda = (
+        platform.startswith("cu")
+        if platform
+        else any(requirement.startswith("nvidia-") for requirement in requirements)
+    )
     if config.diloco.backend == "nccl" and is_cuda and version.startswith("2.13."):
         raise EnvironmentProblem(
-            f'diloco.backend = "nccl" needs torch 2.14 or newer with CUDA, but {here}: install that, use "gloo", '
-            f"{other}"
+            f'diloco.backend = "nccl" needs torch 2.14 or newer with CUDA, but {finding}: install that, use "gloo", '
+            f"{alternative}"
         )
 
 
@@ -115,9 +119,9 @@ def _experts(config: RunConfig) -> Iterator[Problem]:
             ("model.moe_hidden_dim", "parallelism.tensor_parallel_degree"),
             f"model.moe_hidden_dim = {shape.expert_hidden} is not divisible by {_ROW_MULTIPLE * parts}, {needs}{split}",
         )
-    if (each := shape.experts // degrees.expert_parallel_degree) > _MOST_EXPERTS:
+    if (per_rank := shape.experts // degrees.expert_parallel_degree) > _MOST_EXPERTS:
         yield Problem(
             ("model.num_experts", "parallelism.expert_parallel_degree"),
-            f"model.num_experts = {shape.experts} gives a rank {each} experts, and an accelerator computes "
+            f"model.num_experts = {shape.experts} gives a rank {per_rank} experts, and an accelerator computes "
             f"{_MOST_EXPERTS} at most: raise parallelism.expert_parallel_degree",
         )

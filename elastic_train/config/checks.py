@@ -17,12 +17,12 @@ from elastic_train.config.fault_spec import FaultSpec, check_kind
 from elastic_train.config.key_conditions import misplaced, unsupported
 from elastic_train.config.keys import Problem, setting_text, value_of, value_text
 from elastic_train.config.mixture import source_problems
-from elastic_train.config.model.checks import sizes, unbuildable, unsupported_layout
+from elastic_train.config.model.checks import size_problems, unbuildable, unsupported_layout
 from elastic_train.config.model.schema import shape_of
-from elastic_train.config.parallelism import compiles_model, model_text, parallelism
-from elastic_train.config.scheduler.checks import scheduler
+from elastic_train.config.parallelism import compiles_model, model_text, parallelism_problems
+from elastic_train.config.scheduler.checks import scheduler_problems
 from elastic_train.config.schema import RunConfig
-from elastic_train.config.timeouts import timeouts
+from elastic_train.config.timeouts import timeout_problems
 from elastic_train.config.validation_checks import validation_problems
 from elastic_train.event_types import REPLICA_LIMIT
 
@@ -41,13 +41,13 @@ def check(config: RunConfig) -> list[Problem]:
     return unbuildable(config) or [
         *unsupported(config),
         *misplaced(config),
-        *sizes(config),
-        *timeouts(config),
+        *size_problems(config),
+        *timeout_problems(config),
         *_outer_sync(config),
         *_peer_ckpt(config),
         *_replicas(config),
-        *scheduler(config),
-        *(list(parallelism(config)) or _layout(config)),
+        *scheduler_problems(config),
+        *(list(parallelism_problems(config)) or _layout(config)),
         *_training(config),
         *source_problems(config),
         *validation_problems(config),
@@ -208,10 +208,10 @@ def _faults(config: RunConfig) -> Iterator[Problem]:
             (fault.rank, "orchestrator.procs_per_replica"),
         ):
             if number >= value_of(config, key):
-                what = "replica" if key == "orchestrator.replicas" else "rank"
+                target = "replica" if key == "orchestrator.replicas" else "rank"
                 yield Problem(
                     ("faults.at", key),
-                    f'faults.at: "{text}" targets {what} {number}, but {setting(key)}; they count from 0',
+                    f'faults.at: "{text}" targets {target} {number}, but {setting(key)}; they count from 0',
                 )
         if fault.kind == "host" and config.scheduler.kind == "local":
             yield Problem(("faults.at", "scheduler.kind"), f'faults.at: "{text}" {_ITS_OWN_HOST}')

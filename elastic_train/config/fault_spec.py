@@ -73,5 +73,5 @@ def check_kind(kind: str) -> None:
 
 
 def _hint(word: str, known: tuple[str, ...]) -> str:
-    found = nearest(word, known)
-    return f' (did you mean "{found}"?)' if found else ""
+    suggestion = nearest(word, known)
+    return f' (did you mean "{suggestion}"?)' if suggestion else ""

@@ -1,6 +1,6 @@
 """When each key is in force, and which of its values are supported.
 
-One table serves the checks, the notes at the start of a run, ``--help`` and the documentation. A key without a row is
+One table serves the checks, the notes at the start of a run, ``--help`` and the documentation. A key without a rule is
 always in force and supports every value of its type.
 """
 
@@ -281,12 +281,12 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
     }
 )
 
-UNSUPPORTED: Mapping[str, KeyRule] = MappingProxyType({key: row for key, row in TABLE.items() if row.off is not ANY})
+UNSUPPORTED: Mapping[str, KeyRule] = MappingProxyType({key: rule for key, rule in TABLE.items() if rule.off is not ANY})
 """The keys of which only one value is honoured."""
 
 
 def condition(key: str) -> Condition:
-    """Return when a key is in force, by its own row or by that of the innermost section around it that has one."""
+    """Return when a key is in force, by its own rule or by that of the innermost section around it that has one."""
     name = key
     while name:
         when = TABLE[name].when if name in TABLE else ALWAYS
@@ -298,23 +298,23 @@ def condition(key: str) -> Condition:
 
 def unsupported(config: RunConfig) -> Iterator[Problem]:
     """Yield a problem for each key that is set to an unsupported value."""
-    for key, row in UNSUPPORTED.items():
+    for key, rule in UNSUPPORTED.items():
         value, when = value_of(config, key), condition(key)
-        if value == row.off or not when.holds(config, False):
+        if value == rule.off or not when.holds(config, False):
             continue
         blamed = (key, *when.keys)
         if value is None:
-            yield Problem(blamed, f"{key} is not set: {row.why}; set it to {value_text(row.off)}")
+            yield Problem(blamed, f"{key} is not set: {rule.why}; set it to {value_text(rule.off)}")
         else:
-            remedy = "leave it out" if row.off is None else f"leave it at {value_text(row.off)}"
-            yield Problem(blamed, f"{setting_text(config, key)} is not supported: {row.why}; {remedy}")
+            remedy = "leave it out" if rule.off is None else f"leave it at {value_text(rule.off)}"
+            yield Problem(blamed, f"{setting_text(config, key)} is not supported: {rule.why}; {remedy}")
 
 
 def misplaced(config: RunConfig) -> Iterator[Problem]:
     """Yield a problem for each key that belongs to another choice, such as another scheduler."""
     for key in changed(config):
         when = condition(key)
-        if _row(key).is_error and not when.holds(config, False):
+        if _rule_of(key).is_error and not when.holds(config, False):
             when = reduce(and_, (part for part in when.parts or (when,) if not part.holds(config, False)))
             others = " and ".join(setting_text(config, other) for other in when.keys)
             remedy = f"it needs {when.text}" if when.keys == _MODEL else f"set {when.text}"
@@ -344,16 +344,16 @@ def notes_on_cpu(config: RunConfig) -> Iterator[str]:
 
 def remark(name: str) -> str:
     """Return the documentation of a key's or section's rule; empty if it has no rule of its own."""
-    row, when = TABLE.get(name) if name in keys() else _row(name), condition(name)
-    if row is None or row == KeyRule():
+    rule, when = TABLE.get(name) if name in keys() else _rule_of(name), condition(name)
+    if rule is None or rule == KeyRule():
         return ""
-    if row.off is not ANY:
-        off = "unset" if row.off is None else value_text(row.off)
-        return f"Must stay {off}{f' while {when.text}' if when.text else ''}: {row.why}."
-    return f"Never in force: {row.why}." if when is NEVER else f"Only with {when.text}."
+    if rule.off is not ANY:
+        off = "unset" if rule.off is None else value_text(rule.off)
+        return f"Must stay {off}{f' while {when.text}' if when.text else ''}: {rule.why}."
+    return f"Never in force: {rule.why}." if when is NEVER else f"Only with {when.text}."
 
 
-def _row(key: str) -> KeyRule:
+def _rule_of(key: str) -> KeyRule:
     """Return the rule of a key, or of the innermost section around it."""
     while key not in TABLE:
         key = key.rpartition(".")[0]
@@ -366,9 +366,9 @@ def _idle(config: RunConfig, *, on_cpu: bool) -> dict[str, str]:
     """Return the keys that differ from their default and have no effect, each with the reason."""
     idle = {}
     for key, value in changed(config).items():
-        row, when = _row(key), condition(key)
-        if when.holds(config, on_cpu) or value == row.anyway:
+        rule, when = _rule_of(key), condition(key)
+        if when.holds(config, on_cpu) or value == rule.anyway:
             continue
-        is_unsupported = when is NEVER or (row.off is not ANY and value != row.off)
-        idle[key] = row.why if is_unsupported else f"only with {when.text}"
+        is_unsupported = when is NEVER or (rule.off is not ANY and value != rule.off)
+        idle[key] = rule.why if is_unsupported else f"only with {when.text}"
     return idle

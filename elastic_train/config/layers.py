@@ -67,52 +67,52 @@ def described(value: Any) -> str:
     return f"{text[:60]}{'...' if len(text) > 60 else ''} ({kind})"
 
 
-def read_sources(whole: Setting, places: Mapping[str, str]) -> Layer:
+def read_sources(array: Setting, origins: Mapping[str, str]) -> Layer:
     """Return the layer with the sources, or with their problems.
 
     It also has each table and key inside, as ``training.sources[0].weight``, so that later problems find their lines.
-    ``places`` has file and line of those names that begin a line.
+    ``origins`` has file and line of those names that begin a line.
     """
-    tables, remedy = whole.value, _IN_A_FILE if whole.where else _IN_A_FLAG
-    if isinstance(tables, dict) and whole.where:
-        return Layer(problems=[f"{whole} is a single table: {remedy}"])
+    tables, remedy = array.value, _IN_A_FILE if array.where else _IN_A_FLAG
+    if isinstance(tables, dict) and array.where:
+        return Layer(problems=[f"{array} is a single table: {remedy}"])
     if not (isinstance(tables, list) and all(isinstance(table, dict) for table in tables)):
-        return Layer(problems=[f"{whole} wants an array of tables, got {described(tables)}: {remedy}"])
+        return Layer(problems=[f"{array} wants an array of tables, got {described(tables)}: {remedy}"])
     if len(tables) > MAX_SOURCES:
         remedy = "put those that need no weight of their own into one folder"
-        return Layer(problems=[f"{whole} has {len(tables):,} sources, and the limit is {MAX_SOURCES}: {remedy}"])
+        return Layer(problems=[f"{array} has {len(tables):,} sources, and the limit is {MAX_SOURCES}: {remedy}"])
     layer, sources = Layer(), []
     for number, table in enumerate(tables):
         section = f"{SOURCES}[{number}]"
-        own = Setting(None, f"{whole.name}[{number}]", places.get(section, whole.where))
+        table_setting = Setting(None, f"{array.name}[{number}]", origins.get(section, array.where))
         inside = {
-            name: Setting(value, f"{own.name}.{name}", places.get(f"{section}.{name}", own.where))
+            name: Setting(value, f"{table_setting.name}.{name}", origins.get(f"{section}.{name}", table_setting.where))
             for name, value in table.items()
         }
-        known = {name: one for name, one in inside.items() if name in source_keys()}
-        layer.problems.extend(_unknown(name, one) for name, one in inside.items() if name not in known)
-        layer.given.update({section: own} | {f"{section}.{name}": one for name, one in known.items()})
+        known = {name: setting for name, setting in inside.items() if name in source_keys()}
+        layer.problems.extend(_unknown(name, setting) for name, setting in inside.items() if name not in known)
+        layer.given.update({section: table_setting} | {f"{section}.{name}": setting for name, setting in known.items()})
         try:
-            sources.append(SourceConfig(**{name: one.value for name, one in known.items()}))
+            sources.append(SourceConfig(**{name: setting.value for name, setting in known.items()}))
         except ValidationError as error:
-            layer.problems.extend(_wrong({detail["loc"][0] for detail in error.errors()}, own, inside))
+            layer.problems.extend(_wrong({detail["loc"][0] for detail in error.errors()}, table_setting, inside))
     if layer.problems:
         return Layer(problems=layer.problems)
-    return Layer({SOURCES: replace(whole, value=tuple(sources)), **layer.given})
+    return Layer({SOURCES: replace(array, value=tuple(sources)), **layer.given})
 
 
 def _meant(name: str) -> str | None:
     return _OTHER_NAMES.get(name.lower()) or nearest(name, source_keys())
 
 
-def _unknown(name: str, one: Setting) -> str:
+def _unknown(name: str, setting: Setting) -> str:
     if f"training.{name}" in keys():
         # In TOML a key belongs to the last table above it.
-        remedy = f"move it above the first [[{SOURCES}]]" if one.where else f"write --training.{name}"
-        return f"{one} is a key of [training], not of a source: {remedy}"
+        remedy = f"move it above the first [[{SOURCES}]]" if setting.where else f"write --training.{name}"
+        return f"{setting} is a key of [training], not of a source: {remedy}"
     meant = _meant(name)
     hint = f", did you mean {meant}?" if meant else f": a source has {', '.join(source_keys())}"
-    return f"{one} is not a known key{hint}"
+    return f"{setting} is not a known key{hint}"
 
 
 def _wrong(names: set[Any], source: Setting, inside: Mapping[str, Setting]) -> Iterator[str]:
@@ -129,25 +129,25 @@ def several_datasets(key: str, wrong: Any) -> str:
     return f": for several datasets, {_IN_A_FILE}" if key == _DATASET and isinstance(wrong, list) else ""
 
 
-def one_form(file: Layer, flags: Layer) -> tuple[Layer, list[str]]:
+def choose_data_form(file: Layer, flags: Layer) -> tuple[Layer, list[str]]:
     """Return the file's layer without the data that flags replace, and notes.
 
     A flag that names the data in one form replaces the file's data in either form. The layer gets a problem for each
     key of a single dataset that then stands beside a mixture.
     """
-    mixed, notes = _mixture(file), []
+    mixed, notes = _has_mixture(file), []
     dropped: set[str] = set()
     if SOURCES in flags.given or _DATASET in flags.given:
         dropped = {key for key in file.given if key.startswith(SOURCES)}
         if mixed and SOURCES not in flags.given:
             notes.append(f"--{_DATASET} replaces {SOURCES} of the config: the run trains on that dataset alone")
-    if _mixture(flags):
+    if _has_mixture(flags):
         dropped |= set(_ONE_DATASET)
         if _DATASET in file.given:
             notes.append(f"--{SOURCES} replaces {_DATASET} = {value_text(file.given[_DATASET].value)} of the config")
-    kept = {key: one for key, one in file.given.items() if key not in dropped}
+    kept = {key: file_setting for key, file_setting in file.given.items() if key not in dropped}
     problems, given = list(file.problems), kept | flags.given
-    for key in _ONE_DATASET if _mixture(Layer(given)) else ():
+    for key in _ONE_DATASET if _has_mixture(Layer(given)) else ():
         # A file may spell out defaults, as one that began as reference.toml does.
         if key in flags.given or (key in given and given[key].value != keys()[key].default):
             remedy = "make it one more source" if key == _DATASET else "set it in each source that needs it"
@@ -158,5 +158,5 @@ def one_form(file: Layer, flags: Layer) -> tuple[Layer, list[str]]:
     return Layer(kept, problems), notes
 
 
-def _mixture(layer: Layer) -> bool:
+def _has_mixture(layer: Layer) -> bool:
     return SOURCES in layer.given and bool(layer.given[SOURCES].value)

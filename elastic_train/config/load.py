@@ -24,13 +24,13 @@ from elastic_train.config.errors import ConfigError, nearest
 from elastic_train.config.key_conditions import UNSUPPORTED
 from elastic_train.config.key_conditions import notes as notes_on_keys
 from elastic_train.config.keys import Key, Problem, keys, sections, value_text, without_values
-from elastic_train.config.layers import Layer, Setting, described, one_form, read_sources, several_datasets
+from elastic_train.config.layers import Layer, Setting, choose_data_form, described, read_sources, several_datasets
 from elastic_train.config.mixture import SOURCES, source_notes
 from elastic_train.config.model.checks import unbuildable
 from elastic_train.config.model.files import sizes_from_weights, vocabulary_from_tokenizer
 from elastic_train.config.optimizer_checks import optimizer_notes
 from elastic_train.config.outer_settings import outer_settings
-from elastic_train.config.path_keys import settled_paths
+from elastic_train.config.path_keys import resolve_paths
 from elastic_train.config.scheduler import host_list
 from elastic_train.config.scheduler.slurm_checks import slurm_notes
 from elastic_train.config.schema import RunConfig
@@ -100,28 +100,28 @@ def load_config(
     """Load and check a config.
 
     The flags in `overrides` (key name to text) override the file. torchft's variables in `environ` override both, as in
-    torchft. Paths are settled against the current folder: see `path_keys`. Raise a ConfigError with a line for each
+    torchft. Paths are resolved against the current folder: see `path_keys`. Raise a ConfigError with a line for each
     problem. A file that the user did not choose (`is_users`) gives way to the initial weights with its flavor.
-    `resumed` is the config.toml of the run that this one resumes, which settles holdout and outer optimizer. If this
-    machine does not see it, nothing is settled: a job's controller does that.
+    `resumed` is the config.toml of the run that this one resumes, which decides holdout and outer optimizer. If this
+    machine does not see it, nothing is inherited: a job's controller does that.
     """
     file, flags, environment = read_file(path), read_flags(overrides), read_environment(environ)
     switch = flags.given.get(SWITCH) or file.given.get(SWITCH)
     fault_tolerance = switch is not None and switch.value is True
     file, notes = resolve(file, fault_tolerance=fault_tolerance)
     flags, flag_notes = resolve(flags, fault_tolerance=fault_tolerance)
-    file, form_notes = one_form(file, flags)
+    file, form_notes = choose_data_form(file, flags)
     named = frozenset(keys().keys() & (file.given | flags.given))
     stored: dict[str, Any] | None = None if resumed is None else {}
     holdout_notes: list[str] = []
     if resumed is not None and (resumed.exists() if isinstance(resumed, StorePath) else os.path.exists(resumed)):
-        stored = {key: one.value for key, one in read_file(resumed).given.items()}
+        stored = {key: setting.value for key, setting in read_file(resumed).given.items()}
         file, holdout_notes = _with_holdout(file, flags, stored)
     configured = file.given | flags.given
     given = configured | environment.given
     problems = [*file.problems, *flags.problems, *environment.problems]
     chosen = {key for key in given if is_users or key != "model.flavor" or key in flags.given}
-    loaded = _checked(given, chosen, stored, problems)
+    loaded = _build_checked(given, chosen, stored, problems)
     config = loaded.config
     if fault_tolerance and _SYNC_EVERY not in given:
         notes.append(
@@ -145,30 +145,33 @@ def load_config(
 
 def _with_holdout(file: Layer, flags: Layer, resumed: Mapping[str, Any]) -> tuple[Layer, list[str]]:
     """Return the file's settings with the resumed run's holdout, on which the order of its data depends, and notes."""
-    share, values = resumed.get(_HOLDOUT, 0.0), {key: one.value for key, one in (file.given | flags.given).items()}
+    share, values = (
+        resumed.get(_HOLDOUT, 0.0),
+        {key: setting.value for key, setting in (file.given | flags.given).items()},
+    )
     if _HOLDOUT in flags.given or share == values.get(_HOLDOUT, 0.0):
         return file, []
-    settled = {_HOLDOUT: Setting(share, _HOLDOUT)}
+    inherited = {_HOLDOUT: Setting(share, _HOLDOUT)}
     note = f"{_HOLDOUT} = {value_text(share)}, as in the resumed run: the order of its data depends on it"
     if not share and values.get(_EVALUATES, True) is True:
         # Without the holdout, evaluations would fall to the default dataset, which the config did not ask for.
         evaluates = names_dataset(values) or (resumed.get(_EVALUATES) is True and not names_dataset(resumed))
-        settled[_EVALUATES] = Setting(evaluates, _EVALUATES)
+        inherited[_EVALUATES] = Setting(evaluates, _EVALUATES)
         if not evaluates and _EVALUATES not in flags.given:
             note += ". For a held-out loss, set validation.dataset"
-    return replace(file, given=file.given | settled), [note]
+    return replace(file, given=file.given | inherited), [note]
 
 
-def _checked(
+def _build_checked(
     given: Mapping[str, Setting], chosen: Collection[str], resumed: Mapping[str, Any] | None, earlier: list[str]
 ) -> Loaded:
-    """Return the final config, with notes on the values that were settled. Raise ConfigError with all problems."""
+    """Return the final config, with notes on the values that were derived. Raise ConfigError with all problems."""
     beyond = list(_beyond_limits(given))
     config, wrong = _build(given)
     if config is None or beyond:
         raise _refusal([*earlier, *beyond, *wrong])
     adjusted = adapted(config, given)
-    paths, problems = settled_paths(config)
+    paths, problems = resolve_paths(config)
     values: dict[str, Any] = paths | {change.key: change.value for change in adjusted}
     try:
         values[_HOSTS] = host_list.expand(config.scheduler.hosts)
@@ -191,7 +194,7 @@ def _checked(
     if config is not None:
         problems += check(config)
     if config is None or earlier or wrong or problems:
-        raise _refusal([*earlier, *wrong, *(_placed(problem, given) for problem in problems)])
+        raise _refusal([*earlier, *wrong, *(_with_origin(problem, given) for problem in problems)])
     return Loaded(config, tuple(notes), outer.note, tuple(outer.values))
 
 
@@ -206,7 +209,7 @@ def _visible(problem: str) -> str:
     """Return a problem as one line of limited length, with control characters and invisible ones as escapes."""
     if len(problem) > _MAX_LINE:
         problem = f"{problem[: _MAX_LINE // 2]} ... {problem[-_MAX_LINE // 2 :]}"
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in problem)
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in problem)
 
 
 def read_file(path: Location) -> Layer:
@@ -215,11 +218,11 @@ def read_file(path: Location) -> Layer:
         tables, lines = toml_text.read_toml(path)
     except ConfigError as error:
         raise _refusal([str(error)]) from None
-    layer, places = Layer(), {name: f"{path}:{line}" for name, line in lines.items()}
+    layer, origins = Layer(), {name: f"{path}:{line}" for name, line in lines.items()}
     for key, value in _flatten(tables, ""):
-        where = places.get(key, str(path))
+        where = origins.get(key, str(path))
         if key == SOURCES:
-            layer.add(read_sources(Setting(value, key, where), places))
+            layer.add(read_sources(Setting(value, key, where), origins))
         elif key in keys() or key in RENAMED or key in REMOVED:
             layer.given[key] = Setting(_listed(key, value), key, where)
         elif key in sections():
@@ -249,13 +252,13 @@ def read_flags(flags: Mapping[str, str]) -> Layer:
 def unknown(key: str, *, is_section: bool = False) -> str:
     """Return the error message for an unknown name."""
     if is_section:
-        found = nearest(key, sections())
-        return f"[{key}] is not a known section" + (f", did you mean [{found}]?" if found else "")
+        suggestion = nearest(key, sections())
+        return f"[{key}] is not a known section" + (f", did you mean [{suggestion}]?" if suggestion else "")
     if known := old_name_error(key):
         return known
     # Never suggest an unsupported key, however similar its name.
-    found = nearest(key, [name for name in keys() if name not in UNSUPPORTED])
-    return f"{key} is not a known key" + (f", did you mean {found}?" if found else "")
+    suggestion = nearest(key, [name for name in keys() if name not in UNSUPPORTED])
+    return f"{key} is not a known key" + (f", did you mean {suggestion}?" if suggestion else "")
 
 
 def _flatten(table: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, Any]]:
@@ -379,14 +382,14 @@ def resolve(layer: Layer, *, fault_tolerance: bool) -> tuple[Layer, list[str]]:
             notes.append(f"{alias} = {value_text(source.value)} is taken as {key} = {value_text(meant.value)}")
     if old:
         notes.append(f"names of another torchtitan release are taken as those of today: {', '.join(old)}")
-    problems += _without_removed(given)
+    problems += _pop_removed(given)
     if _MODULE in given and given[_MODULE].value == FAULT_TOLERANCE_MODULE:
         # It makes [fault_tolerance] known to torchtitan, and that section is known here.
         del given[_MODULE]
     return Layer(given, problems), notes
 
 
-def _without_removed(given: dict[str, Setting]) -> list[str]:
+def _pop_removed(given: dict[str, Setting]) -> list[str]:
     """Remove the keys that torchtitan no longer has, and return their problems."""
     problems = []
     for name in [name for name in REMOVED if name in given]:
@@ -422,25 +425,25 @@ def _build(given: Mapping[str, Setting]) -> tuple[RunConfig | None, list[str]]:
 
 def _beyond_limits(given: Mapping[str, Setting]) -> Iterator[str]:
     """Yield a problem for each value that would overflow later, or that the stored config could not hold."""
-    for key, one in given.items():
-        if isinstance(one.value, int) and not -(2**63) <= one.value < 2**63:
+    for key, setting in given.items():
+        if isinstance(setting.value, int) and not -(2**63) <= setting.value < 2**63:
             wanted = "an integer of at most 64 bits"
-        elif key.endswith("_s") and isinstance(one.value, int | float) and 2**63 <= float(one.value) < math.inf:
+        elif key.endswith("_s") and isinstance(setting.value, int | float) and 2**63 <= float(setting.value) < math.inf:
             wanted = "fewer than 2^63 seconds"
-        elif isinstance(one.value, str) and len(one.value) > MAX_STRING:
+        elif isinstance(setting.value, str) and len(setting.value) > MAX_STRING:
             wanted = f"at most {MAX_STRING:,} characters"
-        elif toml_text.NOT_UTF8.search(value_text(one.value)):
+        elif toml_text.NOT_UTF8.search(value_text(setting.value)):
             wanted = "UTF-8 text"
         else:
             continue
-        yield f"{one} wants {wanted}, got {described(without_values(key, one.value))}"
+        yield f"{setting} wants {wanted}, got {described(without_values(key, setting.value))}"
 
 
 def _inside(path: str, built: Mapping[str, Any]) -> list[str]:
     return [name for name in built if name.startswith(f"{path}.")]
 
 
-def _placed(problem: Problem, given: Mapping[str, Setting]) -> str:
+def _with_origin(problem: Problem, given: Mapping[str, Setting]) -> str:
     """Prefix a problem with the source of its first key that was set: file and line, flag or variable."""
     source = next((given[key] for key in problem.keys if key in given), None)
     return f"{source.where or source.name}: {problem.text}" if source else problem.text

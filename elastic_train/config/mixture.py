@@ -65,7 +65,7 @@ def _details(source: SourceConfig, sources: Sequence[SourceConfig]) -> str:
 
 
 def source_problems(config: RunConfig) -> Iterator[Problem]:
-    """Yield the problems between the sources of a mixture. Their paths must be settled, so that a equals ./a."""
+    """Yield the problems between the sources of a mixture. Their paths must be resolved, so that a equals ./a."""
     first: dict[tuple[str, ...], str] = {}
     for section, source in training_sources(config).items():
         earlier = first.setdefault(tuple(getattr(source, name) for name in DATASET_FIELDS), section)
@@ -91,9 +91,9 @@ def _weights(config: RunConfig) -> Iterator[Problem]:
         if 0 < total < math.inf:
             continue
         key, when = ("weight_from_step", f" from step {step}") if step else ("weight", "")
-        what = "too large to add up: write smaller ones" if total else "all 0: give at least one source more"
+        fault = "too large to add up: write smaller ones" if total else "all 0: give at least one source more"
         yield Problem(
-            (*(f"{section}.{key}" for section in changes[step]), SOURCES), f"the weights of {SOURCES}{when} are {what}"
+            (*(f"{section}.{key}" for section in changes[step]), SOURCES), f"the weights of {SOURCES}{when} are {fault}"
         )
         return
 

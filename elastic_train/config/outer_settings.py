@@ -82,8 +82,8 @@ def _inherited(chosen: Collection[str], resumed: Mapping[str, Any]) -> OuterSett
     values = {key: resumed[key] for key in open_keys if key in resumed}
     if not values.keys() & {_LR, _MOMENTUM}:
         return OuterSettings(values)
-    told = {key: value for key, value in values.items() if key != _NESTEROV or value != keys()[key].default}
-    return OuterSettings(values, f"as in the resumed run: {_text(told)}")
+    noted = {key: value for key, value in values.items() if key != _NESTEROV or value != keys()[key].default}
+    return OuterSettings(values, f"as in the resumed run: {_text(noted)}")
 
 
 def _text(values: Mapping[str, Any]) -> str:

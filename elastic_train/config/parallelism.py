@@ -82,7 +82,7 @@ def stage_count(config: RunConfig) -> int:
     if parallelism.module_fqns_per_model_part is not None:
         return len(parallelism.module_fqns_per_model_part)
     if parallelism.pipeline_parallel_layers_per_stage is not None:
-        return -(-_places(config) // parallelism.pipeline_parallel_layers_per_stage)
+        return -(-_layer_slots(config) // parallelism.pipeline_parallel_layers_per_stage)
     return parallelism.pipeline_parallel_degree * (2 if SCHEDULES[schedule_name(config)].loops else 1)
 
 
@@ -92,8 +92,8 @@ def stages(config: RunConfig) -> list[list[str]]:
     if parallelism.module_fqns_per_model_part is not None:
         return [[_FORMER_NAMES.get(name, name) for name in part] for part in parallelism.module_fqns_per_model_part]
     first, *layers, norm, head = modules(config)
-    each, extra = divmod(_places(config), stage_count(config))
-    sizes = [each + (number < extra) for number in range(stage_count(config))]
+    per_stage, extra = divmod(_layer_slots(config), stage_count(config))
+    sizes = [per_stage + (number < extra) for number in range(stage_count(config))]
     sizes[0] -= parallelism.pipeline_parallel_first_stage_less_layers
     sizes[-1] -= parallelism.pipeline_parallel_last_stage_less_layers
     left = iter(layers)
@@ -109,8 +109,8 @@ def modules_of_ranks(config: RunConfig) -> list[list[str]]:
     turns = SCHEDULES[schedule_name(config)].turns
     ranks: list[list[str]] = [[] for _ in range(degree)]
     for number, names in enumerate(stages(config)):
-        lap, place = divmod(number, degree)
-        ranks[degree - 1 - place if turns and lap % 2 else place] += names
+        lap, rank = divmod(number, degree)
+        ranks[degree - 1 - rank if turns and lap % 2 else rank] += names
     return ranks
 
 
@@ -122,12 +122,12 @@ def kept_microbatches(config: RunConfig) -> int:
         return count
     if schedule.loops and not schedule.turns:
         # It goes forward through its stages in turn before the first microbatch comes back, each a part of its layers.
-        each = stage_count(config) // ranks
-        return min(count, -(-(2 * (ranks - 1) + (each - 1) * ranks + 1) // each))
+        stages_per_rank = stage_count(config) // ranks
+        return min(count, -(-(2 * (ranks - 1) + (stages_per_rank - 1) * ranks + 1) // stages_per_rank))
     return min(count, ranks)
 
 
-def _places(config: RunConfig) -> int:
+def _layer_slots(config: RunConfig) -> int:
     """Return the number of layers to distribute, counting in the embedding and the output layer."""
     parallelism = config.parallelism
     return (
@@ -137,7 +137,7 @@ def _places(config: RunConfig) -> int:
     )
 
 
-def parallelism(config: RunConfig) -> Iterator[Problem]:
+def parallelism_problems(config: RunConfig) -> Iterator[Problem]:
     """Yield what is wrong with the degrees of one replica."""
     setting = partial(setting_text, config)
     degrees, procs = config.parallelism, config.orchestrator.procs_per_replica
@@ -173,8 +173,8 @@ def parallelism(config: RunConfig) -> Iterator[Problem]:
         )
     tensor, context = degrees.tensor_parallel_degree, degrees.context_parallel_degree
     undivided = [
-        f"{count} {what}"
-        for count, what in ((shape.heads, "heads"), (shape.kv_heads, "key-value heads"))
+        f"{count} {noun}"
+        for count, noun in ((shape.heads, "heads"), (shape.kv_heads, "key-value heads"))
         if count % tensor
     ]
     if undivided:
@@ -362,12 +362,12 @@ def _microbatches(config: RunConfig, schedule: Schedule) -> Iterator[Problem]:
         "parallelism.pipeline_parallel_microbatch_size",
         "parallelism.pipeline_parallel_schedule",
     )
-    made = f"{setting(keys[0])} makes {count} microbatches of {setting(keys[1])}"
+    finding = f"{setting(keys[0])} makes {count} microbatches of {setting(keys[1])}"
     if schedule.needs_full_pipeline and count < stage_count(config):
-        yield Problem(keys, f"{made}, and {setting(keys[2])} needs one for each of {stage_count(config)} stages")
+        yield Problem(keys, f"{finding}, and {setting(keys[2])} needs one for each of {stage_count(config)} stages")
     rounds = max(1, count // ranks)
     if schedule.deals_in_rounds and count % rounds:
-        yield Problem(keys, f"{made}, and {setting(keys[2])} needs a multiple of {ranks}, the ranks of the pipeline")
+        yield Problem(keys, f"{finding}, and {setting(keys[2])} needs a multiple of {ranks}, the ranks of the pipeline")
 
 
 def compiles_model(config: RunConfig) -> bool:

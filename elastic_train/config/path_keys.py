@@ -1,4 +1,4 @@
-"""Settles the keys that are paths, so that the current folder, ``~`` and links change nothing later.
+"""Resolves the keys that are paths, so that the current folder, ``~`` and links change nothing later.
 
 A path is changed only as far as this machine can know its meaning. See "Paths" in docs/configuration.md.
 """
@@ -37,7 +37,7 @@ _VARIABLE = re.compile(r"\$[A-Za-z_{]")
 class _Rule(NamedTuple):
     role: Literal["data", "file", "program", "output", "below_run"]
     schedulers: tuple[str, ...] = _SAME_PATHS
-    """The schedulers with which the key names a place on this machine."""
+    """The schedulers with which the key names a path on this machine."""
     resolves_links: bool = False
 
 
@@ -69,23 +69,23 @@ _RULES: Mapping[str, _Rule] = {
 }
 
 
-def settled_paths(config: RunConfig) -> tuple[dict[str, Any], list[Problem]]:
-    """Return the new values of the paths that change, by key, and the problems of those that name no place."""
+def resolve_paths(config: RunConfig) -> tuple[dict[str, Any], list[Problem]]:
+    """Return the new values of the paths that change, by key, and the problems of the invalid ones."""
     problems = []
 
-    def settle(key: str, written: str, name: str) -> str:
+    def resolve(key: str, written: str, name: str) -> str:
         try:
-            return _settled(key, written, config.scheduler.kind)
+            return _resolve_path(key, written, config.scheduler.kind)
         except ConfigError as error:
             problems.append(Problem((name,), f"{name} = {value_text(without_secrets(written))} {error}"))
             return written
 
-    values: dict[str, Any] = {key: settle(key, value_of(config, key), key) for key in _RULES}
+    values: dict[str, Any] = {key: resolve(key, value_of(config, key), key) for key in _RULES}
     values[SOURCES] = tuple(
         replace(
             source,
-            dataset=settle("training.dataset", source.dataset, f"{SOURCES}[{number}].dataset"),
-            dataset_path=settle("training.dataset_path", source.dataset_path, f"{SOURCES}[{number}].dataset_path"),
+            dataset=resolve("training.dataset", source.dataset, f"{SOURCES}[{number}].dataset"),
+            dataset_path=resolve("training.dataset_path", source.dataset_path, f"{SOURCES}[{number}].dataset_path"),
         )
         for number, source in enumerate(config.training.sources)
     )
@@ -114,9 +114,9 @@ def _store_problems(config: RunConfig) -> Iterator[Problem]:
 
 def store_schemes(config: RunConfig) -> list[str]:
     """Return the schemes of the object stores that have a run's checkpoints, initial weights or data."""
-    mixed = [place for source in config.training.sources for place in (source.dataset, source.dataset_path)]
-    places = [*mixed, *(value_of(config, key) or "" for key in (*_ON_STORES, *_DATASETS))]
-    return [scheme for scheme in CLIENT_VARIABLES if any(place.startswith(f"{scheme}://") for place in places)]
+    mixed = [location for source in config.training.sources for location in (source.dataset, source.dataset_path)]
+    locations = [*mixed, *(value_of(config, key) or "" for key in (*_ON_STORES, *_DATASETS))]
+    return [scheme for scheme in CLIENT_VARIABLES if any(location.startswith(f"{scheme}://") for location in locations)]
 
 
 def is_same_value(config: RunConfig, key: str, stored: object) -> bool:
@@ -125,12 +125,12 @@ def is_same_value(config: RunConfig, key: str, stored: object) -> bool:
     if stored == value or key not in _RULES or not isinstance(stored, str):
         return bool(stored == value)
     try:
-        return bool(_settled(key, stored, config.scheduler.kind) == value)
+        return bool(_resolve_path(key, stored, config.scheduler.kind) == value)
     except ConfigError:
         return False
 
 
-def _settled(key: str, written: str, scheduler: str) -> str:
+def _resolve_path(key: str, written: str, scheduler: str) -> str:
     rule = _RULES[key]
     is_name = key.endswith(".dataset") and (written == "stdlib" or written.lower() in _TORCHTITAN_DATASETS)
     if not written or written == keys()[key].default or is_name:
@@ -160,18 +160,18 @@ def _settled(key: str, written: str, scheduler: str) -> str:
         # It is a name on the hub, or exists only on other hosts, or is refused later in the user's own spelling.
         return path
     try:
-        place = str(_absolute(Path(path), resolves_links=rule.resolves_links and scheduler in _HERE))
+        location = str(_absolute(Path(path), resolves_links=rule.resolves_links and scheduler in _HERE))
     except FileNotFoundError:
         raise ConfigError("is relative to the current folder, which was deleted: change to one that exists") from None
-    return written if NOT_UTF8.search(place) else place
+    return written if NOT_UTF8.search(location) else location
 
 
 def parse_data_url(url: str, key: str) -> StorePath:
     """Return the file or folder that the URL of a dataset names. Raises as ``parse_url`` does."""
-    place = parse_url(url.replace("*", "x"))
+    location = parse_url(url.replace("*", "x"))
     if "*" in url:
         raise ValueError(f"is a pattern: set it to the folder, and {key.rpartition('.')[2]}_files to the pattern")
-    return place
+    return location
 
 
 def names_data(path: str) -> bool:

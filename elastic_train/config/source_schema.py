@@ -62,14 +62,14 @@ class SourceConfig:
 
     def table(self) -> dict[str, Any]:
         """Return it as a config writes it: the weight, and the other keys that differ from their defaults."""
-        values = {each.name: getattr(self, each.name) for each in fields(self)}
-        table = {each.name: values[each.name] for each in fields(self) if values[each.name] != each.default}
+        values = {field.name: getattr(self, field.name) for field in fields(self)}
+        table = {field.name: values[field.name] for field in fields(self) if values[field.name] != field.default}
         table.pop("weight_from_step", None)
         later = {str(step): weight for step, weight in self.weight_from_step}
         return table | {"weight": self.weight} | ({"weight_from_step": later} if later else {})
 
 
-DATASET_FIELDS = tuple(each.name for each in fields(SourceConfig) if each.name.startswith("dataset"))
+DATASET_FIELDS = tuple(field.name for field in fields(SourceConfig) if field.name.startswith("dataset"))
 """The keys that say what is read. [training] has them too, for a run with one dataset."""
 
 Sources = Annotated[tuple[SourceConfig, ...], Field(strict=False)]

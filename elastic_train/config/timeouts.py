@@ -10,76 +10,84 @@ from typing import NamedTuple
 from elastic_train.config.keys import Problem, keys, setting_text, value_of
 from elastic_train.config.schema import RunConfig
 
-# The first timeout must expire before the second, or it never takes effect.
-ORDER: tuple[tuple[str, str, str], ...] = (
-    (
+
+class TimeoutOrder(NamedTuple):
+    """The keys of two timeouts. The first must expire before the second, or it never takes effect."""
+
+    shorter: str
+    longer: str
+    reason: str
+
+
+ORDER: tuple[TimeoutOrder, ...] = (
+    TimeoutOrder(
         "lighthouse.quorum_tick_ms",
         "lighthouse.heartbeat_timeout_ms",
         "the Lighthouse must look more often than replicas may be silent",
     ),
-    (
+    TimeoutOrder(
         "lighthouse.heartbeat_timeout_ms",
         "lighthouse.join_timeout_ms",
         "a dead replica must be known as dead before a quorum stops waiting for it",
     ),
-    (
+    TimeoutOrder(
         "lighthouse.join_timeout_ms",
         "diloco.quorum_timeout_s",
         "a request for a quorum must outlast the wait for stragglers",
     ),
-    (
+    TimeoutOrder(
         "lighthouse.silence_timeout_s",
         "diloco.quorum_timeout_s",
         "a Lighthouse that hangs must be replaced while replicas still wait for it",
     ),
-    (
+    TimeoutOrder(
         "diloco.connect_timeout_s",
         "diloco.quorum_timeout_s",
         "a request for a quorum includes the connection",
     ),
-    (
+    TimeoutOrder(
         "diloco.timeout_s",
         "recovery.hang_timeout_s",
         "a sync that fails is tried again, but a process that hangs is ended",
     ),
-    (
+    TimeoutOrder(
         "recovery.hang_timeout_s",
         "comm.train_timeout_seconds",
         "the rank that hangs must be ended, not the ranks of its replica that wait for it",
     ),
-    (
+    TimeoutOrder(
         "recovery.hang_timeout_s",
         "lighthouse.join_timeout_ms",
         "a replica that hangs but still sends heartbeats must be ended while a quorum waits for it",
     ),
-    (
+    TimeoutOrder(
         "recovery.hang_timeout_s",
         "recovery.first_step_hang_timeout_s",
         "the first inner step is a step that also warms up and compiles",
     ),
-    (
+    TimeoutOrder(
         "recovery.silence_timeout_s",
         "recovery.hang_timeout_s",
         "a process that has stopped must be found before it counts as hanging",
     ),
-    (
+    TimeoutOrder(
         "peer_ckpt.timeout_s",
         "recovery.start_hang_timeout_s",
         "a replica must not be ended while it still may receive its state",
     ),
-    (
+    TimeoutOrder(
         "peer_ckpt.idle_timeout_s",
         "peer_ckpt.timeout_s",
         "another donor must get the time to take over",
     ),
-    (
+    TimeoutOrder(
         "debug.min_step_s",
         "recovery.hang_timeout_s",
         "a step must not count as hanging",
     ),
 )
 
-_WITH_VALIDATION = (
+_WITH_VALIDATION = TimeoutOrder(
     "recovery.evaluate_hang_timeout_s",
     "lighthouse.join_timeout_ms",
     "a replica that hangs in an evaluation but still sends heartbeats must be ended while a quorum waits for it",
@@ -103,7 +111,7 @@ class Adapted(NamedTuple):
 def adapted_timeouts(config: RunConfig, chosen: Collection[str]) -> list[Adapted]:
     """Return new values for defaults that contradict the ``chosen`` keys; none if a conflict would remain."""
     order = _order(config)
-    seconds = {key: _seconds(config, key) for pair in order for key in pair[:2]}
+    seconds = {key: _seconds(config, key) for pair in order for key in (pair.shorter, pair.longer)}
     lowered: dict[str, str] = {}
     raised: dict[str, str] = {}
     for _ in order:
@@ -122,7 +130,7 @@ def adapted_timeouts(config: RunConfig, chosen: Collection[str]) -> list[Adapted
     return [Adapted(key, _in_its_unit(key, seconds[key]), reason) for key, reason in (lowered | raised).items()]
 
 
-def timeouts(config: RunConfig) -> Iterator[Problem]:
+def timeout_problems(config: RunConfig) -> Iterator[Problem]:
     """Yield the timeouts that contradict each other."""
     setting = partial(setting_text, config)
     for shorter, longer, why in _order(config):
@@ -154,7 +162,7 @@ def timeouts(config: RunConfig) -> Iterator[Problem]:
         )
 
 
-def _order(config: RunConfig) -> tuple[tuple[str, str, str], ...]:
+def _order(config: RunConfig) -> tuple[TimeoutOrder, ...]:
     return (*ORDER, _WITH_VALIDATION) if config.validation.enable or config.validation.holdout else ORDER
 
 

@@ -84,10 +84,10 @@ def parse(text: str) -> dict[str, Any]:
         TOMLDecodeError: it is not TOML.
     """
     bare, depth = _skeleton(text), 0
-    if found := _LONG_WORD.search(bare):
-        raise ConfigError(f"{found[0][:20]}... has more than {MAX_WORD} characters: shorten it, or put it in quotes")
-    if found := _LONG_NAME.search(bare):
-        raise ConfigError(f"the name with {found[0][:20]}... has more than {MAX_DEPTH} parts: write section.key")
+    if match := _LONG_WORD.search(bare):
+        raise ConfigError(f"{match[0][:20]}... has more than {MAX_WORD} characters: shorten it, or put it in quotes")
+    if match := _LONG_NAME.search(bare):
+        raise ConfigError(f"the name with {match[0][:20]}... has more than {MAX_DEPTH} parts: write section.key")
     for bracket in _BRACKET.findall(bare):
         depth += 1 if bracket in "[{" else -1
         if depth > MAX_DEPTH:
@@ -106,8 +106,8 @@ def lines_of_keys(text: str) -> dict[str, int]:
     last_of_array: dict[str, int] = {}
     for bare in _skeleton(text).split("\n"):
         written = text[start : start + len(bare)]
-        if not brackets and (found := _TABLE.match(bare)):
-            name = _plain(written[found.start(1) : found.end(1)])
+        if not brackets and (match := _TABLE.match(bare)):
+            name = _plain(written[match.start(1) : match.end(1)])
             lines.setdefault(name, number)
             outer, _, inner = name.rpartition(".")
             if bare.lstrip().startswith("[["):
@@ -117,8 +117,8 @@ def lines_of_keys(text: str) -> dict[str, int]:
                 name = f"{outer}[{last_of_array[outer]}].{inner}"
             lines.setdefault(name, number)
             table = f"{name}."
-        elif not brackets and (found := _KEY.match(bare)):
-            path = table + _plain(written[found.start(1) : found.end(1)])
+        elif not brackets and (match := _KEY.match(bare)):
+            path = table + _plain(written[match.start(1) : match.end(1)])
             while path:
                 lines.setdefault(path, number)
                 path = path.rpartition(".")[0]
@@ -130,7 +130,7 @@ def lines_of_keys(text: str) -> dict[str, int]:
 
 def _skeleton(text: str) -> str:
     """Return the text at the same length, with each string all quotes and each comment all spaces."""
-    return _STRING_OR_COMMENT.sub(lambda found: (" " if found[0][0] == "#" else '"') * len(found[0]), text)
+    return _STRING_OR_COMMENT.sub(lambda match: (" " if match[0][0] == "#" else '"') * len(match[0]), text)
 
 
 def _plain(dotted: str) -> str:
@@ -184,11 +184,11 @@ def _decoded(path: Location, content: bytes) -> str:
 def _not_toml(path: Location, text: str, complaint: str) -> str:
     if other := _other_format(path, text):
         return f"{path}: {other}"
-    at = _AT.search(complaint)
-    if at is None:
+    position = _AT.search(complaint)
+    if position is None:
         return f"{path}: this is not valid TOML: {complaint}"
-    cause = _cause(text.split("\n")[int(at[1]) - 1], int(at[2]) - 1, complaint)
-    return f"{path}:{at[1]}:{at[2]}: this is not valid TOML: {cause or _AT.sub('', complaint)}"
+    cause = _cause(text.split("\n")[int(position[1]) - 1], int(position[2]) - 1, complaint)
+    return f"{path}:{position[1]}:{position[2]}: this is not valid TOML: {cause or _AT.sub('', complaint)}"
 
 
 def _other_format(path: Location, text: str) -> str:

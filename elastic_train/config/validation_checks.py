@@ -11,7 +11,7 @@ from elastic_train.config.keys import Problem, keys, setting_text, value_of
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.torchtitan_schema import ValidationConfig
 
-_DATA_KEYS = tuple(f"validation.{each.name}" for each in fields(ValidationConfig) if each.name.startswith("dataset"))
+_DATA_KEYS = tuple(f"validation.{field.name}" for field in fields(ValidationConfig) if field.name.startswith("dataset"))
 
 
 def names_dataset(values: Mapping[str, Any]) -> bool:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import xxhash
 
@@ -25,7 +26,7 @@ SEQUENCES = 128
 text with the batch size and the ranks, so that the losses before and after a resume could not be compared."""
 
 FEW = 10_000
-"""Up to this many documents, chance alone would hold out none or far too much. They are counted out instead."""
+"""Up to this many documents, chance alone would hold out none or far too much. An exact number is chosen instead."""
 STORED_BUDGET = 1 << 31
 STREAMED_BUDGET = 1 << 28
 """Characters that a search reads of local data, and downloads of a stream."""
@@ -54,7 +55,7 @@ class Holdout:
     """How many the dataset has, if they are few. The next three fields are of that case."""
     hashes: frozenset[int] = frozenset()
     rows: tuple[int, ...] = ()
-    """Places of the held-out documents in the dataset's order."""
+    """Indices of the held-out documents in the dataset's order."""
     text_share: float = 0.0
 
     def holds(self, text: str) -> bool:
@@ -82,11 +83,11 @@ class Holdout:
 
     def _described(self, key: str) -> str:
         if self.documents is None:
-            what = f"about {100 * self.share:g} % of the documents of {key}"
+            amount = f"about {100 * self.share:g} % of the documents of {key}"
         else:
-            what = f"{len(self.rows)} of the {self.documents} documents of {key}"
-            what += f" ({100 * self.text_share:.2g} % of its text)"
-        return f"{KEY} keeps {what} out of training"
+            amount = f"{len(self.rows)} of the {self.documents} documents of {key}"
+            amount += f" ({100 * self.text_share:.2g} % of its text)"
+        return f"{KEY} keeps {amount} out of training"
 
 
 def choose(texts: Iterable[str], share: float, budget: int, key: str = _DATASET) -> Holdout:
@@ -110,52 +111,61 @@ def choose(texts: Iterable[str], share: float, budget: int, key: str = _DATASET)
     candidates = sorted(+chars)
     count, enough = max(1, round(share * len(candidates))), min(_ENOUGH_CHARS, _ENOUGH_SHARE * total)
     most = min(max(_MOST_SHARE, 2 * share) * total, total - 1)
-    chosen, held = set[int](), 0
+    chosen, held_out_chars = set[int](), 0
     for candidate in candidates:
-        if (len(chosen) < count or held < enough) and held + chars[candidate] <= most:
+        if (len(chosen) < count or held_out_chars < enough) and held_out_chars + chars[candidate] <= most:
             chosen.add(candidate)
-            held += chars[candidate]
-    if not chosen or held < min(_LEAST_CHARS, enough):
+            held_out_chars += chars[candidate]
+    if not chosen or held_out_chars < min(_LEAST_CHARS, enough):
         raise TooFewDocuments(
             f"{KEY} = {share:g} needs documents that training can spare, and {key} has only "
             f"{len(candidates)} different one{'s' * (len(candidates) != 1)}: divide the text into more files or "
             f"records, or set {KEY} = 0"
         )
-    rows = tuple(row for row, each in enumerate(hashes) if each in chosen)
-    return Holdout(share=share, documents=len(hashes), hashes=frozenset(chosen), rows=rows, text_share=held / total)
+    rows = tuple(row for row, text_hash in enumerate(hashes) if text_hash in chosen)
+    return Holdout(
+        share=share, documents=len(hashes), hashes=frozenset(chosen), rows=rows, text_share=held_out_chars / total
+    )
 
 
-def sample(places: Sequence[Iterable[str]], holdout: Holdout, budget: int, key: str = _DATASET) -> list[str]:
-    """Return held-out documents to evaluate on, each once: all of a small dataset, else some from every place.
+def sample(regions: Sequence[Iterable[str]], holdout: Holdout, budget: int, key: str = _DATASET) -> list[str]:
+    """Return held-out documents to evaluate on, each once: all of a small dataset, else some from every region.
 
     Args:
-        places: the dataset's texts from several places that are spread over it.
+        regions: the dataset's texts from several regions that are spread over it.
         budget: about how many characters to read in all. Few documents are all read.
         key: the config key that names the dataset.
 
     Raises:
         EnvironmentProblem: there is none.
     """
-    found: dict[int, str] = {}
-    for place in places:
+    texts_by_hash: dict[int, str] = {}
+    for region in regions:
         read = kept = 0
-        for text in place:
+        for text in region:
             if holdout.holds(text) and text.strip():
-                found[_hash(text)] = text
+                texts_by_hash[_hash(text)] = text
                 kept += len(text)
             read += max(len(text), _RECORD_COST)
-            if holdout.documents is None and (read * len(places) > budget or kept * len(places) > _SAMPLE_CHARS):
+            if holdout.documents is None and (read * len(regions) > budget or kept * len(regions) > _SAMPLE_CHARS):
                 break
-    if not found:
+    if not texts_by_hash:
         raise EnvironmentProblem(
             f"{KEY} = {holdout.share:g} holds out none of the documents that were searched in {key}: raise "
             f"it, or set it to 0 and name held-out data in validation.dataset"
         )
-    return [found[each] for each in sorted(found)]
+    return [texts_by_hash[text_hash] for text_hash in sorted(texts_by_hash)]
 
 
 def _hash(text: str) -> int:
     return xxhash.xxh3_64_intdigest(text.strip().encode(errors="surrogatepass"))
+
+
+class SequenceSplit(NamedTuple):
+    """The sequences of token files, by their indices in a fixed shuffled order."""
+
+    held_out: range
+    trained: range
 
 
 def sequences_in(tokens: int, seq_len: int) -> int:
@@ -163,20 +173,20 @@ def sequences_in(tokens: int, seq_len: int) -> int:
     return max(1, -(-(tokens - 1) // seq_len))
 
 
-def split_sequences(source: Source, tokens: int, seq_len: int) -> tuple[range, range]:
-    """Return the held-out sequences and the others, by their places in a fixed shuffled order.
+def split_sequences(source: Source, tokens: int, seq_len: int) -> SequenceSplit:
+    """Return the held-out sequences and the others.
 
     Raises:
         TooFewDocuments: none would be left to train on.
     """
     count = sequences_in(tokens, seq_len)
-    held = max(1, round(source.holdout * count)) if source.holdout else 0
-    if held >= count:
+    held_out = max(1, round(source.holdout * count)) if source.holdout else 0
+    if held_out >= count:
         raise TooFewDocuments(
             f"{KEY} = {source.holdout:g} leaves none of the {tokens:,} tokens of {source.subject} to train on, in "
             f"sequences of {seq_len:,}: add data, or set {KEY} = 0"
         )
-    return range(held), range(held, count)
+    return SequenceSplit(range(held_out), range(held_out, count))
 
 
 def holdout_note(source: Source) -> str:

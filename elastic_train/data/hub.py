@@ -35,10 +35,12 @@ _TRANSIENT_ERRORS = (
 )
 
 
-def patiently(source: str, read: Callable[[], T], *, patient: bool = True, first_pause_s: float = FIRST_PAUSE_S) -> T:
+def read_with_retries(
+    source: str, read: Callable[[], T], *, patient: bool = True, first_pause_s: float = FIRST_PAUSE_S
+) -> T:
     """Retry ``read`` with exponential backoff until it succeeds.
 
-    Meanwhile this rank counts as waiting for ``source`` and not as hanging (``ReadMonitor.remote``).
+    Meanwhile this rank counts as waiting for ``source`` and not as hanging (``ReadMonitor.wait_for_remote``).
 
     Args:
         source: name of the dataset, for events.
@@ -56,10 +58,10 @@ def patiently(source: str, read: Callable[[], T], *, patient: bool = True, first
             try:
                 return read()
             except Exception as error:
-                trouble = _transient(error)
-                if not patient or trouble is None:
+                transient_error = _transient(error)
+                if not patient or transient_error is None:
                     raise
-                read_monitor.current().report_retry(source, reason_of(trouble))
+                read_monitor.current().report_retry(source, reason_of(transient_error))
             # Add jitter, so that readers that failed together do not retry together.
             time.sleep(pause * random.uniform(0.5, 1.0))
             pause = min(2 * pause, _LONGEST_PAUSE_S)
@@ -77,12 +79,12 @@ def revision_of(dataset: str, key: str = "training.dataset") -> str:
         return huggingface_hub.HfApi().dataset_info(dataset, timeout=_REQUEST_TIMEOUT_S).sha or ""
     except RepositoryNotFoundError as error:
         # This includes gated datasets.
-        raise EnvironmentProblem(missing(dataset, key)) from error
+        raise EnvironmentProblem(missing_dataset_message(dataset, key)) from error
     except (HfHubHTTPError, *_TRANSIENT_ERRORS):
         return ""
 
 
-def missing(dataset: str, key: str) -> str:
+def missing_dataset_message(dataset: str, key: str) -> str:
     """Return the error message for a dataset that the hub does not have for this user."""
     return (
         f'{key} "{dataset}" is neither a path nor a dataset that the hub has for you: '
@@ -111,11 +113,11 @@ def _transient(error: BaseException) -> BaseException | None:
     if huggingface_hub.is_offline_mode():
         return None
     errors = list(_chain(error))
-    answers = [(each, status) for each in errors if (status := _status(each)) is not None]
-    if answers:
-        passes = all(status >= 500 or status in _TRANSIENT_STATUS for _, status in answers)
-        return answers[0][0] if passes else None
-    return next((each for each in errors if isinstance(each, _TRANSIENT_ERRORS)), None)
+    statuses = {index: status for index, cause in enumerate(errors) if (status := _status(cause)) is not None}
+    if statuses:
+        is_transient = all(status >= 500 or status in _TRANSIENT_STATUS for status in statuses.values())
+        return errors[min(statuses)] if is_transient else None
+    return next((cause for cause in errors if isinstance(cause, _TRANSIENT_ERRORS)), None)
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:

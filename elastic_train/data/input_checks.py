@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
+from typing import NamedTuple
 
 from elastic_train.config import EnvironmentProblem, RunConfig, ValidationConfig
 from elastic_train.config.mixture import training_sources
@@ -19,7 +20,8 @@ from elastic_train.config.model.schema import ModelConfig, shape_of
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.files.conversations import ROLES, messages_of, read_conversations
-from elastic_train.data.files.token_files import check_token_files, describe
+from elastic_train.data.files.token_files import check_token_files
+from elastic_train.data.files.token_formats import describe
 from elastic_train.data.holdout import Holdout, choose, holdout_note, split_sequences
 from elastic_train.data.selection import VALIDATION, listed
 from elastic_train.data.sources import (
@@ -47,6 +49,15 @@ _PREVIEW_ROWS = 256
 _NAMED_FILES = 3
 _NAMED_OVERLAPS = 4
 _ENGLISH = "The quick brown fox jumps over the lazy dog, and then it reads 3 books about the history of the world."
+
+
+class _Overlap(NamedTuple):
+    """Two training sources that read the same data."""
+
+    earlier_key: str
+    later_key: str
+    shared: str
+    """The names of that data."""
 
 
 def check_inputs(config: RunConfig, *, resumes: bool = False) -> list[str]:
@@ -81,7 +92,7 @@ def sections_read(config: RunConfig) -> dict[str, SourceConfig | ValidationConfi
 
 
 def preview_holdout(config: RunConfig, training: Source) -> Holdout:
-    """Return what will be held out, without converting anything. Only small local documents are counted out here.
+    """Return what will be held out, without converting anything. Only small local documents are chosen exactly here.
 
     Raises:
         EnvironmentProblem: it has too few documents or tokens, or a file cannot be read.
@@ -113,7 +124,11 @@ def source_warnings(config: RunConfig, sources: Sequence[Source]) -> list[str]:
     """Return the names on the hub that may be mistyped paths, and the training sources that read the same data."""
     notes = [note for source in sources if (note := mistyped_path_warning(source))]
     # A resumed run must keep a source that it no longer reads.
-    read = {section for section, each in training_sources(config).items() if any(dict(each.weights).values())}
+    read = {
+        section
+        for section, source_config in training_sources(config).items()
+        if any(dict(source_config.weights).values())
+    }
     training = [source for source in sources if source.selection.section in read]
     overlaps = [*_shared_files(training), *_shared_streams(training)]
     remedy = "unless that is meant, remove one, or narrow it with dataset_files or dataset_split"
@@ -126,7 +141,7 @@ def source_warnings(config: RunConfig, sources: Sequence[Source]) -> list[str]:
     return notes
 
 
-def _shared_files(sources: Sequence[Source]) -> Iterator[tuple[str, str, str]]:
+def _shared_files(sources: Sequence[Source]) -> Iterator[_Overlap]:
     """For each source with files of an earlier one, yield both keys and those files. The time is linear in files."""
     # Links share size and time, and resolving every path of a large dataset would be slow.
     stamps = Counter(stamp for source in sources for stamp in {(file.size, file.modified_ns) for file in source.files})
@@ -135,23 +150,23 @@ def _shared_files(sources: Sequence[Source]) -> Iterator[tuple[str, str, str]]:
         key, shared = source.selection.key, defaultdict[str, list[str]](list)
         for file in source.files:
             if stamps[file.size, file.modified_ns] > 1:
-                path = os.path.realpath(file.place(source.path))
+                path = os.path.realpath(file.path_in(source.path))
                 # Another column of the same file is other data.
                 if (first := readers.setdefault((path, source.selection.column), key)) != key:
                     shared[first].append(os.path.basename(path))
         for first, names in islice(shared.items(), 1):
-            yield first, key, listed(names, _NAMED_FILES)
+            yield _Overlap(first, key, listed(names, _NAMED_FILES))
 
 
-def _shared_streams(sources: Sequence[Source]) -> Iterator[tuple[str, str, str]]:
+def _shared_streams(sources: Sequence[Source]) -> Iterator[_Overlap]:
     """Yield the same for datasets that are not local, as far as names show."""
     alike = defaultdict[tuple[str, ...], list[Source]](list)
     for source in sources:
         if not source.is_local:
-            part = source.selection
-            earlier = alike[source.name, part.subset, part.files, part.column]
+            selection = source.selection
+            earlier = alike[source.name, selection.subset, selection.files, selection.column]
             if first := next((other for other in earlier if _shared(other, source)), None):
-                yield first.selection.key, part.key, source.name
+                yield _Overlap(first.selection.key, selection.key, source.name)
             earlier.append(source)
 
 
@@ -186,16 +201,18 @@ def _shared(training: Source, validation: Source) -> str:
         stamps = {(file.size, file.modified_ns) for file in validation.files}
         ours, theirs = (
             {
-                os.path.realpath(file.place(source.path))
+                os.path.realpath(file.path_in(source.path))
                 for file in source.files
                 if (file.size, file.modified_ns) in stamps
             }
             for source in (training, validation)
         )
         return listed(map(os.path.basename, sorted(ours & theirs)), _NAMED_FILES)
-    one, other = training.selection, validation.selection
-    splits = {one.split or "train", other.split or "train"}
-    same_part = (one.subset, one.files) == (other.subset, other.files) and (len(splits) == 1 or "all" in splits)
+    trained, evaluated = training.selection, validation.selection
+    splits = {trained.split or "train", evaluated.split or "train"}
+    same_part = (trained.subset, trained.files) == (evaluated.subset, evaluated.files) and (
+        len(splits) == 1 or "all" in splits
+    )
     return training.name if same_part and (training.name, training.path) == (validation.name, validation.path) else ""
 
 
@@ -283,14 +300,14 @@ def _check_conversations(source: Source, hf_assets_path: str, seq_len: int) -> l
     for path in spread_files(source, _TRIAL_FILES):
         for number, stored in islice(read_conversations(path, source.kind, source.selection), _TRIAL_RECORDS):
             try:
-                ids, counts = encoder.conversation(stored)
+                ids, loss_mask = encoder.conversation(stored)
             except ValueError as error:
                 raise EnvironmentProblem(
                     f"{path}, record {number}: {error}; change the record, or the template in {folder}"
                 ) from error
             lengths.append(len(ids))
             roles.update(message["role"] for message in messages_of(stored))
-            has_answer = has_answer or any(counts)
+            has_answer = has_answer or any(loss_mask)
     if lengths and not has_answer:
         remedy = (
             f"check that the chat template in {folder} prints the answers"

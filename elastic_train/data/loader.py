@@ -30,13 +30,11 @@ from elastic_train.data.holdout import SEQUENCES
 from elastic_train.data.mixing import choose_source, shares_at
 from elastic_train.data.position import PositionTable, ShardPosition, owners
 from elastic_train.data.read_ahead import ReadAhead
-from elastic_train.data.run_data import RunData, found_data
+from elastic_train.data.run_data import RunData, find_data
 from elastic_train.data.sample_log import SampleLog
 from elastic_train.data.shards.opening import Samples, ShardSamples, open_source
 from elastic_train.data.shards.packing import Sample, empty_sample
-from elastic_train.data.sources import STDLIB, DataError, Source
-
-__all__ = ["Batch", "DataError", "ElasticDataLoader", "PositionTable", "ShardPosition"]
+from elastic_train.data.sources import STDLIB, Source
 
 Batch = tuple[dict[str, torch.Tensor], torch.Tensor]
 
@@ -62,11 +60,20 @@ class _Draw(NamedTuple):
     """The sample's source, if it is the first beyond the reader's part of the first epoch."""
 
 
-class _Ready(NamedTuple):
+class _ReadyBatch(NamedTuple):
     draws: list[_Draw]
     batch: Batch
     labels: int
-    """That count in the loss."""
+    """How many of its labels count in the loss."""
+
+
+class _QueuedShard(NamedTuple):
+    """A shard in its source's heap. The fields compare in this order, so the least-read shard comes first."""
+
+    epoch: int
+    samples: int
+    shard: int
+    position: ShardPosition
 
 
 class _OwnShard:
@@ -80,15 +87,16 @@ class _OwnShard:
 
     def read(self, position: ShardPosition) -> tuple[Sample, ShardPosition] | None:
         """Return the sample at a position, and the position after it; None at the end."""
-        if (found := self.ahead.get(position)) is not None:
-            return found
+        if (result := self.ahead.get(position)) is not None:
+            return result
         if position != self._position:
             self._samples = self._open_at(position)
         # After an error the iterator has ended, and must be opened anew.
         self._position = None
-        if (found := next(self._samples, None)) is not None:
-            self.ahead[position], self._position = found, found[1]
-        return found
+        if (result := next(self._samples, None)) is not None:
+            self.ahead[position] = result
+            _, self._position = result
+        return result
 
 
 class ElasticDataLoader(BaseDataLoader):
@@ -168,9 +176,9 @@ class ElasticDataLoader(BaseDataLoader):
         self._retired: frozenset[int] = frozenset()
         self._shares = shares_at(self.sources, 1)
         self._ahead = (
-            ReadAhead[_Ready](-(-config.ahead // local_batch_size)) if config.ahead and config.infinite else None
+            ReadAhead[_ReadyBatch](-(-config.ahead // local_batch_size)) if config.ahead and config.infinite else None
         )
-        self._plan: Iterator[_Ready] | None = None
+        self._plan: Iterator[_ReadyBatch] | None = None
         self._log: SampleLog | None = None
         self.labels = 0
         """Labels that count in the loss, in all batches that it has handed out."""
@@ -178,11 +186,11 @@ class ElasticDataLoader(BaseDataLoader):
         self.on_repeat: Callable[[int], object] = lambda source: None
         """Called once with a source's number, when this reader begins to read its shards of it again."""
         self._committed = PositionTable.start(self._rows[-1].stop)
-        self._own: dict[int, ShardPosition] = {}
+        self._positions: dict[int, ShardPosition] = {}
         self._shards: dict[int, _OwnShard] = {}
         self._take_over(self._retired)
         for source, rows in enumerate(self._rows):
-            if self._infinite and self._own.keys().isdisjoint(rows):
+            if self._infinite and self._positions.keys().isdisjoint(rows):
                 raise self._nothing_to_read(source)
 
     @property
@@ -202,20 +210,20 @@ class ElasticDataLoader(BaseDataLoader):
 
     def positions(self) -> PositionTable:
         """Return the current positions of this reader's shards, and the committed positions of the others."""
-        return self._committed.replace(self._own)
+        return self._committed.replace(self._positions)
 
     def progress(self) -> list[SourceProgress]:
         """Return how much of each source all readers have committed."""
-        found, table = [], self._committed.rows
+        progress, table = [], self._committed.rows
         for opened, rows in zip(self._opened, self._rows, strict=True):
-            own = PositionTable(table[rows.start : rows.start + opened.filled])
-            tokens = own.samples * self._seq_len
+            source_table = PositionTable(table[rows.start : rows.start + opened.filled])
+            tokens = source_table.samples * self._seq_len
             if opened.tokens is None:
-                epochs = fmean(opened.shard_epochs(ShardPosition(*row)) for row in own.to_list())
+                epochs = fmean(opened.shard_epochs(ShardPosition(*row)) for row in source_table.to_list())
             else:
                 epochs = tokens / opened.tokens
-            found.append(SourceProgress(tokens, epochs, opened.tokens))
-        return found
+            progress.append(SourceProgress(tokens, epochs, opened.tokens))
+        return progress
 
     def set_step(self, step: int) -> None:
         """Mix the sources by the weights of this inner step from now on."""
@@ -238,9 +246,9 @@ class ElasticDataLoader(BaseDataLoader):
             ValueError: the table has another number of virtual shards.
         """
         self._check(table)
-        for shard, position in self._own.items():
+        for shard, position in self._positions.items():
             if position != table[shard]:
-                self._own[shard] = table[shard]
+                self._positions[shard] = table[shard]
                 self._shards[shard].ahead.clear()
                 self._plan = None
 
@@ -282,21 +290,21 @@ class ElasticDataLoader(BaseDataLoader):
 
         The last batch of finite data is filled up with labels that the loss ignores.
         """
-        while (ready := self._next()) is not None:
+        while (ready := self._next_batch()) is not None:
             for draw in ready.draws:
                 self._hand_out(draw)
             self.labels += ready.labels
-            yield self._pinned(ready.batch)
+            yield self._pin(ready.batch)
 
     def empty_batch(self) -> Batch:
         """Return a padding batch, which the loss ignores."""
-        return self._pinned(self._collate([]))
+        return self._pin(self._collate([]))
 
-    def _next(self) -> _Ready | None:
+    def _next_batch(self) -> _ReadyBatch | None:
         """Return the next batch; None at the end. After that, or an error, the next call plans anew."""
         plan, self._plan = self._plan, None
         if plan is None:
-            plan = self._batched(self._planned(dict(self._own), self._shares))
+            plan = self._make_batches(self._plan_draws(dict(self._positions), self._shares))
             if self._ahead is not None:
                 self._ahead.follow(plan)
         ready = next(plan, None) if self._ahead is None else self._ahead.take()
@@ -305,56 +313,60 @@ class ElasticDataLoader(BaseDataLoader):
 
     def _hand_out(self, draw: _Draw) -> None:
         """Move the position of a sample's shard."""
-        before = self._own[draw.shard]
+        before = self._positions[draw.shard]
         if self._log is not None:
             self._log.add(draw.shard, before.samples, draw.sample)
         self._shards[draw.shard].ahead.pop(before, None)
-        self._own[draw.shard] = draw.after
+        self._positions[draw.shard] = draw.after
         if draw.repeats is not None and draw.repeats not in self._repeating:
             self._repeating.add(draw.repeats)
             self.on_repeat(draw.repeats)
 
-    def _batched(self, draws: Iterator[_Draw]) -> Iterator[_Ready]:
-        while rows := list(islice(draws, self._batch_size)):
-            inputs, labels = self._collate([draw.sample for draw in rows])
-            yield _Ready(rows, (inputs, labels), int((labels != IGNORE_INDEX).sum()))
+    def _make_batches(self, draws: Iterator[_Draw]) -> Iterator[_ReadyBatch]:
+        while batch_draws := list(islice(draws, self._batch_size)):
+            inputs, labels = self._collate([draw.sample for draw in batch_draws])
+            yield _ReadyBatch(batch_draws, (inputs, labels), int((labels != IGNORE_INDEX).sum()))
 
-    def _planned(self, own: Mapping[int, ShardPosition], shares: tuple[float, ...]) -> Iterator[_Draw]:
+    def _plan_draws(self, positions: Mapping[int, ShardPosition], shares: tuple[float, ...]) -> Iterator[_Draw]:
         """Yield the samples that follow these positions. Each is of its source's least-read shard."""
 
-        def entry(source: int, shard: int, position: ShardPosition) -> tuple[int, int, int, ShardPosition]:
+        def entry(source: int, shard: int, position: ShardPosition) -> _QueuedShard:
             # No shard begins its next epoch before the others have ended theirs; the order of earlier releases did.
-            return 0 if self.sources[source].seed is None else position.epoch, position.samples, shard, position
+            epoch = 0 if self.sources[source].seed is None else position.epoch
+            return _QueuedShard(epoch, position.samples, shard, position)
 
         queues = [
-            sorted(entry(source, shard, position) for shard, position in own.items() if shard in rows)
+            sorted(entry(source, shard, position) for shard, position in positions.items() if shard in rows)
             for source, rows in enumerate(self._rows)
         ]
-        taken = [sum(samples for _, samples, _, _ in queue) for queue in queues]
+        taken = [sum(queued.samples for queued in queue) for queue in queues]
         for drawn in count(sum(taken)):
             source = choose_source(shares, self._reader, drawn)
-            queue, found = queues[source], None
-            while queue and found is None:
+            queue, result = queues[source], None
+            while queue and result is None:
                 _, samples, shard, position = heapq.heappop(queue)
-                found = self._shards[shard].read(position) if samples < self._shard_samples else None
-            if found is None:
+                result = self._shards[shard].read(position) if samples < self._shard_samples else None
+            if result is None:
                 if self._infinite:
                     raise self._nothing_to_read(source)
                 return
-            heapq.heappush(queue, entry(source, shard, found[1]))
+            sample, after = result
+            heapq.heappush(queue, entry(source, shard, after))
             if (tokens := self._opened[source].tokens) is None:
-                repeats = position.epoch == 0 < queue[0][3].epoch
+                repeats = position.epoch == 0 < queue[0].position.epoch
             else:
                 repeats = taken[source] == -(-tokens * len(queue) // (self._seq_len * self.sources[source].shards))
             taken[source] += 1
-            yield _Draw(shard, *found, source if repeats else None)
+            yield _Draw(shard, sample, after, source if repeats else None)
 
-    def _collate(self, rows: list[Sample]) -> Batch:
-        rows += [empty_sample(self._seq_len)] * (self._batch_size - len(rows))
-        inputs, labels = zip(*rows, strict=True)
-        return {name: torch.stack([row[name] for row in inputs]) for name in inputs[0]}, torch.stack(labels)
+    def _collate(self, samples: list[Sample]) -> Batch:
+        samples += [empty_sample(self._seq_len)] * (self._batch_size - len(samples))
+        inputs, labels = zip(*samples, strict=True)
+        return {
+            name: torch.stack([sample_inputs[name] for sample_inputs in inputs]) for name in inputs[0]
+        }, torch.stack(labels)
 
-    def _pinned(self, batch: Batch) -> Batch:
+    def _pin(self, batch: Batch) -> Batch:
         """Call it in the training thread: another would open the host's first accelerator for that."""
         inputs, labels = batch
         if not self._pin_memory:
@@ -369,8 +381,8 @@ class ElasticDataLoader(BaseDataLoader):
             raise ValueError(f"replica {self._slot} is retired and others read its shards: it must end, not train on")
         for opened, rows in zip(self._opened, self._rows, strict=True):
             for shard, row in enumerate(rows[: opened.filled]):
-                if readers[len(rows)][shard] == self._reader and row not in self._own:
-                    self._own[row] = self._committed[row]
+                if readers[len(rows)][shard] == self._reader and row not in self._positions:
+                    self._positions[row] = self._committed[row]
                     self._shards[row] = _OwnShard(partial(opened.samples, shard))
                     self._plan = None
         self._retired = retired
@@ -384,9 +396,9 @@ class ElasticDataLoader(BaseDataLoader):
 
     def _nothing_to_read(self, number: int) -> EnvironmentProblem:
         source, filled = self.sources[number], self._opened[number].filled
-        held = f"of {filled} documents" if filled < source.shards else "without enough text"
+        size = f"of {filled} documents" if filled < source.shards else "without enough text"
         return EnvironmentProblem(
-            f"{source.subject} {held} in {source.shards} virtual shards leaves reader {self._reader} "
+            f"{source.subject} {size} in {source.shards} virtual shards leaves reader {self._reader} "
             f"of {self._replicas * self._ranks} with nothing to read: use more data, or fewer replicas"
             + (", or set validation.holdout = 0" if source.holdout else "")
         )
@@ -396,7 +408,7 @@ def training_loader(config: RunConfig, data: RunData | None, *, slot: int) -> El
     """Return the config for the replica in ``slot``. Without ``data`` it is found by its names, and not shuffled."""
     training = config.training
     return ElasticDataLoader.Config(
-        sources=(data.without_files() if data else found_data(config)).training,
+        sources=(data.without_files() if data else find_data(config)).training,
         virtual_shards=training.dataloader.virtual_shards,
         ahead=_STEPS_AHEAD * tokens_of_step(config) // (training.seq_len * config.data_parallel_degree),
         pin_memory=training.dataloader.pin_memory,
@@ -408,7 +420,7 @@ def training_loader(config: RunConfig, data: RunData | None, *, slot: int) -> El
 
 def held_out_loader(config: RunConfig, data: RunData | None) -> ElasticDataLoader.Config:
     """Return the config for evaluations, in which one replica reads all of the data, one source at a time."""
-    validation, data = config.validation, data.without_files() if data else found_data(config)
+    validation, data = config.validation, data.without_files() if data else find_data(config)
     held_out = data.validation is None
     return ElasticDataLoader.Config(
         sources=data.training if data.validation is None else (data.validation,),

@@ -13,7 +13,7 @@ from elastic_train.data.sources import Source
 # The fractions of 2^64 that are sqrt(2) - 1 and (sqrt(13) - 3) / 2. Their multiples spread evenly, also in sums.
 _BY_SAMPLE = 0x6A09E667F3BCC908
 _BY_READER = 0x4D82B446159F360F
-_WHOLE = 1 << 64
+_MODULUS = 1 << 64
 
 _REPEATS = 1.02
 """Sizes are estimates, so a run of about one epoch gets no warning."""
@@ -32,7 +32,7 @@ def choose_source(shares: Sequence[float], reader: int, drawn: int) -> int:
     Random draws would miss a share by 1 % in one of four runs of 3,000 samples. These points cover [0, 1) evenly for
     any readers and any stretch of their samples, and need no state.
     """
-    point = (drawn * _BY_SAMPLE + reader * _BY_READER) % _WHOLE / _WHOLE
+    point = (drawn * _BY_SAMPLE + reader * _BY_READER) % _MODULUS / _MODULUS
     for source, border in enumerate(accumulate(shares)):
         if point < border:
             return source
@@ -57,8 +57,8 @@ def names_of(config: RunConfig, sources: Sequence[Source]) -> list[str]:
 
 def tokens_to_come(config: RunConfig, sources: Sequence[Source], step: int) -> list[float]:
     """Return the tokens that each source gives after an inner step, if all replicas train to the end."""
-    of_step = tokens_of_step(config) * config.orchestrator.replicas
-    return [steps * of_step for steps in steps_by_source(sources, step, config.training.steps)]
+    step_tokens = tokens_of_step(config) * config.orchestrator.replicas
+    return [steps * step_tokens for steps in steps_by_source(sources, step, config.training.steps)]
 
 
 def epochs_note(name: str, tokens: float, epoch_tokens: int | None, before: int) -> str:

@@ -59,7 +59,7 @@ class ShardPosition:
     number of shards."""
 
     piece: int = 0
-    """Completed pieces of the document (``stream.cut``)."""
+    """Completed pieces of the document (``packing.cut``)."""
 
 
 COLUMNS = len(fields(ShardPosition))

@@ -65,7 +65,7 @@ class ReadAhead(Generic[T]):
 
     def _read(self) -> None:
         read_monitor.install_in_thread(self._monitor)
-        while (items := self._to_read()) is not None:
+        while (items := self._continue_or_stop()) is not None:
             item: T | BaseException
             try:
                 item = next(items)
@@ -77,7 +77,7 @@ class ReadAhead(Generic[T]):
                     self._items = None if isinstance(item, BaseException) else items
                     self._changed.notify_all()
 
-    def _to_read(self) -> Iterator[T] | None:
+    def _continue_or_stop(self) -> Iterator[T] | None:
         with self._changed:
             if self._items is not None and len(self._ready) < self._depth:
                 return self._items
@@ -91,11 +91,11 @@ class ReadAhead(Generic[T]):
 
     def _wait_for_hub(self) -> None:
         """Count as waiting for a data hub as long as the thread does."""
-        monitor, hub, told = read_monitor.current(), self._monitor.awaited, ""
+        monitor, hub, reported_error = read_monitor.current(), self._monitor.awaited, ""
         with monitor.wait_for_remote(hub):
             while self._monitor.awaited and not self._ready:
-                if self._monitor.error != told:
-                    monitor.report_retry(hub, told := self._monitor.error)
+                if self._monitor.error != reported_error:
+                    monitor.report_retry(hub, reported_error := self._monitor.error)
                 self._changed.wait()
 
 
@@ -105,36 +105,36 @@ class _ThreadMonitor(read_monitor.ReadMonitor):
     def __init__(self, changed: threading.Condition, wait_until_wanted: Callable[[], None]) -> None:
         self._changed = changed
         self._wait_until_wanted = wait_until_wanted
-        self._process = read_monitor.current()
-        self.skipped = self._process.skipped
+        self._process_monitor = read_monitor.current()
+        self.skipped = self._process_monitor.skipped
         self.awaited = ""
         """The hub that the thread waits for; empty: none."""
         self.error = ""
         """Why that hub has failed last."""
 
     def report_reading(self, record: str) -> None:
-        if record in self._process.suspects:
+        if record in self._process_monitor.suspects:
             # The step may have caused the first death. It does not compute now, so a second one is the record's fault.
-            self._process.report_reading("")
+            self._process_monitor.report_reading("")
             self._wait_until_wanted()
-        self._process.report_reading(record)
+        self._process_monitor.report_reading(record)
 
     def report_skipped(self, record: str) -> None:
-        self._process.report_skipped(record)
+        self._process_monitor.report_skipped(record)
 
     @contextmanager
     def wait_for_remote(self, source: str) -> Iterator[None]:
-        self._process.report_reading("")
-        self._tell(source, "")
+        self._process_monitor.report_reading("")
+        self._set_awaited(source, "")
         try:
             yield
         finally:
-            self._tell("", "")
+            self._set_awaited("", "")
 
     def report_retry(self, source: str, error: str) -> None:
-        self._tell(source, error)
+        self._set_awaited(source, error)
 
-    def _tell(self, awaited: str, error: str) -> None:
+    def _set_awaited(self, awaited: str, error: str) -> None:
         with self._changed:
             self.awaited, self.error = awaited, error
             self._changed.notify_all()

@@ -11,10 +11,10 @@ from contextlib import contextmanager
 
 
 class ReadMonitor:
-    """Ignores every report. ``install`` puts another one in its place."""
+    """Ignores every report. ``install`` replaces it."""
 
     skipped: frozenset[str] = frozenset()
-    """Records to skip, by the names that ``reading`` gets."""
+    """Records to skip, by the names that ``report_reading`` gets."""
     suspects: frozenset[str] = frozenset()
     """Records at which a process has died. They are not read ahead."""
 
@@ -34,7 +34,7 @@ class ReadMonitor:
         yield
 
     def report_retry(self, source: str, error: str) -> None:
-        """Report that a read inside ``remote`` failed and will be retried."""
+        """Report that a read inside ``wait_for_remote`` failed and will be retried."""
 
 
 _installed = ReadMonitor()

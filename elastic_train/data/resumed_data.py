@@ -9,9 +9,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from elastic_train.config import ConfigError, RunConfig
-from elastic_train.data.files.folder_listing import DataFile, sampled
-from elastic_train.data.files.ranges import place_of
-from elastic_train.data.run_data import DATA_FILE, RunData, data_of, readers_of, settled, with_files
+from elastic_train.data.files.folder_listing import DataFile, with_samples
+from elastic_train.data.files.ranges import location_of
+from elastic_train.data.run_data import DATA_FILE, RunData, data_of, pin_source, readers_of, with_files
 from elastic_train.data.selection import Selection
 from elastic_train.data.sources import Source, find_source, listed_files
 from elastic_train.data.tokenization.tokenizer import FOLDER as TOKENIZER
@@ -29,7 +29,7 @@ _NOTED_MISS = 0.02
 def resume_data(
     config: RunConfig, data: RunData, checkpoint: Location, origin: Mapping[str, Any]
 ) -> tuple[RunData, list[str]]:
-    """Return the data of a resumed run, and remarks. A source has only the files that the checkpoint's positions count.
+    """Return the data of a resumed run, and notes. A source has only the files that the checkpoint's positions count.
 
     The files' location and modification time do not matter. A checkpoint of the first release has no file list. Its
     data is identified by the path, which ``find_checkpoint`` compares.
@@ -56,9 +56,9 @@ def resume_data(
         kept, notes = [], []
         for before, now in _paired(stored.training, data.training, refusal):
             added.remove(now)
-            source, remarks = _as_it_began(before, now, refusal, checkpoint / DATA_FILE)
+            source, source_notes = _as_it_began(before, now, refusal, checkpoint / DATA_FILE)
             kept.append(source)
-            notes += remarks
+            notes += source_notes
     notes += [f"{source.subject} is new, and is read from its beginning" for source in added]
     notes += dict.fromkeys(note for source in kept for note in _order_notes(config, source))
     # The held-out loss stays comparable only with the same tokens.
@@ -72,7 +72,7 @@ def resume_data(
 
 
 def tokens_read(config: RunConfig, data: RunData, checkpoint: Location, reader: StorageReader) -> dict[str, int]:
-    """Return the tokens that a checkpoint has of each source of the ``continued`` data, by its section.
+    """Return the tokens that a checkpoint has of each source of the resumed data, by its section.
 
     Args:
         reader: of that checkpoint.
@@ -125,19 +125,19 @@ def as_first_release(now: Source) -> Source:
     now = replace(now, seed=None, shards=0, begins_as_prompts=False)
     if not now.is_local:
         return now
-    found = find_source(now.path, "", Selection(section=section, as_first_release=True))
-    if [file.name for file in found.files] == [file.name for file in now.files]:
+    first_release = find_source(now.path, "", Selection(section=section, as_first_release=True))
+    if [file.name for file in first_release.files] == [file.name for file in now.files]:
         return now
-    return settled(replace(found, name=now.name, weights=now.weights))
+    return pin_source(replace(first_release, name=now.name, weights=now.weights))
 
 
 def _named(dataset: object, sources: Sequence[Source], refusal: str) -> Source:
     """Return the source that a checkpoint of the first release names."""
     if len(sources) == 1:
         return sources[0]
-    place = os.path.realpath(os.path.expanduser(str(dataset)))
+    path = os.path.realpath(os.path.expanduser(str(dataset)))
     for source in sources:
-        if source.name == dataset or (source.is_local and os.path.realpath(source.path) == place):
+        if source.name == dataset or (source.is_local and os.path.realpath(source.path) == path):
             return source
     raise _missing(refusal, str(dataset))
 
@@ -184,7 +184,7 @@ def _missing(refusal: str, name: str) -> ConfigError:
 
 
 def _as_it_began(before: Source, now: Source, refusal: str, listing: Location) -> tuple[Source, list[str]]:
-    """Return a source with the documents, the order and the tokens that it had, and remarks."""
+    """Return a source with the documents, the order and the tokens that it had, and notes."""
     if before.kind == now.kind and (keys := selection_changes(before, now)):
         raise ConfigError(f"{refusal} other data: {', '.join(keys)}; give it the same data")
     now = replace(
@@ -209,17 +209,19 @@ def _as_it_began(before: Source, now: Source, refusal: str, listing: Location) -
 
 
 def _with_stored_files(before: Source, now: Source, refusal: str, listing: Location) -> tuple[Source, list[str]]:
-    found = {file.name: file for file in now.files}
-    if left_out := {file.name for file in before.files}.difference(found):
+    current_files = {file.name: file for file in now.files}
+    if left_out := {file.name for file in before.files}.difference(current_files):
         if keys := _changed_keys(before, now):
             raise ConfigError(f"{refusal} other data: {', '.join(keys.values())}; {_SAME_DATA}")
         # An earlier release may have chosen them by other rules.
         now = replace(now, left_out="")
         present = [file for name, file in listed_files(now).items() if name in left_out]
-        found |= {file.name: file for file in sampled(place_of(now.path), present)}
-    differing = [_how_it_differs(file, found.get(file.name)) for file in before.files]
+        current_files |= {file.name: file for file in with_samples(location_of(now.path), present)}
+    differing = [_how_it_differs(file, current_files.get(file.name)) for file in before.files]
     if changes := [
-        f"{file.name or before.path} {how}" for file, how in zip(before.files, differing, strict=True) if how
+        f"{file.name or before.path} {difference}"
+        for file, difference in zip(before.files, differing, strict=True)
+        if difference
     ]:
         more = f" and {len(changes) - _NAMED} more" if len(changes) > _NAMED else ""
         raise ConfigError(
@@ -227,15 +229,16 @@ def _with_stored_files(before: Source, now: Source, refusal: str, listing: Locat
             f"{listing} lists them, or begin a new run from the weights alone (checkpoint.initial_load_path). New "
             "data can join the old in [[training.sources]]"
         )
-    kept = with_files(now, [found.pop(file.name) for file in before.files])
+    kept = with_files(now, [current_files.pop(file.name) for file in before.files])
     notes = _rewritten_notes(before, kept)
-    if not found:
+    if not current_files:
         return kept, notes
-    some = ", ".join(list(found)[:_NAMED]) + (", ..." if len(found) > _NAMED else "")
+    new_files = list(current_files)
+    examples = ", ".join(new_files[:_NAMED]) + (", ..." if len(new_files) > _NAMED else "")
     return kept, [
         *notes,
-        f"not read: {len(found)} file{'s' * (len(found) > 1)} of {now.path} that the run did not begin with, as its "
-        f"positions count the others: {some}",
+        f"not read: {len(new_files)} file{'s' * (len(new_files) > 1)} of {now.path} that the run did not begin with, "
+        f"as its positions count the others: {examples}",
     ]
 
 
@@ -244,7 +247,7 @@ def _rewritten_notes(before: Source, now: Source) -> list[str]:
     if not now.is_on_store or before.path != now.path:
         return []
     pairs = zip(before.files, now.files, strict=True)
-    if not (names := [new.place(now.path) for old, new in pairs if old.modified_ns != new.modified_ns]):
+    if not (names := [new.path_in(now.path) for old, new in pairs if old.modified_ns != new.modified_ns]):
         return []
     more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
     return [
@@ -279,8 +282,8 @@ def _order_notes(config: RunConfig, source: Source) -> Iterator[str]:
         return
     if source.seed != config.training.shuffle_seed:
         yield f"training.shuffle_seed has no effect on the resumed sources: they go on with {source.seed}"
-    each, more = divmod(shards, readers)
-    if (missed := more * (each + 1 - shards / readers) / shards) > _NOTED_MISS:
+    per_reader, remainder = divmod(shards, readers)
+    if (missed := remainder * (per_reader + 1 - shards / readers) / shards) > _NOTED_MISS:
         yield (
             f"{readers} readers cannot share the run's {shards} virtual shards equally: some begin a second epoch "
             f"while {missed:.0%} of the first is unread. A number of readers that divides {shards} avoids that"

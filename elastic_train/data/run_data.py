@@ -14,8 +14,8 @@ import xxhash
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.validation_checks import names_held_out_data
-from elastic_train.data.files.folder_listing import DataFile, sampled, size_text
-from elastic_train.data.files.ranges import place_of
+from elastic_train.data.files.folder_listing import DataFile, size_text, with_samples
+from elastic_train.data.files.ranges import location_of
 from elastic_train.data.host_cache.corpus import corpus_name, tokenizer_folder
 from elastic_train.data.selection import TEXT_COLUMN, Selection
 from elastic_train.data.sources import Source, find_training_sources, source_of
@@ -55,7 +55,7 @@ class RunData:
         return replace(self, training=tuple(source.without_files() for source in self.training), validation=validation)
 
 
-def found_data(config: RunConfig) -> RunData:
+def find_data(config: RunConfig) -> RunData:
     """Find the data that a config names, by names alone.
 
     Raises:
@@ -75,13 +75,13 @@ def pin_data(config: RunConfig) -> RunData:
         EnvironmentProblem: there is none that can be read.
     """
     folder = tokenizer_folder(config.model.hf_assets_path)
-    tokenizer, data, training = Tokenizer.read(folder), found_data(config), config.training
+    tokenizer, data, training = Tokenizer.read(folder), find_data(config), config.training
     # Readers draw equally many samples, so they end an epoch together only with equally many shards.
     shards = -(-training.dataloader.virtual_shards // readers_of(config)) * readers_of(config)
 
     def pinned(source: Source) -> Source:
         template = stored_template(folder) if source.is_chat else ""
-        return replace(settled(source), chat_template=template, begins_as_prompts=True)
+        return replace(pin_source(source), chat_template=template, begins_as_prompts=True)
 
     return replace(
         data,
@@ -96,7 +96,7 @@ def readers_of(config: RunConfig) -> int:
     return config.orchestrator.replicas * config.data_parallel_degree
 
 
-def settled(source: Source) -> Source:
+def pin_source(source: Source) -> Source:
     """Return the dataset with the ``key`` that identifies its documents.
 
     Raises:
@@ -112,7 +112,7 @@ def settled(source: Source) -> Source:
     if not source.is_local:
         return source
     try:
-        return with_files(source, sampled(place_of(source.path), source.files))
+        return with_files(source, with_samples(location_of(source.path), source.files))
     except OSError as error:
         raise EnvironmentProblem(f"{error.filename} cannot be read ({error.strerror}): repair or remove it") from error
 
@@ -132,8 +132,8 @@ def with_files(source: Source, files: Sequence[DataFile]) -> Source:
 
 def data_notes(data: RunData) -> list[str]:
     """Return a line for each dataset of local files or on the hub: how much is read, or which revision."""
-    told = [source for source in data.sources if source.is_local or source.kind == "hub"]
-    return [f"{source.selection.key} reads {describe_source(source)}" for source in told]
+    described = [source for source in data.sources if source.is_local or source.kind == "hub"]
+    return [f"{source.selection.key} reads {describe_source(source)}" for source in described]
 
 
 def describe_source(source: Source) -> str:
@@ -151,9 +151,9 @@ def to_json(data: RunData) -> str:
     """Return the content of ``DATA_FILE``: one line for each file."""
     datasets = []
     for source in data.sources:
-        about = {key: value for key, value in asdict(source.without_files()).items() if key != "files"}
+        fields = {key: value for key, value in asdict(source.without_files()).items() if key != "files"}
         files = ",\n".join(map(json.dumps, source.files))
-        datasets.append(f'{json.dumps(about)[:-1]}, "files": [\n{files}]}}')
+        datasets.append(f'{json.dumps(fields)[:-1]}, "files": [\n{files}]}}')
     tokenizer = None if data.tokenizer is None else asdict(data.tokenizer)
     listed = ",\n".join(datasets)
     head = json.dumps({"tokenizer": tokenizer, "seq_len": data.seq_len, "training_sources": len(data.training)})

@@ -61,8 +61,8 @@ EVERYTHING = Selection()
 
 def listed(names: Iterable[str], most: int = _NAMED) -> str:
     """Return the first names in one line. Those with control characters or outer blanks are quoted."""
-    every = list(names)
+    all_names = list(names)
     shown = [
-        (name if name.isprintable() and name == name.strip() else repr(name))[:_NAME_CHARS] for name in every[:most]
+        (name if name.isprintable() and name == name.strip() else repr(name))[:_NAME_CHARS] for name in all_names[:most]
     ]
-    return ", ".join(shown) + (f" and {len(every) - most} more" if len(every) > most else "")
+    return ", ".join(shown) + (f" and {len(all_names) - most} more" if len(all_names) > most else "")

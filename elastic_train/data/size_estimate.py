@@ -39,7 +39,8 @@ def estimated_tokens(source: Source, encoder: Encoder, seq_len: int) -> int | No
     if source.is_streamed:
         return None
     if source.kind == "tokens":
-        return len(split_sequences(source, sum(file.tokens for file in describe(source.paths)), seq_len)[1]) * seq_len
+        tokens = sum(file.tokens for file in describe(source.paths))
+        return len(split_sequences(source, tokens, seq_len).trained) * seq_len
     if source.kind == "stdlib":
         total = _text_tokens(open_parts([ensure_corpus().documents])[TEXT_COLUMN].to_pylist(), encoder, _SAMPLES)
     else:
@@ -106,13 +107,13 @@ def _rows(path: Location, kind: str, size: int, most: int) -> float:
 
 
 def _text_tokens(texts: Sequence[str], encoder: Encoder, samples: int) -> float:
-    whole = "".join(texts)
-    starts = range(0, len(whole), max(_SAMPLE_CHARS, len(whole) // samples))
+    joined = "".join(texts)
+    starts = range(0, len(joined), max(_SAMPLE_CHARS, len(joined) // samples))
     # A cut may have left half of a surrogate pair.
-    parts = [whole[start : start + _SAMPLE_CHARS].encode(errors="replace").decode() for start in starts]
+    parts = [joined[start : start + _SAMPLE_CHARS].encode(errors="replace").decode() for start in starts]
     tokens = sum(len(encoder.encode(part, add_bos=False, add_eos=False)) for part in parts)
     begin_tokens = len(texts) * len(encoder.encode("", add_bos=True, add_eos=False))
-    return tokens * len(whole) / max(1, sum(map(len, parts))) + begin_tokens
+    return tokens * len(joined) / max(1, sum(map(len, parts))) + begin_tokens
 
 
 def _chat_tokens(texts: Sequence[str], encoder: Encoder, samples: int, seq_len: int) -> float:
@@ -121,5 +122,5 @@ def _chat_tokens(texts: Sequence[str], encoder: Encoder, samples: int, seq_len: 
         # The run's start names a conversation on which the template fails.
         with suppress(ValueError):
             ids, mask = encoder.conversation(text)
-            lengths += [len(labels) for _, _, labels in windows(ids, mask, seq_len)]
+            lengths += [len(window.loss_mask) for window in windows(ids, mask, seq_len)]
     return padded_length(lengths, seq_len) * len(texts) / max(1, len(sampled))

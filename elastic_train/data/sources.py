@@ -21,10 +21,9 @@ from elastic_train.config.path_keys import parse_data_url
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.data.files.conversations import CHAT_COLUMN, holds_conversations, read_conversations
 from elastic_train.data.files.folder_layout import choose_files, refuse_lone_index
-from elastic_train.data.files.folder_listing import DataFile as DataFile  # noqa: PLC0414
-from elastic_train.data.files.folder_listing import is_token_file, list_folder, sampled, single_file
+from elastic_train.data.files.folder_listing import DataFile, is_token_file, list_folder, single_file, with_samples
 from elastic_train.data.files.formats import SUFFIXES, TABLES, FileKind, check_encodings, is_binary, kind_of
-from elastic_train.data.files.ranges import place_of
+from elastic_train.data.files.ranges import location_of
 from elastic_train.data.files.text_readers import Record, read_csv, read_json, read_text
 from elastic_train.data.files.token_formats import describe, is_companion
 from elastic_train.data.selection import EVERYTHING, TEXT_COLUMN, Selection, listed
@@ -65,7 +64,7 @@ class Source:
     """As the user wrote it."""
 
     path: str = ""
-    """Where the files are, as an absolute path or a URL; or another place for a dataset of torchtitan, if any."""
+    """Where the files are, as an absolute path or a URL; or another location of a dataset of torchtitan, if any."""
 
     selection: Selection = EVERYTHING
 
@@ -79,13 +78,13 @@ class Source:
     """Describes the folder's other files."""
 
     key: str = ""
-    """Identifies the dataset's documents, once a run has settled on them; see ``run_data``."""
+    """Identifies the dataset's documents, once a run has pinned them; see ``run_data``."""
 
     is_chat: bool = False
     """Whether its documents are conversations. Each is stored as the JSON text of its messages."""
 
     chat_template: str = ""
-    """Of conversations, once a run has settled on them: the template's source."""
+    """Of conversations, once a run has pinned them: the template's source."""
 
     begins_as_prompts: bool = False
     """Whether a text gets a begin token only if prompts do. In the runs of earlier releases each text gets one."""
@@ -100,7 +99,7 @@ class Source:
     """Of training data: what shuffles it. None: it has the order of earlier releases."""
 
     shards: int = 0
-    """Of training data: its virtual shards, once a run has settled on them."""
+    """Of training data: its virtual shards, once a run has pinned them."""
 
     @property
     def is_streamed(self) -> bool:
@@ -125,7 +124,7 @@ class Source:
     @property
     def paths(self) -> list[Location]:
         """Return where its files are."""
-        return [place_of(file.place(self.path)) for file in self.files]
+        return [location_of(file.path_in(self.path)) for file in self.files]
 
     def without_files(self) -> Source:
         """Return the dataset without the list of its files."""
@@ -173,25 +172,25 @@ def find_source(dataset: str, dataset_path: str, selection: Selection = EVERYTHI
         # Megatron names a pair of files by their prefix.
         source = find_files(dataset, Path(f"{path}.bin").absolute(), selection)
     else:
-        with _unreadable_named(subject := f'{key} "{dataset}"'):
+        with _explain_read_errors(subject := f'{key} "{dataset}"'):
             refuse_lone_index(Path(f"{path}.idx"), subject)
         if not _may_be_on_hub(dataset):
-            raise EnvironmentProblem(_unknown(dataset, key))
+            raise EnvironmentProblem(_unknown_dataset_message(dataset, key))
         source = Source(kind="hub", name=dataset, selection=selection, is_chat=selection.column == CHAT_COLUMN)
     _check_selection(source)
     return _with_column(source) if source.kind in _WITH_COLUMNS else source
 
 
 def listed_files(source: Source) -> dict[str, DataFile]:
-    """Return all files at the place of a local dataset by name, also those that its selection leaves out.
+    """Return all files at the path of a local dataset by name, also those that its selection leaves out.
 
     A resumed run reads the files that it began with, and an earlier release may have chosen them by other rules.
 
     Raises:
         EnvironmentProblem: the folder cannot be listed.
     """
-    with _unreadable_named(source.subject):
-        files = list_folder(place) if (place := place_of(source.path)).is_dir() else source.files
+    with _explain_read_errors(source.subject):
+        files = list_folder(location) if (location := location_of(source.path)).is_dir() else source.files
     return {file.name: file for file in files}
 
 
@@ -233,8 +232,8 @@ def check_source(source: Source) -> None:
         return
     paths = spread_files(source, _CHECKED_FILES)
     with name_bad_encodings(source):
-        found = [first_texts(source, path, 1) for path in paths]
-    if not any(found) and len(paths) < _CHECKED_FILES:
+        texts = [first_texts(source, path, 1) for path in paths]
+    if not any(texts) and len(paths) < _CHECKED_FILES:
         raise EnvironmentProblem(f"{source.subject} holds nothing: its files are empty")
 
 
@@ -271,7 +270,7 @@ def spread_files(source: Source, count: int) -> list[Location]:
     files = [file for file in source.files if file.size]
     if len(files) > count:
         files = [files[number * (len(files) - 1) // (count - 1)] for number in range(count)]
-    return [place_of(file.place(source.path)) for file in files]
+    return [location_of(file.path_in(source.path)) for file in files]
 
 
 def first_texts(source: Source, path: Location, count: int) -> list[str]:
@@ -315,18 +314,18 @@ def _check_selection(source: Source) -> None:
         applies = source.kind in _WITH_COLUMNS if key.endswith("_column") else is_folder
         if value != defaults[key] and not applies and source.kind != "hub":
             content = "token ids" if source.kind == "tokens" else "plain text"
-            what = content if key.endswith("_column") else "a single file"
+            form = content if key.endswith("_column") else "a single file"
             raise EnvironmentProblem(
                 f'{key} = "{value}" does not apply to {source.subject}, which is '
-                f"{what if source.is_local else 'built in'}: remove that key"
+                f"{form if source.is_local else 'built in'}: remove that key"
             )
 
 
 def _find_titan(dataset: str, dataset_path: str, selection: Selection) -> Source:
-    place, key = dataset_path or TITAN_DATASETS[dataset.lower()], selection.key
-    if place and not Path(place).expanduser().exists() and not (dataset_path and _may_be_on_hub(place)):
+    path, key = dataset_path or TITAN_DATASETS[dataset.lower()], selection.key
+    if path and not Path(path).expanduser().exists() and not (dataset_path and _may_be_on_hub(path)):
         raise EnvironmentProblem(
-            f'{key} "{dataset}" is read from "{place}", which does not exist: set {key}_path to where it is, '
+            f'{key} "{dataset}" is read from "{path}", which does not exist: set {key}_path to where it is, '
             f'or {key} = "{STDLIB}" for the embedded corpus'
         )
     return Source(kind="torchtitan", name=dataset.lower(), path=dataset_path, selection=selection)
@@ -337,28 +336,35 @@ def _find_on_store(url: str, key: str, selection: Selection) -> Source:
     if url.startswith(("hf://", "https://huggingface.co/", "https://hf.co/")):
         raise EnvironmentProblem(f'{subject} is a URL, which is not read: write its name on the hub, like "org/name"')
     try:
-        place = parse_data_url(url, selection.key)
+        location = parse_data_url(url, selection.key)
     except ValueError as error:
         raise EnvironmentProblem(f"{subject} {error}") from None
     try:
-        place.require()
+        location.require()
         # Megatron names a pair of files by their prefix.
-        found = next((each for each in (place, StorePath(place.scheme, f"{place.key}.bin")) if each.exists()), None)
-        if found is None:
-            refuse_lone_index(StorePath(place.scheme, f"{place.key}.idx"), subject)
+        existing = next(
+            (
+                candidate
+                for candidate in (location, StorePath(location.scheme, f"{location.key}.bin"))
+                if candidate.exists()
+            ),
+            None,
+        )
+        if existing is None:
+            refuse_lone_index(StorePath(location.scheme, f"{location.key}.idx"), subject)
             raise NothingAtUrl(f"{subject} does not exist: check the URL, or upload the data")
-        source = find_files(url, found, selection)
+        source = find_files(url, existing, selection)
         # To read objects takes another permission than to list them.
-        with _unreadable_named(subject):
-            sampled(place_of(source.path), source.files[:1])
+        with _explain_read_errors(subject):
+            with_samples(location_of(source.path), source.files[:1])
     except StoreRefused as refusal:
         raise EnvironmentProblem(f"{key}: {refusal}") from None
     return source
 
 
 def find_files(dataset: str, path: Location, selection: Selection) -> Source:
-    """Find a dataset at a place that exists. It waits for a store that is away. Raises as ``find_source`` does."""
-    with _unreadable_named(f'{selection.key} "{dataset}"'):
+    """Find a dataset at a location that exists. It waits for a store that is away. Raises as ``find_source`` does."""
+    with _explain_read_errors(f'{selection.key} "{dataset}"'):
         if not path.is_dir():
             return _find_file(dataset, path, selection)
         chosen = choose_files(path, dataset, list_folder(path), selection)
@@ -378,7 +384,7 @@ def _find_file(dataset: str, path: Location, selection: Selection) -> Source:
         refuse_lone_index(path, f'{selection.key} "{dataset}"')
         stem = path.name.removesuffix(path.suffix)
         beside = (path.parent / stem, path.parent / f"{stem}.bin")
-        path = next((each for each in beside if is_token_file(each.name) and each.is_file()), path)
+        path = next((candidate for candidate in beside if is_token_file(candidate.name) and candidate.is_file()), path)
     kind: FileKind | None = "tokens" if is_token_file(path.name) else kind_of(path.name)
     # Reading a pipe would wait, and take its beginning away.
     if kind is None and (not path.is_file() or is_binary(path)):
@@ -391,7 +397,7 @@ def _find_file(dataset: str, path: Location, selection: Selection) -> Source:
 
 
 @contextmanager
-def _unreadable_named(subject: str) -> Iterator[None]:
+def _explain_read_errors(subject: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -408,7 +414,7 @@ def _has_suffix(name: str) -> bool:
     return kind_of(name) is not None or is_token_file(name) or is_companion(name)
 
 
-def _unknown(dataset: str, key: str) -> str:
+def _unknown_dataset_message(dataset: str, key: str) -> str:
     if "*" in dataset:
         return f'{key} "{dataset}" does not exist: set it to the folder, and {key}_files to the pattern'
     if "/" in dataset or _has_suffix(dataset):

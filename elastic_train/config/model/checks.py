@@ -34,7 +34,7 @@ def unbuildable(config: RunConfig) -> list[Problem]:
     ]
 
 
-def sizes(config: RunConfig) -> Iterator[Problem]:
+def size_problems(config: RunConfig) -> Iterator[Problem]:
     """Yield the sizes that do not fit together."""
     shape = shape_of(config.model)
     for names, text in (*_attention(config, shape), *(_experts(shape) if shape.experts else ())):

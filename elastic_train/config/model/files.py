@@ -1,6 +1,6 @@
-"""Settles the keys of [model] that follow from files: sizes from the initial weights, vocabulary from the tokenizer.
+"""Derives the keys of [model] that follow from files: sizes from the initial weights, vocabulary from the tokenizer.
 
-Files that are missing or unreadable settle nothing. They may be on other hosts, and the checks at the start of a run
+Files that are missing or unreadable give no values. They may be on other hosts, and the checks at the start of a run
 name what is wrong with them.
 """
 
@@ -32,7 +32,7 @@ _VOCAB_SIZE = "model.vocab_size"
 
 
 @dataclass(frozen=True)
-class SettledModel:
+class DerivedKeys:
     """New values by key, with notes and problems for the user."""
 
     values: dict[str, Any] = field(default_factory=dict)
@@ -40,48 +40,48 @@ class SettledModel:
     problems: tuple[Problem, ...] = ()
 
 
-def sizes_from_weights(config: RunConfig, chosen: Collection[str]) -> SettledModel:
+def sizes_from_weights(config: RunConfig, chosen: Collection[str]) -> DerivedKeys:
     """Return the keys that describe the initial weights, unless a flavor is among the ``chosen`` keys."""
     if "model.flavor" in chosen or (file := _weights_config(config)) is None:
-        return SettledModel()
+        return DerivedKeys()
     try:
         content = _json(file)
     except _UNREADABLE:
-        return SettledModel()
+        return DerivedKeys()
     blamed = ("checkpoint.initial_load_in_hf",)
     try:
-        found = _as_flavor(keys_of(content))
+        model_keys = _as_flavor(keys_of(content))
     except ValidationError as error:
         wrong = error.errors()[0]
         text = f"model.{wrong['loc'][0]} would be {wrong['input']} by {file}: use the model's own config.json"
-        return SettledModel(problems=(Problem(blamed, text),))
+        return DerivedKeys(problems=(Problem(blamed, text),))
     except ValueError as error:
-        return SettledModel(problems=(Problem(blamed, f"{file}: {error}"),))
-    if "model.name" in chosen and config.model.name != found["name"]:
-        text = f"{setting_text(config, 'model.name')}, but {file} is of {found['name']}: leave model.name out"
-        return SettledModel(problems=(Problem(("model.name",), text),))
-    values = {f"model.{key}": value for key, value in found.items() if f"model.{key}" not in chosen}
-    shape = shape_of(ModelConfig(**found))
-    return SettledModel(values, (f"the model is that of {file}: {shape.family}, {shape.summary}",))
+        return DerivedKeys(problems=(Problem(blamed, f"{file}: {error}"),))
+    if "model.name" in chosen and config.model.name != model_keys["name"]:
+        text = f"{setting_text(config, 'model.name')}, but {file} is of {model_keys['name']}: leave model.name out"
+        return DerivedKeys(problems=(Problem(("model.name",), text),))
+    values = {f"model.{key}": value for key, value in model_keys.items() if f"model.{key}" not in chosen}
+    shape = shape_of(ModelConfig(**model_keys))
+    return DerivedKeys(values, (f"the model is that of {file}: {shape.family}, {shape.summary}",))
 
 
-def vocabulary_from_tokenizer(config: RunConfig) -> SettledModel:
+def vocabulary_from_tokenizer(config: RunConfig) -> DerivedKeys:
     """Return model.vocab_size if it follows from the tokenizer. The config's flavor must be of its family."""
     model = config.model
     room, tokens = shape_of(model).vocabulary, tokenizer_size(model.hf_assets_path)
     follows = has_own_sizes(model) or model.flavor in FOR_ANY_TOKENIZER
     if tokens is None:
         note = f"{_VOCAB_SIZE} is taken as {room}, since no tokenizer can be read here: set it if that is wrong"
-        return SettledModel(notes=(note,) if follows and model.vocab_size is None else ())
+        return DerivedKeys(notes=(note,) if follows and model.vocab_size is None else ())
     if model.vocab_size is not None:
         text = f"{_VOCAB_SIZE} = {room} is too small for the tokenizer's {tokens} tokens: raise it, or leave it out"
-        return SettledModel(problems=(Problem((_VOCAB_SIZE, "model.hf_assets_path"), text),) * (tokens > room))
+        return DerivedKeys(problems=(Problem((_VOCAB_SIZE, "model.hf_assets_path"), text),) * (tokens > room))
     if tokens <= room and not follows:
-        return SettledModel()
+        return DerivedKeys()
     rows = _rows_of_weights(config)
     size = rows if rows >= tokens else -(-tokens // _MULTIPLE) * _MULTIPLE
     note = f"{_VOCAB_SIZE} = {size}, and not {room} as in {model.flavor}: the tokenizer has {tokens} tokens"
-    return SettledModel({_VOCAB_SIZE: size}, () if follows else (note,))
+    return DerivedKeys({_VOCAB_SIZE: size}, () if follows else (note,))
 
 
 def tokenizer_size(hf_assets_path: str) -> int | None:

@@ -4,20 +4,28 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from elastic_train.config.model.flavors import Shape
 from elastic_train.config.model.schema import SIZE_KEYS
 
+
+class _ModelType(NamedTuple):
+    """What a ``model_type`` stands for, here and in transformers."""
+
+    family: str
+    architecture: str
+
+
 _TYPES = {
-    "llama": ("llama3", "LlamaForCausalLM"),
-    "qwen3": ("qwen3", "Qwen3ForCausalLM"),
-    "qwen3_moe": ("qwen3", "Qwen3MoeForCausalLM"),
-    "deepseek_v2": ("deepseek_v3", "DeepseekV2ForCausalLM"),
-    "deepseek_v3": ("deepseek_v3", "DeepseekV3ForCausalLM"),
-    "gpt_oss": ("gpt_oss", "GptOssForCausalLM"),
+    "llama": _ModelType("llama3", "LlamaForCausalLM"),
+    "qwen3": _ModelType("qwen3", "Qwen3ForCausalLM"),
+    "qwen3_moe": _ModelType("qwen3", "Qwen3MoeForCausalLM"),
+    "deepseek_v2": _ModelType("deepseek_v3", "DeepseekV2ForCausalLM"),
+    "deepseek_v3": _ModelType("deepseek_v3", "DeepseekV3ForCausalLM"),
+    "gpt_oss": _ModelType("gpt_oss", "GptOssForCausalLM"),
 }
-"""Family and architecture of each ``model_type``."""
+
 
 _COMMON = {
     "vocab_size": "vocabulary",
@@ -90,7 +98,7 @@ def config_of(shape: Shape) -> dict[str, Any]:
     """Return a model's ``config.json``, without token ids and dtype."""
     kind = model_type_of(shape)
     config = {
-        "architectures": [_TYPES[kind][1]],
+        "architectures": [_TYPES[kind].architecture],
         "model_type": kind,
         **{entry: getattr(shape, field) for entry, field in _FIELDS[kind].items()},
         **_fixed(kind, shape.layers),
@@ -135,7 +143,7 @@ def keys_of(config_json: Mapping[str, Any]) -> dict[str, Any]:
         fields["mscale"] = _checked(rope, "mscale_all_dim", "mscale") if rope.get("mscale_all_dim") else 1.0
         if fields["expert_groups"] == 1:
             fields |= {"expert_groups": 0, "limited_groups": 0}
-    return {"name": _TYPES[kind][0], **{key: fields[field] for key, field in SIZE_KEYS.items() if field in fields}}
+    return {"name": _TYPES[kind].family, **{key: fields[field] for key, field in SIZE_KEYS.items() if field in fields}}
 
 
 def contradictions(config_json: Mapping[str, Any], shape: Shape) -> Iterator[str]:
@@ -153,14 +161,14 @@ def contradictions(config_json: Mapping[str, Any], shape: Shape) -> Iterator[str
 def minor_differences(config_json: Mapping[str, Any], shape: Shape) -> Iterator[str]:
     """Yield the entries of a ``config.json`` that allow loading the weights, but change the results."""
     ours = config_of(shape)
-    found = {**_completed(config_json, ours["model_type"]), **_rope_in(config_json)}
+    actual = {**_completed(config_json, ours["model_type"]), **_rope_in(config_json)}
     scaling = ours["rope_scaling"] or {"rope_type": "default"}
     # Without the same kind of scaling, all of its entries differ.
-    entries = scaling if found["rope_type"] == scaling["rope_type"] else ["rope_type"]
+    entries = scaling if actual["rope_type"] == scaling["rope_type"] else ["rope_type"]
     wanted = {**ours, **scaling}
     for entry in (*_MINOR, "layer_types", "rope_theta", *entries):
-        if entry in wanted and found.get(entry, wanted[entry]) != wanted[entry]:
-            yield f"{entry} is {found[entry]!r} there and {wanted[entry]!r} here"
+        if entry in wanted and actual.get(entry, wanted[entry]) != wanted[entry]:
+            yield f"{entry} is {actual[entry]!r} there and {wanted[entry]!r} here"
 
 
 def _fixed(kind: str, layers: int) -> dict[str, Any]:
@@ -185,13 +193,13 @@ def _scaling_of(shape: Shape) -> dict[str, Any] | None:
     if shape.rope_factor == 1:
         # transformers gives gpt-oss YaRN unless it is told otherwise.
         return {"rope_type": "default"} if shape.family == "gpt_oss" else None
-    own: dict[str, dict[str, Any]] = {
+    by_family: dict[str, dict[str, Any]] = {
         "llama3": _LLAMA_SCALING,
         "qwen3": {**_YARN, "original_max_position_embeddings": round(shape.positions / shape.rope_factor)},
         "deepseek_v3": {**_YARN, "mscale": shape.mscale, "mscale_all_dim": shape.mscale},
         "gpt_oss": {**_YARN, "truncate": False},
     }
-    return {**own[shape.family], "factor": shape.rope_factor}
+    return {**by_family[shape.family], "factor": shape.rope_factor}
 
 
 def _rope_in(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -240,7 +248,7 @@ def _checked(config: Mapping[str, Any], entry: str, field: str) -> Any:
     raise ValueError(f"{entry} is {'missing' if value is None else repr(value)}: use the model's own config.json")
 
 
-def _differences(found: Mapping[str, Any], wanted: Mapping[str, Any]) -> Iterator[str]:
+def _differences(actual: Mapping[str, Any], wanted: Mapping[str, Any]) -> Iterator[str]:
     for entry, value in wanted.items():
-        if found.get(entry) not in (value, None):
-            yield f"{entry} is {found[entry]!r} and not {value!r}"
+        if actual.get(entry) not in (value, None):
+            yield f"{entry} is {actual[entry]!r} and not {value!r}"

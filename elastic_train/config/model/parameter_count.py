@@ -51,10 +51,10 @@ def layer(shape: Shape, number: int = 0) -> list[Weight]:
     """The parameters of one layer, counted from 0."""
     attention = _latent_attention(shape) if shape.family == "deepseek_v3" else _attention(shape)
     feed_forward = _experts(shape) if shape.has_experts(number) else _feed_forward(shape.dim, shape.hidden)
-    return [*attention, *feed_forward, _whole(shape.dim), _whole(shape.dim)]
+    return [*attention, *feed_forward, _replicated(shape.dim), _replicated(shape.dim)]
 
 
-def _whole(*shape: int) -> Weight:
+def _replicated(*shape: int) -> Weight:
     return Weight(shape=shape, split=None)
 
 
@@ -64,20 +64,20 @@ def _attention(shape: Shape) -> list[Weight]:
     weights = [Weight(shape=(fused, shape.dim)), Weight(shape=(shape.dim, queries), split=1)]
     if shape.family == "qwen3":
         # The norms of queries and keys.
-        weights += [_whole(shape.head_dim)] * 2
+        weights += [_replicated(shape.head_dim)] * 2
     if shape.family == "gpt_oss":
         # The biases of both projections, and each head's sink.
-        weights += [Weight(shape=(fused,)), _whole(shape.dim), Weight(shape=(shape.heads,))]
+        weights += [Weight(shape=(fused,)), _replicated(shape.dim), Weight(shape=(shape.heads,))]
     return weights
 
 
 def _latent_attention(shape: Shape) -> list[Weight]:
     q_rank, kv_rank = shape.q_lora_rank, shape.kv_lora_rank
     return [
-        *([_whole(q_rank, shape.dim), _whole(q_rank)] if q_rank else []),
+        *([_replicated(q_rank, shape.dim), _replicated(q_rank)] if q_rank else []),
         Weight(shape=(shape.heads * (shape.head_dim + shape.rope_head_dim), q_rank or shape.dim)),
-        _whole(kv_rank + shape.rope_head_dim, shape.dim),
-        _whole(kv_rank),
+        _replicated(kv_rank + shape.rope_head_dim, shape.dim),
+        _replicated(kv_rank),
         Weight(shape=(shape.heads * (shape.head_dim + shape.v_head_dim), kv_rank)),
         Weight(shape=(shape.dim, shape.heads * shape.v_head_dim), split=1),
     ]
@@ -93,9 +93,9 @@ def _experts(shape: Shape) -> list[Weight]:
     def routed(*sizes: int, split: int | None) -> Weight:
         return Weight(shape=(count, *sizes), split=split, is_routed=True)
 
-    router, down = _whole(count, dim), routed(dim, hidden, split=2)
+    router, down = _replicated(count, dim), routed(dim, hidden, split=2)
     if shape.family == "gpt_oss":
-        biases = [_whole(count), routed(2 * hidden, split=1), routed(dim, split=None)]
+        biases = [_replicated(count), routed(2 * hidden, split=1), routed(dim, split=None)]
         return [router, routed(2 * hidden, dim, split=1), down, *biases]
     shared = _feed_forward(dim, hidden * shape.shared_experts) if shape.shared_experts else []
     return [router, routed(hidden, dim, split=1), routed(hidden, dim, split=1), down, *shared]

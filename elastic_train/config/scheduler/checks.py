@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from functools import partial
 
 from elastic_train.config.keys import ENVIRONMENT, Problem, setting_text, value_of, without_values
-from elastic_train.config.scheduler.kubernetes_checks import kubernetes
-from elastic_train.config.scheduler.skypilot_checks import skypilot
-from elastic_train.config.scheduler.slurm_checks import slurm
+from elastic_train.config.scheduler.kubernetes_checks import kubernetes_problems
+from elastic_train.config.scheduler.skypilot_checks import skypilot_problems
+from elastic_train.config.scheduler.slurm_checks import slurm_problems
 from elastic_train.config.schema import RunConfig
 
 _ON_THIS_MACHINE = ("local", "process")
@@ -19,18 +19,18 @@ _OWN_VARIABLES = ("ELASTIC_TRAIN_CALL_TOKEN", "ELASTIC_TRAIN_AUTHORITY")
 _SHOWN = 60
 
 
-def scheduler(config: RunConfig) -> Iterator[Problem]:
+def scheduler_problems(config: RunConfig) -> Iterator[Problem]:
     """Yield the problems of [scheduler]."""
     yield from _spread(config)
     match config.scheduler.kind:
         case "ssh":
             yield from _hosts(config)
         case "slurm":
-            yield from slurm(config)
+            yield from slurm_problems(config)
         case "kubernetes":
-            yield from kubernetes(config)
+            yield from kubernetes_problems(config)
         case "skypilot":
-            yield from skypilot(config)
+            yield from skypilot_problems(config)
     if config.scheduler.kind != "local":
         yield from _addresses(config)
         yield from _environment(config)
@@ -71,11 +71,11 @@ def _hosts(config: RunConfig) -> Iterator[Problem]:
             f"{setting('orchestrator.hosts_per_replica')} needs as many in scheduler.hosts, which has {len(hosts)}",
         )
         return
-    places = config.replicas_per_host * len(hosts) // config.orchestrator.hosts_per_replica
-    if hosts and config.orchestrator.replicas > places:
+    capacity = config.replicas_per_host * len(hosts) // config.orchestrator.hosts_per_replica
+    if hosts and config.orchestrator.replicas > capacity:
         yield Problem(
             ("scheduler.replicas_per_host", "scheduler.hosts", "orchestrator.replicas"),
-            f"{setting('scheduler.replicas_per_host')} on {len(hosts)} hosts are {places} replicas at most, but "
+            f"{setting('scheduler.replicas_per_host')} on {len(hosts)} hosts are {capacity} replicas at most, but "
             f"{setting('orchestrator.replicas')}",
         )
 

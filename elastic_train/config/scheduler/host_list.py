@@ -69,13 +69,13 @@ def _numbers(item: str, ranges: str) -> list[str]:
     """Return the numbers of ``01-04,7``, each as wide as the first of its range."""
     numbers: list[str] = []
     for text in ranges.split(","):
-        found = _RANGE.fullmatch(text.strip())
-        span = range(int(found[1]), int(found[2] or found[1]) + 1) if found else range(0)
-        if not (found and span):
+        match = _RANGE.fullmatch(text.strip())
+        span = range(int(match[1]), int(match[2] or match[1]) + 1) if match else range(0)
+        if not (match and span):
             raise _no_host(item, "brackets hold rising numbers, as in node[01-04,07]; an IPv6 address has none")
         if len(numbers) + len(span) > MAX_HOSTS:
             raise _too_many()
-        numbers += (str(number).zfill(len(found[1])) for number in span)
+        numbers += (str(number).zfill(len(match[1])) for number in span)
     return numbers
 
 

@@ -25,7 +25,7 @@ _OBJECTS = tuple(
 )
 
 
-def kubernetes(config: RunConfig) -> Iterator[Problem]:
+def kubernetes_problems(config: RunConfig) -> Iterator[Problem]:
     """Yield the problems of [scheduler.kubernetes]."""
     setting, settings = partial(setting_text, config), config.scheduler.kubernetes
     if not settings.image or any(map(str.isspace, settings.image)):

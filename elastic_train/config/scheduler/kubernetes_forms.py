@@ -89,8 +89,8 @@ def toleration(text: str) -> Toleration:
     """Parse ``key[=value][:Effect]``, or raise a ValueError that gives the right form."""
     taint, colon, effect = text.partition(":")
     key, equals, value = taint.partition("=")
-    is_whole = re.fullmatch(_QUALIFIED, key) and (not value or re.fullmatch(_NAME, value))
-    if not is_whole or (colon and effect not in _EFFECTS):
+    is_valid = re.fullmatch(_QUALIFIED, key) and (not value or re.fullmatch(_NAME, value))
+    if not is_valid or (colon and effect not in _EFFECTS):
         raise ValueError(f"write key=value:Effect, key:Effect or key, with one of {', '.join(_EFFECTS)}")
     return Toleration(key=key, value=value if equals else None, effect=effect)
 

@@ -139,20 +139,22 @@ def _mapping(parent: dict[str, Any], field: str) -> dict[str, Any]:
     return value
 
 
-def _entries(parent: dict[str, Any], field: str, place: str) -> list[dict[str, Any]]:
+def _entries(parent: dict[str, Any], field: str, parent_name: str) -> list[dict[str, Any]]:
     entries = parent.get(field, [])
     if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
-        raise ValueError(f'has "{field}" in {place} that is not a list: start each entry with "- {MERGE_KEYS[field]}:"')
+        raise ValueError(
+            f'has "{field}" in {parent_name} that is not a list: start each entry with "- {MERGE_KEYS[field]}:"'
+        )
     return entries
 
 
-def _check_lists(parent: dict[str, Any], place: str) -> None:
+def _check_lists(parent: dict[str, Any], parent_name: str) -> None:
     for field, key in MERGE_KEYS.items():
-        names = [entry.get(key) for entry in _entries(parent, field, place)]
+        names = [entry.get(key) for entry in _entries(parent, field, parent_name)]
         if not all(isinstance(name, str) for name in names):
-            raise ValueError(f'has an entry of "{field}" in {place} without a {key}: add one, as text')
+            raise ValueError(f'has an entry of "{field}" in {parent_name} without a {key}: add one, as text')
         if twice := [name for name, count in Counter(names).items() if count > 1]:
-            raise ValueError(f'has "{twice[0]}" twice in "{field}" of {place}: keep one')
+            raise ValueError(f'has "{twice[0]}" twice in "{field}" of {parent_name}: keep one')
 
 
 def _check_container(container: dict[str, Any]) -> None:

@@ -21,7 +21,7 @@ _MOUNTS = {
 """For each key, the pattern of a source and an example."""
 
 
-def skypilot(config: RunConfig) -> Iterator[Problem]:
+def skypilot_problems(config: RunConfig) -> Iterator[Problem]:
     """Yield the problems of [scheduler.skypilot]. SkyPilot itself checks later what each cloud offers."""
     settings = config.scheduler.skypilot
     for name, value in (("cpus", settings.cpus), ("memory", settings.memory)):
@@ -54,8 +54,8 @@ def _fallbacks(config: RunConfig) -> Iterator[Problem]:
     ):
         key = f"{_SKYPILOT}.fallback_{name}"
         if others and not first:
-            said = f"{setting_text(config, key)} needs a first choice: set {_SKYPILOT}.{name}"
-            yield Problem((key, f"{_SKYPILOT}.{name}"), said)
+            message = f"{setting_text(config, key)} needs a first choice: set {_SKYPILOT}.{name}"
+            yield Problem((key, f"{_SKYPILOT}.{name}"), message)
         if not all(other.strip() for other in others):
             yield Problem((key,), f"{setting_text(config, key)} has an empty entry: remove it")
     key, wanted = f"{_SKYPILOT}.fallback_accelerators", _number(settings.accelerators)
@@ -63,16 +63,16 @@ def _fallbacks(config: RunConfig) -> Iterator[Problem]:
         if (number := _number(other)) is None:
             yield Problem((key,), f'{key} has {other!r}, which is not understood: write name:number, as "H100:8"')
         elif wanted not in (None, number):
-            said = f"{key} has {other!r}, but each machine needs {wanted:g}, as in {_SKYPILOT}.accelerators"
-            yield Problem((key, f"{_SKYPILOT}.accelerators"), said)
+            message = f"{key} has {other!r}, but each machine needs {wanted:g}, as in {_SKYPILOT}.accelerators"
+            yield Problem((key, f"{_SKYPILOT}.accelerators"), message)
     if settings.fallback_accelerators and settings.instance_type:
         fixed = f"{_SKYPILOT}.instance_type"
         yield Problem((key, fixed), f"{setting_text(config, fixed)} fixes the accelerators: remove it, or {key}")
 
 
 def _number(accelerators: str) -> float | None:
-    found = _ACCELERATORS.fullmatch(accelerators)
-    return float(found["number"] or 1) if found else None
+    match = _ACCELERATORS.fullmatch(accelerators)
+    return float(match["number"] or 1) if match else None
 
 
 def _mounts(config: RunConfig) -> Iterator[Problem]:
@@ -80,10 +80,10 @@ def _mounts(config: RunConfig) -> Iterator[Problem]:
     for name, (pattern, example) in _MOUNTS.items():
         key = f"{_SKYPILOT}.{name}"
         for entry in getattr(config.scheduler.skypilot, name):
-            place, source = mount_of(entry)
-            if not (place.startswith(("/", "~/")) and re.fullmatch(pattern, source)):
-                said = f"{key} has {entry!r}: write PLACE=SOURCE, as {example}; paths start with / or ~/"
-                yield Problem((key,), said)
-            elif place in taken:
-                yield Problem((key,), f"{key} has {entry!r}, but {place!r} has a source already: choose another place")
-            taken.add(place)
+            target, source = mount_of(entry)
+            if not (target.startswith(("/", "~/")) and re.fullmatch(pattern, source)):
+                message = f"{key} has {entry!r}: write PLACE=SOURCE, as {example}; paths start with / or ~/"
+                yield Problem((key,), message)
+            elif target in taken:
+                yield Problem((key,), f"{key} has {entry!r}, but {target!r} has a source already: choose another place")
+            taken.add(target)

@@ -66,6 +66,6 @@ class SkypilotConfig:
 
 
 def mount_of(entry: str) -> tuple[str, str]:
-    """Split "PLACE=SOURCE". SkyPilot refuses a place that ends with a slash."""
-    place, _, source = entry.partition("=")
-    return place.strip().rstrip("/"), source.strip()
+    """Split "PLACE=SOURCE". SkyPilot refuses a target that ends with a slash."""
+    target, _, source = entry.partition("=")
+    return target.strip().rstrip("/"), source.strip()

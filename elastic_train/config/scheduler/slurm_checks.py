@@ -53,7 +53,7 @@ _OURS = (
 """Options that elastic_train sets itself and relies on."""
 
 
-def slurm(config: RunConfig) -> Iterator[Problem]:
+def slurm_problems(config: RunConfig) -> Iterator[Problem]:
     """Yield the problems of [scheduler.slurm]: values that sbatch would refuse or misread."""
     for name in _strings():
         yield from _text(config, f"{_SLURM}.{name}", spaces=name in _WITH_SPACES)
@@ -135,7 +135,7 @@ def _text(config: RunConfig, key: str, *, spaces: bool) -> Iterator[Problem]:
         yield Problem((key,), f"{setting_text(config, key)} has a space in it")
 
 
-def _options(config: RunConfig, name: str, own: dict[str, str]) -> Iterator[Problem]:
+def _options(config: RunConfig, name: str, option_keys: dict[str, str]) -> Iterator[Problem]:
     key = f"{_SLURM}.{name}"
     for option in value_of(config, key):
         setting, word = f"{key}: {value_text(option)}", re.split(r"[=\s]", option, maxsplit=1)[0]
@@ -145,8 +145,8 @@ def _options(config: RunConfig, name: str, own: dict[str, str]) -> Iterator[Prob
             yield Problem((key,), f'{setting} is not an option: write it as "--name=value"')
         elif _FORBIDDEN.search(option):
             yield Problem((key,), f"{setting} has a quote, a backslash or a line break, which sbatch misreads")
-        elif word in own or short in own:
-            replacement = f"{_SLURM}.{own.get(word) or own[short]}"
+        elif word in option_keys or short in option_keys:
+            replacement = f"{_SLURM}.{option_keys.get(word) or option_keys[short]}"
             yield Problem((key, replacement), f"{setting} has a key of its own: set {replacement}")
         elif word in _OURS or short in _OURS:
             yield Problem((key,), f"{setting} is set by elastic_train itself: leave it out")

@@ -13,12 +13,12 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Any
+from typing import Any, NamedTuple
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.folder_listing import DataFile, is_token_file, size_text
 from elastic_train.data.files.formats import COMPRESSED, SUFFIXES, FileKind, format_suffix, is_binary, kind_of
-from elastic_train.data.files.ranges import is_there, place_of
+from elastic_train.data.files.ranges import file_exists, location_of
 from elastic_train.data.files.token_formats import SUFFIXES as TOKEN_SUFFIXES
 from elastic_train.data.files.token_formats import describe, is_companion
 from elastic_train.data.selection import VALIDATION, Selection, listed
@@ -61,9 +61,6 @@ _SHARD = re.compile(r"(.+)-\d{5}-of-\d{5}")
 _NO_SPLITS = (".py", ".md")
 """In source code and manuals, even a folder "test" or "dev" is a topic."""
 
-_Frame = tuple[tuple[str, ...], tuple[str, ...]]
-"""The words before and after the one that names a split."""
-
 
 @dataclass(frozen=True, kw_only=True)
 class ChosenFiles:
@@ -84,26 +81,26 @@ def choose_files(path: Location, name: str, files: Sequence[DataFile], selection
         EnvironmentProblem: no file is left, the choice is ambiguous, or most of the data has an unknown format.
     """
     subject = f'{selection.key} "{name}"'
-    choice = _Choice(subject, files, selection)
+    chooser = _FileChooser(subject, files, selection)
     if selection.as_first_release:
-        choice.keep(lambda file: os.path.splitext(file.name)[1].lower() in _FIRST_SUFFIXES, _OTHER_FORMAT)
-        return choice.result(choice.by_format(), "")
+        chooser.keep(lambda file: os.path.splitext(file.name)[1].lower() in _FIRST_SUFFIXES, _OTHER_FORMAT)
+        return chooser.result(chooser.keep_format(), "")
     if not any(_may_be_document(file) and _matches(file.name, [selection.files or "*"]) for file in files):
         # Otherwise the error would be that there are no documents.
         _refuse_lone_indexes(path, files, subject, selection.files)
-    choice.by_pattern()
-    if choice.is_mostly_tokens(path):
+    chooser.keep_matching()
+    if chooser.is_mostly_tokens(path):
         _refuse_lone_indexes(path, files, subject, selection.files)
-        choice.as_tokens()
+        chooser.treat_as_tokens()
     elif selection.files:
-        choice.with_named_text(path)
-    return choice.finish(path)
+        chooser.treat_matches_as_text(path)
+    return chooser.finish(path)
 
 
 def refuse_lone_index(index: Location, subject: str) -> None:
     """Raise ``EnvironmentProblem`` if ``index`` describes a token file that is missing."""
     name = _token_file_of(index.name)
-    if not name or is_there(tokens := index.parent / name) or not index.is_file():
+    if not name or file_exists(tokens := index.parent / name) or not index.is_file():
         return
     if index.suffix == ".idx":
         with index.open("rb") as file:
@@ -130,7 +127,7 @@ def _token_file_of(name: str) -> str:
     return stem if name.endswith((".ds.index", ".ds.metadata")) else ""
 
 
-class _Choice:
+class _FileChooser:
     """Narrows a list of files step by step, and records why each file went."""
 
     def __init__(self, subject: str, files: Sequence[DataFile], selection: Selection) -> None:
@@ -151,20 +148,20 @@ class _Choice:
         """Keep one subset, split and format."""
         if any(_is_data(file) and self._kinds[file.name] for file in self.files):
             self.keep(_is_data, "of metadata")
-        split = self.by_split(self.by_subset(_card(path)))
-        kind = self.by_format()
+        split = self.keep_split(self.keep_subset(_card(path)))
+        kind = self.keep_format()
         if kind != "tokens":
             self._offer_tokens(path)
         return self.result(kind, split)
 
     def _offer_tokens(self, path: Location) -> None:
         """Say how to read the token files that lie beside the documents, as in a folder of nanoGPT."""
-        found = [file for file in self._reasons.get(_OTHER_FORMAT, ()) if is_token_file(file.name)]
-        if not found:
+        token_files = [file for file in self._reasons.get(_OTHER_FORMAT, ()) if is_token_file(file.name)]
+        if not token_files:
             return
-        largest = max(found, key=lambda file: file.size)
+        largest = max(token_files, key=lambda file: file.size)
         try:
-            describe([place_of(largest.place(path))])
+            describe([location_of(largest.path_in(path))])
         except EnvironmentProblem:
             # Weights and embeddings have these suffixes too.
             return
@@ -175,7 +172,7 @@ class _Choice:
         left_out = [*(_described(files, reason) for reason, files in self._reasons.items()), *self._remedies]
         return ChosenFiles(kind=kind, files=tuple(self.files), split=split, left_out="; ".join(left_out))
 
-    def by_pattern(self) -> None:
+    def keep_matching(self) -> None:
         pattern, key = self._selection.files, f"{self._selection.key}_files"
         if not pattern:
             return
@@ -197,7 +194,7 @@ class _Choice:
         if tokens <= _size(file for file in rest if is_named or self._kinds[file.name]):
             return False
         try:
-            documents = _Choice(self._subject, self.files, self._selection).finish(path).files
+            documents = _FileChooser(self._subject, self.files, self._selection).finish(path).files
         except EnvironmentProblem:
             return True
         return _size(documents) < _STRAY_SHARE * tokens and all(
@@ -205,7 +202,7 @@ class _Choice:
             for file in documents
         )
 
-    def as_tokens(self) -> None:
+    def treat_as_tokens(self) -> None:
         """Read the token files. Their indexes belong to them, and so are not left out."""
         names = set(self._kinds)
         self._kinds = {name: "tokens" if is_token_file(name) else None for name in names}
@@ -215,13 +212,13 @@ class _Choice:
             if not files:
                 del self._reasons[reason]
 
-    def with_named_text(self, path: Location) -> None:
+    def treat_matches_as_text(self, path: Location) -> None:
         """Take the files of unknown formats that the pattern names as text, unless it names mostly records."""
         sizes = self._sizes(filter(_is_data, self.files))
         if sizes and sizes.most_common(1)[0][0] != "text":
             return
         unknown = [file for file in self.files if not self._kinds[file.name]]
-        self._kinds |= {file.name: "text" for file in unknown if _is_text(place_of(file.place(path)))}
+        self._kinds |= {file.name: "text" for file in unknown if _is_text(location_of(file.path_in(path)))}
         if not self._sizes(self.files):
             raise EnvironmentProblem(
                 f'{self._subject}: {self._selection.key}_files = "{self._selection.files}" matches only files that '
@@ -229,12 +226,14 @@ class _Choice:
                 "to UTF-8 text"
             )
 
-    def by_subset(self, card: _Card) -> Mapping[str, list[str]]:
+    def keep_subset(self, card: _Card) -> Mapping[str, list[str]]:
         """Keep one subset, and return the patterns of its splits if the card has them."""
         wanted, key = self._selection.subset, f"{self._selection.key}_subset"
         if self._selection.files and not wanted:
             return {}
-        patterns = {subset: [each for split in splits.values() for each in split] for subset, splits in card.items()}
+        patterns = {
+            subset: [pattern for split in splits.values() for pattern in split] for subset, splits in card.items()
+        }
         # A download may have only some of the subsets.
         present = [subset for subset in card if any(_matches(file.name, patterns[subset]) for file in self.files)]
         if not wanted and len(present) > 1 and "" not in present:
@@ -252,7 +251,7 @@ class _Choice:
                 raise EnvironmentProblem(f'{self._subject} has no subset "{wanted}"{remedy}')
         return {}
 
-    def by_split(self, declared: Mapping[str, list[str]]) -> str:
+    def keep_split(self, declared: Mapping[str, list[str]]) -> str:
         """Keep one split, and return its name. Without a key, training also keeps the files of no split."""
         asked, key = self._selection.split, f"{self._selection.key}_split"
         if asked == _ALL:
@@ -284,12 +283,12 @@ class _Choice:
         if not asked and self._selection.section != VALIDATION and not kept.issuperset(present):
             self._remedies.append(f'{key} = "{_ALL}" reads every split')
         for split in sorted({*present} - kept):
-            staying = {name for name, its in splits.items() if its != split}
+            staying = {name for name, file_split in splits.items() if file_split != split}
             self.keep(_named(staying), f"of the split {split}" if split else "of no split")
         read = kept.intersection(present)
         return read.pop() if len(read) == 1 else ""
 
-    def by_format(self) -> FileKind:
+    def keep_format(self) -> FileKind:
         """Keep the one format that the folder is made of."""
         key = f"{self._selection.key}_files"
         if not (sizes := self._sizes(self.files)):
@@ -394,6 +393,13 @@ def _declared_splits(config: Mapping[str, Any]) -> dict[str, list[str]]:
     return splits
 
 
+class _Context(NamedTuple):
+    """The words around the one that may name a split."""
+
+    before: tuple[str, ...]
+    after: tuple[str, ...]
+
+
 def splits_by_name(kinds: Mapping[str, FileKind | None]) -> dict[str, str]:
     """Return the split of each file; empty if it has none.
 
@@ -403,28 +409,35 @@ def splits_by_name(kinds: Mapping[str, FileKind | None]) -> dict[str, str]:
     Args:
         kinds: how each file is read, by its path in the folder.
     """
-    named = {name: found for name in kinds if format_suffix(name) not in _NO_SPLITS and (found := [*_found(name)])}
+    candidates = {
+        name: split_words
+        for name in kinds
+        if format_suffix(name) not in _NO_SPLITS and (split_words := [*_split_words(name)])
+    }
     trained = [
-        (kinds[name], word, frame)
-        for name, found in named.items()
-        for word, frame in found
+        (kinds[name], word, context)
+        for name, split_words in candidates.items()
+        for word, context in split_words
         if kinds[name] and SPLITS[word] == "train"
     ]
     # training-guide.txt does not make a split of dev-guide.txt.
-    frames = {frame for kind, word, frame in trained if word == "train" or kind != "text" or not frame[1]}
-    is_divided = any(kind != "text" and (word == "train" or not any(frame)) for kind, word, frame in trained)
+    contexts = {context for kind, word, context in trained if word == "train" or kind != "text" or not context.after}
+    is_divided = any(kind != "text" and (word == "train" or not any(context)) for kind, word, context in trained)
 
-    def is_meant(name: str, word: str, frame: _Frame) -> bool:
-        if frame in frames or _stands_alone(word, name) or _SHARD.match(os.path.basename(name)):
+    def is_meant(name: str, word: str, context: _Context) -> bool:
+        if context in contexts or _stands_alone(word, name) or _SHARD.match(os.path.basename(name)):
             return True
         # Records and tokens were prepared for training, so there the word more often names a split.
         kind = kinds[name]
-        return kind is None or (kind != "text" and (is_divided or not (frame[1] or word in _TOPICS)))
+        return kind is None or (kind != "text" and (is_divided or not (context.after or word in _TOPICS)))
 
     splits = dict.fromkeys(kinds, "")
-    for name, found in named.items():
+    for name, split_words in candidates.items():
         # A folder that is named just like a split decides. Otherwise the last such word in the path does.
-        words = [*(word for word, frame in found if is_meant(name, word, frame)), *name.lower().split("/")[:-1]]
+        words = [
+            *(word for word, context in split_words if is_meant(name, word, context)),
+            *name.lower().split("/")[:-1],
+        ]
         splits[name] = next((SPLITS[word] for word in reversed(words) if word in SPLITS), "")
     shards = {name: shard[1] for name in splits if (shard := _SHARD.match(os.path.basename(name)))}
     if "train" in shards.values():
@@ -437,10 +450,12 @@ def _words(text: str) -> tuple[str, ...]:
     return tuple(word for word in _WORD.findall(text.lower()) if word not in _FILLERS)
 
 
-def _found(name: str) -> Iterator[tuple[str, _Frame]]:
+def _split_words(name: str) -> Iterator[tuple[str, _Context]]:
     """Yield each word of a path that may name a split, with the other words of its folder's or file's name."""
     for words in map(_words, name.split("/")):
-        yield from ((word, (words[:at], words[at + 1 :])) for at, word in enumerate(words) if word in SPLITS)
+        yield from (
+            (word, _Context(words[:index], words[index + 1 :])) for index, word in enumerate(words) if word in SPLITS
+        )
 
 
 def _stands_alone(word: str, name: str) -> bool:

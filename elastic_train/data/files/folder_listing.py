@@ -12,16 +12,24 @@ from typing import NamedTuple
 import xxhash
 
 from elastic_train.data.files.formats import kind_of
-from elastic_train.data.files.ranges import in_parallel, is_there, open_ranges, place_of
+from elastic_train.data.files.ranges import file_exists, location_of, map_in_parallel, open_ranges
 from elastic_train.data.files.token_formats import SUFFIXES as TOKEN_SUFFIXES
 from elastic_train.data.files.token_formats import companions_of
 from elastic_train.storage.store_path import Location, StorePath, Version
 
 _SAMPLE = 4096
 
-_Identity = tuple[int, int, int]
-"""Device and inode, and how surely the name is read (``_rank``)."""
+
 _UNKNOWN, _TOKENS, _DOCUMENTS = range(3)
+
+
+class _Identity(NamedTuple):
+    """A file or folder, whatever name leads to it."""
+
+    device: int
+    inode: int
+    priority: int
+    """Of several names, the one with the highest is listed."""
 
 
 class DataFile(NamedTuple):
@@ -35,16 +43,16 @@ class DataFile(NamedTuple):
     sample: str = ""
     """xxh3 of its beginning, middle and end, which shows a changed file without reading all of it; empty: not read."""
 
-    def place(self, path: Location | str) -> str:
+    def path_in(self, path: Location | str) -> str:
         """Return where the file is, with the dataset at ``path``."""
-        return place_in(str(path), self.name)
+        return join_path(str(path), self.name)
 
     def is_like(self, other: DataFile) -> bool:
         """Return whether both have the same content, wherever they are and whenever they were written."""
         return (self.size, self.sample) == (other.size, other.sample)
 
 
-def place_in(path: str, name: str) -> str:
+def join_path(path: str, name: str) -> str:
     """Return where the file of this name is, with the dataset at ``path``."""
     # The name of an object may begin with a slash.
     return f"{path.removesuffix('/')}/{name}" if name else path
@@ -53,10 +61,10 @@ def place_in(path: str, name: str) -> str:
 def single_file(path: Location) -> DataFile:
     """Return a file as it is now, without a name. Raises OSError."""
     if isinstance(path, Path):
-        found = path.stat()
-        return DataFile("", found.st_size, found.st_mtime_ns)
+        status = path.stat()
+        return DataFile("", status.st_size, status.st_mtime_ns)
     companions = [StorePath(path.scheme, key) for key in companions_of(path.key)]
-    return _stored_file("", [each.version() for each in (path, *filter(is_there, companions))])
+    return _stored_file("", [location.version() for location in (path, *filter(file_exists, companions))])
 
 
 def list_folder(path: Location) -> list[DataFile]:
@@ -77,8 +85,8 @@ def list_folder(path: Location) -> list[DataFile]:
         walk.visit(path)
     return [
         file
-        for file, (device, inode, rank) in walk.files
-        if not any((device, inode, higher) in walk.seen for higher in range(rank + 1, _DOCUMENTS + 1))
+        for file, (device, inode, priority) in walk.files
+        if not any((device, inode, higher) in walk.seen for higher in range(priority + 1, _DOCUMENTS + 1))
     ]
 
 
@@ -87,13 +95,13 @@ def is_token_file(name: str) -> bool:
     return name.lower().endswith(TOKEN_SUFFIXES)
 
 
-def sampled(path: Location, files: Sequence[DataFile]) -> tuple[DataFile, ...]:
+def with_samples(path: Location, files: Sequence[DataFile]) -> tuple[DataFile, ...]:
     """Read a little of each file of a dataset, and return them with their samples.
 
     Raises:
         OSError: a file cannot be read.
     """
-    return tuple(in_parallel(partial(_with_sample, path), files, on_store=isinstance(path, StorePath)))
+    return tuple(map_in_parallel(partial(_with_sample, path), files, on_store=isinstance(path, StorePath)))
 
 
 def size_text(count: int) -> str:
@@ -116,7 +124,9 @@ def _list_prefix(prefix: StorePath) -> list[DataFile]:
 
 def _stored_file(name: str, versions: Sequence[Version]) -> DataFile:
     """``versions``: of the object, and then of its companions."""
-    return DataFile(name, versions[0].size, xxhash.xxh3_64_intdigest(" ".join(each.tag for each in versions).encode()))
+    return DataFile(
+        name, versions[0].size, xxhash.xxh3_64_intdigest(" ".join(version.tag for version in versions).encode())
+    )
 
 
 class _Walk:
@@ -131,7 +141,7 @@ class _Walk:
 
     def visit(self, folder: Path | str, below: str = "", behind_link: bool = False) -> None:
         if not below:
-            self._is_new(_identity(os.stat(folder), _DOCUMENTS), behind_link)
+            self._mark_seen(_identity(os.stat(folder), _DOCUMENTS), behind_link)
         folders = []
         for entry in _visible(folder):
             if entry.is_symlink() and self._elsewhere is None:
@@ -141,36 +151,37 @@ class _Walk:
             if not is_folder and entry.name.startswith("README"):
                 # A README describes the data and is not part of it.
                 continue
-            rank = _DOCUMENTS if is_folder else _rank(entry.name)
-            if rank != _DOCUMENTS and entry.is_symlink() and not os.path.exists(entry.path):
+            priority = _DOCUMENTS if is_folder else _priority(entry.name)
+            if priority != _DOCUMENTS and entry.is_symlink() and not os.path.exists(entry.path):
                 # A broken link is an error only if it is read. For a token file, the folder's other files decide that.
-                if rank == _TOKENS:
-                    self.files.append((DataFile(below + entry.name, 0, 0), _identity(os.lstat(entry), rank)))
+                if priority == _TOKENS:
+                    self.files.append((DataFile(below + entry.name, 0, 0), _identity(os.lstat(entry), priority)))
                 continue
-            found = entry.stat()
-            identity = _identity(found, rank)
-            if not (is_folder or stat.S_ISREG(found.st_mode)) or not self._is_new(identity, is_behind):
+            status = entry.stat()
+            identity = _identity(status, priority)
+            if not (is_folder or stat.S_ISREG(status.st_mode)) or not self._mark_seen(identity, is_behind):
                 continue
             if is_folder:
                 folders.append((entry, is_behind))
             else:
-                self.files.append((DataFile(below + entry.name, found.st_size, found.st_mtime_ns), identity))
+                self.files.append((DataFile(below + entry.name, status.st_size, status.st_mtime_ns), identity))
         for entry, is_behind in folders:
             self.visit(entry.path, f"{below}{entry.name}/", is_behind)
 
-    def _is_new(self, identity: _Identity, behind_link: bool) -> bool:
+    def _mark_seen(self, identity: _Identity, behind_link: bool) -> bool:
+        """Record an entry as seen, and return whether it is new."""
         if identity in self.seen or (behind_link and self._elsewhere and identity in self._elsewhere):
             return False
         self.seen.add(identity)
         return True
 
 
-def _rank(name: str) -> int:
+def _priority(name: str) -> int:
     return _DOCUMENTS if kind_of(name) else _TOKENS if is_token_file(name) else _UNKNOWN
 
 
-def _identity(found: os.stat_result, rank: int) -> _Identity:
-    return found.st_dev, found.st_ino, rank
+def _identity(status: os.stat_result, priority: int) -> _Identity:
+    return _Identity(status.st_dev, status.st_ino, priority)
 
 
 def _visible(folder: Path | str) -> Iterator[os.DirEntry[str]]:
@@ -180,7 +191,7 @@ def _visible(folder: Path | str) -> Iterator[os.DirEntry[str]]:
 
 def _with_sample(path: Location, file: DataFile) -> DataFile:
     digest, size = xxhash.xxh3_64(), file.size
-    with open_ranges(place_of(file.place(path)), size) as opened:
+    with open_ranges(location_of(file.path_in(path)), size) as opened:
         for offset in sorted({0, max(0, (size - _SAMPLE) // 2), max(0, size - _SAMPLE)}):
             digest.update(opened.read(_SAMPLE, offset))
     return file._replace(sample=digest.hexdigest())

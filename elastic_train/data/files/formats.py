@@ -109,8 +109,8 @@ def open_bytes(path: Location) -> Iterator[tuple[IO[bytes], str]]:
     """
     with ExitStack() as stack:
         file = stack.enter_context(path.open("rb"))
-        found = _COMPRESSION.match(file.peek(_HEAD_BYTES))
-        compression, encoding = found and found.lastgroup, UTF8
+        match = _COMPRESSION.match(file.peek(_HEAD_BYTES))
+        compression, encoding = match and match.lastgroup, UTF8
         try:
             if compression:
                 file = stack.enter_context(_decompressed(file, compression))
@@ -147,10 +147,10 @@ def without_nul(path: Location, text: str) -> str:
     return text
 
 
-def undecodable(place: str, error: UnicodeDecodeError, encoding: str = UTF8) -> EncodingProblem:
+def undecodable(origin: str, error: UnicodeDecodeError, encoding: str = UTF8) -> EncodingProblem:
     """Return the error for a file or line that is not in its encoding."""
     return EncodingProblem(
-        f"{place} is not {encoding.removesuffix('-sig').upper()} ({error.reason}): convert it, as with "
+        f"{origin} is not {encoding.removesuffix('-sig').upper()} ({error.reason}): convert it, as with "
         '"iconv -f WINDOWS-1252 -t UTF-8", or remove it'
     )
 

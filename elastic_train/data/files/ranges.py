@@ -23,7 +23,7 @@ R = TypeVar("R")
 _THREADS = 16
 _FILES_AT_A_TIME = 256
 """For a thread, on a disk."""
-_WHOLE_BYTES = 1 << 16
+_ONE_REQUEST_BYTES = 1 << 16
 """An object up to this size takes one request, however many parts of it are read."""
 
 ReadAt = Callable[[int, int], bytes]
@@ -38,7 +38,7 @@ class Ranges(NamedTuple):
     is_regular: bool = True
 
 
-def place_of(text: str) -> Location:
+def location_of(text: str) -> Location:
     """Return where a file of a dataset is. Unlike a config's URL, a listed name may have any character."""
     if not is_url(text):
         return Path(text)
@@ -46,7 +46,7 @@ def place_of(text: str) -> Location:
     return StorePath(scheme, key)
 
 
-def is_there(path: Location) -> bool:
+def file_exists(path: Location) -> bool:
     """Return whether a file has this name. A link without a target counts, so that an error names it."""
     return path.is_file() if isinstance(path, StorePath) else os.path.lexists(path)
 
@@ -61,12 +61,12 @@ def open_ranges(path: Location, listed_size: int | None = None) -> Iterator[Rang
     """Open a file for small reads. ``listed_size`` saves a request to a store. Raises OSError."""
     if isinstance(path, StorePath):
         size = path.size() if listed_size is None else listed_size
-        whole = path.read_bytes() if size <= _WHOLE_BYTES else None
+        content = path.read_bytes() if size <= _ONE_REQUEST_BYTES else None
 
         def read(length: int, offset: int) -> bytes:
             end = min(size, offset + length)
-            if whole is not None:
-                return whole[offset:end]
+            if content is not None:
+                return content[offset:end]
             return path.read_bytes(offset, end) if offset < end else b""
 
         yield Ranges(read, size)
@@ -74,15 +74,15 @@ def open_ranges(path: Location, listed_size: int | None = None) -> Iterator[Rang
     # Opening a pipe would wait for its writer.
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     try:
-        found = os.fstat(descriptor)
+        status = os.fstat(descriptor)
         yield Ranges(
-            lambda length, offset: os.pread(descriptor, length, offset), found.st_size, stat.S_ISREG(found.st_mode)
+            lambda length, offset: os.pread(descriptor, length, offset), status.st_size, stat.S_ISREG(status.st_mode)
         )
     finally:
         os.close(descriptor)
 
 
-def in_parallel(work: Callable[[T], R], items: Sequence[T], *, on_store: bool, threads: int = _THREADS) -> list[R]:
+def map_in_parallel(work: Callable[[T], R], items: Sequence[T], *, on_store: bool, threads: int = _THREADS) -> list[R]:
     """Return the results in the order of the items, or raise the first error in that order."""
     step = 1 if on_store else _FILES_AT_A_TIME
     if len(items) <= step:
@@ -109,7 +109,7 @@ def in_parallel(work: Callable[[T], R], items: Sequence[T], *, on_store: bool, t
 
 
 @contextmanager
-def reporting_waits(progress: Callable[[str], None]) -> Iterator[None]:
+def report_waits(progress: Callable[[str], None]) -> Iterator[None]:
     """Tell ``progress`` when a request of this process waits for its store."""
 
     class Report(logging.Handler):

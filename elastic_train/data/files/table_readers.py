@@ -36,14 +36,14 @@ def read_table(path: Location, kind: str, selection: Selection, rows: int) -> It
                 f'{path}: the "{selection.column}" column is not a string but {texts.type}: set {selection.key}_column '
                 "to one with text"
             )
-        with _damage_named(path, kind):
+        with _explain_damage(path, kind):
             yield _valid(texts)
 
 
 def table_values(path: Location, kind: str, selection: Selection, rows: int) -> Iterator[Any]:
     """Yield the values of the selected column, whatever its type. Raises as ``read_table`` does."""
     for values in _column(path, kind, selection, rows):
-        with _damage_named(path, kind):
+        with _explain_damage(path, kind):
             yield from values.to_pylist()
 
 
@@ -63,14 +63,14 @@ def _column(path: Location, kind: str, selection: Selection, rows: int) -> Itera
     if not head:
         return
     refuse_pointer(path, head)
-    with _damage_named(path, kind):
+    with _explain_damage(path, kind):
         for values in _parquet(path, selection, rows) if kind == "parquet" else _arrow(path, selection, head):
             for start in range(0, len(values), rows):
                 yield values.slice(start, rows)
 
 
 @contextmanager
-def _damage_named(path: Location, kind: str) -> Iterator[None]:
+def _explain_damage(path: Location, kind: str) -> Iterator[None]:
     try:
         yield
     except (pa.ArrowException, OSError, UnicodeDecodeError) as error:

@@ -24,7 +24,7 @@ from elastic_train.storage.store_path import Location
 DOCUMENT_CHARS = 32_768
 
 Record = tuple[int, str]
-"""A document's number in its file, from 1, and its text."""
+"""A document's number in its file, from 1, and its text. A named tuple would slow the conversion of short records."""
 Cell = tuple[str, int, Any]
 """What a file's records are called in an error, a record's number, and its value in the selected column."""
 
@@ -52,21 +52,21 @@ def cut(lines: Iterable[str], limit: int = DOCUMENT_CHARS) -> Iterator[str]:
 
     A single line that is longer than that is cut where it reaches the limit. Nothing is lost or added.
     """
-    held: list[str] = []
+    pending: list[str] = []
     size = 0
     for line in lines:
-        if held and size + len(line) > limit:
-            yield "".join(held)
-            held, size = [], 0
+        if pending and size + len(line) > limit:
+            yield "".join(pending)
+            pending, size = [], 0
         start = 0
         while len(line) - start > limit:
             yield line[start : start + limit]
             start += limit
         if rest := line[start:]:
-            held.append(rest)
+            pending.append(rest)
             size += len(rest)
-    if held:
-        yield "".join(held)
+    if pending:
+        yield "".join(pending)
 
 
 def read_text(path: Location, limit: int = DOCUMENT_CHARS) -> Iterator[Record]:
@@ -80,7 +80,7 @@ def read_text(path: Location, limit: int = DOCUMENT_CHARS) -> Iterator[Record]:
 def read_json(path: Location, selection: Selection = EVERYTHING) -> Iterator[Record]:
     """Yield the texts of a JSON file: one object a line, one array of objects, or indented objects in a row.
 
-    A record's number is that of its line, or else its place in the file. A text that is null is empty. Memory is
+    A record's number is that of its line, or else its number in the file. A text that is null is empty. Memory is
     bounded by the longest record.
     """
     return texts_of_cells(path, json_cells(path, selection), selection)
@@ -152,28 +152,28 @@ def _lines(path: Location, start: int, stop: int | None, lines_before: int) -> I
 def _read_values(path: Location, selection: Selection) -> Iterator[Cell]:
     with open_text(path) as file:
         text = _ArrayText(file)
-        is_array = text.following() == "["
+        is_array = text.peek() == "["
         if is_array:
             text.take()
         end = "]" if is_array else ""
-        number, following = 0, text.following()
+        number, following = 0, text.peek()
         while following != end:
             number += 1
             try:
-                record = text.value()
+                record = text.take_value()
             except UnicodeDecodeError:
                 raise
             except (ValueError, RecursionError) as error:
                 without_nul(path, getattr(error, "doc", ""))
                 raise _no_json(f"{path}, record {number}", _reason(error)) from error
             yield _cell(path, "record", number, record, selection)
-            following = text.following()
+            following = text.peek()
             if following == ",":
                 text.take()
             elif is_array and following != end:
                 raise _no_json(f"{path}, record {number}", "neither a comma nor the end of the array comes after it")
         text.take()
-        if text.following():
+        if text.peek():
             raise _no_json(str(path), "there is more after the array")
 
 
@@ -183,47 +183,47 @@ class _ArrayText:
     def __init__(self, file: io.TextIOWrapper) -> None:
         self._file = file
         self._decoder = json.JSONDecoder()
-        self._held = ""
-        self._at = 0
+        self._buffer = ""
+        self._offset = 0
 
-    def following(self) -> str:
+    def peek(self) -> str:
         """Return the next character that is not blank; empty at the end of the file."""
         while True:
-            while self._at < len(self._held) and self._held[self._at] in " \t\r\n":
-                self._at += 1
-            if self._at < len(self._held):
-                return self._held[self._at]
-            if not self._read_on():
+            while self._offset < len(self._buffer) and self._buffer[self._offset] in " \t\r\n":
+                self._offset += 1
+            if self._offset < len(self._buffer):
+                return self._buffer[self._offset]
+            if not self._read_more():
                 return ""
 
     def take(self) -> None:
         """Consume the next character that is not blank."""
-        self.following()
-        self._at += 1
+        self.peek()
+        self._offset += 1
 
-    def value(self) -> Any:
+    def take_value(self) -> Any:
         """Consume and return the next value. Raises json.JSONDecodeError."""
-        self.following()
+        self.peek()
         while True:
             try:
-                value, self._at = self._decoder.raw_decode(self._held, self._at)
+                value, self._offset = self._decoder.raw_decode(self._buffer, self._offset)
                 return value
             except json.JSONDecodeError as error:
                 # The value may only be cut off here.
-                is_cut = error.msg.startswith("Unterminated") or error.pos > len(self._held) - _TOKEN_CHARS
-                if not is_cut or not self._read_on():
+                is_cut = error.msg.startswith("Unterminated") or error.pos > len(self._buffer) - _TOKEN_CHARS
+                if not is_cut or not self._read_more():
                     raise
 
-    def _read_on(self) -> bool:
-        rest = self._held[self._at :]
+    def _read_more(self) -> bool:
+        rest = self._buffer[self._offset :]
         # Double the buffer, so that a long value is not parsed too often.
         more = self._file.read(max(_ARRAY_CHARS, len(rest)))
-        self._held, self._at = rest + more, 0
+        self._buffer, self._offset = rest + more, 0
         return bool(more)
 
 
-def _no_json(place: str, reason: str) -> EnvironmentProblem:
-    return EnvironmentProblem(f"{place}: not JSON ({reason}); {_LIST_FORMS}")
+def _no_json(origin: str, reason: str) -> EnvironmentProblem:
+    return EnvironmentProblem(f"{origin}: not JSON ({reason}); {_LIST_FORMS}")
 
 
 def _reason(error: Exception) -> str:
@@ -250,7 +250,7 @@ def read_csv(path: Location, selection: Selection = EVERYTHING) -> Iterator[Reco
         if not any(map(str.strip, head)):
             return
         above, delimiter, names = _header(path, head, selection)
-        column = _place(path, names, selection)
+        column = _column_index(path, names, selection)
         body = head[above:]
         is_quoted = True
         if delimiter == "\t":
@@ -297,13 +297,13 @@ def _header(path: Location, head: list[str], selection: Selection) -> tuple[int,
     raise EnvironmentProblem(f"{path} has {selection.lacks_column('column', seen)}; a header row must name it")
 
 
-def _place(path: Location, names: list[str], selection: Selection) -> int:
+def _column_index(path: Location, names: list[str], selection: Selection) -> int:
     """Return the index of the column. Its exact name wins over one in another case."""
-    exact = [place for place, name in enumerate(names) if name == selection.column]
-    places = exact or [place for place, name in enumerate(names) if _folded(name) == _folded(selection.column)]
-    if len(places) > 1:
-        raise EnvironmentProblem(f'{path} has {len(places)} columns "{selection.column}": rename all but one')
-    return places[0]
+    exact = [index for index, name in enumerate(names) if name == selection.column]
+    indices = exact or [index for index, name in enumerate(names) if _folded(name) == _folded(selection.column)]
+    if len(indices) > 1:
+        raise EnvironmentProblem(f'{path} has {len(indices)} columns "{selection.column}": rename all but one')
+    return indices[0]
 
 
 def _has_quoting(lines: list[str]) -> bool:

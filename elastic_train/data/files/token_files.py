@@ -11,17 +11,15 @@ import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.files.ranges import in_parallel, is_there, open_ranges, place_of
+from elastic_train.data.files.ranges import file_exists, location_of, map_in_parallel, open_ranges
 from elastic_train.data.files.token_formats import (
     MEGATRON_HEADER,
-    SUFFIXES,
     TokenFile,
     describe,
     index_path,
-    is_companion,
 )
 from elastic_train.storage.store_path import Location, is_url
 
@@ -31,7 +29,6 @@ if TYPE_CHECKING:
 
     Ids = NDArray[np.int64]
 
-__all__ = ["SUFFIXES", "TokenError", "TokenFile", "TokenFiles", "check_token_files", "describe", "is_companion"]
 
 _OPEN_FILES = 32
 """In a process, whatever the number of datasets. Each takes a descriptor, and its index another."""
@@ -108,15 +105,15 @@ class _Index:
             self._documents = view.cast("q")
 
     def begins(self, start: int, stop: int) -> list[int]:
-        """Return where documents begin, from ``start`` to before ``stop``. An empty document repeats a place."""
+        """Return where documents begin, from ``start`` to before ``stop``. An empty document repeats an offset."""
         self.map.check()
         if self._pointers is None:
-            found = self._between(start, stop)
+            offsets = self._between(start, stop)
         else:
             first = bisect_left(self._pointers, start * self._width)
             sequences = self._between(first, bisect_left(self._pointers, stop * self._width, first))
-            found = [self._pointers[sequence] // self._width for sequence in sequences]
-        return self._ascending(found, start, stop)
+            offsets = [self._pointers[sequence] // self._width for sequence in sequences]
+        return self._ascending(offsets, start, stop)
 
     def _between(self, low: int, high: int) -> list[int]:
         first = bisect_left(self._documents, low)
@@ -207,9 +204,9 @@ class TokenFiles:
         begins: list[int] = []
         done = 0
         while done < length:
-            place = (start + done) % self.count
-            number = bisect_right(self._starts, place) - 1
-            file, first = self._files[number], place - self._starts[number]
+            position = (start + done) % self.count
+            number = bisect_right(self._starts, position) - 1
+            file, first = self._files[number], position - self._starts[number]
             stop = min(file.tokens, first + length - done)
             opened = _OPEN.fetch((self._owner, number), file, first, stop)
             piece = ids[done : done + stop - first]
@@ -220,18 +217,27 @@ class TokenFiles:
             if not first:
                 begins.append(done)
             if opened.index:
-                found, shift = opened.index.begins(first, stop), done - first
+                offsets, shift = opened.index.begins(first, stop), done - first
             else:
                 before = max(first - 1, 0)
-                found = (opened.ids[before : stop - 1] == self._end_token).nonzero()[0].tolist()
+                offsets = (opened.ids[before : stop - 1] == self._end_token).nonzero()[0].tolist()
                 shift = done - first + before + 1
-            begins += [each + shift for each in found]
+            begins += [offset + shift for offset in offsets]
             done += stop - first
         return ids, np.array(list(dict.fromkeys(begins)), np.int64)
 
 
+class _FileCheck(NamedTuple):
+    """What the checked ids of one file show."""
+
+    file: TokenFile
+    highest_id: int
+    is_unfinished: bool
+    has_loss_mask: bool
+
+
 def check_token_files(paths: Sequence[Location], vocabulary: int | None) -> list[str]:
-    """Check the files, and ids from places spread over each: all ids of small data. Return notes for the user.
+    """Check the files, and ids from offsets spread over each: all ids of small data. Return notes for the user.
 
     Raises:
         EnvironmentProblem: as ``describe`` does, or an id is beyond the vocabulary.
@@ -240,7 +246,7 @@ def check_token_files(paths: Sequence[Location], vocabulary: int | None) -> list
     total = sum(file.tokens for file in files)
     on_store = any(is_url(file.path) for file in files)
 
-    def check(file: TokenFile) -> tuple[int, bool, bool]:
+    def check(file: TokenFile) -> _FileCheck:
         highest, is_unfinished = 0, False
         for first, ids in _samples(file, total):
             highest = max(highest, int(ids.max()))
@@ -249,18 +255,19 @@ def check_token_files(paths: Sequence[Location], vocabulary: int | None) -> list
             # nanoGPT and dolma create a file at its full size, and then fill it.
             if first + len(ids) == file.tokens >= _LEAST_CHECKED and not ids[-_LEAST_CHECKED:].any():
                 is_unfinished = True
-        return highest, is_unfinished, file.path.endswith(".ds") and is_there(place_of(f"{file.path}.loss"))
+        has_loss_mask = file.path.endswith(".ds") and file_exists(location_of(f"{file.path}.loss"))
+        return _FileCheck(file, highest, is_unfinished, has_loss_mask)
 
-    checked = list(zip(files, in_parallel(check, files, on_store=on_store), strict=True))
-    highest = max((its for _, (its, _, _) in checked), default=0)
-    unfinished = [file for file, (_, is_unfinished, _) in checked if is_unfinished]
-    masked = [file for file, (_, _, is_masked) in checked if is_masked]
+    results = map_in_parallel(check, files, on_store=on_store)
+    highest = max((result.highest_id for result in results), default=0)
+    unfinished = [result.file for result in results if result.is_unfinished]
+    masked = [result.file for result in results if result.has_loss_mask]
     remarks = {
         "no tokens": [file for file in files if not file.tokens],
         "only zeros at the end, as after an interrupted tokenization; they are trained on": unfinished,
         "a loss mask (.ds.loss), which is not read; all tokens count in the loss": masked,
     }
-    notes = [f"{_named(some)} {remark}" for remark, some in remarks.items() if some]
+    notes = [f"{_named(affected)} {remark}" for remark, affected in remarks.items() if affected]
     if inferred := [file for file in files if file.inferred and file.tokens]:
         notes.append(f"{_named(inferred)} no header or index; the content shows ids of {8 * inferred[0].width} bits")
     if vocabulary is not None and total >= vocabulary > 2 * (highest + 1):
@@ -272,7 +279,7 @@ def check_token_files(paths: Sequence[Location], vocabulary: int | None) -> list
 
 
 def _samples(file: TokenFile, total: int) -> Iterator[tuple[int, NDArray[np.integer]]]:
-    """Yield places in a file with the ids there. The file's share of all checked ids is its share of the data."""
+    """Yield offsets in a file with the ids there. The file's share of all checked ids is its share of the data."""
     import numpy as np
 
     if not file.tokens:
@@ -280,30 +287,30 @@ def _samples(file: TokenFile, total: int) -> Iterator[tuple[int, NDArray[np.inte
     share = max(2 * _LEAST_CHECKED, file.tokens * _CHECKED_TOKENS // total)
     windows = max(2, share // _CHECK_WINDOW)
     if share >= file.tokens:
-        places, length = [0], file.tokens
+        starts, length = [0], file.tokens
     else:
         length = share // windows
-        places = [(file.tokens - length) * number // (windows - 1) for number in range(windows)]
+        starts = [(file.tokens - length) * number // (windows - 1) for number in range(windows)]
     try:
-        with open_ranges(place_of(file.path)) as opened:
-            for place in places:
-                data = opened.read(length * file.width, file.offset + place * file.width)
+        with open_ranges(location_of(file.path)) as opened:
+            for start in starts:
+                data = opened.read(length * file.width, file.offset + start * file.width)
                 if len(data) < length * file.width:
                     raise EnvironmentProblem(f"{file.path} shrank while it was read: wait until it is written")
-                yield place, np.frombuffer(data, file.dtype)
+                yield start, np.frombuffer(data, file.dtype)
     except OSError as error:
         raise EnvironmentProblem(f"{file.path} cannot be read ({error.strerror}): check its path and rights") from error
 
 
 def _beyond(file: TokenFile, first: int, ids: NDArray[np.integer], vocabulary: int) -> str:
-    place = int(((ids >= vocabulary) | (ids < 0)).argmax())
-    found = f"{file.path} has the id {int(ids[place]):,} at token {first + place:,}"
-    if ids[place] < 0:
-        return f"{found}, but no id is negative: the file must hold the inputs, not labels"
+    index = int(((ids >= vocabulary) | (ids < 0)).argmax())
+    finding = f"{file.path} has the id {int(ids[index]):,} at token {first + index:,}"
+    if ids[index] < 0:
+        return f"{finding}, but no id is negative: the file must hold the inputs, not labels"
     width = f" (read as {8 * file.width} bits, as the content suggests)" if file.inferred else ""
     return (
-        f"{found}{width}, but the vocabulary has {vocabulary:,} tokens: set model.hf_assets_path to the tokenizer that "
-        "made the files"
+        f"{finding}{width}, but the vocabulary has {vocabulary:,} tokens: set model.hf_assets_path to the tokenizer "
+        "that made the files"
     )
 
 

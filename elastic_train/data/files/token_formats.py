@@ -28,7 +28,7 @@ from typing import Literal, NamedTuple
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.formats import refuse_pointer
-from elastic_train.data.files.ranges import ReadAt, in_parallel, is_there, open_ranges, place_of
+from elastic_train.data.files.ranges import ReadAt, file_exists, location_of, map_in_parallel, open_ranges
 from elastic_train.storage.store_path import Location, StorePath
 
 SUFFIXES = (".bin", ".npy", ".ds")
@@ -91,8 +91,8 @@ class _Opened(NamedTuple):
     size: int
     head: bytes
 
-    def number(self, code: str, place: int) -> int:
-        return struct.unpack(code, self.read(struct.calcsize(code), place))[0]
+    def number(self, code: str, offset: int) -> int:
+        return struct.unpack(code, self.read(struct.calcsize(code), offset))[0]
 
 
 class _Bare(NamedTuple):
@@ -133,23 +133,25 @@ def describe(paths: Sequence[Location]) -> list[TokenFile]:
     Raises:
         EnvironmentProblem: a file is unreadable, truncated, of a wrong width or variant, or holds no ids.
     """
-    found = in_parallel(_describe, paths, on_store=any(isinstance(path, StorePath) for path in paths))
-    stated = {each.width: each.path for each in found if isinstance(each, TokenFile) and each.tokens}
-    bare = [each for each in found if isinstance(each, _Bare)]
-    certain = [each for each in bare if each.width.certain]
-    known = stated or {each.width.size: str(each.path) for each in certain[:1]}
-    for each in certain:
-        if each.width.size not in known:
+    layouts = map_in_parallel(_describe, paths, on_store=any(isinstance(path, StorePath) for path in paths))
+    stated = {layout.width: layout.path for layout in layouts if isinstance(layout, TokenFile) and layout.tokens}
+    bare = [layout for layout in layouts if isinstance(layout, _Bare)]
+    certain = [layout for layout in bare if layout.width.certain]
+    known = stated or {layout.width.size: str(layout.path) for layout in certain[:1]}
+    for layout in certain:
+        if layout.width.size not in known:
             width, other = next(iter(known.items()))
             raise EnvironmentProblem(
-                f"{each.path} seems to have ids of {8 * each.width.size} bits, but {other} has ids of {8 * width} "
+                f"{layout.path} seems to have ids of {8 * layout.width.size} bits, but {other} has ids of {8 * width} "
                 "bits: one tokenizer must have made all files of a dataset, so remove those of the other"
             )
     # A file with too few ids to tell has the width of the others.
-    common = min(known or [each.width.size for each in bare if each.size] or [2])
+    common = min(known or [layout.width.size for layout in bare if layout.size] or [2])
     files = [
-        _with_width(each, each.width.size if each.width.certain else common) if isinstance(each, _Bare) else each
-        for each in found
+        _with_width(layout, layout.width.size if layout.width.certain else common)
+        if isinstance(layout, _Bare)
+        else layout
+        for layout in layouts
     ]
     if files and not any(file.tokens for file in files):
         others = f", nor have the {len(files) - 1} other files" if len(files) > 1 else ""
@@ -158,7 +160,7 @@ def describe(paths: Sequence[Location]) -> list[TokenFile]:
 
 
 @contextmanager
-def _opened(path: Location) -> Iterator[_Opened]:
+def _open_file(path: Location) -> Iterator[_Opened]:
     try:
         with open_ranges(path) as (read, size, is_regular):
             if not is_regular:
@@ -172,15 +174,15 @@ def _opened(path: Location) -> Iterator[_Opened]:
 
 def _describe(path: Location) -> TokenFile | _Bare:
     suffix = path.suffix.lower()
-    with _opened(path) as file:
+    with _open_file(path) as file:
         if file.head.startswith(_NUMPY_MAGIC):
             return _numpy(file)
-        if found := _llmc(file):
-            return found
-        if suffix == ".bin" and is_there(index := place_of(index_path(path, "megatron"))):
+        if layout := _llmc(file):
+            return layout
+        if suffix == ".bin" and file_exists(index := location_of(index_path(path, "megatron"))):
             return _megatron(file, index)
-        if suffix == ".ds" and (found := _datatrove(file)):
-            return found
+        if suffix == ".ds" and (layout := _datatrove(file)):
+            return layout
         if file.head.startswith(b"LITPKDS"):
             raise EnvironmentProblem(
                 f"{path} is a packed dataset of LitGPT, which is not read: save it as a flat array"
@@ -204,29 +206,29 @@ def _check_multiple(path: Location, size: int, width: int) -> None:
         )
 
 
-def _checked(file: _Opened, found: TokenFile, witness: str) -> TokenFile:
-    """Return ``found`` if the file's content and size agree with it. ``witness`` names what it was read from."""
-    seen = width_of(sample_of(file.read, found.offset, file.size))
+def _checked(file: _Opened, layout: TokenFile, stated_by: str) -> TokenFile:
+    """Return ``layout`` if the file's content and size agree with it. ``stated_by`` names what it was read from."""
+    seen = width_of(sample_of(file.read, layout.offset, file.size))
     # Content cannot tell single bytes from pairs, nor negative ids from narrow ones.
-    comparable = found.width > 1 and (seen.size > found.width or not _has_negative_ids(file, found))
-    if seen.certain and comparable and seen.size != found.width:
+    comparable = layout.width > 1 and (seen.size > layout.width or not _has_negative_ids(file, layout))
+    if seen.certain and comparable and seen.size != layout.width:
         raise EnvironmentProblem(
-            f"{file.path} has the wrong width: {witness} says {8 * found.width} bits for an id, but its content has "
+            f"{file.path} has the wrong width: {stated_by} says {8 * layout.width} bits for an id, but its content has "
             f"{8 * seen.size}; tokenize the data again, with the same width in both"
         )
-    expected = found.offset + found.tokens * found.width
+    expected = layout.offset + layout.tokens * layout.width
     if file.size != expected:
         cause = "is truncated" if file.size < expected else "is too long"
         remedy = _AGAIN if file.size < expected else "the two do not belong together, so tokenize the data again"
         raise EnvironmentProblem(
-            f"{file.path} {cause}: it has {file.size:,} bytes, but {witness} says {found.tokens:,} ids of "
-            f"{8 * found.width} bits, which need {expected:,}; {remedy}"
+            f"{file.path} {cause}: it has {file.size:,} bytes, but {stated_by} says {layout.tokens:,} ids of "
+            f"{8 * layout.width} bits, which need {expected:,}; {remedy}"
         )
-    return found
+    return layout
 
 
-def _has_negative_ids(file: _Opened, found: TokenFile) -> bool:
-    return found.dtype[1] == "i" and b"\xff" * (found.width - 1) in sample_of(file.read, found.offset, file.size)
+def _has_negative_ids(file: _Opened, layout: TokenFile) -> bool:
+    return layout.dtype[1] == "i" and b"\xff" * (layout.width - 1) in sample_of(file.read, layout.offset, file.size)
 
 
 def _llmc(file: _Opened) -> TokenFile | None:
@@ -258,8 +260,8 @@ def _numpy(file: _Opened) -> TokenFile:
         raise EnvironmentProblem(f"{file.path} has a NumPy header that describes no plain array: {save}")
     dtype = header["type"].decode("ascii", "replace").replace("|", "<")
     if not re.fullmatch("[<>][iu][1248]", dtype):
-        what = {"f": "floating-point numbers", "b": "booleans", "O": "Python objects"}.get(dtype[1:2], repr(dtype))
-        raise EnvironmentProblem(f"{file.path} is not an array of token ids, but of {what}: {_LEAVE_OUT}")
+        content = {"f": "floating-point numbers", "b": "booleans", "O": "Python objects"}.get(dtype[1:2], repr(dtype))
+        raise EnvironmentProblem(f"{file.path} is not an array of token ids, but of {content}: {_LEAVE_OUT}")
     shape = [int(size) for size in re.findall(rb"\d+", header["shape"])]
     if dtype[0] == ">" or (header["fortran"] == b"True" and len(shape) > 1):
         variant = "big-endian" if dtype[0] == ">" else "in Fortran's order"
@@ -268,7 +270,7 @@ def _numpy(file: _Opened) -> TokenFile:
 
 
 def _megatron(file: _Opened, path: Location) -> TokenFile:
-    with _opened(path) as index:
+    with _open_file(path) as index:
         again = "tokenize the data again, with a current Megatron-LM or datatrove"
         if not _MEGATRON_MAGIC.startswith(index.head[: len(_MEGATRON_MAGIC)]):
             if index.head.startswith(b"TNTIDX"):
@@ -295,25 +297,28 @@ def _megatron(file: _Opened, path: Location) -> TokenFile:
                 raise EnvironmentProblem(f"{path} describes multimodal data, which is not read: {_LEAVE_OUT}")
             raise EnvironmentProblem(f"{path} has {index.size:,} bytes, but its header says {expected:,}: {again}")
         # Some writers never end a document. Then only end tokens can tell.
-        found = TokenFile(str(file.path), _MEGATRON_TYPES[code], 0, 0, "megatron" if entries > 1 else "")
+        layout = TokenFile(str(file.path), _MEGATRON_TYPES[code], 0, 0, "megatron" if entries > 1 else "")
         if sequences:
             # The last sequence gives the count, however long the index is.
             last = index.number("<Q", pointers + 8 * (sequences - 1))
-            found = found._replace(tokens=last // found.width + index.number("<I", pointers - 4))
-        _checked(file, found, str(path))
-        if sequences > 1 and index.number("<Q", pointers + 8) != index.number("<I", MEGATRON_HEADER.size) * found.width:
-            raise EnvironmentProblem(f"{path} has offsets that do not fit ids of {8 * found.width} bits: {again}")
-        return found
+            layout = layout._replace(tokens=last // layout.width + index.number("<I", pointers - 4))
+        _checked(file, layout, str(path))
+        if (
+            sequences > 1
+            and index.number("<Q", pointers + 8) != index.number("<I", MEGATRON_HEADER.size) * layout.width
+        ):
+            raise EnvironmentProblem(f"{path} has offsets that do not fit ids of {8 * layout.width} bits: {again}")
+        return layout
 
 
 def _datatrove(file: _Opened) -> TokenFile | None:
     width = tokens = None
     kind: IndexKind = ""
-    witness = metadata = place_of(f"{file.path}.metadata")
-    if is_there(metadata):
+    stated_by = metadata = location_of(f"{file.path}.metadata")
+    if file_exists(metadata):
         width, tokens = _datatrove_metadata(metadata)
-    if is_there(path := place_of(index_path(file.path, "datatrove"))):
-        with _opened(path) as index:
+    if file_exists(path := location_of(index_path(file.path, "datatrove"))):
+        with _open_file(path) as index:
             end = index.number("<Q", index.size - 8) if index.size >= 8 else 0
             if index.size % 8 or (tokens is not None and end < tokens):
                 raise EnvironmentProblem(f"{path} is truncated: it ends before the last document; {_AGAIN}")
@@ -321,19 +326,19 @@ def _datatrove(file: _Opened) -> TokenFile | None:
             raise EnvironmentProblem(
                 f"{path} says {end:,} tokens, but {metadata} says {tokens:,}: tokenize the data again"
             )
-        witness, tokens, kind = (path if tokens is None else metadata), end, "datatrove"
+        stated_by, tokens, kind = (path if tokens is None else metadata), end, "datatrove"
     if tokens is None:
         return None
     if width is None:
         # The size alone would take the first half of a wide file for a whole narrow one.
         seen = width_of(sample_of(file.read, 0, file.size))
         width = min(seen.size, 4) if seen.certain else 4 if file.size > 2 * tokens else 2
-    return _checked(file, TokenFile(str(file.path), f"<u{width}", 0, tokens, kind), str(witness))
+    return _checked(file, TokenFile(str(file.path), f"<u{width}", 0, tokens, kind), str(stated_by))
 
 
 def _datatrove_metadata(path: Location) -> tuple[int | None, int]:
     """Return the width, which early versions do not write, and the count."""
-    with _opened(path) as file:
+    with _open_file(path) as file:
         lines = file.head.splitlines()
     if len(lines) < 2 or not re.fullmatch(rb"\d{1,19}", lines[1]):
         raise EnvironmentProblem(f"{path} has no count of tokens in its second line: {_AGAIN}, or remove it")
@@ -357,8 +362,8 @@ def sample_of(read: ReadAt, offset: int, size: int) -> bytes:
     length = size - offset
     if length <= 3 * _WINDOW:
         return read(3 * _WINDOW, offset) if length > 0 else b""
-    places = (0, length // 16 * 8, (length - _WINDOW) // 8 * 8)
-    return b"".join(read(_WINDOW, offset + place) for place in places)
+    starts = (0, length // 16 * 8, (length - _WINDOW) // 8 * 8)
+    return b"".join(read(_WINDOW, offset + start) for start in starts)
 
 
 def width_of(sample: bytes) -> Width:

@@ -23,12 +23,12 @@ from typing import TYPE_CHECKING, Any
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data import read_monitor
-from elastic_train.data.files.folder_listing import DataFile, place_in, sampled, single_file, size_text
+from elastic_train.data.files.folder_listing import DataFile, join_path, single_file, size_text, with_samples
 from elastic_train.data.files.formats import is_plain
-from elastic_train.data.files.ranges import in_parallel, place_of, reporting_waits
+from elastic_train.data.files.ranges import location_of, map_in_parallel, report_waits
 from elastic_train.data.files.text_readers import spans_lines
-from elastic_train.data.host_cache.folder import Progress, cache_folder, cache_problems, locked
-from elastic_train.data.run_data import settled
+from elastic_train.data.host_cache.folder import Progress, cache_folder, explain_cache_errors, hold_lock
+from elastic_train.data.run_data import pin_source
 from elastic_train.data.sources import Source, find_files, find_source, name_bad_encodings
 from elastic_train.machine_limits import usable_cores
 from elastic_train.storage.atomic_file import flush, write_atomically
@@ -54,7 +54,7 @@ class Prepared:
     """A dataset that is ready on this host."""
 
     parts: tuple[Path, ...]
-    """Arrow streams with the columns of ``conversion.SCHEMA``, in the order of the documents."""
+    """Arrow streams with the columns of ``conversion_worker.SCHEMA``, in the order of the documents."""
     files: tuple[str, ...]
     """The files that the column ``file`` counts."""
     documents: int
@@ -63,23 +63,23 @@ class Prepared:
 
 
 def ensure_prepared(source: Source, progress: Progress) -> Prepared:
-    """Return a settled dataset of local files, converted if this host does not have it yet.
+    """Return a pinned dataset of local files, converted if this host does not have it yet.
 
     Raises:
         EnvironmentProblem: a file has changed since the run began, or cannot be read; or the cache cannot be written.
     """
-    home = _home(source)
-    if not os.path.isdir(home):
-        with cache_problems(home.parent):
-            home.parent.mkdir(parents=True, exist_ok=True)
-            with locked(home, progress):
-                if not os.path.isdir(home):
-                    with reading(source, progress) as whole:
-                        _Preparation(whole, home, progress).run()
-    index = json.loads((home / _INDEX).read_text(encoding="utf-8"))
+    entry = _cache_entry(source)
+    if not os.path.isdir(entry):
+        with explain_cache_errors(entry.parent):
+            entry.parent.mkdir(parents=True, exist_ok=True)
+            with hold_lock(entry, progress):
+                if not os.path.isdir(entry):
+                    with open_files(source, progress) as listed_source:
+                        _Preparation(listed_source, entry, progress).run()
+    index = json.loads((entry / _INDEX).read_text(encoding="utf-8"))
     return Prepared(
-        parts=tuple(home / name for name in index["parts"]),
-        files=tuple(place_in(source.path, name) for name in index["files"]),
+        parts=tuple(entry / name for name in index["parts"]),
+        files=tuple(join_path(source.path, name) for name in index["files"]),
         documents=index["documents"],
         mended=index["mended"],
     )
@@ -88,23 +88,25 @@ def ensure_prepared(source: Source, progress: Progress) -> Prepared:
 class _Preparation:
     """Converts one dataset; its caller holds the lock."""
 
-    def __init__(self, source: Source, home: Path, progress: Progress) -> None:
+    def __init__(self, source: Source, entry: Path, progress: Progress) -> None:
         self._source = source
-        self._home = home
-        self._work = home.with_name(f"{home.name}.unfinished")
-        self._report = progress
+        self._cache_entry = entry
+        self._staging = entry.with_name(f"{entry.name}.unfinished")
+        self._unthrottled_progress = progress
         self._progress = ThrottledProgress(progress)
         self._total = sum(file.size for file in source.files)
         self._part_size = min(_PART_BYTES, max(_SMALL_PART_BYTES, self._total // _PARTS))
 
     def run(self) -> None:
         check_files(self._source)
-        self._work.mkdir(exist_ok=True)
-        parts = self._plan()
+        self._staging.mkdir(exist_ok=True)
+        parts = self._load_or_make_plan()
         results = [self._result_of(number) for number in range(len(parts))]
         open_parts = [number for number, result in enumerate(results) if result is None]
         done = self._total - sum(parts[number].size for number in open_parts)
-        conversion = _converted({number: (parts[number], self._target(number)) for number in open_parts}, self._report)
+        conversion = _convert_parts(
+            {number: (parts[number], self._target(number)) for number in open_parts}, self._unthrottled_progress
+        )
         with name_bad_encodings(self._source), contextlib.closing(conversion):
             for number, result in conversion:
                 if self._source.is_on_store:
@@ -136,23 +138,23 @@ class _Preparation:
             "documents": documents,
             "mended": sum(result["mended"] for result in finished),
         }
-        write_atomically(self._work / _INDEX, json.dumps(index).encode())
-        flush(self._work / _INDEX)
-        self._work.rename(self._home)
-        for file in self._home.glob("*.json"):
+        write_atomically(self._staging / _INDEX, json.dumps(index).encode())
+        flush(self._staging / _INDEX)
+        self._staging.rename(self._cache_entry)
+        for file in self._cache_entry.glob("*.json"):
             if file.name != _INDEX:
                 file.unlink()
 
-    def _plan(self) -> list[ConversionPart]:
+    def _load_or_make_plan(self) -> list[ConversionPart]:
         """Divide the files into parts. Reuse a stored plan, since finding line boundaries takes time too."""
         from elastic_train.data.host_cache.conversion_worker import ConversionPart
 
-        stored = self._work / "plan.json"
+        stored = self._staging / "plan.json"
         if not stored.exists():
             write_atomically(stored, json.dumps([asdict(part) for part in self._parts()]).encode())
             flush(stored)
         # The data may have moved since, with its times.
-        paths = [file.place(self._source.path) for file in self._source.files]
+        paths = [file.path_in(self._source.path) for file in self._source.files]
         plan = [ConversionPart(**part) for part in json.loads(stored.read_text(encoding="utf-8"))]
         selection = self._source.selection
         settings: dict[str, Any] = {
@@ -169,7 +171,7 @@ class _Preparation:
 
         kind, small, first, size = self._source.kind, list[str](), 0, 0
         for number, file in enumerate(self._source.files):
-            path = file.place(self._source.path)
+            path = file.path_in(self._source.path)
             # To find the lines of an object, one core would have to fetch all of it.
             is_divided = (
                 kind == "json"
@@ -219,7 +221,7 @@ class _Preparation:
                 start, lines = stop, lines + counted
 
     def _target(self, number: int) -> Path:
-        return self._work / f"{number:06}.arrow"
+        return self._staging / f"{number:06}.arrow"
 
     def _result_of(self, number: int) -> dict[str, int] | None:
         """Return the stored result of a finished part, or None."""
@@ -240,20 +242,22 @@ def check_files(source: Source) -> None:
 
     def is_doubtful(file: DataFile) -> bool:
         try:
-            found = single_file(place_of(file.place(folder)))
+            current = single_file(location_of(file.path_in(folder)))
         except OSError as error:
-            raise _changed(file.place(folder), error.strerror or str(error)) from error
-        if found.size != file.size:
-            raise _changed(file.place(folder), f"it has {found.size} bytes, and had {file.size}")
-        if found.modified_ns != file.modified_ns and source.is_on_store:
-            raise _changed(file.place(folder), f"it{', or its index,' * (source.kind == 'tokens')} was written again")
+            raise _changed_error(file.path_in(folder), error.strerror or str(error)) from error
+        if current.size != file.size:
+            raise _changed_error(file.path_in(folder), f"it has {current.size} bytes, and had {file.size}")
+        if current.modified_ns != file.modified_ns and source.is_on_store:
+            raise _changed_error(
+                file.path_in(folder), f"it{', or its index,' * (source.kind == 'tokens')} was written again"
+            )
         # Another host's copy, or written again.
-        return found.modified_ns != file.modified_ns
+        return current.modified_ns != file.modified_ns
 
-    doubtful = list(compress(source.files, in_parallel(is_doubtful, source.files, on_store=source.is_on_store)))
-    for file, again in zip(doubtful, sampled(Path(folder), doubtful), strict=True):
-        if not file.is_like(again):
-            raise _changed(file.place(folder), "its content differs")
+    doubtful = list(compress(source.files, map_in_parallel(is_doubtful, source.files, on_store=source.is_on_store)))
+    for file, resampled in zip(doubtful, with_samples(Path(folder), doubtful), strict=True):
+        if not file.is_like(resampled):
+            raise _changed_error(file.path_in(folder), "its content differs")
 
 
 class ThrottledProgress:
@@ -269,7 +273,7 @@ class ThrottledProgress:
             self._progress(text)
 
 
-def _converted(
+def _convert_parts(
     parts: dict[int, tuple[ConversionPart, Path]], progress: Progress
 ) -> Generator[tuple[int, dict[str, Any]]]:
     """Convert parts in worker processes on all cores, and yield the results as they complete.
@@ -328,13 +332,13 @@ class _Workers:
         with contextlib.suppress(BrokenPipeError):
             process.stdin.write(json.dumps({"part": asdict(part), "target": str(target)}) + "\n")
             process.stdin.flush()
-        while (answer := process.stdout.readline()).startswith('{"progress"'):
-            self._progress(json.loads(answer)["progress"])
-        if not answer:
+        while (reply := process.stdout.readline()).startswith('{"progress"'):
+            self._progress(json.loads(reply)["progress"])
+        if not reply:
             raise EnvironmentProblem(
                 f"the process that converts {part.paths[0]} ended with code {process.wait()}: it may lack memory"
             )
-        result: dict[str, Any] = json.loads(answer)
+        result: dict[str, Any] = json.loads(reply)
         if "problem" in result:
             raise EnvironmentProblem(result["problem"])
         if "errno" in result:
@@ -354,24 +358,24 @@ def _has_lines(path: Path) -> bool:
     return is_plain(path) and not spans_lines(path)
 
 
-def _home(source: Source) -> Path:
+def _cache_entry(source: Source) -> Path:
     return cache_folder() / "data" / f"{source.key}-{FORMAT_VERSION}"
 
 
 @contextlib.contextmanager
-def reading(source: Source, progress: Progress) -> Iterator[Source]:
+def open_files(source: Source, progress: Progress) -> Iterator[Source]:
     """Yield a dataset with its file list, to fill the cache from it. A rank that does so may wait for a store."""
     if not source.is_on_store:
         yield _with_its_files(source)
         return
     try:
-        with read_monitor.current().wait_for_remote(source.name), reporting_waits(progress):
-            whole = _with_its_files(source)
+        with read_monitor.current().wait_for_remote(source.name), report_waits(progress):
+            listed_source = _with_its_files(source)
             try:
-                yield whole
+                yield listed_source
             except (EnvironmentProblem, StoreRefused, FileNotFoundError):
                 # An object that is replaced while it is read looks damaged.
-                check_files(whole)
+                check_files(listed_source)
                 raise
     except StoreRefused as refusal:
         raise EnvironmentProblem(f"{source.selection.key}: {refusal}") from None
@@ -382,19 +386,21 @@ def _with_its_files(source: Source) -> Source:
     if source.files:
         return source
     if source.is_on_store:
-        found = find_files(source.name, place_of(source.path), source.selection)
+        current = find_files(source.name, location_of(source.path), source.selection)
     else:
-        found = find_source(source.path, "", source.selection)
-    again = settled(replace(source, files=found.files))
+        current = find_source(source.path, "", source.selection)
+    pinned = pin_source(replace(source, files=current.files))
     # The hosts' copies on disks have times of their own.
-    if again.key != source.key and (source.is_on_store or again.key.partition("-")[0] != source.key.partition("-")[0]):
+    if pinned.key != source.key and (
+        source.is_on_store or pinned.key.partition("-")[0] != source.key.partition("-")[0]
+    ):
         raise EnvironmentProblem(
             f"the files in {source.path} are not those that the run began with: put them back, or begin a new run"
         )
-    return again
+    return pinned
 
 
-def _changed(path: str, how: str) -> EnvironmentProblem:
+def _changed_error(path: str, change: str) -> EnvironmentProblem:
     return EnvironmentProblem(
-        f"{path} is not what it was when the run began ({how}): put it back, or begin a new run without --resume"
+        f"{path} is not what it was when the run began ({change}): put it back, or begin a new run without --resume"
     )

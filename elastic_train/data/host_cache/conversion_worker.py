@@ -23,7 +23,7 @@ import pyarrow.compute as pc
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.conversations import conversations_in, read_conversations
 from elastic_train.data.files.formats import TABLES
-from elastic_train.data.files.ranges import place_of, reporting_waits
+from elastic_train.data.files.ranges import location_of, report_waits
 from elastic_train.data.files.table_readers import read_table
 from elastic_train.data.files.text_readers import Record, json_line_cells, texts_of_cells
 from elastic_train.data.selection import TEXT_COLUMN, Selection
@@ -33,6 +33,9 @@ from elastic_train.storage.store_path import Location, StoreRefused
 
 SCHEMA = pa.schema([(TEXT_COLUMN, pa.string()), ("file", pa.int32()), ("record", pa.int64())])
 """A document, the number of its file in the dataset's list, and its record there, counted from 1."""
+
+_Document = tuple[int, int, str]
+"""File, record and text. A plain tuple, for the same reason as ``Record``."""
 
 _BATCH_ROWS = 4096
 _BATCH_CHARS = 1 << 24
@@ -108,17 +111,16 @@ def _text_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
             mended = sum(count for _, count in pairs)
             column = pa.array([text for text, _ in pairs], pa.string())
         if isinstance(column, pa.ChunkedArray):
-            _, longest = max((len(text), place) for place, text in enumerate(texts))
-            raise _too_long(place_of(part.paths[files[longest] - part.first]), numbers[longest])
+            _, longest = max((len(text), index) for index, text in enumerate(texts))
+            raise _too_long(location_of(part.paths[files[longest] - part.first]), numbers[longest])
         yield (
             pa.record_batch([column, pa.array(files, pa.int32()), pa.array(numbers, pa.int64())], schema=SCHEMA),
             mended,
         )
 
 
-def _documents(part: ConversionPart) -> Iterator[tuple[int, int, str]]:
-    """Yield file, record and text of each document."""
-    for file, path in enumerate(map(place_of, part.paths), start=part.first):
+def _documents(part: ConversionPart) -> Iterator[_Document]:
+    for file, path in enumerate(map(location_of, part.paths), start=part.first):
         for number, text in _records(part, path):
             yield file, number, text
 
@@ -130,30 +132,31 @@ def _records(part: ConversionPart, path: Location) -> Iterator[Record]:
     return (read_conversations if part.is_chat else read_records)(path, part.kind, part.selection)
 
 
-def _grouped(documents: Iterable[tuple[int, int, str]]) -> Iterator[list[tuple[int, int, str]]]:
-    held: list[tuple[int, int, str]] = []
+def _grouped(documents: Iterable[_Document]) -> Iterator[list[_Document]]:
+    group: list[_Document] = []
     size = 0
     for document in documents:
-        length = len(document[2])
-        if held and (len(held) >= _BATCH_ROWS or size + length > _BATCH_CHARS):
-            yield held
-            held, size = [], 0
-        held.append(document)
+        _, _, text = document
+        length = len(text)
+        if group and (len(group) >= _BATCH_ROWS or size + length > _BATCH_CHARS):
+            yield group
+            group, size = [], 0
+        group.append(document)
         size += length
-    if held:
-        yield held
+    if group:
+        yield group
 
 
 def _table_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
-    for file, path in enumerate(map(place_of, part.paths), start=part.first):
+    for file, path in enumerate(map(location_of, part.paths), start=part.first):
         record = 1
         for texts, mended in read_table(path, part.kind, part.selection, _BATCH_ROWS):
-            for place, piece in enumerate(_within_limit(texts)):
+            for index, piece in enumerate(_within_limit(texts)):
                 if not len(piece):
                     raise _too_long(path, record)
                 files = pa.repeat(pa.scalar(file, pa.int32()), len(piece))
                 records = pa.array(range(record, record + len(piece)), pa.int64())
-                yield pa.record_batch([piece.cast(pa.string()), files, records], schema=SCHEMA), 0 if place else mended
+                yield pa.record_batch([piece.cast(pa.string()), files, records], schema=SCHEMA), 0 if index else mended
                 record += len(piece)
 
 
@@ -173,7 +176,7 @@ def _too_long(path: Location, record: int) -> EnvironmentProblem:
     return EnvironmentProblem(f"{path}, record {record} has a text of 2 GiB or more: divide it")
 
 
-def answer(line: str) -> dict[str, Any]:
+def serve_request(line: str) -> dict[str, Any]:
     """Run the conversion request in a line, and return its result or error."""
     request = json.loads(line)
     try:
@@ -187,9 +190,9 @@ def answer(line: str) -> dict[str, Any]:
 def main() -> None:
     """Serve until standard input ends."""
     threading.Thread(target=_end_with_parent, daemon=True).start()
-    with reporting_waits(lambda text: _say({"progress": text})):
+    with report_waits(lambda text: _send_reply({"progress": text})):
         for line in iter(sys.stdin.readline, ""):
-            _say(answer(line))
+            _send_reply(serve_request(line))
 
 
 def _end_with_parent() -> None:
@@ -200,7 +203,7 @@ def _end_with_parent() -> None:
     os._exit(1)
 
 
-def _say(reply: dict[str, Any]) -> None:
+def _send_reply(reply: dict[str, Any]) -> None:
     sys.stdout.write(json.dumps(reply) + "\n")
     sys.stdout.flush()
 

@@ -79,11 +79,11 @@ def ensure_corpus() -> CorpusPaths:
         EnvironmentProblem: the cache folder cannot be written, or this Python comes without its sources.
     """
     cache = cache_folder()
-    home = cache / corpus_name()
+    entry = cache / corpus_name()
     # The folder appears by a rename, so it is complete if it exists. A finished cache may be read-only.
-    if not os.path.isdir(home):
+    if not os.path.isdir(entry):
         try:
-            _build_once(cache, home)
+            _build_once(cache, entry)
         except filelock.Timeout as error:
             raise EnvironmentProblem(
                 f"another process has been building the embedded corpus in {cache} for "
@@ -94,26 +94,26 @@ def ensure_corpus() -> CorpusPaths:
                 f"the embedded corpus cannot be written to {cache} ({error.strerror or error}): "
                 f"set {CACHE_VARIABLE} to a folder that can be written"
             ) from error
-    return CorpusPaths(documents=home / "documents.arrow", tokenizer=home / "tokenizer")
+    return CorpusPaths(documents=entry / "documents.arrow", tokenizer=entry / "tokenizer")
 
 
-def _build_once(cache: Path, home: Path) -> None:
+def _build_once(cache: Path, entry: Path) -> None:
     cache.mkdir(parents=True, exist_ok=True)
-    with filelock.FileLock(cache / f"{home.name}.lock", timeout=_LOCK_TIMEOUT_S):
-        if os.path.isdir(home):
+    with filelock.FileLock(cache / f"{entry.name}.lock", timeout=_LOCK_TIMEOUT_S):
+        if os.path.isdir(entry):
             return
-        unfinished = f".{home.name}."
-        for left in cache.glob(f"{unfinished}*"):
-            shutil.rmtree(left, ignore_errors=True)
-        logger.info("building the embedded corpus in %s", home)
-        work = Path(tempfile.mkdtemp(prefix=unfinished, dir=cache))
+        unfinished = f".{entry.name}."
+        for leftover in cache.glob(f"{unfinished}*"):
+            shutil.rmtree(leftover, ignore_errors=True)
+        logger.info("building the embedded corpus in %s", entry)
+        staging = Path(tempfile.mkdtemp(prefix=unfinished, dir=cache))
         try:
-            _build(work)
+            _build(staging)
             # mkdtemp lets only its owner in; a shared cache is read by others.
-            work.chmod(0o755)
-            work.rename(home)
+            staging.chmod(0o755)
+            staging.rename(entry)
         finally:
-            shutil.rmtree(work, ignore_errors=True)
+            shutil.rmtree(staging, ignore_errors=True)
 
 
 def _build(folder: Path) -> None:
@@ -131,23 +131,23 @@ def _build(folder: Path) -> None:
 
 def _documents(stdlib: Path) -> list[str]:
     """The sources in an order that mixes the packages, so that every shard gets some of everything."""
-    found = []
+    named_texts = []
     for name, path in _modules(stdlib):
         try:
             with path.open(encoding="utf-8") as lines:
-                found += [(f"{name}:{part}", text) for part, text in enumerate(cut(lines, _MOST_CHARS))]
+                named_texts += [(f"{name}:{part}", text) for part, text in enumerate(cut(lines, _MOST_CHARS))]
         except UnicodeDecodeError:
             continue
-    found.sort(key=lambda item: hashlib.sha256(item[0].encode()).digest())
-    return [text for _, text in found if len(text) >= _LEAST_CHARS]
+    named_texts.sort(key=lambda item: hashlib.sha256(item[0].encode()).digest())
+    return [text for _, text in named_texts if len(text) >= _LEAST_CHARS]
 
 
 def _modules(stdlib: Path) -> Iterator[tuple[str, Path]]:
-    for place, folders, names in os.walk(stdlib):
+    for folder, folders, names in os.walk(stdlib):
         folders[:] = [name for name in folders if name not in _SKIPPED_FOLDERS]
         for name in names:
             if name.endswith(".py"):
-                path = Path(place, name)
+                path = Path(folder, name)
                 yield path.relative_to(stdlib).as_posix(), path
 
 

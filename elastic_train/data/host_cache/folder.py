@@ -26,8 +26,8 @@ Progress = Callable[[str], None]
 
 def cache_folder() -> Path:
     """``$ELASTIC_TRAIN_CACHE``, or the user's cache folder on this platform."""
-    named = os.environ.get(CACHE_VARIABLE)
-    return Path(named).expanduser() if named else platformdirs.user_cache_path("elastic_train")
+    configured = os.environ.get(CACHE_VARIABLE)
+    return Path(configured).expanduser() if configured else platformdirs.user_cache_path("elastic_train")
 
 
 def write_failure() -> str:
@@ -43,30 +43,30 @@ def write_failure() -> str:
     return ""
 
 
-def made_once(home: Path, make: Callable[[Path], None], progress: Progress) -> Path:
-    """Return a folder of the cache. If it is missing, one caller lets ``make`` create it under another name."""
-    if not os.path.isdir(home):
-        with cache_problems(home.parent):
-            home.parent.mkdir(parents=True, exist_ok=True)
-            with locked(home, progress):
-                if not os.path.isdir(home):
-                    staging = home.with_name(f".{home.name}")
+def create_once(entry: Path, create: Callable[[Path], None], progress: Progress) -> Path:
+    """Return a folder of the cache. If it is missing, one caller lets ``create`` create it under another name."""
+    if not os.path.isdir(entry):
+        with explain_cache_errors(entry.parent):
+            entry.parent.mkdir(parents=True, exist_ok=True)
+            with hold_lock(entry, progress):
+                if not os.path.isdir(entry):
+                    staging = entry.with_name(f".{entry.name}")
                     shutil.rmtree(staging, ignore_errors=True)
-                    make(staging)
-                    staging.rename(home)
-    return home
+                    create(staging)
+                    staging.rename(entry)
+    return entry
 
 
 @contextlib.contextmanager
-def locked(home: Path, progress: Progress) -> Iterator[None]:
+def hold_lock(entry: Path, progress: Progress) -> Iterator[None]:
     """Wait for other processes that write the same folder. The system frees the lock of one that dies."""
-    lock = filelock.FileLock(home.with_name(f"{home.name}.lock"))
+    lock = filelock.FileLock(entry.with_name(f"{entry.name}.lock"))
     while True:
         try:
             lock.acquire(timeout=_LOCK_POLL_S)
             break
         except filelock.Timeout:
-            progress(f"data: another process converts the same data into {home.parent}, waiting for it")
+            progress(f"data: another process converts the same data into {entry.parent}, waiting for it")
     try:
         yield
     finally:
@@ -74,15 +74,15 @@ def locked(home: Path, progress: Progress) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def cache_problems(folder: Path) -> Iterator[None]:
+def explain_cache_errors(folder: Path) -> Iterator[None]:
     """Explain an error of the file system that concerns the cache."""
     try:
         yield
     except OSError as error:
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
         reason = os.strerror(error.errno) if error.errno else str(error)
-        place = Path(error.filename or folder)
-        if not (is_full or place.is_relative_to(folder) or folder.is_relative_to(place)):
+        path = Path(error.filename or folder)
+        if not (is_full or path.is_relative_to(folder) or folder.is_relative_to(path)):
             raise EnvironmentProblem(f"{error.filename} cannot be read: {reason}") from error
         remedy = "a disk with room for the texts" if is_full else "a folder that can be written"
         raise EnvironmentProblem(

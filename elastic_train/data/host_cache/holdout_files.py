@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _FORMAT_VERSION = 1
 _RULE = "holdout.json"
 _SAMPLE = "documents.arrow"
-_STORED_PLACES = 256
+_STORED_REGIONS = 256
 _BATCH_ROWS = 64
 
 
@@ -46,9 +46,9 @@ class HeldOut(NamedTuple):
 
 
 def home_of(source: Source) -> Path:
-    """Return the folder of a settled dataset's record in this host's cache."""
-    place = [] if source.is_local else [source.name, source.path, source.selection.settings()]
-    name = xxhash.xxh3_128_hexdigest(json.dumps([source.kind, source.key, *place, source.holdout]).encode())
+    """Return the folder of a pinned dataset's record in this host's cache."""
+    origin = [] if source.is_local else [source.name, source.path, source.selection.settings()]
+    name = xxhash.xxh3_128_hexdigest(json.dumps([source.kind, source.key, *origin, source.holdout]).encode())
     return cache_folder() / "holdout" / f"{name}-{_FORMAT_VERSION}"
 
 
@@ -60,21 +60,21 @@ def read(folder: Path) -> HeldOut:
 
 
 def write(
-    folder: Path, source: Source, whole: Callable[[], Iterable[str]], places: Sequence[Iterable[str]], budget: int
+    folder: Path, source: Source, all_texts: Callable[[], Iterable[str]], regions: Sequence[Iterable[str]], budget: int
 ) -> None:
     """Decide what is held out of a dataset, and store it.
 
     Args:
-        whole: returns all its texts in order.
-        places, budget: as for ``holdout.sample``.
+        all_texts: returns all its texts in order.
+        regions, budget: as for ``holdout.sample``.
 
     Raises:
         EnvironmentProblem: the dataset cannot spare a document, or none was found.
     """
     key = source.selection.key
-    holdout = choose(whole(), source.holdout, budget, key=key)
+    holdout = choose(all_texts(), source.holdout, budget, key=key)
     write_documents(
-        sample(places if holdout.documents is None else [whole()], holdout, budget, key=key), folder / _SAMPLE
+        sample(regions if holdout.documents is None else [all_texts()], holdout, budget, key=key), folder / _SAMPLE
     )
     (folder / _RULE).write_text(json.dumps(asdict(holdout) | {"hashes": sorted(holdout.hashes)}), encoding="utf-8")
     for name in (_SAMPLE, _RULE):
@@ -86,9 +86,9 @@ def write_stored(folder: Path, source: Source, parts: Sequence[Path]) -> None:
     from elastic_train.data.host_cache.stored_texts import open_parts
 
     texts = open_parts(parts).select([TEXT_COLUMN])
-    borders = [len(texts) * number // _STORED_PLACES for number in range(_STORED_PLACES + 1)]
-    places = [_texts(texts.slice(start, stop - start)) for start, stop in pairwise(borders)]
-    write(folder, source, lambda: _texts(texts), places, STORED_BUDGET)
+    borders = [len(texts) * number // _STORED_REGIONS for number in range(_STORED_REGIONS + 1)]
+    regions = [_texts(texts.slice(start, stop - start)) for start, stop in pairwise(borders)]
+    write(folder, source, lambda: _texts(texts), regions, STORED_BUDGET)
 
 
 def write_streamed(folder: Path, source: Source, progress: Callable[[str], None]) -> None:

@@ -24,7 +24,7 @@ from elastic_train.data.shards.documents import Shard
 from elastic_train.data.shards.opening import open_documents
 from elastic_train.data.sources import DataError, Source
 
-_PLACES = 32
+_REGIONS = 32
 
 
 def search(folder: Path, source: Source) -> None:
@@ -34,8 +34,8 @@ def search(folder: Path, source: Source) -> None:
         EnvironmentProblem, DataError: it cannot be read, or nothing can be held out.
     """
     documents = open_documents(replace(source, holdout=0.0, seed=None), 1)
-    places = [_texts(part) for part in documents.spread(_PLACES)]
-    holdout_files.write(folder, source, lambda: _texts(documents.shard(0)), places, STREAMED_BUDGET)
+    regions = [_texts(part) for part in documents.spread(_REGIONS)]
+    holdout_files.write(folder, source, lambda: _texts(documents.shard(0)), regions, STREAMED_BUDGET)
 
 
 def _texts(shard: Shard) -> Iterator[str]:

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, NamedTuple
 import xxhash
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.files.folder_listing import place_in
+from elastic_train.data.files.folder_listing import join_path
 from elastic_train.data.files.token_formats import TokenFile, describe
 from elastic_train.data.holdout import split_sequences
 from elastic_train.data.host_cache import holdout_files
-from elastic_train.data.host_cache.arrow_conversion import ThrottledProgress, check_files, ensure_prepared, reading
+from elastic_train.data.host_cache.arrow_conversion import ThrottledProgress, check_files, ensure_prepared, open_files
 from elastic_train.data.host_cache.corpus import ensure_corpus, tokenizer_folder
-from elastic_train.data.host_cache.folder import Progress, cache_folder, made_once
+from elastic_train.data.host_cache.folder import Progress, cache_folder, create_once
 from elastic_train.data.host_cache.token_copies import copies_folder, ensure_copies
-from elastic_train.data.run_data import RunData, settled
+from elastic_train.data.run_data import RunData, pin_source
 from elastic_train.data.sources import Source
 from elastic_train.data.tokenization.encoder import Encoder
 from elastic_train.data.tokenization.tokenizer import Tokenizer, copy_tokenizer, ensure_single_file
@@ -42,7 +42,7 @@ class Counted(NamedTuple):
     texts: StoredTexts
     counts: TokenCounts
     starts: Indices | None
-    """Of few conversations: where their sequences begin (``token_counts.pack``)."""
+    """Of few conversations: where their sequences begin (``token_counts.pack_conversations``)."""
 
 
 def prepare(data: RunData, progress: Progress) -> None:
@@ -70,7 +70,7 @@ def prepare(data: RunData, progress: Progress) -> None:
         if source.holdout:
             ensure_holdout(source, progress)
         if source.seed is not None and not source.is_streamed:
-            assert folder is not None, "a run that has a seed of its data has settled on its tokenizer"
+            assert folder is not None, "a run that has a seed of its data has pinned its tokenizer"
             load = partial(Encoder.load, folder, source.chat_template)
             ensure_counted(source, load, tokenizer=folder.name, seq_len=data.seq_len, progress=progress)
 
@@ -78,7 +78,7 @@ def prepare(data: RunData, progress: Progress) -> None:
 def ensure_counted(
     source: Source, load: Callable[[], Encoder], *, tokenizer: str, seq_len: int, progress: Progress
 ) -> Counted:
-    """Return the documents of a settled dataset on this host, and their tokens. Count those, if no one has yet.
+    """Return the documents of a pinned dataset on this host, and their tokens. Count those, if no one has yet.
 
     Args:
         load: returns the run's encoder.
@@ -117,11 +117,11 @@ def ensure_counted(
                 texts, encoder, shards=source.shards, holdout=source.holdout, progress=report
             )
         if not counts.total:
-            what = "no message of an assistant" if source.is_chat else "no text that the tokenizer makes tokens of"
-            raise EnvironmentProblem(f"{source.subject} has {what}: give it other data")
+            lack = "no message of an assistant" if source.is_chat else "no text that the tokenizer makes tokens of"
+            raise EnvironmentProblem(f"{source.subject} has {lack}: give it other data")
         counts.write(folder / _COUNTS)
-        if source.is_chat and counts.total <= token_counts.MOST_TOKENS:
-            token_counts.pack(texts, encoder, seq_len, report).tofile(folder / _STARTS)
+        if source.is_chat and counts.total <= token_counts.MOST_PACKED_TOKENS:
+            token_counts.pack_conversations(texts, encoder, seq_len, report).tofile(folder / _STARTS)
         for file in folder.iterdir():
             flush(file)
 
@@ -129,32 +129,36 @@ def ensure_counted(
     identity = xxhash.xxh3_128_hexdigest(
         json.dumps([source.key, tokenizer, source.holdout, source.shards, *chat]).encode()
     )
-    home = made_once(cache_folder() / "counts" / f"{identity}-{_FORMAT_VERSION}", count, progress)
-    starts = np.fromfile(home / _STARTS, "<i8").reshape(-1, 2) if (home / _STARTS).exists() else None
-    return Counted(texts_in(home), token_counts.TokenCounts.read(home / _COUNTS), starts)
+    entry = create_once(cache_folder() / "counts" / f"{identity}-{_FORMAT_VERSION}", count, progress)
+    starts = np.fromfile(entry / _STARTS, "<i8").reshape(-1, 2) if (entry / _STARTS).exists() else None
+    return Counted(texts_in(entry), token_counts.TokenCounts.read(entry / _COUNTS), starts)
 
 
 def ensure_token_list(source: Source, progress: Progress) -> list[TokenFile]:
-    """Return the layout of each file of a settled dataset of tokens. Raises as ``prepare`` does."""
+    """Return the layout of each file of a pinned dataset of tokens. Raises as ``prepare`` does."""
     base = str(copies_folder()) if source.is_on_store else source.path
 
     def write(folder: Path) -> None:
-        with reading(source, progress) as whole:
-            names = ensure_copies(whole, progress) if source.is_on_store else [file.name for file in whole.files]
+        with open_files(source, progress) as listed_source:
+            names = (
+                ensure_copies(listed_source, progress)
+                if source.is_on_store
+                else [file.name for file in listed_source.files]
+            )
         # By their names, since the data may move.
-        layouts = describe([Path(place_in(base, name)) for name in names])
-        listed = [layout._replace(path=name) for layout, name in zip(layouts, names, strict=True)]
+        layouts = describe([Path(join_path(base, name)) for name in names])
+        relative = [layout._replace(path=name) for layout, name in zip(layouts, names, strict=True)]
         folder.mkdir()
-        (folder / _FILES).write_text(json.dumps(listed), encoding="utf-8")
+        (folder / _FILES).write_text(json.dumps(relative), encoding="utf-8")
         flush(folder / _FILES)
 
-    home = made_once(cache_folder() / "tokens" / f"{source.key}-{_FORMAT_VERSION}", write, progress)
-    stored = [TokenFile(*file) for file in json.loads((home / _FILES).read_text(encoding="utf-8"))]
-    return [file._replace(path=place_in(base, file.path)) for file in stored]
+    entry = create_once(cache_folder() / "tokens" / f"{source.key}-{_FORMAT_VERSION}", write, progress)
+    stored = [TokenFile(*file) for file in json.loads((entry / _FILES).read_text(encoding="utf-8"))]
+    return [file._replace(path=join_path(base, file.path)) for file in stored]
 
 
 def ensure_holdout(source: Source, progress: Progress) -> holdout_files.HeldOut:
-    """Return what is held out of a settled dataset. Search it, if this host has not yet.
+    """Return what is held out of a pinned dataset. Search it, if this host has not yet.
 
     Raises:
         EnvironmentProblem: as for ``prepare``; or nothing can be held out.
@@ -165,9 +169,10 @@ def ensure_holdout(source: Source, progress: Progress) -> holdout_files.HeldOut:
         if source.is_streamed:
             holdout_files.write_streamed(folder, source, progress)
         else:
-            holdout_files.write_stored(folder, source, _stored(source, progress)[0])
+            parts, _ = _stored(source, progress)
+            holdout_files.write_stored(folder, source, parts)
 
-    return holdout_files.read(made_once(holdout_files.home_of(source), search, progress))
+    return holdout_files.read(create_once(holdout_files.home_of(source), search, progress))
 
 
 def ensure_tokenizer(tokenizer: Tokenizer) -> Path:
@@ -176,9 +181,9 @@ def ensure_tokenizer(tokenizer: Tokenizer) -> Path:
     Raises:
         EnvironmentProblem: the tokenizer is not the one that the run began with; or the cache cannot be written.
     """
-    home = cache_folder() / "tokenizers" / tokenizer.digest
-    if os.path.isdir(home):
-        return home
+    entry = cache_folder() / "tokenizers" / tokenizer.digest
+    if os.path.isdir(entry):
+        return entry
     folder = tokenizer_folder(tokenizer.folder)
     if Tokenizer.read(folder).digest != tokenizer.digest:
         remedy = "put that one there" if tokenizer.folder else "use the same version of Python on all hosts"
@@ -188,7 +193,7 @@ def ensure_tokenizer(tokenizer: Tokenizer) -> Path:
         copy_tokenizer(folder, target, chat_template=False)
         ensure_single_file(target)
 
-    return made_once(home, copy, lambda _: None)
+    return create_once(entry, copy, lambda _: None)
 
 
 def mended_notes(data: RunData) -> list[str]:
@@ -214,8 +219,9 @@ def _stored(source: Source, progress: Progress) -> tuple[Sequence[Path], Sequenc
 
 
 def _check_corpus(source: Source) -> None:
-    here = settled(source).key
-    if source.key not in ("", here):
+    local_key = pin_source(source).key
+    if source.key not in ("", local_key):
         raise EnvironmentProblem(
-            f"the run reads the embedded corpus {source.key}, and the Python of this host has {here}: use one version"
+            f"the run reads the embedded corpus {source.key}, and the Python of this host has {local_key}: use one "
+            "version"
         )

@@ -61,15 +61,15 @@ def main() -> None:
     from elastic_train.data.host_cache.preparation import prepare
 
     # Keep the output of libraries out of the replies.
-    answers = os.fdopen(os.dup(1), "w", encoding="utf-8", buffering=1)
+    replies = os.fdopen(os.dup(1), "w", encoding="utf-8", buffering=1)
     os.dup2(2, 1)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     data = pickle.load(sys.stdin.buffer)
     threading.Thread(target=_end_with_parent, daemon=True).start()
     try:
-        prepare(data, lambda text: print(json.dumps({"progress": text}), file=answers))
+        prepare(data, lambda text: print(json.dumps({"progress": text}), file=replies))
     except EnvironmentProblem as problem:
-        print(json.dumps({"problem": str(problem)}), file=answers)
+        print(json.dumps({"problem": str(problem)}), file=replies)
     except KeyboardInterrupt:
         sys.exit("data preparation cancelled")
 

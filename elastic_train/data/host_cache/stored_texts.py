@@ -1,7 +1,7 @@
-"""The documents of a converted dataset as one row of bytes, any part of which can be read.
+"""The documents of a converted dataset as one sequence of bytes, any part of which can be read.
 
-Each document takes its UTF-8 bytes and one more, so that an empty one has a place too. A part that ends inside a
-document is moved to the next gap between words, and so is the part that begins there. Parts that cover the row
+Each document takes its UTF-8 bytes and one more, so that an empty one has an offset too. A part that ends inside a
+document is moved to the next gap between words, and so is the part that begins there. Parts that cover all bytes
 therefore have each character once.
 """
 
@@ -43,7 +43,7 @@ def open_parts(parts: Sequence[Path]) -> pa.Table:
 
 
 def write_offsets(table: pa.Table, path: Path) -> None:
-    """Write where each document begins in the row of bytes, and where the last one ends."""
+    """Write the byte offset at which each document begins, and where the last one ends."""
     with path.open("wb") as file:
         end = np.zeros(1, "<i8")
         end.tofile(file)
@@ -83,12 +83,12 @@ class StoredTexts:
 
     @property
     def size(self) -> int:
-        """Bytes of the whole row."""
+        """Bytes of all documents."""
         return int(self.offsets[-1])
 
-    def rows_at(self, places: Indices) -> Indices:
+    def rows_at(self, offsets: Indices) -> Indices:
         """Return the documents that these bytes belong to."""
-        return np.searchsorted(self.offsets, places, "right") - 1
+        return np.searchsorted(self.offsets, offsets, "right") - 1
 
     def rows(self, start: int, stop: int) -> range:
         """Return the documents that a range of bytes touches."""
@@ -122,14 +122,14 @@ class StoredTexts:
         return self._is_held_out is not None and self._is_held_out(self.text(row))
 
 
-def _gap(content: memoryview, place: int) -> int:
-    """Return the first gap between words from ``place`` on; if none is near, the first between characters."""
-    if not 0 < place < len(content):
-        return min(max(place, 0), len(content))
-    if found := _BETWEEN_WORDS.search(content, place, place + _WORD_BYTES):
-        return found.start()
-    if place + _WORD_BYTES >= len(content):
+def _gap(content: memoryview, offset: int) -> int:
+    """Return the first gap between words from ``offset`` on; if none is near, the first between characters."""
+    if not 0 < offset < len(content):
+        return min(max(offset, 0), len(content))
+    if match := _BETWEEN_WORDS.search(content, offset, offset + _WORD_BYTES):
+        return match.start()
+    if offset + _WORD_BYTES >= len(content):
         return len(content)
-    while content[place] & 0xC0 == 0x80:
-        place += 1
-    return place
+    while content[offset] & 0xC0 == 0x80:
+        offset += 1
+    return offset

@@ -14,10 +14,10 @@ from pathlib import Path
 import xxhash
 
 from elastic_train.data.files.folder_listing import DataFile, size_text
-from elastic_train.data.files.ranges import ReadAt, in_parallel, is_there, open_ranges, place_of
+from elastic_train.data.files.ranges import ReadAt, file_exists, location_of, map_in_parallel, open_ranges
 from elastic_train.data.files.token_formats import companions_of
 from elastic_train.data.host_cache.arrow_conversion import ThrottledProgress, check_files
-from elastic_train.data.host_cache.folder import Progress, cache_folder, made_once
+from elastic_train.data.host_cache.folder import Progress, cache_folder, create_once
 from elastic_train.data.sources import Source
 from elastic_train.storage.atomic_file import flush
 from elastic_train.storage.store_path import Location
@@ -33,7 +33,7 @@ def copies_folder() -> Path:
 
 
 def ensure_copies(source: Source, progress: Progress) -> list[str]:
-    """Return this host's copy of each file of a settled dataset, below ``copies_folder``. Its index lies beside it.
+    """Return this host's copy of each file of a pinned dataset, below ``copies_folder``. Its index lies beside it.
 
     Raises:
         EnvironmentProblem: a file has changed since the run began, or the cache cannot be written.
@@ -43,7 +43,7 @@ def ensure_copies(source: Source, progress: Progress) -> list[str]:
     done: dict[str, int] = {}
 
     def copy(file: DataFile) -> str:
-        url, pieces = file.place(source.path), list[int]()
+        url, pieces = file.path_in(source.path), list[int]()
 
         def count(size: int) -> None:
             pieces.append(size)
@@ -54,23 +54,23 @@ def ensure_copies(source: Source, progress: Progress) -> list[str]:
 
         def fill(folder: Path) -> None:
             folder.mkdir()
-            origin = place_of(url)
-            for each in (origin, *filter(is_there, map(place_of, companions_of(url)))):
-                _download(each, folder / each.name, count)
+            origin = location_of(url)
+            for location in (origin, *filter(file_exists, map(location_of, companions_of(url)))):
+                _download(location, folder / location.name, count)
             # It may have been replaced between two pieces.
             check_files(replace(source, files=(file,)))
 
-        name = place_of(url).name
+        name = location_of(url).name
         entry = xxhash.xxh3_128_hexdigest(json.dumps([name, file.size, file.modified_ns, file.sample]).encode())
-        made_once(copies_folder() / entry, fill, throttled.report)
+        create_once(copies_folder() / entry, fill, throttled.report)
         done[url] = file.size
         return f"{entry}/{name}"
 
-    return in_parallel(copy, source.files, on_store=True, threads=_FILES)
+    return map_in_parallel(copy, source.files, on_store=True, threads=_FILES)
 
 
 def _download(origin: Location, target: Path, count: Callable[[int], None]) -> None:
-    def piece(read: ReadAt, offset: int) -> None:
+    def download_piece(read: ReadAt, offset: int) -> None:
         # A thread may outlast another one's error, so they share no descriptor.
         with target.open("r+b") as file:
             file.seek(offset)
@@ -78,5 +78,5 @@ def _download(origin: Location, target: Path, count: Callable[[int], None]) -> N
 
     target.touch()
     with open_ranges(origin) as (read, size, _):
-        in_parallel(partial(piece, read), range(0, size, _PIECE), on_store=True, threads=_PIECES)
+        map_in_parallel(partial(download_piece, read), range(0, size, _PIECE), on_store=True, threads=_PIECES)
     flush(target)

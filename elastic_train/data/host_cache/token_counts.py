@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -37,15 +37,15 @@ _CHAT_CELLS_OF_A_SHARD = 32
 """Fewer, since a conversation is tokenized whole."""
 _MANY_DOCUMENTS = 16
 
-MOST_TOKENS = 1 << 24
-"""Of such a dataset. Tokenizing them takes about half a minute."""
+MOST_PACKED_TOKENS = 1 << 24
+"""Of a dataset of conversations that is packed in advance. Tokenizing them takes about half a minute."""
 
 
 @dataclass(frozen=True)
 class TokenCounts:
-    """Places in the row of bytes (``StoredTexts``), from 0 to its end, and the tokens before each."""
+    """Byte offsets in ``StoredTexts``, from 0 to its end, and the tokens before each."""
 
-    places: Indices
+    offsets: Indices
     tokens: Indices
 
     @property
@@ -53,20 +53,30 @@ class TokenCounts:
         """The tokens of one epoch."""
         return int(self.tokens[-1])
 
-    def place_of(self, token: int) -> int:
+    def offset_of(self, token: int) -> int:
         """Return about where a token lies, ``0 <= token < total``."""
         cell = int(np.searchsorted(self.tokens, token, "right")) - 1
-        (start, stop), (before, after) = self.places[cell : cell + 2].tolist(), self.tokens[cell : cell + 2].tolist()
+        (start, stop), (before, after) = self.offsets[cell : cell + 2].tolist(), self.tokens[cell : cell + 2].tolist()
         return int(start + (token - before) * (stop - start) // (after - before))
 
     def write(self, path: Path) -> None:
         """Store the counts in a file."""
-        np.stack([self.places, self.tokens]).astype("<i8").tofile(path)
+        np.stack([self.offsets, self.tokens]).astype("<i8").tofile(path)
 
     @classmethod
     def read(cls, path: Path) -> TokenCounts:
         """Return what ``write`` has stored."""
         return cls(*np.fromfile(path, "<i8").reshape(2, -1))
+
+
+class Window(NamedTuple):
+    """A part of a conversation that fits a sample."""
+
+    number: int
+    tokens: list[int]
+    """Its inputs, and one more token."""
+    loss_mask: list[bool]
+    """For each input, whether its label counts in the loss."""
 
 
 def count_text(
@@ -78,23 +88,23 @@ def count_text(
         holdout: the share of the documents that is held out.
         progress: gets the share that is done.
     """
-    places = _borders(texts, _CELLS_OF_A_SHARD * shards, divides=True)
-    documents = np.diff(texts.rows_at(places)).tolist()
+    offsets = _borders(texts, _CELLS_OF_A_SHARD * shards, divides=True)
+    documents = np.diff(texts.rows_at(offsets)).tolist()
     counts = [0]
-    for (start, stop), count in zip(pairwise(places.tolist()), documents, strict=True):
-        is_whole = stop - start <= _SAMPLES * _SAMPLE_BYTES
+    for (start, stop), count in zip(pairwise(offsets.tolist()), documents, strict=True):
+        is_exact = stop - start <= _SAMPLES * _SAMPLE_BYTES
         # Whether a sampled document is held out says little about the many others.
-        by_share = not is_whole and count >= _MANY_DOCUMENTS
+        by_share = not is_exact and count >= _MANY_DOCUMENTS
         tokens = sampled = 0
-        for first, last in [(start, stop)] if is_whole else _samples(start, stop):
+        for first, last in [(start, stop)] if is_exact else _samples(start, stop):
             for row in texts.rows(first, last):
                 if (part := texts.part(row, first, last)) is not None:
                     sampled += len(part.text.encode()) + (not part.following)
                     tokens += _inputs(part, encoder) if by_share or not texts.is_held_out(row) else 0
-        scale = 1 if is_whole else (stop - start) / max(sampled, 1)
+        scale = 1 if is_exact else (stop - start) / max(sampled, 1)
         counts.append(round(tokens * scale * (1 - holdout * by_share)))
-        progress(len(counts) / len(places))
-    return TokenCounts(places, np.cumsum(counts))
+        progress(len(counts) / len(offsets))
+    return TokenCounts(offsets, np.cumsum(counts))
 
 
 def count_conversations(
@@ -105,18 +115,18 @@ def count_conversations(
     Raises:
         EnvironmentProblem: the chat template fails on a conversation.
     """
-    places = _borders(texts, _CHAT_CELLS_OF_A_SHARD * shards, divides=False)
+    offsets = _borders(texts, _CHAT_CELLS_OF_A_SHARD * shards, divides=False)
     counts, lengths = [0.0], list[int]()
     all_tokens = all_bytes = 0.0
-    for start, stop in pairwise(places.tolist()):
+    for start, stop in pairwise(offsets.tolist()):
         rows = texts.rows(start, stop)
         tokens = size = sampled = 0
         # From the last on: a cell begins with a long conversation more often than with a short one.
         for row in reversed(rows):
-            found = window_lengths(texts, row, encoder, seq_len).values()
-            lengths += found
+            conversation_lengths = window_lengths(texts, row, encoder, seq_len).values()
+            lengths += conversation_lengths
             tokens, size, sampled = (
-                tokens + sum(found),
+                tokens + sum(conversation_lengths),
                 size + int(texts.offsets[row + 1] - texts.offsets[row]),
                 sampled + 1,
             )
@@ -124,11 +134,11 @@ def count_conversations(
                 break
         counts.append(tokens * (stop - start) / size)
         all_tokens, all_bytes = all_tokens + tokens * len(rows) / sampled, all_bytes + size * len(rows) / sampled
-        progress(len(counts) / len(places))
+        progress(len(counts) / len(offsets))
     padding = padded_length((lengths[index] for index in permutation(len(lengths), 0)), seq_len) / max(sum(lengths), 1)
     # Short conversations have fewer tokens in a byte of JSON, so the sum of the cells' ratios would be too low.
     scale = padding * all_tokens * texts.size / all_bytes / max(sum(counts), 1)
-    return TokenCounts(places, np.cumsum([round(count * scale) for count in counts]))
+    return TokenCounts(offsets, np.cumsum([round(count * scale) for count in counts]))
 
 
 def window_lengths(texts: StoredTexts, row: int, encoder: Encoder, seq_len: int) -> dict[int, int]:
@@ -145,19 +155,16 @@ def window_lengths(texts: StoredTexts, row: int, encoder: Encoder, seq_len: int)
         raise
     except BaseException as error:  # A panic of the tokenizer is no Exception.
         raise EnvironmentProblem(f"{texts.name(row)}: {error}; change or remove that record") from error
-    return {number: len(labels) for number, _, labels in windows(ids, mask, seq_len)}
+    return {window.number: len(window.loss_mask) for window in windows(ids, mask, seq_len)}
 
 
-def windows(ids: list[int], counts: list[bool], seq_len: int) -> list[tuple[int, list[int], list[bool]]]:
-    """Cut a conversation into parts that fit a sample, and return those that have a label that counts.
-
-    Each has its number, its inputs with one more token, and for each input whether its label counts.
-    """
+def windows(ids: list[int], loss_mask: list[bool], seq_len: int) -> list[Window]:
+    """Cut a conversation into parts that fit a sample, and return those that have a label that counts."""
     parts = [
-        (number, ids[start : start + seq_len + 1], counts[start + 1 : start + seq_len + 1])
+        Window(number, ids[start : start + seq_len + 1], loss_mask[start + 1 : start + seq_len + 1])
         for number, start in enumerate(range(0, len(ids) - 1, seq_len))
     ]
-    return [part for part in parts if any(part[2])]
+    return [part for part in parts if any(part.loss_mask)]
 
 
 def padded_length(lengths: Iterable[int], seq_len: int) -> int:
@@ -201,8 +208,10 @@ def rows_in_order(texts: StoredTexts, start: int = 0) -> Iterator[int]:
     return shuffled(len(texts.offsets) - 1, shuffle_key("packing"), start)
 
 
-def pack(texts: StoredTexts, encoder: Encoder, seq_len: int, progress: Callable[[float], None]) -> Indices:
-    """Return where each sequence begins, int64 ``[sequences, 2]``: a place in ``rows_in_order``, and a window there.
+def pack_conversations(
+    texts: StoredTexts, encoder: Encoder, seq_len: int, progress: Callable[[float], None]
+) -> Indices:
+    """Return where each sequence begins, int64 ``[sequences, 2]``: an index in ``rows_in_order``, and a window there.
 
     Raises:
         EnvironmentProblem: the chat template fails on a conversation.

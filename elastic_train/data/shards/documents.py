@@ -1,6 +1,6 @@
 """Cuts a dataset into virtual shards by documents or files. Each shard can be read from any document on.
 
-That serves streams, held-out data, and the runs of earlier releases. Other training data has ``balanced_shards``.
+That serves streams, held-out data, and the runs of earlier releases. Other training data has ``balanced``.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from elastic_train.data import read_monitor
 from elastic_train.data.files.conversations import conversation_text
-from elastic_train.data.hub import FIRST_PAUSE_S, patiently, reason_of
+from elastic_train.data.hub import FIRST_PAUSE_S, read_with_retries, reason_of
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.selection import EVERYTHING, Selection
 from elastic_train.data.shuffle import permutation, shuffle_key, shuffled
@@ -152,14 +152,14 @@ class _ShuffledStream(Shard):
             rows = passed = 0
             for table in self._data.tables(file):
                 stripe = (rows + shift + np.arange(len(table))) % self._shards
-                own = np.flatnonzero((stripes.start <= stripe) & (stripe < stripes.stop)).tolist()
+                shard_rows = np.flatnonzero((stripes.start <= stripe) & (stripe < stripes.stop)).tolist()
                 key = shuffle_key(self._seed, "rows", start.epoch, file, rows)
-                for index in shuffled(len(own), key, document - passed):
-                    (record,) = table.slice(own[index], 1).to_pylist()
+                for index in shuffled(len(shard_rows), key, document - passed):
+                    (record,) = table.slice(shard_rows[index], 1).to_pylist()
                     at = ShardPosition(start.epoch, document, file=number)
-                    yield self._document(at, f" file {file + 1}", rows + own[index], record)
+                    yield self._document(at, f" file {file + 1}", rows + shard_rows[index], record)
                     document += 1
-                rows, passed = rows + len(table), passed + len(own)
+                rows, passed = rows + len(table), passed + len(shard_rows)
             document = 0
 
     def _files(self, epoch: int) -> list[tuple[int, range]]:
@@ -167,16 +167,19 @@ class _ShuffledStream(Shard):
         left = self._data.files % self._shards
         if not _reads_all_files(self._data.files, self._shards):
             files = permutation(self._data.files, shuffle_key(self._seed, "files", epoch))
-            own = [(file, range(self._shards)) for file in files[left + self._index :: self._shards].tolist()]
+            shard_files = [(file, range(self._shards)) for file in files[left + self._index :: self._shards].tolist()]
             # The stripes of the other files, in a row, are cut into equal parts.
             start, stop = self._index * left, (self._index + 1) * left
-            own += [
+            shard_files += [
                 (int(files[number]), range(start - number * self._shards, stop - number * self._shards))
                 for number in range(start // self._shards, -(-stop // self._shards))
             ]
         else:
-            own = [(file, range(self._index, self._index + 1)) for file in range(left)]
-        return [own[index] for index in shuffled(len(own), shuffle_key(self._seed, "order", epoch, self._index))]
+            shard_files = [(file, range(self._index, self._index + 1)) for file in range(left)]
+        return [
+            shard_files[index]
+            for index in shuffled(len(shard_files), shuffle_key(self._seed, "order", epoch, self._index))
+        ]
 
 
 def _reads_all_files(files: int, shards: int) -> bool:
@@ -205,8 +208,8 @@ class _StreamedData:
         def read_on() -> pa.Table | None:
             nonlocal tables
             if tables is None:
-                alone = self._data.shard(self._data.num_shards, file)
-                tables = islice(alone.iter(batch_size=_TABLE_ROWS), read, None)
+                file_data = self._data.shard(self._data.num_shards, file)
+                tables = islice(file_data.iter(batch_size=_TABLE_ROWS), read, None)
             try:
                 return next(tables, None)
             except Exception:
@@ -216,7 +219,7 @@ class _StreamedData:
 
         while True:
             try:
-                table = patiently(self._name, read_on, **self._retry)
+                table = read_with_retries(self._name, read_on, **self._retry)
             except Exception as error:
                 raise DataError(f"{self._name} file {file + 1} cannot be read further: {reason_of(error)}") from error
             if table is None:
@@ -249,9 +252,9 @@ class Documents:
             files: names that the records' "file" indexes, if they have this field and "record", the number in the file.
             name: of the dataset; stands for the files if there are none.
             is_chat: whether that text is a list of messages.
-            is_held_out: says of a text that its document is passed over.
+            is_held_out: says of a text that its document is skipped.
             seed: shuffles a streamed dataset; None: it comes in the order of its files.
-            patient, first_pause_s: retry settings for a streamed dataset (``hub.patiently``).
+            patient, first_pause_s: retry settings for a streamed dataset (``hub.read_with_retries``).
         """
         self.virtual_shards = virtual_shards
         self._data = data
@@ -308,17 +311,17 @@ class Documents:
         chosen = sorted({files * (2 * number + 1) // (2 * count) for number in range(count)})
         return [_StreamedShard(data, range(file, file + 1), self._document) for file in chosen]
 
-    def _document(self, at: ShardPosition, place: str, row: int, record: Record) -> Document:
+    def _document(self, at: ShardPosition, file_label: str, row: int, record: Record) -> Document:
         """Report a record and take its text.
 
         Args:
-            place: the file of a record that does not name it itself.
+            file_label: the file of a record that does not name it itself.
             row: its index there.
         """
         if self._files:
             name = f"{self._files[record['file']]}, record {record['record']}"
         else:
-            name = f"{self._name}{place}, record {row + 1}"
+            name = f"{self._name}{file_label}, record {row + 1}"
         if not read_monitor.begin_record(name):
             return Document(at, name, None)
         text = self._text(record)

@@ -24,9 +24,9 @@ from elastic_train.data.host_cache.arrow_conversion import ensure_prepared
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.data.host_cache.holdout_files import HeldOut
 from elastic_train.data.host_cache.preparation import ensure_counted, ensure_holdout, ensure_token_list
-from elastic_train.data.hub import missing, patiently, reason_of, root_of
+from elastic_train.data.hub import missing_dataset_message, read_with_retries, reason_of, root_of
 from elastic_train.data.position import ShardPosition
-from elastic_train.data.run_data import settled
+from elastic_train.data.run_data import pin_source
 from elastic_train.data.selection import EVERYTHING, listed
 from elastic_train.data.shards.balanced import BalancedShards
 from elastic_train.data.shards.documents import AnyDataset, Documents, Record, Shard
@@ -84,7 +84,7 @@ def open_source(
             else open_documents(source, source.shards, patient=infinite)
         )
         return ShardSamples(
-            samples=partial(_packed, documents.shard, stream),
+            samples=partial(_packed_samples, documents.shard, stream),
             filled=min(source.shards, documents.count or source.shards),
             shard_epochs=documents.epochs,
         )
@@ -99,7 +99,9 @@ def open_source(
     shards = BalancedShards(
         texts, counts, shards=source.shards, seq_len=seq_len, seed=source.seed, divides=not source.is_chat
     )
-    return ShardSamples(samples=partial(_packed, shards.shard, stream), filled=source.shards, tokens=counts.total)
+    return ShardSamples(
+        samples=partial(_packed_samples, shards.shard, stream), filled=source.shards, tokens=counts.total
+    )
 
 
 def _encoder(source: Source, tokenizer: BaseTokenizer) -> Encoder:
@@ -107,8 +109,8 @@ def _encoder(source: Source, tokenizer: BaseTokenizer) -> Encoder:
 
 
 def _open_tokens(source: Source, encoder: Encoder, *, seq_len: int, infinite: bool, held_out: bool) -> ShardSamples:
-    listed = ensure_token_list(source if source.key else settled(source), logger.info)
-    files = TokenFiles(listed, encoder.size, encoder.end_token)
+    layouts = ensure_token_list(source if source.key else pin_source(source), logger.info)
+    files = TokenFiles(layouts, encoder.size, encoder.end_token)
     kept_out, trained = split_sequences(source, files.count, seq_len)
     part = kept_out if held_out else trained
     read, count = partial(token_sample, files, seq_len, wraps=infinite), sequences_in(files.count, seq_len)
@@ -117,7 +119,7 @@ def _open_tokens(source: Source, encoder: Encoder, *, seq_len: int, infinite: bo
     return ShardSamples(samples=shards.samples, filled=filled, tokens=len(part) * seq_len)
 
 
-def _packed(
+def _packed_samples(
     open_shard: Callable[[int], Shard], open_stream: Callable[..., ShardStream], shard: int, start: ShardPosition
 ) -> Samples:
     stream = open_stream(open_shard(shard), start=start)
@@ -136,11 +138,11 @@ def open_documents(source: Source, virtual_shards: int, *, patient: bool = True)
         DataError: it is read over the network, which failed.
     """
     try:
-        data, text, files = _open(source, patient)
+        data, text, files = _open_dataset(source, patient)
     except (EnvironmentProblem, DataError):
         raise
     except Exception as error:
-        raise _explained(source, error) from error
+        raise _user_error(source, error) from error
     if isinstance(data, datasets.Dataset) and not len(data):
         raise EnvironmentProblem(f"{source.subject} holds no documents")
     selection = source.selection if source.kind == "hub" else EVERYTHING
@@ -178,10 +180,10 @@ def held_out_of(source: Source) -> HeldOut:
     Raises:
         EnvironmentProblem: it cannot be read, or nothing can be held out.
     """
-    return ensure_holdout(source if source.key or source.is_streamed else settled(source), logger.info)
+    return ensure_holdout(source if source.key or source.is_streamed else pin_source(source), logger.info)
 
 
-def _open(source: Source, patient: bool) -> tuple[AnyDataset, Callable[[Record], str] | None, Sequence[str]]:
+def _open_dataset(source: Source, patient: bool) -> tuple[AnyDataset, Callable[[Record], str] | None, Sequence[str]]:
     """Return the dataset, a getter for a record's text, and its file names if it has the column ``file``."""
     datasets.disable_progress_bars()
     match source.kind:
@@ -190,16 +192,16 @@ def _open(source: Source, patient: bool) -> tuple[AnyDataset, Callable[[Record],
         case "stdlib":
             return datasets.Dataset.from_file(str(ensure_corpus().documents)), None, ()
         case "text" | "json" | "csv" | "parquet" | "arrow":
-            prepared = ensure_prepared(source if source.key else settled(source), logger.info)
+            prepared = ensure_prepared(source if source.key else pin_source(source), logger.info)
             parts = [datasets.table.MemoryMappedTable.from_file(str(path)) for path in prepared.parts]
             # The key identifies the content. Without a fingerprint, ``datasets`` would hash part of the data.
             return datasets.Dataset(datasets.table.concat_tables(parts), fingerprint=source.key), None, prepared.files
         case "torchtitan":
             entry = DATASETS[source.name]
-            data = patiently(source.name, lambda: entry.loader(source.path or entry.path), patient=patient)
+            data = read_with_retries(source.name, lambda: entry.loader(source.path or entry.path), patient=patient)
             return data, entry.sample_processor, ()
         case "hub":
-            return patiently(source.name, lambda: _from_hub(source), patient=patient), None, ()
+            return read_with_retries(source.name, lambda: _from_hub(source), patient=patient), None, ()
 
 
 def _from_hub(source: Source) -> datasets.IterableDataset:
@@ -221,7 +223,7 @@ def _from_hub(source: Source) -> datasets.IterableDataset:
     return splits[wanted]
 
 
-def _explained(source: Source, error: Exception) -> Exception:
+def _user_error(source: Source, error: Exception) -> Exception:
     """Turn an exception of ``datasets`` into a one-line error for the user."""
     cause = root_of(error)
     if isinstance(cause, EnvironmentProblem):
@@ -232,7 +234,7 @@ def _explained(source: Source, error: Exception) -> Exception:
             f"the cache of Hugging Face cannot be written ({reason}): set HF_HOME to a folder that can be written"
         )
     if isinstance(error, DatasetNotFoundError):
-        return EnvironmentProblem(missing(source.name, source.selection.key))
+        return EnvironmentProblem(missing_dataset_message(source.name, source.selection.key))
     if source.kind == "hub" and isinstance(error, ValueError) and _NO_SUBSET.search(str(error)):
         choices = " ".join(str(error).partition("Example of usage")[0].split())[:500]
         return EnvironmentProblem(f"{source.subject} needs another {source.selection.key}_subset: {choices}")

@@ -15,6 +15,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from itertools import takewhile, zip_longest
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -43,11 +44,25 @@ def cut(text: str, limit: int) -> Iterator[str]:
     start = 0
     while len(text) - start > limit:
         window = (text, start, start + limit)
-        found = _BETWEEN_WORDS.match(*window) or _BEHIND_SPACE.match(*window)
-        stop = found.end() if found else start + limit
+        match = _BETWEEN_WORDS.match(*window) or _BEHIND_SPACE.match(*window)
+        stop = match.end() if match else start + limit
         yield text[start:stop]
         start = stop
     yield text[start:]
+
+
+class EncodedPiece(NamedTuple):
+    """The tokens of one piece of a document."""
+
+    number: int
+    tokens: list[int]
+
+
+class _AddedTokens(NamedTuple):
+    """How many special tokens the tokenizer puts around a text."""
+
+    before: int
+    after: int
 
 
 class PieceTokenizer:
@@ -56,14 +71,12 @@ class PieceTokenizer:
     def __init__(self, tokenizer: BaseTokenizer | Encoder, piece_chars: int = PIECE_CHARS) -> None:
         self._tokenizer = tokenizer
         self._piece_chars = piece_chars
-        self._frame: tuple[int, int] | None = None
+        self._added_tokens: _AddedTokens | None = None
         if isinstance(tokenizer, Encoder):
-            self._frame = len(tokenizer.encode("", add_bos=True, add_eos=False)), 1
+            self._added_tokens = _AddedTokens(len(tokenizer.encode("", add_bos=True, add_eos=False)), 1)
 
-    def encode(
-        self, text: str, first: int = 0, *, opens: bool = True, following: str = ""
-    ) -> Iterator[tuple[int, list[int]]]:
-        """Yield number and tokens of each piece that has any, from piece ``first`` on.
+    def encode(self, text: str, first: int = 0, *, opens: bool = True, following: str = "") -> Iterator[EncodedPiece]:
+        """Yield each piece that has tokens, from piece ``first`` on.
 
         The document's begin token is part of its first piece, the end token of its last.
 
@@ -77,25 +90,25 @@ class PieceTokenizer:
                 continue
             tokens: list[int] = self._tokenizer.encode(piece, add_bos=True, add_eos=True)
             if number > 0 or not opens:
-                tokens = tokens[self._added()[0] :]
+                tokens = tokens[self._added().before :]
             if read < len(text) or following:
-                tokens = tokens[: len(tokens) - self._added()[1]]
+                tokens = tokens[: len(tokens) - self._added().after]
             if read == len(text) and following:
                 tokens += self._tokenizer.encode(following, add_bos=False, add_eos=False)[:1]
             if tokens:
-                yield number, tokens
+                yield EncodedPiece(number, tokens)
 
-    def _added(self) -> tuple[int, int]:
+    def _added(self) -> _AddedTokens:
         """Return how many tokens the tokenizer adds before and after a text. Some add them regardless of flags."""
-        if self._frame is None:
+        if self._added_tokens is None:
             alone, around = (self._tokenizer.encode(text, add_bos=True, add_eos=True) for text in ("", "a"))
             before = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(alone, around, strict=False)))
-            self._frame = before, len(alone) - before
-        return self._frame
+            self._added_tokens = _AddedTokens(before, len(alone) - before)
+        return self._added_tokens
 
 
 @dataclass(frozen=True, slots=True)
-class _Run:
+class _Segment:
     """Tokens of a document in a row: each but the last is an input, each but the first the label of the one before."""
 
     tokens: list[int]
@@ -106,8 +119,8 @@ class _Run:
     """The document's next piece with tokens; None: it ends here."""
     opens: bool
     """Whether the document begins here."""
-    counts: list[bool] | None = None
-    """Of a conversation: for each input, whether its label counts. Such a run is not divided between samples."""
+    loss_mask: list[bool] | None = None
+    """Of a conversation: for each input, whether its label counts. Such a segment is not divided between samples."""
 
     @property
     def length(self) -> int:
@@ -116,16 +129,17 @@ class _Run:
     def labels(self, start: int, stop: int) -> list[int]:
         """Return the labels of these inputs."""
         labels = self.tokens[start + 1 : stop + 1]
-        if self.counts is None:
+        if self.loss_mask is None:
             return labels
         return [
-            label if counts else IGNORE_INDEX for label, counts in zip(labels, self.counts[start:stop], strict=True)
+            label if is_counted else IGNORE_INDEX
+            for label, is_counted in zip(labels, self.loss_mask[start:stop], strict=True)
         ]
 
-    def position(self, behind: int) -> ShardPosition:
-        """Return the position after ``behind`` inputs are consumed."""
-        if behind < self.length:
-            return replace(self.document, piece=self.piece, offset=behind)
+    def position(self, consumed: int) -> ShardPosition:
+        """Return the position after ``consumed`` inputs are consumed."""
+        if consumed < self.length:
+            return replace(self.document, piece=self.piece, offset=consumed)
         if self.following is not None:
             return replace(self.document, piece=self.following)
         return replace(self.document, document=self.document.document + 1)
@@ -149,13 +163,13 @@ class ShardStream:
         self._shard = shard
         self._tokenizer = tokenizer
         self._pieces = PieceTokenizer(tokenizer, piece_chars)
-        self._runs_of = self._runs_of_conversation if is_chat else self._runs_of_text
+        self._segments_of = self._segments_of_conversation if is_chat else self._segments_of_text
         self._seq_len = seq_len
         self._infinite = infinite
         self._position = start
-        self._runs = self._read(start)
-        self._run: _Run | None = None
-        self._at = 0
+        self._segments = self._read(start)
+        self._segment: _Segment | None = None
+        self._consumed = 0
 
     @property
     def position(self) -> ShardPosition:
@@ -176,97 +190,101 @@ class ShardStream:
         inputs: list[int] = []
         labels: list[int] = []
         positions: list[int] = []
-        while len(inputs) < self._seq_len and (run := self._current_run()) is not None:
-            if run.counts is not None and len(inputs) + run.length > self._seq_len:
+        while len(inputs) < self._seq_len and (segment := self._advance_to_input()) is not None:
+            if segment.loss_mask is not None and len(inputs) + segment.length > self._seq_len:
                 break
-            stop = min(self._at + self._seq_len - len(inputs), run.length)
-            inputs += run.tokens[self._at : stop]
-            labels += run.labels(self._at, stop)
+            stop = min(self._consumed + self._seq_len - len(inputs), segment.length)
+            inputs += segment.tokens[self._consumed : stop]
+            labels += segment.labels(self._consumed, stop)
             # Positions count from the document's beginning, or from the sample's if that comes later.
-            first = 0 if not positions or (run.opens and self._at == 0) else positions[-1] + 1
-            positions += range(first, first + stop - self._at)
-            self._at = stop
-            last = run
+            first = 0 if not positions or (segment.opens and self._consumed == 0) else positions[-1] + 1
+            positions += range(first, first + stop - self._consumed)
+            self._consumed = stop
+            last = segment
         read_monitor.current().report_reading("")
         if not inputs:
             return None
         self._position = replace(last.position(stop), samples=self._position.samples + 1)
-        return _filled_up(inputs, labels, positions, self._seq_len)
+        return _padded_sample(inputs, labels, positions, self._seq_len)
 
-    def _current_run(self) -> _Run | None:
-        """The run with the next input; None at the end of the stream."""
-        while self._run is None or self._at == self._run.length:
-            following = next(self._runs, None)
+    def _advance_to_input(self) -> _Segment | None:
+        """The segment with the next input; None at the end of the stream."""
+        while self._segment is None or self._consumed == self._segment.length:
+            following = next(self._segments, None)
             if following is None:
                 return None
-            self._run, self._at = following
-        return self._run
+            self._segment, self._consumed = following
+        return self._segment
 
-    def _read(self, start: ShardPosition) -> Iterator[tuple[_Run, int]]:
-        """Yield the runs from a position on, each with its number of consumed inputs."""
+    def _read(self, start: ShardPosition) -> Iterator[tuple[_Segment, int]]:
+        """Yield the segments from a position on, each with its number of consumed inputs."""
         begin, empty = start, 0
         # A shard that gave samples has tokens.
         has_tokens = start.samples > 0
         while True:
             for document in self._shard.documents(begin):
-                for run, behind in self._read_document(document, begin.piece, begin.offset):
-                    has_tokens = has_tokens or run.length > 0
-                    yield run, behind
+                for segment, consumed in self._read_document(document, begin.piece, begin.offset):
+                    has_tokens = has_tokens or segment.length > 0
+                    yield segment, consumed
                 begin = ShardPosition(begin.epoch)
             if begin.piece or begin.offset:
-                raise _changed(begin, "after the last document")
+                raise _changed_error(begin, "after the last document")
             empty = 0 if has_tokens else empty + 1
             if not self._infinite or empty > self._shard.empty_epochs:
                 # An endless stream over nothing would look for a token for ever.
                 return
             begin, has_tokens = ShardPosition(begin.epoch + 1), False
 
-    def _read_document(self, document: Document, piece: int, offset: int) -> Iterator[tuple[_Run, int]]:
+    def _read_document(self, document: Document, piece: int, offset: int) -> Iterator[tuple[_Segment, int]]:
         """As ``_read``, within a document."""
         if document.text is None:
             return
-        behind, found = offset, False
-        for run in self._runs_of(document, document.text, piece):
-            if behind and behind >= run.length:
-                behind -= run.length
+        consumed, has_segment = offset, False
+        for segment in self._segments_of(document, document.text, piece):
+            if consumed and consumed >= segment.length:
+                consumed -= segment.length
                 continue
-            yield run, behind
-            behind, found = 0, True
-        if not found and (piece or offset):
+            yield segment, consumed
+            consumed, has_segment = 0, True
+        if not has_segment and (piece or offset):
             # Skipping the record would hide that the data has changed.
             read_monitor.current().report_reading("")
-            raise _changed(replace(document.at, piece=piece, offset=offset), f"in {document.name}, which is shorter")
+            raise _changed_error(
+                replace(document.at, piece=piece, offset=offset), f"in {document.name}, which is shorter"
+            )
 
-    def _runs_of_text(self, document: Document, text: str, piece: int) -> Iterator[_Run]:
-        held: tuple[int, list[int]] | None = None
+    def _segments_of_text(self, document: Document, text: str, piece: int) -> Iterator[_Segment]:
+        previous: EncodedPiece | None = None
         opens = True
-        for number, tokens in self._pieces.encode(text, piece, opens=document.opens, following=document.following):
-            if held is not None:
-                yield _Run([*held[1], tokens[0]], document.at, held[0], number, opens)
+        for encoded in self._pieces.encode(text, piece, opens=document.opens, following=document.following):
+            if previous is not None:
+                yield _Segment(
+                    [*previous.tokens, encoded.tokens[0]], document.at, previous.number, encoded.number, opens
+                )
                 opens = False
                 # A sample may have ended in between.
                 read_monitor.current().report_reading(document.name)
-            held = number, tokens
-        if held is not None:
-            yield _Run(held[1], document.at, held[0], None, opens)
+            previous = encoded
+        if previous is not None:
+            yield _Segment(previous.tokens, document.at, previous.number, None, opens)
 
-    def _runs_of_conversation(self, document: Document, text: str, piece: int) -> Iterator[_Run]:
+    def _segments_of_conversation(self, document: Document, text: str, piece: int) -> Iterator[_Segment]:
         try:
             ids, mask = self._tokenizer.conversation(text)
         except ValueError as error:
             raise DataError(f"{document.name}: {error}") from error
         parts = windows(ids, mask, self._seq_len)
-        for (number, tokens, counts), after in zip_longest(parts, parts[1:]):
+        for (number, tokens, loss_mask), after in zip_longest(parts, parts[1:]):
             if number >= piece:
-                yield _Run(tokens, document.at, number, after and after[0], opens=True, counts=counts)
+                yield _Segment(tokens, document.at, number, after and after.number, opens=True, loss_mask=loss_mask)
 
 
 def empty_sample(seq_len: int) -> Sample:
     """Return a padding sample, which the loss ignores."""
-    return _filled_up([], [], [], seq_len)
+    return _padded_sample([], [], [], seq_len)
 
 
-def _filled_up(inputs: list[int], labels: list[int], positions: list[int], seq_len: int) -> Sample:
+def _padded_sample(inputs: list[int], labels: list[int], positions: list[int], seq_len: int) -> Sample:
     """Return a sample of these tokens, padded with one more document without labels."""
     missing = seq_len - len(inputs)
     inputs += [0] * missing
@@ -277,7 +295,7 @@ def _filled_up(inputs: list[int], labels: list[int], positions: list[int], seq_l
     return {"input": rows[0], "positions": rows[1]}, rows[2]
 
 
-def _changed(position: ShardPosition, where: str) -> DataError:
+def _changed_error(position: ShardPosition, where: str) -> DataError:
     return DataError(
         f"the data position is token {position.offset} of piece {position.piece} {where}: "
         "the dataset or the tokenizer is not the one that the run began with"

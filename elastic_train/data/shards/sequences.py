@@ -26,7 +26,7 @@ from elastic_train.data.shuffle import Indices, permuted, shuffle_key
 from elastic_train.data.sources import DataError
 
 _CHUNK = 64
-"""Samples whose places are computed together."""
+"""Samples whose indices are computed together."""
 
 
 class SequenceShards:
@@ -51,17 +51,19 @@ class SequenceShards:
         """Yield a shard's samples from a position on, each with the position after it. Raises as ``read`` does."""
         size = len(self._part)
         for first in count(start.samples, _CHUNK):
-            epochs, places = np.divmod(np.arange(first, first + _CHUNK) * self._shards + shard, size)
-            for taken, epoch, number in zip(count(first + 1), epochs.tolist(), self._numbers(epochs, places).tolist()):
+            epochs, indices = np.divmod(np.arange(first, first + _CHUNK) * self._shards + shard, size)
+            for taken, epoch, number in zip(count(first + 1), epochs.tolist(), self._numbers(epochs, indices).tolist()):
                 if epoch and not self._infinite:
                     return
                 yield self._read(number), ShardPosition(epoch=(taken * self._shards + shard) // size, samples=taken)
 
-    def _numbers(self, epochs: Indices, places: Indices) -> Indices:
+    def _numbers(self, epochs: Indices, indices: Indices) -> Indices:
         for epoch in np.unique(epochs).tolist():
-            own = epochs == epoch
-            places[own] = permuted(places[own], len(self._part), shuffle_key(self._seed, "sequences", epoch))
-        return permuted(self._part.start + places, self._sequences, shuffle_key("holdout"))
+            in_epoch = epochs == epoch
+            indices[in_epoch] = permuted(
+                indices[in_epoch], len(self._part), shuffle_key(self._seed, "sequences", epoch)
+            )
+        return permuted(self._part.start + indices, self._sequences, shuffle_key("holdout"))
 
 
 def token_sample(files: TokenFiles, seq_len: int, number: int, *, wraps: bool) -> Sample:
@@ -89,7 +91,7 @@ def token_sample(files: TokenFiles, seq_len: int, number: int, *, wraps: bool) -
 
 
 class PackedConversations:
-    """The sequences that ``packed_conversations.pack`` has found."""
+    """The sequences that ``token_counts.pack_conversations`` has found."""
 
     def __init__(self, texts: StoredTexts, starts: Indices, open_stream: Callable[..., ShardStream]) -> None:
         self._texts = texts

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cached_property
 from os.path import commonprefix
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import jinja2
 from jinja2 import nodes
@@ -25,8 +25,6 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from jinja2.utils import Namespace
 from jinja2.visitor import NodeTransformer
 
-Span = tuple[int, int]
-"""Start and end in a text, in characters."""
 _Messages = Sequence[Mapping[str, Any]]
 
 _TODAY = datetime(2025, 1, 1, tzinfo=UTC)
@@ -45,6 +43,28 @@ _TOOL_USE = (
 _LATER = (_QUESTION, {"role": "assistant", "content": "Horses"})
 
 
+class Span(NamedTuple):
+    """A part of a text, in characters."""
+
+    start: int
+    end: int
+
+
+class _GenerationBlock(NamedTuple):
+    """The output between a pair of generation tags."""
+
+    start: int
+    text: str
+
+
+class _OpenTurn(NamedTuple):
+    """The pass of a loop that is rendering a message."""
+
+    loop: int
+    start: int
+    is_assistant: bool
+
+
 @dataclass(frozen=True, kw_only=True)
 class _Frame:
     """What a template puts around an answer."""
@@ -61,29 +81,26 @@ class _Trace:
         self.text = ""
         self.length = 0
         """Characters produced so far. Output that a macro or a block holds back does not count yet."""
-        self.tagged: list[tuple[int, str]] = []
-        """Start and text of each generation block."""
+        self.tagged: list[_GenerationBlock] = []
         self.turns: list[Span] = []
         """The output of each pass of a loop whose item was a message of the assistant."""
-        self._open: tuple[int, int, bool] | None = None
-        """Loop, start, and whether the message is the assistant's."""
+        self._open: _OpenTurn | None = None
 
-    def generation(self, caller: Callable[[], str]) -> str:
+    def record_generation(self, caller: Callable[[], str]) -> str:
         body = caller()
-        self.tagged.append((self.length, body))
+        self.tagged.append(_GenerationBlock(self.length, body))
         return body
 
-    def reach(self, loop: int, item: object = None) -> None:
+    def record_pass(self, loop: int, item: object = None) -> None:
         """Record that a loop begins a pass with ``item``, or has ended."""
         if self._open is not None:
-            outer, start, is_answer = self._open
-            if outer != loop:
+            if self._open.loop != loop:
                 # Within a turn, templates loop over its tool calls, or look at later messages.
                 return
-            if is_answer:
-                self.turns.append((start, self.length))
+            if self._open.is_assistant:
+                self.turns.append(Span(self._open.start, self.length))
         role = item.get("role") if isinstance(item, dict) else None
-        self._open = None if role is None else (loop, self.length, role == "assistant")
+        self._open = None if role is None else _OpenTurn(loop, self.length, role == "assistant")
 
 
 class ChatTemplate:
@@ -118,9 +135,9 @@ class ChatTemplate:
         """
         messages = [_normalized(message) for message in messages]
         trace = self._run(messages)
-        # A block inside a macro does not know its place.
+        # A block inside a macro does not know its offset.
         if self._has_tags and all(trace.text.startswith(body, start) for start, body in trace.tagged):
-            return trace.text, sorted((start, start + len(body)) for start, body in trace.tagged)
+            return trace.text, sorted(Span(start, start + len(body)) for start, body in trace.tagged)
         return trace.text, [self._answer_in(trace.text, turn) for turn in self._turns(messages, trace)]
 
     def _run(self, messages: _Messages, *, as_prompt: bool = False) -> _Trace:
@@ -138,7 +155,7 @@ class ChatTemplate:
     def _turns(self, messages: _Messages, trace: _Trace) -> list[Span]:
         """Return the assistant's whole turns, with their headers."""
         # Loops that only search the messages produce nothing, or white space.
-        turns = [(start, end) for start, end in trace.turns if trace.text[start:end].strip()]
+        turns = [turn for turn in trace.turns if trace.text[turn.start : turn.end].strip()]
         if turns:
             return turns
         # This template counts through the messages, or collects its output. Few do, so the time may be quadratic.
@@ -148,25 +165,24 @@ class ChatTemplate:
                 through = self._run(messages[: number + 1]).text
                 if not (through.startswith(before) and trace.text.startswith(through)):
                     raise ValueError(f"the chat template does not show where the assistant's turns are: {_ADD_TAGS}")
-                turns.append((len(before), len(through)))
+                turns.append(Span(len(before), len(through)))
         return turns
 
     def _answer_in(self, text: str, turn: Span) -> Span:
         """Return a turn without its header, and without the white space behind its end token."""
         start, end = turn
         # The first turn may begin with a default system prompt. The content always comes after the header.
-        found = [(text.find(frame.header, start, end), frame.header) for frame in self._frames]
-        if found := [(place, header) for place, header in found if place >= 0]:
-            place, header = min(found, key=lambda pair: (pair[0], -len(pair[1])))
-            start = place + len(header)
+        headers = [(text.find(frame.header, start, end), frame.header) for frame in self._frames]
+        if headers := [(offset, header) for offset, header in headers if offset >= 0]:
+            offset, header = min(headers, key=lambda pair: (pair[0], -len(pair[1])))
+            start = offset + len(header)
         answer, endings = text[start:end].rstrip(), [frame.ending.strip() for frame in self._frames]
         # A tool call may have another end token than the made-up answers.
         if all(endings) or answer.endswith(tuple(filter(None, endings))):
-            return start, start + len(answer)
+            return Span(start, start + len(answer))
         # Without an end token of its own, the turn ends with the token that opens the next one or ends the text.
-        return start, end + max(
-            (len(token) for token in self._special_tokens if text.startswith(token, end)), default=0
-        )
+        lengths = (len(token) for token in self._special_tokens if text.startswith(token, end))
+        return Span(start, end + max(lengths, default=0))
 
     @cached_property
     def _frames(self) -> list[_Frame]:
@@ -199,7 +215,7 @@ def _normalized(message: Mapping[str, Any]) -> dict[str, Any]:
     return fields if reasoning is None else {"thinking": reasoning, **fields, "reasoning_content": reasoning}
 
 
-def _report(method: str, *arguments: nodes.Expr) -> nodes.Call:
+def _trace_call(method: str, *arguments: nodes.Expr) -> nodes.Call:
     """Return a call of a method of the rendering's ``_Trace``."""
     return nodes.Call(nodes.Getattr(nodes.Name(_TRACE, "load"), method, "load"), list(arguments), [], None, None)
 
@@ -210,19 +226,19 @@ class _GenerationTag(Extension):
     def parse(self, parser: Parser) -> nodes.Node:
         line = next(parser.stream).lineno
         body = parser.parse_statements(("name:endgeneration",), drop_needle=True)
-        return nodes.CallBlock(_report("generation"), [], [], body).set_lineno(line)
+        return nodes.CallBlock(_trace_call("record_generation"), [], [], body).set_lineno(line)
 
 
 class _TracedLoops(NodeTransformer):
-    """Makes each loop call ``_Trace.reach`` at the start of a pass, and after its end."""
+    """Makes each loop call ``_Trace.record_pass`` at the start of a pass, and after its end."""
 
     def visit_For(self, loop: nodes.For) -> list[nodes.Node]:  # noqa: N802  (Jinja looks for this name.)
         self.generic_visit(loop)
         if not isinstance(loop.target, nodes.Name):
             return [loop]
         key, item = nodes.Const(id(loop)), nodes.Name(loop.target.name, "load")
-        loop.body.insert(0, nodes.ExprStmt(_report("reach", key, item)).set_lineno(loop.lineno))
-        return [loop, nodes.ExprStmt(_report("reach", key)).set_lineno(loop.lineno)]
+        loop.body.insert(0, nodes.ExprStmt(_trace_call("record_pass", key, item)).set_lineno(loop.lineno))
+        return [loop, nodes.ExprStmt(_trace_call("record_pass", key)).set_lineno(loop.lineno)]
 
 
 class _Dict:

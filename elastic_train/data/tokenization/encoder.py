@@ -135,12 +135,12 @@ def _messages(stored: str) -> list[dict[str, Any]]:
     return messages
 
 
-def _overlapping(tokens: list[Span], spans: list[Span]) -> list[bool]:
+def _overlapping(tokens: list[tuple[int, int]], spans: list[Span]) -> list[bool]:
     """Return for each token whether it overlaps a span. Both are in ascending order."""
     mask, remaining = [], iter(spans)
     span = next(remaining, None)
     for start, end in tokens:
-        while span is not None and start >= span[1]:
+        while span is not None and start >= span.end:
             span = next(remaining, None)
-        mask.append(span is not None and end > span[0])
+        mask.append(span is not None and end > span.start)
     return mask

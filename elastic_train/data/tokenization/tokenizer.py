@@ -152,7 +152,7 @@ def stored_template(folder: Path) -> str:
         return _text(folder / _TEMPLATE)
     template = _json(folder / _CONFIG).get("chat_template")
     if isinstance(template, list):
-        template = {str(each.get("name")): each.get("template") for each in template if isinstance(each, dict)}
+        template = {str(entry.get("name")): entry.get("template") for entry in template if isinstance(entry, dict)}
     if isinstance(template, dict):
         template = template.get("default")
     return template if isinstance(template, str) else ""
@@ -185,10 +185,10 @@ def _missing(name: str, folder: Path) -> str:
 
 def conversion_advice(folder: Path) -> str:
     """Return how to get a ``tokenizer.json`` for a tokenizer in another format."""
-    place = repr(str(folder))
+    quoted = repr(str(folder))
     return (
         "download the model's tokenizer.json, or write one in Python with "
-        f"transformers.AutoTokenizer.from_pretrained({place}).save_pretrained({place})"
+        f"transformers.AutoTokenizer.from_pretrained({quoted}).save_pretrained({quoted})"
     )
 
 
@@ -215,7 +215,7 @@ def _named_elsewhere(folder: Path, key: str) -> Iterator[str]:
         if isinstance(number, int):
             file = next((folder / name for name in _VOCABULARIES if (folder / name).is_file()), None)
             tokens = {} if file is None else _vocabulary(file)
-            yield from (token for token, place in tokens.items() if place == number)
+            yield from (token for token, token_id in tokens.items() if token_id == number)
     yield from _put_around(_json(folder / "tokenizer.json").get("post_processor"), key)
 
 
@@ -223,8 +223,8 @@ def _put_around(processor: Any, key: str) -> Iterator[str]:
     """Yield the token that a tokenizer itself puts before or behind each text, as BERT's does."""
     match processor:
         case {"type": "Sequence", "processors": list(processors)}:
-            for each in processors:
-                yield from _put_around(each, key)
+            for inner in processors:
+                yield from _put_around(inner, key)
         case {"type": "TemplateProcessing", "single": [first, *_, last]}:
             token = (first if key == "bos_token" else last).get("SpecialToken")
             if token is not None:
@@ -342,8 +342,8 @@ def try_tokenizer(folder: Path, text: str, key: str) -> list[str]:
         # Some corpora spell out "<unk>".
         if number != unknown or text[start:stop].strip() == tokenizer.id_to_token(number):
             kept.update(range(start, stop))
-    visible = [place for place, character in enumerate(text) if not character.isspace()]
-    loss = sum(place not in kept for place in visible) / max(1, len(visible))
+    visible = [index for index, character in enumerate(text) if not character.isspace()]
+    loss = sum(index not in kept for index in visible) / max(1, len(visible))
     finding = f"{subject} drops {loss:.0%} of a sample of {key}, or makes it unknown tokens"
     if loss > _REFUSED_LOSS:
         raise EnvironmentProblem(

@@ -3,7 +3,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import RunConfig, SchedulerConfig
-from elastic_train.config.scheduler.slurm_checks import slurm, slurm_notes
+from elastic_train.config.scheduler.slurm_checks import slurm_notes, slurm_problems
 from elastic_train.config.scheduler.slurm_schema import SlurmConfig
 from elastic_train.config.schema import OrchestratorConfig
 
@@ -42,5 +42,5 @@ def test_a_sound_request_has_no_note() -> None:
     ],
 )
 def test_a_container_that_cannot_start_is_refused(settings: dict[str, Any], words: str) -> None:
-    (problem,) = slurm(config_of(settings))
+    (problem,) = slurm_problems(config_of(settings))
     assert words in problem.text

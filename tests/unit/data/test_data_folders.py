@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.data.files.folder_listing import list_folder, sampled, size_text
+from elastic_train.data.files.folder_listing import list_folder, size_text, with_samples
 
 
 def make(folder: Path, *names: str) -> Path:
@@ -73,11 +73,11 @@ def test_a_name_that_is_not_read_hides_no_file(tmp_path: Path) -> None:
 def test_a_sample_shows_a_change_of_the_same_size(tmp_path: Path, place: int) -> None:
     content = bytearray(100_000)
     (tmp_path / "a.txt").write_bytes(content)
-    (before,) = sampled(tmp_path, list_folder(tmp_path))
-    (again,) = sampled(tmp_path, [before])
+    (before,) = with_samples(tmp_path, list_folder(tmp_path))
+    (again,) = with_samples(tmp_path, [before])
     content[place] ^= 1
     (tmp_path / "a.txt").write_bytes(content)
-    (after,) = sampled(tmp_path, [before])
+    (after,) = with_samples(tmp_path, [before])
 
     assert before.is_like(again)
     assert not before.is_like(after)

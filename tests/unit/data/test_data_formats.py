@@ -18,12 +18,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
+from elastic_train.data.files.formats import SUFFIXES
 from elastic_train.data.host_cache import arrow_conversion
 from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.selection import Selection
 from elastic_train.data.shards.opening import open_documents
-from elastic_train.data.sources import SUFFIXES, check_dataset, find_source, read_records
+from elastic_train.data.sources import check_dataset, find_source, read_records
 
 TEXTS = ['grün, "so"; 中', "two\nlines"]
 LINES = "".join(json.dumps({"id": 1, "text": text}, ensure_ascii=False) + "\n" for text in TEXTS)

@@ -12,9 +12,9 @@ import pytest
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data import read_monitor
-from elastic_train.data.hub import patiently
+from elastic_train.data.hub import read_with_retries
 from elastic_train.data.position import ShardPosition
-from elastic_train.data.run_data import settled
+from elastic_train.data.run_data import pin_source
 from elastic_train.data.shards.documents import Documents
 from elastic_train.data.sources import DataError, Source
 
@@ -54,11 +54,11 @@ class Handler(BaseHTTPRequestHandler):
         if self.command == "GET":
             self.wfile.write(content.encode())
 
-    def tell_dataset(self, is_there: bool) -> None:
-        content = json.dumps({"id": "org/texts", "sha": REVISION}) if is_there else "{}"
-        self.send_response(200 if is_there else 404)
+    def tell_dataset(self, file_exists: bool) -> None:
+        content = json.dumps({"id": "org/texts", "sha": REVISION}) if file_exists else "{}"
+        self.send_response(200 if file_exists else 404)
         self.send_header("Content-Length", str(len(content)))
-        if not is_there:
+        if not file_exists:
             self.send_header("X-Error-Code", "RepoNotFound")
         self.end_headers()
         self.wfile.write(content.encode())
@@ -113,14 +113,14 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> Waits:
 
 def test_a_run_settles_on_the_revision_that_the_hub_has(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", hub.url(""))
-    assert settled(Source(kind="hub", name="org/texts")).key == REVISION
+    assert pin_source(Source(kind="hub", name="org/texts")).key == REVISION
 
     with pytest.raises(EnvironmentProblem, match="neither a path nor a dataset that the hub has for you"):
-        settled(Source(kind="hub", name="org/none"))
+        pin_source(Source(kind="hub", name="org/none"))
 
     hub.shutdown()
     hub.server_close()
-    assert settled(Source(kind="hub", name="org/texts")).key == ""
+    assert pin_source(Source(kind="hub", name="org/texts")).key == ""
 
 
 def open_stream(hub: Hub) -> Documents:
@@ -148,7 +148,7 @@ def test_only_what_can_pass_is_waited_for(hub: Hub, waits: Waits) -> None:
         return len(httpx.get(hub.url(path), headers={"Range": "bytes=0-"}).raise_for_status().content)
 
     hub.troubles = [429, 503, 0]
-    assert patiently("the hub", lambda: read("/a.jsonl"), first_pause_s=PAUSE_S) > 0
+    assert read_with_retries("the hub", lambda: read("/a.jsonl"), first_pause_s=PAUSE_S) > 0
     limited, down, silent = (error for _, error in waits.retries)
     assert "429" in limited
     assert "503" in down
@@ -157,7 +157,7 @@ def test_only_what_can_pass_is_waited_for(hub: Hub, waits: Waits) -> None:
     for trouble in ([401], [403], []):
         hub.troubles = trouble
         with pytest.raises(httpx.HTTPStatusError):
-            patiently("the hub", lambda: read("/none.jsonl"), first_pause_s=PAUSE_S)
+            read_with_retries("the hub", lambda: read("/none.jsonl"), first_pause_s=PAUSE_S)
     assert len(waits.retries) == 3
 
 

@@ -18,9 +18,10 @@ from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.loader import ElasticDataLoader, PositionTable, ShardPosition
+from elastic_train.data.loader import ElasticDataLoader
+from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.data.sample_log import SampleLog, sample_files, sample_hash
-from elastic_train.data.shards.opening import Documents
+from elastic_train.data.shards.documents import Documents
 from elastic_train.data.sources import find_source
 from elastic_train.events import read_all
 

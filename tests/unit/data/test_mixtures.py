@@ -108,7 +108,7 @@ def test_the_plan_follows_the_weights():
 def conversations(request, tmp_path, monkeypatch):
     """Few are packed in advance, and many by their shards."""
     if request.param == "many":
-        monkeypatch.setattr("elastic_train.data.host_cache.token_counts.MOST_TOKENS", 0)
+        monkeypatch.setattr("elastic_train.data.host_cache.token_counts.MOST_PACKED_TOKENS", 0)
         monkeypatch.setenv("ELASTIC_TRAIN_CACHE", str(tmp_path / "cache"))
 
 
@@ -126,7 +126,7 @@ def test_an_epoch_of_few_conversations_has_each_answer_once(place, readers):
 
 
 def test_an_epoch_of_many_conversations_has_nearly_each_answer_once(place, tmp_path, monkeypatch):
-    monkeypatch.setattr("elastic_train.data.host_cache.token_counts.MOST_TOKENS", 0)
+    monkeypatch.setattr("elastic_train.data.host_cache.token_counts.MOST_PACKED_TOKENS", 0)
     draw = Random(0)
     chats = [conversation(100 + number, 1, 1 + int(draw.expovariate(0.1))) for number in range(4000)]
     file = str(write_records(tmp_path / "a.jsonl", chats, "messages"))

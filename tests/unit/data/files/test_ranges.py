@@ -7,8 +7,8 @@ import threading
 import pytest
 
 from elastic_train.config import RunConfig, SchedulerConfig, SourceConfig, TrainingConfig, ValidationConfig
-from elastic_train.config.path_keys import settled_paths
-from elastic_train.data.files.ranges import in_parallel
+from elastic_train.config.path_keys import resolve_paths
+from elastic_train.data.files.ranges import map_in_parallel
 
 
 def test_results_and_errors_come_in_the_order_of_the_items():
@@ -20,9 +20,9 @@ def test_results_and_errors_come_in_the_order_of_the_items():
         assert second_failed.wait(60)
         raise IndexError(number)
 
-    assert in_parallel(str, range(1000), on_store=False) == list(map(str, range(1000)))
+    assert map_in_parallel(str, range(1000), on_store=False) == list(map(str, range(1000)))
     with pytest.raises(IndexError, match="0"):
-        in_parallel(fail, [0, 1], on_store=True)
+        map_in_parallel(fail, [0, 1], on_store=True)
 
 
 def naming(url):
@@ -35,14 +35,14 @@ def naming(url):
 @pytest.mark.parametrize("url", ["s3://key:hush@bucket/data", "gs://bucket/data?token=hush", "https://me:hush@host/a"])
 def test_credentials_in_the_url_of_data_are_refused_and_not_shown(url):
     for config in naming(url):
-        [problem] = settled_paths(config)[1]
+        [problem] = resolve_paths(config)[1]
         assert ("has credentials" in str(problem), "hush" in str(problem)) == (True, False)
 
 
 def test_a_config_with_data_on_a_store_holds_no_secret():
     scheduler = SchedulerConfig(environment=("AWS_SECRET_ACCESS_KEY=hush",))
     for config in naming("s3://bucket/data"):
-        [problem] = settled_paths(
+        [problem] = resolve_paths(
             RunConfig(training=config.training, validation=config.validation, scheduler=scheduler)
         )[1]
         assert "has a value for AWS_SECRET_ACCESS_KEY" in str(problem)

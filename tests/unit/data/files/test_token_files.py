@@ -15,14 +15,8 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files import token_files
-from elastic_train.data.files.token_files import (
-    SUFFIXES,
-    TokenError,
-    TokenFiles,
-    check_token_files,
-    describe,
-    is_companion,
-)
+from elastic_train.data.files.token_files import SUFFIXES, TokenError, TokenFiles, check_token_files, is_companion
+from elastic_train.data.files.token_formats import describe
 from tests.support.token_files import (
     WRITERS,
     joined,

@@ -14,14 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.files.token_files import (
-    TokenError,
-    TokenFile,
-    TokenFiles,
-    check_token_files,
-    describe,
-    is_companion,
-)
+from elastic_train.data.files.token_files import TokenError, TokenFiles, check_token_files, is_companion
+from elastic_train.data.files.token_formats import TokenFile, describe
 from tests.support.mutations import damaged, fuzz
 from tests.support.token_files import (
     WRITERS,

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from elastic_train.config import RunConfig
-from elastic_train.data.host_cache.arrow_conversion import _home, ensure_prepared
+from elastic_train.data.host_cache.arrow_conversion import _cache_entry, ensure_prepared
 from elastic_train.data.host_cache.preparation_process import DataNotReady, prepare_in_subprocess
 from elastic_train.data.run_data import RunData, pin_data
 
@@ -39,9 +39,9 @@ def test_what_is_wrong_with_the_data_is_told(data: RunData) -> None:
 
 
 def test_it_ends_when_it_is_not_waited_for_any_more(data: RunData) -> None:
-    home = _home(data.training[0])
-    home.parent.mkdir(parents=True, exist_ok=True)
-    lock = home.with_name(f"{home.name}.lock")
+    entry = _cache_entry(data.training[0])
+    entry.parent.mkdir(parents=True, exist_ok=True)
+    lock = entry.with_name(f"{entry.name}.lock")
 
     async def play() -> psutil.Process:
         # Earlier tests may have left multiprocessing's fork server.
