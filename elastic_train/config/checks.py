@@ -26,7 +26,9 @@ from elastic_train.config.timeouts import timeout_problems
 from elastic_train.config.validation_checks import validation_problems
 from elastic_train.event_types import REPLICA_LIMIT
 
-_ITS_OWN_HOST = "would end this machine, the controller with it: it takes a scheduler.kind that gives other hosts"
+_ENDS_THE_CONTROLLER = (
+    "would end this machine, the controller with it: it takes a scheduler.kind that gives other hosts"
+)
 
 # Upper limits, far above the useful values and below the harmful ones.
 _AT_MOST: tuple[tuple[str, int], ...] = (
@@ -214,7 +216,7 @@ def _faults(config: RunConfig) -> Iterator[Problem]:
                     f'faults.at: "{text}" targets {target} {number}, but {setting(key)}; they count from 0',
                 )
         if fault.kind == "host" and config.scheduler.kind == "local":
-            yield Problem(("faults.at", "scheduler.kind"), f'faults.at: "{text}" {_ITS_OWN_HOST}')
+            yield Problem(("faults.at", "scheduler.kind"), f'faults.at: "{text}" {_ENDS_THE_CONTROLLER}')
         if fault.step > config.training.steps:
             yield Problem(
                 ("faults.at", "training.steps"),
@@ -226,7 +228,7 @@ def _faults(config: RunConfig) -> Iterator[Problem]:
         except ConfigError as error:
             yield Problem(("faults.kinds",), f"faults.kinds: {error}")
         if kind == "host" and config.scheduler.kind == "local":
-            yield Problem(("faults.kinds", "scheduler.kind"), f'faults.kinds: "host" {_ITS_OWN_HOST}')
+            yield Problem(("faults.kinds", "scheduler.kind"), f'faults.kinds: "host" {_ENDS_THE_CONTROLLER}')
     if faults.every_s and not faults.kinds:
         yield Problem(
             ("faults.kinds", "faults.every_s"),

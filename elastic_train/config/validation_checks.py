@@ -37,8 +37,8 @@ def validation_problems(config: RunConfig) -> Iterator[Problem]:
                 f"{setting('validation.steps')} must be at least 1, or -1 for all",
             )
         for name in ("local_batch_size", "seq_len"):
-            own = getattr(validation, name)
-            if own is not None and own != getattr(training, name):
+            value = getattr(validation, name)
+            if value is not None and value != getattr(training, name):
                 yield Problem(
                     (f"validation.{name}", f"training.{name}"),
                     f"{setting(f'validation.{name}')} differs from {setting(f'training.{name}')}, with which "

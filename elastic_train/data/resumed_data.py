@@ -44,7 +44,7 @@ def resume_data(
     stored, added = data_of(checkpoint), list(data.training)
     refusal = f"the checkpoint {checkpoint} is of a run with"
     if stored is None:
-        first = _named(origin.get("training.dataset"), added, refusal)
+        first = _first_release_source(origin.get("training.dataset"), added, refusal)
         added.remove(first)
         kept, notes = [as_first_release(first)], list[str]()
     else:
@@ -54,9 +54,9 @@ def resume_data(
                 f"model.hf_assets_path to the one that it had; the folder of that run has a copy in {TOKENIZER}/"
             )
         kept, notes = [], []
-        for before, now in _paired(stored.training, data.training, refusal):
+        for before, now in _pair_sources(stored.training, data.training, refusal):
             added.remove(now)
-            source, source_notes = _as_it_began(before, now, refusal, checkpoint / DATA_FILE)
+            source, source_notes = _resume_source(before, now, refusal, checkpoint / DATA_FILE)
             kept.append(source)
             notes += source_notes
     notes += [f"{source.subject} is new, and is read from its beginning" for source in added]
@@ -131,7 +131,7 @@ def as_first_release(now: Source) -> Source:
     return pin_source(replace(first_release, name=now.name, weights=now.weights))
 
 
-def _named(dataset: object, sources: Sequence[Source], refusal: str) -> Source:
+def _first_release_source(dataset: object, sources: Sequence[Source], refusal: str) -> Source:
     """Return the source that a checkpoint of the first release names."""
     if len(sources) == 1:
         return sources[0]
@@ -139,10 +139,10 @@ def _named(dataset: object, sources: Sequence[Source], refusal: str) -> Source:
     for source in sources:
         if source.name == dataset or (source.is_local and os.path.realpath(source.path) == path):
             return source
-    raise _missing(refusal, str(dataset))
+    raise _missing_source_error(refusal, str(dataset))
 
 
-def _paired(stored: Sequence[Source], sources: Sequence[Source], refusal: str) -> list[tuple[Source, Source]]:
+def _pair_sources(stored: Sequence[Source], sources: Sequence[Source], refusal: str) -> list[tuple[Source, Source]]:
     """Return each stored source with the present one that is most like it."""
     if len(stored) == len(sources) == 1:
         return [(stored[0], sources[0])]
@@ -161,7 +161,7 @@ def _paired(stored: Sequence[Source], sources: Sequence[Source], refusal: str) -
             pairs[-old] = -new
     for old, before in enumerate(stored):
         if old not in pairs:
-            raise _missing(refusal, before.name)
+            raise _missing_source_error(refusal, before.name)
     return [(before, sources[pairs[old]]) for old, before in enumerate(stored)]
 
 
@@ -176,14 +176,14 @@ def _likeness(before: Source, now: Source) -> tuple[bool, ...]:
     return same_content, holds_files, same_name, is_related and same_selection
 
 
-def _missing(refusal: str, name: str) -> ConfigError:
+def _missing_source_error(refusal: str, name: str) -> ConfigError:
     return ConfigError(
         f'{refusal} the source "{name}", which the config lacks: keep it in [[training.sources]], with weight = 0 if '
         "it is not to be read any more"
     )
 
 
-def _as_it_began(before: Source, now: Source, refusal: str, listing: Location) -> tuple[Source, list[str]]:
+def _resume_source(before: Source, now: Source, refusal: str, listing: Location) -> tuple[Source, list[str]]:
     """Return a source with the documents, the order and the tokens that it had, and notes."""
     if before.kind == now.kind and (keys := selection_changes(before, now)):
         raise ConfigError(f"{refusal} other data: {', '.join(keys)}; give it the same data")
@@ -217,7 +217,7 @@ def _with_stored_files(before: Source, now: Source, refusal: str, listing: Locat
         now = replace(now, left_out="")
         present = [file for name, file in listed_files(now).items() if name in left_out]
         current_files |= {file.name: file for file in with_samples(location_of(now.path), present)}
-    differing = [_how_it_differs(file, current_files.get(file.name)) for file in before.files]
+    differing = [_file_difference(file, current_files.get(file.name)) for file in before.files]
     if changes := [
         f"{file.name or before.path} {difference}"
         for file, difference in zip(before.files, differing, strict=True)
@@ -256,7 +256,7 @@ def _rewritten_notes(before: Source, now: Source) -> list[str]:
     ]
 
 
-def _how_it_differs(before: DataFile, now: DataFile | None) -> str:
+def _file_difference(before: DataFile, now: DataFile | None) -> str:
     if now is None:
         return "is gone"
     if before.size != now.size:

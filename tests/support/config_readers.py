@@ -29,13 +29,13 @@ Names = Mapping[str, set[str]]
 @cache
 def readers() -> dict[str, frozenset[str]]:
     """The modules that read each key, by key."""
-    found = defaultdict(set)
+    modules = defaultdict(set)
     for path in sorted(PACKAGE.rglob("*.py")):
         name, text = path.relative_to(PACKAGE).as_posix(), path.read_text()
         if "onfig" in text and (name in READS_FOR_OTHERS or not name.startswith(NOT_READERS)):
             for key in _read_in(list(ast.walk(ast.parse(text)))):
-                found[key].add(name)
-    return {key: frozenset(names) for key, names in found.items()} | RECORDED
+                modules[key].add(name)
+    return {key: frozenset(names) for key, names in modules.items()} | RECORDED
 
 
 def _read_in(nodes: list[ast.AST]) -> Iterator[str]:

@@ -1,7 +1,8 @@
 """The data loaders of all readers of a run, made from a config as a run makes them."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -9,6 +10,8 @@ from typing import Any
 
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
+import datasets
+import pytest
 from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
@@ -16,6 +19,7 @@ from elastic_train.config import ModelConfig, OrchestratorConfig, RunConfig, Tra
 from elastic_train.data.host_cache.preparation import ensure_tokenizer, prepare
 from elastic_train.data.loader import Batch, ElasticDataLoader, training_loader
 from elastic_train.data.run_data import RunData, pin_data
+from elastic_train.data.shards.documents import Documents
 
 END = 0
 WORDS = 70_000
@@ -93,3 +97,15 @@ def commit(loaders: Sequence[ElasticDataLoader]) -> None:
     table = loaders[0].committed.plus(sum(loader.positions().delta(loader.committed) for loader in loaders))
     for loader in loaders:
         loader.commit(table)
+
+
+@contextmanager
+def reading(texts: list[str]) -> Iterator[None]:
+    """Every loader that is made meanwhile reads these documents."""
+
+    def open_documents(_: object, virtual_shards: int, **__: object) -> Documents:
+        return Documents(datasets.Dataset.from_dict({"text": texts}), virtual_shards)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("elastic_train.data.shards.opening.open_documents", open_documents)
+        yield

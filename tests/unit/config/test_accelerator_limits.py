@@ -34,7 +34,7 @@ def loaded(flags: dict[str, str]) -> RunConfig:
         (EXPERTS | {"model.num_experts": "1024"}, "gives a rank 1024 experts"),
     ],
 )
-def test_it_is_refused_only_where_accelerators_train(flags: dict[str, str], reason: str) -> None:
+def test_a_size_beyond_the_limits_is_refused_only_where_accelerators_train(flags: dict[str, str], reason: str) -> None:
     config = loaded(flags)
 
     assert machine_problem(config, accelerated=False) == ""
@@ -53,7 +53,7 @@ def test_it_is_refused_only_where_accelerators_train(flags: dict[str, str], reas
         ASYNCHRONOUS,
     ],
 )
-def test_what_is_just_inside_the_limits_is_accepted(flags: dict[str, str]) -> None:
+def test_sizes_just_inside_the_limits_are_accepted(flags: dict[str, str]) -> None:
     assert machine_problem(loaded(flags | {"diloco.backend": "nccl"}), accelerated=True) == ""
 
 

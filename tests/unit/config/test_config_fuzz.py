@@ -63,13 +63,13 @@ def ends_well(file, content, flags, environ):
 
 @quick
 @given(st.binary(max_size=30) | texts.map(str.encode))
-def test_any_file(file, content):
+def test_any_file_loads_or_is_refused(file, content):
     ends_well(file, content, {}, {})
 
 
 @quick
 @given(st.dictionaries(st.sampled_from([*keys(), *RENAMED, *REMOVED]), values, max_size=3), st.booleans())
-def test_any_values_in_a_file(file, settings, with_aliases):
+def test_any_values_in_a_file_load_or_are_refused(file, settings, with_aliases):
     lines = [f"{key} = {value_text(value)}\n" for key, value in settings.items()]
     ends_well(file, "".join(lines).encode(), {"fault_tolerance.enable": str(with_aliases)}, {})
 
@@ -77,21 +77,21 @@ def test_any_values_in_a_file(file, settings, with_aliases):
 @quick
 @given(st.sampled_from(SCHEDULERS), st.lists(entries(), max_size=3))
 @example({}, [("recovery.hang_timeout_s", "9e18")])
-def test_any_flags_of_the_right_type(file, scheduler, flags):
+def test_any_flags_of_the_right_type_load_or_are_refused(file, scheduler, flags):
     ends_well(file, b"", scheduler | dict(flags), {})
 
 
 @quick
 @given(st.sampled_from(list(keys())), st.sampled_from(list(VARIABLES)), texts | st.just("\udcff"))
 @example("job.description", "TORCHFT_LIGHTHOUSE", "\udcff")
-def test_any_text_in_a_flag_or_a_variable(file, key, variable, text):
+def test_any_text_in_a_flag_or_a_variable_loads_or_is_refused(file, key, variable, text):
     ends_well(file, b"", {key: text}, {})
     ends_well(file, b"", {}, {variable: text})
 
 
 @quick
 @given(st.lists(texts, max_size=3))
-def test_any_host_list(entries):
+def test_any_host_list_expands_to_valid_hosts_or_is_refused(entries):
     try:
         hosts = expand(entries)
     except ConfigError:
@@ -103,7 +103,7 @@ def test_any_host_list(entries):
 
 @quick
 @given(texts | st.builds("{}.0@{}:kill".format, texts, st.integers(0)))
-def test_any_fault(text):
+def test_any_fault_reads_back_or_is_refused(text):
     with contextlib.suppress(ConfigError):
         fault = FaultSpec.parse(text)
         assert FaultSpec.parse(str(fault)) == fault
@@ -111,7 +111,7 @@ def test_any_fault(text):
 
 @quick
 @given(texts, st.sampled_from([forms.resource, forms.label, forms.toleration, forms.volume]))
-def test_any_kubernetes_form(text, form):
+def test_any_kubernetes_form_parses_or_is_refused_with_the_right_form(text, form):
     complaint = "write "
     try:
         form(text)
@@ -122,6 +122,6 @@ def test_any_kubernetes_form(text, form):
 
 @quick
 @given(texts)
-def test_any_slurm_time(text):
+def test_any_slurm_time_gives_seconds_or_none(text):
     seconds = time_limit_s(text)
     assert seconds is None or (text.isascii() and float(seconds) >= 0)

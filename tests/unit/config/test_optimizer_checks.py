@@ -20,7 +20,7 @@ def config(dtype="bfloat16", **optimizer):
     return RunConfig(training=TrainingConfig(dtype=dtype), optimizer=OptimizerConfig(**optimizer))
 
 
-def test_a_run_of_an_earlier_release_keeps_its_rounding_over_all_resumes_and_is_told():
+def test_a_run_of_an_earlier_release_keeps_its_rounding_over_all_resumes_with_a_note():
     first, [note] = resumed_optimizer(config(), {})
     second, _ = resumed_optimizer(config(), optimizer_identity(first))
 
@@ -40,7 +40,7 @@ def test_the_new_rounding_can_be_asked_for_and_then_stays():
     ("given", "origin"),
     [(config(), optimizer_identity(config())), (config("float32"), {}), (config("float32", name="Adam"), {})],
 )
-def test_other_resumes_change_nothing(given, origin):
+def test_a_resume_without_a_change_of_rounding_keeps_the_config(given, origin):
     assert resumed_optimizer(given, origin) == (given, [])
 
 
@@ -56,13 +56,13 @@ def test_muon_and_adam_cannot_use_each_others_moments(origin, name):
 @pytest.mark.parametrize(
     ("schedule", "final"), [({}, "0"), ({"min_lr_factor": 0.1}, "8e-05"), ({"decay_ratio": 0.0}, "0.0008")]
 )
-def test_a_schedule_that_ends_before_the_run_is_told(schedule, final):
+def test_a_schedule_that_ends_before_the_run_is_noted(schedule, final):
     [note] = optimizer_notes(RunConfig(lr_scheduler=LRSchedulerConfig(total_steps=500, **schedule)))
 
     assert f"the learning rate stays at {final} after step 500" in note
 
 
-def test_the_outer_step_of_torchft_in_bfloat16_is_told():
+def test_the_outer_step_of_torchft_in_bfloat16_is_noted():
     given = RunConfig(training=TrainingConfig(dtype="bfloat16"), diloco=DilocoConfig(engine="torchft"))
 
     assert any("rounds small updates away" in note for note in optimizer_notes(given))

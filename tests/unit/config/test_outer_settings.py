@@ -49,7 +49,7 @@ def stored(loaded, folder):
         (run(replicas=64, steps=100_000), (0.7, 0.9, 54, 0.99)),
     ],
 )
-def test_the_choice_follows_replicas_interval_and_length(empty, flags, chosen):
+def test_outer_settings_follow_replicas_interval_and_length(empty, flags, chosen):
     loaded = load_config(empty, flags, {})
 
     assert settings(loaded) == chosen

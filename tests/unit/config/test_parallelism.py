@@ -48,12 +48,12 @@ def test_schedules_are_torchs() -> None:
 @pytest.mark.parametrize("degree", [2, 3])
 @pytest.mark.parametrize("schedule", [name for name, schedule in SCHEDULES.items() if not schedule.is_from_file])
 def test_ranks_have_the_modules_that_torchtitan_gives_them(schedule: str, degree: int) -> None:
-    made = config(degree, pipeline_parallel_schedule=schedule.lower(), model__flavor="8B")
+    run_config = config(degree, pipeline_parallel_schedule=schedule.lower(), model__flavor="8B")
     count = degree * (2 if SCHEDULES[schedule].loops else 1)
     theirs = _generate_llm_fqn_per_model_part(count, 32, 1, 1)
 
-    assert stages(made) == theirs
-    assert modules_of_ranks(made) == [
+    assert stages(run_config) == theirs
+    assert modules_of_ranks(run_config) == [
         [
             name
             for stage in _get_pp_rank_to_stage_indices_mapping(rank, degree, schedule, count)
@@ -63,18 +63,18 @@ def test_ranks_have_the_modules_that_torchtitan_gives_them(schedule: str, degree
     ]
 
 
-def test_stages_by_the_number_of_their_layers() -> None:
-    made = config(
+def test_layers_per_stage_gives_torchtitans_stages() -> None:
+    run_config = config(
         pipeline_parallel_schedule="Interleaved1F1B",
         pipeline_parallel_layers_per_stage="2",
         pipeline_parallel_first_stage_less_layers="0",
         pipeline_parallel_last_stage_less_layers="2",
     )
 
-    assert stages(made) == _generate_llm_fqn_per_model_part(4, 6, 0, 2)
+    assert stages(run_config) == _generate_llm_fqn_per_model_part(4, 6, 0, 2)
 
 
-def test_modules_that_a_former_torchtitan_named() -> None:
+def test_former_module_names_are_translated() -> None:
     parts = f'[[{ALL}], ["output"]]'
 
     assert stages(config(module_fqns_per_model_part=parts))[-1] == ["lm_head"]
@@ -83,10 +83,10 @@ def test_modules_that_a_former_torchtitan_named() -> None:
 @pytest.mark.parametrize(
     ("schedule", "kept"), [("1F1B", 4), ("GPipe", 16), ("LoopedBFS", 16), ("Interleaved1F1B", 6), ("DualPipeV", 4)]
 )
-def test_microbatches_whose_activations_are_kept(schedule: str, kept: int) -> None:
-    made = config(4, pipeline_parallel_schedule=schedule, training__local_batch_size="16", model__flavor="8B")
+def test_the_schedule_decides_how_many_microbatches_keep_activations(schedule: str, kept: int) -> None:
+    run_config = config(4, pipeline_parallel_schedule=schedule, training__local_batch_size="16", model__flavor="8B")
 
-    assert kept_microbatches(made) == kept
+    assert kept_microbatches(run_config) == kept
 
 
 REFUSED = {
@@ -134,8 +134,9 @@ REFUSED = {
     ),
 }
 REFUSED |= {
-    f"stages with {what}": ({"module_fqns_per_model_part": parts}, f"parallelism.module_fqns_per_model_part: {said}")
-    for what, parts, said in (
+    f"stages with {fault}": ({"module_fqns_per_model_part": parts}, f"parallelism.module_fqns_per_model_part: {complaint}",
+)
+    for fault, parts, complaint in (
         ("an unknown module", f'[[{ALL}], ["layers.6", "lm_head"]]', '"layers.6" is not a module of model.flavor'),
         ("a module twice", f'[[{ALL}], ["norm", "lm_head"]]', '"norm" is in more than one place'),
         ("a module missing", f'[[{ALL}], []]', "no stage has lm_head"),
@@ -145,12 +146,12 @@ REFUSED |= {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize(("settings", "said"), REFUSED.values(), ids=REFUSED.keys())
-def test_a_pipeline_that_cannot_train_is_refused(settings: dict[str, Any], said: str) -> None:
+@pytest.mark.parametrize(("settings", "complaint"), REFUSED.values(), ids=REFUSED.keys())
+def test_a_pipeline_that_cannot_train_is_refused(settings: dict[str, Any], complaint: str) -> None:
     with pytest.raises(ConfigError) as error:
         config(**settings)
 
-    assert said in str(error.value)
+    assert complaint in str(error.value)
 
 
 def test_a_sequence_is_shared_in_blocks_of_attention() -> None:
@@ -161,7 +162,7 @@ def test_a_sequence_is_shared_in_blocks_of_attention() -> None:
         load_config(CONFIG, {**flags, "training.seq_len": "1000"}, {})
 
 
-def test_what_a_machine_lacks(tmp_path: Path) -> None:
+def test_a_layout_that_this_machine_cannot_run_is_named(tmp_path: Path) -> None:
     def lacks(accelerated: bool = False, **flags: str) -> str:
         named = {f"parallelism.{key}": value for key, value in flags.items()}
         compiled = {"compile.enable": "true", "orchestrator.procs_per_replica": "2", "training.seq_len": "256"}

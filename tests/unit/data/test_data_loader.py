@@ -1,6 +1,5 @@
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any
@@ -12,47 +11,20 @@ from hypothesis import strategies as st
 
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
-import datasets
 from torchtitan.components.dataloader import BaseDataLoader
 from torchtitan.components.loss import IGNORE_INDEX
-from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.data.sample_log import SampleLog, sample_files, sample_hash
-from elastic_train.data.shards.documents import Documents
 from elastic_train.data.sources import find_source
 from elastic_train.events import read_all
+from tests.support.char_tokenizer import BOS, EOS, CharTokenizer
+from tests.support.loaders import inputs_of, reading
 
 SHARDS = 8
 FIRST = ord("A")
-BOS, EOS = 0, 1
-
-
-class CharTokenizer(BaseTokenizer):
-    """A token for each character, between a first and a last one."""
-
-    def encode(self, text: str, add_bos: bool = False, add_eos: bool = False) -> list[int]:
-        return [BOS] * add_bos + [ord(char) for char in text] + [EOS] * add_eos
-
-    def decode(self, tokens: Sequence[int]) -> str:
-        return "".join(chr(token) for token in tokens)
-
-    def get_vocab_size(self) -> int:
-        return 0x110000
-
-
-@contextmanager
-def reading(texts: list[str]) -> Iterator[None]:
-    """Every loader that is made meanwhile reads these documents."""
-
-    def open_documents(_: object, virtual_shards: int, **__: object) -> Documents:
-        return Documents(datasets.Dataset.from_dict({"text": texts}), virtual_shards)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("elastic_train.data.shards.opening.open_documents", open_documents)
-        yield
 
 
 @pytest.fixture
@@ -63,7 +35,7 @@ def dataset() -> Iterator[list[str]]:
         yield texts
 
 
-def make(
+def make_loader(
     dp_rank: int = 0, dp_world_size: int = 1, seq_len: int = 5, batch: int = 2, **settings: Any
 ) -> ElasticDataLoader:
     settings = {"virtual_shards": SHARDS, **settings}
@@ -78,9 +50,9 @@ def make(
     return loader
 
 
-def make_all(replicas: int, dp_world_size: int, **settings: Any) -> list[ElasticDataLoader]:
+def make_loaders(replicas: int, dp_world_size: int, **settings: Any) -> list[ElasticDataLoader]:
     return [
-        make(dp_rank, dp_world_size, replica=replica, replicas=replicas, **settings)
+        make_loader(dp_rank, dp_world_size, replica=replica, replicas=replicas, **settings)
         for replica in range(replicas)
         for dp_rank in range(dp_world_size)
     ]
@@ -96,20 +68,15 @@ def sync(loaders: list[ElasticDataLoader]) -> PositionTable:
     return table
 
 
-def tokens_of(batches: list[Any]) -> list[int]:
-    """The inputs whose labels count."""
-    return [token for inputs, labels in batches for token in inputs["input"][labels != IGNORE_INDEX].tolist()]
-
-
-def equal(one: Any, other: Any) -> bool:
-    return one[0].keys() == other[0].keys() and all(
+def equal(batch: Any, other: Any) -> bool:
+    return batch[0].keys() == other[0].keys() and all(
         torch.equal(mine, yours)
-        for mine, yours in zip([*one[0].values(), one[1]], [*other[0].values(), other[1]], strict=True)
+        for mine, yours in zip([*batch[0].values(), batch[1]], [*other[0].values(), other[1]], strict=True)
     )
 
 
-def test_is_a_dataloader_of_torchtitan(dataset: list[str]) -> None:
-    loader = make(seq_len=4, batch=3)
+def test_batches_have_the_form_that_torchtitan_expects(dataset: list[str]) -> None:
+    loader = make_loader(seq_len=4, batch=3)
     inputs, labels = next(iter(loader))
 
     assert isinstance(loader, BaseDataLoader)
@@ -123,29 +90,29 @@ def test_is_a_dataloader_of_torchtitan(dataset: list[str]) -> None:
 
 @pytest.mark.parametrize(("replicas", "dp_world_size"), [(1, 1), (2, 1), (2, 2), (3, 1), (4, 2)])
 def test_all_readers_together_read_every_document_once(dataset: list[str], replicas: int, dp_world_size: int) -> None:
-    loaders = make_all(replicas, dp_world_size, seq_len=1, infinite=False)
-    counts = Counter(token for loader in loaders for token in tokens_of(list(loader)))
+    loaders = make_loaders(replicas, dp_world_size, seq_len=1, infinite=False)
+    counts = Counter(token for loader in loaders for token in inputs_of(list(loader)))
 
     assert counts == {BOS: len(dataset), **{ord(text[0]): 3 for text in dataset}}
 
 
 @pytest.mark.parametrize("steps", [0, 3, 7])
 def test_other_readers_go_on_from_the_committed_positions(dataset: list[str], steps: int) -> None:
-    few = make_all(2, 1, seq_len=1, infinite=False)
+    few = make_loaders(2, 1, seq_len=1, infinite=False)
     batches = [batch for loader in few for _, batch in zip(range(steps), loader, strict=False)]
     table = sync(few)
 
-    many = make_all(3, 2, seq_len=1, infinite=False)
+    many = make_loaders(3, 2, seq_len=1, infinite=False)
     for loader in many:
         loader.commit(table)
         loader.restore(table)
         batches += list(loader)
 
-    assert Counter(tokens_of(batches)) == {BOS: len(dataset), **{ord(text[0]): 3 for text in dataset}}
+    assert Counter(inputs_of(batches)) == {BOS: len(dataset), **{ord(text[0]): 3 for text in dataset}}
 
 
-def test_rows_come_from_the_shard_that_gave_the_fewest(dataset: list[str]) -> None:
-    loader = make(dp_rank=1, dp_world_size=2, batch=3)
+def test_samples_come_from_the_least_read_shard(dataset: list[str]) -> None:
+    loader = make_loader(dp_rank=1, dp_world_size=2, batch=3)
     batches = iter(loader)
     samples = []
     for _ in range(3):
@@ -160,7 +127,7 @@ def test_rows_come_from_the_shard_that_gave_the_fewest(dataset: list[str]) -> No
 
 
 def test_positions_of_others_are_those_of_the_last_commit(dataset: list[str]) -> None:
-    mine, other = make_all(2, 1)
+    mine, other = make_loaders(2, 1)
     next(iter(mine))
     next(iter(other))
     assert mine.committed == PositionTable.start(SHARDS)
@@ -174,7 +141,7 @@ def test_positions_of_others_are_those_of_the_last_commit(dataset: list[str]) ->
 
 
 def test_running_iterator_follows_a_restore(dataset: list[str]) -> None:
-    loader = make()
+    loader = make_loader()
     batches = iter(loader)
     first = [next(batches) for _ in range(2)]
     kept = loader.positions()
@@ -190,27 +157,27 @@ def test_running_iterator_follows_a_restore(dataset: list[str]) -> None:
 
 
 def test_restore_of_the_present_positions_changes_nothing(dataset: list[str]) -> None:
-    one, other = make(), make()
-    batches, expected = iter(one), iter(other)
+    loader, other = make_loader(), make_loader()
+    batches, expected = iter(loader), iter(other)
     for _ in range(30):
         assert equal(next(batches), next(expected))
-        one.restore(one.positions())
+        loader.restore(loader.positions())
 
 
 def test_commit_moves_nothing(dataset: list[str]) -> None:
-    one, other = make(), make()
-    batches, expected = iter(one), iter(other)
+    loader, other = make_loader(), make_loader()
+    batches, expected = iter(loader), iter(other)
     for _ in range(5):
         assert equal(next(batches), next(expected))
-        one.commit(PositionTable.start(SHARDS))
+        loader.commit(PositionTable.start(SHARDS))
 
 
 def test_new_loader_goes_on_from_a_state(dataset: list[str]) -> None:
-    old = make()
+    old = make_loader()
     batches = iter(old)
     for _ in range(30):
         next(batches)
-    new = make()
+    new = make_loader()
     new.load_state_dict(old.state_dict())
 
     assert new.committed == new.positions() == old.positions()
@@ -219,7 +186,7 @@ def test_new_loader_goes_on_from_a_state(dataset: list[str]) -> None:
 
 
 def test_last_batch_of_finite_data_is_filled_up_with_ignored_labels(dataset: list[str]) -> None:
-    loader = make(seq_len=4, batch=4, infinite=False)
+    loader = make_loader(seq_len=4, batch=4, infinite=False)
     counted = [(labels != IGNORE_INDEX).all(dim=1).tolist() for _, labels in loader]
 
     assert counted == [[True] * 4] * 5 + [[True] + [False] * 3]
@@ -228,27 +195,27 @@ def test_last_batch_of_finite_data_is_filled_up_with_ignored_labels(dataset: lis
 
 
 def test_finite_data_can_be_read_again_after_a_restore(dataset: list[str]) -> None:
-    loader = make(seq_len=1, infinite=False)
-    first = tokens_of(list(loader))
+    loader = make_loader(seq_len=1, infinite=False)
+    first = inputs_of(list(loader))
 
     loader.restore(PositionTable.start(SHARDS))
 
-    assert tokens_of(list(loader)) == first
+    assert inputs_of(list(loader)) == first
 
 
-def test_shards_without_documents_are_passed_over(dataset: list[str]) -> None:
+def test_shards_without_documents_are_skipped(dataset: list[str]) -> None:
     del dataset[3:]
-    loader = make(seq_len=4, batch=3)
+    loader = make_loader(seq_len=4, batch=3)
     inputs, _ = next(iter(loader))
 
     assert inputs["input"][:, 1].tolist() == [FIRST, FIRST + 1, FIRST + 2]
 
 
-def test_reader_without_a_document_is_told_at_once(dataset: list[str]) -> None:
+def test_a_reader_without_a_document_is_refused_at_once(dataset: list[str]) -> None:
     del dataset[3:]
 
     with pytest.raises(EnvironmentProblem, match="of 3 documents in 8 virtual shards leaves reader 3 of 4"):
-        make(dp_rank=1, dp_world_size=2, replica=1, replicas=2)
+        make_loader(dp_rank=1, dp_world_size=2, replica=1, replicas=2)
 
 
 def test_documents_without_text_are_an_error_not_an_endless_search(
@@ -257,26 +224,26 @@ def test_documents_without_text_are_an_error_not_an_endless_search(
     monkeypatch.setattr(CharTokenizer, "encode", lambda *_, **__: [])
 
     with pytest.raises(EnvironmentProblem, match="nothing to read"):
-        next(iter(make()))
+        next(iter(make_loader()))
 
 
-def test_more_readers_than_shards() -> None:
+def test_more_readers_than_shards_are_refused() -> None:
     with pytest.raises(EnvironmentProblem, match=r"virtual_shards is 8, and 12 readers.*set it to 12 or more"):
-        make(dp_world_size=4, replicas=3)
+        make_loader(dp_world_size=4, replicas=3)
 
 
 def test_table_of_another_dataset_is_refused(dataset: list[str]) -> None:
-    loader = make()
+    loader = make_loader()
 
     for take in (loader.commit, loader.restore):
         with pytest.raises(ValueError, match="positions of 9 virtual shards"):
             take(PositionTable.start(SHARDS + 1))
 
 
-def test_reads_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_loader_reads_a_text_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("datasets.config.HF_DATASETS_CACHE", tmp_path / "huggingface")
     (tmp_path / "a.txt").write_text("abc")
-    inputs, _ = next(iter(make(seq_len=4, batch=1, sources=(find_source(str(tmp_path / "a.txt"), ""),))))
+    inputs, _ = next(iter(make_loader(seq_len=4, batch=1, sources=(find_source(str(tmp_path / "a.txt"), ""),))))
 
     assert inputs["input"].tolist() == [[BOS, *b"abc"]]
 
@@ -337,7 +304,7 @@ def test_every_sample_is_committed_once_over_retirements(
     with reading(texts):
         slots = {
             slot: [
-                Reader(make(rank, ranks, seq_len=2, replica=slot, replicas=replicas, infinite=infinite))
+                Reader(make_loader(rank, ranks, seq_len=2, replica=slot, replicas=replicas, infinite=infinite))
                 for rank in range(ranks)
             ]
             for slot in range(replicas)
@@ -380,7 +347,7 @@ def test_every_sample_is_committed_once_over_retirements(
 
 
 def test_shards_of_a_retired_replica_go_on_where_they_are_committed(dataset: list[str]) -> None:
-    loaders = make_all(2, 1)
+    loaders = make_loaders(2, 1)
     mine, other = loaders
     mine_batches, other_batches = iter(mine), iter(other)
     next(mine_batches)
@@ -401,8 +368,8 @@ def test_shards_of_a_retired_replica_go_on_where_they_are_committed(dataset: lis
     assert mine.positions().delta(mine.committed).any(dim=1).all()
 
 
-def test_retired_again_changes_nothing(dataset: list[str]) -> None:
-    mine, *_ = make_all(3, 1)
+def test_retiring_a_replica_twice_changes_nothing(dataset: list[str]) -> None:
+    mine, *_ = make_loaders(3, 1)
     batches = iter(mine)
     mine.retire([2])
     for _ in range(4):
@@ -421,7 +388,7 @@ def test_retired_again_changes_nothing(dataset: list[str]) -> None:
 
 @pytest.mark.parametrize("first", ["retired", "restored"])
 def test_new_loader_goes_on_with_shards_that_it_took_over(dataset: list[str], first: str) -> None:
-    old, new = make(replicas=2), make(replicas=2)
+    old, new = make_loader(replicas=2), make_loader(replicas=2)
     batches = iter(old)
     old.retire([1])
     for _ in range(9):
@@ -438,7 +405,7 @@ def test_new_loader_goes_on_with_shards_that_it_took_over(dataset: list[str], fi
 
 def test_shards_without_documents_are_left_when_a_replica_retires(dataset: list[str]) -> None:
     del dataset[3:]
-    mine = make(replicas=2, seq_len=4, batch=3, infinite=False)
+    mine = make_loader(replicas=2, seq_len=4, batch=3, infinite=False)
     mine.retire([1])
     (batch,) = mine
 
@@ -454,8 +421,8 @@ def test_shards_without_documents_are_left_when_a_replica_retires(dataset: list[
         ([0, 1, 2], "all 3 replicas are retired"),
     ],
 )
-def test_retirements_that_cannot_be(dataset: list[str], slots: list[int], message: str) -> None:
-    mine, *_ = make_all(3, 1)
+def test_an_invalid_retirement_raises_and_changes_nothing(dataset: list[str], slots: list[int], message: str) -> None:
+    mine, *_ = make_loaders(3, 1)
     mine.retire([2])
     reached = mine.positions()
 
@@ -467,7 +434,7 @@ def test_retirements_that_cannot_be(dataset: list[str], slots: list[int], messag
 
 
 def test_every_sample_that_is_drawn_is_logged(dataset: list[str], tmp_path: Path) -> None:
-    loader = make(dp_rank=1, dp_world_size=2, replica=1, replicas=2)
+    loader = make_loader(dp_rank=1, dp_world_size=2, replica=1, replicas=2)
     log = SampleLog(tmp_path, replica=1, incarnation=4, reader=loader.reader)
     batches = iter(loader)
     next(batches)
@@ -488,5 +455,5 @@ def test_every_sample_that_is_drawn_is_logged(dataset: list[str], tmp_path: Path
         for row, label in zip(inputs["input"], labels, strict=True)
     ]
     # Shards 3 and 7 by turns, and the same again after the restore.
-    places = [(line["shard"], line["index"]) for line in lines]
-    assert places == [(3, 1), (7, 1), (3, 2), (7, 2), (3, 3), (7, 3)] * 2
+    logged = [(line["shard"], line["index"]) for line in lines]
+    assert logged == [(3, 1), (7, 1), (3, 2), (7, 2), (3, 3), (7, 3)] * 2

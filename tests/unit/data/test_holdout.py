@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
@@ -16,7 +15,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from torchtitan.components.loss import IGNORE_INDEX
-from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.config import (
     ConfigError,
@@ -42,28 +40,11 @@ from elastic_train.data.sources import Source, find_source
 from elastic_train.replica.evaluation.batches import HeldOutData
 from elastic_train.tools.doctor.paths import judge_data
 from elastic_train.tools.planning.input_notes import input_notes
+from tests.support.char_tokenizer import CharTokenizer
+from tests.support.loaders import write_records
 from tests.support.replica_groups import on_each_rank, together
 
 ALL = 1 << 40
-
-
-class CharTokenizer(BaseTokenizer):
-    """A begin token, a token for each character, and an end token."""
-
-    def encode(self, text: str, add_bos: bool = False, add_eos: bool = False) -> list[int]:
-        return [2, *map(ord, text), 1]
-
-    def decode(self, tokens: list[int]) -> str:
-        return "".join(map(chr, tokens))
-
-    def get_vocab_size(self) -> int:
-        return 0x110000
-
-
-def write_lines(path: Path, texts: list[str]) -> Path:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
-    return path
 
 
 def config_of(training: Path | str, share: float = 0.01, replicas: int = 1, **validation: Any) -> RunConfig:
@@ -76,7 +57,12 @@ def config_of(training: Path | str, share: float = 0.01, replicas: int = 1, **va
 
 def texts_of(documents: Documents, epoch: int = 0) -> list[str]:
     shards = (documents.shard(index) for index in range(documents.virtual_shards))
-    return [each.text for shard in shards for each in shard.documents(ShardPosition(epoch)) if each.text is not None]
+    return [
+        document.text
+        for shard in shards
+        for document in shard.documents(ShardPosition(epoch))
+        if document.text is not None
+    ]
 
 
 def divided(source: Source, shards: int = 5) -> tuple[list[str], list[str]]:
@@ -84,7 +70,7 @@ def divided(source: Source, shards: int = 5) -> tuple[list[str], list[str]]:
     return texts_of(open_documents(source, shards)), texts_of(open_held_out(source, 1))
 
 
-def test_the_rule_is_the_one_that_stored_runs_began_with() -> None:
+def test_the_held_out_documents_are_those_that_stored_runs_began_with() -> None:
     texts = [f"document {number}" for number in range(300)]
 
     assert [row for row, text in enumerate(texts) if Holdout(share=0.01).holds(text)] == [7, 21, 241]
@@ -109,8 +95,8 @@ def test_few_documents_are_divided_by_their_texts_or_refused(texts: list[str], s
 @pytest.mark.parametrize(("count", "few"), [(2000, True), (8000, False)])
 def test_every_document_is_on_one_side_with_all_its_copies(tmp_path: Path, count: int, few: bool) -> None:
     distinct = [f"{number} " + "text " * 100 * few for number in range(count)]
-    write_lines(tmp_path / "a.jsonl", distinct[: count // 2])
-    write_lines(tmp_path / "b.jsonl", distinct[count // 2 :] + distinct[::2])
+    write_records(tmp_path / "a.jsonl", distinct[: count // 2])
+    write_records(tmp_path / "b.jsonl", distinct[count // 2 :] + distinct[::2])
     source = pin_data(config_of(tmp_path)).training[0]
 
     trained, evaluated = divided(source)
@@ -123,24 +109,24 @@ def test_every_document_is_on_one_side_with_all_its_copies(tmp_path: Path, count
     assert texts_of(open_documents(replace(source, holdout=0.0), 5)) == distinct + distinct[::2]
 
 
-def test_the_embedded_corpus_is_divided() -> None:
+def test_the_embedded_corpus_is_divided_into_trained_and_held_out() -> None:
     trained, evaluated = divided(pin_data(config_of("stdlib")).training[0])
 
-    whole = texts_of(open_documents(find_source("stdlib", ""), 1))
-    assert len(evaluated) == round(len(whole) / 100)
-    assert trained == [text for text in whole if text not in evaluated]
+    all_texts = texts_of(open_documents(find_source("stdlib", ""), 1))
+    assert len(evaluated) == round(len(all_texts) / 100)
+    assert trained == [text for text in all_texts if text not in evaluated]
 
 
 def test_a_stream_is_divided_as_the_same_files_are(tmp_path: Path) -> None:
     texts = [f"document {number}" for number in range(10_400)]
     for number in range(4):
-        write_lines(tmp_path / f"part{number}.jsonl", texts[number::4])
+        write_records(tmp_path / f"part{number}.jsonl", texts[number::4])
     stream = Source(kind="hub", name=str(tmp_path), holdout=0.01)
-    told: list[str] = []
+    progress: list[str] = []
 
-    prepare(RunData(training=(stream,)), told.append)
+    prepare(RunData(training=(stream,)), progress.append)
 
-    assert "searching" in told[0]
+    assert "searching" in progress[0]
     expected = [sorted(side) for side in divided(pin_data(config_of(tmp_path)).training[0])]
     assert [sorted(side) for side in divided(stream, 4)] == expected
     for file in tmp_path.glob("*.jsonl"):
@@ -149,9 +135,9 @@ def test_a_stream_is_divided_as_the_same_files_are(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("count", [30, 12_000])
-def test_a_dataset_of_torchtitan_is_divided(tmp_path: Path, count: int) -> None:
+def test_a_dataset_of_torchtitan_is_divided_into_trained_and_held_out(tmp_path: Path, count: int) -> None:
     texts = [f"document {number}" for number in range(count)]
-    folder = write_lines(tmp_path / "c4_test" / "data.json", texts).parent
+    folder = write_records(tmp_path / "c4_test" / "data.json", texts).parent
     source = replace(find_source("c4_test", str(folder)), holdout=0.01)
     home = holdout_files.home_of(source)
     home.mkdir(parents=True)
@@ -163,9 +149,9 @@ def test_a_dataset_of_torchtitan_is_divided(tmp_path: Path, count: int) -> None:
     assert sorted(trained + evaluated) == sorted(texts)
 
 
-def test_the_search_of_endless_data_ends_and_takes_from_every_place(monkeypatch: pytest.MonkeyPatch) -> None:
-    def endless(place: int) -> Iterator[str]:
-        return (f"{place} {number} " + "x" * 1000 for number in range(ALL))
+def test_the_search_of_endless_data_ends_and_takes_from_every_region(monkeypatch: pytest.MonkeyPatch) -> None:
+    def endless(region: int) -> Iterator[str]:
+        return (f"{region} {number} " + "x" * 1000 for number in range(ALL))
 
     chosen = choose(endless(0), 0.01, 100_000)
     assert chosen == Holdout(share=0.01)
@@ -176,14 +162,16 @@ def test_the_search_of_endless_data_ends_and_takes_from_every_place(monkeypatch:
         sample([endless(0)], Holdout(share=1e-9), 100_000)
 
 
-def test_one_long_file_gives_a_part_and_a_long_record_goes_whole(tmp_path: Path) -> None:
+def test_a_long_file_is_held_out_in_part_and_a_long_record_whole(tmp_path: Path) -> None:
     book = "".join(f"line {number}\n" for number in range(30_000))
     (tmp_path / "book.txt").write_text(book)
     trained, (evaluated,) = divided(pin_data(config_of(tmp_path / "book.txt")).training[0])
     assert "".join(trained) == book.replace(evaluated, "")
 
     records = [letter * 70_000 for letter in "abc"]
-    trained, evaluated_records = divided(pin_data(config_of(write_lines(tmp_path / "long.jsonl", records))).training[0])
+    trained, evaluated_records = divided(
+        pin_data(config_of(write_records(tmp_path / "long.jsonl", records))).training[0]
+    )
     assert (len(evaluated_records), sorted(trained + evaluated_records)) == (1, records)
 
 
@@ -197,14 +185,14 @@ def test_three_files_feed_two_replicas_wherever_the_held_out_one_is(tmp_path: Pa
 
     loaders = [training_loader(config, None, slot=slot) for slot in range(2)] + [held_out_loader(config, None)]
 
-    assert sorted(chr(next(iter(each.build(**settings)))[1][0, 0]) for each in loaders) == ["a", "b", "c"]
+    assert sorted(chr(next(iter(loader.build(**settings)))[1][0, 0]) for loader in loaders) == ["a", "b", "c"]
     note = held_out_of(pin_data(config).training[0]).holdout.note(config)
     assert "keeps 1 of the 3 documents of training.dataset (33 % of its text) out of training" in note
     assert note in input_notes(config)
-    for freq, told in [(30, ", every 30 inner"), (35, ", about every 35 inner")]:
+    for freq, phrase in [(30, ", every 30 inner"), (35, ", about every 35 inner")]:
         diloco, validation = replace(config.diloco, sync_every=10), replace(config.validation, freq=freq)
         changed = replace(config, diloco=diloco, validation=validation, training=replace(config.training, steps=100))
-        assert told in held_out_of(pin_data(config).training[0]).holdout.note(changed)
+        assert phrase in held_out_of(pin_data(config).training[0]).holdout.note(changed)
     assert note in [finding.text for finding in judge_data(config)]
 
 
@@ -217,7 +205,7 @@ def test_three_files_feed_two_replicas_wherever_the_held_out_one_is(tmp_path: Pa
     ],
 )
 def test_too_few_documents_are_refused_before_the_start(tmp_path: Path, texts: list[str], problem: str) -> None:
-    config = config_of(write_lines(tmp_path / "few.jsonl", texts))
+    config = config_of(write_records(tmp_path / "few.jsonl", texts))
 
     for check in (check_inputs, input_notes):
         with pytest.raises(EnvironmentProblem, match=f"{problem}.* set validation.holdout = 0"):
@@ -226,14 +214,14 @@ def test_too_few_documents_are_refused_before_the_start(tmp_path: Path, texts: l
 
 def test_evaluations_see_many_documents_at_once_and_the_same_sequences_on_any_ranks(tmp_path: Path) -> None:
     texts = [chr(0x100 + number) * 50 for number in range(400)]
-    loader = held_out_loader(config_of(write_lines(tmp_path / "texts.jsonl", texts), share=0.1), None)
+    loader = held_out_loader(config_of(write_records(tmp_path / "texts.jsonl", texts), share=0.1), None)
 
     def sequences(ranks: int, batch: int, steps: int | None = None) -> list[list[int]]:
-        controls = together(ranks)
+        replica_groups = together(ranks)
         settings = {"dp_world_size": ranks, "tokenizer": CharTokenizer(), "seq_len": 8, "local_batch_size": batch}
 
         def read(rank: int) -> list[list[int]]:
-            batches = islice(HeldOutData(loader, controls[rank]).build(dp_rank=rank, **settings), steps)
+            batches = islice(HeldOutData(loader, replica_groups[rank]).build(dp_rank=rank, **settings), steps)
             return [row for _, labels in batches for row in labels.tolist() if row[0] != IGNORE_INDEX]
 
         return sorted(row for rows in on_each_rank(ranks, read) for row in rows)
@@ -244,7 +232,7 @@ def test_evaluations_see_many_documents_at_once_and_the_same_sequences_on_any_ra
 
 
 def test_a_resume_keeps_the_share(tmp_path: Path) -> None:
-    file = write_lines(tmp_path / "texts.jsonl", ["a", "b", "c"])
+    file = write_records(tmp_path / "texts.jsonl", ["a", "b", "c"])
     stored = from_json(to_json(pin_data(config_of(file)))).training[0]
 
     assert selection_changes(stored, pin_data(config_of(file)).training[0]) == []
@@ -256,7 +244,7 @@ def test_a_resume_keeps_the_share(tmp_path: Path) -> None:
 
 
 def test_named_held_out_data_is_evaluated_and_the_share_still_kept_out(tmp_path: Path) -> None:
-    file = write_lines(tmp_path / "texts.jsonl", ["a", "b", "c"])
+    file = write_records(tmp_path / "texts.jsonl", ["a", "b", "c"])
     config = config_of(file, dataset="stdlib")
     data = pin_data(config)
 
@@ -269,18 +257,18 @@ def test_named_held_out_data_is_evaluated_and_the_share_still_kept_out(tmp_path:
     assert note.startswith('evaluations read validation.dataset "stdlib"')
 
 
-def test_the_user_hears_of_an_evaluation_on_training_data_or_of_a_whole_stream(tmp_path: Path) -> None:
+def test_an_evaluation_on_training_data_or_of_a_whole_stream_gives_a_warning(tmp_path: Path) -> None:
     def warnings(training: Path | str, **validation: Any) -> str:
         config = config_of(training, 0.0, **validation)
         assert set(check_inputs(config)) <= set(input_notes(config))
         return "\n".join(check_inputs(config))
 
-    folder = write_lines(tmp_path / "texts" / "one.jsonl", ["a"]).parent
+    folder = write_records(tmp_path / "texts" / "one.jsonl", ["a"]).parent
     (tmp_path / "link.jsonl").symlink_to(folder / "one.jsonl")
     assert "both read one.jsonl" in warnings(folder, dataset=str(tmp_path / "link.jsonl"))
     assert "both read stdlib" in warnings("stdlib", dataset="stdlib")
     assert "both read org/texts" in warnings("org/texts", dataset="org/texts", steps=4)
     assert warnings("org/texts", dataset="org/texts", dataset_split="test", steps=4) == ""
-    write_lines(folder / "validation.jsonl", ["b"])
+    write_records(folder / "validation.jsonl", ["b"])
     assert warnings(folder, dataset=str(folder)) == ""
     assert 'streams all of validation.dataset "c4_validation", every 10 inner steps' in warnings(folder)

@@ -9,13 +9,12 @@ import pytest
 
 from elastic_train.config import EnvironmentProblem, ModelConfig, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.config.source_schema import SourceConfig
-from elastic_train.data.input_checks import check_inputs, source_warnings
+from elastic_train.data.input_checks import check_inputs, check_tokenizer, source_warnings
 from elastic_train.data.sources import find_training_sources
 from elastic_train.tools.doctor.paths import judge_data, judge_tokenizer
 from elastic_train.tools.planning.input_notes import input_notes
+from tests.support.data_files import write_named_files, write_tokenizer
 from tests.support.token_files import write_megatron
-from tests.unit.data.test_data_folders import make
-from tests.unit.data.test_tokenizer_trial import make as make_tokenizer
 
 TEMPLATE = "{% for m in messages %}{{ m.role }} {{ m.content }} </s> {% endfor %}"
 
@@ -35,7 +34,7 @@ def records(path: Path, *texts: object, column: str = "text") -> Path:
 
 
 def findings(config: RunConfig) -> str:
-    return "\n".join(f"{each.text}: {each.remedy}" for each in (*judge_data(config), *judge_tokenizer(config)))
+    return "\n".join(f"{finding.text}: {finding.remedy}" for finding in (*judge_data(config), *judge_tokenizer(config)))
 
 
 def assert_refused(config: RunConfig, complaint: str) -> None:
@@ -47,11 +46,11 @@ def assert_refused(config: RunConfig, complaint: str) -> None:
 
 
 def test_each_source_has_its_section_its_weights_and_its_training_split(tmp_path: Path) -> None:
-    folders = [make(tmp_path / name, "train.txt", "test.txt") for name in "ab"]
+    folders = [write_named_files(tmp_path / name, "train.txt", "test.txt") for name in "ab"]
 
-    found = find_training_sources(mixture(*folders))
+    sources = find_training_sources(mixture(*folders))
 
-    assert [(source.selection.section, source.weights, source.split) for source in found] == [
+    assert [(source.selection.section, source.weights, source.split) for source in sources] == [
         ("training.sources[0]", ((0, 1),), "train"),
         ("training.sources[1]", ((0, 2),), "train"),
     ]
@@ -65,15 +64,15 @@ def test_a_fault_names_its_source(tmp_path: Path) -> None:
 
 
 def test_the_tokenizer_is_tried_on_each_source_alone(tmp_path: Path) -> None:
-    make_tokenizer(tmp_path)
+    write_tokenizer(tmp_path)
     datasets = records(tmp_path / "a.jsonl", "a b " * 100), records(tmp_path / "b.jsonl", "xyz")
 
     assert_refused(mixture(*datasets, tokenizer=tmp_path), "100% of a sample of training.sources[1].dataset")
 
 
 def test_notes_name_their_source(tmp_path: Path) -> None:
-    one, other = (records(tmp_path / f"{name}.jsonl", *(f"{each} " * 50 for each in range(100))) for name in "ab")
-    config = mixture(one, other, holdout=0.1, dataset=str(other))
+    first, other = (records(tmp_path / f"{name}.jsonl", *(f"{number} " * 50 for number in range(100))) for name in "ab")
+    config = mixture(first, other, holdout=0.1, dataset=str(other))
 
     for notes in ("\n".join(input_notes(config)), findings(config)):
         assert "keeps 10 of the 100 documents of training.sources[0].dataset" in notes
@@ -83,7 +82,7 @@ def test_notes_name_their_source(tmp_path: Path) -> None:
 
 
 def test_ids_are_checked_against_the_tokenizer(tmp_path: Path) -> None:
-    make_tokenizer(tmp_path)
+    write_tokenizer(tmp_path)
     fitting, large = (write_megatron(tmp_path / f"to {top}", [[1, top]]) for top in (2047, 2048))
 
     assert check_inputs(mixture(fitting)) == []
@@ -94,18 +93,18 @@ def test_ids_are_checked_against_the_tokenizer(tmp_path: Path) -> None:
 
 
 def chat(folder: Path, template: str, answer: str = "b", role: str = "assistant") -> RunConfig:
-    make_tokenizer(folder)
+    write_tokenizer(folder)
     (folder / "chat_template.jinja").write_text(template)
     messages = [{"role": "user", "content": "a"}, {"role": role, "content": answer}]
     return mixture(records(folder / "a.jsonl", messages[:1], messages, column="messages"), tokenizer=folder)
 
 
-def test_the_tokenizer_is_tried_on_what_is_said(tmp_path: Path) -> None:
+def test_the_tokenizer_is_tried_on_the_content_of_messages(tmp_path: Path) -> None:
     assert check_inputs(chat(tmp_path, TEMPLATE)) == []
     assert_refused(chat(tmp_path, TEMPLATE, answer="xy"), "drops 50% of a sample")
 
 
-def test_conversations_that_cannot_be_trained_on(tmp_path: Path) -> None:
+def test_conversations_that_cannot_be_trained_on_are_refused(tmp_path: Path) -> None:
     picky = "{% if messages | length > 1 %}{{ raise_exception('too long') }}{% endif %}" + TEMPLATE
 
     assert_refused(chat(tmp_path, ""), "sources[0].dataset: conversations need a chat template")
@@ -130,7 +129,7 @@ def test_too_few_tokens_for_the_holdout_are_refused_at_once(tmp_path: Path) -> N
 
 def test_a_hub_name_that_begins_with_a_folder_is_a_note(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    make(tmp_path / "web", "types.txt")
+    write_named_files(tmp_path / "web", "types.txt")
     titan = RunConfig(training=TrainingConfig(dataset="c4", dataset_path="web/types"))
 
     for config in (mixture(Path("web/types")), mixture(Path("o/a"), dataset="web/types", steps=1), titan):
@@ -141,16 +140,16 @@ def test_a_hub_name_that_begins_with_a_folder_is_a_note(tmp_path: Path, monkeypa
 
 
 def test_sources_that_share_files_are_a_note(tmp_path: Path) -> None:
-    web = make(tmp_path / "web", "a.txt", "b.txt")
+    web = write_named_files(tmp_path / "web", "a.txt", "b.txt")
     (tmp_path / "link.txt").symlink_to(web / "b.txt")
-    config = mixture(web, make(tmp_path / "other", "b.txt"), tmp_path / "link.txt")
+    config = mixture(web, write_named_files(tmp_path / "other", "b.txt"), tmp_path / "link.txt")
 
     for notes in ("".join(check_inputs(config)), "".join(input_notes(config)), findings(config)):
         assert notes.count("both read") == 1
         assert "training.sources[0].dataset and training.sources[2].dataset both read b.txt," in notes
 
 
-def test_what_counts_as_the_same_data(tmp_path: Path) -> None:
+def test_other_columns_other_splits_and_zero_weights_are_no_overlap(tmp_path: Path) -> None:
     (file := tmp_path / "a.jsonl").write_text('{"text": "a", "title": "b"}')
 
     def notes(*sources: SourceConfig) -> list[str]:
@@ -174,3 +173,30 @@ def test_many_sources_are_compared_in_one_pass(tmp_path: Path, monkeypatch: pyte
     monkeypatch.undo()
     assert len(resolved) == 2 * len(files)
     assert (len(notes), notes[-1].partition(" of")[0]) == (5, "251 more")
+
+
+def test_a_missing_tokenizer_is_refused_with_the_download_command(tmp_path: Path) -> None:
+    with pytest.raises(EnvironmentProblem) as caught:
+        check_tokenizer(str(tmp_path / "Llama-3.1-8B"))
+
+    assert "hf download meta-llama/Llama-3.1-8B tokenizer.json" in str(caught.value)
+    assert 'accept the licence on the model\'s page, and run "hf auth login"' in str(caught.value)
+    assert 'model.hf_assets_path = ""' in str(caught.value)
+
+
+def test_a_tokenizer_larger_than_the_models_vocabulary_is_refused(tmp_path: Path) -> None:
+    tokens = {"</s>": 0, **{f"t{number}": number for number in range(1, 2049)}}
+    (tmp_path / "vocab.json").write_text(json.dumps(tokens))
+    (tmp_path / "merges.txt").touch()
+    (tmp_path / "tokenizer_config.json").write_text('{"eos_token": "</s>"}')
+
+    check_tokenizer(str(tmp_path), ModelConfig(flavor="1B"))
+    with pytest.raises(EnvironmentProblem, match="has 2049 tokens, and the model has room for 2048"):
+        check_tokenizer(str(tmp_path), ModelConfig(flavor="tiny"))
+
+
+def test_a_git_lfs_pointer_as_tokenizer_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "tokenizer.json").write_text("version https://git-lfs.github.com/spec/v1\n")
+
+    with pytest.raises(EnvironmentProblem, match="Git LFS pointer"):
+        check_tokenizer(str(tmp_path))

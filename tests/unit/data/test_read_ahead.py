@@ -10,7 +10,7 @@ from elastic_train.data.read_ahead import ReadAhead
 WAIT_S = 30
 
 
-def test_it_reads_in_a_thread_as_far_as_its_depth():
+def test_the_thread_reads_ahead_up_to_the_depth():
     threads, full = [], threading.Event()
 
     def items():
@@ -31,7 +31,7 @@ def test_it_reads_in_a_thread_as_far_as_its_depth():
     assert [ahead.take() for _ in range(50)] == list(range(1, 51))
 
 
-def test_an_error_comes_in_its_place_and_other_items_can_follow():
+def test_an_error_is_raised_in_order_and_other_items_can_follow():
     ahead = ReadAhead(8)
     ahead.follow(6 // number for number in (2, 1, 0))
 
@@ -42,7 +42,7 @@ def test_an_error_comes_in_its_place_and_other_items_can_follow():
     assert ahead.take() == 7
 
 
-def test_what_was_being_read_is_dropped_without_waiting_for_it():
+def test_following_other_items_drops_a_pending_read_without_waiting():
     inside, release = threading.Event(), threading.Event()
 
     def slow():
@@ -63,17 +63,17 @@ def test_what_was_being_read_is_dropped_without_waiting_for_it():
 
 
 def test_a_wait_for_a_hub_is_the_ranks_only_once_it_needs_the_item(monkeypatch):
-    told, inside, noticed = [], threading.Event(), threading.Event()
+    reports, inside, noticed = [], threading.Event(), threading.Event()
 
     class Monitor(read_monitor.ReadMonitor):
         @contextmanager
         def wait_for_remote(self, source):
-            told.append((source, threading.current_thread()))
+            reports.append((source, threading.current_thread()))
             yield
-            told.append("over")
+            reports.append("over")
 
         def report_retry(self, source, error):
-            told.append(error)
+            reports.append(error)
             noticed.set()
 
     def items():
@@ -96,9 +96,9 @@ def test_a_wait_for_a_hub_is_the_ranks_only_once_it_needs_the_item(monkeypatch):
     assert ahead.take() == 1
     taken.set()
     assert inside.wait(WAIT_S)
-    assert told == []
+    assert reports == []
     assert ahead.take() == 2
-    assert told == [("hub", threading.current_thread()), "503", "over"]
+    assert reports == [("hub", threading.current_thread()), "503", "over"]
 
 
 def test_an_item_is_taken_although_the_thread_waits_for_the_hub_again():
@@ -128,13 +128,13 @@ def test_an_item_is_taken_although_the_thread_waits_for_the_hub_again():
 
 
 def test_a_record_at_which_a_process_died_is_read_only_while_the_step_waits(monkeypatch):
-    told, parked = [], threading.Event()
+    reports, parked = [], threading.Event()
 
     class Monitor(read_monitor.ReadMonitor):
         suspects = frozenset({"2"})
 
         def report_reading(self, record):
-            told.append(record)
+            reports.append(record)
             if not record:
                 parked.set()
 
@@ -145,5 +145,5 @@ def test_a_record_at_which_a_process_died_is_read_only_while_the_step_waits(monk
     assert ahead.take() == 0
     assert parked.wait(WAIT_S)
     assert ahead.take() == 1
-    assert told == ["0", "1", ""]
+    assert reports == ["0", "1", ""]
     assert ahead.take() == 2

@@ -35,29 +35,29 @@ from elastic_train.replica.checkpoint.storage import (
 )
 
 
-def config(place: Path) -> RunConfig:
+def config(root: Path) -> RunConfig:
     return RunConfig(
-        training=TrainingConfig(dataset=str(place / "data"), steps=100),
-        model=ModelConfig(hf_assets_path=str(place / "tokenizer")),
+        training=TrainingConfig(dataset=str(root / "data"), steps=100),
+        model=ModelConfig(hf_assets_path=str(root / "tokenizer")),
     )
 
 
 @pytest.fixture
 def old(tmp_path: Path) -> Path:
-    """A place with data and a tokenizer."""
-    place = tmp_path / "old"
-    (place / "data" / "b").mkdir(parents=True)
+    """A folder with data and a tokenizer."""
+    root = tmp_path / "old"
+    (root / "data" / "b").mkdir(parents=True)
     for name in ("a.txt", "b/c.txt"):
-        (place / "data" / name).write_text(name)
-    (place / "tokenizer").mkdir()
-    (place / "tokenizer" / "vocab.json").write_text('{"a": 0, "</s>": 1}')
-    (place / "tokenizer" / "tokenizer_config.json").write_text('{"eos_token": "</s>"}')
-    return place
+        (root / "data" / name).write_text(name)
+    (root / "tokenizer").mkdir()
+    (root / "tokenizer" / "vocab.json").write_text('{"a": 0, "</s>": 1}')
+    (root / "tokenizer" / "tokenizer_config.json").write_text('{"eos_token": "</s>"}')
+    return root
 
 
 @pytest.fixture
-def snapshot(tmp_path: Path, old: Path) -> Checkpoint:
-    """Left by a run on the data in the old place."""
+def checkpoint(tmp_path: Path, old: Path) -> Checkpoint:
+    """Left by a run on the data in the old folder."""
     staging = staging_folder(tmp_path / "run" / "checkpoint", 0, 0)
     staging.mkdir(parents=True)
     (staging / DATA_FILE).write_text(to_json(pin_data(config(old))))
@@ -69,16 +69,16 @@ def resume_data(data: RunData, checkpoint: Checkpoint, settings: RunConfig | Non
     return resumed_data.resume_data(settings or RunConfig(), data, checkpoint.path, checkpoint.info.origin)
 
 
-def go_on(place: Path, run_dir: Path) -> tuple[RunData, list[str]]:
-    found, _ = find_checkpoint(config(place), run_dir)
-    return resume_data(pin_data(config(place)), found)
+def go_on(root: Path, run_dir: Path) -> tuple[RunData, list[str]]:
+    resumed_from, _ = find_checkpoint(config(root), run_dir)
+    return resume_data(pin_data(config(root)), resumed_from)
 
 
 def names(data: RunData) -> list[str]:
     return [file.name for file in data.training[0].files]
 
 
-def test_data_and_tokenizer_that_were_moved_go_on(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
+def test_data_and_tokenizer_that_were_moved_go_on(tmp_path: Path, old: Path, checkpoint: Checkpoint) -> None:
     new = tmp_path / "new"
     shutil.copytree(old, new, copy_function=shutil.copyfile)
     shutil.rmtree(old)
@@ -89,7 +89,7 @@ def test_data_and_tokenizer_that_were_moved_go_on(tmp_path: Path, old: Path, sna
     assert data.training[0].path == str(new / "data")
 
 
-def test_a_file_that_was_added_is_told_and_not_read(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
+def test_an_added_file_is_noted_and_not_read(tmp_path: Path, old: Path, checkpoint: Checkpoint) -> None:
     before = pin_data(config(old)).training[0].key
     (old / "data" / "a0.txt").write_text("new")
 
@@ -112,7 +112,7 @@ def test_a_file_that_was_added_is_told_and_not_read(tmp_path: Path, old: Path, s
     ],
 )
 def test_other_data_is_refused_by_name(
-    tmp_path: Path, old: Path, snapshot: Checkpoint, change: Callable[[Path], object], words: str
+    tmp_path: Path, old: Path, checkpoint: Checkpoint, change: Callable[[Path], object], words: str
 ) -> None:
     change(old)
 
@@ -120,44 +120,44 @@ def test_other_data_is_refused_by_name(
         go_on(old, tmp_path / "run")
 
 
-def test_another_kind_of_data_is_refused(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
+def test_another_kind_of_data_is_refused(tmp_path: Path, old: Path, checkpoint: Checkpoint) -> None:
     other = dataclasses.replace(config(old), training=TrainingConfig(steps=100))
-    found, _ = find_checkpoint(other, tmp_path / "run")
+    resumed_from, _ = find_checkpoint(other, tmp_path / "run")
 
     with pytest.raises(ConfigError, match="not stdlib: give it the same data"):
-        resume_data(pin_data(other), found)
+        resume_data(pin_data(other), resumed_from)
 
 
-def test_a_dataset_on_the_hub_stays_at_its_revision(snapshot: Checkpoint) -> None:
+def test_a_dataset_on_the_hub_stays_at_its_revision(checkpoint: Checkpoint) -> None:
     def at(revision: str) -> RunData:
         return RunData(training=(Source(kind="hub", name="org/texts", key=revision, seed=0),))
 
-    (snapshot.path / DATA_FILE).write_text(to_json(at("old")))
+    (checkpoint.path / DATA_FILE).write_text(to_json(at("old")))
 
-    assert resume_data(at("old"), snapshot) == (at("old"), [])
-    data, (note,) = resume_data(at("new"), snapshot)
+    assert resume_data(at("old"), checkpoint) == (at("old"), [])
+    data, (note,) = resume_data(at("new"), checkpoint)
     assert data == at("old")
     assert "the run goes on with old" in note
 
 
-def test_the_embedded_corpus_is_that_of_one_python(
-    tmp_path: Path, snapshot: Checkpoint, monkeypatch: pytest.MonkeyPatch
+def test_the_embedded_corpus_of_another_python_is_refused(
+    tmp_path: Path, checkpoint: Checkpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = pin_data(RunConfig())
-    assert resume_data(data, snapshot_with(snapshot, data)) == (data, [])
+    assert resume_data(data, checkpoint_with(checkpoint, data)) == (data, [])
 
     elsewhere = dataclasses.replace(data, training=(dataclasses.replace(data.training[0], key="stdlib-3.99-2"),))
     with pytest.raises(ConfigError, match="and here is stdlib-3"):
-        resume_data(data, snapshot_with(snapshot, elsewhere))
+        resume_data(data, checkpoint_with(checkpoint, elsewhere))
 
 
-def snapshot_with(snapshot: Checkpoint, data: RunData) -> Checkpoint:
-    (snapshot.path / DATA_FILE).write_text(to_json(data))
-    return snapshot
+def checkpoint_with(checkpoint: Checkpoint, data: RunData) -> Checkpoint:
+    (checkpoint.path / DATA_FILE).write_text(to_json(data))
+    return checkpoint
 
 
-def test_a_checkpoint_without_a_list_goes_by_the_paths(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
-    manifest = json.loads((snapshot.path / "MANIFEST.json").read_text())
+def test_a_checkpoint_without_a_list_goes_by_the_paths(tmp_path: Path, old: Path, checkpoint: Checkpoint) -> None:
+    manifest = json.loads((checkpoint.path / "MANIFEST.json").read_text())
     staging = staging_folder(tmp_path / "first" / "checkpoint", 0, 0)
     staging.mkdir(parents=True)
     finish(staging, CheckpointInfo(**{"full" if k == "whole" else k: v for k, v in manifest["facts"].items()}), keep=0)
@@ -171,14 +171,14 @@ def test_a_checkpoint_without_a_list_goes_by_the_paths(tmp_path: Path, old: Path
         go_on(tmp_path / "new", tmp_path / "first")
 
 
-def test_the_list_is_kept_whole(old: Path, tmp_path: Path) -> None:
+def test_run_data_survives_a_round_trip_through_json(old: Path, tmp_path: Path) -> None:
     data = pin_data(config(old))
 
     assert from_json(to_json(data)) == data
     assert data_of(tmp_path) is None
 
 
-def test_what_is_read_and_what_is_not_is_told(old: Path) -> None:
+def test_the_notes_name_the_files_that_are_read_and_left_out(old: Path) -> None:
     for name in ("x.gz", "y.gz", "z.ndjson"):
         (old / "data" / name).write_text("")
     os.truncate(old / "data" / "a.txt", 1_200_000)
@@ -204,13 +204,13 @@ def test_another_column_is_other_data(tmp_path: Path) -> None:
         as_first_release(now.training[0])
 
 
-def test_a_run_does_not_go_on_with_another_column(tmp_path: Path, snapshot: Checkpoint) -> None:
+def test_a_run_does_not_go_on_with_another_column(tmp_path: Path, checkpoint: Checkpoint) -> None:
     before = Source(kind="json", name="a.jsonl")
-    (snapshot.path / DATA_FILE).write_text(to_json(RunData(training=(before,))))
+    (checkpoint.path / DATA_FILE).write_text(to_json(RunData(training=(before,))))
     now = dataclasses.replace(before, selection=Selection(column="title"))
 
     with pytest.raises(ConfigError, match="dataset_column was 'text' and is 'title'"):
-        resume_data(RunData(training=(now,)), snapshot)
+        resume_data(RunData(training=(now,)), checkpoint)
 
 
 def test_another_subset_on_the_hub_is_other_data() -> None:

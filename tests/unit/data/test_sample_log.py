@@ -8,7 +8,7 @@ from elastic_train.events import read_all
 TOKENS = torch.tensor([1, 2, 3])
 
 
-def test_a_line_for_each_sample(tmp_path: Path) -> None:
+def test_each_sample_is_logged_in_one_line(tmp_path: Path) -> None:
     sample = ({"input": TOKENS, "positions": torch.arange(3)}, TOKENS + 1)
     for incarnation in (0, 1):
         log = SampleLog(tmp_path, replica=2, incarnation=incarnation, reader=5)
@@ -40,5 +40,5 @@ def test_the_hash_is_of_inputs_and_labels() -> None:
     assert len(hashed(TOKENS, TOKENS)) == 16
 
 
-def test_no_log(tmp_path: Path) -> None:
+def test_a_run_without_a_log_has_no_sample_files(tmp_path: Path) -> None:
     assert sample_files(tmp_path) == []

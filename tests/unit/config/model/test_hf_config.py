@@ -42,6 +42,6 @@ def test_an_old_file_gets_what_transformers_assumes() -> None:
         ({"rope_scaling": {"rope_type": "llama3"}}, "factor is missing"),
     ],
 )
-def test_what_cannot_be_trained_is_named(changes: dict[str, Any], text: str) -> None:
+def test_a_model_that_cannot_be_trained_is_refused_with_the_reason(changes: dict[str, Any], text: str) -> None:
     with pytest.raises(ValueError, match=text):
         keys_of(TINY | changes)

@@ -64,7 +64,7 @@ def test_every_format_gives_the_same_text(tmp_path: Path, name: str) -> None:
     assert converted(write(tmp_path / name, rows, "dialogue"), "dialogue") == STORED
 
 
-def test_a_range_of_lines(tmp_path: Path) -> None:
+def test_ranges_of_lines_together_give_all_conversations(tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", [PLAIN, TOOLS])
     border = path.read_bytes().index(b"\n") + 1
 
@@ -83,7 +83,9 @@ def test_a_range_of_lines(tmp_path: Path) -> None:
         ({"ids": [1, 2]}, "ids", "ids", False),
     ],
 )
-def test_which_column_is_read(tmp_path: Path, record: dict[str, Any], column: str, read: str, is_chat: bool) -> None:
+def test_the_first_record_decides_the_column_and_whether_it_holds_conversations(
+    tmp_path: Path, record: dict[str, Any], column: str, read: str, is_chat: bool
+) -> None:
     (tmp_path / "0 empty.jsonl").write_text("\n")
     (tmp_path / "a.jsonl").write_text(json.dumps(record))
 
@@ -93,14 +95,14 @@ def test_which_column_is_read(tmp_path: Path, record: dict[str, Any], column: st
 
 
 @pytest.mark.parametrize(
-    ("name", "place"), list(zip(FORMATS, ["line 2", "record 2", "line 3", "record 2", "record 2"], strict=True))
+    ("name", "record"), list(zip(FORMATS, ["line 2", "record 2", "line 3", "record 2", "record 2"], strict=True))
 )
-def test_a_fault_names_file_and_record(tmp_path: Path, name: str, place: str) -> None:
-    with pytest.raises(EnvironmentProblem, match=f'{name}, {place}: message 2 has no "role"'):
+def test_a_fault_names_file_and_record(tmp_path: Path, name: str, record: str) -> None:
+    with pytest.raises(EnvironmentProblem, match=f'{name}, {record}: message 2 has no "role"'):
         converted(write(tmp_path / name, [PLAIN, [PLAIN[0], {"content": "b"}]]))
 
 
-def test_a_list_as_pandas_writes_it_into_csv(tmp_path: Path) -> None:
+def test_a_python_list_in_csv_is_refused_with_advice_to_write_json(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("id,messages\n1,\"[{'role': 'user', 'content': 'a'}]\"\n")
 
     with pytest.raises(EnvironmentProblem, match=r"line 2: .* not JSON .*json\.dumps"):
@@ -119,7 +121,7 @@ def test_a_list_as_pandas_writes_it_into_csv(tmp_path: Path) -> None:
     ],
     ids=["ShareGPT", "parts", "roles as typed", "messages as JSON", "maps", "bytes"],
 )
-def test_other_spellings(value: Any) -> None:
+def test_other_spellings_of_messages_give_the_same_stored_form(value: Any) -> None:
     assert conversation_text(value) == STORED[0]
 
 
@@ -141,7 +143,7 @@ def test_a_date_of_a_table_becomes_text() -> None:
     ],
     ids=lambda value: str(value)[:20],
 )
-def test_the_cause_is_named(value: Any, cause: str) -> None:
+def test_a_malformed_conversation_is_refused_with_the_cause(value: Any, cause: str) -> None:
     with pytest.raises(ValueError, match=cause):
         conversation_text(value)
 
@@ -158,7 +160,9 @@ def test_fuzz_any_value_gives_a_stable_text_or_a_cause(value: Any) -> None:
 
     if stored:
         assert conversation_text(stored) == stored
-        assert all(isinstance(each["role"], str) and isinstance(each["content"], str) for each in json.loads(stored))
+        assert all(
+            isinstance(message["role"], str) and isinstance(message["content"], str) for message in json.loads(stored)
+        )
 
 
 MESSAGES = st.fixed_dictionaries(

@@ -8,16 +8,16 @@ import pytest
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.selection import Selection
 from elastic_train.data.sources import Source, check_source, find_source, listed_files
+from tests.support.data_files import write_named_files
 from tests.support.token_files import write_datatrove, write_flat, write_megatron, write_numpy
-from tests.unit.data.test_data_folders import make
 
 
-def found(folder: Path, **selected: str) -> Source:
+def source_in(folder: Path, **selected: str) -> Source:
     return find_source(str(folder), "", Selection(**selected))
 
 
 def names(folder: Path, **selected: str) -> list[str]:
-    return [file.name for file in found(folder, **selected).files]
+    return [file.name for file in source_in(folder, **selected).files]
 
 
 @pytest.mark.parametrize(
@@ -39,10 +39,10 @@ def names(folder: Path, **selected: str) -> list[str]:
     ],
 )
 def test_held_out_files_are_not_trained_on(tmp_path: Path, train: str, validation: str, test: str) -> None:
-    make(tmp_path, train, validation, test)
+    write_named_files(tmp_path, train, validation, test)
 
     assert names(tmp_path) == [train]
-    assert found(tmp_path).left_out == (
+    assert source_in(tmp_path).left_out == (
         f"1 file of the split test ({test}); 1 file of the split validation ({validation}); "
         'training.dataset_split = "all" reads every split'
     )
@@ -54,30 +54,30 @@ def test_held_out_files_are_not_trained_on(tmp_path: Path, train: str, validatio
 @pytest.mark.parametrize("suffix", [".txt", ".csv", ".jsonl.gz"])
 def test_a_topic_is_no_split(tmp_path: Path, suffix: str) -> None:
     stems = ["intro", "dev-guide", "blood-test-results", "Test-Tutorial", "Test2-Transition", "performance-evaluation"]
-    make(tmp_path, *(stem + suffix for stem in [*stems, "staff-training", "dev-notes/a"]))
+    write_named_files(tmp_path, *(stem + suffix for stem in [*stems, "staff-training", "dev-notes/a"]))
 
-    assert found(tmp_path).left_out == ""
+    assert source_in(tmp_path).left_out == ""
 
 
-def test_ordinary_texts_beside_splits(tmp_path: Path) -> None:
+def test_texts_with_a_split_word_in_their_name_are_trained_on(tmp_path: Path) -> None:
     ordinary = ["blood-test.txt", "dev-guide.txt", "train.txt", "training-guide.txt"]
-    make(tmp_path, *ordinary, "test.txt")
+    write_named_files(tmp_path, *ordinary, "test.txt")
 
     assert names(tmp_path) == ordinary
     assert names(tmp_path, section="validation") == ["test.txt"]
 
 
 def test_files_that_are_not_chosen_can_still_be_found(tmp_path: Path) -> None:
-    source = found(make(tmp_path, "blood-test.txt", "test.txt"))
+    source = source_in(write_named_files(tmp_path, "blood-test.txt", "test.txt"))
 
     assert [file.name for file in source.files] == ["blood-test.txt"]
     assert list(listed_files(source)) == ["blood-test.txt", "test.txt"]
-    assert list(listed_files(found(tmp_path / "test.txt"))) == [""]
+    assert list(listed_files(source_in(tmp_path / "test.txt"))) == [""]
 
 
-def test_splits_of_other_names(tmp_path: Path) -> None:
+def test_splits_with_unusual_names_can_be_selected(tmp_path: Path) -> None:
     train, other = (f"{split}-00000-of-00001.parquet" for split in ("train", "unsupervised"))
-    make(tmp_path, train, other, "train_sft.parquet")
+    write_named_files(tmp_path, train, other, "train_sft.parquet")
 
     assert names(tmp_path) == [train, "train_sft.parquet"]
     assert names(tmp_path, split="unsupervised") == [other]
@@ -85,11 +85,11 @@ def test_splits_of_other_names(tmp_path: Path) -> None:
 
 
 def test_source_code_has_no_splits(tmp_path: Path) -> None:
-    assert names(make(tmp_path, "train.py", "tests/test_a.py")) == ["train.py", "tests/test_a.py"]
+    assert names(write_named_files(tmp_path, "train.py", "tests/test_a.py")) == ["train.py", "tests/test_a.py"]
 
 
-def test_subsets_by_folder_and_by_card(tmp_path: Path) -> None:
-    make(tmp_path, "de/a.jsonl", "en/a.jsonl", "en/b.jsonl")
+def test_subsets_are_selected_by_folder_or_by_dataset_card(tmp_path: Path) -> None:
+    write_named_files(tmp_path, "de/a.jsonl", "en/a.jsonl", "en/b.jsonl")
     assert len(names(tmp_path)) == 3
     assert names(tmp_path, subset="de") == ["de/a.jsonl"]
 
@@ -105,7 +105,7 @@ def test_subsets_by_folder_and_by_card(tmp_path: Path) -> None:
 
 
 def test_metadata_is_no_second_kind(tmp_path: Path) -> None:
-    source = found(make(tmp_path, "a.txt", "metadata.json"))
+    source = source_in(write_named_files(tmp_path, "a.txt", "metadata.json"))
 
     assert (source.kind, source.left_out) == ("text", "1 file of metadata (metadata.json)")
 
@@ -129,29 +129,29 @@ def test_a_doubtful_choice_is_refused(
     tmp_path: Path, files: list[str], selected: dict[str, str], complaint: str
 ) -> None:
     with pytest.raises(EnvironmentProblem, match=complaint):
-        found(make(tmp_path, *files), **selected)
+        source_in(write_named_files(tmp_path, *files), **selected)
 
 
-def test_a_pattern_settles_it(tmp_path: Path) -> None:
-    make(tmp_path, "a.txt", "b/c.txt", "d.jsonl", "a very large file.pdf")
+def test_a_pattern_chooses_among_several_formats(tmp_path: Path) -> None:
+    write_named_files(tmp_path, "a.txt", "b/c.txt", "d.jsonl", "a very large file.pdf")
 
     assert names(tmp_path, files="*.txt") == names(tmp_path, files="**/*.txt") == ["a.txt", "b/c.txt"]
 
 
 def test_a_pattern_names_text_of_any_suffix(tmp_path: Path) -> None:
-    make(tmp_path, "GPL-3", "a.pod", "b.txt", "metadata.json", "wiki.test.raw", "wiki.train.raw")
+    write_named_files(tmp_path, "GPL-3", "a.pod", "b.txt", "metadata.json", "wiki.test.raw", "wiki.train.raw")
     (tmp_path / "c.png").write_bytes(b"\x89PNG\0" * 100)
 
-    assert (found(tmp_path, files="*.pod").kind, names(tmp_path, files="*.pod")) == ("text", ["a.pod"])
+    assert (source_in(tmp_path, files="*.pod").kind, names(tmp_path, files="*.pod")) == ("text", ["a.pod"])
     assert names(tmp_path, files="*") == ["GPL-3", "a.pod", "b.txt", "wiki.train.raw"]
     assert names(tmp_path, files="*.raw", section="validation") == ["wiki.test.raw"]
-    assert "1 file of another format (c.png)" in found(tmp_path, files="*").left_out
+    assert "1 file of another format (c.png)" in source_in(tmp_path, files="*").left_out
     with pytest.raises(EnvironmentProblem, match=r"matches only files that are binary .*c\.png"):
         names(tmp_path, files="*.png")
 
 
 def test_a_pattern_over_records_names_no_text(tmp_path: Path) -> None:
-    assert names(make(tmp_path, "en/a.jsonl", "en/a long list.sha256"), files="en/*") == ["en/a.jsonl"]
+    assert names(write_named_files(tmp_path, "en/a.jsonl", "en/a long list.sha256"), files="en/*") == ["en/a.jsonl"]
 
 
 @pytest.mark.parametrize(
@@ -167,32 +167,34 @@ def test_a_pattern_over_records_names_no_text(tmp_path: Path) -> None:
         ({"a.pod": 900, "model.bin": 99}, "*", ["a.pod"]),
     ],
 )
-def test_tokens_or_the_text_beside_them(tmp_path: Path, sizes: dict[str, int], files: str, read: list[str]) -> None:
+def test_sizes_and_pattern_choose_between_token_files_and_text(
+    tmp_path: Path, sizes: dict[str, int], files: str, read: list[str]
+) -> None:
     for name, size in sizes.items():
         (tmp_path / name).write_bytes((b"\0" if name.endswith((".bin", ".npy", ".ds")) else b"a") * size)
 
-    source = found(tmp_path, files=files)
+    source = source_in(tmp_path, files=files)
 
     assert [file.name for file in source.files] == read
     assert source.kind == ("text" if read[0].endswith((".txt", ".pod")) else "tokens")
     assert source.is_local
 
 
-def test_megatrons_pair_by_any_of_its_names(tmp_path: Path) -> None:
+def test_megatrons_pair_is_found_by_any_of_its_names(tmp_path: Path) -> None:
     file = write_megatron(tmp_path / "web_text_document", [[1, 2, 3]])
 
-    for place in (tmp_path, file, file.with_suffix(""), file.with_suffix(".idx")):
-        source = found(place)
+    for path in (tmp_path, file, file.with_suffix(""), file.with_suffix(".idx")):
+        source = source_in(path)
         assert (source.kind, source.paths, source.left_out) == ("tokens", [file], "")
-    assert found(tmp_path, files="*.bin").left_out == ""
+    assert source_in(tmp_path, files="*.bin").left_out == ""
 
 
-def test_a_token_file_that_was_not_downloaded_is_no_silent_gap(tmp_path: Path) -> None:
+def test_a_broken_link_to_a_token_file_is_an_error(tmp_path: Path) -> None:
     write_megatron(tmp_path / "a", [[1, 2, 3]])
     (tmp_path / "b.bin").symlink_to("gone")
 
     with pytest.raises(EnvironmentProblem, match=r"b\.bin"):
-        check_source(found(tmp_path))
+        check_source(source_in(tmp_path))
 
 
 def test_token_files_beside_the_text_are_offered(tmp_path: Path) -> None:
@@ -201,43 +203,43 @@ def test_token_files_beside_the_text_are_offered(tmp_path: Path) -> None:
         write_flat(tmp_path / split, [range(300)])
 
     assert names(tmp_path) == ["input.txt"]
-    assert found(tmp_path).left_out.endswith('; training.dataset_files = "*.bin" reads the token files instead')
-    assert (found(tmp_path, files="*.bin").kind, names(tmp_path, files="*.bin")) == ("tokens", ["train.bin"])
-    assert "token files" not in found(tmp_path, files="*.txt").left_out
+    assert source_in(tmp_path).left_out.endswith('; training.dataset_files = "*.bin" reads the token files instead')
+    assert (source_in(tmp_path, files="*.bin").kind, names(tmp_path, files="*.bin")) == ("tokens", ["train.bin"])
+    assert "token files" not in source_in(tmp_path, files="*.txt").left_out
 
 
 def test_other_arrays_are_not_offered_as_tokens(tmp_path: Path) -> None:
     (tmp_path / "input.txt").write_text("Some words. " * 500)
     write_numpy(tmp_path / "embeddings", [range(30)], "float32")
 
-    assert found(tmp_path).left_out == "1 file of another format (embeddings.npy)"
+    assert source_in(tmp_path).left_out == "1 file of another format (embeddings.npy)"
 
 
 def test_an_index_names_its_missing_token_file(tmp_path: Path) -> None:
     write_megatron(tmp_path / "a", [[1, 2, 3]]).unlink()
 
-    for place, files in ((tmp_path, ""), (tmp_path, "*.bin"), (tmp_path / "a", ""), (tmp_path / "a.idx", "")):
+    for path, files in ((tmp_path, ""), (tmp_path, "*.bin"), (tmp_path / "a", ""), (tmp_path / "a.idx", "")):
         with pytest.raises(EnvironmentProblem, match=r"a\.bin is missing"):
-            found(place, files=files)
+            source_in(path, files=files)
     write_megatron(tmp_path / "b", [[1, 2, 3]])
     with pytest.raises(EnvironmentProblem, match=r"a\.bin is missing"):
-        found(tmp_path)
+        source_in(tmp_path)
     assert names(tmp_path, files="b*") == ["b.bin"]
     write_datatrove(tmp_path / "c", [[1, 2, 3]]).unlink()
     with pytest.raises(EnvironmentProblem, match=r"c\.ds is missing"):
-        found(tmp_path, files="c*")
+        source_in(tmp_path, files="c*")
 
 
-def test_an_index_of_another_program_lacks_nothing(tmp_path: Path) -> None:
+def test_an_index_of_another_program_needs_no_token_file(tmp_path: Path) -> None:
     (tmp_path / "book.idx").write_text("an entry")
     write_megatron(tmp_path / "a", [[1, 2, 3]])
 
-    assert (found(tmp_path / "book.idx").kind, names(tmp_path)) == ("text", ["a.bin"])
+    assert (source_in(tmp_path / "book.idx").kind, names(tmp_path)) == ("text", ["a.bin"])
 
 
 @pytest.mark.parametrize(("name", "complaint"), [("train.bin", "train.bin has no tokens"), ("train.raw", "train.raw")])
-def test_the_only_file_is_named(tmp_path: Path, name: str, complaint: str) -> None:
+def test_the_refusal_of_a_folder_names_its_only_file(tmp_path: Path, name: str, complaint: str) -> None:
     (tmp_path / name).touch()
 
     with pytest.raises(EnvironmentProblem, match=complaint):
-        check_source(found(tmp_path))
+        check_source(source_in(tmp_path))

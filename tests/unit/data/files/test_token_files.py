@@ -15,8 +15,8 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files import token_files
-from elastic_train.data.files.token_files import SUFFIXES, TokenError, TokenFiles, check_token_files, is_companion
-from elastic_train.data.files.token_formats import describe
+from elastic_train.data.files.token_files import TokenError, TokenFiles, check_token_files
+from elastic_train.data.files.token_formats import SUFFIXES, describe, is_companion
 from tests.support.token_files import (
     WRITERS,
     joined,
@@ -39,16 +39,16 @@ def opened(*paths: Path, vocabulary: int = VOCABULARY) -> TokenFiles:
 
 def assert_reads(files: TokenFiles, documents: list[list[int]]) -> None:
     """Compare reads around each document's beginning, and of several rounds, with the plain lists."""
-    expected = [(token, not place) for document in documents for place, token in enumerate(document)]
+    expected = [(token, not offset) for document in documents for offset, token in enumerate(document)]
     assert files.count == len(expected)
-    firsts = [place for place, (_, first) in enumerate(expected) if first]
+    firsts = [offset for offset, (_, first) in enumerate(expected) if first]
     reads = [(first + shift, length) for first in firsts for shift in (-1, 0, 1) for length in (0, 1, 2, 129)]
     for start, length in [*reads, (5 * files.count + 3, 3 * files.count)]:
         ids, begins = files.read(start, length)
-        want = [expected[(start + place) % files.count] for place in range(length)]
+        want = [expected[(start + offset) % files.count] for offset in range(length)]
         assert ids.dtype == begins.dtype == np.int64
         assert ids.tolist() == [token for token, _ in want]
-        assert begins.tolist() == [place for place, (_, first) in enumerate(want) if first]
+        assert begins.tolist() == [offset for offset, (_, first) in enumerate(want) if first]
 
 
 @pytest.mark.parametrize("dtype", ["uint16", "uint32"])
@@ -110,15 +110,15 @@ def test_files_that_datatrove_writes_are_read(tmp_path, way, vocabulary, width):
     assert {(file.width, bool(file.index_kind)) for file in describe(paths) if file.tokens} == {(width, way != "bare")}
     files = opened(*paths, vocabulary=vocabulary)
     ids, begins = files.read(0, files.count)
-    found = [part.tolist() for part in np.split(ids, begins[1:])]
-    assert sorted(found) == sorted(documents)
-    assert (found != documents) == (way in ("shuffled", "merged"))
-    assert_reads(files, found)
+    read_back = [part.tolist() for part in np.split(ids, begins[1:])]
+    assert sorted(read_back) == sorted(documents)
+    assert (read_back != documents) == (way in ("shuffled", "merged"))
+    assert_reads(files, read_back)
 
 
 @pytest.mark.parametrize(("dtype", "wrong"), [("uint16", VOCABULARY), ("uint32", 4_000_000_000)])
 @pytest.mark.parametrize("write", [write_flat, write_llmc])
-def test_an_id_beyond_the_vocabulary_is_named_with_its_place(tmp_path, write, dtype, wrong):
+def test_an_id_beyond_the_vocabulary_is_named_with_its_offset(tmp_path, write, dtype, wrong):
     ids = joined(DOCUMENTS)
     ids[[1233, 1234]] = VOCABULARY - 1, wrong
     paths = [write(tmp_path / "a", DOCUMENTS, dtype), write(tmp_path / "b", [ids], dtype)]
@@ -133,7 +133,7 @@ def test_an_id_beyond_the_vocabulary_is_named_with_its_place(tmp_path, write, dt
 
 
 @pytest.mark.parametrize("dtype", ["int32", "int64"])
-def test_labels_are_no_ids(tmp_path, dtype):
+def test_negative_ids_are_refused_as_labels(tmp_path, dtype):
     path = write_numpy(tmp_path / "a", [[5, *range(-100, -50), *DOCUMENTS[0]]], dtype)
     with pytest.raises(EnvironmentProblem, match="the id -100 at token 1, but no id is negative"):
         check_token_files([path], VOCABULARY)
@@ -152,7 +152,7 @@ def test_large_data_is_checked_at_its_ends_and_between(tmp_path, monkeypatch, wr
     assert ids[int(str(caught.value).split(" at token ")[1].split()[0].replace(",", ""))] == 60_000
 
 
-def test_notes_say_what_may_surprise(tmp_path):
+def test_empty_bare_unfinished_and_masked_files_are_noted(tmp_path):
     def notes(*paths: Path) -> str:
         return "\n".join(check_token_files(paths, 5000))
 
@@ -209,10 +209,10 @@ def test_many_files_of_many_datasets_need_few_descriptors_also_in_threads(tmp_pa
     resource.setrlimit(resource.RLIMIT_NOFILE, (psutil.Process().num_fds() + 100, limits[1]))
     try:
         with ThreadPoolExecutor(3) as threads:
-            found = list(threads.map(lambda reader: reader.read(0, 600)[0][::2].tolist(), readers))
+            read_back = list(threads.map(lambda reader: reader.read(0, 600)[0][::2].tolist(), readers))
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-    assert found == [list(range(300))] * 12
+    assert read_back == [list(range(300))] * 12
 
 
 def test_pages_that_were_read_do_not_stay_resident(tmp_path, monkeypatch):

@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.files.token_files import TokenError, TokenFiles, check_token_files, is_companion
-from elastic_train.data.files.token_formats import TokenFile, describe
+from elastic_train.data.files.token_files import TokenError, TokenFiles, check_token_files
+from elastic_train.data.files.token_formats import TokenFile, describe, is_companion
 from tests.support.mutations import damaged, fuzz
 from tests.support.token_files import (
     WRITERS,
@@ -43,9 +43,9 @@ def cut(path: Path, by: int) -> None:
     os.truncate(path, path.stat().st_size - by)
 
 
-def patch(path: Path, place: int, data: bytes) -> None:
+def patch(path: Path, offset: int, data: bytes) -> None:
     with path.open("r+b") as file:
-        file.seek(place)
+        file.seek(offset)
         file.write(data)
 
 
@@ -236,7 +236,7 @@ WEIGHTS = torch.randn(5000, generator=torch.Generator().manual_seed(0)) * 0.02
         (lambda path: path.write_bytes(bytes(9000)), "zeros and ones"),
     ],
 )
-def test_other_content_is_named(tmp_path, write, cause):
+def test_a_file_without_ids_is_refused_with_its_kind_of_content(tmp_path, write, cause):
     write(path := tmp_path / "a.bin")
     assert cause in refusal(path).removeprefix(f"{path} is not an array of token ids")
 

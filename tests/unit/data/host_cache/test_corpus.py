@@ -18,7 +18,7 @@ from elastic_train.data.host_cache.folder import cache_folder
 # A small package stands for the library where its size does not matter.
 PATCHED = f"""
 import os, sys
-from elastic_train.data import corpus
+from elastic_train.data.host_cache import corpus
 corpus.sysconfig.get_path = lambda _: {os.path.join(sysconfig.get_path("stdlib"), "asyncio")!r}
 write_tokenizer = corpus._write_tokenizer
 """
@@ -51,7 +51,7 @@ def start(code: str, cache: Path) -> subprocess.Popen[str]:
     )
 
 
-def test_documents_are_the_library(built: CorpusPaths) -> None:
+def test_documents_are_the_sources_of_the_standard_library(built: CorpusPaths) -> None:
     import datasets
 
     texts = datasets.Dataset.from_file(str(built.documents))["text"]
@@ -97,7 +97,7 @@ def test_cache_is_in_the_users_cache_folder(monkeypatch: pytest.MonkeyPatch, tmp
     assert cache_folder() == tmp_path / "elastic_train"
 
 
-def test_every_process_builds_the_same(tmp_path: Path) -> None:
+def test_every_process_builds_the_same_files(tmp_path: Path) -> None:
     caches = [tmp_path / name for name in ("a", "b")]
     for process in [start("corpus.ensure_corpus()", cache) for cache in caches]:
         process.communicate()
@@ -110,7 +110,7 @@ def test_every_process_builds_the_same(tmp_path: Path) -> None:
     assert contents[0] == contents[1]
 
 
-def test_processes_that_start_at_once_build_it_once(tmp_path: Path) -> None:
+def test_concurrent_processes_build_the_corpus_once(tmp_path: Path) -> None:
     code = """
 def write_and_tell(*args):
     os.write(1, b"built\\n")
@@ -124,13 +124,13 @@ assert corpus.ensure_corpus().tokenizer.joinpath("tokenizer_config.json").is_fil
         assert process.stdin is not None
         process.stdin.write("go\n")
         process.stdin.flush()
-    told = [process.communicate()[0] for process in processes]
+    outputs = [process.communicate()[0] for process in processes]
 
     assert [process.returncode for process in processes] == [0] * 4
-    assert "".join(told) == "built\n"
+    assert "".join(outputs) == "built\n"
 
 
-def test_what_a_killed_builder_left_is_built_anew(cache: Path) -> None:
+def test_the_leftovers_of_a_killed_builder_are_replaced(cache: Path) -> None:
     code = """
 def stay(*args):
     os.write(1, b"building\\n")
@@ -163,14 +163,14 @@ def test_failed_build_leaves_nothing(cache: Path, monkeypatch: pytest.MonkeyPatc
     assert not [path for path in cache.iterdir() if path.is_dir()]
 
 
-def test_cache_that_cannot_be_written(cache: Path) -> None:
+def test_an_unwritable_cache_is_refused_with_a_remedy(cache: Path) -> None:
     cache.write_text("a file is in the way")
 
     with pytest.raises(EnvironmentProblem, match="set ELASTIC_TRAIN_CACHE to a folder"):
         ensure_corpus()
 
 
-def test_python_without_sources(cache: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_python_without_sources_is_refused(cache: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("sysconfig.get_path", lambda _: str(tmp_path / "nothing"))
 
     with pytest.raises(EnvironmentProblem, match="comes without them"):

@@ -54,12 +54,12 @@ def write(folder: Path, **texts: list[str]) -> Path:
 def rows(data: RunData) -> list[tuple[str, str, int]]:
     """File, record and text of each document, in their order."""
     prepared = ensure_prepared(data.training[0], silent)
-    found = []
+    records = []
     for part in prepared.parts:
         with pa.memory_map(str(part)) as file, pa.ipc.open_stream(file) as stream:
-            found += stream.read_all().to_pylist()
-    assert len(found) == prepared.documents
-    return [(Path(prepared.files[row["file"]]).name, row["record"], row["text"]) for row in found]
+            records += stream.read_all().to_pylist()
+    assert len(records) == prepared.documents
+    return [(Path(prepared.files[row["file"]]).name, row["record"], row["text"]) for row in records]
 
 
 def test_documents_know_their_file_and_record(tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ def test_a_copy_that_was_written_at_another_time_is_the_same_data(tmp_path: Path
     assert rows(data) == [("a.jsonl", 1, "one")]
 
 
-def test_of_many_at_once_one_converts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_preparations_convert_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[conversion_worker.ConversionPart] = []
     convert = conversion_worker.convert
 
@@ -166,13 +166,13 @@ def test_an_interrupted_preparation_goes_on_where_it_was(tmp_path: Path, monkeyp
     (work,) = (tmp_path / "cache" / "data").glob("*.unfinished")
     finished = {path.with_suffix(".arrow").name for path in work.glob("0*.json")}
     before = {name: (work / name).stat().st_ino for name in finished}
-    told: list[str] = []
-    prepare(data, told.append)
+    progress: list[str] = []
+    prepare(data, progress.append)
 
     assert finished
     home = ensure_prepared(data.training[0], silent).parts[0].parent
     assert {name: (home / name).stat().st_ino for name in finished} == before
-    assert any(line.endswith("converted") for line in told)
+    assert any(line.endswith("converted") for line in progress)
     assert rows(data) == [(f"{name}.jsonl", at, text) for name in texts for at, text in enumerate(texts[name], start=1)]
 
 
@@ -198,7 +198,7 @@ def test_halves_of_surrogate_pairs_are_replaced_and_counted(tmp_path: Path) -> N
     ]
 
 
-def test_parquet_files_of_every_kind_of_string(tmp_path: Path) -> None:
+def test_parquet_columns_of_every_string_type_are_converted(tmp_path: Path) -> None:
     folder = tmp_path / "data"
     folder.mkdir()
     texts = pa.array(["one", None, "three"])
@@ -215,7 +215,7 @@ def test_parquet_files_of_every_kind_of_string(tmp_path: Path) -> None:
         prepare(data_in(folder), silent)
 
 
-def test_a_cache_that_cannot_be_written(tmp_path: Path, cache: Path) -> None:
+def test_an_unwritable_cache_is_refused_with_a_remedy(tmp_path: Path, cache: Path) -> None:
     data = data_in(write(tmp_path / "data", a=["one"]))
     (cache / "data").write_text("a file is in the way")
 
@@ -223,7 +223,7 @@ def test_a_cache_that_cannot_be_written(tmp_path: Path, cache: Path) -> None:
         prepare(data, silent)
 
 
-def test_a_disk_that_is_full_is_told_with_a_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_is_reported_with_a_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = data_in(write(tmp_path / "data", a=["one"]))
     convert = conversion_worker.convert
     monkeypatch.setattr(conversion_worker, "convert", lambda part, _: convert(part, Path("/dev/full")))
@@ -284,5 +284,5 @@ def test_documents_come_as_in_the_first_release(
         wanted = split_dataset_by_node(before, shard, 3)
         if epoch:
             wanted = wanted.shuffle(seed=42 + epoch, keep_in_memory=True)
-        found = [document.text for document in documents.shard(shard).documents(ShardPosition(epoch))]
-        assert found == list(wanted["text"])
+        texts = [document.text for document in documents.shard(shard).documents(ShardPosition(epoch))]
+        assert texts == list(wanted["text"])

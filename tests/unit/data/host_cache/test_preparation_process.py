@@ -25,20 +25,20 @@ def data(tmp_path: Path) -> RunData:
     return pin_data(replace(config, training=replace(config.training, dataset=str(path))))
 
 
-def test_what_it_has_prepared_is_in_the_cache_of_the_host(data: RunData, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_subprocess_fills_the_hosts_cache(data: RunData, monkeypatch: pytest.MonkeyPatch) -> None:
     asyncio.run(asyncio.wait_for(prepare_in_subprocess(data, print), END_S))
     monkeypatch.setattr("elastic_train.data.host_cache.arrow_conversion._Preparation.run", None)
     assert ensure_prepared(data.training[0], print).documents == 3
 
 
-def test_what_is_wrong_with_the_data_is_told(data: RunData) -> None:
+def test_a_problem_in_the_subprocess_raises_data_not_ready(data: RunData) -> None:
     path = Path(data.training[0].path, data.training[0].files[0].name)
     path.write_text("changed")
     with pytest.raises(DataNotReady, match=r"texts.jsonl is not what it was when the run began"):
         asyncio.run(asyncio.wait_for(prepare_in_subprocess(data, print), END_S))
 
 
-def test_it_ends_when_it_is_not_waited_for_any_more(data: RunData) -> None:
+def test_cancelling_the_preparation_ends_the_subprocess(data: RunData) -> None:
     entry = _cache_entry(data.training[0])
     entry.parent.mkdir(parents=True, exist_ok=True)
     lock = entry.with_name(f"{entry.name}.lock")
@@ -48,12 +48,12 @@ def test_it_ends_when_it_is_not_waited_for_any_more(data: RunData) -> None:
         others = set(psutil.Process().children())
         preparing = asyncio.ensure_future(prepare_in_subprocess(data, print))
         # The second thread waits for the end of its input.
-        while not (found := [child for child in {*psutil.Process().children()} - others if child.num_threads() > 1]):
+        while not (children := [child for child in {*psutil.Process().children()} - others if child.num_threads() > 1]):
             assert not preparing.done()
             await asyncio.sleep(0.01)
         preparing.cancel()
         await asyncio.wait({preparing})
-        return found[0]
+        return children[0]
 
     # Another process seems to be at it, so this one waits.
     with filelock.FileLock(lock):

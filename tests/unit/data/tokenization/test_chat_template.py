@@ -73,7 +73,7 @@ def test_tags_decide_where_a_template_has_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("source", "found"),
+    ("source", "expected_answers"),
     [
         pytest.param(
             "{% for m in messages %}<|{{ m.role }}|>{{ m.content }}{% endfor %}{{ eos_token }}",
@@ -110,11 +110,11 @@ def test_tags_decide_where_a_template_has_them() -> None:
         ),
     ],
 )
-def test_unusual_templates(source: str, found: list[str]) -> None:
-    assert answers(source, chat("a", "b", "c", "d")) == found
+def test_answers_are_found_in_unusual_templates(source: str, expected_answers: list[str]) -> None:
+    assert answers(source, chat("a", "b", "c", "d")) == expected_answers
 
 
-def test_the_time_grows_with_the_length() -> None:
+def test_rendering_time_is_linear_in_the_turns() -> None:
     template = compiled(untagged(QWEN3))
 
     def seconds(turns: int) -> float:
@@ -125,7 +125,7 @@ def test_the_time_grows_with_the_length() -> None:
     assert min(seconds(2000), seconds(2000)) < 40 * min(seconds(200), seconds(200))
 
 
-def test_the_date_is_always_the_same() -> None:
+def test_a_template_always_gets_the_same_date() -> None:
     assert compiled("{{ strftime_now('%d %b %Y %H:%M') }}").render(chat("Hi")) == ("01 Jan 2025 00:00", [])
 
 
@@ -154,7 +154,9 @@ def test_half_a_surrogate_pair_is_replaced(folder: Path) -> None:
         ("{% for m in messages %}{{ m.content | upper }}{% endfor %}", json.dumps(chat("a", "b")), "as it is: enclose"),
     ],
 )
-def test_the_error_gives_the_cause(folder: Path, source: str, stored: str, cause: str) -> None:
+def test_a_conversation_that_cannot_be_rendered_is_refused_with_the_cause(
+    folder: Path, source: str, stored: str, cause: str
+) -> None:
     with pytest.raises(ValueError, match=cause):
         Encoder.load(folder, source).conversation(stored)
 
@@ -174,8 +176,8 @@ def test_fuzz_any_messages_give_ordered_spans_or_a_value_error(style: str, messa
 
     with suppress(ValueError):
         text, spans = template.render(messages)
-        places = [0, *(place for span in spans for place in span), len(text)]
-        assert places == sorted(places)
+        offsets = [0, *(offset for span in spans for offset in span), len(text)]
+        assert offsets == sorted(offsets)
 
 
 def store(folder: Path, in_config: Any, in_file: str | None = None) -> None:
@@ -200,8 +202,8 @@ def test_run_and_export_keep_the_template_that_transformers_chooses(
     copy_tokenizer(folder, tmp_path / "run")
     export_tokenizer(tmp_path / "run", tmp_path / "out")
 
-    for place in (folder, tmp_path / "run", tmp_path / "out"):
-        assert chat_template_of(place) == AutoTokenizer.from_pretrained(place).get_chat_template() == "für"
+    for copy in (folder, tmp_path / "run", tmp_path / "out"):
+        assert chat_template_of(copy) == AutoTokenizer.from_pretrained(copy).get_chat_template() == "für"
 
 
 @pytest.mark.parametrize(

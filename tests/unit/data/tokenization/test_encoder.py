@@ -117,7 +117,7 @@ for work in (lambda: encoder.encode(text, add_bos=True, add_eos=True), lambda: e
 """
 
 
-def test_it_releases_the_gil_starts_no_threads_and_imports_nothing_heavy() -> None:
+def test_the_encoder_releases_the_gil_starts_no_threads_and_imports_nothing_heavy() -> None:
     environment = {name: value for name, value in os.environ.items() if name != "TOKENIZERS_PARALLELISM"}
     command = [sys.executable, "-c", CONTROLLER, str(ensure_corpus().tokenizer)]
 
