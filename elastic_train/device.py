@@ -54,13 +54,13 @@ def detect() -> Device:
 
 
 @contextmanager
-def assume_cuda_available(present: bool) -> Iterator[None]:
-    """Make ``torch.cuda.is_available`` return ``present`` inside the context.
+def assume_cuda_available(is_available: bool) -> Iterator[None]:
+    """Make ``torch.cuda.is_available`` return ``is_available`` inside the context.
 
     The real check initializes the driver, which no fork of this process could then use.
     """
     original = torch.cuda.is_available
-    torch.cuda.is_available = lambda: present
+    torch.cuda.is_available = lambda: is_available
     try:
         yield
     finally:
@@ -80,8 +80,8 @@ def numa_node_of(device: torch.device, buses: Path = Path("/sys/bus/pci/devices"
     """Return the NUMA node next to an accelerator. None for a CPU, or if the kernel reports none."""
     if device.type == "cpu":
         return None
-    found: Any = torch.cuda.get_device_properties(device)
-    address = f"{found.pci_domain_id:04x}:{found.pci_bus_id:02x}:{found.pci_device_id:02x}.0"
+    properties: Any = torch.cuda.get_device_properties(device)
+    address = f"{properties.pci_domain_id:04x}:{properties.pci_bus_id:02x}:{properties.pci_device_id:02x}.0"
     try:
         node = int((buses / address / "numa_node").read_text(encoding="utf-8"))
     except (OSError, ValueError):
@@ -108,12 +108,12 @@ def page_lock(address: int, size: int, device: torch.device | None = None) -> No
     if device is not None:
         torch.cuda.set_device(device)
     runtime: Any = torch.cuda.cudart()  # type: ignore[no-untyped-call]
-    failure = int(runtime.cudaHostRegister(address, size, 0))
-    if failure:
+    error_code = int(runtime.cudaHostRegister(address, size, 0))
+    if error_code:
         with suppress(RuntimeError):
             # The error stays pending in this thread. Clear it with a dummy kernel launch.
             torch.zeros(1, device="cuda")
-    torch.cuda.check_error(failure)
+    torch.cuda.check_error(error_code)
 
 
 def page_unlock(address: int, device: torch.device | None = None) -> None:

@@ -31,7 +31,7 @@ async def result(future: Awaitable[T]) -> T:
     return await future
 
 
-async def within(seconds: float, future: Any, complaint: str) -> bool:
+async def within(seconds: float, future: Any, warning: str) -> bool:
     """Wait at most ``seconds`` for a shutdown, and return whether it succeeded.
 
     Errors are only logged, because a lost host must not block the rest.
@@ -39,14 +39,14 @@ async def within(seconds: float, future: Any, complaint: str) -> bool:
     try:
         await asyncio.wait_for(result(future), seconds)
     except Exception as error:
-        logger.warning("%s: %s", complaint, str(error) or type(error).__name__)
+        logger.warning("%s: %s", warning, str(error) or type(error).__name__)
         return False
     return True
 
 
 async def first_of(*work: Awaitable[T]) -> set[asyncio.Future[T]]:
     """Wait for the first of several tasks, cancel the others, and return those that had finished."""
-    tasks: list[asyncio.Future[T]] = [asyncio.ensure_future(each) for each in work]
+    tasks: list[asyncio.Future[T]] = [asyncio.ensure_future(awaitable) for awaitable in work]
     try:
         return (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]
     finally:
@@ -62,17 +62,17 @@ async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
 
 def in_daemon_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
     """Start work that may wait for storage for ever. An executor's thread would keep the process from ending."""
-    outcome = Future[T]()
-    outcome.set_running_or_notify_cancel()
+    future = Future[T]()
+    future.set_running_or_notify_cancel()
 
     def run() -> None:
         try:
-            outcome.set_result(work(*args, **kwargs))
+            future.set_result(work(*args, **kwargs))
         except BaseException as error:
-            outcome.set_exception(error)
+            future.set_exception(error)
 
     threading.Thread(target=run, name="storage", daemon=True).start()
-    return outcome
+    return future
 
 
 async def from_storage(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
@@ -31,6 +32,13 @@ class HostMemory:
     def owner(self) -> str:
         """What has this memory, for messages."""
         return "this container or job" if self.is_limited else "this machine"
+
+
+class MemoryBound(NamedTuple):
+    """The used bytes and the limit of the host, or of one cgroup."""
+
+    used: int
+    limit: int
 
 
 def usable_cores(root: Path = _ROOT) -> int:
@@ -56,15 +64,15 @@ def usable_memory(root: Path = _ROOT) -> HostMemory:
     )
 
 
-def tightest_memory(root: Path = _ROOT) -> tuple[int, int]:
+def tightest_memory(root: Path = _ROOT) -> MemoryBound:
     """Return the used bytes and the limit of whichever has the least room: the host, or a cgroup of this process."""
-    return min(_memory_bounds(root), key=lambda each: each[1] - each[0])
+    return min(_memory_bounds(root), key=lambda bound: bound.limit - bound.used)
 
 
-def _memory_bounds(root: Path) -> list[tuple[int, int]]:
+def _memory_bounds(root: Path) -> list[MemoryBound]:
     """Return the used bytes and the limit of the host, and of each cgroup that allows less."""
     host = psutil.virtual_memory()
-    bounds = [(host.total - host.available, host.total)]
+    bounds = [MemoryBound(host.total - host.available, host.total)]
     for folder, version in cgroups("memory", root):
         used_file, limit_file, caches = _MEMORY_V1 if version == 1 else _MEMORY_V2
         # Without a limit the file says "max".
@@ -74,7 +82,7 @@ def _memory_bounds(root: Path) -> list[tuple[int, int]]:
             # Version 1 also tells the limits of groups that are above what a container sees.
             limit = min(limit, int(stat.get("hierarchical_memory_limit", limit)))
             if 0 < limit < host.total:
-                bounds.append((max(0, used - sum(int(stat.get(cache, 0)) for cache in caches)), limit))
+                bounds.append(MemoryBound(max(0, used - sum(int(stat.get(cache, 0)) for cache in caches)), limit))
     return bounds
 
 
@@ -88,11 +96,11 @@ def cgroups(controller: str, root: Path = _ROOT) -> Iterator[tuple[Path, int]]:
         if controllers and controller not in controllers.split(","):
             continue
         version = 1 if controllers else 2
-        for top, place in _mounts(controller, version, root):
+        for top, mount_point in _mounts(controller, version, root):
             # A container's mount may begin at its own group, while the name is that on the host.
             group = Path(name).relative_to(top) if Path(name).is_relative_to(top) else Path()
             if ".." not in group.parts:
-                yield from ((place / each, version) for each in (group, *group.parents))
+                yield from ((mount_point / ancestor, version) for ancestor in (group, *group.parents))
 
 
 def _mounts(controller: str, version: int, root: Path) -> Iterator[tuple[str, Path]]:
@@ -101,8 +109,8 @@ def _mounts(controller: str, version: int, root: Path) -> Iterator[tuple[str, Pa
         mount, _, source = line.partition(" - ")
         kind, options = source.partition(" ")[0], source.rpartition(" ")[2].split(",")
         if kind == "cgroup2" if version == 2 else kind == "cgroup" and controller in options:
-            top, place = map(_unescaped, mount.split(" ")[3:5])
-            yield top, root / place.lstrip("/")
+            top, mount_point = map(_unescaped, mount.split(" ")[3:5])
+            yield top, root / mount_point.lstrip("/")
 
 
 def _unescaped(path: str) -> str:

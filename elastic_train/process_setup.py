@@ -1,4 +1,4 @@
-"""What a process inherits from the place where it starts: output, folders, proxies and DNS timeout."""
+"""What a process inherits from its shell or job: output, folders, proxies and DNS timeout."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from elastic_train.storage.relay import Relay
 
 _FORMAT = "%(asctime)s %(levelname).1s %(name)s: %(message)s"
 
-VARIABLE = "RES_OPTIONS"
+_RESOLVER_VARIABLE = "RES_OPTIONS"
 _SHORT_TIMEOUT = "timeout:1 attempts:2"
 """Options as in resolv.conf(5). One second per attempt is the minimum."""
 
-_TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")
+_TEMPORARY_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm")
 _TEMPORARY_BYTES = 48
 """The path of a Unix socket has at most 107 bytes. The rest is for Monarch's names and ours."""
 
-_LAST_WORDS_S = 2.0
+_RELAY_TIMEOUT_S = 2.0
 """How long a block waits for its relay. The disk may be stalled, or a child may still have the pipe."""
 
 
@@ -36,9 +36,9 @@ def redirect_output(path: Path) -> None:
     The output passes through a relay, so that no write waits, and none fails: torchft's Rust code panics then.
     """
     relay = Relay(path)
-    for stream, number in ((sys.stdout, 1), (sys.stderr, 2)):
+    for stream, descriptor in ((sys.stdout, 1), (sys.stderr, 2)):
         stream.flush()
-        os.dup2(relay.descriptor, number)
+        os.dup2(relay.descriptor, descriptor)
     relay.close()
     logging.basicConfig(level=logging.INFO, format=_FORMAT, stream=sys.stderr, force=True)
 
@@ -60,13 +60,13 @@ def relayed_console() -> AbstractContextManager[None]:
 
 
 @contextmanager
-def _relayed(number: int, stream: TextIO, target: Path | int) -> Iterator[None]:
+def _relayed(descriptor: int, stream: TextIO, target: Path | int) -> Iterator[None]:
     stream.flush()
     relay, (sender, receiver) = Relay(target), socket.socketpair()
     with sender, receiver:
         # The original waits in a socket. As a descriptor, each new child would close it, and so wait for its disk.
-        socket.send_fds(sender, [b"."], [number])
-        os.dup2(relay.descriptor, number)
+        socket.send_fds(sender, [b"."], [descriptor])
+        os.dup2(relay.descriptor, descriptor)
         relay.close()
         try:
             yield
@@ -74,9 +74,9 @@ def _relayed(number: int, stream: TextIO, target: Path | int) -> Iterator[None]:
             with suppress(OSError, ValueError):
                 stream.flush()
             (original,) = socket.recv_fds(receiver, 1, 1)[1]
-            os.dup2(original, number)
+            os.dup2(original, descriptor)
             os.close(original)
-            relay.wait(_LAST_WORDS_S)
+            relay.wait(_RELAY_TIMEOUT_S)
 
 
 def limit_dns_timeout(environ: MutableMapping[str, str] = os.environ) -> None:
@@ -85,7 +85,7 @@ def limit_dns_timeout(environ: MutableMapping[str, str] = os.environ) -> None:
     torch's stores block on a reverse lookup of every address that they connect to, only for their messages. glibc
     retries a lost query after 5 s, and in that time a replica can miss a quorum.
     """
-    environ.setdefault(VARIABLE, _SHORT_TIMEOUT)
+    environ.setdefault(_RESOLVER_VARIABLE, _SHORT_TIMEOUT)
 
 
 def has_proxy(environ: Mapping[str, str]) -> bool:
@@ -99,9 +99,11 @@ def bypass_proxy(hosts: Iterable[str], environ: MutableMapping[str, str] = os.en
         return
     # Libraries disagree on which spelling wins.
     names = ("no_proxy", "NO_PROXY")
-    exempt = [each.strip() for name in names for each in environ.get(name, "").split(",")]
-    every = "*" if "*" in exempt else ",".join(filter(None, dict.fromkeys([*exempt, "localhost", "127.0.0.1", *hosts])))
-    environ.update(dict.fromkeys(names, every))
+    exempt = [host.strip() for name in names for host in environ.get(name, "").split(",")]
+    no_proxy = (
+        "*" if "*" in exempt else ",".join(filter(None, dict.fromkeys([*exempt, "localhost", "127.0.0.1", *hosts])))
+    )
+    environ.update(dict.fromkeys(names, no_proxy))
 
 
 def choose_temporary_folder(environ: MutableMapping[str, str] = os.environ) -> str:
@@ -110,9 +112,11 @@ def choose_temporary_folder(environ: MutableMapping[str, str] = os.environ) -> s
     Returns:
         a note for the user if the folder is another than TMPDIR named; else "".
     """
-    wanted = os.path.abspath(environ.get("TMPDIR") or _TEMPORARY[0])
+    wanted = os.path.abspath(environ.get("TMPDIR") or _TEMPORARY_FOLDERS[0])
     problem = _why_no_sockets(wanted)
-    usable = next((folder for folder in _TEMPORARY if not _why_no_sockets(folder)), wanted) if problem else wanted
+    usable = (
+        next((folder for folder in _TEMPORARY_FOLDERS if not _why_no_sockets(folder)), wanted) if problem else wanted
+    )
     environ["TMPDIR"] = usable
     # tempfile remembers its first choice.
     tempfile.tempdir = None
@@ -140,5 +144,5 @@ def current_folder() -> str:
 
 def raise_open_file_limit() -> None:
     """Allow as many descriptors as the hard limit does. The usual soft limit is 1024."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

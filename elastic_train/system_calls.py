@@ -31,8 +31,8 @@ def pidfd_open(pid: int) -> int:
     Raises:
         ProcessLookupError: there is no such process.
     """
-    own: Callable[[int], int] | None = getattr(os, "pidfd_open", None)
-    return own(pid) if own else _call(_PIDFD_OPEN, pid, 0)
+    native: Callable[[int], int] | None = getattr(os, "pidfd_open", None)
+    return native(pid) if native else _call(_PIDFD_OPEN, pid, 0)
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
@@ -41,17 +41,17 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
     Raises:
         ProcessLookupError: the process is gone.
     """
-    if own := getattr(signal, "pidfd_send_signal", None):
-        own(pidfd, number)
+    if native := getattr(signal, "pidfd_send_signal", None):
+        native(pidfd, number)
     else:
         _call(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
 
 
 def memfd_create(name: str) -> int:
     """Return the descriptor of a new, anonymous file in memory. No program inherits it."""
-    own: Callable[[str, int], int] | None = getattr(os, "memfd_create", None)
-    if own:
-        return own(name, _MFD_CLOEXEC)
+    native: Callable[[str, int], int] | None = getattr(os, "memfd_create", None)
+    if native:
+        return native(name, _MFD_CLOEXEC)
     if (machine := os.uname().machine) not in _MEMFD_CREATE:
         raise OSError(errno.ENOSYS, f"this Python lacks it, and its number on {machine} is unknown")
     return _call(_MEMFD_CREATE[machine], os.fsencode(name), _MFD_CLOEXEC)
@@ -93,7 +93,9 @@ def refused_call() -> str:
 
 def _call(*arguments: int | bytes) -> int:
     # syscall(2) reads each argument as a long, and ctypes would pass an int.
-    result: int = _syscall(*(each if isinstance(each, bytes) else ctypes.c_long(each) for each in arguments))
+    result: int = _syscall(
+        *(argument if isinstance(argument, bytes) else ctypes.c_long(argument) for argument in arguments)
+    )
     if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))

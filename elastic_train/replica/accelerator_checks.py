@@ -38,13 +38,13 @@ def _required_by(config: RunConfig, environ: Mapping[str, str]) -> str:
         return key
     # The launcher sets the variable when the kernel shows accelerators that this build of torch is made for.
     builds = {"CUDA_VISIBLE_DEVICES": torch.version.cuda, "HIP_VISIBLE_DEVICES": torch.version.hip}
-    named = (variable for variable, build in builds.items() if build)
-    return next((variable for variable in named if environ.get(variable, "").strip() not in ("", "-1")), "")
+    variables = (variable for variable, build in builds.items() if build)
+    return next((variable for variable in variables if environ.get(variable, "").strip() not in ("", "-1")), "")
 
 
-def rounding_of(config: DilocoConfig, device: Device, working: torch.device) -> str:
-    """Describe what quorum members must share: the arithmetic of ``working``, which computes the outer step."""
-    arithmetic = f"arithmetic {hash_text(probe(working))}"
+def rounding_of(config: DilocoConfig, device: Device, compute_device: torch.device) -> str:
+    """Describe what quorum members must share: the arithmetic of ``compute_device``, which computes the outer step."""
+    arithmetic = f"arithmetic {hash_text(probe(compute_device))}"
     if config.backend != "nccl":
         return arithmetic
     # NCCL and RCCL connect neither to each other nor to another version.
@@ -64,7 +64,7 @@ class MemoryNeed:
         with suppress(OSError):
             self._path.write_text(str(size), encoding="utf-8")
 
-    def wait(self, free: Callable[[], int], within_s: float = FREE_WITHIN_S) -> bool:
+    def wait(self, free_bytes: Callable[[], int], within_s: float = FREE_WITHIN_S) -> bool:
         """Wait until the recorded number of bytes is free. Return False on timeout."""
         try:
             needed = int(self._path.read_text(encoding="utf-8"))
@@ -74,7 +74,7 @@ class MemoryNeed:
         while True:
             # The query needs a context, which fails on a full device.
             with suppress(RuntimeError):
-                if free() >= needed:
+                if free_bytes() >= needed:
                     return True
             if time.monotonic() >= deadline:
                 return False

@@ -33,13 +33,13 @@ class DataGate:
         self._ranks = ranks
         self._heartbeat = heartbeat
 
-    def batches(self, own: Iterable[T]) -> Iterator[T]:
+    def batches(self, rank_batches: Iterable[T]) -> Iterator[T]:
         """Return the batches of this rank, each once every rank has its own."""
-        for number, batch in enumerate(own):
-            self._pass(number)
+        for number, batch in enumerate(rank_batches):
+            self._wait_for_all(number)
             yield batch
 
-    def _pass(self, number: int) -> None:
+    def _wait_for_all(self, number: int) -> None:
         if self._store.add(f"{number} arrived", 1) == self._ranks:
             self._store.set(f"{number} open", "")
             # All ranks have passed the previous barrier.
@@ -59,9 +59,11 @@ class DataGate:
         return True
 
 
-def behind_gate(own: Iterable[T], incarnation: Incarnation, store: dist.Store, heartbeat: Heartbeat) -> Iterable[T]:
+def behind_gate(
+    rank_batches: Iterable[T], incarnation: Incarnation, store: dist.Store, heartbeat: Heartbeat
+) -> Iterable[T]:
     """Return the batches of a rank, behind a gate if one of its replica's ranks may wait long for its own."""
     ranks, data = incarnation.config.orchestrator.procs_per_replica, incarnation.data
     if ranks == 1 or data is None or not any(source.is_streamed or source.is_local for source in data.training):
-        return own
-    return DataGate(store, ranks, heartbeat).batches(own)
+        return rank_batches
+    return DataGate(store, ranks, heartbeat).batches(rank_batches)

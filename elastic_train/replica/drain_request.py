@@ -18,7 +18,7 @@ class DrainRequest:
     """The drain state of one rank's process."""
 
     def __init__(self) -> None:
-        self._given = threading.Event()
+        self._requested = threading.Event()
         self._leave_by = 0.0
         self._accepts_sigterm = threading.Event()
         self.warned = False
@@ -27,17 +27,17 @@ class DrainRequest:
     def request(self, within_s: float) -> None:
         """Request a drain at the next commit, within ``within_s``. A later request can only shorten the deadline."""
         leave_by = time.monotonic() + within_s
-        if not self._given.is_set() or leave_by < self._leave_by:
+        if not self._requested.is_set() or leave_by < self._leave_by:
             self._leave_by = leave_by
-        self._given.set()
+        self._requested.set()
 
     @property
     def is_requested(self) -> bool:
-        return self._given.is_set()
+        return self._requested.is_set()
 
     def leaves_no_time_for(self, seconds: float) -> bool:
         """Return whether a drain was requested and its deadline is at most ``seconds`` away."""
-        return self._given.is_set() and time.monotonic() + seconds >= self._leave_by
+        return self._requested.is_set() and time.monotonic() + seconds >= self._leave_by
 
     def accept_sigterm(self, accept: bool) -> None:
         """Set whether SIGTERM starts a drain. Only a replica that has begun to train can be drained."""

@@ -102,14 +102,14 @@ class FaultPlan:
     def fire_due(self, point: str, step: int) -> None:
         """Fire the fault that is due at ``point`` and nominal ``step``, if any. Called by the main thread."""
         with self._lock:
-            due = next((s for s in self._pending if s.point == point and s.step <= step), None)
+            due = next((spec for spec in self._pending if spec.point == point and spec.step <= step), None)
             if due is None:
                 return
             self._pending.remove(due)
         self._announce(due)
-        self._act(due)
+        self._fire(due)
 
-    def _act(self, spec: FaultSpec) -> None:
+    def _fire(self, spec: FaultSpec) -> None:
         match spec.kind:
             case "kill":
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -151,9 +151,9 @@ def _hold_the_gil() -> NoReturn:
         library.sleep(24 * 3600)
 
 
-def _too_early(fault: str, aim: str) -> Callable[[], None]:
+def _too_early(fault: str, action: str) -> Callable[[], None]:
     def refuse() -> None:
-        raise InjectedError(f"{fault} before there was anything to {aim}")
+        raise InjectedError(f"{fault} before there was anything to {action}")
 
     return refuse
 

@@ -10,7 +10,7 @@ from functools import partial
 
 from elastic_train.clock import Clock
 from elastic_train.replica.checkpoint.storage import writes_under_way
-from elastic_train.replica.checkpoint.unfinished import EXCUSED_READS, PULSE_S, Pulse
+from elastic_train.replica.checkpoint.unfinished import PULSE_S, SLOW_READS_ALLOWED, Pulse
 from elastic_train.storage.store_path import Location, StoreRefused
 
 POLL_S = 0.5
@@ -19,12 +19,12 @@ NOTICE_S = 3.0
 
 _NAME = ".orphans.alive"
 _UNREADABLE = object()
-_STILL_S = 4 * PULSE_S
+_DEAD_AFTER_S = 4 * PULSE_S
 """After so long without a change, the file is one that dead processes have left."""
 
 
 class PulseWatch:
-    """Tells whether a value that living processes keep changing is alive. Ask it every ``POLL_S``."""
+    """Tells whether a value that living processes keep changing is alive. Poll it every ``POLL_S``."""
 
     def __init__(self, read: Callable[[], object], clock: Clock, *, absent_s: float = 0.0) -> None:
         """
@@ -38,7 +38,7 @@ class PulseWatch:
         self._value: object = None
         self._changed_at: float | None = None
         self._has_read = False
-        self._excused = 0
+        self._slow_reads = 0
         self.has_changed = False
         """Whether a change was seen. The first value may be one that dead processes have left."""
 
@@ -56,12 +56,14 @@ class PulseWatch:
         now = self._clock.monotonic()
         self.has_changed |= self._has_read and value != self._value
         if value != self._value:
-            self._changed_at, self._excused = now, 0
-        elif now - began > PULSE_S and self._excused < EXCUSED_READS:
+            self._changed_at, self._slow_reads = now, 0
+        elif now - began > PULSE_S and self._slow_reads < SLOW_READS_ALLOWED:
             # A stall that held this read up has held up the writers too.
-            self._changed_at, self._excused = now, self._excused + 1
+            self._changed_at, self._slow_reads = now, self._slow_reads + 1
         self._value, self._has_read = value, True
-        return self._changed_at is not None and now - self._changed_at < (self._absent_s if value is None else _STILL_S)
+        return self._changed_at is not None and now - self._changed_at < (
+            self._absent_s if value is None else _DEAD_AFTER_S
+        )
 
 
 def orphan_mark(folder: Location) -> Pulse:

@@ -1,8 +1,8 @@
-"""TODO.
+"""Reads and writes on disks and object stores that may be full, stalled or unreachable.
 
-- ``atomic_file``: atomic file writes
-- ``line_file``: appending lines to a file whose disk may be full
-- ``relay``: writing a file through a process, so that a stalled disk delays no other
+- ``atomic_file``: replaces a file so that no reader sees a part of it
+- ``line_file``: appends JSON lines to a file whose disk may be full
+- ``relay``: writes a file through a process of its own, so that a stalled disk delays no writer
 - ``relay_process``: the program of that process
 - ``watch``: whether a file system answers
 - ``store_path``: paths on object stores, whose requests wait out an outage

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 logger = logging.getLogger(__name__)
 
 BACKLOG_BYTES = 16 << 20
-"""Of the lines of one file that wait in memory while the disk is full."""
+"""The limit on the lines of one file that wait in memory while the disk is full."""
 _RETRY_S = 1.0
 
 

@@ -1,6 +1,6 @@
 """Writes a file through a process of its own, so that a disk that is full or does not answer delays no other.
 
-A thread would not do. It would lose the last words of a crash. And a process with an open file on a stalled network
+A thread would not do. It would lose the last output of a crash. And a process with an open file on a stalled network
 file system can neither die nor start a program, as both close the file.
 """
 
@@ -21,9 +21,9 @@ from elastic_train.storage.line_file import encode_line
 logger = logging.getLogger(__name__)
 
 TEXT_BYTES = 16 << 20
-"""Of a process's output that waits for the disk."""
+"""The limit on a process's output that waits for the disk."""
 LINES_BYTES = 128 << 20
-"""Of a file of records: ten minutes of 32 replicas that each log 7 kB a second."""
+"""The same for a file of records: ten minutes of 32 replicas that each log 7 kB a second."""
 
 _PROGRAM = (
     "import sys; sys.path.append(sys.argv[1]); from elastic_train.storage.relay_process import serve; "

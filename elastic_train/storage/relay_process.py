@@ -26,10 +26,10 @@ class Backlog:
 
     def fill(self, source: int, *, whole_lines: bool) -> None:
         """Read a descriptor to its end. With ``whole_lines``, a last line that its writer did not finish is dropped."""
-        begun = b""
+        partial_line = b""
         while piece := os.read(source, _READ_BYTES):
             if whole_lines:
-                lines, end, begun = (begun + piece).rpartition(b"\n")
+                lines, end, partial_line = (partial_line + piece).rpartition(b"\n")
                 piece = lines + end
             with self._changed:
                 self._pieces.append(piece)
@@ -73,18 +73,18 @@ def serve(path: str, form: str, limit_bytes: str) -> int:
 
 def _copy_text(backlog: Backlog, path: str, mode: int) -> bool:
     """Drop what the disk refuses."""
-    file, is_whole = _opened(path, mode) if path else 1, True
+    file, is_complete = _open_text(path, mode) if path else 1, True
     for dropped, piece in backlog:
         gap = f"\n[{dropped} bytes were dropped while the disk did not answer]\n".encode() if dropped else b""
-        file = _opened(path, mode) if file < 0 else file
+        file = _open_text(path, mode) if file < 0 else file
         try:
-            is_whole &= os.write(file, gap + piece) == len(gap + piece)
+            is_complete &= os.write(file, gap + piece) == len(gap + piece)
         except OSError:
-            is_whole = False
-    return is_whole
+            is_complete = False
+    return is_complete
 
 
-def _opened(path: str, mode: int) -> int:
+def _open_text(path: str, mode: int) -> int:
     try:
         os.makedirs(os.path.dirname(path), exist_ok=True)
         return os.open(path, os.O_WRONLY | os.O_CREAT | mode, 0o644)
@@ -98,30 +98,30 @@ def _copy_lines(backlog: Backlog, path: str) -> bool:
 
     from elastic_train.storage.line_file import LineFile, logger
 
-    def opened() -> LineFile | None:
-        has_ended = has_said = False
+    def open_file() -> LineFile | None:
+        has_ended = has_logged = False
         while True:
             try:
                 return LineFile(Path(path))
             except OSError as error:
-                if not has_said:
+                if not has_logged:
                     logger.error("%s: cannot be opened, records wait in memory: %s", path, error)
                 if has_ended:
                     return None
-            has_ended, has_said = backlog.ends_within(_RETRY_S), True
+            has_ended, has_logged = backlog.ends_within(_RETRY_S), True
 
-    file, is_whole = None, True
+    file, is_complete = None, True
     for dropped, piece in backlog:
         if dropped:
             logger.error("%s: %d bytes were dropped while the disk was full or did not answer", path, dropped)
-            is_whole = False
-        if (file := file or opened()) is None:
+            is_complete = False
+        if (file := file or open_file()) is None:
             return False
         for line in piece.splitlines(keepends=True):
             file.append_line(line)
         while not (file.flush() or backlog.ends_within(_RETRY_S)):
             pass
     if file is not None:
-        is_whole &= file.flush()
+        is_complete &= file.flush()
         file.close()
-    return is_whole
+    return is_complete

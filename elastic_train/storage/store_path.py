@@ -1,8 +1,8 @@
 """Paths on object stores (``s3://``, ``gs://``), with the part of ``pathlib.Path`` that checkpoints and data need.
 
 fsspec makes the requests. Its own ``exists`` and ``isdir``, and the path classes built on them, answer False when a
-store is away. Here a request waits for the store, as on a hard NFS mount. A refusal is no OSError, so that no caller
-takes it for a missing or damaged file. Nothing is cached, and fsspec is imported at the first request.
+store is unreachable. Here a request waits for the store, as on a hard NFS mount. A refusal is no OSError, so that no
+caller takes it for a missing or damaged file. Nothing is cached, and fsspec is imported at the first request.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ _EXTRAS = {"s3": "s3", "gs": "gcs"}
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+]*://")
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _SECRETS = re.compile(r"(?<=://)\S*(?=@)|(?<=\?)[^\s\"']+")
-_PASSING_CODES = ("RequestTimeout", "ConditionalRequestConflict", "OperationAborted", "NoSuchUpload", "InvalidPart")
+_TRANSIENT_CODES = ("RequestTimeout", "ConditionalRequestConflict", "OperationAborted", "NoSuchUpload", "InvalidPart")
 """S3's errors below status 500 that another attempt mends. A server that has restarted may have lost an upload."""
-_PASSING_TYPES = frozenset(
+_TRANSIENT_TYPES = frozenset(
     ("ConnectionError", "TimeoutError", "HTTPClientError", "IncompleteReadError", "ResponseParserError")
 ) | {"ClientConnectionError", "ClientPayloadError", "TransportError"}
 """Base classes of Python, botocore, aiohttp and google-auth. By name, since either client may be missing."""
@@ -113,7 +113,7 @@ class StorePath:
 
     def iterdir(self) -> Iterator[StorePath]:
         try:
-            names = self._ask(lambda client: client.ls(self.key, detail=False))
+            names = self._request(lambda client: client.ls(self.key, detail=False))
         except FileNotFoundError:
             names = []
         return (StorePath(self.scheme, key) for name in names if (key := name.rstrip("/")) != self.key)
@@ -124,9 +124,9 @@ class StorePath:
 
     def versions(self) -> dict[StorePath, Version]:
         """Return all objects below this prefix, at any depth."""
-        found = self._ask(lambda client: client.find(self.key, detail=True))
-        keys = (key for key in found if key.startswith(f"{self.key}/") and not key.endswith("/"))
-        return {StorePath(self.scheme, key): _version(found[key]) for key in keys}
+        listing = self._request(lambda client: client.find(self.key, detail=True))
+        keys = (key for key in listing if key.startswith(f"{self.key}/") and not key.endswith("/"))
+        return {StorePath(self.scheme, key): _version(listing[key]) for key in keys}
 
     def size(self) -> int:
         """Return the bytes of this object, or raise FileNotFoundError."""
@@ -143,21 +143,21 @@ class StorePath:
         return io.BufferedReader(_Download(self), _READ_AHEAD)
 
     def read_bytes(self, start: int | None = None, end: int | None = None) -> bytes:
-        return bytes(self._ask(lambda client: client.cat_file(self.key, start=start, end=end)))
+        return bytes(self._request(lambda client: client.cat_file(self.key, start=start, end=end)))
 
     def read_text(self, encoding: str) -> str:
         return self.read_bytes().decode(encoding)
 
     def write_bytes(self, content: bytes) -> None:
         """Replace the object, atomically."""
-        self._ask(lambda client: client.pipe_file(self.key, content))
+        self._request(lambda client: client.pipe_file(self.key, content))
 
     def create(self, content: bytes) -> bool:
         """Write the object unless there is one. Return whether it has this content now."""
         # Some stores ignore the condition, and an attempt whose answer was lost may have succeeded.
         if not self.is_file():
             with contextlib.suppress(FileExistsError):
-                self._ask(lambda client: client.pipe_file(self.key, content, mode="create"))
+                self._request(lambda client: client.pipe_file(self.key, content, mode="create"))
         return self.read_bytes() == content
 
     def upload(self, fill: Callable[[IO[bytes]], T]) -> T:
@@ -180,7 +180,7 @@ class StorePath:
                 raise
             return result
 
-        return self._ask(attempt)
+        return self._request(attempt)
 
     def abort_uploads(self, is_dead: Callable[[StorePath], bool]) -> None:
         """Abort unfinished uploads below this prefix. S3 lists them apart from the objects, and bills them for ever."""
@@ -202,17 +202,17 @@ class StorePath:
                 after = {"KeyMarker": page.get("NextKeyMarker", ""), "UploadIdMarker": page["NextUploadIdMarker"]}
 
         try:
-            self._ask(abort)
+            self._request(abort)
         except StoreRefused as refusal:
             # This takes permissions of its own, without which checkpoints work all the same.
             logger.warning("unfinished uploads stay, unless the bucket has a lifecycle rule for them: %s", refusal)
 
     def unlink(self, missing_ok: Literal[True]) -> None:
         with contextlib.suppress(FileNotFoundError):
-            self._ask(lambda client: client.rm_file(self.key))
+            self._request(lambda client: client.rm_file(self.key))
 
     def require(self, *, writes: bool = False) -> None:
-        """Raise StoreRefused unless the store answers soon, and allows what is needed. It alone does not wait."""
+        """Raise StoreRefused unless the store answers soon, and allows what is needed. Only this call times out."""
         probe = self / f".probe-{secrets.token_hex(4)}"
         outcome = Future[None]()
 
@@ -239,19 +239,19 @@ class StorePath:
 
     def _info(self) -> dict[str, Any] | None:
         try:
-            return dict(self._ask(lambda client: client.info(self.key)))
+            return dict(self._request(lambda client: client.info(self.key)))
         except FileNotFoundError:
             return None
 
-    def _ask(self, request: Callable[[Any], T]) -> T:
-        """Make a request, again and again while the store is away. After a refusal, once more with a new client."""
+    def _request(self, request: Callable[[Any], T]) -> T:
+        """Retry a request while the store is unreachable. After a refusal, retry it once with a new client."""
         has_warned = is_renewed = False
         while True:
             try:
                 return request(_client(self.scheme))
             except Exception as error:
-                code, status = _answer_in(error)
-                if not _passes(error):
+                code, status = _code_and_status(error)
+                if not _is_transient(error):
                     if isinstance(error, FileNotFoundError) and code != "NoSuchBucket":
                         raise self._missing() from None
                     if isinstance(error, FileExistsError) or status == 412:
@@ -267,7 +267,7 @@ class StorePath:
                 is_renewed = False
                 if not has_warned:
                     has_warned = True
-                    logger.warning("waiting for the store of %s: %s", self, _described(error))
+                    logger.warning("waiting for the store of %s: %s", self, _describe(error))
             threading.Event().wait(_PAUSE_S)
 
     def _missing(self) -> FileNotFoundError:
@@ -278,8 +278,8 @@ class StorePath:
             return error
         if isinstance(error, FileNotFoundError):
             return StoreRefused(f"{self}: there is no bucket {self.key.partition('/')[0]}: create it, or name another")
-        problem = "cannot be reached" if _passes(error) else "refuses access"
-        return StoreRefused(f"the store of {self} {problem} ({_described(error)}): {_CREDENTIALS[self.scheme]}")
+        problem = "cannot be reached" if _is_transient(error) else "refuses access"
+        return StoreRefused(f"the store of {self} {problem} ({_describe(error)}): {_CREDENTIALS[self.scheme]}")
 
 
 Location = Path | StorePath
@@ -303,16 +303,16 @@ class _Download(io.RawIOBase):
         return self._offset
 
     def readall(self) -> bytes:
-        return b"".join(iter(lambda: self._next(_LARGEST_READ), b""))
+        return b"".join(iter(lambda: self._read_next(_LARGEST_READ), b""))
 
     def readinto(self, buffer: Any) -> int:
         view = memoryview(buffer).cast("B")
-        piece = self._next(min(len(view), _LARGEST_READ))
+        piece = self._read_next(min(len(view), _LARGEST_READ))
         view[: len(piece)] = piece
         return len(piece)
 
-    def _next(self, most: int) -> bytes:
-        end = min(self._offset + most, self._size)
+    def _read_next(self, limit: int) -> bytes:
+        end = min(self._offset + limit, self._size)
         piece = self._path.read_bytes(self._offset, end) if end > self._offset else b""
         self._offset += len(piece)
         return piece
@@ -324,10 +324,10 @@ def is_url(text: str) -> bool:
 
 
 def parse_url(url: str) -> StorePath:
-    """Return the place that a URL names.
+    """Return the location that a URL names.
 
     Raises:
-        ValueError: it names none. The message goes on from the URL as its subject, and has no part of it.
+        ValueError: it names none. The message is worded to follow the URL, and has no part of it.
     """
     scheme, _, rest = url.partition("://")
     parts = rest.rstrip("/").split("/")
@@ -343,16 +343,16 @@ def parse_url(url: str) -> StorePath:
 
 
 def location(text: str, below: Path | None = None) -> Location:
-    """Return the place that a checked URL or a path names. A relative path lies ``below`` a folder."""
+    """Return the location that a checked URL or a path names. A relative path lies ``below`` a folder."""
     if is_url(text):
         with contextlib.suppress(ValueError):
             return parse_url(text)
     return Path(text) if below is None else below / text
 
 
-def is_same_location(one: Location, other: Location) -> bool:
-    """Return whether two paths lead to one place. On disks, raise OSError if either is missing."""
-    return one.samefile(other) if isinstance(one, Path) and isinstance(other, Path) else one == other
+def is_same_location(first: Location, second: Location) -> bool:
+    """Return whether two paths lead to the same file or folder. On disks, raise OSError if either is missing."""
+    return first.samefile(second) if isinstance(first, Path) and isinstance(second, Path) else first == second
 
 
 def without_secrets(text: str) -> str:
@@ -390,7 +390,7 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or error.__context__
 
 
-def _answer_in(error: BaseException) -> tuple[str, int]:
+def _code_and_status(error: BaseException) -> tuple[str, int]:
     """Return S3's code of an error and the HTTP status; empty and 0 if the store gave none."""
     for cause in _causes(error):
         if isinstance(response := getattr(cause, "response", None), dict):
@@ -401,14 +401,14 @@ def _answer_in(error: BaseException) -> tuple[str, int]:
     return "", 0
 
 
-def _passes(error: BaseException) -> bool:
-    """Return whether an error is one of a store that is away or overloaded."""
-    code, status = _answer_in(error)
+def _is_transient(error: BaseException) -> bool:
+    """Return whether an error is one of a store that is unreachable or overloaded."""
+    code, status = _code_and_status(error)
     if status >= 400 or isinstance(error, FileNotFoundError):
-        return status >= 500 or status in (408, 429) or code in _PASSING_CODES
+        return status >= 500 or status in (408, 429) or code in _TRANSIENT_CODES
     types = {kind.__name__ for cause in _causes(error) for kind in type(cause).__mro__}
-    return code in ("InternalError", "SlowDown") or not types.isdisjoint(_PASSING_TYPES)
+    return code in ("InternalError", "SlowDown") or not types.isdisjoint(_TRANSIENT_TYPES)
 
 
-def _described(error: BaseException) -> str:
-    return without_secrets(f"{_answer_in(error)[0] or type(error).__name__}: {' '.join(str(error).split())}")
+def _describe(error: BaseException) -> str:
+    return without_secrets(f"{_code_and_status(error)[0] or type(error).__name__}: {' '.join(str(error).split())}")

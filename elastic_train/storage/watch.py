@@ -10,7 +10,7 @@ from pathlib import Path
 
 from elastic_train.clock import Clock
 
-_EVERY_S = 1.0
+_PROBE_EVERY_S = 1.0
 
 
 def probe_read(folder: Path) -> None:
@@ -30,24 +30,24 @@ class StorageWatch:
         self.folder = folder
         self._clock = clock
         self._probe = probe
-        self._asked_at: float | None = None
+        self._probe_began_at: float | None = None
         self._closed = threading.Event()
-        threading.Thread(target=self._keep_asking, name="storage watch", daemon=True).start()
+        threading.Thread(target=self._probe_until_closed, name="storage watch", daemon=True).start()
 
     @property
     def unanswered_s(self) -> float:
         """How long the present probe has waited; 0 if there is none."""
-        asked_at = self._asked_at
-        return 0.0 if asked_at is None else self._clock.monotonic() - asked_at
+        began_at = self._probe_began_at
+        return 0.0 if began_at is None else self._clock.monotonic() - began_at
 
     def close(self) -> None:
         self._closed.set()
 
-    def _keep_asking(self) -> None:
+    def _probe_until_closed(self) -> None:
         while not self._closed.is_set():
-            self._asked_at = self._clock.monotonic()
+            self._probe_began_at = self._clock.monotonic()
             # An error is an answer.
             with suppress(OSError):
                 self._probe(self.folder)
-            self._asked_at = None
-            self._closed.wait(_EVERY_S)
+            self._probe_began_at = None
+            self._closed.wait(_PROBE_EVERY_S)

@@ -38,7 +38,7 @@ _PERIODIC = frozenset(
         "Heartbeat._beat",
         "HeartbeatRelay._send",
         "RegistryHeartbeat._run",
-        "StorageWatch._keep_asking",
+        "StorageWatch._probe_until_closed",
     }
 )
 """The threads whose ``Event.wait`` is a period. Elsewhere it is a timeout."""

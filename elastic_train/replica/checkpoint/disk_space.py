@@ -41,10 +41,10 @@ def room_warning(config: RunConfig, folder: Path, *, first_step: int, full: int,
     free = free_bytes(folder)
     if free is None or needed <= free:
         return None
-    what = f"its checkpoints ({megabytes(full)} each)" if count else "its last state"
+    purpose = f"its checkpoints ({megabytes(full)} each)" if count else "its last state"
     advice = "free some room, or lower checkpoint.keep_latest_k" if count > 1 else "free some room"
     return (
-        f"the disk of {folder} has {megabytes(free)} free, and the run needs about {megabytes(needed)} for {what}: "
+        f"the disk of {folder} has {megabytes(free)} free, and the run needs about {megabytes(needed)} for {purpose}: "
         f"{advice}"
     )
 

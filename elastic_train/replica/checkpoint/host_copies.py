@@ -8,7 +8,7 @@ through page-locked memory.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -18,12 +18,19 @@ from elastic_train.peer_ckpt.snapshot import Loan
 
 _STAGING_BYTES = 32 << 20
 
-Place = tuple[str, str, int]
-"""In a snapshot: a section, the name of a tensor, and the number of an element in it."""
+
+class SnapshotPosition(NamedTuple):
+    """Where a snapshot holds the elements of a live tensor."""
+
+    section: str
+    name: str
+    """The name of the snapshot's tensor."""
+    start: int
+    """The index of the first element in that tensor, flattened."""
 
 
 class HostCopies:
-    """The copies for one checkpoint. They are whole once ``complete`` has returned."""
+    """The copies for one checkpoint. They are filled once ``complete`` has returned."""
 
     def __init__(self, loan: Loan | None = None) -> None:
         """
@@ -31,15 +38,15 @@ class HostCopies:
             loan: of the snapshot that has the trainer's current state. None: copy everything at once.
         """
         self._loan = loan
-        self._places: dict[object, Place] = {}
-        self._pending: list[tuple[torch.Tensor, Place]] = []
+        self._positions: dict[object, SnapshotPosition] = {}
+        self._pending: list[tuple[torch.Tensor, SnapshotPosition]] = []
         for name, tensor in loan.moments.items() if loan is not None else ():
-            self.register(tensor, (INNER, name, 0))
+            self.register(tensor, SnapshotPosition(INNER, name, 0))
 
-    def register(self, tensor: torch.Tensor, place: Place) -> None:
+    def register(self, tensor: torch.Tensor, position: SnapshotPosition) -> None:
         """Note where the snapshot has the numbers of a live tensor."""
         if self._loan is not None:
-            self._places[_identity(tensor)] = place
+            self._positions[_identity(tensor)] = position
 
     @torch.no_grad()
     def of(self, state: Any) -> Any:
@@ -56,8 +63,8 @@ class HostCopies:
     def fill(self, target: torch.Tensor, source: torch.Tensor) -> None:
         """Copy this rank's part of ``source`` into that of a contiguous host tensor with as many numbers."""
         flat = local(target).view(-1)
-        if flat.numel() and (place := self._places.get(_identity(source))) is not None:
-            self._pending.append((flat, place))
+        if flat.numel() and (position := self._positions.get(_identity(source))) is not None:
+            self._pending.append((flat, position))
         else:
             _copy_to_host(flat, local(source.detach()).reshape(-1))
 
@@ -88,5 +95,7 @@ def _copy_to_host(target: torch.Tensor, source: torch.Tensor) -> None:
         return
     # Of one size, so that torch's allocator of locked memory keeps only one block.
     staging = torch.empty(_STAGING_BYTES // source.itemsize, dtype=source.dtype, pin_memory=True)
-    for into, piece in zip(torch.split(target, staging.numel()), torch.split(source, staging.numel()), strict=True):
-        into.copy_(staging[: piece.numel()].copy_(piece))
+    for target_piece, piece in zip(
+        torch.split(target, staging.numel()), torch.split(source, staging.numel()), strict=True
+    ):
+        target_piece.copy_(staging[: piece.numel()].copy_(piece))

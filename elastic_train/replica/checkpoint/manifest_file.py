@@ -9,7 +9,7 @@ import re
 import stat
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import xxhash
 
@@ -28,7 +28,9 @@ Files = dict[str, dict[str, Any]]
 """The entries of a manifest, by file name."""
 
 _FILE_NAME = re.compile(r"[^/\x00-\x1f\x7f-\x9f\ud800-\udfff]{1,255}")
-_FACTS = {"step": int, "outer_step": int, "state_hash": str, "whole": bool, "origin": dict}
+_FULL_KEY = "whole"
+"""The name of ``CheckpointInfo.full`` in a manifest."""
+_REQUIRED_FACTS = {"step": int, "outer_step": int, "state_hash": str, _FULL_KEY: bool, "origin": dict}
 _READERS = 4
 
 
@@ -57,6 +59,13 @@ class CheckpointInfo:
     """How often the run had gone back to a checkpoint. Each time begins another history."""
 
 
+class CheckpointManifest(NamedTuple):
+    """The content of a valid manifest."""
+
+    info: CheckpointInfo
+    files: Files
+
+
 class Digest:
     """The size and checksum of the bytes that have passed."""
 
@@ -75,14 +84,12 @@ class Digest:
 
 def manifest_bytes(info: CheckpointInfo, files: Files) -> bytes:
     """Return the content of a manifest."""
-    content = {
-        "facts": {"whole" if k == "full" else k: v for k, v in (dataclasses.asdict(info)).items()},
-        "files": dict(sorted(files.items())),
-    }
+    facts = {_FULL_KEY if name == "full" else name: value for name, value in dataclasses.asdict(info).items()}
+    content = {"facts": facts, "files": dict(sorted(files.items()))}
     return json.dumps({**content, "checksum": _checksum_of(content)}, indent=1).encode()
 
 
-def read_manifest(path: Location) -> tuple[CheckpointInfo, Files]:
+def read_manifest(path: Location) -> CheckpointManifest:
     """Return a checkpoint's metadata and file list.
 
     Raises:
@@ -98,7 +105,7 @@ def read_manifest(path: Location) -> tuple[CheckpointInfo, Files]:
         _require_fields("it", content, {"facts": dict, "files": dict, "checksum": str})
         intact = content.pop("checksum") == _checksum_of(content)
         if intact:
-            _require_fields('"facts"', content["facts"], _FACTS)
+            _require_fields('"facts"', content["facts"], _REQUIRED_FACTS)
             content["facts"].setdefault("restores", 0)
             _require_fields('"facts"', content["facts"], {"restores": int})
             if content["facts"].get("tokens") is not None:
@@ -116,8 +123,9 @@ def read_manifest(path: Location) -> tuple[CheckpointInfo, Files]:
         raise CorruptCheckpoint(f"{manifest} cannot be read: it is nested too deeply") from error
     if not intact:
         raise CorruptCheckpoint(f"{manifest} has a wrong checksum")
-    info = {"full" if name == "whole" else name: content["facts"].get(name) for name in (*_FACTS, "tokens", "restores")}
-    return CheckpointInfo(**info, losses=tuple(losses)), content["files"]
+    facts = {name: content["facts"].get(name) for name in (*_REQUIRED_FACTS, "tokens", "restores")}
+    facts["full"] = facts.pop(_FULL_KEY)
+    return CheckpointManifest(CheckpointInfo(**facts, losses=tuple(losses)), content["files"])
 
 
 def index_name(files: Files) -> str:
@@ -127,7 +135,7 @@ def index_name(files: Files) -> str:
 
 def require_sizes(folder: Location, files: Files) -> None:
     """Raise CorruptCheckpoint unless the files are there with their sizes. That is far faster than checksums."""
-    for name, wanted in files.items():
+    for name, entry in files.items():
         try:
             size = regular_size(folder / name)
         except OSError as error:
@@ -135,8 +143,8 @@ def require_sizes(folder: Location, files: Files) -> None:
         if size is None:
             # Reading a pipe or a device might never end.
             raise CorruptCheckpoint(f"{folder / name} is not a regular file")
-        if size != wanted["size"]:
-            raise CorruptCheckpoint(f"{folder / name} has {size} bytes, not {wanted['size']}")
+        if size != entry["size"]:
+            raise CorruptCheckpoint(f"{folder / name} has {size} bytes, not {entry['size']}")
 
 
 def regular_size(path: Location) -> int | None:
@@ -164,14 +172,14 @@ def measure(folder: Location, names: Iterable[str], on_progress: Callable[[], No
     return {name: entry for reader in readers for name, entry in reader.result().items()}
 
 
-def _require_fields(what: str, content: object, fields: Mapping[str, type]) -> None:
+def _require_fields(subject: str, content: object, fields: Mapping[str, type]) -> None:
     """Raise ValueError unless ``content`` has these fields with these types. Integers must be counts."""
     if not isinstance(content, dict):
-        raise ValueError(f"{what} is not a JSON object")
+        raise ValueError(f"{subject} is not a JSON object")
     for name, kind in fields.items():
         value = content.get(name)
         if type(value) is not kind or (isinstance(value, int) and not 0 <= value < 2**63):
-            raise ValueError(f'{what} has no valid "{name}"')
+            raise ValueError(f'{subject} has no valid "{name}"')
 
 
 def _checksum_of(content: Any) -> str:

@@ -140,7 +140,7 @@ def finish(
     written: Files | None = None,
     on_progress: Callable[[], None] = lambda: None,
 ) -> Checkpoint:
-    """Write the manifest and put the checkpoint in its place. Keep an existing valid one of the same step instead.
+    """Write the manifest and commit the checkpoint. Keep an existing valid one of the same step instead.
 
     A replica that was cut off may write after the run has gone back without it. Then the later history counts.
 
@@ -182,11 +182,11 @@ def check(path: Location, on_progress: Callable[[], None] = lambda: None) -> Che
     info, files = read_manifest(path)
     require_sizes(path, files)
     try:
-        found = measure(path, files, on_progress)
+        measured = measure(path, files, on_progress)
     except OSError as error:
         raise CorruptCheckpoint(f"{error.filename or path} cannot be read: {error.strerror}") from error
-    for name, wanted in files.items():
-        if found[name] != wanted:
+    for name, entry in files.items():
+        if measured[name] != entry:
             raise CorruptCheckpoint(f"{path / name} has a wrong checksum")
     return Checkpoint(path=path, info=info)
 
@@ -197,23 +197,23 @@ def newest_valid(folder: Location) -> tuple[Checkpoint | None, list[str]]:
     return next(valid_checkpoints(folder, passed), None), passed
 
 
-def valid_checkpoints(folder: Location, passed: list[str], *, full: bool = True) -> Iterator[Checkpoint]:
+def valid_checkpoints(folder: Location, skip_reasons: list[str], *, full: bool = True) -> Iterator[Checkpoint]:
     """Yield the valid checkpoints below ``folder``, newest first. Each is verified lazily.
 
     Args:
-        passed: receives the reason for each skipped checkpoint.
+        skip_reasons: receives the reason for each skipped checkpoint.
         full: yield only resumable checkpoints.
     """
     for path in step_folders(folder):
         try:
-            found = check(path)
-        except CorruptCheckpoint as damaged:
-            passed.append(f"the checkpoint {path.name} was passed over: {damaged}")
+            checkpoint = check(path)
+        except CorruptCheckpoint as error:
+            skip_reasons.append(f"the checkpoint {path.name} was passed over: {error}")
             continue
-        if found.info.full or not full:
-            yield found
+        if checkpoint.info.full or not full:
+            yield checkpoint
         else:
-            passed.append(f"the checkpoint {path.name} was passed over: it holds the parameters alone")
+            skip_reasons.append(f"the checkpoint {path.name} was passed over: it holds the parameters alone")
 
 
 def has_resumable(folder: Location) -> bool:
@@ -233,8 +233,10 @@ def spare(folder: Location, checkpoint: Location, loss: float, *, earlier: Seque
     Raises:
         OSError: the disk is full, or fails.
     """
-    better = sorted((was, name) for name, was in _spared([folder, *earlier]).items() if was * _RECOVERED < loss)
-    losses = {checkpoint.name: loss} | {name: was for was, name in better[:1]}
+    better = sorted(
+        (old_loss, name) for name, old_loss in _read_spared([folder, *earlier]).items() if old_loss * _RECOVERED < loss
+    )
+    losses = {checkpoint.name: loss} | {name: old_loss for old_loss, name in better[:1]}
     folder.mkdir(parents=True, exist_ok=True)
     _write_spared(folder, losses)
     # A later run may fail to reach this folder, and still prune the earlier ones.
@@ -244,9 +246,9 @@ def spare(folder: Location, checkpoint: Location, loss: float, *, earlier: Seque
 
 
 def is_resumable(path: Location) -> bool:
-    """Return whether a checkpoint holds the whole state. Only its manifest is read."""
+    """Return whether a checkpoint holds the full state. Only its manifest is read."""
     try:
-        return read_manifest(path)[0].full
+        return read_manifest(path).info.full
     except CorruptCheckpoint:
         return False
 
@@ -254,7 +256,7 @@ def is_resumable(path: Location) -> bool:
 def restores_of(path: Location) -> int | None:
     """Return a checkpoint's ``CheckpointInfo.restores``; None if its manifest is missing or damaged."""
     try:
-        return read_manifest(path)[0].restores
+        return read_manifest(path).info.restores
     except CorruptCheckpoint:
         return None
 
@@ -266,12 +268,12 @@ def step_folders(folder: Location) -> list[Location]:
 
 def checkpoints_in(folder: Location) -> list[tuple[int, Location]]:
     """Return the steps and folders of the checkpoints in ``folder``, newest first."""
-    found = _by_step(folder)
+    checkpoints = _by_step(folder)
     if isinstance(folder, StorePath):
         # There a step's folder is also where its files are staged.
-        objects = folder.sizes() if found else {}
-        return [(step, path) for step, path in found if path / MANIFEST in objects]
-    return found
+        objects = folder.sizes() if checkpoints else {}
+        return [(step, path) for step, path in checkpoints if path / MANIFEST in objects]
+    return checkpoints
 
 
 def step_in_name(path: Location) -> int | None:
@@ -283,7 +285,7 @@ def step_in_name(path: Location) -> int | None:
 def step_of(path: Location) -> int | None:
     """Return a checkpoint's step by its manifest, or by its name if that is damaged; None if neither tells."""
     try:
-        return read_manifest(path)[0].step
+        return read_manifest(path).info.step
     except CorruptCheckpoint:
         return step_in_name(path) if path.is_dir() else None
 
@@ -354,7 +356,7 @@ def _commit_by_renaming(
         except OSError:
             if not target.is_dir():
                 raise
-        if _stands_in_for(info, target, on_progress):
+        if _is_valid_and_current(info, target, on_progress):
             shutil.rmtree(staging)
             break
         # Another writer of this step may be replacing it as well.
@@ -367,8 +369,8 @@ def _commit_by_manifest(target: StorePath, info: CheckpointInfo, files: Files, o
     """Of the writers of one step, the first to create the manifest wins. The others remove their files."""
     manifest = manifest_bytes(info, files)
     if not (target / MANIFEST).create(manifest):
-        if _stands_in_for(info, target, on_progress):
-            for name in files.keys() - read_manifest(target)[1].keys():
+        if _is_valid_and_current(info, target, on_progress):
+            for name in files.keys() - read_manifest(target).files.keys():
                 (target / name).unlink(missing_ok=True)
             return
         (target / MANIFEST).write_bytes(manifest)
@@ -407,7 +409,7 @@ def _prune(folder: Location, earlier: Sequence[Location], keep: int) -> None:
                 listed.append(other)
                 clear_stagings(other)
     try:
-        spared = _spared(listed)
+        spared = _read_spared(listed)
         # Two earlier runs may share a folder.
         for _, path in dict.fromkeys(paths):
             if keep > 0:
@@ -429,7 +431,7 @@ def _write_spared(folder: Location, losses: Mapping[str, float]) -> None:
     flush(folder)
 
 
-def _spared(folders: Sequence[Location]) -> dict[str, float]:
+def _read_spared(folders: Sequence[Location]) -> dict[str, float]:
     """Return the losses by checkpoint name that ``spare`` has left in the first of these folders.
 
     Raises:
@@ -446,7 +448,7 @@ def _spared(folders: Sequence[Location]) -> dict[str, float]:
     return {}
 
 
-def _stands_in_for(info: CheckpointInfo, path: Location, on_progress: Callable[[], None]) -> bool:
+def _is_valid_and_current(info: CheckpointInfo, path: Location, on_progress: Callable[[], None]) -> bool:
     """Return whether the checkpoint that is there is valid, and not of an earlier history."""
     try:
         return check(path, on_progress).info.restores >= info.restores

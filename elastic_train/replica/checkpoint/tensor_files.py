@@ -53,18 +53,18 @@ class TensorFiles(dcp.FileSystemWriter):
         name = f"{plan.storage_data.prefix}0.distcp{self._staging.suffix}"
         write = super().write_data
         results = self._write_file(name, lambda: write(plan, planner).value())
-        done: Future[list[WriteResult]] = Future()
-        done.set_result([self._measured(result, name) for result in results])
-        return done
+        future: Future[list[WriteResult]] = Future()
+        future.set_result([self._measured(result, name) for result in results])
+        return future
 
     def finish(self, metadata: dcp.Metadata, results: list[list[WriteResult]]) -> None:
-        for result in (result for of_rank in results for result in of_rank):
+        for result in (result for rank_results in results for result in rank_results):
             assert isinstance(result, _MeasuredResult)
             self.written[result.storage_data.relative_path] = result.entry
         write = super().finish
         self._write_file(f"{TORCH_INDEX}{self._staging.suffix}", lambda: write(metadata, results))
         # A rank without a tensor of its own has sent no result, and its file is empty.
-        for rank in (rank for rank, of_rank in enumerate(results) if not of_rank):
+        for rank in (rank for rank, rank_results in enumerate(results) if not rank_results):
             self.written[f"__{rank}_0.distcp{self._staging.suffix}"] = Digest().entry()
 
     def enclose(self, name: str, content: bytes) -> None:
@@ -72,8 +72,8 @@ class TensorFiles(dcp.FileSystemWriter):
         self._write_file(name, lambda: self._lent.stream.write(content))
 
     def _measured(self, result: WriteResult, name: str) -> WriteResult:
-        place = dataclasses.replace(result.storage_data, relative_path=name)
-        return _MeasuredResult(result.index, result.size_in_bytes, place, self.written[name])
+        storage_data = dataclasses.replace(result.storage_data, relative_path=name)
+        return _MeasuredResult(result.index, result.size_in_bytes, storage_data, self.written[name])
 
     def _write_file(self, name: str, write: Callable[[], T]) -> T:
         """Write a file by a function that writes into the lent stream. After a store's outage it is called anew."""
@@ -110,7 +110,7 @@ def tensor_reader(folder: Location) -> dcp.FileSystemReader:
 @dataclasses.dataclass(frozen=True)
 class _MeasuredResult(WriteResult):
     entry: dict[str, Any]
-    """Of its whole file."""
+    """The manifest's entry for the file that holds this tensor."""
 
 
 class _HashingStream(io.RawIOBase):
@@ -179,7 +179,7 @@ class _FilesIn(FileSystem):
     def concat_path(self, path: str | os.PathLike[str], suffix: str) -> str:
         if suffix == TORCH_INDEX:
             with suppress(CorruptCheckpoint):
-                return index_name(read_manifest(self._folder)[1])
+                return index_name(read_manifest(self._folder).files)
         return suffix
 
     @contextmanager

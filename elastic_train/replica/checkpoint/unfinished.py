@@ -34,7 +34,7 @@ _TAGGED = re.compile(r".+\.replica_([0-9]+)-[0-9]+-[0-9]+")
 _LONGEST_HOLE = 4096
 _MISSED_PULSES = 4
 """After so many, a writer is dead."""
-EXCUSED_READS = 8
+SLOW_READS_ALLOWED = 8
 """How many slow reads count as a pulse. On storage that is always slow, a dead writer must not hold up the next."""
 
 
@@ -44,7 +44,7 @@ class Staging:
 
     folder: Location
     suffix: str
-    """Of the names of files that differ from one writer to another."""
+    """Ends the names of files that differ from one writer to another."""
 
     @classmethod
     def of(cls, checkpoints: Location, slot: int, incarnation: int, step: int, number: int) -> Staging:
@@ -90,7 +90,7 @@ class Pulse:
         with self._changed:
             self._changed.wait_for(lambda: self._holders or not self._has_thread)
 
-    def _change(self) -> None:
+    def _rewrite(self) -> None:
         self.path.parent.mkdir(parents=True, exist_ok=True)
         try:
             self.path.write_bytes(secrets.token_hex(8).encode())
@@ -104,7 +104,7 @@ class Pulse:
         while True:
             # The write itself reports storage that fails.
             with contextlib.suppress(OSError, StoreRefused):
-                self._change()
+                self._rewrite()
             with self._changed:
                 if not self._changed.wait_for(lambda: not self._holders, self._pulse_s):
                     continue
@@ -129,36 +129,36 @@ def pulse_file(folder: Location, slot: int, incarnation: int) -> Location:
 
 def pulses(folder: Location, slot: int | None = None) -> dict[str, bytes]:
     """Return the content of the pulse files in a folder by name: those of one slot, or all."""
-    found = {}
+    contents = {}
     for path in _stagings(folder, slot):
         if path.name.endswith(_ALIVE):
             with contextlib.suppress(FileNotFoundError):
                 # Not its time of change, which NFS clients cache.
-                found[path.name] = path.read_bytes()
-    return found
+                contents[path.name] = path.read_bytes()
+    return contents
 
 
 def await_writers(folder: Location, slot: int, *, own_pulse: Location, pulse_s: float) -> None:
-    """Return once no write of a slot is alive, ``own_pulse`` the one with this pulse file."""
-    before, missed, excused = None, 0, 0
+    """Return once no write of a slot is alive, except the one whose pulse file is ``own_pulse``."""
+    previous, missed, slow_reads = None, 0, 0
     while True:
         began = time.monotonic()
-        now = {name: beat for name, beat in pulses(folder, slot).items() if name != own_pulse.name}
-        if now != before:
-            before, missed, excused = now, 0, 0
-        elif time.monotonic() - began > pulse_s and excused < EXCUSED_READS:
+        current = {name: beat for name, beat in pulses(folder, slot).items() if name != own_pulse.name}
+        if current != previous:
+            previous, missed, slow_reads = current, 0, 0
+        elif time.monotonic() - began > pulse_s and slow_reads < SLOW_READS_ALLOWED:
             # A stall that held this read up has held up the writer too.
-            missed, excused = 0, excused + 1
+            missed, slow_reads = 0, slow_reads + 1
         else:
             missed += 1
-        if not now or missed == _MISSED_PULSES:
+        if not current or missed == _MISSED_PULSES:
             return
         # Read at every pulse, so that no stall passes unseen.
         time.sleep(pulse_s)
 
 
 def clear_stagings(folder: Location, slot: int | None = None, *, own_pulse: Location | None = None) -> None:
-    """Remove what the writes of one slot, or of all, have left unfinished, ``own_pulse`` one pulse file."""
+    """Remove what the writes of one slot, or of all, have left unfinished, except the file ``own_pulse``."""
     if isinstance(folder, StorePath):
         _clear_tagged(folder, slot)
     for path in _stagings(folder, slot):
@@ -194,14 +194,14 @@ def _clear_tagged(folder: StorePath, slot: int | None) -> None:
     files = folder.sizes()
 
     @cache
-    def counted(step: StorePath) -> frozenset[str] | None:
+    def committed_names(step: StorePath) -> frozenset[str] | None:
         """Return the names in a step's manifest; None if it is damaged, and a user may want to mend it."""
         try:
-            return frozenset(read_manifest(step)[1] if step / MANIFEST in files else ())
+            return frozenset(read_manifest(step).files if step / MANIFEST in files else ())
         except CorruptCheckpoint:
             return None
 
     for file in filter(is_of_slot, files):
-        if (names := counted(file.parent)) is not None and file.name not in names:
+        if (names := committed_names(file.parent)) is not None and file.name not in names:
             file.unlink(missing_ok=True)
     folder.abort_uploads(is_of_slot)

@@ -56,7 +56,7 @@ class ReplicaWrite(NamedTuple):
     """Seconds since any rank made progress."""
 
     @classmethod
-    def of(cls, rows: Sequence[Sequence[int]]) -> ReplicaWrite:
-        """Combine the rows of all ranks."""
-        alive, in_storage, failed, still_ms = zip(*rows, strict=True)
+    def of(cls, records: Sequence[Sequence[int]]) -> ReplicaWrite:
+        """Combine the encoded records of all ranks."""
+        alive, in_storage, failed, still_ms = zip(*records, strict=True)
         return cls(any(alive), any(in_storage), any(failed), min(still_ms) / 1000)

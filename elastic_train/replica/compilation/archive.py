@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
 LIMIT_BYTES = 256 << 20
-"""Of the files in one archive."""
+"""The limit on the files in one archive."""
 
 _HEAD = struct.Struct("<32sI")
 _LEFT_OUT = (".lock", ".tmp", ".pyc", ".source", ".ttir", ".ttgir", ".llir", ".ptx", ".amdgcn")
@@ -63,7 +63,7 @@ class Archive:
         with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as members:
             members.comment = os.fsencode(folder)
             for file in sorted(files):
-                members.writestr(file, _carried(folder / file))
+                members.writestr(file, _archived_content(folder / file))
         body = packed.getbuffer()
         return cls(name, serial, _HEAD.pack(_checksum(name, serial, body), serial) + body)
 
@@ -111,7 +111,7 @@ def cache_files(folder: Path) -> dict[str, int]:
     return sizes
 
 
-def _carried(path: Path) -> bytes:
+def _archived_content(path: Path) -> bytes:
     """Return a file's content for an archive. Triton 3.8 ignores a kernel whose group lists a file that is missing."""
     content = path.read_bytes()
     if path.name.startswith("__grp__"):

@@ -45,8 +45,8 @@ def has_own_cache(environ: Mapping[str, str] = os.environ) -> bool:
     # Private names are imported where they are used, so that a run that compiles nothing does not depend on them.
     from torch._inductor.runtime.cache_dir_utils import default_cache_dir
 
-    named = environ.get(INDUCTOR_VARIABLE, "")
-    return bool(named) and os.path.abspath(named) != os.path.abspath(default_cache_dir())
+    folder = environ.get(INDUCTOR_VARIABLE, "")
+    return bool(folder) and os.path.abspath(folder) != os.path.abspath(default_cache_dir())
 
 
 def archive_name(rank: int, local_rank: int) -> str:
@@ -56,7 +56,9 @@ def archive_name(rank: int, local_rank: int) -> str:
     """
     if titan_fixes.DEVICE.kind == "cpu":
         # The C++ is compiled for the instructions of this processor, and torch's own keys do not name them all.
-        instructions = sorted(name for name, has in torch.cpu.get_capabilities().items() if has is True)
+        instructions = sorted(
+            name for name, is_supported in torch.cpu.get_capabilities().items() if is_supported is True
+        )
         hardware = [*instructions, str(torch.get_num_threads())]
     else:
         hardware = [torch.cuda.get_device_name(min(local_rank, torch.cuda.device_count() - 1))]
@@ -84,10 +86,10 @@ class CompileCache:
     def open(self, archive: Path, incarnation: int, environ: MutableMapping[str, str] = os.environ) -> None:
         """Make a new folder beside ``archive``, unpack that if it exists, and point the compilers to the folder."""
         # The compiler of a killed rank may still write to the last incarnation's folder.
-        own = archive.with_suffix("")
-        folder = own / f"{incarnation}_"
+        rank_folder = archive.with_suffix("")
+        folder = rank_folder / f"{incarnation}_"
         folder = folder.with_name(folder.name + "_" * (_PATH_BYTES - len(os.fsencode(folder))))
-        shutil.rmtree(own, ignore_errors=True)
+        shutil.rmtree(rank_folder, ignore_errors=True)
         try:
             archive.parent.mkdir(exist_ok=True)
             folder.mkdir(parents=True)

@@ -22,7 +22,7 @@ from elastic_train.config.parallelism import schedule_name
 _SDPA_CHOICE = ("torch.nn.attention._backend_from_string", "torch.nn.attention._sdpa_kernel")
 """What ``sdpa_kernel`` puts into a graph. They depend only on their arguments, which are part of the cache's key."""
 
-_WHOLE_BACKWARD = ("1F1B", "GPipe", "Interleaved1F1B", "LoopedBFS")
+_UNSPLIT_BACKWARD = ("1F1B", "GPipe", "Interleaved1F1B", "LoopedBFS")
 """The pipeline schedules that compute the gradients of inputs and of weights in one pass."""
 
 
@@ -39,7 +39,7 @@ def adapt_compiler(model_parts: Sequence[Any], config: RunConfig) -> None:
     if parallelism.tensor_parallel_degree > 1:
         for embedding in filter(None, (part.tok_embeddings for part in model_parts)):
             embedding.register_forward_hook(_await_output)
-    if parallelism.pipeline_parallel_degree > 1 and schedule_name(config) not in _WHOLE_BACKWARD:
+    if parallelism.pipeline_parallel_degree > 1 and schedule_name(config) not in _UNSPLIT_BACKWARD:
         # The first pass must not overwrite what the second still reads.
         torch._functorch.config.donated_buffer = False
     if titan_fixes.DEVICE.kind == "cpu":

@@ -76,8 +76,8 @@ def end_from_status(status: int) -> ProcessEnd:
 
 def crashed_ranks(report: str) -> list[int]:
     """Return the crashed ranks in a Monarch supervision report."""
-    found = _CRASHED.search(report)
-    return [int(rank) for rank in found[1].split(",") if rank.strip()] if found else []
+    match = _CRASHED.search(report)
+    return [int(rank) for rank in match[1].split(",") if rank.strip()] if match else []
 
 
 def end_from_report(report: str) -> ProcessEnd | None:

@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from elastic_train.clock import SystemClock
 from elastic_train.replica.health.error_text import one_line
@@ -26,9 +26,17 @@ from elastic_train.replica.incarnation import Incarnation
 _CAUSE_POLL_S = 0.01
 _HANG_POLL_S = 0.5
 """The shortest timeouts are seconds, and an exit wakes the detector at once."""
-_SETTLE_S = 1.5
+_ROOT_CAUSE_S = 1.5
 """Time to wait for the root cause. A rank reports a lost peer before that peer's death is detected."""
 _ENDED_UNSEEN = "its process ended with an unknown exit status"
+
+
+class _Suspect(NamedTuple):
+    """A failure that may be the root cause."""
+
+    doubt: int
+    """As ``ReplicaFailure.doubt``."""
+    failure: ReplicaFailure
 
 
 class FailureDetector:
@@ -44,7 +52,7 @@ class FailureDetector:
         self._processes: Sequence[ProcessWatch] = ()
         self._reports: list[ReplicaFailure] = []
         self._ends: dict[int, ProcessEnd] = {}
-        self._memory = OomWatch(SystemClock())
+        self._oom_watch = OomWatch(SystemClock())
         self.reported = asyncio.Event()
         """Set when a rank has reported an exception."""
 
@@ -62,9 +70,9 @@ class FailureDetector:
     def on_supervision_report(self, report: str) -> None:
         """Record an exit status from Monarch's supervision. ``first_failure`` detects the exit itself sooner."""
         if end := end_from_report(report):
-            for place in crashed_ranks(report):
-                if place < len(self._processes) and self._processes[place].ended:
-                    self._ends[self._ranks.start + place] = end
+            for local_rank in crashed_ranks(report):
+                if local_rank < len(self._processes) and self._processes[local_rank].ended:
+                    self._ends[self._ranks.start + local_rank] = end
 
     async def first_failure(self) -> ReplicaFailure:
         """Wait until a process exits or hangs."""
@@ -75,14 +83,15 @@ class FailureDetector:
                     return ReplicaFailure(cause="proc_exit", rank=rank, step=self.last_step(), error=_ENDED_UNSEEN)
             now = time.monotonic()
             samples = {rank: heartbeat.read() for rank, heartbeat in self._heartbeats.items()}
-            stalled_at = self._stalled_at(now - min(each.progress_at if each else began for each in samples.values()))
+            progress_at = min(sample.progress_at if sample else began for sample in samples.values())
+            stalled_at = self._stalled_at(now - progress_at)
             starting_s = now - max(began, min(stalled_at, began + self._timeouts.data_s))
             for rank, sample in samples.items():
                 if sample is not None and (reason := hang_reason(sample, now, self._timeouts, stalled_at)):
                     return ReplicaFailure(cause="hang", rank=rank, step=sample.step, error=reason)
                 if sample is None and starting_s > self._timeouts.build_s:
                     return ReplicaFailure(cause="hang", rank=rank, step=0, error="its process wrote no first heartbeat")
-            self._memory.poll()
+            self._oom_watch.poll()
             await wait_for_exit(self._processes, _HANG_POLL_S)
 
     async def find_root_cause(
@@ -96,20 +105,21 @@ class FailureDetector:
         """
         began = time.monotonic()
         while True:
-            found = [(0 if report.cause != "comm_error" else 2, report) for report in self._reports]
+            suspects = [_Suspect(0 if report.cause != "comm_error" else 2, report) for report in self._reports]
             for rank, process in zip(self._ranks, self._processes, strict=False):
                 if (status := process.status()) is not None:
                     self._ends[rank] = end_from_status(status)
-            found += [(0, self._of_end(rank, end)) for rank, end in self._ends.items()]
+            suspects += [_Suspect(0, self._failure_of_end(rank, end)) for rank, end in self._ends.items()]
             if first.done():
-                found.append((1 if first.result().error == _ENDED_UNSEEN else 0, first.result()))
+                suspects.append(_Suspect(1 if first.result().error == _ENDED_UNSEEN else 0, first.result()))
             for call, rank in calls.items():
                 if call.done() and (error := call.exception()):
                     end = end_from_report(str(error))
-                    found.append((0, self._of_end(rank, end)) if end else (3, self._of_call(rank, error)))
-            doubt, best = min(found, key=lambda weighed: weighed[0])
+                    failure = self._failure_of_end(rank, end) if end else self._failure_of_call(rank, error)
+                    suspects.append(_Suspect(0 if end else 3, failure))
+            doubt, best = min(suspects, key=lambda suspect: suspect.doubt)
             all_reported = {report.rank for report in self._reports} == set(calls.values())
-            timeout_s = EXIT_STATUS_TIMEOUT_S if best.error == _ENDED_UNSEEN else _SETTLE_S
+            timeout_s = EXIT_STATUS_TIMEOUT_S if best.error == _ENDED_UNSEEN else _ROOT_CAUSE_S
             if doubt == 0 or all_reported or time.monotonic() - began >= timeout_s:
                 return replace(best, doubt=doubt)
             await asyncio.sleep(_CAUSE_POLL_S)
@@ -139,13 +149,13 @@ class FailureDetector:
             for heartbeat in self._heartbeats.values():
                 heartbeat.remove()
 
-    def _of_call(self, rank: int, error: BaseException) -> ReplicaFailure:
+    def _failure_of_call(self, rank: int, error: BaseException) -> ReplicaFailure:
         return ReplicaFailure(
             cause="exception", rank=rank, step=self.last_step(), error=one_line(error), traceback=str(error)
         )
 
-    def _of_end(self, rank: int, end: ProcessEnd) -> ReplicaFailure:
+    def _failure_of_end(self, rank: int, end: ProcessEnd) -> ReplicaFailure:
         failure = ReplicaFailure(cause=end.cause, rank=rank, step=self.last_step(), error=end.error, signal=end.signal)
-        if end.signal == "SIGKILL" and self._memory.poll():
+        if end.signal == "SIGKILL" and self._oom_watch.poll():
             return replace(failure, error=f"{end.error} (out of memory)", out_of_memory=True)
         return failure

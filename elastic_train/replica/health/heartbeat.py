@@ -132,8 +132,8 @@ class PhaseTimeouts:
     def of_silence(self, phase: Phase) -> float:
         """Return how long a rank may run no Python code in a phase."""
         # The first read from a hub loads libraries as well.
-        starts = phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.FIRST_EVALUATE, Phase.DATA)
-        return self.silence_s * (_START_FACTOR if starts else 1)
+        is_starting = phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.FIRST_EVALUATE, Phase.DATA)
+        return self.silence_s * (_START_FACTOR if is_starting else 1)
 
 
 def hang_reason(
@@ -146,13 +146,13 @@ def hang_reason(
             then. That includes the silence: a read from a mapped file holds the GIL.
     """
     excused_until = min(stalled_at, sample.progress_at + timeouts.data_s)
-    silent, stuck = now - sample.alive_at, now - sample.progress_at
+    silent_s, stuck_s = now - sample.alive_at, now - sample.progress_at
     where = f"in phase {sample.phase.name.lower()} at step {sample.step}"
-    if min(silent, now - excused_until) > timeouts.of_silence(sample.phase):
-        return f"ran no Python code for {silent:.1f} s {where} (stopped, or something holds the GIL)"
+    if min(silent_s, now - excused_until) > timeouts.of_silence(sample.phase):
+        return f"ran no Python code for {silent_s:.1f} s {where} (stopped, or something holds the GIL)"
     timeout = timeouts.of_phase(sample.phase)
-    if timeout is not None and min(stuck, now - excused_until) > timeout:
-        return f"made no progress for {stuck:.1f} s {where}"
+    if timeout is not None and min(stuck_s, now - excused_until) > timeout:
+        return f"made no progress for {stuck_s:.1f} s {where}"
     return None
 
 
@@ -165,7 +165,7 @@ class Heartbeat:
         self._phase, self._step, self._progress_at = Phase.BUILD, 0, time.monotonic()
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
-            os.write(descriptor, self._sample(self._progress_at))
+            os.write(descriptor, self._pack_sample(self._progress_at))
             os.ftruncate(descriptor, _SIZE)
             self._memory = mmap.mmap(descriptor, _SIZE)
         finally:
@@ -180,7 +180,7 @@ class Heartbeat:
             self._phase = phase
             self._step = self._step if step is None else step
             self._progress_at = time.monotonic()
-            self._memory[:_SAMPLE_BYTES] = self._sample(self._progress_at)
+            self._memory[:_SAMPLE_BYTES] = self._pack_sample(self._progress_at)
 
     @contextmanager
     def during(self, phase: Phase) -> Iterator[None]:
@@ -198,13 +198,13 @@ class Heartbeat:
             now = time.monotonic()
             return HeartbeatSample(phase=self._phase, step=self._step, progress_at=self._progress_at, alive_at=now)
 
-    def reading(self, record: str) -> None:
+    def set_data_record(self, record: str) -> None:
         """Store the name of the data record being read; empty: none. Called per record, so it must be cheap."""
         name = record.encode(errors="surrogateescape")
         if len(name) > _LONGEST_RECORD:
             name = b""
-        written = _RECORD_HEAD.pack(zlib.crc32(name), len(name)) + name
-        self._memory[_SAMPLE_BYTES : _SAMPLE_BYTES + len(written)] = written
+        packed = _RECORD_HEAD.pack(zlib.crc32(name), len(name)) + name
+        self._memory[_SAMPLE_BYTES : _SAMPLE_BYTES + len(packed)] = packed
 
     def close(self) -> None:
         self._stop.set()
@@ -214,9 +214,9 @@ class Heartbeat:
     def _beat(self) -> None:
         while not self._stop.wait(_PULSE_S):
             with self._lock:
-                self._memory[:_SAMPLE_BYTES] = self._sample(time.monotonic())
+                self._memory[:_SAMPLE_BYTES] = self._pack_sample(time.monotonic())
 
-    def _sample(self, alive_at: float) -> bytes:
+    def _pack_sample(self, alive_at: float) -> bytes:
         """Pack a sample with its checksum, since a reader in another process may see a partial write."""
         body = _LAYOUT.pack(self._phase, self._step, self._progress_at, alive_at)
         return body + _CHECKSUM.pack(zlib.crc32(body))
@@ -231,7 +231,7 @@ class HeartbeatReader:
 
     def read(self) -> HeartbeatSample | None:
         """Return the last complete sample; None before the first."""
-        data = self._bytes(0, _SAMPLE_BYTES)
+        data = self._read_bytes(0, _SAMPLE_BYTES)
         body, checksum = data[: _LAYOUT.size], data[_LAYOUT.size :]
         if len(data) == _SAMPLE_BYTES and _CHECKSUM.pack(zlib.crc32(body)) == checksum:
             phase, step, progress_at, alive_at = _LAYOUT.unpack(body)
@@ -240,14 +240,14 @@ class HeartbeatReader:
 
     def data_record(self) -> str:
         """Return the data record that the rank reads, or read when it died; empty: none, or half of a write."""
-        data = self._bytes(_SAMPLE_BYTES, _SIZE - _SAMPLE_BYTES)
+        data = self._read_bytes(_SAMPLE_BYTES, _SIZE - _SAMPLE_BYTES)
         if len(data) < _RECORD_HEAD.size:
             return ""
         checksum, length = _RECORD_HEAD.unpack_from(data)
         name = data[_RECORD_HEAD.size :][:length]
         return name.decode(errors="surrogateescape") if zlib.crc32(name) == checksum else ""
 
-    def _bytes(self, begin: int, count: int) -> bytes:
+    def _read_bytes(self, begin: int, count: int) -> bytes:
         """Read up to ``count`` bytes at offset ``begin``."""
         try:
             with self._path.open("rb", buffering=0) as file:

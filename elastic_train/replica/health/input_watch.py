@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from elastic_train.clock import Clock
 from elastic_train.data.host_cache.folder import cache_folder
@@ -21,8 +22,16 @@ _NOTE_AFTER_S = 5.0
 
 def input_folders(data: RunData | None) -> list[Path]:
     """Return where ranks read while they train. Libraries import modules at any time."""
-    own = [Path(source.path) for source in (data.sources if data else ()) if source.is_local and not source.is_on_store]
-    return list(dict.fromkeys([*own, cache_folder(), Path(sys.prefix), Path(__file__).parent]))
+    data_folders = [
+        Path(source.path) for source in (data.sources if data else ()) if source.is_local and not source.is_on_store
+    ]
+    return list(dict.fromkeys([*data_folders, cache_folder(), Path(sys.prefix), Path(__file__).parent]))
+
+
+class _LoggedWait(NamedTuple):
+    events: EventWriter
+    """Bound to what the ranks wait for."""
+    began: float
 
 
 class InputWatch:
@@ -31,11 +40,10 @@ class InputWatch:
     def __init__(self, folders: Iterable[Path], clock: Clock) -> None:
         self._folders = tuple(folders)
         self._clock = clock
-        self._asked = self._folders[0]
+        self._probed = self._folders[0]
         self._stalled_at = -math.inf
-        self._wait: tuple[EventWriter, float] | None = None
-        """The writer of the logged wait, bound to what it is for, and its beginning."""
-        self._watch = StorageWatch(self._asked, clock, self._probe)
+        self._wait: _LoggedWait | None = None
+        self._watch = StorageWatch(self._probed, clock, self._probe)
 
     def poll(self, events: EventWriter, idle_s: float) -> float:
         """Return when a folder was last seen not to answer, in monotonic time. Call it often.
@@ -49,11 +57,11 @@ class InputWatch:
             self._stalled_at = now
         waited_s = min(unanswered_s, idle_s)
         if waited_s >= _NOTE_AFTER_S and self._wait is None:
-            self._wait = events.bind(what=f"the file system of {self._asked}"), now - waited_s
-            self._wait[0].emit("wait_started", reason="", waited_s=round(waited_s, 3))
+            self._wait = _LoggedWait(events.bind(what=f"the file system of {self._probed}"), now - waited_s)
+            self._wait.events.emit("wait_started", reason="", waited_s=round(waited_s, 3))
         elif waited_s < _NOTE_AFTER_S and self._wait is not None:
-            (logged, began), self._wait = self._wait, None
-            logged.emit("wait_ended", duration_s=round(now - began, 3))
+            wait, self._wait = self._wait, None
+            wait.events.emit("wait_ended", duration_s=round(now - wait.began, 3))
         return self._stalled_at
 
     def close(self) -> None:
@@ -61,6 +69,6 @@ class InputWatch:
 
     def _probe(self, _: Path) -> None:
         for folder in self._folders:
-            self._asked = folder
+            self._probed = folder
             with suppress(OSError):
-                probe_read(self._asked)
+                probe_read(self._probed)

@@ -40,9 +40,9 @@ _STORAGE_WAITS = re.compile(rb"nfs|rpc|fuse|request_wait_answer|folio_wait|wait_
 _GONE_S = 10.0
 """How long the kernel may take to remove a process that was killed."""
 _POLL_S = 0.005
-_HELD_UP_S = 0.5
+_STALLED_EXIT_POLL_S = 0.5
 """How often to look for an exit that waits for a file system. No pidfd signals that."""
-_TAKEN_S = 0.5
+_STATUS_TIMEOUT_S = 0.5
 """How long to wait for a status that no zombie shows."""
 
 ProcessId = tuple[int, float]
@@ -56,8 +56,8 @@ def is_alive(process: ProcessId) -> bool:
     """Return whether the process runs. A zombie or a reused pid does not count, nor one stuck in its exit."""
     pid, created = process
     try:
-        found = psutil.Process(pid)
-        if abs(found.create_time() - created) >= 1.0 or (status := found.status()) == psutil.STATUS_ZOMBIE:
+        handle = psutil.Process(pid)
+        if abs(handle.create_time() - created) >= 1.0 or (status := handle.status()) == psutil.STATUS_ZOMBIE:
             return False
     except psutil.NoSuchProcess:
         return False
@@ -137,7 +137,7 @@ class ProcessWatch:
         except OSError:
             return None
         has_status = struct.unpack_from("=Q", info, 0)[0] & _WANTS_EXIT
-        return int(struct.unpack_from("=i", info, _EXIT_OFFSET)[0]) if has_status else self._held_up_status()
+        return int(struct.unpack_from("=i", info, _EXIT_OFFSET)[0]) if has_status else self._stalled_exit_status()
 
     def _zombie_status(self) -> int | None:
         """Return the status of a process that has failed, until its parent takes it."""
@@ -148,7 +148,7 @@ class ProcessWatch:
                 return int(fields[49]) or None
         return None
 
-    def _held_up_status(self) -> int | None:
+    def _stalled_exit_status(self) -> int | None:
         """Return the status of a process whose exit waits for a file system. Its parent is told only afterwards."""
         folder = Path(f"/proc/{self.process[0]}")
         with suppress(OSError):
@@ -187,8 +187,8 @@ async def exit_status(process: ProcessId) -> int | None:
     """Wait until a process has ended, and return its wait status; None if that is lost."""
     with closing(ProcessWatch(process)) as watch:
         while not watch.ended:
-            await wait_for_exit([watch], _HELD_UP_S)
-        for _ in range(round(_TAKEN_S / _POLL_S)):
+            await wait_for_exit([watch], _STALLED_EXIT_POLL_S)
+        for _ in range(round(_STATUS_TIMEOUT_S / _POLL_S)):
             if (status := watch.status()) is not None:
                 return status
             await asyncio.sleep(_POLL_S)

@@ -61,26 +61,26 @@ class RankProcess:
     """The path that the rank passed to ``register_stack_dump``."""
 
 
-def write_stacks(folder: Path, ranks: Sequence[RankProcess], why: str, *, patience_s: float = _TIMEOUT_S) -> None:
+def write_stacks(folder: Path, ranks: Sequence[RankProcess], heading: str, *, timeout_s: float = _TIMEOUT_S) -> None:
     """Write the stacks of each rank to ``rank_<n>.txt`` in ``folder``.
 
     Args:
-        why: the first line of each file.
-        patience_s: timeout for all ranks together, and then for the disk. A stalled disk gets the files later.
+        heading: the first line of each file.
+        timeout_s: timeout for all ranks together, and then for the disk. A stalled disk gets the files later.
 
     Raises:
         OSError: it could not be written.
     """
-    asked = [_StackRequest(rank) for rank in ranks]
-    deadline = time.monotonic() + patience_s
-    while any(each.may_answer for each in asked) and time.monotonic() < deadline:
+    requests = [_StackRequest(rank) for rank in ranks]
+    deadline = time.monotonic() + timeout_s
+    while any(request.may_answer for request in requests) and time.monotonic() < deadline:
         time.sleep(_POLL_S)
     relays = []
-    for each in asked:
-        relays.append(relay := Relay(folder / f"rank_{each.rank}.txt", "new text"))
+    for request in requests:
+        relays.append(relay := Relay(folder / f"rank_{request.rank}.txt", "new text"))
         with closing(relay):
-            relay.write(f"{why}\n{each.text(patience_s)}".encode(errors="replace"))
-    deadline = time.monotonic() + patience_s
+            relay.write(f"{heading}\n{request.text(timeout_s)}".encode(errors="replace"))
+    deadline = time.monotonic() + timeout_s
     if any(relay.wait(max(0.0, deadline - time.monotonic())) and relay.has_failed for relay in relays):
         raise OSError(f"{folder} cannot be written")
 
@@ -91,13 +91,13 @@ class _StackRequest:
     def __init__(self, rank: RankProcess) -> None:
         self.rank = rank.rank
         self._process = rank.process
-        self._answer = rank.answer
-        self._began = _size(rank.answer)
+        self._dump_file = rank.answer
+        self._dump_offset = _size(rank.answer)
         self._asked_at = datetime.now().astimezone()
         # Read this first, since the signal wakes the process.
         self._kernel = KernelView.of(rank.process)
         self._blocking = _blocking_threads(rank.process[0])
-        self._was_asked = self._kernel is not None and self._kernel.handles and not self._kernel.is_stopped
+        self._was_asked = self._kernel is not None and self._kernel.has_handler and not self._kernel.is_stopped
         if self._was_asked:
             try:
                 os.kill(rank.process[0], STACK_SIGNAL)
@@ -110,18 +110,18 @@ class _StackRequest:
         if not self._was_asked or not is_alive(self._process):
             return False
         # A dump has no end marker, but the thread that writes it blocks the signal meanwhile.
-        return _size(self._answer) == self._began or _blocking_threads(self._process[0]) != self._blocking
+        return _size(self._dump_file) == self._dump_offset or _blocking_threads(self._process[0]) != self._blocking
 
-    def text(self, patience_s: float) -> str:
+    def text(self, timeout_s: float) -> str:
         """Return the text of the rank's file after the first line."""
         head = f"rank {self.rank}, process {self._process[0]}, at {self._asked_at.isoformat(timespec='milliseconds')}"
         kernel = self._kernel.text if self._kernel is not None else "The process is gone."
-        return f"{head}\n\nPython's threads\n\n{self._python(patience_s)}\n\nKernel state\n\n{kernel}\n"
+        return f"{head}\n\nPython's threads\n\n{self._python_stacks(timeout_s)}\n\nKernel state\n\n{kernel}\n"
 
-    def _python(self, patience_s: float) -> str:
-        answer = _read(self._answer)[self._began :].decode(errors="replace").strip()
-        if answer:
-            return answer
+    def _python_stacks(self, timeout_s: float) -> str:
+        dump = _read(self._dump_file)[self._dump_offset :].decode(errors="replace").strip()
+        if dump:
+            return dump
         if self._kernel is None:
             return "None: the process was gone before the stack request."
         if self._kernel.is_stopped:
@@ -129,11 +129,11 @@ class _StackRequest:
                 f"None: the process is in state {self._kernel.state}, by SIGSTOP or by a debugger. Until it is "
                 "continued it runs nothing, so it cannot dump its stacks."
             )
-        if not self._kernel.handles:
+        if not self._kernel.has_handler:
             return "None: the process has not begun to build its trainer, so it has no stack dump handler."
         if not is_alive(self._process):
             return "None: the process ended before it answered."
-        return f"None: the process did not answer within {patience_s:g} s; it may be waiting inside the kernel."
+        return f"None: the process did not answer within {timeout_s:g} s; it may be waiting inside the kernel."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -142,7 +142,7 @@ class KernelView:
 
     state: str
     """``S (sleeping)``, ``T (stopped)``, ``D (disk sleep)`` and so on."""
-    handles: bool
+    has_handler: bool
     """Whether it has a handler for ``STACK_SIGNAL``; without one, the signal would end it."""
     threads: tuple[str, ...]
     """Name, state and kernel wait channel of each thread, the main thread first."""
@@ -155,7 +155,7 @@ class KernelView:
             return None
         return cls(
             state=_field(status, "State"),
-            handles=_holds(status, "SigCgt"),
+            has_handler=_has_stack_signal(status, "SigCgt"),
             threads=tuple(_thread(task) for task in _tasks(process[0])),
         )
 
@@ -181,10 +181,10 @@ def _tasks(pid: int) -> list[Path]:
 
 def _blocking_threads(pid: int) -> set[str]:
     """Return the threads that block ``STACK_SIGNAL``, as a thread does inside the handler."""
-    return {task.name for task in _tasks(pid) if _holds(_status(task), "SigBlk")}
+    return {task.name for task in _tasks(pid) if _has_stack_signal(_status(task), "SigBlk")}
 
 
-def _holds(status: str, signals: str) -> bool:
+def _has_stack_signal(status: str, signals: str) -> bool:
     """Return whether ``STACK_SIGNAL`` is in that set of signals."""
     return bool(int(_field(status, signals) or "0", 16) >> (STACK_SIGNAL - 1) & 1)
 
@@ -192,8 +192,8 @@ def _holds(status: str, signals: str) -> bool:
 def _thread(task: Path) -> str:
     status = _status(task)
     waits_in = _read(task / "wchan").decode(errors="replace")
-    place = f", in {waits_in}" if waits_in not in ("", "0") else ""
-    return f"{_field(status, 'Name')}: {_field(status, 'State')}{place}"
+    wait_channel = f", in {waits_in}" if waits_in not in ("", "0") else ""
+    return f"{_field(status, 'Name')}: {_field(status, 'State')}{wait_channel}"
 
 
 def _status(folder: Path) -> str:
@@ -201,8 +201,8 @@ def _status(folder: Path) -> str:
 
 
 def _field(status: str, name: str) -> str:
-    found = re.search(rf"^{name}:\s*(.*)$", status, re.MULTILINE)
-    return found[1].strip() if found else ""
+    match = re.search(rf"^{name}:\s*(.*)$", status, re.MULTILINE)
+    return match[1].strip() if match else ""
 
 
 def _read(path: Path) -> bytes:

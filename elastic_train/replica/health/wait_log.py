@@ -24,7 +24,7 @@ _POLL_S = 0.5
 class _Wait:
     """One wait, and its last logged state."""
 
-    what: str
+    subject: str
     began: float
     explain: Callable[[], str] | None
     reason: str = ""
@@ -46,25 +46,25 @@ class WaitLog:
         self._watch: threading.Thread | None = None
 
     @contextmanager
-    def waiting(self, what: str) -> Iterator[None]:
-        """Wrap a wait for ``what``. A nested wait counts as part of the outer one."""
+    def waiting(self, subject: str) -> Iterator[None]:
+        """Wrap a wait for ``subject``. A nested wait counts as part of the outer one."""
         if self._wait is not None:
             yield
             return
-        self.begin(what)
+        self.begin(subject)
         try:
             yield
         finally:
             self.end()
 
-    def begin(self, what: str, explain: Callable[[], str] | None = None) -> None:
-        """Begin a wait for ``what``, unless one is in progress.
+    def begin(self, subject: str, explain: Callable[[], str] | None = None) -> None:
+        """Begin a wait for ``subject``, unless one is in progress.
 
         Args:
             explain: returns the reason. It is called once, in another thread, if the wait lasts long enough.
         """
         with self._lock:
-            self._wait = self._wait or _Wait(what=what, began=self._clock.monotonic(), explain=explain)
+            self._wait = self._wait or _Wait(subject=subject, began=self._clock.monotonic(), explain=explain)
             if self._watch is None:
                 self._watch = threading.Thread(target=self._poll_forever, name="waits", daemon=True)
                 self._watch.start()
@@ -92,7 +92,9 @@ class WaitLog:
                 if not is_new or (wait.logged_reason and now - wait.logged_at < _UPDATE_EVERY_S):
                     return
             wait.logged_at, wait.logged_reason = now, wait.reason
-            self._events.emit("wait_started", what=wait.what, reason=wait.reason, waited_s=round(now - wait.began, 3))
+            self._events.emit(
+                "wait_started", what=wait.subject, reason=wait.reason, waited_s=round(now - wait.began, 3)
+            )
 
     def end(self) -> None:
         """End the present wait, if there is one."""
@@ -100,7 +102,7 @@ class WaitLog:
             wait, self._wait = self._wait, None
             if wait is not None and wait.logged_at is not None:
                 duration_s = round(self._clock.monotonic() - wait.began, 3)
-                self._events.emit("wait_ended", what=wait.what, duration_s=duration_s)
+                self._events.emit("wait_ended", what=wait.subject, duration_s=duration_s)
 
     def _poll_forever(self) -> None:
         pause = threading.Event()
@@ -124,21 +126,21 @@ class RankMonitor(ReadMonitor):
         self._heartbeat = heartbeat
         self._events = events
         self._waits = WaitLog(events, clock)
-        self._passed: set[str] = set()
+        self._logged_skips: set[str] = set()
 
     def report_reading(self, record: str) -> None:
-        self._heartbeat.reading(record)
+        self._heartbeat.set_data_record(record)
 
     def report_skipped(self, record: str) -> None:
         # Log it once, although each epoch skips it again.
-        if record not in self._passed:
-            self._passed.add(record)
+        if record not in self._logged_skips:
+            self._logged_skips.add(record)
             self._events.emit("note", text=f"skipped {record}: two incarnations died at it")
 
     @contextmanager
     def wait_for_remote(self, source: str) -> Iterator[None]:
         # Do not blame the previous record for a hub that fails or hangs.
-        self._heartbeat.reading("")
+        self._heartbeat.set_data_record("")
         with self._heartbeat.during(Phase.DATA), self._waits.waiting(f"dataset {source}"):
             yield
 

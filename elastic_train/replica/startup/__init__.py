@@ -1,10 +1,13 @@
-"""TODO.
+"""Starts the processes of ranks, without importing torch anew for each.
 
-- ``fork_server``: imports libraries once per host and forks the ranks
+Monarch starts ``rank_process``. That process becomes the rank's proxy and asks the host's fork server for a fork. The
+fork becomes the rank's parent, and forks the rank itself.
+
+- ``procs``: the ReplicaActor's side: spawns a replica's ranks and their standbys through Monarch
+- ``rank_process``: the program that Monarch starts for a rank
 - ``rank_proxy``: represents a forked rank to Monarch
-- ``rank_process``: the main program of a rank
+- ``fork_server``: imports the libraries once per host, and forks the ranks
+- ``fork_supervisor``: starts and restarts the fork server
 - ``rank_parent``: reports how a rank ended, and ends it after its proxy
-- ``warm_start``: starts Monarch's processes where Python starts slowly
-- ``procs``: the rank processes and their standbys
-- ``fork_supervisor``: restarts the fork server
+- ``warm_start``: forks Monarch's own processes on a host where Python starts slowly
 """

@@ -47,7 +47,7 @@ def main() -> None:
     modules to import. The server exits with its parent.
     """
     _, path, parent, accelerators, *modules = sys.argv
-    signal.signal(_ORPHANED, lambda *_: _leave(Path(path).parent))
+    signal.signal(_ORPHANED, lambda *_: _remove_and_exit(Path(path).parent))
     end_with(int(parent), _ORPHANED)
     signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED)
 
@@ -74,7 +74,7 @@ def main() -> None:
 
 
 def bind_triton_to_its_llvm() -> None:
-    """Load triton so that ROCm's LLVM cannot take the place of its own, which would crash the import.
+    """Load triton so that ROCm's LLVM cannot replace its own, which would crash the import.
 
     Monarch does the same when it is imported. In a forked rank that is too late.
     """
@@ -85,7 +85,7 @@ def bind_triton_to_its_llvm() -> None:
         ctypes.CDLL(str(Path(spec.origin).parent / "_C" / "libtriton.so"), mode=os.RTLD_NOW | os.RTLD_DEEPBIND)
 
 
-def _leave(folder: Path) -> NoReturn:
+def _remove_and_exit(folder: Path) -> NoReturn:
     shutil.rmtree(folder, ignore_errors=True)
     os._exit(0)
 
@@ -101,8 +101,8 @@ def _serve(path: Path) -> socket.socket:
         while True:
             connection, _ = listener.accept()
             try:
-                if held := driver_files():
-                    reply(connection, problem=f"the fork server has opened {held[0]}, which no fork could use")
+                if open_drivers := driver_files():
+                    reply(connection, problem=f"the fork server has opened {open_drivers[0]}, which no fork could use")
                 elif os.fork() == 0:
                     return connection
             except OSError as error:

@@ -66,7 +66,7 @@ class ForkSupervisor:
         self._closed = False
         self._server: subprocess.Popen[bytes] | None = None
         # The kernel ends the server with the thread that has started it.
-        self._thread = threading.Thread(target=self._keep, name="fork server", daemon=True)
+        self._thread = threading.Thread(target=self._keep_running, name="fork server", daemon=True)
         os.environ[SERVER_VARIABLE] = str(self._socket)
 
     def __enter__(self) -> Self:
@@ -88,7 +88,7 @@ class ForkSupervisor:
         self._thread.join(_GONE_S)
         shutil.rmtree(self._folder, ignore_errors=True)
 
-    def _keep(self) -> None:
+    def _keep_running(self) -> None:
         failures = 0
         while failures < _TRIES and self._start():
             assert self._server is not None
@@ -107,7 +107,7 @@ class ForkSupervisor:
 
     def _start(self) -> bool:
         """Start the server. Return False if that fails, or after ``close``."""
-        # -P: no file in the current folder may take a library's place.
+        # -P: no file in the current folder may shadow a library.
         program = [sys.executable, "-P", "-m", "elastic_train.replica.startup.fork_server"]
         with self._lock:
             if self._closed:

@@ -42,9 +42,9 @@ def fork_rank(proxy: socket.socket) -> None:
     global _parent  # noqa: PLW0603
     parent, (ours, theirs) = os.getpid(), socket.socketpair()
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    if (rank := os.fork()) != 0:
+    if (rank_pid := os.fork()) != 0:
         theirs.close()
-        _be_parent(rank, proxy, ours)
+        _supervise(rank_pid, proxy, ours)
     ours.close()
     proxy.close()
     end_with(parent)
@@ -60,39 +60,39 @@ def show_progress() -> None:
 
 def is_orphan(timeout_s: float | None = 0.0) -> bool:
     """In a rank: return whether its proxy has ended, or ends within the timeout."""
-    waiting = select.poll()
+    poller = select.poll()
     if _parent is not None:
-        waiting.register(_parent, select.POLLIN)
-    return bool(waiting.poll(None if timeout_s is None else timeout_s * 1000))
+        poller.register(_parent, select.POLLIN)
+    return bool(poller.poll(None if timeout_s is None else timeout_s * 1000))
 
 
-def reply(proxy: socket.socket, **answer: object) -> None:
+def reply(proxy: socket.socket, **fields: object) -> None:
     """Send a line to the proxy, unless it has ended."""
     with suppress(OSError):
-        proxy.sendall(json.dumps(answer).encode() + b"\n")
+        proxy.sendall(json.dumps(fields).encode() + b"\n")
 
 
-def _be_parent(rank: int, proxy: socket.socket, child: socket.socket) -> NoReturn:
+def _supervise(rank_pid: int, proxy: socket.socket, child: socket.socket) -> NoReturn:
     ctypes.CDLL(None).prctl(_PR_SET_NAME, NAME.encode(), 0, 0, 0)
-    ended = pidfd_open(rank)
-    reply(proxy, pid=rank)
-    if ended not in readable([ended, proxy.fileno()], None):
+    pidfd = pidfd_open(rank_pid)
+    reply(proxy, pid=rank_pid)
+    if pidfd not in readable([pidfd, proxy.fileno()], None):
         child.shutdown(socket.SHUT_WR)
-        patience_s = 0.0
-        while readable([ended, child.fileno()], patience_s) == [child.fileno()] and child.recv(1 << 12):
-            patience_s = _SILENCE_S
-        os.kill(rank, signal.SIGKILL)
-    path = exit_file(rank)
+        timeout_s = 0.0
+        while readable([pidfd, child.fileno()], timeout_s) == [child.fileno()] and child.recv(1 << 12):
+            timeout_s = _SILENCE_S
+        os.kill(rank_pid, signal.SIGKILL)
+    path = exit_file(rank_pid)
     if not kernel_keeps_exit_status() and (path is None or not path.exists()):
-        readable([ended], None)
+        readable([pidfd], None)
         readable([], _ZOMBIE_S)
-    _, status = os.waitpid(rank, 0)
-    _record(path, status)
+    _, status = os.waitpid(rank_pid, 0)
+    _record_status(path, status)
     reply(proxy, status=status)
     os._exit(0)
 
 
-def _record(path: Path | None, status: int) -> None:
+def _record_status(path: Path | None, status: int) -> None:
     if path is not None:
         with suppress(OSError), path.open("r+", encoding="utf-8") as file:
             file.write(str(status))

@@ -17,8 +17,8 @@ from elastic_train.replica.startup.rank_parent import fork_rank
 from elastic_train.replica.startup.rank_proxy import (
     NOT_FORKED_VARIABLE,
     NotForked,
-    run_apart,
     run_forked,
+    run_without_server,
     server_socket,
 )
 
@@ -31,7 +31,7 @@ def main() -> None:
         except NotForked as reason:
             os.environ[NOT_FORKED_VARIABLE] = str(reason)
             sys.stderr.write(f"a rank imports its libraries by itself, which takes longer: {reason}\n")
-    run_apart(fork_rank)
+    run_without_server(fork_rank)
     run_here()
 
 

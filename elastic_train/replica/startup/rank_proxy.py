@@ -41,7 +41,7 @@ OWNERLESS_S = 5.0
 
 _IMPORT_S = 120.0
 """Timeout for the server's imports on a busy machine."""
-_ANSWER_S = 20.0
+_REPLY_TIMEOUT_S = 20.0
 _POLL_S = 0.02
 _FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _PR_SET_PDEATHSIG = 1
@@ -83,17 +83,17 @@ def run_forked(server: Path) -> NoReturn:
     connection = _connect(server)
     # Block signals until there is a rank to forward them to.
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _FORWARDED)
-    answers = connection.makefile("rb")
+    replies = connection.makefile("rb")
     try:
-        rank = _request(connection, answers, blocked)
+        rank_pidfd = _request_fork(connection, replies, blocked)
     except NotForked:
         connection.close()
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         raise
-    _stand_in_for(rank, answers)
+    _stand_in_for(rank_pidfd, replies)
 
 
-def run_apart(fork_rank: Callable[[socket.socket], None]) -> None:
+def run_without_server(fork_rank: Callable[[socket.socket], None]) -> None:
     """Fork a parent and a rank from this process, which stays as the proxy. Return only in the rank."""
     end_with(os.getppid())
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _FORWARDED)
@@ -104,54 +104,54 @@ def run_apart(fork_rank: Callable[[socket.socket], None]) -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         return
     theirs.close()
-    answers = ours.makefile("rb")
-    _stand_in_for(pidfd_open(_answer(answers)["pid"]), answers)
+    replies = ours.makefile("rb")
+    _stand_in_for(pidfd_open(_read_reply(replies)["pid"]), replies)
 
 
-def _stand_in_for(rank: int, answers: BinaryIO) -> NoReturn:
+def _stand_in_for(rank_pidfd: int, replies: BinaryIO) -> NoReturn:
     """Forward signals to the rank with this pidfd, and end as it does."""
-    _pass_signals_on(rank)
-    if _outlives_owner(rank):
-        _end_by(signal.SIGKILL)
+    _forward_signals(rank_pidfd)
+    if _outlives_owner(rank_pidfd):
+        _exit_with_status(signal.SIGKILL)
     with suppress(OSError):
-        if "status" in (end := _answer(answers)):
-            _end_by(end["status"])
+        if "status" in (end := _read_reply(replies)):
+            _exit_with_status(end["status"])
     # The rank's parent was killed, and the rank with it.
     with suppress(ProcessLookupError):
-        pidfd_send_signal(rank, signal.SIGKILL)
-    select.select([rank], [], [])
-    _end_by(signal.SIGKILL)
+        pidfd_send_signal(rank_pidfd, signal.SIGKILL)
+    select.select([rank_pidfd], [], [])
+    _exit_with_status(signal.SIGKILL)
 
 
-def _outlives_owner(rank: int) -> bool:
+def _outlives_owner(rank_pidfd: int) -> bool:
     """Wait until the rank with this pidfd ends (False), or its ReplicaActor has been dead for a while (True)."""
     if OWNER_VARIABLE not in os.environ:
         return False
     with suppress(ProcessLookupError):
-        readable([rank, pidfd_open(int(os.environ[OWNER_VARIABLE]))], None)
-    return not readable([rank], OWNERLESS_S)
+        readable([rank_pidfd, pidfd_open(int(os.environ[OWNER_VARIABLE]))], None)
+    return not readable([rank_pidfd], OWNERLESS_S)
 
 
 def readable(descriptors: Collection[int], timeout_s: float | None) -> list[int]:
     """Wait until some of the descriptors are readable or closed, and return those; none after the timeout."""
-    waiting = select.poll()
+    poller = select.poll()
     for descriptor in descriptors:
-        waiting.register(descriptor, select.POLLIN)
-    return [descriptor for descriptor, _ in waiting.poll(None if timeout_s is None else timeout_s * 1000)]
+        poller.register(descriptor, select.POLLIN)
+    return [descriptor for descriptor, _ in poller.poll(None if timeout_s is None else timeout_s * 1000)]
 
 
-def end_with(parent: int, by: int = signal.SIGKILL) -> None:
+def end_with(parent: int, death_signal: int = signal.SIGKILL) -> None:
     """Let the kernel kill this process when its parent ends.
 
     Args:
         parent: the parent's pid, read while it was alive.
-        by: the signal that this process gets.
+        death_signal: the signal that this process gets.
     """
-    if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, by, 0, 0, 0) != 0:
+    if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, death_signal, 0, 0, 0) != 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
     if os.getppid() != parent:
-        os.kill(os.getpid(), by)
+        os.kill(os.getpid(), death_signal)
 
 
 def _connect(server: Path) -> socket.socket:
@@ -159,7 +159,7 @@ def _connect(server: Path) -> socket.socket:
     deadline = time.monotonic() + _IMPORT_S
     while True:
         connection = socket.socket(socket.AF_UNIX)
-        connection.settimeout(_ANSWER_S)
+        connection.settimeout(_REPLY_TIMEOUT_S)
         try:
             connection.connect(str(server))
         except OSError as error:
@@ -173,7 +173,7 @@ def _connect(server: Path) -> socket.socket:
             return connection
 
 
-def _request(connection: socket.socket, answers: BinaryIO, blocked: Collection[int]) -> int:
+def _request_fork(connection: socket.socket, replies: BinaryIO, blocked: Collection[int]) -> int:
     """Request a fork, and return the rank's pidfd.
 
     Args:
@@ -182,17 +182,17 @@ def _request(connection: socket.socket, answers: BinaryIO, blocked: Collection[i
     try:
         socket.send_fds(connection, [b"\n"], [0, 1, 2])
         connection.sendall(json.dumps(_inherited(blocked)).encode() + b"\n")
-        answer = _answer(answers)
+        reply = _read_reply(replies)
         connection.settimeout(None)
-        if "pid" in answer:
-            return pidfd_open(answer["pid"])
+        if "pid" in reply:
+            return pidfd_open(reply["pid"])
     except TimeoutError as error:
         # A stuck server would block the next rank too. Its supervisor restarts it.
         _kill_listener(connection)
-        raise NotForked(f"the fork server did not answer within {_ANSWER_S:g} s") from error
+        raise NotForked(f"the fork server did not answer within {_REPLY_TIMEOUT_S:g} s") from error
     except OSError as error:
         raise NotForked(f"the request to the fork server failed: {error}") from error
-    raise NotForked(answer.get("problem", "the fork server ended"))
+    raise NotForked(reply.get("problem", "the fork server ended"))
 
 
 def _inherited(blocked: Collection[int]) -> Mapping[str, Any]:
@@ -212,11 +212,11 @@ def _inherited(blocked: Collection[int]) -> Mapping[str, Any]:
     }
 
 
-def _answer(answers: BinaryIO) -> dict[str, Any]:
+def _read_reply(replies: BinaryIO) -> dict[str, Any]:
     """Read the next reply; empty at the end of the stream."""
-    line = answers.readline()
-    answer: dict[str, Any] = json.loads(line) if line.endswith(b"\n") else {}
-    return answer
+    line = replies.readline()
+    reply: dict[str, Any] = json.loads(line) if line.endswith(b"\n") else {}
+    return reply
 
 
 def _kill_listener(connection: socket.socket) -> None:
@@ -228,18 +228,18 @@ def _kill_listener(connection: socket.socket) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
-def _pass_signals_on(process: int) -> None:
-    def pass_on(number: int, frame: FrameType | None) -> None:
+def _forward_signals(pidfd: int) -> None:
+    def forward(number: int, frame: FrameType | None) -> None:
         with suppress(ProcessLookupError):
-            pidfd_send_signal(process, number)
+            pidfd_send_signal(pidfd, number)
 
     for number in _FORWARDED:
-        signal.signal(number, pass_on)
+        signal.signal(number, forward)
     # The worker on a remote host blocks SIGTERM, and its children inherit the mask.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _FORWARDED)
 
 
-def _end_by(status: int) -> NoReturn:
+def _exit_with_status(status: int) -> NoReturn:
     """Exit with the code or signal of a wait status."""
     if os.WIFSIGNALED(status):
         number = os.WTERMSIG(status)

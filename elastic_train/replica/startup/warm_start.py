@@ -53,7 +53,7 @@ def bootstrap_command(module: str, *, python: str = "", warm: bool) -> Any:
     if warm:
         command.program, command.args = "/bin/sh", ["-c", _STAND_IN, module, python or command.program]
     else:
-        # -P: no file in the current folder may take a library's place.
+        # -P: no file in the current folder may shadow a library.
         command.program, command.args = python or command.program, ["-P", "-m", module]
     return command
 
@@ -77,12 +77,12 @@ def serving_if_slow() -> Iterator[None]:
         yield
         return
     _read_monarch()
-    folder, ended = Path(tempfile.mkdtemp(prefix="elastic_train-")), pidfd_open(os.getpid())
+    folder, owner_pidfd = Path(tempfile.mkdtemp(prefix="elastic_train-")), pidfd_open(os.getpid())
     for name in ("requests", "never"):
         os.mkfifo(folder / name, 0o600)
     if (pid := os.fork()) == 0:
-        _exit_after(partial(_serve, folder, ended))
-    os.close(ended)
+        _exit_after(partial(_serve, folder, owner_pidfd))
+    os.close(owner_pidfd)
     server = psutil.Process(pid)
     (folder / "server").symlink_to(f"/proc/{pid}/exe")
     (folder / "owner").symlink_to(str(os.getpid()))
@@ -109,8 +109,8 @@ def _exit_after(work: Callable[[], object]) -> NoReturn:
     os._exit(0)
 
 
-def _serve(folder: Path, ended: int) -> None:
-    """Fork a process for each request, until the pidfd ``ended`` is readable."""
+def _serve(folder: Path, owner_pidfd: int) -> None:
+    """Fork a process for each request, until the pidfd ``owner_pidfd`` is readable."""
     # Ctrl-C is meant for the controller, and a worker's stdin and stdout for its link.
     os.setpgid(0, 0)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
@@ -118,14 +118,14 @@ def _serve(folder: Path, ended: int) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     requests = os.open(folder / "requests", os.O_RDWR)
-    while ended not in select.select([requests, ended], [], [])[0]:
+    while owner_pidfd not in select.select([requests, owner_pidfd], [], [])[0]:
         # Each request is one short write, and the pipe holds no more than this read takes.
         for line in os.read(requests, 1 << 16).decode().splitlines():
             stand_in, module = line.split()
             try:
                 if os.fork() == 0:
                     os.close(requests)
-                    _exit_after(partial(_start, int(stand_in), module, ended))
+                    _exit_after(partial(_start, int(stand_in), module, owner_pidfd))
             except OSError:
                 # There may be memory again for the next request.
                 with suppress(ProcessLookupError):
@@ -140,10 +140,10 @@ def _read_monarch() -> None:
     os.waitpid(reader, 0)
 
 
-def _start(stand_in: int, module: str, ended: int) -> None:
+def _start(stand_in: int, module: str, owner_pidfd: int) -> None:
     """Run the module as the stand-in would have, and end each with the other, and both with the owner."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    waiting, parent = pidfd_open(stand_in), os.getpid()
+    stand_in_pidfd, parent = pidfd_open(stand_in), os.getpid()
     if (child := os.fork()) == 0:
         end_with(parent)
         inherited = psutil.Process(stand_in).environ()
@@ -152,8 +152,8 @@ def _start(stand_in: int, module: str, ended: int) -> None:
         sys.orig_argv[1:], sys.argv[:] = ["-P", "-m", module], [module]
         runpy.run_module(module, run_name="__main__", alter_sys=True)
         return
-    if {waiting, ended} & set(select.select([waiting, ended, pidfd_open(child)], [], [])[0]):
+    if {stand_in_pidfd, owner_pidfd} & set(select.select([stand_in_pidfd, owner_pidfd, pidfd_open(child)], [], [])[0]):
         os.kill(child, signal.SIGKILL)
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     with suppress(ProcessLookupError):
-        pidfd_send_signal(waiting, signal.SIGKILL if code < 0 else signal.SIGUSR2 if code else signal.SIGUSR1)
+        pidfd_send_signal(stand_in_pidfd, signal.SIGKILL if code < 0 else signal.SIGUSR2 if code else signal.SIGUSR1)

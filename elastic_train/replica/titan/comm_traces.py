@@ -20,12 +20,12 @@ def defer_traces_folder(config: Trainer.Config) -> Trainer.Config:
     comm = config.comm
     if comm.trace_buf_size > 0:
         folder = Path(config.dump_folder, comm.save_traces_folder).absolute()
-        threading.Thread(target=_make, args=(folder,), name="comm traces", daemon=True).start()
+        threading.Thread(target=_make_folder, args=(folder,), name="comm traces", daemon=True).start()
         prefix = f"{folder.relative_to('/')}/{comm.save_traces_file_prefix}"
         config.comm = replace(comm, save_traces_folder="/", save_traces_file_prefix=prefix)
     return config
 
 
-def _make(folder: Path) -> None:
+def _make_folder(folder: Path) -> None:
     with suppress(OSError):
         folder.mkdir(parents=True, exist_ok=True)

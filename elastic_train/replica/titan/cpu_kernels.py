@@ -1,4 +1,4 @@
-"""Attention and experts that train on a CPU in float32, in the place of torchtitan's kernels for accelerators.
+"""Attention and experts that train on a CPU in float32, instead of torchtitan's kernels for accelerators.
 
 Flex attention has no backward on a CPU, and varlen attention no kernel. torchtitan's experts always compute in
 bfloat16, which is slow there. The parameters and their names stay the same.
@@ -37,10 +37,12 @@ def use_cpu_kernels(model: Any) -> None:
             attention.inner_attention = ScaledDotProductAttention.Config()
         if layer.moe is not None:
             routed = layer.moe.routed_experts
-            theirs = routed.inner_experts
-            ours = LoopedGptOssExperts if isinstance(theirs, GptOssGroupedExperts.Config) else LoopedExperts
-            fields = {field.name: getattr(theirs, field.name) for field in dataclasses.fields(theirs)}
-            routed.inner_experts = ours.Config(**fields)
+            titan_config = routed.inner_experts
+            experts_class = (
+                LoopedGptOssExperts if isinstance(titan_config, GptOssGroupedExperts.Config) else LoopedExperts
+            )
+            fields = {field.name: getattr(titan_config, field.name) for field in dataclasses.fields(titan_config)}
+            routed.inner_experts = experts_class.Config(**fields)
 
 
 class SinkAttention(Module):

@@ -39,7 +39,9 @@ def family_spec(shape: Shape) -> ModelSpec:
     return replace(registry("debugmodel"), flavor=flavor, model=model)
 
 
-def _around(layers: list[Any], shape: Shape, *, embedding: Initialisers, output: Initialisers) -> dict[str, Any]:
+def _decoder_fields(
+    layers: list[Any], shape: Shape, *, embedding: Initialisers, output: Initialisers
+) -> dict[str, Any]:
     """Return the fields of a decoder's config."""
     return {
         "dim": shape.dim,
@@ -86,7 +88,7 @@ def _llama3(shape: Shape) -> Any:
             for projection in (layer.attention.wo, layer.feed_forward.w2, layer.feed_forward.w3):
                 projection.param_init = linear
     _draw_fused_as(linear, layers)
-    return llama3.Llama3Model.Config(**_around(layers, shape, embedding=llama3._EMBEDDING_INIT, output=output))
+    return llama3.Llama3Model.Config(**_decoder_fields(layers, shape, embedding=llama3._EMBEDDING_INIT, output=output))
 
 
 def _draw_fused_as(linear: Initialisers, layers: list[Any]) -> None:
@@ -128,7 +130,9 @@ def _qwen3(shape: Shape) -> Any:
     else:
         layers = qwen3._build_qwen3_layers(hidden_dim=shape.hidden, **sizes, **attention)
     _draw_fused_as(qwen3._LINEAR_INIT, layers)
-    return qwen3.Qwen3Model.Config(**_around(layers, shape, embedding=qwen3._EMBEDDING_INIT, output=qwen3._LINEAR_INIT))
+    return qwen3.Qwen3Model.Config(
+        **_decoder_fields(layers, shape, embedding=qwen3._EMBEDDING_INIT, output=qwen3._LINEAR_INIT)
+    )
 
 
 def _deepseek_v3(shape: Shape) -> Any:
@@ -162,7 +166,7 @@ def _deepseek_v3(shape: Shape) -> Any:
         for layer in layers[shape.dense_layers :]:
             layer.moe.shared_experts = None
     embedding, output = deepseek_v3._EMBEDDING_INIT, deepseek_v3._output_linear_init(shape.dim)
-    return deepseek_v3.DeepSeekV3Model.Config(**_around(layers, shape, embedding=embedding, output=output))
+    return deepseek_v3.DeepSeekV3Model.Config(**_decoder_fields(layers, shape, embedding=embedding, output=output))
 
 
 class SharedBiasLinear(ScaledBiasRowwiseLinear):
@@ -211,7 +215,7 @@ def _gpt_oss(shape: Shape) -> Any:
         )
         layer.moe.router.route_norm = shape.route_norm
     embedding, output = gpt_oss._EMBEDDING_INIT, gpt_oss._output_linear_init(shape.dim)
-    return gpt_oss.GptOssModel.Config(**_around(layers, shape, embedding=embedding, output=output))
+    return gpt_oss.GptOssModel.Config(**_decoder_fields(layers, shape, embedding=embedding, output=output))
 
 
 _FAMILIES: dict[Family, tuple[Callable[[str], ModelSpec], Callable[[Shape], Any]]] = {

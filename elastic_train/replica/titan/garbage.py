@@ -7,7 +7,7 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 from torchtitan.tools.utils import GarbageCollection
 
 _FULL_EVERY = 20
-"""Of torchtitan's collections. A full one also visits the model, and without a fork server all libraries."""
+"""Counted in torchtitan's collections. A full one also visits the model, and without a fork server all libraries."""
 
 
 class GarbageCollector:

@@ -18,8 +18,10 @@ class LRSchedule(LRSchedulersContainer):
         """Names the rate in TensorBoard and at Weights & Biases."""
 
         def build(self, *, optimizers: OptimizersContainer, training_steps: int) -> LRSchedule:
-            theirs = LRSchedulersContainer.Config.build(self, optimizers=optimizers, training_steps=training_steps)
-            factor, end = next(iter(theirs)).lr_lambdas[0], self.total_steps or training_steps
+            titan_schedulers = LRSchedulersContainer.Config.build(
+                self, optimizers=optimizers, training_steps=training_steps
+            )
+            factor, end = next(iter(titan_schedulers)).lr_lambdas[0], self.total_steps or training_steps
             # Beyond its end torchtitan's rate turns negative, rises again, or fails an assertion.
             schedule = LRSchedule(optimizers, lambda step: factor(min(step, end)))
             schedule.metric = f"lr/{self.optimizer_name}"

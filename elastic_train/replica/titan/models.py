@@ -102,7 +102,7 @@ def draw_by_position(model: nn.Module, seed: int) -> None:
     Raises:
         TypeError: an initialiser is not one that torchtitan's language models use.
     """
-    _set_initialisers(model, lambda name, initialiser: _by_place(initialiser, seed, name))
+    _set_initialisers(model, lambda name, initialiser: _positional_initialiser(initialiser, seed, name))
 
 
 def leave_unset(model: nn.Module) -> None:
@@ -129,7 +129,7 @@ def routing_evenly(parts: Sequence[nn.Module]) -> Iterator[None]:
                 weight = module.weight if isinstance(module, nn.Embedding) else module.gate.weight
                 # Scores of about 1: larger ones would saturate and tie.
                 distribution = Normal(mean=0.0, std=weight.shape[1] ** -0.5)
-                _fill_by_place(distribution, (0, xxhash.xxh3_64_intdigest(path.encode())), weight)
+                _fill_by_position(distribution, (0, xxhash.xxh3_64_intdigest(path.encode())), weight)
     yield
     for part in parts:
         for parameter in part.parameters():
@@ -183,7 +183,7 @@ def _set_initialisers(model: nn.Module, replace: Callable[[str, Initialiser], In
             }
 
 
-def _by_place(initialiser: Initialiser, seed: int, name: str) -> Initialiser:
+def _positional_initialiser(initialiser: Initialiser, seed: int, name: str) -> Initialiser:
     if initialiser in _CONSTANT:
         return initialiser
     settings = {key: value.default for key, value in inspect.signature(initialiser).parameters.items()}
@@ -193,11 +193,11 @@ def _by_place(initialiser: Initialiser, seed: int, name: str) -> Initialiser:
         case nn.init.trunc_normal_:
             distribution = Normal(mean=settings["mean"], std=settings["std"], low=settings["a"], high=settings["b"])
         case _:
-            raise TypeError(f"{name} has an initialiser that cannot be drawn by place: {initialiser}")
-    return partial(_fill_by_place, distribution, (seed, xxhash.xxh3_64_intdigest(name.encode())))
+            raise TypeError(f"{name} has an initialiser that cannot be drawn by position: {initialiser}")
+    return partial(_fill_by_position, distribution, (seed, xxhash.xxh3_64_intdigest(name.encode())))
 
 
-def _fill_by_place(distribution: Normal, key: tuple[int, int], parameter: torch.Tensor) -> None:
+def _fill_by_position(distribution: Normal, key: tuple[int, int], parameter: torch.Tensor) -> None:
     size, offset = tuple(parameter.shape), (0,) * parameter.dim()
     if isinstance(parameter, DTensor):
         size, offset = compute_local_shape_and_global_offset(

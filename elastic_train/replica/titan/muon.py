@@ -75,23 +75,23 @@ class Muon(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         for group in self.param_groups:
-            kept = 1 - group["lr"] * group["weight_decay"]
-            for fusion, named in self._batches(group):
-                parameters = [parameter for _, parameter in named]
-                generators = [self._begin_step(name, parameter) for name, parameter in named]
+            decay_factor = 1 - group["lr"] * group["weight_decay"]
+            for fusion, named_parameters in self._batches(group):
+                parameters = [parameter for _, parameter in named_parameters]
+                generators = [self._begin_step(name, parameter) for name, parameter in named_parameters]
                 first = parameters[0]
-                stack = torch.stack(list(map(self._direction, parameters, generators)))
+                stack = torch.stack(list(map(self._advance_momentum, parameters, generators)))
                 # With CPU offloading the parameters are on the host, and their mesh is that of the accelerators.
                 device = first.device_mesh.device_type if isinstance(first, DTensor) else first.device
                 updates = _orthogonalize_shards(stack.flatten(0, -3).to(device), first, fusion).reshape(stack.shape)
-                rate = group["lr"] * _size(first.shape, fusion)
+                rate = group["lr"] * _update_scale(first.shape, fusion)
                 for parameter, update, generator in zip(parameters, updates, generators, strict=True):
-                    for weights, change in _changing(parameter, update.to(local(parameter).device), generator):
-                        weights.mul_(kept).add_(change, alpha=-rate)
+                    for weights, change in _mutable_pieces(parameter, update.to(local(parameter).device), generator):
+                        weights.mul_(decay_factor).add_(change, alpha=-rate)
 
     def largest_step(self) -> float:
         """Return about the most that a step moves one number, in learning rates: an orthogonal matrix may hold a 1."""
-        return max(_size(parameter.shape, (1,)) for group in self.param_groups for parameter in group["params"])
+        return max(_update_scale(parameter.shape, (1,)) for group in self.param_groups for parameter in group["params"])
 
     def _batches(self, group: dict[str, Any]) -> Iterator[tuple[Fusion, list[tuple[str, torch.Tensor]]]]:
         """Yield parameters that are alike, with a matrix for each rank if there are enough. All ranks get the same."""
@@ -100,10 +100,10 @@ class Muon(torch.optim.Optimizer):
             if parameter.grad is not None:
                 layout = (parameter.device_mesh, parameter.placements) if isinstance(parameter, DTensor) else None
                 alike[self._fusions.get(name, (1,)), parameter.shape, layout].append((name, parameter))
-        for (fusion, shape, layout), named in alike.items():
+        for (fusion, shape, layout), named_parameters in alike.items():
             count = layout[0].size() if layout and len(shape) == 2 else 1
-            for start in range(0, len(named), count):
-                yield fusion, named[start : start + count]
+            for start in range(0, len(named_parameters), count):
+                yield fusion, named_parameters[start : start + count]
 
     def _begin_step(self, name: str, parameter: torch.Tensor) -> torch.Generator | None:
         """Count a step of the parameter. Return the random numbers of its rounding, if that is stochastic."""
@@ -114,23 +114,23 @@ class Muon(torch.optim.Optimizer):
         seed = self._rounding_seed
         return None if seed is None else generator_for(parameter, seed, name, int(state["step"]))
 
-    def _direction(self, parameter: torch.Tensor, generator: torch.Generator | None) -> torch.Tensor:
+    def _advance_momentum(self, parameter: torch.Tensor, generator: torch.Generator | None) -> torch.Tensor:
         """Add the gradient to the momentum. Return this rank's shard of Nesterov's direction, in bfloat16."""
         assert parameter.grad is not None
         gradient, momentum = local(parameter.grad), local(self.state[parameter]["momentum_buffer"])
-        for average, newest in _changing(momentum, gradient, generator):
+        for average, newest in _mutable_pieces(momentum, gradient, generator):
             average.lerp_(newest, 1 - _MOMENTUM)
         return gradient.lerp(momentum, _MOMENTUM).bfloat16()
 
 
-def _changing(
+def _mutable_pieces(
     changed: torch.Tensor, read: torch.Tensor, generator: torch.Generator | None
 ) -> Iterable[list[torch.Tensor]]:
     """Return both shards for the caller to change the first: themselves, or with a generator their float32 pieces."""
     return [[local(changed), read]] if generator is None else in_float32([changed], read, generator)
 
 
-def _size(shape: Sequence[int], fusion: Fusion, part: int = 0) -> float:
+def _update_scale(shape: Sequence[int], fusion: Fusion, part: int = 0) -> float:
     """Return the factor that gives the orthogonal update of one fused projection the size of AdamW's."""
     return _ADAMW_RMS * math.sqrt(max(shape[-2] // sum(fusion) * fusion[part], shape[-1]))
 
@@ -148,15 +148,15 @@ def _orthogonalize_shards(stack: torch.Tensor, like: torch.Tensor, fusion: Fusio
         return _orthogonalize_fused(stack, fusion)
     mesh, dims = like.device_mesh, [_stacked_dim(like, placement) for placement in like.placements]
     ranks, dim, count = mesh.size(axis), dims[axis], len(stack)
-    onward = partial(_orthogonalize_shards, like=like, fusion=fusion, axis=axis + 1)
+    along_next_axis = partial(_orthogonalize_shards, like=like, fusion=fusion, axis=axis + 1)
     # Ranks that split the experts among them have different matrices already.
     if ranks == 1 or dim == 0 or count == 0:
-        return onward(stack)
-    group, each = mesh.get_group(axis), math.ceil(count / ranks)
+        return along_next_axis(stack)
+    group, per_rank = mesh.get_group(axis), math.ceil(count / ranks)
     if dim is None:
-        own = onward(_padded(stack, 0, each * ranks).chunk(ranks)[mesh.get_local_rank(axis)])
-        gathered = own.new_empty(each * ranks, *own.shape[1:])
-        dist.all_gather(list(gathered.chunk(ranks)), own.contiguous(), group)
+        local_updates = along_next_axis(_padded(stack, 0, per_rank * ranks).chunk(ranks)[mesh.get_local_rank(axis)])
+        gathered = local_updates.new_empty(per_rank * ranks, *local_updates.shape[1:])
+        dist.all_gather(list(gathered.chunk(ranks)), local_updates.contiguous(), group)
         return gathered[:count]
     # FSDP, the earlier axis, has split the part that tensor parallelism left. Its last shards may be short.
     length = like.size(dim - 3)
@@ -164,9 +164,9 @@ def _orthogonalize_shards(stack: torch.Tensor, like: torch.Tensor, fusion: Fusio
         if dims[later] == dim:
             length = Shard.local_shard_size_and_offset(length, mesh.size(later), mesh.get_local_rank(later))[0]
     longest = math.ceil(length / ranks)
-    parts = torch.cat(_traded(_padded(_padded(stack, 0, each * ranks), dim, longest), group).chunk(ranks), dim)
-    parts = onward(parts.narrow(dim, 0, length))
-    shards = _traded(torch.cat(_padded(parts, dim, longest * ranks).chunk(ranks, dim)), group)
+    parts = torch.cat(_all_to_all(_padded(_padded(stack, 0, per_rank * ranks), dim, longest), group).chunk(ranks), dim)
+    parts = along_next_axis(parts.narrow(dim, 0, length))
+    shards = _all_to_all(torch.cat(_padded(parts, dim, longest * ranks).chunk(ranks, dim)), group)
     return shards[:count].narrow(dim, 0, stack.size(dim))
 
 
@@ -181,7 +181,7 @@ def _padded(tensor: torch.Tensor, dim: int, length: int) -> torch.Tensor:
     return torch.cat([tensor, tensor.new_zeros(missing)], dim) if missing[dim] else tensor
 
 
-def _traded(tensor: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor:
+def _all_to_all(tensor: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor:
     """Send an equal part of the first dimension to each rank, and return what they sent."""
     received = tensor.new_empty(tensor.shape)
     dist.all_to_all_single(received, tensor.contiguous(), group=group)
@@ -194,7 +194,7 @@ def _orthogonalize_fused(matrices: torch.Tensor, fusion: Fusion) -> torch.Tensor
     result = torch.empty_like(turns)
     for part, stop in enumerate(accumulate(fusion)):
         rows = slice(stop - fusion[part], stop)
-        relative = _size(matrices.shape, fusion, part) / _size(matrices.shape, fusion)
+        relative = _update_scale(matrices.shape, fusion, part) / _update_scale(matrices.shape, fusion)
         projection = turns[:, :, rows]
         result[:, :, rows] = orthogonalize(projection.flatten(1, 2)).reshape(projection.shape) * relative
     return result.flatten(1, 2)

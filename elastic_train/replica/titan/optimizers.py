@@ -43,9 +43,9 @@ class InnerOptimizers(OptimizersContainer):
 
 def _optimizers(config: InnerOptimizers.Config, part: nn.Module) -> Iterator[torch.optim.Optimizer]:
     settings = config.settings
-    named = {canonical_fqn(name): parameter for name, parameter in part.named_parameters()}
-    matrices = {name: p for name, p in named.items() if settings.name == "Muon" and _is_hidden_matrix(name, p)}
-    if others := {name: p for name, p in named.items() if name not in matrices}:
+    parameters = {canonical_fqn(name): parameter for name, parameter in part.named_parameters()}
+    matrices = {name: p for name, p in parameters.items() if settings.name == "Muon" and _is_hidden_matrix(name, p)}
+    if others := {name: p for name, p in parameters.items() if name not in matrices}:
         yield _adam(config, others)
     if matrices:
         yield Muon(
@@ -57,15 +57,15 @@ def _optimizers(config: InnerOptimizers.Config, part: nn.Module) -> Iterator[tor
         )
 
 
-def _adam(config: InnerOptimizers.Config, named: Parameters) -> torch.optim.Optimizer:
+def _adam(config: InnerOptimizers.Config, parameters: Parameters) -> torch.optim.Optimizer:
     settings = config.settings
     # An output layer that is tied to the embedding has the embedding's name.
     decaying = {
         name: p
-        for name, p in named.items()
+        for name, p in parameters.items()
         if settings.decay_norms_and_embeddings or name == "lm_head.weight" or _is_hidden_matrix(name, p)
     }
-    exempt = {name: p for name, p in named.items() if name not in decaying}
+    exempt = {name: p for name, p in parameters.items() if name not in decaying}
     groups = [group for group in (_group(decaying), _group(exempt) | {"weight_decay": 0.0}) if group["params"]]
     options: dict[str, Any] = {
         "lr": settings.lr,
@@ -81,9 +81,9 @@ def _adam(config: InnerOptimizers.Config, named: Parameters) -> torch.optim.Opti
     return (torch.optim.AdamW if is_decoupled else torch.optim.Adam)(groups, **options)
 
 
-def _group(named: Parameters) -> dict[str, Any]:
+def _group(parameters: Parameters) -> dict[str, Any]:
     """Checkpoints store the moments under these names, so they load into any grouping."""
-    return {"params": list(named.values()), "param_names": list(named)}
+    return {"params": list(parameters.values()), "param_names": list(parameters)}
 
 
 def _is_hidden_matrix(name: str, parameter: nn.Parameter) -> bool:

@@ -31,10 +31,10 @@ def prepare_pipeline(config: RunConfig) -> None:
 
 @functools.cache
 def _accept_microbatches() -> None:
-    kinds: tuple[Any, ...] = (schedules.PipelineScheduleSingle, schedules.PipelineScheduleMulti)
-    for kind in kinds:
-        if "arg_mbs" not in inspect.signature(kind.step).parameters:
-            kind.step = _takes_microbatches(kind.step)
+    schedule_classes: tuple[Any, ...] = (schedules.PipelineScheduleSingle, schedules.PipelineScheduleMulti)
+    for schedule_class in schedule_classes:
+        if "arg_mbs" not in inspect.signature(schedule_class.step).parameters:
+            schedule_class.step = _takes_microbatches(schedule_class.step)
 
 
 @functools.cache
@@ -64,9 +64,11 @@ def _takes_microbatches(step: Callable[..., Any]) -> Callable[..., Any]:
             return step(
                 schedule, *args, losses=losses, return_outputs=return_outputs, loss_kwargs=loss_kwargs, **kwargs
             )
-        for own in [schedule._stage] if isinstance(schedule, schedules.PipelineScheduleSingle) else schedule._stages:
-            own.has_backward = schedule._has_backward
-            own.clear_runtime_states()
+        for local_stage in (
+            [schedule._stage] if isinstance(schedule, schedules.PipelineScheduleSingle) else schedule._stages
+        ):
+            local_stage.has_backward = schedule._has_backward
+            local_stage.clear_runtime_states()
         schedule._step_microbatches(arg_mbs, kwarg_mbs, target_mbs, losses, return_outputs, loss_kwargs=loss_kwargs)
         return None
 
@@ -77,8 +79,8 @@ def _only_with_backward(pass_on: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a method that passes gradients between local stages, to skip it in evaluations, which have none."""
 
     @functools.wraps(pass_on)
-    def passed_on(own: Any, *args: Any) -> Any:
-        return pass_on(own, *args) if own.has_backward else None
+    def passed_on(local_stage: Any, *args: Any) -> Any:
+        return pass_on(local_stage, *args) if local_stage.has_backward else None
 
     return passed_on
 
@@ -90,10 +92,10 @@ def _check_schedule_file(config: RunConfig) -> None:
         with path.open(newline="", encoding="utf-8-sig") as file:
             rows = list(csv.reader(file))
         actions = {rank: [schedules._Action.from_str(cell) for cell in row] for rank, row in enumerate(rows)}
-        places = schedules._validate_schedule(actions, ranks, stages, count)
-        strays = [number for number, rank in places.items() if rank != number % ranks]
-        if strays:
-            raise ValueError(f"stage {strays[0]} belongs on rank {strays[0] % ranks}")
+        stage_ranks = schedules._validate_schedule(actions, ranks, stages, count)
+        misplaced = [number for number, rank in stage_ranks.items() if rank != number % ranks]
+        if misplaced:
+            raise ValueError(f"stage {misplaced[0]} belongs on rank {misplaced[0] % ranks}")
     except (OSError, ValueError, KeyError, AssertionError, RuntimeError) as error:
         raise ConfigError(
             f'parallelism.pipeline_parallel_schedule_csv = "{path}" has no schedule for {count} microbatches in '

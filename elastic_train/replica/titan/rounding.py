@@ -35,8 +35,8 @@ def generator_for(parameter: torch.Tensor, *key: object) -> torch.Generator:
     """Return random numbers for this rank's shard. Ranks with copies of it get the same, so the copies stay equal."""
     shard: list[int] = []
     if isinstance(parameter, DTensor):
-        places = zip(parameter.device_mesh.get_coordinate() or (), parameter.placements, strict=True)
-        shard = [place for place, placement in places if not placement.is_replicate()]
+        coordinates = zip(parameter.device_mesh.get_coordinate() or (), parameter.placements, strict=True)
+        shard = [coordinate for coordinate, placement in coordinates if not placement.is_replicate()]
     seed = xxhash.xxh3_64_intdigest(repr((key, shard)).encode())
     return torch.Generator(local(parameter).device).manual_seed(seed)
 
@@ -83,12 +83,12 @@ class RoundingAdam(torch.optim.Optimizer):
         if not state:
             state["step"] = torch.zeros((), dtype=torch.float32)
             state["exp_avg"], state["exp_avg_sq"] = torch.zeros_like(parameter), torch.zeros_like(parameter)
-        done = int(state["step"])
-        generator = generator_for(parameter, self._seed, name, done)
+        step = int(state["step"])
+        generator = generator_for(parameter, self._seed, name, step)
         changed = (parameter, state["exp_avg"], state["exp_avg_sq"])
         for weights, first, second, gradients in in_float32(changed, gradient, generator):
             counter = torch.full(
-                (), done, dtype=torch.float32, device=weights.device if self._kernel["fused"] else "cpu"
+                (), step, dtype=torch.float32, device=weights.device if self._kernel["fused"] else "cpu"
             )
             adam(
                 [weights], [gradients], [first], [second], [], [counter],

@@ -76,8 +76,8 @@ class StepMetrics(MetricsProcessor):
             settings["pp_schedule"] = "ZBVZeroBubble"
         without_wandb = copy.copy(config)
         without_wandb.enable_wandb = False
-        make = functools.partial(super()._build_metric_logger, config=without_wandb, **settings)
-        self._log = BackgroundLog(make if config.enable_tensorboard else None, self._write_note)
+        make_logger = functools.partial(super()._build_metric_logger, config=without_wandb, **settings)
+        self._log = BackgroundLog(make_logger if config.enable_tensorboard else None, self._write_note)
         device = detect()
         accelerator = None if device.kind == "cpu" else device.module.mem_get_info
         self._resources = ResourceMeter(Path(settings["dump_folder"]), SystemClock(), accelerator)
@@ -142,10 +142,10 @@ class StepMetrics(MetricsProcessor):
 class BackgroundLog(BaseLogger):
     """Passes steps on to TensorBoard's logger in a thread, which makes that logger at the first step."""
 
-    def __init__(self, make: Callable[[], BaseLogger] | None, note: Callable[[str], None]) -> None:
+    def __init__(self, make_logger: Callable[[], BaseLogger] | None, note: Callable[[str], None]) -> None:
         """
         Args:
-            make: makes the logger, and a new one after each failure; None: there is none.
+            make_logger: makes the logger, and a new one after each failure; None: there is none.
             note: writes the first failure to the event log.
         """
         self.last: dict[str, Any] = {}
@@ -153,7 +153,9 @@ class BackgroundLog(BaseLogger):
         self._note = note
         self._steps: queue.SimpleQueue[tuple[dict[str, Any], int] | None] = queue.SimpleQueue()
         self._closing = threading.Event()
-        self._thread = None if make is None else threading.Thread(target=self._write, args=(make,), daemon=True)
+        self._thread = (
+            None if make_logger is None else threading.Thread(target=self._write, args=(make_logger,), daemon=True)
+        )
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
         self.last = metrics
@@ -170,20 +172,20 @@ class BackgroundLog(BaseLogger):
             self._steps.put(None)
             self._thread.join(_CLOSE_S)
 
-    def _write(self, make: Callable[[], BaseLogger]) -> None:
+    def _write(self, make_logger: Callable[[], BaseLogger]) -> None:
         target: BaseLogger | None = None
-        noted, entry = False, self._steps.get()
+        has_noted, entry = False, self._steps.get()
         while entry is not None:
             closing = self._closing.is_set()
             try:
-                target = target or make()
+                target = target or make_logger()
                 target.log(*entry)
                 entry = self._steps.get()
             except Exception as error:  # a viewer's failure must not end the training
                 logger.warning("TensorBoard's files cannot be written: %s", error)
-                if not noted:
+                if not has_noted:
                     self._note(f"TensorBoard's files cannot be written ({error}); training goes on, and it is retried")
-                    noted = True
+                    has_noted = True
                 _close(target)
                 target = None
                 if closing:

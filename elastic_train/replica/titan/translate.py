@@ -138,17 +138,17 @@ def _tokenizer(config: RunConfig, data: RunData | None) -> Path:
 
 
 def _parallelism(config: RunConfig) -> ParallelismConfig:
-    ours = config.parallelism
-    known = {field.name for field in dataclasses.fields(ParallelismConfig)}
-    settings = {key: value for key, value in _fields(ours).items() if key in known}
-    settings["context_parallel_load_balancer"] = ours.context_parallel_load_balancer or None
-    if ours.pipeline_parallel_degree > 1:
+    parallelism = config.parallelism
+    titan_keys = {field.name for field in dataclasses.fields(ParallelismConfig)}
+    settings = {key: value for key, value in _fields(parallelism).items() if key in titan_keys}
+    settings["context_parallel_load_balancer"] = parallelism.context_parallel_load_balancer or None
+    if parallelism.pipeline_parallel_degree > 1:
         from elastic_train.replica.titan.pipelines import prepare_pipeline
 
         prepare_pipeline(config)
         # torchtitan looks for some schedules by their exact names.
         settings["pipeline_parallel_schedule"] = schedule_name(config)
-        if ours.module_fqns_per_model_part is not None:
+        if parallelism.module_fqns_per_model_part is not None:
             settings["module_fqns_per_model_part"] = stages(config)
     return ParallelismConfig(**settings, spmd_backend="partial_dtensor")
 

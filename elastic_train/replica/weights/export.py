@@ -75,7 +75,7 @@ def export(run_dir: Location, out: Path, *, step: int | None = None, dtype: str 
     """
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
         raise EnvironmentProblem(f"output folder {out} is not empty: choose a new one")
-    checkpoint, passed = find_model(run_dir, step)
+    checkpoint, skip_reasons = find_model(run_dir, step)
     if not (run_dir / FOLDER).is_dir():
         raise EnvironmentProblem(f"{run_dir / FOLDER} is missing: put the run's tokenizer there")
     model = CheckpointModel(checkpoint, None if dtype is None else TORCH_DTYPE_MAP[dtype])
@@ -88,7 +88,7 @@ def export(run_dir: Location, out: Path, *, step: int | None = None, dtype: str 
         _write_json(folder / CONFIG, {**config_of(model.shape), **tokens, "torch_dtype": name})
         _write_json(folder / "generation_config.json", tokens)
     return Exported(
-        checkpoint=checkpoint, dtype=name, size=size, skip_reasons=tuple(passed), inexact=tuple(model.inexact())
+        checkpoint=checkpoint, dtype=name, size=size, skip_reasons=tuple(skip_reasons), inexact=tuple(model.inexact())
     )
 
 
@@ -101,21 +101,28 @@ def find_model(run_dir: Location, step: int | None = None) -> tuple[Checkpoint, 
     folder = run_dir.parent if isinstance(run_dir, StorePath) else _checkpoint_folder(run_dir)
     if isinstance(folder, StorePath):
         folder.require()
-    passed: list[str] = []
+    skip_reasons: list[str] = []
     if step is not None:
         try:
-            return check(checkpoint_path(folder, step)), passed
-        except CorruptCheckpoint as damaged:
-            there = ", ".join(str(found.info.step) for found in valid_checkpoints(folder, passed, full=False)) or "none"
-            raise EnvironmentProblem(f"no valid checkpoint of step {step}: {damaged}; valid steps: {there}") from None
-    found = next(valid_checkpoints(folder, passed, full=False), None)
-    if found is None:
-        why = f" ({'; '.join(passed)})" if passed else ""
+            return check(checkpoint_path(folder, step)), skip_reasons
+        except CorruptCheckpoint as error:
+            valid_steps = (
+                ", ".join(
+                    str(checkpoint.info.step) for checkpoint in valid_checkpoints(folder, skip_reasons, full=False)
+                )
+                or "none"
+            )
+            raise EnvironmentProblem(
+                f"no valid checkpoint of step {step}: {error}; valid steps: {valid_steps}"
+            ) from None
+    checkpoint = next(valid_checkpoints(folder, skip_reasons, full=False), None)
+    if checkpoint is None:
+        details = f" ({'; '.join(skip_reasons)})" if skip_reasons else ""
         raise EnvironmentProblem(
-            f"{folder} holds no valid checkpoint{why}: a run writes one at its end and, with checkpoint.enable = true, "
+            f"{folder} holds no valid checkpoint{details}: a run writes one at its end and, with checkpoint.enable = true, "
             "every checkpoint.interval steps"
         )
-    return found, passed
+    return checkpoint, skip_reasons
 
 
 class CheckpointModel:
@@ -191,12 +198,12 @@ class CheckpointModel:
 
     def _anchor_of(self, prefix: str, unit: nn.Module) -> Tensors:
         """Read the anchor through the module. The anchor has fused parameters, which ``state_dict`` splits."""
-        held = {
+        anchor = {
             name: torch.empty_like(parameter, device="cpu", requires_grad=False)
             for name, parameter in synced_tensors(unit)
         }
-        fill({f"{OUTER_ANCHOR}.{prefix}{name}": value for name, value in held.items()}, self._reader)
-        unit.load_state_dict(held, assign=True)
+        fill({f"{OUTER_ANCHOR}.{prefix}{name}": value for name, value in anchor.items()}, self._reader)
+        unit.load_state_dict(anchor, assign=True)
         state: Tensors = unit.state_dict(prefix=prefix)
         unit.to("meta")
         return state
@@ -245,12 +252,12 @@ def _on_disk(folder: Location) -> Iterator[Path]:
 def _write_weights(model: CheckpointModel, folder: Path) -> int:
     """Write files of 5 GB, split as Hugging Face does, each as soon as its tensors are read. Return the size."""
     split = split_torch_state_dict_into_shards(dict(model.layout()))
-    held: dict[str, Any] = {}
+    unwritten: dict[str, Any] = {}
     files = dict(split.filename_to_tensors)
     for part in model.parts():
-        held |= part
-        for file in [name for name, tensors in files.items() if held.keys() >= set(tensors)]:
-            save_file({name: held.pop(name) for name in files.pop(file)}, folder / file, metadata={"format": "pt"})
+        unwritten |= part
+        for file in [name for name, tensors in files.items() if unwritten.keys() >= set(tensors)]:
+            save_file({name: unwritten.pop(name) for name in files.pop(file)}, folder / file, metadata={"format": "pt"})
             # safetensors lets only its owner read it.
             (folder / file).chmod(0o644)
     if split.is_sharded:

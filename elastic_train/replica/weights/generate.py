@@ -49,7 +49,7 @@ def generate(
     except (OSError, ValueError, SafetensorError) as error:
         raise EnvironmentProblem(f"transformers cannot read the model in {folder}: {error}") from error
     set_seed(seed)
-    drawn = {"do_sample": True, "temperature": temperature, "top_k": top_k} if temperature else {"do_sample": False}
+    sampling = {"do_sample": True, "temperature": temperature, "top_k": top_k} if temperature else {"do_sample": False}
     if chat:
         inputs, stops = _as_chat(tokenizer, template, prompt, model.generation_config.eos_token_id)
     else:
@@ -61,20 +61,22 @@ def generate(
         max_new_tokens=max_new_tokens,
         pad_token_id=tokenizer.eos_token_id,
         streamer=TextStreamer(tokenizer, skip_prompt=chat, skip_special_tokens=True),
-        **drawn,
+        **sampling,
         **stops,
     )
 
 
-def _as_chat(tokenizer: Any, template: str, prompt: str, ends: int | list[int] | None) -> tuple[Any, dict[str, Any]]:
+def _as_chat(
+    tokenizer: Any, template: str, prompt: str, end_tokens: int | list[int] | None
+) -> tuple[Any, dict[str, Any]]:
     """Return the inputs for a user's message, and the arguments of ``generate`` that stop after the answer.
 
     Args:
-        ends: the model's end tokens. Those of a base model do not include the one that ends a turn.
+        end_tokens: the model's end tokens. Those of a base model do not include the one that ends a turn.
     """
-    added = {token: number for token, number in tokenizer.get_added_vocab().items() if token.strip()}
+    added_tokens = {token: number for token, number in tokenizer.get_added_vocab().items() if token.strip()}
     try:
-        ending = _turn_ending(ChatTemplate(template, tokenizer.special_tokens_map, added))
+        ending = _turn_ending(ChatTemplate(template, tokenizer.special_tokens_map, added_tokens))
         inputs = tokenizer.apply_chat_template(
             [{"role": "user", "content": prompt}],
             chat_template=template,
@@ -84,8 +86,10 @@ def _as_chat(tokenizer: Any, template: str, prompt: str, ends: int | list[int] |
         )
     except Exception as error:  # A template is a program, and may raise anything.
         raise EnvironmentProblem(f"--chat cannot use the model's template ({error}): leave out --chat") from error
-    if last := max((token for token in added if ending.endswith(token)), key=len, default=""):
-        return inputs, {"eos_token_id": [added[last], *([ends] if isinstance(ends, int) else ends or ())]}
+    if last := max((token for token in added_tokens if ending.endswith(token)), key=len, default=""):
+        return inputs, {
+            "eos_token_id": [added_tokens[last], *([end_tokens] if isinstance(end_tokens, int) else end_tokens or ())]
+        }
     start = inputs["input_ids"].shape[1]
 
     # transformers' stop_strings fails on a tokenizer that lacks some letters.

@@ -47,10 +47,12 @@ def find_initial_weights(config: RunConfig) -> tuple[RunConfig, list[str]]:
     """
     checkpoint = config.checkpoint
     # As in torchtitan, the default is the tokenizer's folder.
-    named = checkpoint.initial_load_path or (config.model.hf_assets_path if checkpoint.initial_load_in_hf else "")
-    if not named:
+    configured_path = checkpoint.initial_load_path or (
+        config.model.hf_assets_path if checkpoint.initial_load_in_hf else ""
+    )
+    if not configured_path:
         return config, []
-    folder = location(named)
+    folder = location(configured_path)
     if isinstance(folder, StorePath):
         folder.require()
     else:
@@ -60,7 +62,7 @@ def find_initial_weights(config: RunConfig) -> tuple[RunConfig, list[str]]:
         remarks = _check(folder, shape_of(config.model), in_hf=checkpoint.initial_load_in_hf)
     except (IncompatibleWeights, CorruptCheckpoint) as problem:
         raise EnvironmentProblem(f"the run cannot begin from checkpoint.initial_load_path: {problem}") from problem
-    begins = dataclasses.replace(checkpoint, initial_load_path=str(folder))
+    resolved = dataclasses.replace(checkpoint, initial_load_path=str(folder))
     notes = [f"the run begins from the weights in {folder}"]
     if remarks:
         notes.append(f"those weights were made for a slightly different model: {'; '.join(remarks)}")
@@ -69,15 +71,15 @@ def find_initial_weights(config: RunConfig) -> tuple[RunConfig, list[str]]:
             f"those weights were trained with {folder / _TOKENIZER}, but the run has another tokenizer: set "
             f'model.hf_assets_path = "{folder}", unless that is intended'
         )
-    return dataclasses.replace(config, checkpoint=begins), notes
+    return dataclasses.replace(config, checkpoint=resolved), notes
 
 
 def _has_another_tokenizer(folder: Path, config: RunConfig) -> bool:
-    theirs = folder / _TOKENIZER
-    if not theirs.is_file():
+    weights_tokenizer = folder / _TOKENIZER
+    if not weights_tokenizer.is_file():
         return False
-    ours = tokenizer_folder(config.model.hf_assets_path) / _TOKENIZER
-    return not ours.is_file() or cleaned_text(ours) != cleaned_text(theirs)
+    run_tokenizer = tokenizer_folder(config.model.hf_assets_path) / _TOKENIZER
+    return not run_tokenizer.is_file() or cleaned_text(run_tokenizer) != cleaned_text(weights_tokenizer)
 
 
 def _check(folder: Location, shape: Shape, *, in_hf: bool) -> list[str]:
@@ -100,12 +102,12 @@ def _check(folder: Location, shape: Shape, *, in_hf: bool) -> list[str]:
         )
     # On a store, a write that never ended has all files but the manifest. torchtitan's have the plain index.
     if (folder / MANIFEST).is_file() or not (folder / TORCH_INDEX).is_file():
-        was = shape_in(check(folder).info.origin)
+        stored_shape = shape_in(check(folder).info.origin)
         _refuse(
             (
-                f"model.{key} is {getattr(was, field)!r} there and {getattr(shape, field)!r} here"
+                f"model.{key} is {getattr(stored_shape, field)!r} there and {getattr(shape, field)!r} here"
                 for key, field in {"name": "family", **SIZE_KEYS}.items()
-                if key not in _FREE_KEYS and getattr(was, field) != getattr(shape, field)
+                if key not in _FREE_KEYS and getattr(stored_shape, field) != getattr(shape, field)
             ),
             f"{folder} is of another model than the run's",
         )
@@ -125,41 +127,41 @@ def check_folder(folder: Path, shape: Shape) -> list[str]:
     if not files:
         raise IncompatibleWeights(f"{folder} has no {WEIGHTS} file")
     config = _read_json(folder / CONFIG)
-    another = f"{folder} is of another model than the run's"
+    other_model = f"{folder} is of another model than the run's"
     quantized = f"{folder} is quantized, and only {', '.join(_TYPES)} can be read"
     if config.get("quantization_config"):
         raise IncompatibleWeights(f"{quantized}: its {CONFIG} has a quantization_config")
-    _refuse(contradictions(config, shape), another)
+    _refuse(contradictions(config, shape), other_model)
     missing = {*_read_json(folder / INDEX).get("weight_map", {}).values()} - {file.name for file in files}
     _refuse(missing, f"{folder} lacks files that its index names")
-    there: dict[str, tuple[tuple[int, ...], str]] = {}
+    tensors: dict[str, tuple[tuple[int, ...], str]] = {}
     for file in files:
-        there |= _tensors_in(file)
+        tensors |= _tensors_in(file)
     _refuse(
-        (f"{name} is {kind}" for name, (_, kind) in there.items() if kind not in _TYPES and ".layers." in name),
+        (f"{name} is {kind}" for name, (_, kind) in tensors.items() if kind not in _TYPES and ".layers." in name),
         quantized,
     )
     embedding = (shape.vocabulary, shape.dim)
-    wanted = {
+    expected = {
         "model.embed_tokens.weight": embedding,
         **{f"model.layers.{number}.input_layernorm.weight": (shape.dim,) for number in range(shape.layers)},
         "model.norm.weight": (shape.dim,),
         **({} if shape.is_tied else {"lm_head.weight": embedding}),
     }
-    _refuse((name for name in wanted if name not in there), f"{folder} lacks weights of the run's model")
+    _refuse((name for name in expected if name not in tensors), f"{folder} lacks weights of the run's model")
     _refuse(
-        (f"{name} is {there[name][0]} and not {size}" for name, size in wanted.items() if there[name][0] != size),
-        another,
+        (f"{name} is {tensors[name][0]} and not {size}" for name, size in expected.items() if tensors[name][0] != size),
+        other_model,
     )
     return list(minor_differences(config, shape)) if config else []
 
 
-def _refuse(reasons: Iterable[str], meaning: str) -> None:
+def _refuse(reasons: Iterable[str], summary: str) -> None:
     """Raise ``IncompatibleWeights`` with the first of ``reasons``, if there are any."""
-    found = sorted(reasons)
-    if found:
-        more = f", and {len(found) - 1} more" if len(found) > 1 else ""
-        raise IncompatibleWeights(f"{meaning}: {found[0]}{more}")
+    ordered = sorted(reasons)
+    if ordered:
+        more = f", and {len(ordered) - 1} more" if len(ordered) > 1 else ""
+        raise IncompatibleWeights(f"{summary}: {ordered[0]}{more}")
 
 
 def _read_json(path: Path) -> dict[str, Any]:

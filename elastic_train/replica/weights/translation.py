@@ -33,21 +33,21 @@ class Translation:
         self._is_tied = adapter.model_config.enable_weight_tying
         if isinstance(adapter, GptOssStateDictAdapter):
             adapter.from_hf_map = {
-                theirs: ours for theirs, ours in adapter.from_hf_map.items() if ".experts." not in theirs
+                hf_name: titan_name for hf_name, titan_name in adapter.from_hf_map.items() if ".experts." not in hf_name
             } | {
-                f"model.layers.{{}}.mlp.experts.{theirs}": f"layers.{{}}.moe.routed_experts.inner_experts.{ours}"
-                for theirs, ours in _GPT_OSS_EXPERTS.items()
+                f"model.layers.{{}}.mlp.experts.{hf_name}": f"layers.{{}}.moe.routed_experts.inner_experts.{titan_name}"
+                for hf_name, titan_name in _GPT_OSS_EXPERTS.items()
             }
 
     def to_hf(self, state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Return a state dict, or a part of one, as Hugging Face's files have it."""
-        once = {name: value for name, value in state.items() if not (self._is_tied and name == _HEAD)}
-        return _transposed(self._adapter.to_hf(once))
+        untied = {name: value for name, value in state.items() if not (self._is_tied and name == _HEAD)}
+        return _transposed(self._adapter.to_hf(untied))
 
     def from_hf(self, state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """The inverse of :meth:`to_hf`."""
-        ours: dict[str, torch.Tensor] = self._adapter.from_hf(_transposed(state))
-        return ours
+        titan_state: dict[str, torch.Tensor] = self._adapter.from_hf(_transposed(state))
+        return titan_state
 
 
 def _transposed(state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:

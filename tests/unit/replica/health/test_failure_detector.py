@@ -165,7 +165,7 @@ def test_a_rank_that_runs_no_python_hangs(incarnation: Incarnation) -> None:
 def test_the_record_is_that_of_the_rank_that_failed_or_of_any_that_was_reading(incarnation: Incarnation) -> None:
     for rank, record in ((2, ""), (3, "a.jsonl, record 17")):
         heartbeat = Heartbeat(heartbeat_path(incarnation.run_dir, 1, 0, rank))
-        heartbeat.reading(record)
+        heartbeat.set_data_record(record)
         heartbeat.close()
     detector = FailureDetector(incarnation)
     assert [detector.data_record(rank) for rank in (2, 3, None)] == ["", "a.jsonl, record 17", "a.jsonl, record 17"]

@@ -248,7 +248,7 @@ def test_a_file_that_is_not_whole_yet_is_no_heartbeat(path: Path) -> None:
 
 @pytest.mark.parametrize("record", ["a.jsonl, record 17", "a\udcff.txt, record 1", "ü" * 2080, ""])
 def test_the_record_that_a_killed_rank_was_reading_is_known(path: Path, record: str) -> None:
-    reads = f"heartbeat.reading('another, record 1'); heartbeat.reading({record!a}); os.kill(os.getpid(), 9)"
+    reads = f"heartbeat.set_data_record('another, record 1'); heartbeat.set_data_record({record!a}); os.kill(os.getpid(), 9)"
     with running(PROGRAM, path, "STEP", f"import os; {reads}") as rank:
         assert rank.wait() == -signal.SIGKILL
 
@@ -258,9 +258,9 @@ def test_the_record_that_a_killed_rank_was_reading_is_known(path: Path, record: 
 def test_half_of_a_name_and_one_that_does_not_fit_are_no_record(path: Path) -> None:
     heartbeat = Heartbeat(path)
     try:
-        heartbeat.reading("a.jsonl, record 17")
+        heartbeat.set_data_record("a.jsonl, record 17")
         whole = path.read_bytes()
-        heartbeat.reading("b" * 5000)
+        heartbeat.set_data_record("b" * 5000)
         assert HeartbeatReader(path).data_record() == ""
     finally:
         heartbeat.close()

@@ -85,9 +85,9 @@ class Replica:
         self.processes[rank].send_signal(signal.SIGSTOP)
         wait_until(lambda: psutil.Process(self.processes[rank].pid).status() == psutil.STATUS_STOPPED)
 
-    def write(self, patience_s: float = LONG_S) -> list[str]:
+    def write(self, timeout_s: float = LONG_S) -> list[str]:
         """What the files say, by rank."""
-        write_stacks(self.folder, self.ranks, "replica 0 failed: hang", patience_s=patience_s)
+        write_stacks(self.folder, self.ranks, "replica 0 failed: hang", timeout_s=timeout_s)
         return [(self.folder / f"rank_{each.rank}.txt").read_text() for each in self.ranks]
 
 
@@ -144,7 +144,7 @@ def test_a_process_that_is_gone_causes_no_wait(replica: Replica) -> None:
     process.kill()
     wait_until(lambda: psutil.Process(process.pid).status() == psutil.STATUS_ZOMBIE)
 
-    texts = replica.write(patience_s=3600.0)
+    texts = replica.write(timeout_s=3600.0)
 
     assert " in waits\n" in texts[0]
     assert "None: the process was gone before the stack request." in texts[1]
@@ -162,7 +162,7 @@ def test_a_process_that_ends_in_between_causes_no_wait(replica: Replica) -> None
 
     killer = threading.Thread(target=kill_once_asked)
     killer.start()
-    (text,) = replica.write(patience_s=3600.0)
+    (text,) = replica.write(timeout_s=3600.0)
     killer.join()
 
     assert "None: the process ended before it answered." in text
@@ -171,7 +171,7 @@ def test_a_process_that_ends_in_between_causes_no_wait(replica: Replica) -> None
 def test_a_rank_that_does_not_answer_is_given_up(replica: Replica) -> None:
     process = replica.add("is_deaf")
 
-    (text,) = replica.write(patience_s=0.3)
+    (text,) = replica.write(timeout_s=0.3)
 
     assert "None: the process did not answer within 0.3 s; it may be waiting inside the kernel." in text
     assert process.poll() is None
