@@ -40,27 +40,29 @@ def bench_compile(config: str, flags: tuple[str, ...]) -> int:
     """
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        own = ("env", "-u", "TORCHINDUCTOR_CACHE_DIR", "-u", "TRITON_CACHE_DIR", f"TMPDIR={folder}")
-        with LaunchedRun(config, folder / "first", (*_FLAGS, *flags), prefix=own) as run:
-            figures = {"cold": _incarnation(run, 0)}
+        prefix = ("env", "-u", "TORCHINDUCTOR_CACHE_DIR", "-u", "TRITON_CACHE_DIR", f"TMPDIR={folder}")
+        with LaunchedRun(config, folder / "first", (*_FLAGS, *flags), prefix=prefix) as run:
+            figures = {"cold": _measure_incarnation(run, 0)}
             run.command("inject", "--replica", "0", "--rank", "0", "--kind", "kill").check_returncode()
-            figures["in_place"] = _incarnation(run, 1)
+            figures["in_place"] = _measure_incarnation(run, 1)
             _empty_default_cache(folder)
             run.command("inject", "--replica", "0", "--rank", "0", "--kind", "host").check_returncode()
-            figures["new_host"] = _incarnation(run, 2)
+            figures["new_host"] = _measure_incarnation(run, 2)
             run.command("stop").check_returncode()
             run.process.wait(_WAIT_S)
         _empty_default_cache(folder)
         archive_bytes = sum(file.stat().st_size for file in (run.run_dir / "compile_cache").iterdir())
-        with LaunchedRun(config, folder / "second", (*_FLAGS, *flags, "--resume", str(run.run_dir)), prefix=own) as run:
-            figures["resumed"] = _incarnation(run, 0)
-    for each in figures.values():
-        each["ratio"] = round(each["first_step_s"] / figures["cold"]["first_step_s"], 3)
+        with LaunchedRun(
+            config, folder / "second", (*_FLAGS, *flags, "--resume", str(run.run_dir)), prefix=prefix
+        ) as run:
+            figures["resumed"] = _measure_incarnation(run, 0)
+    for case in figures.values():
+        case["ratio"] = round(case["first_step_s"] / figures["cold"]["first_step_s"], 3)
     click.echo(json.dumps({**figures, "archive_bytes": archive_bytes}))
     return PASSED
 
 
-def _incarnation(run: LaunchedRun, number: int) -> dict[str, float]:
+def _measure_incarnation(run: LaunchedRun, number: int) -> dict[str, float]:
     """Wait until an incarnation has a checkpoint and a standby, and return its figures."""
 
     def is_own(event: Record) -> bool:

@@ -22,8 +22,8 @@ from scripts.testbed.chromium import chromium
 from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
 from scripts.testbed.long_log import LongLog
 
-_PATIENCE_MS = 300_000
-_LOOK_MS = 250
+_TIMEOUT_MS = 300_000
+_POLL_MS = 250
 
 _COUNT = click.IntRange(min=1)
 
@@ -62,26 +62,26 @@ def measure(run_dir: Path, replicas: int, events: int, updates: int) -> dict[str
     with dashboard(run_dir) as address, chromium() as browser:
         served_s = time.monotonic() - began
         page = browser.new_page(viewport={"width": 1440, "height": 900}, bypass_csp=True)
-        page.set_default_timeout(_PATIENCE_MS)
+        page.set_default_timeout(_TIMEOUT_MS)
         page.goto(address)
         _wait_for_updates(page, 1)
         first_ms = _updates(page)[0]
         page.evaluate("performance.clearMeasures('update')")
-        browsing = page.context.new_cdp_session(page)
-        browsing.send("Performance.enable", {"timeDomain": "threadTicks"})
-        computed_s = _computed_s(browsing)
+        session = page.context.new_cdp_session(page)
+        session.send("Performance.enable", {"timeDomain": "threadTicks"})
+        cpu_s = _cpu_s(session)
         for number in range(updates):
             log.interval(before + number + 1)
             log.write(run_dir)
             _wait_for_updates(page, number + 1)
-        took = _updates(page)
-        computed_s = _computed_s(browsing) - computed_s
+        durations_ms = _updates(page)
+        cpu_s = _cpu_s(session) - cpu_s
     return {
         "replicas": replicas,
         "events": events,
-        "update_median_ms": round(statistics.median(took), 1),
-        "update_worst_ms": round(max(took), 1),
-        "update_cpu_ms": round(1000 * computed_s / len(took), 1),
+        "update_median_ms": round(statistics.median(durations_ms), 1),
+        "update_worst_ms": round(max(durations_ms), 1),
+        "update_cpu_ms": round(1000 * cpu_s / len(durations_ms), 1),
         "first_ms": round(first_ms, 1),
         "ready_s": round(served_s, 1),
     }
@@ -89,19 +89,19 @@ def measure(run_dir: Path, replicas: int, events: int, updates: int) -> dict[str
 
 def _wait_for_updates(page: Page, count: int) -> None:
     # Not in each frame, as it would by default: that makes the page draw all the time.
-    page.wait_for_function(f"performance.getEntriesByName('update').length >= {count}", polling=_LOOK_MS)
+    page.wait_for_function(f"performance.getEntriesByName('update').length >= {count}", polling=_POLL_MS)
 
 
-def _computed_s(browsing: CDPSession) -> float:
+def _cpu_s(session: CDPSession) -> float:
     """Return the CPU time of the page's thread."""
-    metrics = browsing.send("Performance.getMetrics")["metrics"]
-    return float(next(each["value"] for each in metrics if each["name"] == "TaskDuration"))
+    metrics = session.send("Performance.getMetrics")["metrics"]
+    return float(next(metric["value"] for metric in metrics if metric["name"] == "TaskDuration"))
 
 
 def _updates(page: Page) -> list[float]:
-    took = page.evaluate("performance.getEntriesByName('update').map((entry) => entry.duration)")
-    assert isinstance(took, list)
-    return took
+    durations_ms = page.evaluate("performance.getEntriesByName('update').map((entry) => entry.duration)")
+    assert isinstance(durations_ms, list)
+    return durations_ms
 
 
 if __name__ == "__main__":

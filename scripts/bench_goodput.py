@@ -20,7 +20,7 @@ from scripts.benchmarks.goodput_methods import (
     STOCK_TORCHFT,
     TORCHRUN_CHECKPOINT,
     Arm,
-    started,
+    start_arm,
 )
 from scripts.benchmarks.goodput_methods import FLAGS as ARM_FLAGS
 from scripts.benchmarks.kill_schedule import Kill, schedule
@@ -152,7 +152,7 @@ def bench_goodput(
         raise click.UsageError(f"{error}: choose more --minutes or a smaller --every_s") from error
     measured: dict[str, Measured] = {}
     for arm in chosen:
-        with started(arm, targets[arm], (folder / arm).resolve(), max_restarts=2 * len(kills)) as training:
+        with start_arm(arm, targets[arm], (folder / arm).resolve(), max_restarts=2 * len(kills)) as training:
             measured[arm] = measure(training, spans, kills)
         click.echo(f"{arm}: {measured[arm]}", err=True)
     figures = {
@@ -164,7 +164,7 @@ def bench_goodput(
         "config": Path(config).name,
         "flags": list(flags),
         "note": first.note,
-        "failed": [f"{arm}: {reason}" for arm, found in measured.items() for reason in found.failed],
+        "failed": [f"{arm}: {reason}" for arm, result in measured.items() for reason in result.failed],
         "run_dir": str(folder),
     }
     if as_json:
@@ -178,33 +178,33 @@ def measure(training: Arm, spans: Spans, kills: Sequence[Kill]) -> Measured:
     """Run one arm through both periods, kill its processes on schedule, and stop it."""
     launched = time.time()
     with contextlib.suppress(TimeoutError):
-        training.process.wait_until(lambda: _ended(training) or training.first_step() is not None, _START_S)
+        training.process.wait_until(lambda: _has_ended(training) or training.first_step() is not None, _START_S)
     began = training.first_step()
     if began is None:
         return Measured(failed=(f"it did not come to its first step: {training.process.tail(1)}",))
-    dealt: list[float] = []
+    kill_times: list[float] = []
     for kill in kills:
         _wait(training, began + spans.struck + kill.after_s)
-        dealt += _deal(training, kill, began + spans.end)
+        kill_times += _kill(training, kill, began + spans.end)
     _wait(training, began + spans.end + _LATE_S)
     failed = []
-    if _ended(training):
+    if _has_ended(training):
         failed.append(
             f"it ended by itself, {time.time() - began:.0f} s after its first step: {training.process.tail(1)}"
         )
     else:
         failed += training.stop()
-    if len(dealt) < len(kills):
-        failed.append(f"only {len(dealt)} of {len(kills)} kills found their process")
+    if len(kill_times) < len(kills):
+        failed.append(f"only {len(kill_times)} of {len(kills)} kills found their process")
 
     def rate(since: float, until: float) -> float:
-        done = training.tokens(began + until, dealt) - training.tokens(began + since, dealt)
-        return round(60 * done / (until - since), 1)
+        tokens = training.tokens(began + until, kill_times) - training.tokens(began + since, kill_times)
+        return round(60 * tokens / (until - since), 1)
 
     return Measured(
         tokens_a_minute=rate(spans.struck, spans.end),
         calm_tokens_a_minute=rate(spans.calm, spans.struck),
-        kills=len(dealt),
+        kills=len(kill_times),
         resumed=training.resumed(),
         started_s=round(began - launched, 1),
         failed=tuple(failed),
@@ -216,18 +216,18 @@ def summarize(measured: Mapping[str, Measured]) -> dict[str, Any]:
     rates = {arm: measured[arm].tokens_a_minute if arm in measured else None for arm in ARMS}
     return {
         **rates,
-        "calm": {arm: found.calm_tokens_a_minute for arm, found in measured.items()},
-        "efficiency": {arm: found.efficiency for arm, found in measured.items()},
+        "calm": {arm: result.calm_tokens_a_minute for arm, result in measured.items()},
+        "efficiency": {arm: result.efficiency for arm, result in measured.items()},
         "ratios": {
             f"{ELASTIC}_to_{other}": _ratio(rates[ELASTIC], rates[other])
             for other in (STOCK_TORCHFT, TORCHRUN_CHECKPOINT)
         },
-        "arms": {arm: asdict(found) for arm, found in measured.items()},
+        "arms": {arm: asdict(result) for arm, result in measured.items()},
     }
 
 
 def _target(config: str, arm: str, kills: int, seed: int, flags: Sequence[str]) -> Target:
-    ours = [
+    fixed_flags = [
         *("--training.steps", "1000000"),
         *("--debug.seed", str(seed)),
         *("--faults.at", "[]"),
@@ -235,17 +235,17 @@ def _target(config: str, arm: str, kills: int, seed: int, flags: Sequence[str]) 
         *("--checkpoint.enable", "false"),
         *("--recovery.restarts_in_place", str(2 * kills)),
     ]
-    return make_target(config, [*flags, *ours, *ARM_FLAGS[arm]])
+    return make_target(config, [*flags, *fixed_flags, *ARM_FLAGS[arm]])
 
 
-def _deal(training: Arm, kill: Kill, until: float) -> list[float]:
+def _kill(training: Arm, kill: Kill, until: float) -> list[float]:
     """Kill the process and return the Unix time in a list, which is empty if no process appeared in time."""
-    while not _ended(training) and time.time() < until:
-        holder = training.holder(kill.replica, kill.rank)
-        if holder is not None:
+    while not _has_ended(training) and time.time() < until:
+        process = training.rank_process(kill.replica, kill.rank)
+        if process is not None:
             with contextlib.suppress(psutil.NoSuchProcess):
                 killed = time.time()
-                holder.kill()
+                process.kill()
                 return [killed]
         time.sleep(_POLL_S)
     return []
@@ -253,17 +253,17 @@ def _deal(training: Arm, kill: Kill, until: float) -> list[float]:
 
 def _wait(training: Arm, until: float) -> None:
     """Wait until the deadline or the end of the training."""
-    while not _ended(training) and (left := until - time.time()) > 0:
+    while not _has_ended(training) and (left := until - time.time()) > 0:
         time.sleep(min(left, _POLL_S))
 
 
-def _ended(training: Arm) -> bool:
+def _has_ended(training: Arm) -> bool:
     return training.process.process.poll() is not None
 
 
-def _ratio(one: float | None, other: float | None) -> float | None:
+def _ratio(dividend: float | None, divisor: float | None) -> float | None:
     """Return the ratio, or None if the divisor is not positive."""
-    return round(one / other, 4) if one is not None and other is not None and other > 0 else None
+    return round(dividend / divisor, 4) if dividend is not None and divisor is not None and divisor > 0 else None
 
 
 def _show(figures: Mapping[str, Any]) -> None:

@@ -21,7 +21,7 @@ from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.namespaces import HostNetwork, NoNamespaces, command_in, host_network
 
 _WAIT_S = 600.0
-_SETTLE_S = 3.0
+_BEFORE_KILL_S = 3.0
 """Before a kill. Both replicas publish a snapshot and compute a step meanwhile. The rest of that step is sleep."""
 _DONOR, _JOINER = 0, 1
 _RUN = (
@@ -70,27 +70,27 @@ def bench_join(layers: int, mbit: int, interval_s: float, rounds: int, flags: tu
             for host in range(2):
                 network.slow_down(host, mbit)
 
-            def launch(name: str, *own: str) -> LaunchedRun:
-                words = [*_RUN, "--model.n_layers", str(layers), *own, *_scheduler(network), *flags]
+            def launch(name: str, *case_flags: str) -> LaunchedRun:
+                words = [*_RUN, "--model.n_layers", str(layers), *case_flags, *_scheduler(network), *flags]
                 prefix = command_in(network.middle.name)
                 return LaunchedRun("llama3_tiny.toml", Path(folder) / name, words, prefix=prefix)
 
             with launch("serial", *_SERIAL) as run:
-                returns = {"serial": [_return(run, 1)]}
+                returns = {"serial": [_measure_return(run, 1)]}
             with launch("overlapped", "--debug.min_step_s", str(interval_s)) as run:
-                returns |= _overlapped(run, interval_s, rounds)
+                returns |= _measure_overlapped(run, interval_s, rounds)
     except NoNamespaces as error:
         raise click.ClickException(str(error)) from error
     medians: dict[str, dict[str, Any]] = {
-        kind: {name: round(statistics.median(each[name] for each in own), 2) for name in own[0]}
-        for kind, own in returns.items()
+        kind: {name: round(statistics.median(sample[name] for sample in samples), 2) for name in samples[0]}
+        for kind, samples in returns.items()
     }
     fetch_s = round(medians["serial"]["return_s"] - medians["serial"]["built_s"], 2)
     build_s = medians["in_memory"]["built_s"]
     for kind, figures in medians.items():
         figures["ratio"] = round(figures["return_s"] / max(fetch_s, build_s), 2)
-        figures["ratios"] = [round(each["return_s"] / max(fetch_s, build_s), 2) for each in returns[kind]]
-    medians["overtaken"]["commits_s"] = [round(each["commit_s"], 2) for each in returns["overtaken"]]
+        figures["ratios"] = [round(sample["return_s"] / max(fetch_s, build_s), 2) for sample in returns[kind]]
+    medians["overtaken"]["commits_s"] = [round(sample["commit_s"], 2) for sample in returns["overtaken"]]
     click.echo(json.dumps({"mbit": mbit, "fetch_s": fetch_s, "build_s": build_s, **medians}))
     return PASSED
 
@@ -108,21 +108,21 @@ def _scheduler(network: HostNetwork) -> tuple[str, ...]:
     )
 
 
-def _overlapped(run: LaunchedRun, interval_s: float, rounds: int) -> dict[str, list[dict[str, float]]]:
+def _measure_overlapped(run: LaunchedRun, interval_s: float, rounds: int) -> dict[str, list[dict[str, float]]]:
     """Measure one return of each kind in each interval."""
     returns: dict[str, list[dict[str, float]]] = {"in_memory": [], "no_state": [], "overtaken": []}
     commit = _await(run, "sync_committed", replica=_DONOR)
     for number in range(rounds):
         for kind in ("no_state", "in_memory"):
-            time.sleep(_SETTLE_S)
-            returns[kind].append(_return(run, _kill(run, with_memory=kind == "no_state")))
-        lead_s = min(each["built_s"] for each in returns["in_memory"]) * (number + 0.5) / rounds
+            time.sleep(_BEFORE_KILL_S)
+            returns[kind].append(_measure_return(run, _kill(run, with_memory=kind == "no_state")))
+        lead_s = min(sample["built_s"] for sample in returns["in_memory"]) * (number + 0.5) / rounds
         left_s = commit["t"] + interval_s - lead_s - time.time()
-        if returns["in_memory"][-1]["gb"] or left_s < _SETTLE_S:
+        if returns["in_memory"][-1]["gb"] or left_s < _BEFORE_KILL_S:
             raise click.ClickException(f"the returns took too long, raise --interval_s: {returns}")
         time.sleep(left_s)
         incarnation = _kill(run, with_memory=False)
-        overtaken = _return(run, incarnation)
+        overtaken = _measure_return(run, incarnation)
         if _await(run, "heal_finished", replica=_JOINER, incarnation=incarnation)["outer_step"] == commit["outer_step"]:
             raise click.ClickException("the donor has committed only after the build: raise --layers")
         commit = _await(run, "sync_committed", replica=_DONOR, outer_step=commit["outer_step"] + 1)
@@ -131,7 +131,7 @@ def _overlapped(run: LaunchedRun, interval_s: float, rounds: int) -> dict[str, l
     return returns
 
 
-def _return(run: LaunchedRun, incarnation: int) -> dict[str, float]:
+def _measure_return(run: LaunchedRun, incarnation: int) -> dict[str, float]:
     began, built, healed = (
         _await(run, name, replica=_JOINER, incarnation=incarnation)
         for name in ("procs_started", "heal_started", "heal_finished")

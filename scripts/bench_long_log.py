@@ -49,7 +49,7 @@ def bench(replicas: int, days: tuple[float, ...], keep: Path | None, as_json: bo
     with tempfile.TemporaryDirectory() as folder:
         measured = [measure((keep or Path(folder)) / f"{length:g}-days", replicas, length) for length in days]
     for name in measured[0]:
-        click.echo(f"{name:28}" + "".join(f"{each[name]:>12}" for each in measured))
+        click.echo(f"{name:28}" + "".join(f"{figures[name]:>12}" for figures in measured))
     if as_json:
         click.echo(json.dumps({"logs": measured}))
     return PASSED
@@ -67,38 +67,44 @@ def measure(run_dir: Path, replicas: int, days: float) -> Figures:
     renewed = max(1, intervals - RECORDS // (3 * replicas))
     log.extend(run_dir, range(1, renewed + 1))
     figures: Figures = {"days": days, "replicas": replicas}
-    figures |= _apart("first_status", _status, run_dir) | _apart("first_dashboard", _history, run_dir)
+    figures |= _measure_in_subprocess("first_status", _show_status, run_dir) | _measure_in_subprocess(
+        "first_dashboard", _read_history, run_dir
+    )
     log.extend(run_dir, range(renewed + 1, intervals + 1))
     figures["log_mb"] = _mb(sum(path.stat().st_size for path in run_dir.glob("*.jsonl")))
     saved = {path: path.read_bytes() for path in run_dir.glob("cache/*")}
     figures["cache_mb"] = _mb(sum(map(len, saved.values())))
     readers: dict[str, Callable[..., Figures | None]] = {
         "resume": _resume,
-        "status": _status,
-        "dashboard": _dashboard,
-        "report": _report,
-        "renewal": _renewal,
+        "status": _show_status,
+        "dashboard": _measure_dashboard,
+        "report": _write_report,
+        "renewal": _renew_cache,
     }
     for name, reader in readers.items():
-        figures |= _apart(name, reader, run_dir, log)
+        figures |= _measure_in_subprocess(name, reader, run_dir, log)
         # A reader renews them, and the next would have less to read.
         for path, content in saved.items():
             path.write_bytes(content)
-    return figures | _apart("", _state, run_dir) | _apart("", _updates, run_dir, log)
+    return (
+        figures
+        | _measure_in_subprocess("", _measure_state, run_dir)
+        | _measure_in_subprocess("", _measure_updates, run_dir, log)
+    )
 
 
-def _apart(name: str, work: Callable[..., Figures | None], *arguments: object) -> Figures:
+def _measure_in_subprocess(name: str, work: Callable[..., Figures | None], *arguments: object) -> Figures:
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-        return pool.submit(_timed, name, work, *arguments).result()
+        return pool.submit(_measure_call, name, work, *arguments).result()
 
 
-def _timed(name: str, work: Callable[..., Figures | None], *arguments: object) -> Figures:
+def _measure_call(name: str, work: Callable[..., Figures | None], *arguments: object) -> Figures:
     """Return the figures of `work`, or else what it took, with its imports."""
     began = time.monotonic()
     with redirect_stdout(StringIO()):
         figures = work(*arguments) or {}
-    own = {"s": round(time.monotonic() - began, 2), "mb": _peak_mb("self")}
-    return {f"{name}_{unit}": value for unit, value in (own | figures).items()} if name else figures
+    cost = {"s": round(time.monotonic() - began, 2), "mb": _peak_mb("self")}
+    return {f"{name}_{unit}": value for unit, value in (cost | figures).items()} if name else figures
 
 
 def _peak_mb(process: int | str) -> float:
@@ -110,13 +116,13 @@ def _mb(size: int) -> float:
     return round(size / 1e6, 1)
 
 
-def _status(run_dir: Path, *_: object) -> None:
+def _show_status(run_dir: Path, *_: object) -> None:
     from elastic_train.observe import status
 
     status.show(run_dir)
 
 
-def _history(run_dir: Path) -> None:
+def _read_history(run_dir: Path) -> None:
     from elastic_train.observe.history import RunHistory
 
     RunHistory.of(run_dir)
@@ -135,7 +141,7 @@ def _resume(run_dir: Path, log: LongLog) -> Figures:
     return {"s": round(time.monotonic() - began, 2), "mb": round(_peak_mb("self") - before_mb, 1)}
 
 
-def _dashboard(run_dir: Path, _: LongLog) -> Figures:
+def _measure_dashboard(run_dir: Path, _: LongLog) -> Figures:
     """Measure from the start of the server until it has answered with all that a page gets, and with its metrics."""
     import psutil
 
@@ -151,19 +157,19 @@ def _dashboard(run_dir: Path, _: LongLog) -> Figures:
         return {"s": round(time.monotonic() - began, 2), "mb": _peak_mb(server.pid)}
 
 
-def _report(run_dir: Path, _: LongLog) -> None:
+def _write_report(run_dir: Path, _: LongLog) -> None:
     from elastic_train.observe.report import page
 
     page.report([run_dir])
 
 
-def _renewal(run_dir: Path, _: LongLog) -> None:
+def _renew_cache(run_dir: Path, _: LongLog) -> None:
     from elastic_train.observe.cache_keeper import renew
 
     renew(run_dir)
 
 
-def _state(run_dir: Path) -> Figures:
+def _measure_state(run_dir: Path) -> Figures:
     """Return the size of what is kept from the log. The controller has two run states, the dashboard a history."""
     from elastic_train.observe.history import RunHistory
     from elastic_train.observe.status import read_run_state
@@ -178,7 +184,7 @@ def _state(run_dir: Path) -> Figures:
     return figures
 
 
-def _updates(run_dir: Path, log: LongLog) -> Figures:
+def _measure_updates(run_dir: Path, log: LongLog) -> Figures:
     """Return the processor time of the dashboard's server for one more outer step."""
     from elastic_train.clock import SystemClock
     from elastic_train.observe.dashboard.page_state import PageState

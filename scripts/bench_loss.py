@@ -155,8 +155,8 @@ def _show(figures: Mapping[str, Any]) -> None:
     )
     for name in ("", "held-out loss", "change %", "training loss", "change %", "bytes a sync", "failures"):
         table.add_column(name, justify="right" if name else "left")
-    for arm, row in figures["arms"].items():
-        table.add_row(arm, *(str(row[key]) for key in _SHOWN))
+    for arm, result in figures["arms"].items():
+        table.add_row(arm, *(str(result[key]) for key in _SHOWN))
     show_table(table)
     for reason in figures["failed"]:
         click.echo(f"not to be trusted: {reason}")

@@ -85,19 +85,19 @@ def bench_memory(
 
     Exit code 0: the goal is met; 1: it is not shown, or a run failed; 2: wrong use; 130: interrupted.
     """
-    month, found, failed = Month(**rates), {}, []
+    month, growth, failed = Month(**rates), {}, []
     with ExitStack() as stack:
         folder = (keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))).absolute()
         folder.mkdir(parents=True, exist_ok=True)
         for name in dict.fromkeys(loads or LOADS):
             try:
-                found[name] = measure(LOADS[name], seconds, folder / name, flags)
+                growth[name] = measure(LOADS[name], seconds, folder / name, flags)
             except TimeoutError as error:
                 failed.append(f"the run of {name}")
                 click.echo(f"{name}: {error}", err=True)
             else:
-                click.echo(_table(name, found[name]), err=as_json)
-    figures = {"month": asdict(month), "loads": found, **judge(found, month)}
+                click.echo(_table(name, growth[name]), err=as_json)
+    figures = {"month": asdict(month), "loads": growth, **judge(growth, month)}
     figures["missed"] += failed
     sums = ", ".join(f"{role} {mean} ± {error}" for role, (mean, error) in figures["month_mb"].items())
     click.echo(json.dumps(figures) if as_json else f"month_mb: {sums}; missed: {figures['missed'] or 'nothing'}")
@@ -109,24 +109,24 @@ def judge(loads: Mapping[str, Mapping[str, Any]], month: Month) -> dict[str, Any
     parts: dict[str, list[tuple[float, float]]] = defaultdict(list)
     missed = []
     for name, roles in loads.items():
-        for role, found in roles.items():
-            (mean, error), scale = found["allocated"], month.repetitions(name, role) / 1e6
+        for role, slopes in roles.items():
+            (mean, error), scale = slopes["allocated"], month.repetitions(name, role) / 1e6
             # What shrinks under one load makes up for no leak under another.
             parts[role.removeprefix(STRUCK)].append((max(0.0, mean) * scale, error * scale))
         expected = [role for role in _JUDGED if role in (LOADS[name].roles or _JUDGED)]
         missed += [f"samples of the {role} under {name}" for role in expected if role not in roles]
     sums = {
-        role: (round(sum(mean for mean, _ in each), 1), round(math.hypot(*(error for _, error in each)), 1))
-        for role, each in parts.items()
+        role: (round(sum(mean for mean, _ in terms), 1), round(math.hypot(*(error for _, error in terms)), 1))
+        for role, terms in parts.items()
     }
     return {"month_mb": sums, "missed": missed + [role for role in _JUDGED if sum(sums.get(role, ())) >= _MOST_MB]}
 
 
 def _table(load: str, roles: Mapping[str, Any]) -> str:
     lines = [f"{load:24}{'count':>8}" + "".join(f"{figure:>22}" for figure in FIGURES)]
-    for role, found in sorted(roles.items()):
-        slopes = (f"{mean:.4g} ± {error:.2g}" for mean, error in map(found.get, FIGURES))
-        lines.append(f"  {role:22}{found['count']:8}" + "".join(f"{slope:>22}" for slope in slopes))
+    for role, slopes in sorted(roles.items()):
+        cells = (f"{mean:.4g} ± {error:.2g}" for mean, error in map(slopes.get, FIGURES))
+        lines.append(f"  {role:22}{slopes['count']:8}" + "".join(f"{slope:>22}" for slope in cells))
     return "\n".join(lines)
 
 

@@ -92,8 +92,8 @@ def bench_next_group(
         with ExitStack() as stack:
             folder, site = (Path(stack.enter_context(tempfile.TemporaryDirectory())) for _ in range(2))
             prefix = slow_setup.prefix(site, setup_s, nccl=backend == "nccl")
-            own = ["--diloco.prepare_groups", json.dumps(name == "prepared")]
-            run = stack.enter_context(LaunchedRun(config, folder / "run", [*words, *own], prefix=prefix))
+            arm_flags = ["--diloco.prepare_groups", json.dumps(name == "prepared")]
+            run = stack.enter_context(LaunchedRun(config, folder / "run", [*words, *arm_flags], prefix=prefix))
             kills = _disturb(run, leads)
             figures[name] = figures_of(run.events(), kills)
     click.echo(json.dumps(figures, indent=None if as_json else 2))
@@ -102,23 +102,23 @@ def bench_next_group(
 
 def _disturb(run: LaunchedRun, leads: Sequence[float]) -> list[Kill]:
     """Kill a replica for each lead. An undisturbed interval comes before each, and tells when the next sync is."""
-    kills, last = [], _next_sync_of_all(run, 0)
+    kills, last = [], _await_sync_of_all(run, 0)
     for number, lead_s in enumerate(leads):
-        before, slot = _next_sync_of_all(run, last["outer_step"]), number % _REPLICAS
+        before, slot = _await_sync_of_all(run, last["outer_step"]), number % _REPLICAS
         arrival = 2 * before["t"] - last["t"] - before["wait_s"] - before["reduce_s"]
         time.sleep(max(0.0, arrival - lead_s - time.time()))
         victim = process_of_rank(run.events(), slot, 0)
         assert victim is not None
         psutil.Process(victim[0]).kill()
-        last = _next_sync_of_all(run, before["outer_step"])
+        last = _await_sync_of_all(run, before["outer_step"])
         kills.append(
             Kill(slot=slot, lead_s=lead_s, outer_steps=range(before["outer_step"] + 1, last["outer_step"] + 1))
         )
-    _next_sync_of_all(run, last["outer_step"])
+    _await_sync_of_all(run, last["outer_step"])
     return kills
 
 
-def _next_sync_of_all(run: LaunchedRun, after: int) -> Record:
+def _await_sync_of_all(run: LaunchedRun, after: int) -> Record:
     return run.wait_for_event(
         "sync_committed", _WAIT_S, lambda event: event["outer_step"] > after and len(event["participants"]) == _REPLICAS
     )
@@ -129,21 +129,23 @@ def figures_of(events: Sequence[Record], kills: Sequence[Kill]) -> dict[str, Any
     commits = [event for event in events if event["event"] == "sync_committed"]
 
     def last_arrival(outer_step: int, victim: int | None = None) -> tuple[float, list[int]]:
-        own = (each for each in commits if each["outer_step"] == outer_step and each["replica"] != victim)
-        return min((each["wait_s"] + each["reduce_s"], each["participants"]) for each in own)
+        survivor_commits = (
+            commit for commit in commits if commit["outer_step"] == outer_step and commit["replica"] != victim
+        )
+        return min((commit["wait_s"] + commit["reduce_s"], commit["participants"]) for commit in survivor_commits)
 
     # The first sync sets up a group too.
-    calm = {each["outer_step"] for each in commits}.difference([1], *(kill.outer_steps for kill in kills))
+    calm = {commit["outer_step"] for commit in commits}.difference([1], *(kill.outer_steps for kill in kills))
     usual_s = statistics.median(last_arrival(outer_step)[0] for outer_step in calm)
-    told: list[dict[str, Any]] = []
+    kill_figures: list[dict[str, Any]] = []
     for kill in kills:
         syncs = [last_arrival(outer_step, kill.slot) for outer_step in kill.outer_steps]
         extras = [{"participants": slots, "extra_s": round(seconds - usual_s, 3)} for seconds, slots in syncs]
-        told.append({"replica": kill.slot, "lead_s": kill.lead_s, "syncs": extras})
+        kill_figures.append({"replica": kill.slot, "lead_s": kill.lead_s, "syncs": extras})
     return {
         "undisturbed_s": round(usual_s, 3),
-        "kills": told,
-        "most_extra_s": max(sync["extra_s"] for kill in told for sync in kill["syncs"]),
+        "kills": kill_figures,
+        "most_extra_s": max(sync["extra_s"] for kill in kill_figures for sync in kill["syncs"]),
         "retries": sum(event["event"] == "sync_retried" for event in events),
     }
 

@@ -104,7 +104,7 @@ def bench_overhead(config: str, sync_every: int, batch: int, rounds: int, as_jso
                     for replica in running:
                         replica.send("stretch", arm)
                     answers = [replica.answer() for replica in running]
-                    seconds[arm] = statistics.mean(whole for whole, _ in answers)
+                    seconds[arm] = statistics.mean(total_s for total_s, _ in answers)
                     syncs[arm] = statistics.mean(sync for _, sync in answers)
                 if number >= 0:
                     measured.append(Round(**seconds, elastic_sync=syncs[ELASTIC], stock_sync=syncs[STOCK]))

@@ -105,7 +105,7 @@ def bench_quality(
     as worse in the search, and gets no figure.
     """
     results.parent.mkdir(parents=True, exist_ok=True)
-    kept = Results(results)
+    stored = Results(results)
 
     dataset = write_files(results.parent / f"bench_quality_{files}", is_sorted=files == "sorted") if files else None
 
@@ -113,10 +113,10 @@ def bench_quality(
         if dataset is not None:
             data = (("training.dataset", str(dataset)), ("training.shuffle_seed", str(trial.seed)))
             trial = replace(trial, overrides=(*trial.overrides, *data))
-        found = kept.loss(trial, run=not known)
+        final_loss = stored.loss(trial, run=not known)
         if not known:
-            click.echo(f"{trial}: {found}", err=True)
-        return found
+            click.echo(f"{trial}: {final_loss}", err=True)
+        return final_loss
 
     rows = []
     try:
@@ -161,26 +161,26 @@ def cell(
             "common": figures,
             "best": None if best is None else _figures(replace(common, rate=best), seeds, loss),
         }
-    for row, at, other in product(rows.values(), ("common", "best"), (DATA_PARALLEL, AVERAGING)):
-        if row[at] is not None:
-            row[at][f"above_{other}_pct"] = _percent_above(row[at], rows.get(other, {}).get(at))
+    for row, rate_kind, other in product(rows.values(), ("common", "best"), (DATA_PARALLEL, AVERAGING)):
+        if row[rate_kind] is not None:
+            row[rate_kind][f"above_{other}_pct"] = _percent_above(row[rate_kind], rows.get(other, {}).get(rate_kind))
     return list(rows.values())
 
 
 def best_rate(trial: Trial, loss: Loss) -> float | None:
     """Return a rate whose double and half both end at a higher loss; None if none is found."""
     for _ in range(_DOUBLINGS + 1):
-        here = loss(trial)
+        current_loss = loss(trial)
         for factor in (2, 0.5):
             neighbour = replace(trial, rate=trial.rate * factor)
             try:
-                there = loss(neighbour)
+                neighbour_loss = loss(neighbour)
             except TrialDiverged as error:
                 click.echo(f"counted as worse: {error}", err=True)
                 continue
-            if here is None or there is None:
+            if current_loss is None or neighbour_loss is None:
                 return None
-            if there < here:
+            if neighbour_loss < current_loss:
                 trial = neighbour
                 break
         else:
@@ -190,7 +190,7 @@ def best_rate(trial: Trial, loss: Loss) -> float | None:
 
 def _figures(trial: Trial, seeds: Sequence[int], loss: Loss) -> dict[str, Any] | None:
     try:
-        losses = {seed: found for seed in seeds if (found := loss(replace(trial, seed=seed))) is not None}
+        losses = {seed: final_loss for seed in seeds if (final_loss := loss(replace(trial, seed=seed))) is not None}
     except TrialDiverged as error:
         # The mean of the other seeds would flatter the method.
         click.echo(f"no figure: {error}", err=True)
@@ -204,7 +204,7 @@ def _percent_above(figures: dict[str, Any], reference: dict[str, Any] | None) ->
     """Compare the mean losses of the seeds that both have."""
     if reference is None or not (seeds := figures["losses"].keys() & reference["losses"].keys()):
         return None
-    loss, other = (sum(each["losses"][seed] for seed in seeds) for each in (figures, reference))
+    loss, other = (sum(side["losses"][seed] for seed in seeds) for side in (figures, reference))
     return float(round(100 * (loss / other - 1), 2))
 
 
@@ -213,9 +213,9 @@ def _show(flavor: str, rows: Sequence[dict[str, Any]]) -> None:
     settings = ("steps", "replicas", "interval", "method")
     for name in (*settings, "rate", "loss", "seeds", "to data parallel", "to averaging"):
         table.add_column(name, justify="left" if name in ("method", "rate") else "right", no_wrap=True)
-    for at, row in product(("common", "best"), rows):
-        if figures := row[at]:
-            rate = f"{figures['rate']:g}{' (best)' * (at == 'best')}"
+    for rate_kind, row in product(("common", "best"), rows):
+        if figures := row[rate_kind]:
+            rate = f"{figures['rate']:g}{' (best)' * (rate_kind == 'best')}"
             table.add_row(*(str(row[key]) for key in settings), rate, *_texts(figures))
     show_table(table)
 

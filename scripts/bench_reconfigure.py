@@ -33,7 +33,7 @@ _ABANDON_S = 0.02
 
 
 @dataclass(frozen=True, kw_only=True)
-class Held:
+class Resources:
     """A process's resources after a reconfiguration."""
 
     rss: int
@@ -63,32 +63,32 @@ def bench_reconfigure(times: int, replicas: int, as_json: bool) -> int:
     try:
         for rank in range(replicas):
             ours, theirs = context.Pipe()
-            process = context.Process(target=_member, args=(rank, replicas, times, theirs), daemon=True)
+            process = context.Process(target=_run_member, args=(rank, replicas, times, theirs), daemon=True)
             process.start()
             theirs.close()
             pipes.append(ours)
             processes.append(process)
-        port = _hear(pipes[0])
+        port = _receive(pipes[0])
         for pipe in pipes:
             pipe.send(port)
-        told = [_hear(pipe) for pipe in pipes]
+        reports = [_receive(pipe) for pipe in pipes]
     finally:
         children.end(processes, pipes)
-    figures = _figures(told, times, replicas)
+    figures = _figures(reports, times, replicas)
     click.echo(json.dumps(figures, indent=None if as_json else 2))
     return FAILED if figures["failed"] else PASSED
 
 
-def _hear(pipe: Connection) -> Any:
+def _receive(pipe: Connection) -> Any:
     if not pipe.poll(_ANSWER_S):
         raise TimeoutError(f"a member did not answer in {_ANSWER_S:.0f} s")
     return pipe.recv()
 
 
-def _figures(told: Sequence[tuple[Held, Held, float]], times: int, replicas: int) -> dict[str, Any]:
-    growth_mib = max((last.rss - warm.rss) / 2**20 for warm, last, _ in told)
-    fds = max(last.fds - warm.fds for warm, last, _ in told)
-    threads = max(last.threads - warm.threads for warm, last, _ in told)
+def _figures(reports: Sequence[tuple[Resources, Resources, float]], times: int, replicas: int) -> dict[str, Any]:
+    growth_mib = max((last.rss - warm.rss) / 2**20 for warm, last, _ in reports)
+    fds = max(last.fds - warm.fds for warm, last, _ in reports)
+    threads = max(last.threads - warm.threads for warm, last, _ in reports)
     failed = []
     if growth_mib > _FLAT_MIB:
         failed.append(f"a process grew by {growth_mib:.1f} MiB")
@@ -102,12 +102,12 @@ def _figures(told: Sequence[tuple[Held, Held, float]], times: int, replicas: int
         "rss_growth_mib": round(growth_mib, 2),
         "fd_growth": fds,
         "thread_growth": threads,
-        "seconds": round(max(seconds for _, _, seconds in told), 4),
+        "seconds": round(max(seconds for _, _, seconds in reports), 4),
         "failed": failed,
     }
 
 
-def _member(rank: int, world: int, times: int, pipe: Connection) -> None:
+def _run_member(rank: int, world: int, times: int, pipe: Connection) -> None:
     import statistics
 
     import torch
@@ -124,7 +124,7 @@ def _member(rank: int, world: int, times: int, pipe: Connection) -> None:
         pipe.send(store.port)
     port = pipe.recv()
     group = Group(connect_s=_SETUP_S, timeout_s=_CONNECT_S)
-    process, warm, took = psutil.Process(), None, []
+    process, warm, durations_s = psutil.Process(), None, []
     for number in range(times):
         began = time.monotonic()
         group.configure(f"{_HOST}:{port}/{number}", f"replica_{rank}", rank, world)
@@ -133,31 +133,31 @@ def _member(rank: int, world: int, times: int, pipe: Connection) -> None:
         expected = float(sum(range(world)) + world * number)
         if not bool((tensor == expected).all()):
             raise AssertionError(f"the sum is {tensor[0].item()}, not {expected}")
-        took.append(time.monotonic() - began)
+        durations_s.append(time.monotonic() - began)
         planned = open_store(_HOST) if rank == 0 else None
-        told = torch.tensor([0 if planned is None else planned.port])
-        group.allreduce([told], AllreduceOptions()).wait()
-        address = f"{_HOST}:{told.item()}/{number}"
+        planned_port = torch.tensor([0 if planned is None else planned.port])
+        group.allreduce([planned_port], AllreduceOptions()).wait()
+        address = f"{_HOST}:{planned_port.item()}/{number}"
         group.prepared.start(address, [str(member) for member in range(world)], rank, lambda: None)
         time.sleep(random.uniform(0, _ABANDON_S * world))
         group.prepared.abandon(address)
         del planned
         if number == _WARM - 1:
-            warm = _held(process)
+            warm = _measure_resources(process)
             # The members' waits differ by up to a set-up's timeout.
-            group.allreduce([told], AllreduceOptions()).wait()
+            group.allreduce([planned_port], AllreduceOptions()).wait()
     assert warm is not None
-    pipe.send((warm, _held(process), statistics.median(took)))
+    pipe.send((warm, _measure_resources(process), statistics.median(durations_s)))
     # Rank 0 hosts the store, which the others may need until they exit.
     pipe.recv()
 
 
-def _held(process: psutil.Process) -> Held:
+def _measure_resources(process: psutil.Process) -> Resources:
     # An abandoned set-up may wait for its timeout. The present group keeps one thread.
     end = time.monotonic() + _CONNECT_S
-    while sum(each.name.startswith("exchange") for each in threading.enumerate()) > 1 and time.monotonic() < end:
+    while sum(thread.name.startswith("exchange") for thread in threading.enumerate()) > 1 and time.monotonic() < end:
         time.sleep(_ABANDON_S)
-    return Held(rss=process.memory_info().rss, fds=process.num_fds(), threads=process.num_threads())
+    return Resources(rss=process.memory_info().rss, fds=process.num_fds(), threads=process.num_threads())
 
 
 if __name__ == "__main__":

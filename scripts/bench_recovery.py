@@ -132,14 +132,14 @@ def bench_recovery(
             except NoNamespaces as error:
                 raise click.UsageError(f"--mbit: {error}") from error
         outcome = run_under(plan, target, folder, seed=seed)
-    found = joins(read_all(folder / "events.jsonl"), read_all(folder / "metrics.jsonl"))
+    all_joins = joins(read_all(folder / "events.jsonl"), read_all(folder / "metrics.jsonl"))
     figures = {
         "kills": kills,
         "recovered": sum(strike.recovered_s is not None for strike in outcome.strikes),
         **recovery_figures(outcome.strikes),
-        **join_figures(found),
+        **join_figures(all_joins),
         "recoveries": [asdict(strike) for strike in outcome.strikes],
-        "joins": [asdict(join) for join in found],
+        "joins": [asdict(join) for join in all_joins],
         "config": Path(config).name,
         "flags": list(flags),
         "mbit": mbit,

@@ -86,10 +86,12 @@ def bench_replicas(
         for count in sorted(set(replicas) - {0}):
             run_dir = folder / f"replicas_{count}"
             run = measure_run(count, syncs=syncs, kills=kills, limit_s=limit_s, run_dir=run_dir, flags=flags)
-            figures["runs"].append(_shown(run, as_json))
+            figures["runs"].append(_show(run, as_json))
         if stand_ins:
-            measured = _stand_ins((stand_ins, ranks, syncs, interval_s, grace_s), folder / "stand_ins.log", limit_s)
-            figures["stand_ins"] = _shown({"stand_ins": stand_ins, **measured}, as_json)
+            measured = _measure_stand_ins(
+                (stand_ins, ranks, syncs, interval_s, grace_s), folder / "stand_ins.log", limit_s
+            )
+            figures["stand_ins"] = _show({"stand_ins": stand_ins, **measured}, as_json)
     figures |= judge(figures)
     click.echo(
         json.dumps(figures) if as_json else f"growth {figures['growth']}; missed: {figures['missed'] or 'nothing'}"
@@ -110,7 +112,9 @@ def judge(figures: dict[str, Any]) -> dict[str, Any]:
     return {"growth": growth, "missed": missed}
 
 
-def _stand_ins(settings: tuple[int, int, int, float, float | None], log: Path, limit_s: float) -> dict[str, Any]:
+def _measure_stand_ins(
+    settings: tuple[int, int, int, float, float | None], log: Path, limit_s: float
+) -> dict[str, Any]:
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe(duplex=False)
     process = context.Process(target=run_stand_ins, args=(*settings, log, theirs))
@@ -126,7 +130,7 @@ def _stand_ins(settings: tuple[int, int, int, float, float | None], log: Path, l
         children.end([process], [ours, theirs])
 
 
-def _shown(figures: dict[str, Any], as_json: bool) -> dict[str, Any]:
+def _show(figures: dict[str, Any], as_json: bool) -> dict[str, Any]:
     """Print the rounded figures of one part, and return them."""
     rounded = {name: round(value, 3) if isinstance(value, float) else value for name, value in figures.items()}
     click.echo("\n".join(f"{name:20}{value}" for name, value in rounded.items()) + "\n", err=as_json)

@@ -44,7 +44,7 @@ def bench(files: int, megabytes: int, as_json: bool) -> int:
     """Measure the return to positions early and late in the data."""
     with tempfile.TemporaryDirectory() as folder:
         measured = {
-            "stream": {"files": files, **_compare(_stream(Path(folder), files), *_in_files(files))},
+            "stream": {"files": files, **_compare(_write_stream(Path(folder), files), *_in_files(files))},
             "document": {"megabytes": megabytes, **_compare(_document(megabytes), *_in_pieces(megabytes))},
         }
     for name, figures in measured.items():
@@ -54,7 +54,7 @@ def bench(files: int, megabytes: int, as_json: bool) -> int:
     return PASSED
 
 
-def _stream(folder: Path, files: int) -> Documents:
+def _write_stream(folder: Path, files: int) -> Documents:
     """All files hold the same documents, as only their number matters."""
     first = folder / "0.json.gz"
     with gzip.open(first, "wt", compresslevel=1) as file:
@@ -82,13 +82,13 @@ def _in_pieces(megabytes: int) -> tuple[ShardPosition, ShardPosition]:
 def _compare(documents: Documents, early: ShardPosition, late: ShardPosition) -> dict[str, Any]:
     """Median seconds to the first sample, by turns, and their ratio."""
     tokenizer = HuggingFaceTokenizer(tokenizer_path=str(tokenizer_folder("")))
-    took: dict[ShardPosition, list[float]] = {early: [], late: []}
+    durations_s: dict[ShardPosition, list[float]] = {early: [], late: []}
     for _ in range(_ROUNDS):
-        for start, seconds in took.items():
+        for start, seconds in durations_s.items():
             began = time.monotonic()
             ShardStream(documents.shard(0), tokenizer, seq_len=_SEQ_LEN, start=start).draw()
             seconds.append(time.monotonic() - began)
-    early_s, late_s = (statistics.median(seconds) for seconds in took.values())
+    early_s, late_s = (statistics.median(seconds) for seconds in durations_s.values())
     return {"early_s": round(early_s, 3), "late_s": round(late_s, 3), "ratio": round(late_s / early_s, 2)}
 
 

@@ -33,7 +33,7 @@ _STATE_BYTES, _HELD_BYTES = 16, 40
 """For each parameter: of the state, and of all that a replica holds here."""
 _STEPS = 20
 _WAIT_S = 300.0
-_LOOK_S = 0.1
+_POLL_S = 0.1
 
 
 @click.command(context_settings=CONTEXT)
@@ -68,7 +68,7 @@ def bench_scale(state_gb: float, step_s: float, overlap_steps: int, rounds: int,
     if 2 * _HELD_BYTES * numel > usable_memory().available:
         raise click.UsageError(f"it takes {2 * _HELD_BYTES * numel / 1e9:.0f} GB of free memory: lower --state_gb")
     plain_new_s, plain_s = map(
-        statistics.median, zip(*(_plain(_STATE_BYTES * numel) for _ in range(rounds)), strict=True)
+        statistics.median, zip(*(_time_plain_sockets(_STATE_BYTES * numel) for _ in range(rounds)), strict=True)
     )
     spec = WorldSpec(steps=10**6, step_s=(step_s,), diloco=DilocoConfig(sync_every=_STEPS, overlap_steps=overlap_steps))
     with ExitStack() as stack:
@@ -109,7 +109,7 @@ def _measure(pair: _Pair, rounds: int) -> dict[str, float]:
     }
 
 
-def _plain(size: int) -> tuple[float, float]:
+def _time_plain_sockets(size: int) -> tuple[float, float]:
     """Return the seconds of plain sockets into new memory, and into the same memory again."""
     content, target = b"x" * size, mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
     with (
@@ -171,7 +171,7 @@ class _Pair:
                 if wanted.items() <= event.items():
                     click.echo(json.dumps(event), err=True)
                     return event
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
         logs = "\n".join(log.read_text()[-1500:] for log in sorted(self._scale.folder.glob("replica_*.log")))
         raise click.ClickException(f"no {wanted} came. The replicas' logs end with:\n{logs}")
 

@@ -57,16 +57,16 @@ def bench_start(baseline: Path | None, starts: int, pairs: int) -> int:
     figures: dict[str, Any] = {}
     for name, launch in arms.items():
         figures[name] = {
-            **_kills(launch, pairs, has_standbys=True),
-            "survivor_wait_s": _survivor_wait_s(launch),
-            "memory_mib": _memory_mib(launch, has_standbys=True),
-            "memory_without_standbys_mib": _memory_mib(launch, has_standbys=False),
+            **_measure_kills(launch, pairs, has_standbys=True),
+            "survivor_wait_s": _measure_survivor_wait_s(launch),
+            "memory_mib": _measure_memory_mib(launch, has_standbys=True),
+            "memory_without_standbys_mib": _measure_memory_mib(launch, has_standbys=False),
         }
-    figures["without_standbys"] = _kills(arms["this"], pairs, has_standbys=False)
+    figures["without_standbys"] = _measure_kills(arms["this"], pairs, has_standbys=False)
     # Last, so that the corpus is in its cache.
-    rounds = [{name: _start_s(launch) for name, launch in arms.items()} for _ in range(starts)]
+    rounds = [{name: _measure_start_s(launch) for name, launch in arms.items()} for _ in range(starts)]
     for name in arms:
-        figures[name]["start_s"] = statistics.median(each[name] for each in rounds)
+        figures[name]["start_s"] = statistics.median(start_s[name] for start_s in rounds)
     if baseline:
         figures["ratio"] = {key: value / figures["baseline"][key] for key, value in figures["this"].items()}
     click.echo(
@@ -87,13 +87,13 @@ def _launch(checkout: Path, config: str, *flags: str) -> Iterator[LaunchedRun]:
         yield run
 
 
-def _start_s(launch: Launch) -> float:
+def _measure_start_s(launch: Launch) -> float:
     began = time.time()
     with launch("llama3_debug.toml") as run:
         return run.wait_for_event("first_step", _WAIT_S)["t"] - began
 
 
-def _kills(launch: Launch, pairs: int, *, has_standbys: bool) -> dict[str, float]:
+def _measure_kills(launch: Launch, pairs: int, *, has_standbys: bool) -> dict[str, float]:
     chance, away_s = random.Random(0), list[float]()
     killed_at = dict.fromkeys(range(3), 0.0)
     with launch(
@@ -103,12 +103,12 @@ def _kills(launch: Launch, pairs: int, *, has_standbys: bool) -> dict[str, float
         def after_kill(name: str, slot: int) -> Record:
             return run.wait_for_event(name, _WAIT_S, lambda e: e["replica"] == slot and e["t"] > killed_at[slot])
 
-        def settle() -> None:
+        def wait_for_recovery() -> None:
             for slot in killed_at:
                 after_kill("sync_committed", slot)
                 if has_standbys:
                     after_kill("standby_ready", slot)
-            # Failures are forgiven by then, and kills come at any place of an interval.
+            # Failures are forgiven by then, and kills come at any point of an interval.
             time.sleep(chance.uniform(2.0, 4.0))
 
         def kill(slots: Sequence[int]) -> list[float]:
@@ -121,15 +121,15 @@ def _kills(launch: Launch, pairs: int, *, has_standbys: bool) -> dict[str, float
             return [after_kill("first_step", slot)["t"] - killed_at[slot] for slot in slots]
 
         for _ in range(pairs):
-            settle()
+            wait_for_recovery()
             away_s += kill(chance.sample(range(3), 2))
-        settle()
+        wait_for_recovery()
         kill([0])
         (again_s,) = kill([0])
     return {**{f"kill_{name}": value for name, value in asdict(spread(away_s)).items()}, "again_s": again_s}
 
 
-def _survivor_wait_s(launch: Launch) -> float:
+def _measure_survivor_wait_s(launch: Launch) -> float:
     for_good = ("--recovery.restarts_in_place", "0", "--recovery.reallocations", "0", *_NO_STANDBY)
     faults = ("--training.steps", "60", "--faults.at", '["2.0@40:kill", "1.0@60:kill"]')
     with launch("llama3_tiny.toml", *for_good, *faults) as run:
@@ -137,7 +137,7 @@ def _survivor_wait_s(launch: Launch) -> float:
         return max(e["wait_s"] for e in run.events() if e["event"] == "sync_committed" and e["outer_step"] > 1)
 
 
-def _memory_mib(launch: Launch, *, has_standbys: bool) -> float:
+def _measure_memory_mib(launch: Launch, *, has_standbys: bool) -> float:
     ranks = ("--orchestrator.replicas", "2", "--orchestrator.procs_per_replica", "4", "--diloco.sync_every", "2")
     with launch(
         "llama3_tiny.toml", *_ENDLESS, *ranks, "--debug.min_step_s", "2", *(() if has_standbys else _NO_STANDBY)

@@ -64,11 +64,11 @@ def _measure(spec: WorldSpec) -> tuple[float, int]:
     """Return the others' inner steps per second, and the number of syncs that had tokens of the straggler."""
     with tempfile.TemporaryDirectory() as folder:
         account = World(spec, Path(folder)).run()
-    if wrong := violations_of(spec, account):
-        raise click.ClickException(wrong[0])
+    if problems := violations_of(spec, account):
+        raise click.ClickException(problems[0])
     commits = {slot: [e for e in events if e["event"] == "sync_committed"] for slot, events in account.events.items()}
     counted = sum(bool(commit["tokens"]) for commit in commits.pop(_STRAGGLER))
-    return sum((own[-1]["steps"] - own[0]["steps"]) / (own[-1]["t"] - own[0]["t"]) for own in commits.values()), counted
+    return sum((log[-1]["steps"] - log[0]["steps"]) / (log[-1]["t"] - log[0]["t"]) for log in commits.values()), counted
 
 
 if __name__ == "__main__":

@@ -139,7 +139,7 @@ def bench_sync(
         name = f"{long_syncs} syncs of {_LONG_NUMEL / 1e6:g} M parameters, {count} replicas"
         click.echo(name, err=True)
         try:
-            figures["long"] = {"syncs": long_syncs, "replicas": count, **endure(count, long_syncs)}
+            figures["long"] = {"syncs": long_syncs, "replicas": count, **measure_long_run(count, long_syncs)}
             figures["failed"] += grown(name, figures["long"]["growth_mib"], _LONG_BUCKET_BYTES)
         except (ReplicaFailed, MemoryError) as error:
             figures["failed"].append(f"{name}: {error}")
@@ -173,7 +173,7 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
     """
     from scripts.benchmarks.sync_replica import METHODS, SyncSetup
 
-    with _replicas(count, numel, bucket_bytes) as replicas:
+    with _start_replicas(count, numel, bucket_bytes) as replicas:
         errors = {method: replicas.check(method) for method in METHODS}
         warm = [replicas.sync(method) for method in METHODS]
         syncs: dict[str, list[Sequence[TimedSync]]] = {method: [] for method in METHODS}
@@ -183,13 +183,13 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
             stages += replicas.stages()
             for method in in_turn(METHODS, turn):
                 syncs[method].append(replicas.sync(method))
-    with _replicas(count, numel, bucket_bytes, SyncSetup(by_torchft=True)) as replicas:
+    with _start_replicas(count, numel, bucket_bytes, SyncSetup(by_torchft=True)) as replicas:
         torchft_s = [replicas.torchft_s() for _ in range(rounds + 1)][1:]
     measured = [sync for method in METHODS for sync in syncs[method]]
     return {
         "plain_s": statistics.median(plain_s),
         "torchft_s": statistics.median(torchft_s),
-        "stages_ns": {stage: round(statistics.median(row[stage] for row in stages), 2) for stage in stages[0]},
+        "stages_ns": {stage: round(statistics.median(timings[stage] for timings in stages), 2) for stage in stages[0]},
         "methods": compare({method: method_figures(syncs[method], errors[method]) for method in METHODS}),
         "growth_mib": growth([[s.peak_rss for s in sync] for sync in (*warm, *measured)], since=len(warm) - 1),
     }
@@ -201,9 +201,11 @@ def connections_ratio(numel: int, rounds: int, bucket_bytes: int, mbit: int) -> 
 
     seconds = []
     for connections in (1, 4):
-        with _replicas(2, numel, bucket_bytes, SyncSetup(connections=connections, connection_mbit=mbit)) as replicas:
+        with _start_replicas(
+            2, numel, bucket_bytes, SyncSetup(connections=connections, connection_mbit=mbit)
+        ) as replicas:
             syncs = [replicas.sync("none") for _ in range(rounds + 1)][1:]
-        seconds.append(statistics.median(max(sync.seconds for sync in one) for one in syncs))
+        seconds.append(statistics.median(max(sync.seconds for sync in round_syncs) for round_syncs in syncs))
     return round(seconds[1] / seconds[0], 2)
 
 
@@ -225,11 +227,11 @@ def predict(cases: Sequence[Mapping[str, Any]], rates: Rates, cores: int) -> Non
     """Add to each method the ratio of the dry run's estimate to the measured time."""
     for case in cases:
         numel, count = round(case["millions"] * 1e6), case["replicas"]
-        for method, row in case["methods"].items():
+        for method, result in case["methods"].items():
             estimate_s = sync_seconds(
                 numel, replicas=count, compression=method, cores=min(1, cores / count), rates=rates
             )
-            row["estimate_ratio"] = round(estimate_s / row["seconds"], 2)
+            result["estimate_ratio"] = round(estimate_s / result["seconds"], 2)
 
 
 def headline(cases: Sequence[Mapping[str, Any]]) -> dict[str, float | None]:
@@ -245,7 +247,7 @@ def headline(cases: Sequence[Mapping[str, Any]]) -> dict[str, float | None]:
     }
 
 
-def endure(count: int, syncs: int) -> dict[str, Any]:
+def measure_long_run(count: int, syncs: int) -> dict[str, Any]:
     """Very many syncs of a small model by the same processes, the compressions by turns.
 
     Raises:
@@ -254,12 +256,12 @@ def endure(count: int, syncs: int) -> dict[str, Any]:
     """
     from scripts.benchmarks.sync_replica import METHODS
 
-    with _replicas(count, _LONG_NUMEL, _LONG_BUCKET_BYTES) as replicas:
-        held = [[s.rss for s in replicas.sync(METHODS[turn % len(METHODS)])] for turn in range(syncs)]
+    with _start_replicas(count, _LONG_NUMEL, _LONG_BUCKET_BYTES) as replicas:
+        rss = [[s.rss for s in replicas.sync(METHODS[turn % len(METHODS)])] for turn in range(syncs)]
     return {
-        "rss_first_mib": round(max(held[_LONG_FIRST - 1]) / MIB, 1),
-        "rss_last_mib": round(max(held[-1]) / MIB, 1),
-        "growth_mib": growth([held[_LONG_FIRST - 1], held[-1]], since=0),
+        "rss_first_mib": round(max(rss[_LONG_FIRST - 1]) / MIB, 1),
+        "rss_last_mib": round(max(rss[-1]) / MIB, 1),
+        "growth_mib": growth([rss[_LONG_FIRST - 1], rss[-1]], since=0),
     }
 
 
@@ -272,8 +274,8 @@ def in_turn(methods: Sequence[str], turn: int) -> list[str]:
 def method_figures(rounds: Sequence[Sequence[TimedSync]], error: float) -> dict[str, Any]:
     """Compute one compression's figures from every replica's timings in each round."""
     return {
-        "seconds": round(statistics.median(max(sync.seconds for sync in one) for one in rounds), 4),
-        "bytes": max(sync.bytes for one in rounds for sync in one),
+        "seconds": round(statistics.median(max(sync.seconds for sync in round_syncs) for round_syncs in rounds), 4),
+        "bytes": max(sync.bytes for round_syncs in rounds for sync in round_syncs),
         "relative_error": float(f"{error:.3g}"),
     }
 
@@ -313,7 +315,7 @@ def grown(name: str, growth_mib: float, bucket_bytes: int) -> list[str]:
     return [f"{name}: a process grew by {growth_mib:.0f} MiB"]
 
 
-def _replicas(count: int, numel: int, bucket_bytes: int, way: SyncSetup | None = None) -> Replicas:
+def _start_replicas(count: int, numel: int, bucket_bytes: int, way: SyncSetup | None = None) -> Replicas:
     from scripts.benchmarks.sync_replica import Replicas, needed_bytes
 
     needed, free = needed_bytes(numel, count, bucket_bytes), usable_memory().available
@@ -335,15 +337,15 @@ def _show(figures: Mapping[str, Any]) -> None:
         for case in figures["cases"]:
             names = [f"{case['millions']:g}", str(case["replicas"])]
             growth_mib = f"{case['growth_mib']:.1f}"
-            for method, row in case["methods"].items():
+            for method, result in case["methods"].items():
                 table.add_row(
                     *names,
                     method,
-                    f"{row['seconds']:.3f}",
-                    f"{row['seconds_ratio']:.2f}",
-                    f"{row['bytes'] / 1e6:.2f}",
-                    f"{row['bytes_ratio']:.3f}",
-                    f"{row['relative_error']:.1e}",
+                    f"{result['seconds']:.3f}",
+                    f"{result['seconds_ratio']:.2f}",
+                    f"{result['bytes'] / 1e6:.2f}",
+                    f"{result['bytes_ratio']:.3f}",
+                    f"{result['relative_error']:.1e}",
                     growth_mib,
                 )
                 names, growth_mib = ["", ""], ""
@@ -357,7 +359,7 @@ def _show(figures: Mapping[str, Any]) -> None:
     if figures["connections_ratio"] is not None:
         click.echo(f"Over four limited connections a sync takes {figures['connections_ratio']:.2f} times that of one.")
     if figures["rates"] is not None:
-        ratios = [row["estimate_ratio"] for case in figures["cases"] for row in case["methods"].values()]
+        ratios = [result["estimate_ratio"] for case in figures["cases"] for result in case["methods"].values()]
         click.echo(f"Nanoseconds a parameter: {json.dumps(figures['rates'])}")
         click.echo(f"With them the dry run estimates {min(ratios):.2f} to {max(ratios):.2f} times the seconds above.")
     if figures["long"] is not None:

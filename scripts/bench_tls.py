@@ -41,15 +41,19 @@ def bench_tls(rounds: int, flags: tuple[str, ...]) -> int:
     try:
         with host_network(2) as network:
             for _ in range(rounds):
-                for arm, found in samples.items():
-                    _measure(network, (*flags, "--orchestrator.tls", str(arm == "on").lower()), found)
+                for arm, by_name in samples.items():
+                    _measure(network, (*flags, "--orchestrator.tls", str(arm == "on").lower()), by_name)
     except NoNamespaces as error:
         raise click.ClickException(str(error)) from error
-    figures = {arm: {name: statistics.median(each) for name, each in found.items()} for arm, found in samples.items()}
+    figures = {
+        arm: {name: statistics.median(values) for name, values in by_name.items()} for arm, by_name in samples.items()
+    }
     figures["ratio"] = {
         name: value / figures["off"][name] for name, value in figures["on"].items() if name[-2:] == "_s"
     }
-    click.echo(json.dumps({arm: {name: round(x, 3) for name, x in found.items()} for arm, found in figures.items()}))
+    click.echo(
+        json.dumps({arm: {name: round(x, 3) for name, x in by_name.items()} for arm, by_name in figures.items()})
+    )
     return PASSED
 
 
@@ -68,8 +72,10 @@ def _measure(network: HostNetwork, flags: tuple[str, ...], samples: dict[str, li
         for incarnation in range(_KILLS + 1):
             if incarnation:
                 run.command("inject", "--replica", "1", "--rank", "0", "--kind", "kill").check_returncode()
-            mine = {"event": "sync_committed", "replica": 1, "incarnation": incarnation}.items()
-            run.wait_until(lambda mine=mine: sum(mine <= event.items() for event in run.events()) >= 3, _WAIT_S)
+            expected = {"event": "sync_committed", "replica": 1, "incarnation": incarnation}.items()
+            run.wait_until(
+                lambda expected=expected: sum(expected <= event.items() for event in run.events()) >= 3, _WAIT_S
+            )
         events = run.events()
     requested, syncs = dict[int, float](), defaultdict(list)
     for event in events:

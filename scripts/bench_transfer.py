@@ -95,7 +95,7 @@ def bench_transfer(mib: int, rounds: int, streams: int, link_mib: int, link_mbit
     from scripts.benchmarks.transfer_peers import PeerFailed
 
     figures: dict[str, Any] = {
-        **wire_figures({}),
+        **loopback_figures({}),
         **donor_figures({}),
         "donors_note": "",
         "seconds": {},
@@ -110,9 +110,9 @@ def bench_transfer(mib: int, rounds: int, streams: int, link_mib: int, link_mbit
     }
     try:
         click.echo(f"{mib} MiB over loopback", err=True)
-        wires = measure_wires(mib * MIB, rounds, streams)
-        figures |= wire_figures(wires)
-        figures["seconds"] |= durations(wires)
+        transfers = measure_loopback(mib * MIB, rounds, streams)
+        figures |= loopback_figures(transfers)
+        figures["seconds"] |= durations(transfers)
     except (PeerFailed, MemoryError) as error:
         figures["failed"].append(f"over loopback: {error}")
     _add_donors(figures, rounds, streams)
@@ -123,7 +123,7 @@ def bench_transfer(mib: int, rounds: int, streams: int, link_mib: int, link_mbit
     return FAILED if figures["failed"] else PASSED
 
 
-def measure_wires(size: int, rounds: int, streams: int) -> dict[str, list[TimedTransfer]]:
+def measure_loopback(size: int, rounds: int, streams: int) -> dict[str, list[TimedTransfer]]:
     """Transfers of ``size`` bytes over loopback in every way, by turns.
 
     Raises:
@@ -133,7 +133,7 @@ def measure_wires(size: int, rounds: int, streams: int) -> dict[str, list[TimedT
     from scripts.benchmarks.transfer_peers import DonorHost, Peers, TransferMethod
 
     ways = {name: TransferMethod(transport=name.removeprefix("warm_"), warm=name in WARM) for name in (*COLD, *WARM)}
-    _need(size, 1)
+    _require_memory(size, 1)
     with Peers(size, [DonorHost()], streams=streams) as peers:
         # Warm up, to exclude imports and connection setup.
         for way in ways.values():
@@ -157,7 +157,7 @@ def measure_donors(size: int, rounds: int, streams: int, mbit: int) -> dict[str,
     from scripts.testbed.namespaces import star
 
     counts = {ONE_DONOR: 1, TWO_DONORS: 2}
-    _need(size, 2)
+    _require_memory(size, 2)
     with star(2, mbit) as links:
         places = [DonorHost(host=end.host, namespace=end.name) for end in links.ends]
         with Peers(size, places, streams=streams, joiner=links.middle) as peers:
@@ -188,7 +188,7 @@ def ratio(speed: float | None, base: float | None) -> float | None:
     return None if not speed or not base else round(speed / base, _DIGITS)
 
 
-def wire_figures(transfers: Mapping[str, Sequence[TimedTransfer]]) -> dict[str, Any]:
+def loopback_figures(transfers: Mapping[str, Sequence[TimedTransfer]]) -> dict[str, Any]:
     """Return the loopback figures by method; None where unmeasured."""
     speeds = {name: speed(transfers.get(name, ())) for name in (*COLD, *WARM)}
     return {
@@ -209,18 +209,18 @@ def donor_figures(transfers: Mapping[str, Sequence[TimedTransfer]]) -> dict[str,
     """Return the slow-link figures by donor count; None where unmeasured."""
     if not transfers:
         return {"donors_gb_s": None, "donors_ratio": None, "donors_shares": None}
-    one, two = speed(transfers[ONE_DONOR]), speed(transfers[TWO_DONORS])
-    given = [[share / transfer.bytes for share in transfer.shares] for transfer in transfers[TWO_DONORS]]
+    from_one, from_two = speed(transfers[ONE_DONOR]), speed(transfers[TWO_DONORS])
+    all_shares = [[share / transfer.bytes for share in transfer.shares] for transfer in transfers[TWO_DONORS]]
     return {
-        "donors_gb_s": {"1": one, "2": two},
-        "donors_ratio": ratio(two, one),
-        "donors_shares": [round(statistics.median(shares), 3) for shares in zip(*given, strict=True)],
+        "donors_gb_s": {"1": from_one, "2": from_two},
+        "donors_ratio": ratio(from_two, from_one),
+        "donors_shares": [round(statistics.median(shares), 3) for shares in zip(*all_shares, strict=True)],
     }
 
 
 def durations(transfers: Mapping[str, Sequence[TimedTransfer]]) -> dict[str, dict[str, float | None]]:
     """Return the transfer times by method."""
-    return {name: asdict(spread(transfer.seconds for transfer in those)) for name, those in transfers.items()}
+    return {name: asdict(spread(transfer.seconds for transfer in timed)) for name, timed in transfers.items()}
 
 
 def _add_donors(figures: dict[str, Any], rounds: int, streams: int) -> None:
@@ -241,7 +241,7 @@ def _add_donors(figures: dict[str, Any], rounds: int, streams: int) -> None:
         figures["failed"].append(f"over slow links: {error}")
 
 
-def _need(size: int, donors: int) -> None:
+def _require_memory(size: int, donors: int) -> None:
     from scripts.benchmarks.transfer_peers import needed_bytes
 
     needed, free = needed_bytes(size, donors), usable_memory().available
@@ -268,11 +268,11 @@ def _show(figures: Mapping[str, Any]) -> None:
     if figures["donors_gb_s"] is None:
         click.echo(f"from several donors: not measured, {figures['donors_note'] or 'it failed'}")
     else:
-        given = figures["donors_gb_s"]
+        speeds = figures["donors_gb_s"]
         shares = " and ".join(f"{share:.0%}" for share in figures["donors_shares"])
         click.echo(
-            f"{figures['link_mib']} MiB over links of {figures['link_mbit']} Mbit/s: {given['1']:.3f} GB/s from 1 "
-            f"donor, {given['2']:.3f} from 2 ({figures['donors_ratio']:.2f} times as fast; they gave {shares})"
+            f"{figures['link_mib']} MiB over links of {figures['link_mbit']} Mbit/s: {speeds['1']:.3f} GB/s from 1 "
+            f"donor, {speeds['2']:.3f} from 2 ({figures['donors_ratio']:.2f} times as fast; they gave {shares})"
         )
     for reason in figures["failed"]:
         click.echo(f"not to be trusted: {reason}")

@@ -50,19 +50,19 @@ class SampledRun:
     @cached_property
     def hashes(self) -> Mapping[Sample, str]:
         """Each sample that was drawn, as it was the first time."""
-        found: dict[Sample, str] = {}
+        hashes: dict[Sample, str] = {}
         for draw in self.draws:
-            found.setdefault((draw["shard"], draw["index"]), draw["hash"])
-        return found
+            hashes.setdefault((draw["shard"], draw["index"]), draw["hash"])
+        return hashes
 
 
 @dataclass(frozen=True, kw_only=True)
 class Tokens:
     """Tokens in the last checkpoint, according to the events."""
 
-    told: Mapping[Part, int]
+    logged: Mapping[Part, int]
     """From commits, and from catch-ups with peers that had committed the replica's contribution."""
-    untold: frozenset[Part]
+    unlogged: frozenset[Part]
     """Contributions of replicas that died before logging their size."""
 
 
@@ -96,28 +96,28 @@ def check_samples(run_dir: Path, other_run_dir: Path | None) -> int:
     failed = [f"{folder}: {fault}" for folder, run in zip(folders, runs, strict=True) for fault in faults(run)]
     if len(runs) > 1:
         failed += differences(*runs)
-    told = {
+    summary = {
         "runs": [{"run_dir": str(folder), **figures(run)} for folder, run in zip(folders, runs, strict=True)],
         "compared": len(runs[0].hashes.keys() & runs[1].hashes.keys()) if len(runs) > 1 else None,
         "failed": failed,
     }
-    click.echo(json.dumps(told))
+    click.echo(json.dumps(summary))
     return FAILED if failed else PASSED
 
 
 def faults(run: SampledRun) -> list[str]:
     """Return one run's problems, a sentence each."""
-    return [*_of_the_hashes(run), *_of_the_committed(run), *_of_the_tokens(run), *_of_the_finished(run)]
+    return [*_check_hashes(run), *_check_committed(run), *_check_tokens(run), *_check_finished(run)]
 
 
-def differences(one: SampledRun, other: SampledRun) -> list[str]:
+def differences(run: SampledRun, other: SampledRun) -> list[str]:
     """Return the differences in the samples that both runs reached, a sentence each."""
     # A resume may have added sources.
-    fewer, more = sorted((one, other), key=lambda run: len(run.committed))
+    fewer, more = sorted((run, other), key=lambda run: len(run.committed))
     is_added = any(more.first) and not any(more.first[len(fewer.committed) :])
-    if one.seq_len != other.seq_len or (len(fewer.committed) != len(more.committed) and not is_added):
+    if run.seq_len != other.seq_len or (len(fewer.committed) != len(more.committed) and not is_added):
         return ["the runs cut their data differently: compare runs with the same seq_len and virtual_shards"]
-    return [*_of_the_same_samples(one, other), *_of_the_same_multiset(one, other)]
+    return [*_compare_samples(run, other), *_compare_multisets(run, other)]
 
 
 def figures(run: SampledRun) -> dict[str, Any]:
@@ -128,33 +128,33 @@ def figures(run: SampledRun) -> dict[str, Any]:
         "tokens": run.samples * run.seq_len,
         "draws": len(run.draws),
         "drawn_again": len(run.draws) - len(run.hashes),
-        "untold": sorted(tokens_of(run.events, run.outer_step).untold),
+        "untold": sorted(tokens_of(run.events, run.outer_step).unlogged),
     }
 
 
 def tokens_of(events: Iterable[Record], last: int) -> Tokens:
     """Count the tokens committed up to outer step ``last``, since the run began or was restored."""
     members: dict[int, set[int]] = {}
-    told: dict[Part, int] = {}
+    logged: dict[Part, int] = {}
     caught_up: dict[Part, int] = {}
     began, reached = 0, dict[int, int]()
     for event in events:
         match event["event"]:
             case "run_restored":
-                members, told, caught_up, reached = {}, {}, {}, {}
+                members, logged, caught_up, reached = {}, {}, {}, {}
                 began = event["outer_step"]
             case "sync_committed" if event["outer_step"] <= last:
                 members.setdefault(event["outer_step"], set()).update(event["participants"])
-                told[event["outer_step"], event["replica"]] = event["tokens"]
+                logged[event["outer_step"], event["replica"]] = event["tokens"]
             case "caught_up" if event["tokens"]:
                 # The replica contributed to the sync after its last logged one.
                 caught_up[reached.get(event["replica"], began) + 1, event["replica"]] = event["tokens"]
         if event["event"] in ("sync_committed", "caught_up", "heal_finished"):
             reached[event["replica"]] = event["outer_step"]
-    untold = {(step, slot) for step, slots in members.items() for slot in slots}.difference(told)
+    unlogged = {(step, slot) for step, slots in members.items() for slot in slots}.difference(logged)
     # Other catch-ups added nothing to the model, because the run had ended.
-    told |= {part: tokens for part, tokens in caught_up.items() if part in untold}
-    return Tokens(told=told, untold=frozenset(untold.difference(told)))
+    logged |= {part: tokens for part, tokens in caught_up.items() if part in unlogged}
+    return Tokens(logged=logged, unlogged=frozenset(unlogged.difference(logged)))
 
 
 def read_run(run_dir: Path) -> SampledRun:
@@ -164,7 +164,7 @@ def read_run(run_dir: Path) -> SampledRun:
         ConfigError: the required files are missing or unreadable.
     """
     from elastic_train.data.run_data import data_of
-    from elastic_train.replica.checkpoint.storage import newest_valid
+    from elastic_train.replica.checkpoint.storage import valid_checkpoints
 
     config = load_config(run_dir / "config.toml", {}, {}).config
     # The first release kept no list of its data, and the second no number of shards in it.
@@ -173,9 +173,10 @@ def read_run(run_dir: Path) -> SampledRun:
     files = sample_files(run_dir)
     if not files:
         raise ConfigError(f"{run_dir} has no log of samples: run with --training.dataloader.log_samples true")
-    snapshot, passed = newest_valid(run_dir / config.checkpoint.folder)
-    if snapshot is None:
-        why = f" ({'; '.join(passed)})" if passed else ""
+    skip_reasons: list[str] = []
+    checkpoint = next(valid_checkpoints(run_dir / config.checkpoint.folder, skip_reasons), None)
+    if checkpoint is None:
+        why = f" ({'; '.join(skip_reasons)})" if skip_reasons else ""
         raise ConfigError(
             f"{run_dir} has no checkpoint with positions in the data{why}: run to the end with "
             "--checkpoint.last_save_model_only false, or with --checkpoint.enable true"
@@ -184,9 +185,9 @@ def read_run(run_dir: Path) -> SampledRun:
     restored = next((Path(event["path"]) for event in reversed(events) if event["event"] == "run_restored"), None)
     return SampledRun(
         seq_len=config.training.seq_len,
-        outer_step=snapshot.info.outer_step,
+        outer_step=checkpoint.info.outer_step,
         first=samples_in(restored, shards) if restored else [0] * shards,
-        committed=samples_in(snapshot.path, shards),
+        committed=samples_in(checkpoint.path, shards),
         draws=[draw for file in files for draw in read_draws(file, shards)],
         events=events,
     )
@@ -200,13 +201,13 @@ def read_draws(path: Path, shards: int) -> list[Record]:
     """
     draws = read_all(path)
     for draw in draws:
-        sound = all(type(draw.get(name)) is kind for name, kind in _FIELDS.items())
-        if not sound or not 0 <= draw["shard"] < shards or draw["index"] < 0:
+        is_valid = all(type(draw.get(name)) is kind for name, kind in _FIELDS.items())
+        if not is_valid or not 0 <= draw["shard"] < shards or draw["index"] < 0:
             raise ConfigError(f"{path} is no log of samples of {shards} virtual shards: it holds {json.dumps(draw)}")
     return draws
 
 
-def samples_in(snapshot: Path, shards: int) -> list[int]:
+def samples_in(checkpoint: Path, shards: int) -> list[int]:
     """Of each virtual shard the samples that are in a checkpoint; none of the sources that a resume added.
 
     Raises:
@@ -215,50 +216,52 @@ def samples_in(snapshot: Path, shards: int) -> list[int]:
     from elastic_train.data.position import stored_samples
     from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 
-    samples = stored_samples(snapshot, tensor_reader(snapshot))
+    samples = stored_samples(checkpoint, tensor_reader(checkpoint))
     if len(samples) > shards:
         raise ConfigError(
-            f"the checkpoint {snapshot} has no positions of {shards} virtual shards: put back what the run began with"
+            f"the checkpoint {checkpoint} has no positions of {shards} virtual shards: put back what the run began with"
         )
     return samples + [0] * (shards - len(samples))
 
 
-def _of_the_hashes(run: SampledRun) -> Iterator[str]:
+def _check_hashes(run: SampledRun) -> Iterator[str]:
     """A sample that is drawn again is the same."""
     first, changed = run.hashes, dict[int, set[int]]()
     for draw in run.draws:
         if draw["hash"] != first[draw["shard"], draw["index"]]:
             changed.setdefault(draw["shard"], set()).add(draw["index"])
-    yield from _told(changed, "was not the same each time it was drawn", "were not the same each time they were drawn")
+    yield from _sentences(
+        changed, "was not the same each time it was drawn", "were not the same each time they were drawn"
+    )
 
 
-def _of_the_committed(run: SampledRun) -> Iterator[str]:
+def _check_committed(run: SampledRun) -> Iterator[str]:
     """Check that every committed sample was drawn."""
     drawn = run.hashes
     missing = {
         shard: {index for index in range(first, stop) if (shard, index) not in drawn}
         for shard, (first, stop) in enumerate(zip(run.first, run.committed, strict=True))
     }
-    yield from _told(missing, "is committed and was never drawn", "are committed and were never drawn")
+    yield from _sentences(missing, "is committed and was never drawn", "are committed and were never drawn")
 
 
-def _of_the_tokens(run: SampledRun) -> Iterator[str]:
+def _check_tokens(run: SampledRun) -> Iterator[str]:
     """Check that every token in the model was committed exactly once."""
-    tokens, held = tokens_of(run.events, run.outer_step), run.samples * run.seq_len
-    told = sum(tokens.told.values())
+    tokens, stored = tokens_of(run.events, run.outer_step), run.samples * run.seq_len
+    logged = sum(tokens.logged.values())
     # A replica that died in a commit may have contributed all its unreported samples.
-    slots = {slot for _, slot in tokens.untold}
+    slots = {slot for _, slot in tokens.unlogged}
     drawn = sum(draw["replica"] in slots for draw in run.draws) * run.seq_len
-    most = drawn - sum(given for (_, slot), given in tokens.told.items() if slot in slots)
-    if not 0 <= held - told <= most:
+    most = drawn - sum(count for (_, slot), count in tokens.logged.items() if slot in slots)
+    if not 0 <= stored - logged <= most:
         at_most = f" and at most {most} of which nothing is told" if slots else ""
         yield (
-            f"the checkpoint of outer step {run.outer_step} holds {held} tokens, and the commits up to it took in "
-            f"{told}{at_most}"
+            f"the checkpoint of outer step {run.outer_step} holds {stored} tokens, and the commits up to it took in "
+            f"{logged}{at_most}"
         )
 
 
-def _of_the_finished(run: SampledRun) -> Iterator[str]:
+def _check_finished(run: SampledRun) -> Iterator[str]:
     """A replica that trained to the end has trained on what it drew."""
     drawn = Counter[Life]((draw["replica"], draw["incarnation"]) for draw in run.draws)
     for event in run.events:
@@ -271,36 +274,38 @@ def _of_the_finished(run: SampledRun) -> Iterator[str]:
                 )
 
 
-def _of_the_same_samples(one: SampledRun, other: SampledRun) -> Iterator[str]:
-    mine, theirs = one.hashes, other.hashes
+def _compare_samples(run: SampledRun, other: SampledRun) -> Iterator[str]:
+    hashes, other_hashes = run.hashes, other.hashes
     changed: dict[int, set[int]] = {}
-    for shard, index in mine.keys() & theirs.keys():
-        if mine[shard, index] != theirs[shard, index]:
+    for shard, index in hashes.keys() & other_hashes.keys():
+        if hashes[shard, index] != other_hashes[shard, index]:
             changed.setdefault(shard, set()).add(index)
-    yield from _told(changed, "is not the same in both runs", "are not the same in both runs")
+    yield from _sentences(changed, "is not the same in both runs", "are not the same in both runs")
 
 
-def _of_the_same_multiset(one: SampledRun, other: SampledRun) -> Iterator[str]:
+def _compare_multisets(run: SampledRun, other: SampledRun) -> Iterator[str]:
     """In whatever order: of each shard both have trained on the same, up to where the shorter one ends."""
-    mine, theirs = one.hashes, other.hashes
-    for shard in range(min(len(one.committed), len(other.committed))):
+    hashes, other_hashes = run.hashes, other.hashes
+    for shard in range(min(len(run.committed), len(other.committed))):
         both = range(
-            max(one.first[shard], other.first[shard]),
-            min(one.committed[shard], other.committed[shard]),
+            max(run.first[shard], other.first[shard]),
+            min(run.committed[shard], other.committed[shard]),
         )
-        first, second = (Counter(of[shard, index] for index in both if (shard, index) in of) for of in (mine, theirs))
+        first, second = (
+            Counter(of[shard, index] for index in both if (shard, index) in of) for of in (hashes, other_hashes)
+        )
         if first != second:
-            apart = ((first - second) + (second - first)).total()
-            yield f"shard {shard}: among the first {both.stop} samples {apart} are in one run alone"
+            unmatched = ((first - second) + (second - first)).total()
+            yield f"shard {shard}: among the first {both.stop} samples {unmatched} are in one run alone"
 
 
-def _told(found: Mapping[int, set[int]], of_one: str, of_many: str) -> Iterator[str]:
+def _sentences(indices_by_shard: Mapping[int, set[int]], singular: str, plural: str) -> Iterator[str]:
     """A sentence for each shard."""
-    for shard, indices in sorted(found.items()):
+    for shard, indices in sorted(indices_by_shard.items()):
         if len(indices) == 1:
-            yield f"shard {shard}: sample {min(indices)} {of_one}"
+            yield f"shard {shard}: sample {min(indices)} {singular}"
         elif indices:
-            yield f"shard {shard}: {len(indices)} samples from {min(indices)} to {max(indices)} {of_many}"
+            yield f"shard {shard}: {len(indices)} samples from {min(indices)} to {max(indices)} {plural}"
 
 
 if __name__ == "__main__":

@@ -34,15 +34,15 @@ def main() -> int:
     for file in sys.argv[1:]:
         task = sky.Task.from_yaml_config(json.loads(Path(file).read_text(encoding="utf-8")))
         print(json.dumps(task.to_yaml_config()))
-    fake = _fake()
-    wrong = [*_differences(fake, sky), *_missing_fields()]
-    for line in wrong:
+    fake = _load_fake()
+    differences = [*_differences(fake, sky), *_missing_fields()]
+    for line in differences:
         print(line)
-    print(f"skypilot {sky.__version__}: {len(fake.__all__)} names compared, {len(wrong)} differences")
-    return 1 if wrong else 0
+    print(f"skypilot {sky.__version__}: {len(fake.__all__)} names compared, {len(differences)} differences")
+    return 1 if differences else 0
 
 
-def _fake() -> ModuleType:
+def _load_fake() -> ModuleType:
     """The fake, under another name; what it imports from "sky" it finds in the real one."""
     spec = importlib.util.spec_from_file_location("fake_sky", _FAKE / "__init__.py")
     assert spec is not None
@@ -54,35 +54,35 @@ def _fake() -> ModuleType:
 
 def _differences(fake: ModuleType, real: ModuleType) -> Iterator[str]:
     for name in fake.__all__:
-        ours, theirs = getattr(fake, name), getattr(real, name, None)
-        if theirs is None:
+        faked, original = getattr(fake, name), getattr(real, name, None)
+        if original is None:
             yield f"sky.{name} is missing"
-        elif inspect.isclass(ours) and issubclass(ours, enum.Enum):
-            ours_values = {member.name: member.value for member in ours}
-            theirs_values = {member.name: member.value for member in theirs}
-            if ours_values != theirs_values:
-                yield f"sky.{name} has {theirs_values}, not {ours_values}"
-        elif inspect.isclass(ours):
-            for method in (each for each in vars(ours) if not each.startswith("_")):
-                if hasattr(theirs, method):
-                    yield from _parameters(f"{name}.{method}", getattr(ours, method), getattr(theirs, method))
+        elif inspect.isclass(faked) and issubclass(faked, enum.Enum):
+            fake_values = {member.name: member.value for member in faked}
+            real_values = {member.name: member.value for member in original}
+            if fake_values != real_values:
+                yield f"sky.{name} has {real_values}, not {fake_values}"
+        elif inspect.isclass(faked):
+            for method in (attribute for attribute in vars(faked) if not attribute.startswith("_")):
+                if hasattr(original, method):
+                    yield from _parameters(f"{name}.{method}", getattr(faked, method), getattr(original, method))
                 else:
                     yield f"sky.{name}.{method} is missing"
-        elif not inspect.ismodule(ours):
-            yield from _parameters(name, ours, theirs)
+        elif not inspect.ismodule(faked):
+            yield from _parameters(name, faked, original)
     for name in _exceptions():
         if not inspect.isclass(getattr(real.exceptions, name, None)):
             yield f"sky.exceptions.{name} is missing"
 
 
-def _parameters(name: str, ours: Any, theirs: Any) -> Iterator[str]:
-    known = inspect.signature(theirs).parameters
-    for position, parameter in enumerate(inspect.signature(ours).parameters.values()):
+def _parameters(name: str, faked: Any, original: Any) -> Iterator[str]:
+    known = inspect.signature(original).parameters
+    for position, parameter in enumerate(inspect.signature(faked).parameters.values()):
         if parameter.name not in known:
             yield f"sky.{name} has no parameter {parameter.name}"
         elif parameter.default is inspect.Parameter.empty and list(known)[position] != parameter.name:
             yield f"sky.{name} takes {parameter.name} at another place"
-    taken = inspect.signature(ours).parameters
+    taken = inspect.signature(faked).parameters
     for parameter in known.values():
         is_optional = parameter.default is not inspect.Parameter.empty
         if not is_optional and parameter.name not in taken:

@@ -22,7 +22,7 @@ from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, INTERRU
 
 STRUCK, CALM = "struck", "calm"
 # Flags that the check needs.
-_OURS = ("--training.dataloader.log_samples", "true", "--checkpoint.last_save_model_only", "false")
+_FIXED_FLAGS = ("--training.dataloader.log_samples", "true", "--checkpoint.last_save_model_only", "false")
 # No replica waits there, so nothing needs to stand for an accelerator, and the samples are the same.
 _HASTE = ("--debug.min_step_s", "0")
 
@@ -75,7 +75,7 @@ def compare_samples(
 
     Exit code 0: nothing is wrong; 1: something is; 2: wrong use; 130: interrupted.
     """
-    target = make_target(config, [*flags, *_OURS])
+    target = make_target(config, [*flags, *_FIXED_FLAGS])
     if target.replicas < 2:
         raise click.UsageError("a single replica has no peer to recover from: set orchestrator.replicas")
     chance = random.Random(seed)
@@ -93,39 +93,41 @@ def compare_samples(
         STRUCK: (plan, target),
         CALM: (FaultPlan(faults=(), steps=plan.steps), make_target(config, [*target.flags, *_HASTE])),
     }
-    made: dict[str, Result] = {}
+    results: dict[str, Result] = {}
     try:
-        for name, (its_plan, its_target) in plans.items():
-            made[name] = _made(name, its_plan, its_target, folder, settings, seed)
-            if made[name].outcome.reasons:
+        for name, (run_plan, run_target) in plans.items():
+            results[name] = _run_or_reuse(name, run_plan, run_target, folder, settings, seed)
+            if results[name].outcome.reasons:
                 break
     except KeyboardInterrupt:
         click.echo(json.dumps({"interrupted": True, "folder": str(folder)}) if as_json else f"runs: {folder}")
         return INTERRUPTED
-    told = {
+    summary = {
         "kills": kills,
-        "recovered": sum(strike.recovered_s is not None for strike in made[STRUCK].outcome.strikes),
-        **_compared(made, folder),
+        "recovered": sum(strike.recovered_s is not None for strike in results[STRUCK].outcome.strikes),
+        **_compare(results, folder),
         "note": target.note,
         "interrupted": False,
         "folder": str(folder),
     }
     if as_json:
-        click.echo(json.dumps(told))
+        click.echo(json.dumps(summary))
     else:
-        _show(told)
-    return FAILED if told["failed"] else PASSED
+        _show(summary)
+    return FAILED if summary["failed"] else PASSED
 
 
-def overlap(one: SampledRun, other: SampledRun) -> Overlap:
-    """How many of the samples that two runs have committed are the same ones, by shard and place in it."""
+def overlap(run: SampledRun, other: SampledRun) -> Overlap:
+    """How many of the samples that two runs have committed are the same ones, by shard and index in it."""
     both = 0
-    for shard, (mine, theirs) in enumerate(zip(one.committed, other.committed, strict=True)):
-        both += max(min(mine, theirs) - max(one.first[shard], other.first[shard]), 0)
-    return Overlap(in_both=both, in_first_alone=one.samples - both, in_second_alone=other.samples - both)
+    for shard, (count, other_count) in enumerate(zip(run.committed, other.committed, strict=True)):
+        both += max(min(count, other_count) - max(run.first[shard], other.first[shard]), 0)
+    return Overlap(in_both=both, in_first_alone=run.samples - both, in_second_alone=other.samples - both)
 
 
-def _made(name: str, plan: FaultPlan, target: Target, folder: Path, settings: Mapping[str, Any], seed: int) -> Result:
+def _run_or_reuse(
+    name: str, plan: FaultPlan, target: Target, folder: Path, settings: Mapping[str, Any], seed: int
+) -> Result:
     """The run of that name: made now, or by an earlier call."""
     try:
         results = Results(folder / f"{name}.jsonl", settings)
@@ -133,10 +135,10 @@ def _made(name: str, plan: FaultPlan, target: Target, folder: Path, settings: Ma
         raise click.UsageError(str(error)) from error
     try:
         if seed not in results:
-            here = folder / f"{name}_{seed}"
+            run_dir = folder / f"{name}_{seed}"
             # A run that was interrupted has left its folder.
-            shutil.rmtree(here, ignore_errors=True)
-            outcome = run_under(plan, target, here, seed=seed)
+            shutil.rmtree(run_dir, ignore_errors=True)
+            outcome = run_under(plan, target, run_dir, seed=seed)
             results.add(Result(seed=seed, faults=tuple(map(str, plan.faults)), outcome=outcome))
         (result,) = results.of([seed])
     finally:
@@ -146,40 +148,40 @@ def _made(name: str, plan: FaultPlan, target: Target, folder: Path, settings: Ma
     return result
 
 
-def _compared(made: Mapping[str, Result], folder: Path) -> dict[str, Any]:
-    failed = [f"{name}: {reason}" for name, result in made.items() for reason in result.outcome.reasons]
+def _compare(results: Mapping[str, Result], folder: Path) -> dict[str, Any]:
+    failed = [f"{name}: {reason}" for name, result in results.items() for reason in result.outcome.reasons]
     if failed:
         return {"samples": None, "runs": [], "failed": failed}
-    folders = {name: folder / f"{name}_{result.seed}" for name, result in made.items()}
+    folders = {name: folder / f"{name}_{result.seed}" for name, result in results.items()}
     runs = {name: read_run(path) for name, path in folders.items()}
-    wrong = [f"{name}: {fault}" for name, run in runs.items() for fault in faults(run)]
+    problems = [f"{name}: {fault}" for name, run in runs.items() for fault in faults(run)]
     struck, calm = runs[STRUCK], runs[CALM]
-    found = overlap(struck, calm)
+    shared = overlap(struck, calm)
     return {
         "samples": {
-            "in_both": found.in_both,
-            "in_struck_alone": found.in_first_alone,
-            "in_calm_alone": found.in_second_alone,
+            "in_both": shared.in_both,
+            "in_struck_alone": shared.in_first_alone,
+            "in_calm_alone": shared.in_second_alone,
         },
         "runs": [{"run_dir": str(folders[name]), **figures(run)} for name, run in runs.items()],
-        "failed": [*wrong, *differences(struck, calm)],
+        "failed": [*problems, *differences(struck, calm)],
     }
 
 
-def _show(told: Mapping[str, Any]) -> None:
-    click.echo(f"{told['recovered']} recoveries from {told['kills']} SIGKILLs ({told['note']})")
-    for run in told["runs"]:
+def _show(summary: Mapping[str, Any]) -> None:
+    click.echo(f"{summary['recovered']} recoveries from {summary['kills']} SIGKILLs ({summary['note']})")
+    for run in summary["runs"]:
         click.echo(
             f"{run['run_dir']}: {run['samples']} samples are in the model, {run['drawn_again']} were drawn again"
         )
-    if samples := told["samples"]:
+    if samples := summary["samples"]:
         click.echo(
             f"the same in both: {samples['in_both']}; further only with kills: {samples['in_struck_alone']}, further "
             f"only without: {samples['in_calm_alone']}"
         )
-    for reason in told["failed"]:
+    for reason in summary["failed"]:
         click.echo(f"wrong: {reason}")
-    click.echo(f"runs: {told['folder']}")
+    click.echo(f"runs: {summary['folder']}")
 
 
 if __name__ == "__main__":

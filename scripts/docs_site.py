@@ -55,7 +55,7 @@ def serve_mermaid(site: Path, library: Path) -> None:
     shutil.copy(library, scripts / "mermaid.min.js")
 
 
-def _mermaid(cache: Path) -> Path | None:
+def _fetch_mermaid(cache: Path) -> Path | None:
     """The library that draws diagrams in a browser, by npm; None where there is no npm."""
     library = cache / f"mermaid-{MERMAID}" / "package" / "dist" / "mermaid.min.js"
     if not library.exists():
@@ -88,7 +88,7 @@ def docs_site(check: bool) -> int:
         return FAILED
     if not check:
         site = ROOT / "build" / "site"
-        if (library := _mermaid(ROOT / "build")) is None:
+        if (library := _fetch_mermaid(ROOT / "build")) is None:
             click.echo("npm not found: browsers will load mermaid from unpkg.com.", err=True)
         else:
             serve_mermaid(site, library)

@@ -93,11 +93,11 @@ def reproduce(
     folder = out or Path("outputs") / time.strftime("reproduce-%Y%m%d-%H%M%S")
     if folder.exists():
         raise click.UsageError(f"{folder} exists already: choose another --out")
-    ours = ("--orchestrator.replicas", str(replicas), "--training.steps", str(steps), "--debug.seed", str(seed))
-    calm_target = make_target(config, [*ours, *flags])
+    fixed_flags = ("--orchestrator.replicas", str(replicas), "--training.steps", str(steps), "--debug.seed", str(seed))
+    calm_target = make_target(config, [*fixed_flags, *flags])
     faults = ("--faults.every_s", str(every_s), "--faults.kinds", '["comms"]', "--faults.seed", str(seed))
     calm = _run(calm_target, folder / "calm")
-    struck = _run(make_target(config, [*ours, *faults, *flags]), folder / "struck")
+    struck = _run(make_target(config, [*fixed_flags, *faults, *flags]), folder / "struck")
     figures = _figures(calm, struck) | {
         "replicas": replicas,
         "steps": steps,
@@ -128,16 +128,16 @@ def _run(target: Target, run_dir: Path) -> RunRecord:
 
 
 def _figures(calm: RunRecord, struck: RunRecord) -> dict[str, Any]:
-    mine, theirs = struck.run.figures, calm.run.figures
+    figures, calm_figures = struck.run.figures, calm.run.figures
     shares = participation(struck.run.history)
     last, last_calm = _last_loss(struck.run), _last_loss(calm.run)
-    rate, rate_calm = round(mine.tokens_a_minute or 0), round(theirs.tokens_a_minute or 0)
+    rate, rate_calm = round(figures.tokens_a_minute or 0), round(calm_figures.tokens_a_minute or 0)
     return {
-        "faults": mine.faults,
-        "recoveries": mine.failures,
-        "recovered_s": asdict(mine.recovered),
-        "active_mean": None if mine.participants_mean is None else round(mine.participants_mean, 3),
-        "active_least": mine.participants_least,
+        "faults": figures.faults,
+        "recoveries": figures.failures,
+        "recovered_s": asdict(figures.recovered),
+        "active_mean": None if figures.participants_mean is None else round(figures.participants_mean, 3),
+        "active_least": figures.participants_least,
         "active_share": {str(count): round(share, 4) for count, share in shares.items()},
         "loss": last,
         "loss_calm": last_calm,
@@ -145,10 +145,10 @@ def _figures(calm: RunRecord, struck: RunRecord) -> dict[str, Any]:
         "tokens_a_minute": rate,
         "tokens_a_minute_calm": rate_calm,
         "efficiency": round(rate / rate_calm, 4) if rate_calm else None,
-        "seconds": round(mine.trained_s, 1),
-        "seconds_calm": round(theirs.trained_s, 1),
+        "seconds": round(figures.trained_s, 1),
+        "seconds_calm": round(calm_figures.trained_s, 1),
         "failed": [
-            *(f"exit code {told.exit_code}" for told in (calm, struck) if told.exit_code),
+            *(f"exit code {record.exit_code}" for record in (calm, struck) if record.exit_code),
             *calm.broken,
             *struck.broken,
         ],

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 import psutil
@@ -31,7 +31,7 @@ from scripts.faults.run_storage import RunStorage, run_storage
 from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main, seconds, show_table
 from scripts.testbed.launched_run import LaunchedRun
 
-_OURS = (
+_FIXED_FLAGS = (
     *("--training.steps", "100000000"),
     *("--training.dataloader.log_samples", "true"),
     *("--checkpoint.last_save_model_only", "false"),
@@ -52,10 +52,17 @@ _GRACE = ("--diloco.grace_s", "0.3")
 _OUTAGE_SHARE = 0.01
 """The controller has one host among dozens, and a file system fails over far less often than an accelerator fails."""
 _START_S = 300.0
-_LOOK_S = 0.2
+_POLL_S = 0.2
 _END_S = 180.0
 _SHARED_MEMORY = Path("/dev/shm")
 _BUCKET_SLACK_S = 1.0
+
+
+class _Usage(NamedTuple):
+    """What a controller holds at one moment."""
+
+    fds: int
+    rss_mib: float
 
 
 @click.command(context_settings=CONTEXT)
@@ -156,8 +163,10 @@ def soak(
     faults = draw_faults(seed, mtbf_s=mtbf_s, replicas=target.replicas, ranks=target.ranks, hosts=target.has_hosts)
     # The reference run has the same file system.
     with run_storage(folder, stalls=bool(shares[STALL])) as storage:
-        calm = _calm(target, storage, 60 * calm_minutes)
-        figures = _struck(target, storage, timetable(faults, seed, mtbf_s=mtbf_s, shares=shares), 60 * minutes, stall_s)
+        calm = _run_calm(target, storage, 60 * calm_minutes)
+        figures = _run_struck(
+            target, storage, timetable(faults, seed, mtbf_s=mtbf_s, shares=shares), 60 * minutes, stall_s
+        )
     figures |= {
         "tokens_a_minute_calm": round(calm.per_minute),
         "efficiency": round(figures["tokens_a_minute"] / calm.per_minute, 4) if calm.tokens else None,
@@ -181,14 +190,14 @@ def soak(
 
 def _target(config: str, flags: Sequence[str]) -> Target:
     """Return what to run: with a grace window, unless the user has set one or the config allows none."""
-    target = make_target(config, [*_OURS, *_FORGIVING, *flags])
+    target = make_target(config, [*_FIXED_FLAGS, *_FORGIVING, *flags])
     if target.resolved.diloco.grace_s is None:
         with contextlib.suppress(ConfigError):
-            return make_target(config, [*_OURS, *_FORGIVING, *_GRACE, *flags])
+            return make_target(config, [*_FIXED_FLAGS, *_FORGIVING, *_GRACE, *flags])
     return target
 
 
-def _calm(target: Target, storage: RunStorage, span_s: float) -> Goodput:
+def _run_calm(target: Target, storage: RunStorage, span_s: float) -> Goodput:
     with Lives(target.config, storage, "calm", target.flags) as lives:
         run = lives.present.run
         run.wait_for_event("first_step", _START_S)
@@ -198,13 +207,13 @@ def _calm(target: Target, storage: RunStorage, span_s: float) -> Goodput:
     return goodput_of_whole_intervals(lives.logs()[0], span_s)
 
 
-def _struck(
+def _run_struck(
     target: Target, storage: RunStorage, faults: Iterable[tuple[float, FaultEvent | str]], span_s: float, stall_s: float
 ) -> dict[str, Any]:
     before = _files()
     struck: Counter[str] = Counter()
     missed: Counter[str] = Counter()
-    controllers: dict[int, list[tuple[int, float]]] = {}
+    controllers: dict[int, list[_Usage]] = {}
     listening: set[Any] = set()
     failed: list[str] = []
     with Lives(target.config, storage, "struck", target.flags) as lives:
@@ -215,7 +224,9 @@ def _struck(
                 break
             if lives.present.trains:
                 process = psutil.Process(lives.present.run.process.pid)
-                controllers.setdefault(process.pid, []).append((process.num_fds(), process.memory_info().rss / 2**20))
+                controllers.setdefault(process.pid, []).append(
+                    _Usage(process.num_fds(), process.memory_info().rss / 2**20)
+                )
             if fault == CONTROLLER:
                 listening |= _listening(lives.present.run)
             _count(fault, _inject(fault, lives, storage, target.flags, stall_s), struck, missed)
@@ -232,10 +243,10 @@ def _struck(
             failed.append(f"the run did not {'end' if lives.present.trains else 'resume'} in time: {run.tail(1)}")
         leaks = lives.end()
     leaks += [f"file {name}" for name in sorted(_files() - before)]
-    still = listening & _places(psutil.net_connections(kind="tcp"))
-    leaks += [f"socket {ip}:{port}" for ip, port in sorted(still)]
-    return _judged(lives, target, span_s, failed, leaks) | {
-        "controller": _growth(max(controllers.values(), key=len, default=[(0, 0.0)])),
+    still_listening = listening & _listening_addresses(psutil.net_connections(kind="tcp"))
+    leaks += [f"socket {ip}:{port}" for ip, port in sorted(still_listening)]
+    return _judge(lives, target, span_s, failed, leaks) | {
+        "controller": _growth(max(controllers.values(), key=len, default=[_Usage(0, 0.0)])),
         "faults": dict(struck),
         "missed": dict(missed),
         "leaked": leaks,
@@ -258,7 +269,7 @@ def _inject(
     return None
 
 
-def _judged(lives: Lives, target: Target, span_s: float, failed: list[str], leaks: Sequence[str]) -> dict[str, Any]:
+def _judge(lives: Lives, target: Target, span_s: float, failed: list[str], leaks: Sequence[str]) -> dict[str, Any]:
     logs, run_dirs = lives.logs(), [life.run.run_dir for life in lives.all]
     events = [event for log in logs for event in log]
     run_states = [RunState.of(log) for log in logs]
@@ -267,9 +278,9 @@ def _judged(lives: Lives, target: Target, span_s: float, failed: list[str], leak
     broken = broken_invariants(logs)
     broken["last_commit"] += missing_from_storage(logs, run_dirs, target.resolved.checkpoint.folder)
     broken |= {
-        "I2": _samples(run_dirs, logs),
+        "I2": _check_samples(run_dirs, logs),
         "I5": list(leaks),
-        "I8": [text for run_state in run_states for text in _buckets(run_state)],
+        "I8": [text for run_state in run_states for text in _check_buckets(run_state)],
     }
     restarts = list(full_restarts(logs))
     resumed_s = [resume_phases(t, log).get("first step") for t, log in zip(lives.kills, logs[1:], strict=True)]
@@ -293,12 +304,12 @@ def _judged(lives: Lives, target: Target, span_s: float, failed: list[str], leak
     }
 
 
-def _growth(looks: Sequence[tuple[int, float]]) -> dict[str, list[float]]:
-    early, late = looks[len(looks) // 4], looks[-1]
-    return {"fds": [early[0], late[0]], "rss_mib": [round(early[1], 1), round(late[1], 1)]}
+def _growth(samples: Sequence[_Usage]) -> dict[str, list[float]]:
+    early, late = samples[len(samples) // 4], samples[-1]
+    return {"fds": [early.fds, late.fds], "rss_mib": [round(early.rss_mib, 1), round(late.rss_mib, 1)]}
 
 
-def _samples(run_dirs: Sequence[Path], logs: Sequence[Sequence[Record]]) -> list[str]:
+def _check_samples(run_dirs: Sequence[Path], logs: Sequence[Sequence[Record]]) -> list[str]:
     """I2: every sample that is in the last checkpoint was trained on once, in whichever life."""
     try:
         runs = [
@@ -311,11 +322,11 @@ def _samples(run_dirs: Sequence[Path], logs: Sequence[Sequence[Record]]) -> list
         return [str(error)]
     return [
         *(text for run in runs for text in sample_faults(run)),
-        *(text for one, other in pairwise(runs) for text in differences(one, other)),
+        *(text for earlier, later in pairwise(runs) for text in differences(earlier, later)),
     ]
 
 
-def _buckets(run_state: RunState) -> list[str]:
+def _check_buckets(run_state: RunState) -> list[str]:
     """I8: every second of a replica is in one bucket."""
     return [
         f"the time of replica {replica} adds up to {total:.1f} s of {run_state.wall_s():.1f}"
@@ -342,7 +353,7 @@ def _sleep_until(deadline: float, lives: Lives) -> bool:
     while lives.poll():
         if (left := deadline - time.monotonic()) <= 0:
             return True
-        time.sleep(min(left, _LOOK_S))
+        time.sleep(min(left, _POLL_S))
     return False
 
 
@@ -352,15 +363,15 @@ def _files() -> set[str]:
 
 def _listening(run: LaunchedRun) -> set[Any]:
     """Return the listening addresses of the run's processes."""
-    places: set[Any] = set()
+    addresses: set[Any] = set()
     for process in run.processes():
         with contextlib.suppress(psutil.Error):
-            places |= _places(process.net_connections(kind="tcp"))
-    return places
+            addresses |= _listening_addresses(process.net_connections(kind="tcp"))
+    return addresses
 
 
-def _places(connections: Iterable[Any]) -> set[Any]:
-    return {tuple(found.laddr) for found in connections if found.status == psutil.CONN_LISTEN}
+def _listening_addresses(connections: Iterable[Any]) -> set[Any]:
+    return {tuple(connection.laddr) for connection in connections if connection.status == psutil.CONN_LISTEN}
 
 
 def _show(figures: Mapping[str, Any]) -> None:

@@ -16,7 +16,7 @@ from scripts.testbed.stalling_disk import stalling_disk
 
 _WITHIN_S = 300.0
 _SYNC_EVERY, _STEP_S = 3, 2.0
-_OURS = (
+_FIXED_FLAGS = (
     *("--orchestrator.replicas", "2", "--diloco.sync_every", str(_SYNC_EVERY), "--debug.min_step_s", str(_STEP_S)),
     *("--training.steps", "1000000", "--metrics.log_freq", "1", "--recovery.standby", "false"),
 )
@@ -36,21 +36,21 @@ def stall(folder: Path, seconds: float, frozen: bool, as_json: bool, flags: tupl
     Exit code 0: only that rank failed, it trained again during the stall, at least half of the usual syncs were
     committed, the stall was named and no event is missing; 1: not so; 2: wrong use; 130: interrupted.
     """
-    found = _stalled_run(folder, seconds, frozen, flags)
-    click.echo(json.dumps(found, indent=None if as_json else 2))
+    figures = _run_with_stall(folder, seconds, frozen, flags)
+    click.echo(json.dumps(figures, indent=None if as_json else 2))
     is_unharmed = (
-        (found["exit_code"], len(found["failures"]), found["missing_events"]) == (130, 1, 0)
-        and found["back_after_s"] is not None
-        and found["commits_in_stall"] >= seconds / (_SYNC_EVERY * _STEP_S) / 2
-        and any("does not answer" in note for note in found["notes"])
+        (figures["exit_code"], len(figures["failures"]), figures["missing_events"]) == (130, 1, 0)
+        and figures["back_after_s"] is not None
+        and figures["commits_in_stall"] >= seconds / (_SYNC_EVERY * _STEP_S) / 2
+        and any("does not answer" in note for note in figures["notes"])
     )
     return PASSED if is_unharmed else FAILED
 
 
-def _stalled_run(folder: Path, seconds: float, frozen: bool, flags: tuple[str, ...]) -> dict[str, Any]:
+def _run_with_stall(folder: Path, seconds: float, frozen: bool, flags: tuple[str, ...]) -> dict[str, Any]:
     with (
         stalling_disk(folder, fuse=False if frozen else None) as disk,
-        LaunchedRun("llama3_tiny.toml", disk.path / "run", (*_OURS, *flags), console=folder / "console") as run,
+        LaunchedRun("llama3_tiny.toml", disk.path / "run", (*_FIXED_FLAGS, *flags), console=folder / "console") as run,
     ):
         run.wait_for_event("sync_committed", _WITHIN_S, lambda event: event["outer_step"] >= 2)
         rank = process_of_rank(run.events(), 1, 0)
@@ -69,8 +69,10 @@ def _stalled_run(folder: Path, seconds: float, frozen: bool, flags: tuple[str, .
     return {
         "exit_code": code,
         "commits_in_stall": len({event["outer_step"] for event in during if event["event"] == "sync_committed"}),
-        "failures": [(each["replica"], each["cause"]) for each in events if each["event"] == "failure_detected"],
-        "back_after_s": next((round(each["t"] - killed, 1) for each in during if each["event"] == "first_step"), None),
+        "failures": [(event["replica"], event["cause"]) for event in events if event["event"] == "failure_detected"],
+        "back_after_s": next(
+            (round(event["t"] - killed, 1) for event in during if event["event"] == "first_step"), None
+        ),
         "missing_events": events[-1]["seq"] - len(events),
         "notes": [event["text"] for event in events if event["event"] == "note" and event["t"] > began],
     }

@@ -66,19 +66,19 @@ class NameList(click.ParamType[tuple[str, ...]]):
 
     name = "names"
 
-    def __init__(self, what: str, known: Collection[str]) -> None:
+    def __init__(self, noun: str, known: Collection[str]) -> None:
         """
         Args:
-            what: they are names of, in the plural.
+            noun: what they name, in the plural.
         """
-        self._what = what
+        self._noun = noun
         self._known = tuple(known)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, ...]:
         names = value if isinstance(value, tuple) else tuple(name.strip() for name in value.split(","))
         if unknown := [name for name in names if name not in self._known]:
             self.fail(
-                f"no {self._what} are called {', '.join(unknown)}; there are {', '.join(self._known)}", param, ctx
+                f"no {self._noun} are called {', '.join(unknown)}; there are {', '.join(self._known)}", param, ctx
             )
         return names
 
@@ -253,14 +253,14 @@ def stress(
     except OtherSettings as error:
         raise click.UsageError(str(error)) from error
 
-    wanted = range(first_seed, first_seed + seeds)
+    seed_range = range(first_seed, first_seed + seeds)
     interrupted = False
     try:
-        for seed in wanted:
+        for seed in seed_range:
             if seed not in results:
                 results.add(_run(seed, kinds, gap_steps, target, folder))
             (result,) = results.of([seed])
-            _tell(result, folder)
+            _print_result(result, folder)
             if result.passed and not keep:
                 shutil.rmtree(_folder_of(seed, folder), ignore_errors=True)
     except KeyboardInterrupt:
@@ -268,7 +268,11 @@ def stress(
     finally:
         results.close()
 
-    summary = summarize(results.of(wanted)) | {"interrupted": interrupted, "note": target.note, "folder": str(folder)}
+    summary = summarize(results.of(seed_range)) | {
+        "interrupted": interrupted,
+        "note": target.note,
+        "folder": str(folder),
+    }
     summary["left_out"] = impossible
     if as_json:
         click.echo(json.dumps(summary))
@@ -288,11 +292,11 @@ def _run(seed: int, kinds: Sequence[str], gap_steps: int, target: Target, folder
         gap_steps=gap_steps,
         stall_steps=stall_steps(target),
     )
-    here = _folder_of(seed, folder)
+    seed_folder = _folder_of(seed, folder)
     # A run that was interrupted has left its folder.
-    shutil.rmtree(here, ignore_errors=True)
+    shutil.rmtree(seed_folder, ignore_errors=True)
     click.echo(f"seed {seed}: {' '.join(plan.listed)}, {plan.steps} steps", err=True)
-    outcome = run_under(plan, target, here / "run", seed=seed)
+    outcome = run_under(plan, target, seed_folder / "run", seed=seed)
     return Result(seed=seed, faults=plan.listed, outcome=outcome)
 
 
@@ -306,14 +310,16 @@ def _stress_worlds(
         return worlds.make(family, seed, folder, keep=keep, nccl_like=nccl_like)
 
     results = worlds.NCCL_LIKE_RESULTS if nccl_like else worlds.RESULTS
-    trials, interrupted = repeat(families, seeds, folder / results, make=make, tell=_tell_trial)
+    trials, interrupted = repeat(families, seeds, folder / results, make=make, on_trial=_print_trial)
     return _conclude(trials, "families", "worlds", folder, interrupted=interrupted, as_json=as_json)
 
 
 def _stress_transfers(troubles: Sequence[str], seeds: Sequence[int], folder: Path, *, as_json: bool) -> int:
     from scripts.faults.transfer import harness as transfers
 
-    trials, interrupted = repeat(troubles, seeds, folder / transfers.RESULTS, make=transfers.make, tell=_tell_trial)
+    trials, interrupted = repeat(
+        troubles, seeds, folder / transfers.RESULTS, make=transfers.make, on_trial=_print_trial
+    )
     return _conclude(trials, "troubles", "trials", folder, interrupted=interrupted, as_json=as_json)
 
 
@@ -323,18 +329,18 @@ def _stress_durable(troubles: Sequence[str], seeds: Sequence[int], folder: Path,
     def make(trouble: str, seed: int) -> Trial:
         return harness.make(trouble, seed, folder, keep=keep)
 
-    trials, interrupted = repeat(troubles, seeds, folder / harness.RESULTS, make=make, tell=_tell_trial)
+    trials, interrupted = repeat(troubles, seeds, folder / harness.RESULTS, make=make, on_trial=_print_trial)
     return _conclude(trials, "troubles", "trials", folder, interrupted=interrupted, as_json=as_json)
 
 
-def _tell_trial(trial: Trial) -> None:
+def _print_trial(trial: Trial) -> None:
     click.echo(f"{trial.name}: {trial.fault} {'FAILED' if trial.reasons else 'passed'} in {trial.wall_s} s", err=True)
     for reason in trial.reasons:
         click.echo(f"  {reason}", err=True)
 
 
 def _conclude(
-    trials: Sequence[Trial], groups: str, what: str, folder: Path, *, interrupted: bool, as_json: bool
+    trials: Sequence[Trial], groups: str, noun: str, folder: Path, *, interrupted: bool, as_json: bool
 ) -> int:
     """Print the trials' results and return the exit code."""
     summary = sum_up(trials, groups)
@@ -342,7 +348,7 @@ def _conclude(
         click.echo(json.dumps(summary | {"interrupted": interrupted, "folder": str(folder)}))
     else:
         for name, figures in summary[groups].items():
-            click.echo(f"{name}: {figures['passed']} of {figures['runs']} {what} passed")
+            click.echo(f"{name}: {figures['passed']} of {figures['runs']} {noun} passed")
         click.echo(f"results: {folder}")
     if interrupted:
         return INTERRUPTED
@@ -353,7 +359,7 @@ def _folder_of(seed: int, folder: Path) -> Path:
     return folder / f"seed_{seed}"
 
 
-def _tell(result: Result, folder: Path) -> None:
+def _print_result(result: Result, folder: Path) -> None:
     outcome = result.outcome
     verdict = "passed" if result.passed else "FAILED"
     click.echo(f"seed {result.seed}: {verdict}, {len(result.faults)} faults in {outcome.wall_s:.0f} s", err=True)

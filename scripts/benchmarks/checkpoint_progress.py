@@ -26,19 +26,19 @@ def tokens_contained(progress: Sequence[Record], kills: Sequence[float], until: 
         kills: when processes were killed, unix seconds.
         until: the moment, unix seconds.
     """
-    happened = [(record["t"], record["kind"], record["tokens"]) for record in progress]
-    happened += [(t, None, 0) for t in kills]
+    timeline = [(record["t"], record["kind"], record["tokens"]) for record in progress]
+    timeline += [(t, None, 0) for t in kills]
     contained = saved = 0
-    lives = True
-    for t, kind, tokens in sorted(happened, key=lambda entry: entry[0]):
+    is_running = True
+    for t, kind, tokens in sorted(timeline, key=lambda entry: entry[0]):
         if t > until:
             break
         if kind is None:
-            lives = False
+            is_running = False
         elif kind == SAVED:
             saved = tokens
         elif kind == RESUMED:
-            contained, lives = tokens, True
-        elif lives:
+            contained, is_running = tokens, True
+        elif is_running:
             contained = tokens
-    return contained if lives else saved
+    return contained if is_running else saved

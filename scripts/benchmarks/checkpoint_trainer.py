@@ -97,18 +97,20 @@ def trainer_config(config: RunConfig, *, run_dir: Path, checkpoints: Path, inter
         checkpoints: an absolute path.
         interval: steps from one checkpoint to the next; each is waited for.
     """
-    alone = translate(config, slot=0, run_dir=run_dir)
+    one_replica = translate(config, slot=0, run_dir=run_dir)
     replicas = config.orchestrator.replicas
-    batch = alone.training.global_batch_size
-    read = {field.name: getattr(alone.dataloader, field.name) for field in dataclasses.fields(alone.dataloader)}
+    batch = one_replica.training.global_batch_size
+    loader_fields = {
+        field.name: getattr(one_replica.dataloader, field.name) for field in dataclasses.fields(one_replica.dataloader)
+    }
     return dataclasses.replace(
-        alone,
-        training=dataclasses.replace(alone.training, global_batch_size=batch * replicas if batch > 0 else batch),
+        one_replica,
+        training=dataclasses.replace(one_replica.training, global_batch_size=batch * replicas if batch > 0 else batch),
         parallelism=dataclasses.replace(
-            alone.parallelism,
-            data_parallel_replicate_degree=alone.parallelism.data_parallel_replicate_degree * replicas,
+            one_replica.parallelism,
+            data_parallel_replicate_degree=one_replica.parallelism.data_parallel_replicate_degree * replicas,
         ),
-        dataloader=RankDataLoader.Config(**read | {"replicas": 1}),
+        dataloader=RankDataLoader.Config(**loader_fields | {"replicas": 1}),
         checkpoint=CheckpointManager.Config(
             enable=True, folder=str(checkpoints), interval=interval, keep_latest_k=2, async_mode="disabled"
         ),
@@ -131,9 +133,9 @@ def _lasting(seconds: float) -> Iterator[None]:
 def checkpoint_trainer(config: str, run_dir: Path, checkpoints: Path, interval: int, flags: tuple[str, ...]) -> None:
     """Train CONFIG with FLAGS as one torchrun rank, from the last checkpoint until stopped."""
     resolved = make_target(config, flags).resolved
-    told = trainer_config(resolved, run_dir=run_dir, checkpoints=checkpoints.resolve(), interval=interval)
+    titan_config = trainer_config(resolved, run_dir=run_dir, checkpoints=checkpoints.resolve(), interval=interval)
     progress = LineFile(progress_path(run_dir)) if os.environ["RANK"] == "0" else None
-    CheckpointTrainer(told, least_step_s=resolved.debug.min_step_s, progress=progress).run()
+    CheckpointTrainer(titan_config, least_step_s=resolved.debug.min_step_s, progress=progress).run()
 
 
 if __name__ == "__main__":

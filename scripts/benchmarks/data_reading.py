@@ -53,20 +53,22 @@ def _write_records(folder: Path, records: list[dict[str, Any]], copies: int) -> 
         file.writelines(lines for _ in range(copies))
 
 
-def _long(folder: Path, copies: int, encoder: Encoder) -> None:
+def _write_long(folder: Path, copies: int, encoder: Encoder) -> None:
     _write_records(folder, [{"text": text} for text in _texts()], copies)
 
 
-def _short(folder: Path, copies: int, encoder: Encoder) -> None:
+def _write_short(folder: Path, copies: int, encoder: Encoder) -> None:
     _write_records(folder, [{"text": text} for text in _texts(_SHORT_CHARS)], copies)
 
 
-def _conversations(folder: Path, copies: int, encoder: Encoder) -> None:
-    turns = [{"role": ("user", "assistant")[at % 2], "content": text} for at, text in enumerate(_texts(_TURN_CHARS))]
+def _write_conversations(folder: Path, copies: int, encoder: Encoder) -> None:
+    turns = [
+        {"role": ("user", "assistant")[index % 2], "content": text} for index, text in enumerate(_texts(_TURN_CHARS))
+    ]
     _write_records(folder, [{"messages": turns[start : start + 4]} for start in range(0, len(turns) - 3, 4)], copies)
 
 
-def _tokens(folder: Path, copies: int, encoder: Encoder) -> None:
+def _write_tokens(folder: Path, copies: int, encoder: Encoder) -> None:
     ids = np.concatenate([np.array(encoder.encode(text, add_bos=True, add_eos=True), "<u4") for text in _texts()])
     with (folder / "train.bin").open("wb") as file:
         for _ in range(copies):
@@ -74,10 +76,10 @@ def _tokens(folder: Path, copies: int, encoder: Encoder) -> None:
 
 
 KINDS: dict[str, Callable[[Path, int, Encoder], None]] = {
-    "long documents": _long,
-    "short documents": _short,
-    "conversations": _conversations,
-    "token files": _tokens,
+    "long documents": _write_long,
+    "short documents": _write_short,
+    "conversations": _write_conversations,
+    "token files": _write_tokens,
 }
 
 
@@ -87,15 +89,15 @@ def measure(kind: str, folder: Path, copies: int, tokenizer: Path, steps: int) -
     Args:
         steps: batches in each round of a measurement.
     """
-    assets, place = folder / "tokenizer", folder / "data"
+    assets, data_folder = folder / "tokenizer", folder / "data"
     shutil.copytree(tokenizer, assets, ignore=shutil.ignore_patterns("*.safetensors"))
     if not (assets / "chat_template.jinja").exists():
         (assets / "chat_template.jinja").write_text(_TEMPLATE)
-    place.mkdir()
-    KINDS[kind](place, copies, Encoder.load(assets))
+    data_folder.mkdir()
+    KINDS[kind](data_folder, copies, Encoder.load(assets))
     config = RunConfig(
         model=ModelConfig(hf_assets_path=str(assets)),
-        training=TrainingConfig(dataset=str(place), seq_len=_SEQ_LEN, local_batch_size=_BATCH),
+        training=TrainingConfig(dataset=str(data_folder), seq_len=_SEQ_LEN, local_batch_size=_BATCH),
         orchestrator=OrchestratorConfig(replicas=8, procs_per_replica=1),
     )
     data = pin_data(config)
@@ -109,27 +111,27 @@ def measure(kind: str, folder: Path, copies: int, tokenizer: Path, steps: int) -
         "local_batch_size": _BATCH,
     }
     before = _own_memory()
-    ours = training_loader(config, data, slot=0).build(**settings)
-    loaders = {"ours": iter(ours)}
+    loader = training_loader(config, data, slot=0).build(**settings)
+    loaders = {"ours": iter(loader)}
     _tokens_per_s(loaders["ours"], _ROUNDS * steps)
     memory = {"memory_bytes": _own_memory(), "loader_bytes": _own_memory() - before}
     if kind.endswith("documents"):
-        theirs = HuggingFaceTextDataLoader.Config(dataset="c4_test", dataset_path=str(place))
-        loaders["torchtitan"] = iter(theirs.build(**settings, snapshot_every_n_steps=None))
+        titan_config = HuggingFaceTextDataLoader.Config(dataset="c4_test", dataset_path=str(data_folder))
+        loaders["torchtitan"] = iter(titan_config.build(**settings, snapshot_every_n_steps=None))
     rounds = [{name: _tokens_per_s(batches, steps) for name, batches in loaders.items()} for _ in range(_ROUNDS)]
     figures = {
         "bytes": sum(file.size for file in data.training[0].files),
         **memory,
         **{
             name: {
-                "tokens_per_s": round(statistics.median(each[name] for each in rounds)),
+                "tokens_per_s": round(statistics.median(rates[name] for rates in rounds)),
                 "waiting_pct": _waiting_pct(batches, steps),
             }
             for name, batches in loaders.items()
         },
     }
     # A thread that still reads ahead would abort the interpreter's end.
-    ours.close()
+    loader.close()
     return figures
 
 
@@ -161,9 +163,9 @@ def _step() -> None:
 
 def _own_memory() -> int:
     """Return the resident bytes that are no pages of files, which the system takes back when it needs them."""
-    found = re.search(r"RssAnon:\s+(\d+)", Path("/proc/self/status").read_text())
-    assert found is not None
-    return 1024 * int(found[1])
+    match = re.search(r"RssAnon:\s+(\d+)", Path("/proc/self/status").read_text())
+    assert match is not None
+    return 1024 * int(match[1])
 
 
 if __name__ == "__main__":

@@ -29,16 +29,16 @@ def goodput(events: Sequence[Record], seconds: float) -> Goodput:
     began = next((event["t"] for event in events if event["event"] == "first_step"), None)
     if began is None:
         return Goodput(tokens=0, seconds=seconds)
-    told: dict[int, int] = {}
+    tokens_by_step: dict[int, int] = {}
     for event in events:
         if event["t"] > began + seconds:
             continue
         if event["event"] == "run_restored":
-            told = {step: tokens for step, tokens in told.items() if step <= event["outer_step"]}
+            tokens_by_step = {step: tokens for step, tokens in tokens_by_step.items() if step <= event["outer_step"]}
         elif event["event"] in ("sync_committed", "caught_up"):
             step = event["outer_step"]
-            told[step] = told.get(step, 0) + event.get("tokens", 0)
-    return Goodput(tokens=sum(told.values()), seconds=seconds)
+            tokens_by_step[step] = tokens_by_step.get(step, 0) + event.get("tokens", 0)
+    return Goodput(tokens=sum(tokens_by_step.values()), seconds=seconds)
 
 
 def goodput_of_whole_intervals(events: Sequence[Record], seconds: float) -> Goodput:
@@ -46,6 +46,6 @@ def goodput_of_whole_intervals(events: Sequence[Record], seconds: float) -> Good
     began = next((event["t"] for event in events if event["event"] == "first_step"), 0.0)
     commits = [event for event in events if event["event"] == "sync_committed"]
     last = max((event["outer_step"] for event in commits if event["t"] <= began + seconds), default=None)
-    whole = [event for event in commits if last is not None and event["outer_step"] <= last]
-    ended = max((event["t"] for event in whole), default=began)
-    return Goodput(tokens=sum(event["tokens"] for event in whole), seconds=ended - began)
+    counted = [event for event in commits if last is not None and event["outer_step"] <= last]
+    ended = max((event["t"] for event in counted), default=began)
+    return Goodput(tokens=sum(event["tokens"] for event in counted), seconds=ended - began)

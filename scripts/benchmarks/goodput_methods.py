@@ -55,12 +55,12 @@ class Arm(ABC):
         """When its first inner step ended, unix seconds; None: it has not."""
 
     @abstractmethod
-    def holder(self, replica: int, rank: int) -> psutil.Process | None:
-        """The process that has this place in the training; None: there is none at the moment."""
+    def rank_process(self, replica: int, rank: int) -> psutil.Process | None:
+        """The process of this rank; None: there is none at the moment."""
 
     @abstractmethod
     def resumed(self) -> int:
-        """How often processes have taken the place of dead ones and trained."""
+        """How often processes have replaced dead ones and trained."""
 
     @abstractmethod
     def tokens(self, until: float, kills: Sequence[float]) -> int:
@@ -87,13 +87,13 @@ class RunArm(Arm):
     def first_step(self) -> float | None:
         return next((event["t"] for event in self.process.events() if event["event"] == "first_step"), None)
 
-    def holder(self, replica: int, rank: int) -> psutil.Process | None:
+    def rank_process(self, replica: int, rank: int) -> psutil.Process | None:
         process = process_of_rank(self.process.events(), replica, rank)
         if process is None:
             return None
         pid, created = process
-        found = _living(pid)
-        return found if found is not None and abs(found.create_time() - created) < _SAME_PROCESS_S else None
+        handle = _living(pid)
+        return handle if handle is not None and abs(handle.create_time() - created) < _SAME_PROCESS_S else None
 
     def resumed(self) -> int:
         return sum(e["event"] == "first_step" and e["incarnation"] > 0 for e in self.process.events())
@@ -108,8 +108,8 @@ class RunArm(Arm):
             code = self.process.wait(_END_S)
         except TimeoutError:
             return [f"it had not ended {_END_S:g} s after SIGTERM"]
-        wrong = [] if code == 130 else [f"exit code {code} after SIGTERM: {self.process.tail(1)}"]
-        return [*wrong, *(f"left behind: {leak}" for leak in self.process.end())]
+        problems = [] if code == 130 else [f"exit code {code} after SIGTERM: {self.process.tail(1)}"]
+        return [*problems, *(f"left behind: {leak}" for leak in self.process.end())]
 
 
 class CheckpointArm(Arm):
@@ -128,7 +128,7 @@ class CheckpointArm(Arm):
     def first_step(self) -> float | None:
         return next((record["t"] for record in read_all(self._progress) if record["kind"] == TRAINED), None)
 
-    def holder(self, replica: int, rank: int) -> psutil.Process | None:
+    def rank_process(self, replica: int, rank: int) -> psutil.Process | None:
         wanted = str(replica * self._ranks + rank)
         with contextlib.suppress(psutil.Error):
             for child in psutil.Process(self.process.process.pid).children():
@@ -150,7 +150,7 @@ class CheckpointArm(Arm):
 
 
 @contextmanager
-def started(name: str, target: Target, run_dir: Path, *, max_restarts: int) -> Iterator[Arm]:
+def start_arm(name: str, target: Target, run_dir: Path, *, max_restarts: int) -> Iterator[Arm]:
     """Start an arm. Only its folder remains after the context.
 
     Args:

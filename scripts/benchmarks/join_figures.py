@@ -7,16 +7,20 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from itertools import chain, pairwise
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple
 
 from elastic_train.events import Record
 from elastic_train.observe.report.figures import spread
 
-Life = tuple[int, int]
-"""A replica and its incarnation."""
-
 STEPS_BEFORE = 50
 """Steps that give a survivor's speed before the transfer."""
+
+
+class Life(NamedTuple):
+    """One incarnation of a replica."""
+
+    replica: int
+    incarnation: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,66 +69,70 @@ def joins(events: Iterable[Record], metrics: Iterable[Record]) -> list[Join]:
     lives = _by_life(log)
     paces = {life: _paces(records) for life, records in _by_life(metrics).items()}
     commits = [event for event in log if event["event"] == "sync_committed"]
-    heals = {life: heal for life, own in lives.items() if (heal := _heal(own)) is not None}
+    heals = {life: heal for life, life_events in lives.items() if (heal := _heal(life_events)) is not None}
     entries = {life: entry for life in heals if (entry := _first(lives[life], "sync_committed")) is not None}
 
     def join(life: Life, heal: Record) -> Join:
         entry = entries.get(life)
         began = _first(lives[life], "heal_started")
         start = began["t"] if began else heal["t"] - heal["duration_s"]
-        ratios = [_step_ratios(theirs, start, heal["t"]) for other, theirs in paces.items() if other[0] != life[0]]
+        ratios = [
+            _step_ratios(other_paces, start, heal["t"])
+            for other, other_paces in paces.items()
+            if other.replica != life.replica
+        ]
         return Join(
-            replica=life[0],
-            incarnation=life[1],
+            replica=life.replica,
+            incarnation=life.incarnation,
             heal_s=heal["duration_s"],
-            donors=_givers(heal),
+            donors=_donor_count(heal),
             steps_before_sync=_steps(entry, chain.from_iterable(paces.values())),
             intervals_skipped=_skipped(heal, entry, commits, until=_end(lives[life])),
             wait_beyond_step_s=_beyond_step(_survivors(entry, commits, entries), paces.get(life, []), heal["t"]),
-            step_ratios=tuple(whole for whole, _ in ratios if whole is not None),
+            step_ratios=tuple(inside for inside, _ in ratios if inside is not None),
             touched_step_ratios=tuple(touched for _, touched in ratios if touched is not None),
         )
 
     return [join(life, heal) for life, heal in sorted(heals.items(), key=lambda item: float(item[1]["t"]))]
 
 
-def join_figures(found: Sequence[Join]) -> dict[str, Any]:
+def join_figures(all_joins: Sequence[Join]) -> dict[str, Any]:
     """The figures over all joins; None where no join had any."""
-    steps = [join.steps_before_sync for join in found if join.steps_before_sync is not None]
-    ratios = [ratio for join in found for ratio in join.step_ratios]
-    touched = [ratio for join in found for ratio in join.touched_step_ratios]
+    steps = [join.steps_before_sync for join in all_joins if join.steps_before_sync is not None]
+    ratios = [ratio for join in all_joins for ratio in join.step_ratios]
+    touched = [ratio for join in all_joins for ratio in join.touched_step_ratios]
     return {
         "joiner_steps_before_sync": {
             "median": statistics.median(steps) if steps else None,
             "least": min(steps, default=None),
         },
-        "intervals_skipped": sum(join.intervals_skipped for join in found),
-        "survivor_join_wait_beyond_step_s": asdict(spread(join.wait_beyond_step_s for join in found)),
+        "intervals_skipped": sum(join.intervals_skipped for join in all_joins),
+        "survivor_join_wait_beyond_step_s": asdict(spread(join.wait_beyond_step_s for join in all_joins)),
         "survivor_step_ratio": round(statistics.median(ratios), 3) if ratios else None,
         "survivor_step_ratios": len(ratios),
         "survivor_touched_step_ratio": round(statistics.median(touched), 3) if touched else None,
-        "donors": [join.donors for join in found],
-        "heal_s": asdict(spread(join.heal_s for join in found)),
+        "donors": [join.donors for join in all_joins],
+        "heal_s": asdict(spread(join.heal_s for join in all_joins)),
     }
 
 
-def _heal(own: Sequence[Record]) -> Record | None:
+def _heal(life_events: Sequence[Record]) -> Record | None:
     """Return the heal event with which an incarnation began, if any."""
-    heal, commit = _first(own, "heal_finished"), _first(own, "sync_committed")
+    heal, commit = _first(life_events, "heal_finished"), _first(life_events, "sync_committed")
     return heal if heal and (commit is None or heal["t"] < commit["t"]) else None
 
 
-def _givers(heal: Record) -> int:
-    given: Mapping[str, int] | None = heal.get("donor_bytes")
-    return len(set(heal["donors"])) if given is None else sum(size > 0 for size in given.values())
+def _donor_count(heal: Record) -> int:
+    donor_bytes: Mapping[str, int] | None = heal.get("donor_bytes")
+    return len(set(heal["donors"])) if donor_bytes is None else sum(size > 0 for size in donor_bytes.values())
 
 
 def _steps(entry: Record | None, paces: Iterable[Pace]) -> int | None:
     """Derive the step count from the tokens, because a commit advances the nominal step. All replicas train the same
     tokens per step.
     """
-    of_a_step = [pace.step_tokens for pace in paces]
-    return round(float(entry["tokens"]) / statistics.median(of_a_step)) if entry and of_a_step else None
+    step_tokens = [pace.step_tokens for pace in paces]
+    return round(float(entry["tokens"]) / statistics.median(step_tokens)) if entry and step_tokens else None
 
 
 def _skipped(heal: Record, entry: Record | None, commits: Sequence[Record], *, until: float) -> int:
@@ -145,10 +153,10 @@ def _survivors(entry: Record | None, commits: Iterable[Record], entries: Mapping
     return [commit for commit in same_sync if commit != entries.get(_life(commit))]
 
 
-def _beyond_step(survivors: Sequence[Record], own: Sequence[Pace], healed: float) -> float | None:
-    if not survivors or not own:
+def _beyond_step(survivors: Sequence[Record], joiner_paces: Sequence[Pace], healed: float) -> float | None:
+    if not survivors or not joiner_paces:
         return None
-    step_s = statistics.median(pace.step_s for pace in own)
+    step_s = statistics.median(pace.step_s for pace in joiner_paces)
     return round(max(_wait_since(healed, commit) for commit in survivors) - step_s, 4)
 
 
@@ -162,36 +170,36 @@ def _step_ratios(paces: Sequence[Pace], began: float, ended: float) -> tuple[flo
     """How much slower a survivor was from ``began`` to ``ended``: by the steps that lie in that time, and by all that
     it has a part of. None where there is no such step, or none before."""
     before = [pace.step_s for pace in paces if pace.ended <= began][-STEPS_BEFORE:]
-    whole = [pace.step_s for pace in paces if pace.began >= began and pace.ended <= ended]
+    inside = [pace.step_s for pace in paces if pace.began >= began and pace.ended <= ended]
     touched = [pace.step_s for pace in paces if pace.ended > began and pace.began < ended]
 
     def ratio(steps: Sequence[float]) -> float | None:
         return round(statistics.median(steps) / statistics.median(before), 3) if steps and before else None
 
-    return ratio(whole), ratio(touched)
+    return ratio(inside), ratio(touched)
 
 
 def _paces(records: Sequence[Record]) -> list[Pace]:
     """Return an incarnation's step times, from consecutive records within an interval."""
     return [
         Pace(
-            began=one["t"],
-            ended=other["t"],
-            step_s=(other["t"] - one["t"]) / steps,
-            step_tokens=(other["tokens"] - one["tokens"]) / steps,
+            began=earlier["t"],
+            ended=later["t"],
+            step_s=(later["t"] - earlier["t"]) / steps,
+            step_tokens=(later["tokens"] - earlier["tokens"]) / steps,
         )
-        for one, other in pairwise(records)
-        if (steps := other["step"] - one["step"]) > 0 and one["outer_step"] == other["outer_step"]
+        for earlier, later in pairwise(records)
+        if (steps := later["step"] - earlier["step"]) > 0 and earlier["outer_step"] == later["outer_step"]
     ]
 
 
-def _end(own: Sequence[Record]) -> float:
-    failure = _first(own, "failure_detected")
+def _end(life_events: Sequence[Record]) -> float:
+    failure = _first(life_events, "failure_detected")
     return inf if failure is None else float(failure["t"])
 
 
-def _first(own: Sequence[Record], name: str) -> Record | None:
-    return next((event for event in own if event["event"] == name), None)
+def _first(life_events: Sequence[Record], name: str) -> Record | None:
+    return next((event for event in life_events if event["event"] == name), None)
 
 
 def _by_life(records: Iterable[Record]) -> dict[Life, list[Record]]:
@@ -203,4 +211,4 @@ def _by_life(records: Iterable[Record]) -> dict[Life, list[Record]]:
 
 
 def _life(record: Record) -> Life:
-    return record["replica"], record.get("incarnation", 0)
+    return Life(record["replica"], record.get("incarnation", 0))

@@ -67,11 +67,11 @@ def lost_time(logs: Sequence[Sequence[Record]], token_s: float) -> LostTime:
                 commits.setdefault(event["replica"], [{"t": began, "incarnation": 0}]).append(event)
         outages = _Outages(events)
         faults.update(kind for _, _, kind in outages.spans)
-        for replica, own in commits.items():
-            for before, commit in pairwise(own):
+        for replica, replica_commits in commits.items():
+            for before, commit in pairwise(replica_commits):
                 for kind, phase, seconds in outages.between(before, commit, token_s):
                     lost[kind][phase] += seconds
-            last[replica] = own[-1]["t"]
+            last[replica] = replica_commits[-1]["t"]
             total_s += last[replica] - began
     rounded = {kind: {phase: round(value, 2) for phase, value in phases.items()} for kind, phases in lost.items()}
     return LostTime(seconds=rounded, faults=dict(faults), total_s=total_s)
@@ -88,7 +88,10 @@ class _Outages:
             if event["event"] == "restart_scheduled"
         }
         self.spans = sorted(
-            [(each.t_origin, each.t_first_step or each.t_detected, _kind(each)) for each in self._recoveries]
+            [
+                (recovery.t_origin, recovery.t_first_step or recovery.t_detected, _kind(recovery))
+                for recovery in self._recoveries
+            ]
             + [(event["t"], event["t"], "lighthouse") for event in events if event["event"] == "lighthouse_lost"]
         )
         """Start, end and kind of each."""
@@ -97,18 +100,22 @@ class _Outages:
         """Yield kind of fault, phase and seconds of what a replica lost between two commits."""
         start, end, useful_s = before["t"], commit["t"], commit["tokens"] * token_s
         lives = range(before["incarnation"] + 1, commit["incarnation"] + 1)
-        failed = [each for each in self._recoveries if each.replica == commit["replica"] and each.incarnation in lives]
-        at = start
+        failed = [
+            recovery
+            for recovery in self._recoveries
+            if recovery.replica == commit["replica"] and recovery.incarnation in lives
+        ]
+        charged_until = start
         for recovery in failed:
             for phase, until in self._phases(recovery):
-                if until is not None and until > at:
-                    yield _kind(recovery), phase, until - at
-                    at = until
+                if until is not None and until > charged_until:
+                    yield _kind(recovery), phase, until - charged_until
+                    charged_until = until
         if failed:
-            yield _kind(failed[-1]), "first interval", end - at - useful_s
+            yield _kind(failed[-1]), "first interval", end - charged_until - useful_s
         else:
             near = [kind for first, last, kind in self.spans if first <= end and start <= last + _AFTER_S]
-            yield near[-1] if near else "none", "waits and slow steps", end - at - useful_s
+            yield near[-1] if near else "none", "waits and slow steps", end - charged_until - useful_s
 
     def _phases(self, recovery: Recovery) -> Iterator[tuple[str, float | None]]:
         """Yield each phase with the time of its end; None if that was not reached."""

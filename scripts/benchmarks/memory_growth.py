@@ -97,10 +97,10 @@ def _steps(run: LaunchedRun) -> int:
         return sum(1 for _ in lines)
 
 
-def _recovers(run: LaunchedRun, victim: Callable[[], object]) -> None:
-    """Wait until replica 1 is back after ``victim`` was called, with its standby."""
+def _kill_and_await_recovery(run: LaunchedRun, kill: Callable[[], object]) -> None:
+    """Wait until replica 1 is back after ``kill`` was called, with its standby."""
     began = time.time()
-    victim()
+    kill()
     for name in ("joined", "sync_committed", "standby_ready"):
         run.wait_for_event(name, _WAIT_S, lambda event: event["replica"] == 1 and event["t"] > began)
 
@@ -108,11 +108,13 @@ def _recovers(run: LaunchedRun, victim: Callable[[], object]) -> None:
 def _kill_rank(run: LaunchedRun) -> None:
     rank = process_of_rank(run.events(), 1, 0)
     assert rank is not None, "it has trained"
-    _recovers(run, lambda: kill_process(rank))
+    _kill_and_await_recovery(run, lambda: kill_process(rank))
 
 
 def _kill_host(run: LaunchedRun) -> None:
-    _recovers(run, lambda: run.command("inject", "--replica", "1", "--rank", "0", "--kind", "host").check_returncode())
+    _kill_and_await_recovery(
+        run, lambda: run.command("inject", "--replica", "1", "--rank", "0", "--kind", "host").check_returncode()
+    )
 
 
 def _failures(run: LaunchedRun) -> int:
@@ -154,7 +156,7 @@ def measure(load: Load, seconds: float, run_dir: Path, flags: Sequence[str] = ()
     """
     samples: dict[tuple[str, int], list[Sample]] = defaultdict(list)
     hosts = ("--orchestrator.replicas", str(load.hosts), "--training.dataloader.virtual_shards", str(load.hosts))
-    flags = [*_LIGHT, *hosts, *_small_data(run_dir.with_suffix(".jsonl")), *load.flags, *flags]
+    flags = [*_LIGHT, *hosts, *_write_small_data(run_dir.with_suffix(".jsonl")), *load.flags, *flags]
     with (
         # A Unix socket's path may have about 100 characters.
         tempfile.TemporaryDirectory() as probes,
@@ -182,7 +184,7 @@ def measure(load: Load, seconds: float, run_dir: Path, flags: Sequence[str] = ()
                     load.fault(run)
                 is_warm = time.monotonic() >= began + seconds * _WARM_UP
     run_dir.with_suffix(".json").write_text(json.dumps(list(samples.items())), encoding="utf-8")
-    lasting = {key: rows for key, rows in samples.items() if len(rows) == taken}
+    lasting = {key: series for key, series in samples.items() if len(series) == taken}
     return growth(lasting, load)
 
 
@@ -192,17 +194,17 @@ def growth(samples: Mapping[tuple[str, int], Sequence[Sample]], load: Load) -> d
     Args:
         samples: by role and pid.
     """
-    found: dict[str, dict[str, Any]] = {}
-    for (role, _), rows in samples.items():
+    by_role: dict[str, dict[str, Any]] = {}
+    for (role, _), series in samples.items():
         sharing = 1 if load.is_of_run or role in SHARED else load.hosts
-        counts = _seconds(rows, role, load) if load.loops else [row["count"] / sharing for row in rows]
+        counts = _seconds(series, role, load) if load.loops else [sample["count"] / sharing for sample in series]
         if len(set(counts)) < _FEWEST:
             continue
-        of_role = found.setdefault(role, {"count": round(counts[-1] - counts[0])})
-        for figure in filter(rows[0].__contains__, FIGURES):
-            slope = fit(counts, [row[figure] for row in rows])
+        of_role = by_role.setdefault(role, {"count": round(counts[-1] - counts[0])})
+        for figure in filter(series[0].__contains__, FIGURES):
+            slope = fit(counts, [sample[figure] for sample in series])
             of_role[figure] = max(slope, of_role.get(figure, slope), key=sum)
-    return found
+    return by_role
 
 
 def fit(counts: Sequence[float], sizes: Sequence[float]) -> Slope:
@@ -210,17 +212,19 @@ def fit(counts: Sequence[float], sizes: Sequence[float]) -> Slope:
     points = list(zip(sizes, counts, strict=True))
     blocks = min(_BLOCKS, len(points))
     borders = [len(points) * block // blocks for block in range(blocks + 1)]
-    floors, at = zip(*(min(points[start:stop]) for start, stop in pairwise(borders)), strict=True)
-    slope, offset = statistics.linear_regression(at, floors)
-    scatter = sum((floor - offset - slope * count) ** 2 for floor, count in zip(floors, at, strict=True)) / (blocks - 2)
-    error = _STUDENT[blocks - 3] * math.sqrt(scatter / blocks / statistics.pvariance(at))
+    floors, floor_counts = zip(*(min(points[start:stop]) for start, stop in pairwise(borders)), strict=True)
+    slope, offset = statistics.linear_regression(floor_counts, floors)
+    scatter = sum((floor - offset - slope * count) ** 2 for floor, count in zip(floors, floor_counts, strict=True)) / (
+        blocks - 2
+    )
+    error = _STUDENT[blocks - 3] * math.sqrt(scatter / blocks / statistics.pvariance(floor_counts))
     return Slope(round(slope, 4), round(error, 4))
 
 
-def _seconds(rows: Sequence[Sample], role: str, load: Load) -> list[float]:
+def _seconds(series: Sequence[Sample], role: str, load: Load) -> list[float]:
     """Return the seconds by the slowest of a process's steady loops; for a shared one, those of all hosts together."""
-    weights = load.loops if role in SHARED else dict.fromkeys(rows[-1]["slept"], 1)
-    loops = ([weight * row["slept"].get(name, 0.0) for row in rows] for name, weight in weights.items())
+    weights = load.loops if role in SHARED else dict.fromkeys(series[-1]["slept"], 1)
+    loops = ([weight * sample["slept"].get(name, 0.0) for sample in series] for name, weight in weights.items())
     steady = (loop for loop in loops if sum(a < b for a, b in pairwise(loop)) > len(loop) / 2)
     return min(steady, key=lambda loop: loop[-1] - loop[0], default=[])
 
@@ -256,14 +260,18 @@ def _roles(run: LaunchedRun, load: Load) -> dict[psutil.Process, str]:
                 roles[process] = role
     if load.fault and (rank := process_of_rank(run.events(), 1, 0)) is not None:
         with suppress(psutil.NoSuchProcess):
-            worker = next(each for each in psutil.Process(rank[0]).parents() if roles.get(each) == "host_worker")
+            worker = next(
+                relative for relative in psutil.Process(rank[0]).parents() if roles.get(relative) == "host_worker"
+            )
             roles |= {
-                each: STRUCK + roles[each] for each in (worker, *worker.children(recursive=True)) if each in roles
+                relative: STRUCK + roles[relative]
+                for relative in (worker, *worker.children(recursive=True))
+                if relative in roles
             }
     return {process: role for process, role in roles.items() if role in load.roles or not load.roles}
 
 
-def _small_data(path: Path) -> tuple[str, ...]:
+def _write_small_data(path: Path) -> tuple[str, ...]:
     """Write a few texts of few words, and return the flags. Real ones take hours to fill a reader's bounded caches."""
     draw = random.Random(0)
     texts = (" ".join(draw.choices(keyword.kwlist, k=40)) for _ in range(60))

@@ -108,17 +108,17 @@ def _without_garbage(allocated: Callable[[], int]) -> int:
     if gc.isenabled():
         gc.collect()
         return allocated()
-    found, collected = list[int](), threading.Event()
+    readings, collected = list[int](), threading.Event()
 
     def after(phase: str, details: Mapping[str, int]) -> None:
         if phase == "stop" and details["generation"] == 2:
-            found.append(allocated())
+            readings.append(allocated())
             collected.set()
 
     gc.callbacks.append(after)
     collected.wait()
     gc.callbacks.remove(after)
-    return found[0]
+    return readings[0]
 
 
 def _set(constants: Mapping[str, Mapping[str, float]]) -> None:

@@ -19,12 +19,12 @@ def by_kind(strikes: Sequence[Strike]) -> dict[str, dict[str, Any]]:
     """For each kind of fault: how many there were, how many were recovered from, and in what time."""
     figures: dict[str, dict[str, Any]] = {}
     for kind in sorted({strike.kind for strike in strikes}):
-        those = [strike for strike in strikes if strike.kind == kind]
+        of_kind = [strike for strike in strikes if strike.kind == kind]
         figures[kind] = {
-            "count": len(those),
-            "recovered": sum(strike.recovered_s is not None for strike in those),
-            **asdict(spread(strike.recovered_s for strike in those)),
-            "phases": {name: measured.median_s for name, measured in phases(those).items()},
+            "count": len(of_kind),
+            "recovered": sum(strike.recovered_s is not None for strike in of_kind),
+            **asdict(spread(strike.recovered_s for strike in of_kind)),
+            "phases": {name: measured.median_s for name, measured in phases(of_kind).items()},
         }
     return figures
 

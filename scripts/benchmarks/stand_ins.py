@@ -1,7 +1,8 @@
 """Stand-ins of replicas against the real registry, gate and Lighthouse, over TLS.
 
 A stand-in does not train. It has a replica's link and its connection to the Lighthouse, and sends what a replica sends,
-as often. Its ranks appear only as addresses: they reach the registry over the same link (``lighthouse/registry_mirror.py``).
+as often. Its ranks appear only as addresses: they reach the registry over the same link
+(``lighthouse/registry_mirror.py``).
 """
 
 from __future__ import annotations
@@ -60,8 +61,8 @@ def run_stand_ins(
     os.environ.update(RUST_LOG="warn", TOKIO_WORKER_THREADS="1")
     # Otherwise each thread that waits for the GIL wakes up 200 times a second.
     sys.setswitchinterval(0.05)
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     config = RunConfig(
         orchestrator=OrchestratorConfig(replicas=count),
         lighthouse=LighthouseConfig(host=LOOPBACK),
@@ -70,9 +71,9 @@ def run_stand_ins(
     authority, key, token = Authority(), HostKey(), secrets.token_hex()
     tls = key.files(authority.sign(key.public, LOOPBACK), authority.certificate)
     set_host_tls(tls)
-    listening = _forked(partial(_serve, config, token, tls))
+    listening = _fork_server(partial(_serve, config, token, tls))
     # As a ReplicaActor's, it does not share the GIL with the replicas.
-    tunnel = _forked(lambda: Tunnel(listening.lighthouse, tls, _WAIT.total_seconds()).address)
+    tunnel = _fork_server(lambda: Tunnel(listening.lighthouse, tls, _WAIT.total_seconds()).address)
     results.send(_Crowd(config, listening, tunnel, token, tls, ranks).measure(syncs, interval_s))
     threading.Event().wait()
 
@@ -84,7 +85,7 @@ def _serve(config: RunConfig, token: str, tls: Tls) -> Listening:
     return services.start(Ports(lighthouse=0, registry=0), Membership(), lambda address: None)
 
 
-def _forked(start: Callable[[], T]) -> T:
+def _fork_server(start: Callable[[], T]) -> T:
     """Start a server in a process that lasts as long as this one, and return its address."""
     ours, theirs = multiprocessing.Pipe(duplex=False)
 
@@ -170,10 +171,10 @@ class _Crowd:
         threading.Thread(target=self._receive, daemon=True).start()
         for slot in range(count):
             self._start(slot)
-        _await([each.register() for each in self._stand_ins.values()])
-        _await([each.call("/roll") for each in self._stand_ins.values()])
-        for each in self._stand_ins.values():
-            each.lighthouse.heartbeat(each.name, _WAIT)
+        _await([stand_in.register() for stand_in in self._stand_ins.values()])
+        _await([stand_in.call("/roll") for stand_in in self._stand_ins.values()])
+        for stand_in in self._stand_ins.values():
+            stand_in.lighthouse.heartbeat(stand_in.name, _WAIT)
         self._beat()
         threading.Thread(target=self._probe, daemon=True).start()
         start = {"start_s": time.monotonic() - began, "start_cpu_s": self._cpu_s()}
@@ -215,30 +216,31 @@ class _Crowd:
 
     def _sync(self, pool: ThreadPoolExecutor, outer_step: int, spread_s: float) -> list[int]:
         delays = random.Random(outer_step)
-        asked = {
-            pool.submit(each.sync, outer_step, delays.uniform(0, spread_s)): each for each in self._stand_ins.values()
+        requests = {
+            pool.submit(stand_in.sync, outer_step, delays.uniform(0, spread_s)): stand_in
+            for stand_in in self._stand_ins.values()
         }
-        while waiting := wait(asked, _POLL_S).not_done:
+        while waiting := wait(requests, _POLL_S).not_done:
             for request in waiting:
-                asked[request].call("/roll")
-        return [request.result() for request in asked]
+                requests[request].call("/roll")
+        return [request.result() for request in requests]
 
     def _replace(self, slot: int) -> float:
         """End an incarnation, and let the next join. Return the seconds until all others had been told of the end."""
         victim, began = self._stand_ins[slot], time.monotonic()
-        others = [each for each in self._stand_ins.values() if each is not victim]
-        for each in others:
-            each.ends.pop(slot, None)
+        others = [stand_in for stand_in in self._stand_ins.values() if stand_in is not victim]
+        for stand_in in others:
+            stand_in.ends.pop(slot, None)
         _await([victim.call("/ended")])
         victim.end.cut_off()
-        while not all(slot in each.ends for each in others):
+        while not all(slot in stand_in.ends for stand_in in others):
             time.sleep(0.05)
         self._start(slot, victim.member["incarnation"] + 1)
         joiner = self._stand_ins[slot]
         _await(
             [joiner.register(), joiner.call("/donors", host="", at_least=0, count=2, avoid=[]), joiner.call("/taken")]
         )
-        return max((each.ends[slot] for each in others), default=began) - began
+        return max((stand_in.ends[slot] for stand_in in others), default=began) - began
 
     def _beat(self) -> None:
         """Begin to send the heartbeats of all Managers, and those for the relay. With a window there are only those."""
@@ -251,11 +253,11 @@ class _Crowd:
         def beat(first: int) -> None:
             while True:
                 began = time.monotonic()
-                for each in filter(None, map(self._stand_ins.get, range(first, count, _BEATING))):
+                for stand_in in filter(None, map(self._stand_ins.get, range(first, count, _BEATING))):
                     if self._config.diloco.grace_s is None:
-                        each.lighthouse.heartbeat(each.name, _WAIT)
+                        stand_in.lighthouse.heartbeat(stand_in.name, _WAIT)
                     if self._config.relays_heartbeats:
-                        each.call("/heartbeat", id=each.name, valid_ms=timeout_ms)
+                        stand_in.call("/heartbeat", id=stand_in.name, valid_ms=timeout_ms)
                 time.sleep(max(0.0, began + period_s - time.monotonic()))
 
         for first in range(min(count, _BEATING)):

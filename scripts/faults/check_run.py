@@ -29,7 +29,7 @@ CAUSE_OF_KIND: Mapping[str, str] = {
 }
 """The cause that a failure must be reported with, by the kind of the fault."""
 
-BORNE_AS: Mapping[str, str] = {"nan": "non_finite", "garbage": "outlier", "bitflip": "diverged"}
+FENCE_CAUSE_OF_KIND: Mapping[str, str] = {"nan": "non_finite", "garbage": "outlier", "bitflip": "diverged"}
 """Why a replica must be kept out of the average, by the kind of a fault that it gets over without a restart."""
 
 HARMLESS = frozenset({"slow", "lighthouse"})
@@ -81,11 +81,11 @@ def judge(
         stalls: when each stall began and ended.
     """
     events = [event for log in logs for event in log]
-    killed, stalled = ([each for each in plan.outages if each.kind == kind] for kind in (CONTROLLER, STALL))
+    killed, stalled = ([outage for outage in plan.outages if outage.kind == kind] for kind in (CONTROLLER, STALL))
     verdicts = [
-        *(_of_a_life(plan.of_life(number), log, is_last=number == len(kills)) for number, log in enumerate(logs)),
-        *(_of_a_kill(*each) for each in zip(killed, kills, logs[1:], strict=False)),
-        *(_of_a_stall(outage, *span, events) for outage, span in zip(stalled, stalls, strict=False)),
+        *(_judge_life(plan.of_life(number), log, is_last=number == len(kills)) for number, log in enumerate(logs)),
+        *(_judge_kill(outage, t, log) for outage, t, log in zip(killed, kills, logs[1:], strict=False)),
+        *(_judge_stall(outage, *span, events) for outage, span in zip(stalled, stalls, strict=False)),
     ]
     return Verdict(
         strikes=tuple(strike for verdict in verdicts for strike in verdict.strikes),
@@ -93,12 +93,12 @@ def judge(
         reasons=(
             *(reason for verdict in verdicts for reason in verdict.reasons),
             *(f"{outage} did not happen" for outage in (*killed[len(kills) :], *stalled[len(stalls) :])),
-            *(f"{name}: {found}" for name, all_found in broken_invariants(logs).items() for found in all_found),
+            *(f"{name}: {text}" for name, texts in broken_invariants(logs).items() for text in texts),
         ),
     )
 
 
-def _of_a_life(plan: FaultPlan, events: Sequence[Record], *, is_last: bool) -> Verdict:
+def _judge_life(plan: FaultPlan, events: Sequence[Record], *, is_last: bool) -> Verdict:
     run_state = RunState.of(events)
     planned = {str(fault): fault for fault in plan.faults}
     # A fault that one failure is put down to cannot explain another.
@@ -108,33 +108,35 @@ def _of_a_life(plan: FaultPlan, events: Sequence[Record], *, is_last: bool) -> V
         for text, fault in planned.items()
         if text in recoveries and fault.kind in CAUSE_OF_KIND
     }
-    borne = _borne(planned, run_state, events)
-    unfinished = _unfinished(plan, struck, borne, run_state)
+    fenced = _fenced_strikes(planned, run_state, events)
+    unfinished = _unfinished(plan, struck, fenced, run_state)
     return Verdict(
-        strikes=(*(_strike(fault, recovery) for fault, recovery in struck.values()), *borne.values()),
+        strikes=(*(_strike(fault, recovery) for fault, recovery in struck.values()), *fenced.values()),
         unfinished=unfinished,
         reasons=(
-            *(_of_the_end(plan, run_state) if is_last else ()),
-            *_of_the_faults(planned, {*struck, *borne}, run_state),
-            *_of_the_recoveries(struck, unfinished),
-            *_of_the_borne(borne, unfinished),
-            *_of_other_failures(struck, run_state),
-            *_of_other_fences(run_state, events),
+            *(_check_end(plan, run_state) if is_last else ()),
+            *_check_faults(planned, {*struck, *fenced}, run_state),
+            *_check_recoveries(struck, unfinished),
+            *_check_fenced(fenced, unfinished),
+            *_unexplained_failures(struck, run_state),
+            *_unexplained_fences(run_state, events),
         ),
     )
 
 
-def _of_a_kill(outage: Outage, killed_t: float, resumed: Sequence[Record]) -> Verdict:
+def _judge_kill(outage: Outage, killed_t: float, resumed: Sequence[Record]) -> Verdict:
     phases = resume_phases(killed_t, resumed)
-    strike = _of_all(outage, phases.get("first step"), phases)
+    strike = _outage_strike(outage, phases.get("first step"), phases)
     reasons = (f"the run was not resumed after {outage}",) if strike.recovered_s is None else ()
     return Verdict(strikes=(strike,), unfinished=(), reasons=reasons)
 
 
-def _of_a_stall(outage: Outage, began: float, ended: float, events: Sequence[Record]) -> Verdict:
+def _judge_stall(outage: Outage, began: float, ended: float, events: Sequence[Record]) -> Verdict:
     """A stall must be called that, and must not hold up the commits."""
-    commits = sorted({each["outer_step"]: each["t"] for each in events if each["event"] == "sync_committed"}.values())
-    notes = [each for each in events if each["event"] == "note" and began <= each["t"] <= ended]
+    commits = sorted(
+        {event["outer_step"]: event["t"] for event in events if event["event"] == "sync_committed"}.values()
+    )
+    notes = [event for event in events if event["event"] == "note" and began <= event["t"] <= ended]
     noted = next((note["t"] for note in notes if "does not answer" in note["text"]), None)
     committed = next((t for t in commits if t > began), None)
     usual_s = median([later - earlier for earlier, later in pairwise(commits)] or [inf])
@@ -143,7 +145,7 @@ def _of_a_stall(outage: Outage, began: float, ended: float, events: Sequence[Rec
     middle = (began + ended) / 2
     if ended - middle > _INTERVALS_IN_A_STALL * usual_s and next((t for t in commits if t > middle), ended) > ended:
         reasons.append(f"nothing was committed in the last {ended - middle:.0f} s of {outage}")
-    strike = _of_all(
+    strike = _outage_strike(
         outage,
         None if committed is None else round(committed - began, 3),
         {} if noted is None else {"detected": round(noted - began, 3)},
@@ -151,7 +153,7 @@ def _of_a_stall(outage: Outage, began: float, ended: float, events: Sequence[Rec
     return Verdict(strikes=(strike,), unfinished=(), reasons=tuple(reasons))
 
 
-def _of_all(outage: Outage, recovered_s: float | None, phases: Mapping[str, float]) -> Strike:
+def _outage_strike(outage: Outage, recovered_s: float | None, phases: Mapping[str, float]) -> Strike:
     return Strike(
         fault=str(outage), kind=outage.kind, replica=None, cause="", detail="", recovered_s=recovered_s, phases=phases
     )
@@ -174,23 +176,25 @@ def _strike(fault: FaultSpec, recovery: Recovery) -> Strike:
     )
 
 
-def _borne(planned: Mapping[str, FaultSpec], run_state: RunState, events: Sequence[Record]) -> dict[str, Strike]:
+def _fenced_strikes(
+    planned: Mapping[str, FaultSpec], run_state: RunState, events: Sequence[Record]
+) -> dict[str, Strike]:
     """The faults after which their replica was kept out of an average, before it was struck again."""
-    borne: dict[str, Strike] = {}
+    fenced: dict[str, Strike] = {}
     for happened in run_state.faults:
         fault = planned.get(happened.spec)
-        if fault is None or fault.kind not in BORNE_AS or happened.spec in borne:
+        if fault is None or fault.kind not in FENCE_CAUSE_OF_KIND or happened.spec in fenced:
             continue
         began = happened.t
         until = min(
             (other.t for other in run_state.faults if other.replica == fault.replica and other.t > began), default=inf
         )
-        own = [event for event in events if event.get("replica") == fault.replica and event["t"] >= began]
-        fence = next((event for event in own if event["event"] == "fenced" and event["t"] < until), None)
+        replica_events = [event for event in events if event.get("replica") == fault.replica and event["t"] >= began]
+        fence = next((event for event in replica_events if event["event"] == "fenced" and event["t"] < until), None)
         if fence is None:
             continue
-        back = next((e["t"] for e in own if e["event"] == "sync_committed" and e["t"] > fence["t"]), None)
-        borne[happened.spec] = Strike(
+        back = next((e["t"] for e in replica_events if e["event"] == "sync_committed" and e["t"] > fence["t"]), None)
+        fenced[happened.spec] = Strike(
             fault=happened.spec,
             kind=fault.kind,
             replica=fault.replica,
@@ -199,13 +203,13 @@ def _borne(planned: Mapping[str, FaultSpec], run_state: RunState, events: Sequen
             recovered_s=None if back is None else round(back - began, 3),
             phases={"kept out": round(fence["t"] - began, 3)},
         )
-    return borne
+    return fenced
 
 
-def _unfinished(plan: FaultPlan, struck: Struck, borne: Mapping[str, Strike], run_state: RunState) -> tuple[str, ...]:
+def _unfinished(plan: FaultPlan, struck: Struck, fenced: Mapping[str, Strike], run_state: RunState) -> tuple[str, ...]:
     """Return the unfinished recoveries. Only the last fault may be one: earlier faults left enough time."""
     last = str(plan.faults[-1]) if plan.faults else ""
-    if run_state.status == "succeeded" and last in borne and borne[last].recovered_s is None:
+    if run_state.status == "succeeded" and last in fenced and fenced[last].recovered_s is None:
         return (last,)
     if run_state.status != "succeeded" or last not in struck:
         return ()
@@ -216,7 +220,7 @@ def _unfinished(plan: FaultPlan, struck: Struck, borne: Mapping[str, Strike], ru
     return (last,) if on_its_way else ()
 
 
-def _of_the_end(plan: FaultPlan, run_state: RunState) -> Iterator[str]:
+def _check_end(plan: FaultPlan, run_state: RunState) -> Iterator[str]:
     if run_state.status != "succeeded":
         because = f" ({run_state.cause})" if run_state.cause else ""
         yield (
@@ -228,18 +232,18 @@ def _of_the_end(plan: FaultPlan, run_state: RunState) -> Iterator[str]:
         yield f"there is no checkpoint of the last outer step {run_state.outer_step}"
 
 
-def _of_the_faults(planned: Mapping[str, FaultSpec], found: Set[str], run_state: RunState) -> Iterator[str]:
+def _check_faults(planned: Mapping[str, FaultSpec], detected: Set[str], run_state: RunState) -> Iterator[str]:
     happened = [fault.spec for fault in run_state.faults]
     for text, fault in planned.items():
         if text not in happened:
             yield f"{text} did not happen"
-        elif text not in found and fault.kind not in HARMLESS:
+        elif text not in detected and fault.kind not in HARMLESS:
             yield f"{text} was never detected"
         if happened.count(text) > 1:
             yield f"{text} happened {happened.count(text)} times"
 
 
-def _of_the_recoveries(struck: Struck, unfinished: Sequence[str]) -> Iterator[str]:
+def _check_recoveries(struck: Struck, unfinished: Sequence[str]) -> Iterator[str]:
     for text, (fault, recovery) in struck.items():
         expected = CAUSE_OF_KIND[fault.kind]
         if recovery.cause != expected:
@@ -250,16 +254,16 @@ def _of_the_recoveries(struck: Struck, unfinished: Sequence[str]) -> Iterator[st
             yield f"replica {recovery.replica} did not come back from {text}"
 
 
-def _of_the_borne(borne: Mapping[str, Strike], unfinished: Sequence[str]) -> Iterator[str]:
-    for text, strike in borne.items():
-        expected = BORNE_AS[strike.kind]
+def _check_fenced(fenced: Mapping[str, Strike], unfinished: Sequence[str]) -> Iterator[str]:
+    for text, strike in fenced.items():
+        expected = FENCE_CAUSE_OF_KIND[strike.kind]
         if strike.cause != expected:
             yield f"{text} was reported as {strike.cause}, not as {expected}"
         if strike.recovered_s is None and text not in unfinished:
             yield f"replica {strike.replica} did not come back from {text}"
 
 
-def _of_other_failures(struck: Struck, run_state: RunState) -> Iterator[str]:
+def _unexplained_failures(struck: Struck, run_state: RunState) -> Iterator[str]:
     for recovery in run_state.recoveries:
         if recovery.fault not in struck or struck[recovery.fault][1] != recovery:
             yield f"replica {recovery.replica} failed without a fault: {recovery.cause} ({recovery.detail})"
@@ -267,7 +271,7 @@ def _of_other_failures(struck: Struck, run_state: RunState) -> Iterator[str]:
         yield f"replica {replica} was given up: {cause}"
 
 
-def _of_other_fences(run_state: RunState, events: Sequence[Record]) -> Iterator[str]:
+def _unexplained_fences(run_state: RunState, events: Sequence[Record]) -> Iterator[str]:
     """A sync that is tried again may keep a replica out again, so one fault explains more than one."""
     for event in events:
         if event["event"] != "fenced":
@@ -275,5 +279,5 @@ def _of_other_fences(run_state: RunState, events: Sequence[Record]) -> Iterator[
         before = [
             fault.kind for fault in run_state.faults if fault.replica == event["replica"] and fault.t <= event["t"]
         ]
-        if not before or before[-1] not in BORNE_AS:
+        if not before or before[-1] not in FENCE_CAUSE_OF_KIND:
             yield f"replica {event['replica']} was kept out of the average without a fault: {event['cause']}"

@@ -36,8 +36,8 @@ class FaultPlan:
     @property
     def listed(self) -> tuple[str, ...]:
         """Faults and outages as text, in the order of their steps."""
-        every: list[FaultSpec | Outage] = [*self.faults, *self.outages]
-        return tuple(map(str, sorted(every, key=lambda each: each.step)))
+        faults: list[FaultSpec | Outage] = [*self.faults, *self.outages]
+        return tuple(map(str, sorted(faults, key=lambda fault: fault.step)))
 
     def of_life(self, number: int) -> FaultPlan:
         """Return the faults after ``number`` kills of the controller and before the next one.
@@ -45,8 +45,8 @@ class FaultPlan:
         A resumed run does not know which faults have fired, so it must get only its own.
         """
         kills = [outage.step for outage in self.outages if outage.kind == CONTROLLER]
-        own = (fault for fault in self.faults if sum(step <= fault.step for step in kills) == number)
-        return FaultPlan(faults=tuple(own), steps=self.steps)
+        faults = (fault for fault in self.faults if sum(step <= fault.step for step in kills) == number)
+        return FaultPlan(faults=tuple(faults), steps=self.steps)
 
 
 def draw_plan(
@@ -59,7 +59,7 @@ def draw_plan(
     first_step: int = EARLIEST_STEP,
     stall_steps: int = 0,
 ) -> FaultPlan:
-    """One fault of each of ``kinds``, in an order and at places that ``chance`` decides.
+    """One fault of each of ``kinds``, in an order and at steps and ranks that ``chance`` decides.
 
     The replica struck last may still be away when the next fault comes, so another one is struck; of those the one
     that was struck least often, so that no replica uses up its restarts while others keep theirs.

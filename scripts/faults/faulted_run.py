@@ -26,7 +26,7 @@ _PER_FAULT_S = 60.0
 _PER_STEP_S = 2.0
 _SLOWER_THAN_LEAST = 3.0
 
-_LOOK_S = 0.05
+_POLL_S = 0.05
 _TIMEOUTS_IN_A_STALL = 3
 _FASTEST_STEP_S = 0.05
 """Assumed without ``debug.min_step_s``."""
@@ -124,7 +124,7 @@ def run_under(plan: FaultPlan, target: Target, run_dir: Path, *, seed: int) -> O
                 elif lives.why_not_kill() is None:
                     lives.kill_and_resume(flags_of(len(lives.all)))
                     outages.popleft()
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
         exit_code, wall_s = lives.present.run.process.poll(), time.monotonic() - began
         leaks = lives.end()
     logs, run_dirs = lives.logs(), [life.run.run_dir for life in lives.all]

@@ -73,7 +73,7 @@ class Lives:
 
     def __exit__(self, *_: object) -> None:
         try:
-            self._storage.go_on()
+            self._storage.end_stall()
         finally:
             self._end_before(len(self.all))
 
@@ -110,7 +110,7 @@ class Lives:
 
     def end(self) -> list[str]:
         """End all processes. Return those that have outlived their run."""
-        self._storage.go_on()
+        self._storage.end_stall()
         for life, killed_t in zip(self.all, self.kills, strict=False):
             psutil.wait_procs(life.run.processes(), timeout=max(0.0, killed_t + _ORPHANS_S - time.time()))
         self._end_before(len(self.all))
@@ -118,7 +118,7 @@ class Lives:
 
     def logs(self) -> list[list[Record]]:
         """Return the whole log of each life, after ``end``."""
-        return [whole_log(life.run.run_dir, life.killed_t) for life in self.all]
+        return [complete_log(life.run.run_dir, life.killed_t) for life in self.all]
 
     def _launch(self, name: str, flags: Sequence[str]) -> None:
         storage = self._storage
@@ -128,11 +128,13 @@ class Lives:
     def _end_before(self, number: int) -> None:
         while self._ended < number:
             run = self.all[self._ended].run
-            self._leaks += [f"process {each.pid} ({each.info['name']}) of {run.run_dir.name}" for each in run.end()]
+            self._leaks += [
+                f"process {process.pid} ({process.info['name']}) of {run.run_dir.name}" for process in run.end()
+            ]
             self._ended += 1
 
 
-def whole_log(run_dir: Path, killed_t: float | None) -> list[Record]:
+def complete_log(run_dir: Path, killed_t: float | None) -> list[Record]:
     """Return a run's events, with those that its controller did not live to merge.
 
     A replica's failure after the kill is left out: it must not excuse the loss of a commit.
@@ -143,8 +145,10 @@ def whole_log(run_dir: Path, killed_t: float | None) -> list[Record]:
     merged, late = set(map(_identity, events)), list[Record]()
     for path in run_dir.glob("segments/**/*.events.jsonl"):
         segment = read_all(path)
-        last = max((place for place, event in enumerate(segment) if _identity(event) in merged), default=-1)
-        late += [each for each in segment[last + 1 :] if each["event"] != "failure_detected" or each["t"] < killed_t]
+        last = max((index for index, event in enumerate(segment) if _identity(event) in merged), default=-1)
+        late += [
+            event for event in segment[last + 1 :] if event["event"] != "failure_detected" or event["t"] < killed_t
+        ]
     return [*events, *sorted(late, key=lambda event: event["t"])]
 
 

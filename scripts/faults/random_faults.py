@@ -80,7 +80,7 @@ def timetable(
         return (((number + chance.random()) * period_s, kind) for number in itertools.count())
 
     outages = [of_kind(kind, mtbf_s / share) for kind, share in shares.items() if share]
-    return heapq.merge(of_replicas(), *outages, key=lambda each: each[0])
+    return heapq.merge(of_replicas(), *outages, key=lambda entry: entry[0])
 
 
 def inject_fault(fault_event: FaultEvent, run_dir: Path, events: Sequence[Record]) -> str | None:

@@ -35,13 +35,13 @@ class RunStorage:
 
     def stall(self, seconds: float) -> None:
         """Begin a stall. A thread ends it, so also while the caller waits for a stalled process."""
-        self.go_on()
+        self.end_stall()
         self._cut_short.clear()
         thread = ThreadPoolExecutor(1, thread_name_prefix="stall")
         self._stall = thread.submit(self._hold, seconds)
         thread.shutdown(wait=False)
 
-    def go_on(self) -> None:
+    def end_stall(self) -> None:
         """End the present stall, if there is one.
 
         Raises:
@@ -76,7 +76,7 @@ def run_storage(folder: Path, *, stalls: bool) -> Iterator[RunStorage]:
             try:
                 yield storage
             finally:
-                storage.go_on()
+                storage.end_stall()
     finally:
         if storage is not None:
             _move_out(storage)

@@ -56,15 +56,15 @@ def repeat(
     path: Path,
     *,
     make: Callable[[str, int], Trial],
-    tell: Callable[[Trial], None],
+    on_trial: Callable[[Trial], None],
 ) -> tuple[list[Trial], bool]:
     """All trials, those that ``path`` holds from earlier calls among them, and whether Ctrl-C ended it early.
 
     Args:
         make: makes the trial of a kind and a seed.
-        tell: called with each trial.
+        on_trial: called with each trial.
     """
-    trials, made = Trials(path), []
+    trials, finished = Trials(path), []
     try:
         for seed in seeds:
             for kind in kinds:
@@ -72,13 +72,13 @@ def repeat(
                 if trial is None:
                     trial = make(kind, seed)
                     trials.add(trial)
-                made.append(trial)
-                tell(trial)
+                finished.append(trial)
+                on_trial(trial)
     except KeyboardInterrupt:
-        return made, True
+        return finished, True
     finally:
         trials.close()
-    return made, False
+    return finished, False
 
 
 def sum_up(trials: Sequence[Trial], kinds: str) -> dict[str, Any]:
@@ -92,11 +92,11 @@ def sum_up(trials: Sequence[Trial], kinds: str) -> dict[str, Any]:
         "failed": {trial.name: [trial.fault, *trial.reasons] for trial in trials if trial.reasons},
         kinds: {
             kind: {
-                "runs": len(those),
-                "passed": sum(not trial.reasons for trial in those),
-                **{name: sum(trial.counts[name] for trial in those) for name in those[0].counts},
+                "runs": len(of_kind),
+                "passed": sum(not trial.reasons for trial in of_kind),
+                **{name: sum(trial.counts[name] for trial in of_kind) for name in of_kind[0].counts},
             }
-            for kind, those in by_kind.items()
+            for kind, of_kind in by_kind.items()
         },
     }
 

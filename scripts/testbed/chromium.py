@@ -22,7 +22,7 @@ class NoChromium(Exception):
 @contextmanager
 def chromium() -> Iterator[Browser]:
     """A headless browser. Raises NoChromium."""
-    program = next((found for name in _NAMES if (found := shutil.which(name))), None)
+    program = next((path for name in _NAMES if (path := shutil.which(name))), None)
     if program is None:
         raise NoChromium("no chromium on PATH: apt-get install chromium")
     with sync_playwright() as playwright:

@@ -1,6 +1,6 @@
 """A TCP proxy that injects network faults: cuts, stalls and bit flips.
 
-A byte count triggers the fault, so it happens at the same place on fast and slow machines.
+A byte count triggers the fault, so it happens at the same byte on fast and slow machines.
 """
 
 from __future__ import annotations
@@ -63,17 +63,17 @@ class TcpProxy(ABC):
             connection.close()
 
     @abstractmethod
-    def take(self, near: socket.socket, index: int) -> None:
+    def take(self, client: socket.socket, index: int) -> None:
         """Handle a new connection, in its own thread."""
 
     def _listen(self, index: int, listener: socket.socket) -> None:
         while True:
             try:
-                near, _ = listener.accept()
+                client, _ = listener.accept()
             except OSError:
                 return
-            self._keep(near)
-            self._start(self.take, near, index)
+            self._keep(client)
+            self._start(self.take, client, index)
 
     def _keep(self, connection: socket.socket) -> None:
         with self._guard:
@@ -120,38 +120,38 @@ class FaultProxy(TcpProxy):
         self._released.set()
         super().close()
 
-    def take(self, near: socket.socket, index: int) -> None:
+    def take(self, client: socket.socket, index: int) -> None:
         try:
             # Other clients may crowd the server, so have the request ready before connecting.
-            asked = near.recv(_PIECE)
-            far = self._connect(index)
+            request = client.recv(_PIECE)
+            server = self._connect(index)
         except OSError:
-            shut(near)
+            shut(client)
             return
-        of_manifest = asked.startswith(_MANIFEST)
-        self._start(self._pass_back, far, near, of_manifest)
+        of_manifest = request.startswith(_MANIFEST)
+        self._start(self._pass_back, server, client, of_manifest)
         try:
-            while asked:
-                far.sendall(asked)
-                asked = near.recv(_PIECE)
+            while request:
+                server.sendall(request)
+                request = client.recv(_PIECE)
         except OSError:
             pass
-        shut(far)
+        shut(server)
 
     def _connect(self, index: int) -> socket.socket:
-        far = socket.socket()
-        self._keep(far)
-        far.settimeout(_TIMEOUT_S)
-        far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
-        far.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _SEGMENT)
-        far.connect(self._targets[index])
-        return far
+        server = socket.socket()
+        self._keep(server)
+        server.settimeout(_TIMEOUT_S)
+        server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
+        server.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _SEGMENT)
+        server.connect(self._targets[index])
+        return server
 
-    def _pass_back(self, far: socket.socket, near: socket.socket, of_manifest: bool) -> None:
+    def _pass_back(self, server: socket.socket, client: socket.socket, of_manifest: bool) -> None:
         try:
-            while data := far.recv(_PIECE):
+            while data := server.recv(_PIECE):
                 before, behind = self._split(data, of_manifest)
-                near.sendall(before)
+                client.sendall(before)
                 if not behind:
                     continue
                 act = self._act
@@ -160,10 +160,10 @@ class FaultProxy(TcpProxy):
                     self._cut()
                     return
                 self._released.wait(_TIMEOUT_S)
-                near.sendall(behind)
+                client.sendall(behind)
         except OSError:
             pass
-        shut(near)
+        shut(client)
 
     def _split(self, data: bytes, of_manifest: bool) -> tuple[bytes, bytes]:
         """Split the data into the bytes before and after the fault."""

@@ -178,8 +178,8 @@ class KubernetesTestbed:
 
     def train(self, config: str | Path, *flags: str, namespace: str = "train", restricted: bool = False) -> str:
         """Start a run by ``elastic-train manifests`` and ``kubectl apply``. Returns kubectl's output."""
-        own = ("--existing_namespace", *self.run_flags(namespace, restricted=restricted))
-        command = (sys.executable, "-m", "elastic_train", "manifests", config, *merged_flags(*own, *flags))
+        testbed_flags = ("--existing_namespace", *self.run_flags(namespace, restricted=restricted))
+        command = (sys.executable, "-m", "elastic_train", "manifests", config, *merged_flags(*testbed_flags, *flags))
         return self.kubectl("apply", "--filename=-", text=run(*command))
 
     def _claim(self, namespace: str, folder: Path) -> str:
@@ -230,7 +230,7 @@ class KubernetesTestbed:
 
         def ready() -> bool:
             # A node has a taint until it is ready.
-            usable = [each for each in self.get("nodes")["items"] if not each["spec"].get("taints")]
+            usable = [node for node in self.get("nodes")["items"] if not node["spec"].get("taints")]
             return len(usable) == len(nodes) and bool(self.get("serviceaccount/default"))
 
         wait_for(ready, f"the nodes, with logs in {self.log}, are not ready")
@@ -304,17 +304,17 @@ def main(arguments: list[str]) -> int:
     commands.add_parser("down", help="end it; logs and runs stay")
     commands.add_parser("off", help="take a node's power away").add_argument("node")
     commands.add_parser("on", help="start that node again").add_argument("node")
-    passing = {
+    pass_through = {
         "train": "CONFIG [FLAGS]: apply the manifests of a run, in the namespace train",
         "kubectl": "run kubectl",
         "exec": "run a command in the master's network",
     }
-    for name, purpose in passing.items():
+    for name, purpose in pass_through.items():
         commands.add_parser(name, help=purpose)
     # argparse would take the flags of the other program for its own.
-    own = 2 if arguments[2:] and arguments[1] in passing else len(arguments)
-    options, words = parser.parse_args(arguments[:own]), arguments[own:]
-    if options.command in passing and not words:
+    own_count = 2 if arguments[2:] and arguments[1] in pass_through else len(arguments)
+    options, words = parser.parse_args(arguments[:own_count]), arguments[own_count:]
+    if options.command in pass_through and not words:
         parser.error(f"{options.command} needs arguments")
     testbed = KubernetesTestbed(options.directory)
     try:

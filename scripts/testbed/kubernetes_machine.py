@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from scripts.testbed.kubernetes_programs import IMAGE, ClusterFailed, run
 
@@ -79,16 +79,21 @@ def wait_for(condition: Callable[[], object], failure: str, timeout_s: float = _
     Raises:
         ClusterFailed: the time is over.
     """
-    deadline, said = time.monotonic() + timeout_s, ""
+    deadline, last_error = time.monotonic() + timeout_s, ""
     while True:
         try:
             if condition():
                 return
         except ClusterFailed as error:
-            said = f" ({error})"
+            last_error = f" ({error})"
         if time.monotonic() > deadline:
-            raise ClusterFailed(f"{failure} after {timeout_s:g} s{said}")
+            raise ClusterFailed(f"{failure} after {timeout_s:g} s{last_error}")
         time.sleep(_POLL_S)
+
+
+class _Service(NamedTuple):
+    log: str
+    words: tuple[str, ...]
 
 
 class _Machine:
@@ -97,7 +102,7 @@ class _Machine:
         self._directory = directory
         self._programs = programs
         self._cgroup = cgroup
-        self._services: dict[int, tuple[str, tuple[str, ...]]] = {}
+        self._services: dict[int, _Service] = {}
 
     def boot(self) -> NoReturn:
         socket.sethostname(self._name)
@@ -117,7 +122,7 @@ class _Machine:
             pid, _ = os.wait()
             if service := self._services.pop(pid, None):
                 time.sleep(1)
-                self._serve(*service[1], log=service[0])
+                self._serve(*service.words, log=service.log)
 
     def _serve(self, *words: str, log: str = "") -> None:
         log = log or words[0]
@@ -126,7 +131,7 @@ class _Machine:
             (os.POSIX_SPAWN_OPEN, 1, str(file), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600),
             (os.POSIX_SPAWN_DUP2, 1, 2),
         ]
-        self._services[os.posix_spawnp(words[0], words, os.environ, file_actions=output)] = (log, words)
+        self._services[os.posix_spawnp(words[0], words, os.environ, file_actions=output)] = _Service(log, words)
 
     def _start_master(self) -> None:
         run("ip", "link", "add", "br0", "type", "bridge")

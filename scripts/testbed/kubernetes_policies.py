@@ -32,17 +32,18 @@ _SIDES = {"Ingress": ("daddr", "saddr", "from"), "Egress": ("saddr", "daddr", "t
 def ruleset(network: str, pods: Sequence[Object], namespaces: Sequence[Object], policies: Sequence[Object]) -> str:
     """Return the script for ``nft`` that replaces the rules of the node whose pods have addresses in ``network``."""
     live = [pod for pod in pods if _has_address(pod)]
-    here = [pod for pod in live if ipaddress.ip_address(_address(pod)) in ipaddress.ip_network(network)]
-    labels = {each["metadata"]["name"]: _labels(each) for each in namespaces}
+    local_pods = [pod for pod in live if ipaddress.ip_address(_address(pod)) in ipaddress.ip_network(network)]
+    labels = {namespace["metadata"]["name"]: _labels(namespace) for namespace in namespaces}
     lines = ["table ip policies", "delete table ip policies", "table ip policies {"]
     # A packet has to pass both chains.
-    for direction, (own, _, _) in _SIDES.items():
+    for direction, (pod_field, _, _) in _SIDES.items():
         lines += [f"chain {direction} {{", "type filter hook forward priority 0", "ct state established,related accept"]
-        for pod in here:
+        for pod in local_pods:
             lines += [
-                f"ip {own} {_address(pod)} {match} accept" for match in _allowed(direction, pod, live, labels, policies)
+                f"ip {pod_field} {_address(pod)} {match} accept"
+                for match in _allowed(direction, pod, live, labels, policies)
             ]
-        lines += [f"ip {own} {network} drop", "}"]
+        lines += [f"ip {pod_field} {network} drop", "}"]
     return "\n".join([*lines, "}", ""])
 
 
@@ -108,7 +109,9 @@ def _ports(ports: Sequence[Object] | None, receiver: Object | None) -> Iterator[
         elif isinstance(port, int):
             yield f"{protocol} dport {port}" + (f"-{entry['endPort']}" if entry.get("endPort", port) != port else "")
         elif receiver:
-            for declared in (each for box in receiver["spec"]["containers"] for each in box.get("ports", ())):
+            for declared in (
+                spec for container in receiver["spec"]["containers"] for spec in container.get("ports", ())
+            ):
                 if (declared.get("name"), declared["protocol"]) == (port, entry["protocol"]):
                     yield f"{protocol} dport {declared['containerPort']}"
 

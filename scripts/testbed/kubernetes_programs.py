@@ -90,7 +90,7 @@ def run(
     """
     command = " ".join(map(str, words))
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             words,
             check=False,
             capture_output=True,
@@ -103,9 +103,9 @@ def run(
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ClusterFailed(f"{command}: {error}") from error
-    if done.returncode != 0:
-        raise ClusterFailed(f"{command}: {done.stderr.strip() or f'exit code {done.returncode}'}")
-    return done.stdout
+    if process.returncode != 0:
+        raise ClusterFailed(f"{command}: {process.stderr.strip() or f'exit code {process.returncode}'}")
+    return process.stdout
 
 
 def _download_debian(folder: Path) -> None:

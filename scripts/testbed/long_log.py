@@ -64,13 +64,13 @@ class LongLog:
             self._begin()
         begins = self.start + _BEGINS_S + (number - 1) * INTERVAL_S
         ends = begins + INTERVAL_S
-        here = [each for each in self._all if each.away_until <= ends - 1.0]
-        away = [each for each in self._all if each.away_until > ends - 1.0]
-        for replica in here:
-            if not replica.joins and len(here) - len(away) > 2 and chance.random() < self.fails:
+        present = [replica for replica in self._all if replica.away_until <= ends - 1.0]
+        away = [replica for replica in self._all if replica.away_until > ends - 1.0]
+        for replica in present:
+            if not replica.joins and len(present) - len(away) > 2 and chance.random() < self.fails:
                 self._fail(replica, begins + chance.uniform(1.0, INTERVAL_S - 1.0), number, chance)
                 away.append(replica)
-        members = sorted({each.slot for each in here} - {each.slot for each in away})
+        members = sorted({replica.slot for replica in present} - {replica.slot for replica in away})
         if members != self._members:
             self._members = members
             self._quorum += 1
@@ -100,7 +100,7 @@ class LongLog:
                 loss=loss,
                 anchor_hash=f"{number:032x}",
             )
-        self._after_commit(ends + 1.2, members[number % len(members)], number, loss)
+        self._log_after_commit(ends + 1.2, members[number % len(members)], number, loss)
 
     def extend(self, run_dir: Path, numbers: range) -> None:
         """Append those intervals to the files of a folder."""
@@ -115,7 +115,7 @@ class LongLog:
         run_dir.mkdir(parents=True, exist_ok=True)
         line = json.JSONEncoder(separators=(",", ":")).encode
         for name, records in (("events.jsonl", self.events), ("metrics.jsonl", self.metrics)):
-            records.sort(key=lambda each: each["t"])
+            records.sort(key=lambda record: record["t"])
             for record in records if name == "events.jsonl" else ():
                 self._seq += 1
                 record["seq"] = self._seq
@@ -123,7 +123,7 @@ class LongLog:
                 file.write("".join(f"{line(record)}\n" for record in records))
             records.clear()
 
-    def _after_commit(self, t: float, slot: int, number: int, loss: float) -> None:
+    def _log_after_commit(self, t: float, slot: int, number: int, loss: float) -> None:
         steps = {"outer_step": number, "inner_step": number * SYNC_EVERY}
         source = {"name": "text", "tokens": self._tokens, "epochs": self._tokens / 1e12, "planned_epochs": 1.0}
         self._add(t, "data_read", slot, outer_step=number, sources=[source])
@@ -167,7 +167,7 @@ class LongLog:
         replica.incarnation += 1
         up, built = noticed + chance.uniform(0.2, 1.0), noticed + chance.uniform(2.0, 6.0)
         took_s = chance.uniform(0.5, 3.0)
-        donor = chance.choice([each.slot for each in self._all if each.away_until <= t and each is not replica])
+        donor = chance.choice([peer.slot for peer in self._all if peer.away_until <= t and peer is not replica])
         self._add(noticed, "restart_scheduled", slot, level="restart_in_place", delay_s=0.0)
         self._move(noticed + 0.01, slot, "BACKOFF", "STARTING")
         self._add(up, "procs_started", slot, pids=[4000 + slot], standby=chance.random() < 0.7)

@@ -89,7 +89,7 @@ class HostNetwork:
     def mend(self, index: int) -> None:
         """Let everything through again."""
         for name in self._ends(index):
-            _command("tc", "-n", name, "filter", "del", "dev", _device(index), "ingress")
+            _run("tc", "-n", name, "filter", "del", "dev", _device(index), "ingress")
 
     def lose(self, index: int, part: float) -> None:
         """Lose that part of the packets to a host, and of those from it."""
@@ -113,8 +113,8 @@ class HostNetwork:
     def _filter(self, index: int, program: str) -> None:
         # Where packets arrive: a sender would notice what is dropped where they leave.
         for name in self._ends(index):
-            place = ("dev", _device(index), "ingress", "prio", "1", "handle", "1", "protocol", "all")
-            _command("tc", "-n", name, "filter", "replace", *place, "bpf", "da", "bytecode", program)
+            selector = ("dev", _device(index), "ingress", "prio", "1", "handle", "1", "protocol", "all")
+            _run("tc", "-n", name, "filter", "replace", *selector, "bpf", "da", "bytecode", program)
 
 
 @contextmanager
@@ -133,13 +133,13 @@ def host_network(hosts: int) -> Iterator[HostNetwork]:
     middle = Node(name=f"{run}-middle", host=_MIDDLE)
     ends = tuple(Node(name=f"{run}-{index}", host=f"10.77.{index}.2") for index in range(hosts))
     with _namespaces(middle.name, *(end.name for end in ends)):
-        _command("ip", "-n", middle.name, "address", "add", f"{_MIDDLE}/32", "dev", "lo")
-        _command(*command_in(middle.name), "sysctl", "-qw", "net.ipv4.ip_forward=1")
+        _run("ip", "-n", middle.name, "address", "add", f"{_MIDDLE}/32", "dev", "lo")
+        _run(*command_in(middle.name), "sysctl", "-qw", "net.ipv4.ip_forward=1")
         for index, end in enumerate(ends):
             _join(middle.name, f"10.77.{index}.1", end, _device(index))
-            _command("ip", "-n", end.name, "route", "add", "default", "via", f"10.77.{index}.1")
+            _run("ip", "-n", end.name, "route", "add", "default", "via", f"10.77.{index}.1")
             for name in (middle.name, end.name):
-                _command("tc", "-n", name, "qdisc", "add", "dev", _device(index), "clsact")
+                _run("tc", "-n", name, "qdisc", "add", "dev", _device(index), "clsact")
         yield HostNetwork(middle=middle, hosts=ends)
 
 
@@ -183,15 +183,15 @@ def _new_name() -> str:
 
 @contextmanager
 def _namespaces(*names: str) -> Iterator[None]:
-    made: list[str] = []
+    created: list[str] = []
     try:
         for name in names:
-            _command("ip", "netns", "add", name)
-            made.append(name)
-            _command("ip", "-n", name, "link", "set", "lo", "up")
+            _run("ip", "netns", "add", name)
+            created.append(name)
+            _run("ip", "-n", name, "link", "set", "lo", "up")
         yield
     finally:
-        for name in made:
+        for name in created:
             subprocess.run(("ip", "netns", "del", name), check=False, capture_output=True, timeout=_COMMAND_S)
 
 
@@ -212,25 +212,25 @@ def _connect(middle: str, host: str, end: Node, device: str, mbit: int) -> None:
 def _join(middle: str, host: str, end: Node, device: str) -> None:
     assert len(device) <= _DEVICE_LIMIT
     # Made where they belong, so that nothing of them was ever among the machine's own devices.
-    _command("ip", "link", "add", device, "netns", middle, "type", "veth", "peer", "name", device, "netns", end.name)
+    _run("ip", "link", "add", device, "netns", middle, "type", "veth", "peer", "name", device, "netns", end.name)
     for name, address in ((middle, host), (end.name, end.host)):
-        _command("ip", "-n", name, "address", "add", f"{address}/24", "dev", device)
-        _command("ip", "-n", name, "link", "set", device, "up")
+        _run("ip", "-n", name, "address", "add", f"{address}/24", "dev", device)
+        _run("ip", "-n", name, "link", "set", device, "up")
 
 
 def _shape(name: str, device: str, mbit: float) -> None:
     """Limit the send rate of a namespace's device."""
     burst = max(round(mbit * 1e6 / 8 * _BURST_S), 128 << 10)
     shape = ("tbf", "rate", f"{mbit}mbit", "burst", str(burst), "latency", _QUEUE)
-    _command("tc", "-n", name, "qdisc", "replace", "dev", device, "root", *shape)
+    _run("tc", "-n", name, "qdisc", "replace", "dev", device, "root", *shape)
 
 
-def _command(*words: str) -> None:
+def _run(*words: str) -> None:
     try:
-        done = subprocess.run(words, check=False, capture_output=True, text=True, timeout=_COMMAND_S)
+        process = subprocess.run(words, check=False, capture_output=True, text=True, timeout=_COMMAND_S)
     except FileNotFoundError as error:
         raise NoNamespaces(f"there is no command {words[0]} (package iproute2)") from error
     except (OSError, subprocess.TimeoutExpired) as error:
         raise NoNamespaces(f"{' '.join(words)}: {error}") from error
-    if done.returncode != 0:
-        raise NoNamespaces(f"{' '.join(words)}: {done.stderr.strip() or f'exit code {done.returncode}'}")
+    if process.returncode != 0:
+        raise NoNamespaces(f"{' '.join(words)}: {process.stderr.strip() or f'exit code {process.returncode}'}")

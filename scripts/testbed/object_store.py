@@ -123,7 +123,7 @@ class ObjectStore:
         """Kill the server, and release its ports."""
         self.down()
         for service in _SERVICES:
-            # The server has no flag for the place of these.
+            # The server has no flag for the paths of these.
             Path(f"/tmp/seaweedfs-{service}-grpc-{self.ports[f'{service}.port.grpc'].number}.sock").unlink(True)
         for port in self.ports.values():
             port.close()
@@ -131,12 +131,12 @@ class ObjectStore:
     def keys(self, prefix: str) -> list[str]:
         """Return the names of the objects below a prefix, without it."""
         pages = self.client.get_paginator("list_objects_v2").paginate(Bucket=BUCKET, Prefix=f"{prefix}/")
-        return sorted(each["Key"].removeprefix(f"{prefix}/") for page in pages for each in page.get("Contents", ()))
+        return sorted(entry["Key"].removeprefix(f"{prefix}/") for page in pages for entry in page.get("Contents", ()))
 
     def uploads(self, prefix: str) -> list[str]:
         """Return the names of the unfinished multipart uploads below a prefix."""
-        found = self.client.list_multipart_uploads(Bucket=BUCKET, Prefix=f"{prefix}/")
-        return [each["Key"] for each in found.get("Uploads", ())]
+        listing = self.client.list_multipart_uploads(Bucket=BUCKET, Prefix=f"{prefix}/")
+        return [entry["Key"] for entry in listing.get("Uploads", ())]
 
     def _stores(self) -> bool:
         try:

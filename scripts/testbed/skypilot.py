@@ -137,12 +137,12 @@ class SkypilotTestbed:
 
     def _processes(self) -> list[psutil.Process]:
         assert self._namespaces is not None
-        network, found = (self._namespaces / "net").readlink(), []
+        network, processes = (self._namespaces / "net").readlink(), []
         for process in psutil.process_iter():
             with contextlib.suppress(OSError):
                 if Path(f"/proc/{process.pid}/ns/net").readlink() == network:
-                    found.append(process)
-        return found
+                    processes.append(process)
+        return processes
 
     def _start(self, venv: Path) -> None:
         self._isolate()
@@ -175,8 +175,8 @@ class SkypilotTestbed:
         _run("mount", "--make-rprivate", "/")
         _run("ip", "link", "set", "lo", "up")
         # The names of the nodes' namespaces may be in use outside.
-        for place in ("/run/netns", "/run/sshd"):
-            _run("mount", "--mkdir", "--types", "tmpfs", "--options", "mode=755", "none", place)
+        for mount_point in ("/run/netns", "/run/sshd"):
+            _run("mount", "--mkdir", "--types", "tmpfs", "--options", "mode=755", "none", mount_point)
         # SkyPilot writes to ~root, whatever HOME says.
         others = (":".join(map(str, user)) for user in pwd.getpwall() if user.pw_uid != 0)
         users = "\n".join((f"root:*:0:0::{self.home}:/bin/bash", *others, ""))
@@ -231,10 +231,10 @@ def _write(file: Path, text: str) -> None:
 def _run(*words: str | Path) -> None:
     command = " ".join(map(str, words))
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             words, check=False, capture_output=True, encoding="utf-8", stdin=subprocess.DEVNULL, timeout=_INSTALL_S
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise TestbedFailed(f"{command}: {error}") from error
-    if done.returncode != 0:
-        raise TestbedFailed(f"{command}: {' '.join(done.stderr.split())[-500:]}")
+    if process.returncode != 0:
+        raise TestbedFailed(f"{command}: {' '.join(process.stderr.split())[-500:]}")

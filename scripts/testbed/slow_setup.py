@@ -63,7 +63,9 @@ class _AfterImport:
 
 def _install(seconds: float, nccl: bool) -> None:
     module, name = ("nccl", "NcclCommunicator") if nccl else ("communicator", "GlooCommunicator")
-    hook = _AfterImport(f"elastic_train.exchange.{module}", lambda it: slow_down(getattr(it, name), seconds))
+    hook = _AfterImport(
+        f"elastic_train.exchange.{module}", lambda imported: slow_down(getattr(imported, name), seconds)
+    )
     sys.meta_path.insert(0, hook)
 
 

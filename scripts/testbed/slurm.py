@@ -95,7 +95,7 @@ class SlurmTestbed:
         self._programs = programs
         self.directory = directory
         self.conf = directory / "slurm.conf"
-        self._facts = directory / "testbed.json"
+        self._state_file = directory / "testbed.json"
 
     @property
     def environment(self) -> dict[str, str]:
@@ -117,7 +117,7 @@ class SlurmTestbed:
             TestbedFailed: it does not start; nothing of it is left but its logs.
         """
         _require_root()
-        if self._facts.exists() and self._is_up():
+        if self._state_file.exists() and self._is_up():
             return
         self.down()
         install()
@@ -130,7 +130,7 @@ class SlurmTestbed:
     def down(self) -> None:
         """End every process of it, and take namespaces and bridge away; the logs stay."""
         _require_root()
-        if not self._facts.exists():
+        if not self._state_file.exists():
             return
         number = self._number()
         for node in NODES:
@@ -143,7 +143,7 @@ class SlurmTestbed:
         _run("ip", "link", "delete", _bridge(number), check=False)
         for name in ("state", *(f"spool-{node}" for node in NODES)):
             shutil.rmtree(self.directory / name, ignore_errors=True)
-        self._facts.unlink()
+        self._state_file.unlink()
 
     def start_node(self, node: str) -> None:
         """Start a node that is down, and wait until jobs can have it, or one has it."""
@@ -213,7 +213,7 @@ class SlurmTestbed:
     def _start(self) -> None:
         self.log.mkdir(parents=True, exist_ok=True)
         number = _make_bridge()
-        self._facts.write_text(json.dumps({"number": number}))
+        self._state_file.write_text(json.dumps({"number": number}))
         address = _network(number)
         hosts = {node: f"{address}.{index}" for index, node in enumerate(NODES, start=11)}
         machine = socket.gethostname().partition(".")[0]
@@ -247,14 +247,14 @@ class SlurmTestbed:
         key.unlink(missing_ok=True)
         with open(os.open(key, os.O_WRONLY | os.O_CREAT, 0o400), "wb") as file:
             file.write(secrets.token_bytes(128))
-        places = {
+        paths = {
             "key-file": key,
             "socket": self.directory / "munge.socket",
             "pid-file": self.directory / "munged.pid",
             "log-file": self.log / "munged.log",
             "seed-file": self.directory / "munge.seed",
         }
-        _run("munged", "--force", *(f"--{option}={path}" for option, path in places.items()))
+        _run("munged", "--force", *(f"--{option}={path}" for option, path in paths.items()))
 
     def _is_up(self) -> bool:
         try:
@@ -275,19 +275,19 @@ class SlurmTestbed:
             time.sleep(_POLL_S)
 
     def _wait(self, condition: Callable[[], bool], failure: str) -> None:
-        deadline, said = time.monotonic() + _START_S, ""
+        deadline, last_error = time.monotonic() + _START_S, ""
         while True:
             try:
                 if condition():
                     return
             except TestbedFailed as error:
-                said = f" ({error})"
+                last_error = f" ({error})"
             if time.monotonic() > deadline:
-                raise TestbedFailed(f"{failure}{said}: see {self.log}")
+                raise TestbedFailed(f"{failure}{last_error}: see {self.log}")
             time.sleep(_POLL_S)
 
     def _number(self) -> int:
-        return int(json.loads(self._facts.read_text())["number"])
+        return int(json.loads(self._state_file.read_text())["number"])
 
 
 def install() -> None:
@@ -310,13 +310,13 @@ def install() -> None:
 def main(arguments: list[str]) -> int:
     """Run ``up`` or ``down``."""
     match arguments:
-        case [("up" | "down") as what, directory]:
+        case [("up" | "down") as command, directory]:
             testbed = SlurmTestbed(Path(directory))
         case _:
             print("usage: scripts/slurm_testbed.sh up|down [DIR]", file=sys.stderr)
             return 2
     try:
-        if what == "down":
+        if command == "down":
             testbed.down()
             return 0
         testbed.up()
@@ -394,8 +394,8 @@ def _state(pid: int) -> str:
         status = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except OSError:
         return ""
-    found = re.search(r"\) (\w)", status)
-    return found[1] if found else ""
+    match = re.search(r"\) (\w)", status)
+    return match[1] if match else ""
 
 
 def _kill(pid: int, number: signal.Signals) -> None:
@@ -420,7 +420,7 @@ def _run(
         TestbedFailed: it is not there, fails, or takes too long.
     """
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             words,
             check=False,
             capture_output=True,
@@ -433,10 +433,10 @@ def _run(
         raise TestbedFailed(f"there is no command {words[0]}") from error
     except (OSError, subprocess.TimeoutExpired) as error:
         raise TestbedFailed(f"{' '.join(words)}: {error}") from error
-    if check and done.returncode != 0:
-        said = " ".join(done.stderr.split()) or f"exit code {done.returncode}"
-        raise TestbedFailed(f"{' '.join(words)}: {said}")
-    return done.stdout
+    if check and process.returncode != 0:
+        reason = " ".join(process.stderr.split()) or f"exit code {process.returncode}"
+        raise TestbedFailed(f"{' '.join(words)}: {reason}")
+    return process.stdout
 
 
 if __name__ == "__main__":

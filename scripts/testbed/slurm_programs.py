@@ -25,7 +25,7 @@ def newer_slurm() -> Path:
     Raises:
         ClusterFailed: an installer is missing or fails.
     """
-    return _cached("slurm", (_RELEASE, *_SLURM, *_LIBRARIES), _unpack_slurm)
+    return _install_once("slurm", (_RELEASE, *_SLURM, *_LIBRARIES), _unpack_slurm)
 
 
 def apptainer() -> Path:
@@ -34,10 +34,10 @@ def apptainer() -> Path:
     Raises:
         ClusterFailed: an installer is missing or fails.
     """
-    return _cached("apptainer", (), lambda folder: _conda(folder, "apptainer")) / "conda" / "bin"
+    return _install_once("apptainer", (), lambda folder: _install_from_conda(folder, "apptainer")) / "conda" / "bin"
 
 
-def _cached(name: str, contents: tuple[str, ...], fill: Callable[[Path], None]) -> Path:
+def _install_once(name: str, contents: tuple[str, ...], fill: Callable[[Path], None]) -> Path:
     folder = CACHE / f"{name}-{hashlib.sha256(repr(contents).encode()).hexdigest()[:8]}"
     CACHE.mkdir(parents=True, exist_ok=True)
     with filelock.FileLock(f"{folder}.lock"):
@@ -50,7 +50,7 @@ def _cached(name: str, contents: tuple[str, ...], fill: Callable[[Path], None]) 
     return folder
 
 
-def _conda(folder: Path, package: str) -> None:
+def _install_from_conda(folder: Path, package: str) -> None:
     _require("micromamba")
     private = {"MAMBA_ROOT_PREFIX": str(folder / "downloads"), "CONDA_PKGS_DIRS": str(folder / "downloads" / "conda")}
     create = ("create", "--yes", "--quiet", "--prefix", folder / "conda", "--override-channels")

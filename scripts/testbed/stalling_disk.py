@@ -36,13 +36,13 @@ class StallingDisk:
     behind: Path
     """The same files, readable during a stall."""
     stall: str
-    go_on: str
+    resume: str
     """Shell commands, in which ``$0`` is the path."""
 
     @contextmanager
     def stalled(self) -> Iterator[None]:
         """Stall it within the block. The stall also ends if this process is killed."""
-        words = ["sh", "-c", f"{self.stall} && echo stalled && read -r _; {self.go_on}", str(self.path)]
+        words = ["sh", "-c", f"{self.stall} && echo stalled && read -r _; {self.resume}", str(self.path)]
         with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True) as guard:
             assert guard.stdout is not None
             if not guard.stdout.readline():
@@ -62,14 +62,14 @@ def stalling_disk(folder: Path, *, fuse: bool | None = None) -> Iterator[Stallin
     is_fuse = bool(shutil.which("bindfs")) if fuse is None else fuse
     with ExitStack() as undo:
         try:
-            disk = _fuse(path, undo) if is_fuse else _ext4(path, undo)
+            disk = _mount_fuse(path, undo) if is_fuse else _mount_ext4(path, undo)
         except (OSError, subprocess.SubprocessError) as error:
             raise NoStallingDisk(f"no file system can be mounted at {path}: {error}") from error
         undo.callback(_run, "umount", "--lazy", path)
         yield disk
 
 
-def _fuse(path: Path, undo: ExitStack) -> StallingDisk:
+def _mount_fuse(path: Path, undo: ExitStack) -> StallingDisk:
     behind = path.with_name("behind")
     behind.mkdir()
     # Without caches, as for a client whose entries have expired.
@@ -83,17 +83,17 @@ def _fuse(path: Path, undo: ExitStack) -> StallingDisk:
         if server.poll() is not None or time.monotonic() > deadline:
             raise OSError("bindfs has not mounted it")
         time.sleep(0.02)
-    return StallingDisk(path=path, behind=behind, stall=f"kill -STOP {server.pid}", go_on=f"kill -CONT {server.pid}")
+    return StallingDisk(path=path, behind=behind, stall=f"kill -STOP {server.pid}", resume=f"kill -CONT {server.pid}")
 
 
-def _ext4(path: Path, undo: ExitStack) -> StallingDisk:
+def _mount_ext4(path: Path, undo: ExitStack) -> StallingDisk:
     image = path.with_name("disk.img")
     with image.open("xb") as file:
         file.truncate(_IMAGE_BYTES)
     undo.callback(image.unlink)
     _run("mkfs.ext4", "-q", image)
     _run("mount", "-o", "loop,noatime", image, path)
-    return StallingDisk(path=path, behind=path, stall='fsfreeze --freeze "$0"', go_on='fsfreeze --unfreeze "$0"')
+    return StallingDisk(path=path, behind=path, stall='fsfreeze --freeze "$0"', resume='fsfreeze --unfreeze "$0"')
 
 
 def _run(*words: str | Path) -> None:

@@ -106,15 +106,9 @@ def find_model(run_dir: Location, step: int | None = None) -> tuple[Checkpoint, 
         try:
             return check(checkpoint_path(folder, step)), skip_reasons
         except CorruptCheckpoint as error:
-            valid_steps = (
-                ", ".join(
-                    str(checkpoint.info.step) for checkpoint in valid_checkpoints(folder, skip_reasons, full=False)
-                )
-                or "none"
-            )
-            raise EnvironmentProblem(
-                f"no valid checkpoint of step {step}: {error}; valid steps: {valid_steps}"
-            ) from None
+            valid = valid_checkpoints(folder, skip_reasons, full=False)
+            steps = ", ".join(str(other.info.step) for other in valid) or "none"
+            raise EnvironmentProblem(f"no valid checkpoint of step {step}: {error}; valid steps: {steps}") from None
     checkpoint = next(valid_checkpoints(folder, skip_reasons, full=False), None)
     if checkpoint is None:
         details = f" ({'; '.join(skip_reasons)})" if skip_reasons else ""

@@ -42,12 +42,12 @@ from scripts.faults.checkpoint.scenario import (
     INTERVAL,
     RANKS,
     Damage,
-    Found,
+    Inspection,
     Life,
-    Look,
     Moment,
     Phase,
     Plan,
+    ResumePoint,
     draw,
     judge,
 )
@@ -77,7 +77,7 @@ RESULTS = "durable.jsonl"
 class Account:
     """The result of a trial."""
 
-    looks: tuple[Look, ...]
+    inspections: tuple[Inspection, ...]
     wall_s: float
     reasons: tuple[str, ...]
     """Why it failed; empty if it passed."""
@@ -95,8 +95,8 @@ class Scene:
         self._run_dir = run_dir
         self._folder = run_dir / _CHECKPOINT
         self._context = peer_context(__name__)
-        self._told: list[int] = []
-        self._looks: list[Look] = []
+        self._reported: list[int] = []
+        self._inspections: list[Inspection] = []
         self._illegible = 0
 
     def run(self) -> Account:
@@ -106,19 +106,19 @@ class Scene:
         reasons: list[str] = []
         try:
             for number, life in enumerate(self._plan.lives):
-                died = self._live(life)
-                self._looks.append(self._look(life, died=died))
+                died = self._run_life(life)
+                self._inspections.append(self._inspect(life, died=died))
                 if self._plan.damage is not None and number + 1 == self._plan.deaths:
-                    self._looks.append(self._look(life, died=died, damaged=self._harm(self._plan.damage)))
+                    self._inspections.append(self._inspect(life, died=died, damaged=self._damage(self._plan.damage)))
         except PeerFailed as error:
             reasons.append(str(error))
         return Account(
-            looks=tuple(self._looks),
+            inspections=tuple(self._inspections),
             wall_s=time.monotonic() - began,
-            reasons=(*reasons, *judge(self._plan, self._looks)),
+            reasons=(*reasons, *judge(self._plan, self._inspections)),
         )
 
-    def _live(self, life: Life) -> Phase | None:
+    def _run_life(self, life: Life) -> Phase | None:
         """Run one incarnation. Return the phase in which it died, or None."""
         processes: list[BaseProcess] = []
         ends: list[Connection] = []
@@ -126,14 +126,14 @@ class Scene:
             for rank in range(RANKS):
                 ours, theirs = self._context.Pipe()
                 arguments = (theirs, self._run_dir, self._plan.keep, life, rank)
-                process: BaseProcess = self._context.Process(target=_live, args=arguments, daemon=True)
+                process: BaseProcess = self._context.Process(target=_run_rank, args=arguments, daemon=True)
                 process.start()
                 theirs.close()
                 processes.append(process)
                 ends.append(ours)
-            for step in life.whole:
+            for step in life.completed:
                 answer_of(ends[0], str(life), _TIMEOUT_S)
-                self._told.append(step)
+                self._reported.append(step)
             if life.death is None:
                 answer_of(ends[0], str(life), _TIMEOUT_S)
                 for process in processes:
@@ -152,40 +152,42 @@ class Scene:
         time.sleep(death.orphaned_s)
         return died
 
-    def _look(self, life: Life, *, died: Phase | None, damaged: str = "") -> Look:
-        there = list(self._folder.iterdir()) if self._folder.is_dir() else []
-        stagings = [path.name.removeprefix(".writing-replica_") for path in there if path.name.startswith(".writing-")]
-        return Look(
+    def _inspect(self, life: Life, *, died: Phase | None, damaged: str = "") -> Inspection:
+        paths = list(self._folder.iterdir()) if self._folder.is_dir() else []
+        stagings = [path.name.removeprefix(".writing-replica_") for path in paths if path.name.startswith(".writing-")]
+        return Inspection(
             after=life,
             listed=tuple(
-                sorted(int(path.name.removeprefix("step-")) for path in there if path.name.startswith("step"))
+                sorted(int(path.name.removeprefix("step-")) for path in paths if path.name.startswith("step"))
             ),
-            told=tuple(self._told),
-            found=self._find(),
+            reported=tuple(self._reported),
+            resume_point=self._find(),
             stagings=tuple(sorted({int(name.partition("-")[0]) for name in stagings})),
             died=died,
             damaged=damaged,
             illegible=self._illegible,
         )
 
-    def _find(self) -> Found:
+    def _find(self) -> ResumePoint:
         try:
-            checkpoint, passed = find_checkpoint(config(), self._run_dir)
+            checkpoint, skip_reasons = find_checkpoint(config(), self._run_dir)
         except EnvironmentProblem as error:
-            return Found(step=0, passed=(str(error),))
-        return Found(step=checkpoint.info.step, wrong=tuple(differences(checkpoint)), passed=tuple(passed))
+            return ResumePoint(step=0, skip_reasons=(str(error),))
+        return ResumePoint(
+            step=checkpoint.info.step, differences=tuple(differences(checkpoint)), skip_reasons=tuple(skip_reasons)
+        )
 
-    def _harm(self, damage: Damage) -> str:
+    def _damage(self, damage: Damage) -> str:
         """Damage the newest checkpoint and return the damaged file."""
         newest = max(self._folder.glob("step-*"), key=lambda path: int(path.name.removeprefix("step-")))
         files = sorted(newest.iterdir())
         file = files[int(damage.file * len(files))]
         content = bytearray(file.read_bytes())
-        place = int(damage.place * len(content))
+        offset = int(damage.position * len(content))
         if damage.bit is None:
-            content = content[:place]
+            content = content[:offset]
         else:
-            content[place] ^= 1 << damage.bit
+            content[offset] ^= 1 << damage.bit
         file.write_bytes(content)
         if file.name == MANIFEST:
             self._illegible = int(newest.name.removeprefix("step-"))
@@ -201,7 +203,7 @@ def config() -> RunConfig:
     )
 
 
-def facts_of(step: int) -> CheckpointInfo:
+def info_of(step: int) -> CheckpointInfo:
     """Return the metadata of a step's checkpoint."""
     return CheckpointInfo(
         step=step,
@@ -218,8 +220,8 @@ def tensors_of(step: int) -> dict[str, dict[str, torch.Tensor]]:
     names = [f"layers.{index}.weight" for index in range(_LAYERS)]
     moments = [f"state.{name}.{moment}" for name in names for moment in ("exp_avg", "exp_avg_sq")]
     return {
-        section: {name: torch.rand(_ROWS, _COLUMNS, generator=generator) for name in those}
-        for section, those in (("", names), (OPTIMIZER, moments), (OUTER_MOMENTUM, names))
+        section: {name: torch.rand(_ROWS, _COLUMNS, generator=generator) for name in section_names}
+        for section, section_names in (("", names), (OPTIMIZER, moments), (OUTER_MOMENTUM, names))
     }
 
 
@@ -230,7 +232,7 @@ def positions_of(step: int) -> torch.Tensor:
 
 def state_of(step: int, tensors: Mapping[str, Mapping[str, Any]]) -> State:
     """Build a step's state from whole or sharded tensors."""
-    sections = {section: dict(those) for section, those in tensors.items() if section}
+    sections = {section: dict(by_name) for section, by_name in tensors.items() if section}
     return {
         **tensors[""],
         **sections,
@@ -243,7 +245,7 @@ def differences(checkpoint: Checkpoint) -> list[str]:
     """Return the checkpoint's differences from the written state, a sentence each."""
     step = checkpoint.info.step
     wanted = tensors_of(step)
-    read = {section: {name: torch.zeros_like(t) for name, t in those.items()} for section, those in wanted.items()}
+    read = {section: {name: torch.zeros_like(t) for name, t in by_name.items()} for section, by_name in wanted.items()}
     state = state_of(0, read)
     try:
         with warnings.catch_warnings():
@@ -252,20 +254,20 @@ def differences(checkpoint: Checkpoint) -> list[str]:
             dcp.load(state, storage_reader=dcp.FileSystemReader(checkpoint.path), no_dist=True)
     except (Exception, CheckpointException) as error:
         return [f"the checkpoint of step {step} cannot be loaded: {error_summary(error)}"]
-    found = [
+    problems = [
         f"{section}.{name} of step {step} is not what was written".removeprefix(".")
-        for section, those in wanted.items()
-        for name, tensor in those.items()
+        for section, by_name in wanted.items()
+        for name, tensor in by_name.items()
         if not torch.equal(read[section][name], tensor)
     ]
     if not torch.equal(state[DATALOADER]["positions"], positions_of(step)):
-        found.append(f"the positions of step {step} are not what was written")
-    if state[TRAIN_STATE] != state_of(step, wanted)[TRAIN_STATE] or checkpoint.info != facts_of(step):
-        found.append(f"the checkpoint of step {step} says that it is {state[TRAIN_STATE]}, {checkpoint.info}")
-    return found
+        problems.append(f"the positions of step {step} are not what was written")
+    if state[TRAIN_STATE] != state_of(step, wanted)[TRAIN_STATE] or checkpoint.info != info_of(step):
+        problems.append(f"the checkpoint of step {step} says that it is {state[TRAIN_STATE]}, {checkpoint.info}")
+    return problems
 
 
-def _live(connection: Connection, run_dir: Path, keep: int, life: Life, rank: int) -> None:
+def _run_rank(connection: Connection, run_dir: Path, keep: int, life: Life, rank: int) -> None:
     beside, folder = run_dir / _BESIDE / f"{life.slot}.{life.incarnation}", run_dir / _CHECKPOINT
     redirect_output(beside.with_name(f"{beside.name}.{rank}.log"))
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
@@ -289,7 +291,7 @@ def _live(connection: Connection, run_dir: Path, keep: int, life: Life, rank: in
             on_note=lambda text: None,
             pulse_s=_PULSE_S,
         )
-        for step in life.whole:
+        for step in life.completed:
             _write(writer, step)
             if rank == 0:
                 connection.send(None)
@@ -301,7 +303,7 @@ def _live(connection: Connection, run_dir: Path, keep: int, life: Life, rank: in
         state = sharded(life.doomed)
         if watch is not None:
             watch.arm()
-        writer.start(state, facts_of(life.doomed))
+        writer.start(state, info_of(life.doomed))
         writer.join()
         # The other rank is dead. The parent ends this one.
         connection.recv()
@@ -309,12 +311,12 @@ def _live(connection: Connection, run_dir: Path, keep: int, life: Life, rank: in
 
 def _watch(connection: Connection, folder: Path, life: Life) -> Watch:
     assert life.death is not None
-    size = sum(tensor.nbytes for those in tensors_of(life.doomed).values() for tensor in those.values()) // RANKS
+    size = sum(tensor.nbytes for by_name in tensors_of(life.doomed).values() for tensor in by_name.values()) // RANKS
     return Watch(folder, life.death, size, connection.send)
 
 
 def _write(writer: CheckpointWriter, step: int) -> None:
-    writer.start(sharded(step), facts_of(step))
+    writer.start(sharded(step), info_of(step))
     try:
         writer.wait()
     except NotWritten as error:
@@ -325,13 +327,16 @@ def sharded(step: int) -> State:
     """Return this rank's state for a step, sharded by rows as in FSDP."""
     mesh = init_device_mesh("cpu", (dist.get_world_size(),))
 
-    def mine(whole: torch.Tensor) -> DTensor:
-        rows = whole.chunk(mesh.size())[mesh.get_local_rank()]
-        return DTensor.from_local(rows, mesh, [Shard(0)], run_check=False, shape=whole.shape, stride=whole.stride())
+    def local_shard(tensor: torch.Tensor) -> DTensor:
+        rows = tensor.chunk(mesh.size())[mesh.get_local_rank()]
+        return DTensor.from_local(rows, mesh, [Shard(0)], run_check=False, shape=tensor.shape, stride=tensor.stride())
 
     return state_of(
         step,
-        {section: {name: mine(whole) for name, whole in those.items()} for section, those in tensors_of(step).items()},
+        {
+            section: {name: local_shard(tensor) for name, tensor in by_name.items()}
+            for section, by_name in tensors_of(step).items()
+        },
     )
 
 
@@ -341,22 +346,28 @@ def make(trouble: str, seed: int, folder: Path, *, keep: bool) -> Trial:
     It counts checkpoints that were found and loaded (``loaded``), those that were passed over (``passed_over``), and
     deaths by phase (``died_in_<phase>``).
     """
-    here = folder / f"{trouble}_{seed}"
+    run_dir = folder / f"{trouble}_{seed}"
     # A trial that was interrupted has left its folder.
-    shutil.rmtree(here, ignore_errors=True)
+    shutil.rmtree(run_dir, ignore_errors=True)
     plan = draw(trouble, seed)
-    account = Scene(plan, here).run()
+    account = Scene(plan, run_dir).run()
     if not account.reasons and not keep:
-        shutil.rmtree(here, ignore_errors=True)
-    deaths = [look.died for look in account.looks if look.died is not None and not look.damaged]
+        shutil.rmtree(run_dir, ignore_errors=True)
+    deaths = [
+        inspection.died for inspection in account.inspections if inspection.died is not None and not inspection.damaged
+    ]
     return Trial(
         kind=trouble,
         seed=seed,
         fault=str(plan),
         wall_s=round(account.wall_s, 1),
         counts={
-            "loaded": sum(look.found.step > 0 for look in account.looks),
-            "passed_over": sum(len(look.found.passed) for look in account.looks if look.found.step),
+            "loaded": sum(inspection.resume_point.step > 0 for inspection in account.inspections),
+            "passed_over": sum(
+                len(inspection.resume_point.skip_reasons)
+                for inspection in account.inspections
+                if inspection.resume_point.step
+            ),
             **{f"died_in_{phase.value}": deaths.count(phase) for phase in Phase},
         },
         reasons=account.reasons,

@@ -82,7 +82,7 @@ class Life:
 
     slot: int
     incarnation: int
-    whole: tuple[int, ...] = ()
+    completed: tuple[int, ...] = ()
     """Steps whose checkpoints it writes to the end, one after the other."""
     doomed: int = 0
     """Step of the checkpoint in whose writing it dies."""
@@ -100,7 +100,7 @@ class Damage:
 
     file: float
     """Which of its files, in the order of their names: a share of their number."""
-    place: float
+    position: float
     """Where in it: a share of its bytes."""
     bit: int | None
     """The one that is flipped there; None: the file ends there."""
@@ -127,27 +127,27 @@ class Plan:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Found:
+class ResumePoint:
     """The checkpoint from which a run would resume."""
 
     step: int
     """0: there is nothing."""
-    wrong: tuple[str, ...] = ()
+    differences: tuple[str, ...] = ()
     """Differences from the state written for that step."""
-    passed: tuple[str, ...] = ()
+    skip_reasons: tuple[str, ...] = ()
     """Why newer ones were passed over."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Look:
+class Inspection:
     """The folder of the checkpoints, after a life or a damage."""
 
     after: Life
     listed: tuple[int, ...]
     """Steps of the checkpoints that are there, whole or not."""
-    told: tuple[int, ...]
+    reported: tuple[int, ...]
     """Steps that any writer has reported as written, oldest first."""
-    found: Found
+    resume_point: ResumePoint
     stagings: tuple[int, ...]
     """Slots of the half written ones."""
     died: Phase | None = None
@@ -163,7 +163,7 @@ def draw(trouble: str, seed: int) -> Plan:
     chance = random.Random(f"{trouble} {seed}")
     damaging = trouble in (TRUNCATE, FLIP)
     keep = chance.randint(2 if damaging else 1, _MOST_KEPT)
-    phase = chance.choice([each for each in Phase if each is not Phase.LEFTOVERS]) if damaging else Phase(trouble)
+    phase = chance.choice([phase for phase in Phase if phase is not Phase.LEFTOVERS]) if damaging else Phase(trouble)
     writers = _Writers(chance)
     # Damage needs two checkpoints, so that a valid one remains. Removing an old one needs ``keep``.
     before = keep if phase is Phase.OLD else chance.randint(2 if damaging else 0, keep)
@@ -180,7 +180,7 @@ def draw(trouble: str, seed: int) -> Plan:
     damage = None
     if damaging:
         bit = chance.randrange(8) if trouble == FLIP else None
-        damage = Damage(file=chance.random(), place=chance.random(), bit=bit)
+        damage = Damage(file=chance.random(), position=chance.random(), bit=bit)
     return Plan(trouble=trouble, seed=seed, keep=keep, lives=tuple(writers.lives), damage=damage)
 
 
@@ -192,7 +192,7 @@ class _Writers:
         self._step = 0
         self.lives: list[Life] = []
 
-    def die(self, slot: int, whole: int, phase: Phase) -> None:
+    def die(self, slot: int, completed: int, phase: Phase) -> None:
         """One more life, which dies after so many whole checkpoints."""
         chance, by_size = self._chance, phase is Phase.TENSORS
         moment = Moment(
@@ -203,16 +203,16 @@ class _Writers:
             rank=chance.randrange(RANKS) if by_size else 0,
             orphaned_s=chance.choice((0.0, chance.uniform(0.0, _LONGEST_ORPHANAGE_S))),
         )
-        self._add(slot, [self._next() for _ in range(whole)], moment)
+        self._add(slot, [self._next() for _ in range(completed)], moment)
 
     def write(self, slot: int) -> None:
         """One more life, which writes a checkpoint and ends well."""
         self._add(slot, [self._next()], None)
 
-    def _add(self, slot: int, whole: Sequence[int], death: Moment | None) -> None:
+    def _add(self, slot: int, completed: Sequence[int], death: Moment | None) -> None:
         incarnation = sum(life.slot == slot for life in self.lives)
         doomed = 0 if death is None else self._next()
-        life = Life(slot=slot, incarnation=incarnation, whole=tuple(whole), doomed=doomed, death=death)
+        life = Life(slot=slot, incarnation=incarnation, completed=tuple(completed), doomed=doomed, death=death)
         self.lives.append(life)
 
     def _next(self) -> int:
@@ -220,20 +220,20 @@ class _Writers:
         return self._step
 
 
-def judge(plan: Plan, looks: Sequence[Look]) -> list[str]:
-    """Return all violations, one sentence each. The looks are in the order of the lives."""
-    found: list[str] = []
-    for look in looks:
-        found += [f"after {look.after}: {complaint}" for complaint in _complaints(look)]
-    if looks and looks[-1].after == plan.lives[-1]:
+def judge(plan: Plan, inspections: Sequence[Inspection]) -> list[str]:
+    """Return all violations, one sentence each. The inspections are in the order of the lives."""
+    violations: list[str] = []
+    for inspection in inspections:
+        violations += [f"after {inspection.after}: {complaint}" for complaint in _complaints(inspection)]
+    if inspections and inspections[-1].after == plan.lives[-1]:
         # Both slots have written once more since the last death.
-        last = looks[-1]
+        last = inspections[-1]
         if last.stagings:
-            found.append(f"half written checkpoints of slots {', '.join(map(str, last.stagings))} are left")
-        left = _left({step for look in looks for step in look.listed}, plan.keep, last.illegible)
+            violations.append(f"half written checkpoints of slots {', '.join(map(str, last.stagings))} are left")
+        left = _left({step for inspection in inspections for step in inspection.listed}, plan.keep, last.illegible)
         if last.listed != left:
-            found.append(f"the checkpoints of steps {left} should have stayed, and there are {last.listed}")
-    return found
+            violations.append(f"the checkpoints of steps {left} should have stayed, and there are {last.listed}")
+    return violations
 
 
 def _left(steps: Set[int], keep: int, illegible: int) -> tuple[int, ...]:
@@ -247,23 +247,29 @@ def _left(steps: Set[int], keep: int, illegible: int) -> tuple[int, ...]:
     return tuple(reversed(left))
 
 
-def _complaints(look: Look) -> list[str]:
-    life, found, complaints = look.after, look.found, list(look.found.wrong)
-    there = look.listed[:-1] if look.damaged else look.listed
-    newest = there[-1] if there else 0
-    if found.step != newest:
-        names = f"step {found.step}" if found.step else "nothing"
-        complaints.append(f"{names} was found and not step {newest}; passed over: {'; '.join(found.passed) or '-'}")
-    if look.damaged and not any(look.damaged in text for text in found.passed):
-        complaints.append(f"no error named the damaged file {look.damaged}")
-    if there and not look.damaged and found.step == newest and found.passed:
-        complaints.append(f"a sound checkpoint was passed over: {'; '.join(found.passed)}")
-    if look.told and look.told[-1] > max(look.listed, default=0):
-        complaints.append(f"the checkpoint of step {look.told[-1]} was written and is gone")
-    if look.died is Phase.OLD and life.doomed not in look.listed:
+def _complaints(inspection: Inspection) -> list[str]:
+    life, resume_point, complaints = (
+        inspection.after,
+        inspection.resume_point,
+        list(inspection.resume_point.differences),
+    )
+    intact = inspection.listed[:-1] if inspection.damaged else inspection.listed
+    newest = intact[-1] if intact else 0
+    if resume_point.step != newest:
+        names = f"step {resume_point.step}" if resume_point.step else "nothing"
+        complaints.append(
+            f"{names} was found and not step {newest}; passed over: {'; '.join(resume_point.skip_reasons) or '-'}"
+        )
+    if inspection.damaged and not any(inspection.damaged in text for text in resume_point.skip_reasons):
+        complaints.append(f"no error named the damaged file {inspection.damaged}")
+    if intact and not inspection.damaged and resume_point.step == newest and resume_point.skip_reasons:
+        complaints.append(f"a sound checkpoint was passed over: {'; '.join(resume_point.skip_reasons)}")
+    if inspection.reported and inspection.reported[-1] > max(inspection.listed, default=0):
+        complaints.append(f"the checkpoint of step {inspection.reported[-1]} was written and is gone")
+    if inspection.died is Phase.OLD and life.doomed not in inspection.listed:
         complaints.append(f"old checkpoints were removed before that of step {life.doomed} was in its place")
-    if life.death is not None and look.died is None:
+    if life.death is not None and inspection.died is None:
         complaints.append("it did not die")
-    if life.death is None and life.slot in look.stagings:
+    if life.death is None and life.slot in inspection.stagings:
         complaints.append("what this slot had left half written is still there")
     return complaints

@@ -17,7 +17,7 @@ from typing import Any
 from elastic_train.replica.checkpoint.storage import MANIFEST
 from scripts.faults.checkpoint.scenario import Moment, Phase
 
-_WRITING, _IN_PLACE = ".writing-", "step-"
+_WRITING, _COMMITTED = ".writing-", "step-"
 _METADATA = ".metadata"
 _PULSE = ".alive"
 _PHASES = list(Phase)
@@ -64,7 +64,7 @@ def _phase_of_open(path: Path, *, reads: bool, before: Phase) -> Phase | None:
     if name.startswith(_WRITING):
         # To be removed, or made lasting once its manifest is there.
         return before if before is Phase.LEFTOVERS else Phase.MANIFEST
-    if name.startswith(_IN_PLACE):
+    if name.startswith(_COMMITTED):
         return Phase.OLD
     return Phase.RENAME
 
@@ -72,16 +72,16 @@ def _phase_of_open(path: Path, *, reads: bool, before: Phase) -> Phase | None:
 class Watch:
     """Follows this process's writes below a folder, and ends it with SIGKILL at a moment. Stays until it has."""
 
-    def __init__(self, folder: Path, moment: Moment, size: int, tell: Callable[[Phase], None]) -> None:
+    def __init__(self, folder: Path, moment: Moment, size: int, on_death: Callable[[Phase], None]) -> None:
         """
         Args:
             size: bytes of the tensors that this rank writes.
-            tell: called with the phase in which it dies, right before it does.
+            on_death: called with the phase in which it dies, right before it does.
         """
         self._folder = str(folder)
         self._moment = moment
         self._size = size
-        self._tell = tell
+        self._on_death = on_death
         self._phase = _PHASES[0]
         self._count = -1
         self._guard = threading.Lock()
@@ -91,9 +91,9 @@ class Watch:
         """From here on operations count."""
         # The thread that polls the file's size must run during the write.
         sys.setswitchinterval(_SWITCH_S)
-        sys.addaudithook(self._see)
+        sys.addaudithook(self._on_audit_event)
 
-    def _see(self, event: str, arguments: tuple[Any, ...]) -> None:
+    def _on_audit_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if self._dying or not arguments or not isinstance(arguments[0], str | os.PathLike):
             return
         path = Path(os.fspath(arguments[0]))
@@ -106,14 +106,14 @@ class Watch:
                 return
             self._count = self._count + 1 if phase is self._phase else 0
             self._phase = phase
-            here, count = _PHASES.index(phase), self._count
+            phase_index, count = _PHASES.index(phase), self._count
         moment = self._moment
-        aimed = _PHASES.index(moment.phase)
-        if here > aimed:
+        target_index = _PHASES.index(moment.phase)
+        if phase_index > target_index:
             self._die(phase)
-        elif moment.phase is Phase.TENSORS and path.name.endswith(".distcp") and here == aimed:
+        elif moment.phase is Phase.TENSORS and path.name.endswith(".distcp") and phase_index == target_index:
             threading.Thread(target=self._die_at_size, args=(path,), name="death", daemon=True).start()
-        elif here == aimed and moment.phase is not Phase.TENSORS and count >= moment.operation:
+        elif phase_index == target_index and moment.phase is not Phase.TENSORS and count >= moment.operation:
             self._die(phase)
 
     def _die(self, phase: Phase) -> None:
@@ -139,7 +139,7 @@ class Watch:
 
     def _end(self, phase: Phase) -> None:
         self._dying = True
-        self._tell(phase)
+        self._on_death(phase)
         os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -29,7 +29,7 @@ def simulated_device(command: tuple[str, ...], memory_mb: int, cpu: tuple[str, .
     The exit code is the command's, or 1 if the device has reported a race or a stray context.
     """
     cpus: dict[str, dict[str, str]] = {}
-    for device, _, variable in (each.partition(":") for each in cpu):
+    for device, _, variable in (option.partition(":") for option in cpu):
         name, _, value = variable.partition("=")
         cpus.setdefault(device, {}).update({name: value} if name else {})
     with tempfile.TemporaryDirectory() as folder:

@@ -34,7 +34,7 @@ def _dense_attention(mask: BlockMask, scale: float, inputs: list[Tensor]) -> tup
     query, key, value = inputs
     batch, heads, length, _ = query.shape
     visible = create_mask(mask.mask_mod, batch, 1, length, key.shape[2], query.device)
-    key, value = (each.repeat_interleave(heads // each.shape[1], 1).float() for each in (key, value))
+    key, value = (tensor.repeat_interleave(heads // tensor.shape[1], 1).float() for tensor in (key, value))
     scores = (query.float() @ key.mT * scale).masked_fill(~visible, -torch.inf)
     # The heads of a token lie side by side, as in torchtitan's queries.
     output = (scores.softmax(-1) @ value).to(query.dtype).transpose(1, 2).contiguous().transpose(1, 2)
@@ -55,7 +55,7 @@ class _Attention(torch.autograd.Function):
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        inputs = [each.detach().requires_grad_() for each in context.saved_tensors[:3]]
+        inputs = [tensor.detach().requires_grad_() for tensor in context.saved_tensors[:3]]
         with torch.enable_grad():
             return None, *_fused(lambda: torch.autograd.grad(context.dense(inputs), inputs, gradients))
 

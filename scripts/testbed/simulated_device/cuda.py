@@ -138,8 +138,8 @@ def stream(stream: torch.Stream | None) -> Iterator[None]:
     try:
         yield
     finally:
-        for each in before:
-            set_stream(each)
+        for previous in before:
+            set_stream(previous)
 
 
 def mem_get_info(device: AnyDevice = None) -> tuple[int, int]:
@@ -187,13 +187,13 @@ def _resize_storage(storage: torch.UntypedStorage, size: int) -> torch.UntypedSt
 
 
 def install(settings: Settings) -> None:
-    """Put this module's functions and classes in the place of those that torch has under the same names."""
-    own = {name: each for name, each in globals().items() if getattr(each, "__module__", None) == __name__}
-    own |= {
+    """Replace torch's functions and classes with this module's of the same names."""
+    replacements = {name: value for name, value in globals().items() if getattr(value, "__module__", None) == __name__}
+    replacements |= {
         "is_current_stream_capturing": lambda: False,
         "is_bf16_supported": lambda including_emulation=True: True,
     }
     for module in (torch.cuda, torch.cuda.memory, torch.cuda.random):
-        vars(module).update({name: each for name, each in own.items() if name in vars(module)})
+        vars(module).update({name: value for name, value in replacements.items() if name in vars(module)})
     torch.UntypedStorage.resize_ = _resize_storage
     torch.version.cuda, torch.version.hip = (None, "7.0") if settings.rocm else ("13.0", None)

@@ -78,15 +78,15 @@ class ProcessGroupNCCL(dist.ProcessGroup):
     def _reduce(
         self, outputs: list[Tensor], inputs: list[Tensor], options: Any, share: Callable[[Tensor], Tensor]
     ) -> Work:
-        sums, plain = [_staged(each) for each in inputs], dist.AllreduceOptions()
+        sums, plain = [_staged(tensor) for tensor in inputs], dist.AllreduceOptions()
         op = options.reduceOp
         if op == dist.ReduceOp.AVG:
-            sums = [each / self.size() for each in sums]
+            sums = [tensor / self.size() for tensor in sums]
         elif op == dist.ReduceOp.PREMUL_SUM:
-            sums = [each * op.__getstate__()[1] for each in sums]
+            sums = [tensor * op.__getstate__()[1] for tensor in sums]
         else:
             plain.reduceOp = op
-        works = [self._gloo.allreduce([each], plain) for each in sums]
+        works = [self._gloo.allreduce([tensor], plain) for tensor in sums]
         return Work(works, list(zip(outputs, map(share, sums), strict=True)))
 
     def allreduce(self, tensors: list[Tensor], options: Any) -> Work:

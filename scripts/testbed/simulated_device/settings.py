@@ -38,8 +38,8 @@ class Settings:
         listed = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(self.devices))))
         if self.rocm:
             listed = os.environ.get("HIP_VISIBLE_DEVICES", listed)
-        return [each for each in listed.split(",") if each.isdecimal() and int(each) < self.devices]
+        return [device for device in listed.split(",") if device.isdecimal() and int(device) < self.devices]
 
     def present(self) -> list[str]:
         """Return the ids of the devices that this process can use."""
-        return [each for each in self.visible() if each not in self.cpus]
+        return [device for device in self.visible() if device not in self.cpus]

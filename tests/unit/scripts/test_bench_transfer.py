@@ -10,7 +10,16 @@ import torch
 from click.testing import CliRunner
 
 from scripts import bench_transfer
-from scripts.bench_transfer import COLD, ONE_DONOR, TWO_DONORS, WARM, donor_figures, durations, in_turn, wire_figures
+from scripts.bench_transfer import (
+    COLD,
+    ONE_DONOR,
+    TWO_DONORS,
+    WARM,
+    donor_figures,
+    durations,
+    in_turn,
+    loopback_figures,
+)
 from scripts.benchmarks.transfer_peers import (
     INNER,
     OUTER,
@@ -49,7 +58,7 @@ def measured() -> dict[str, list[TimedTransfer]]:
 
 
 def test_speeds_come_from_the_median_time() -> None:
-    assert wire_figures(measured()) == {
+    assert loopback_figures(measured()) == {
         "gb_s": 1.0,
         "raw_gb_s": 2.0,
         "ratio": 0.5,
@@ -64,9 +73,9 @@ def test_speeds_come_from_the_median_time() -> None:
 
 
 def test_what_was_not_measured_has_no_figure() -> None:
-    assert set(wire_figures({}).values()) == {None}
+    assert set(loopback_figures({}).values()) == {None}
     assert set(donor_figures({}).values()) == {None}
-    assert wire_figures({"raw": took(1.0)})["ratio"] is None
+    assert loopback_figures({"raw": took(1.0)})["ratio"] is None
 
 
 def test_two_donors_are_compared_with_one() -> None:
@@ -113,7 +122,7 @@ def fail(error: Exception) -> Callable[..., Any]:
 
 def test_the_last_line_has_every_figure(monkeypatch: pytest.MonkeyPatch) -> None:
     donors = {ONE_DONOR: took(2.0), TWO_DONORS: took(1.0, shares=(GB // 4, 3 * GB // 4))}
-    monkeypatch.setattr(bench_transfer, "measure_wires", give(measured()))
+    monkeypatch.setattr(bench_transfer, "measure_loopback", give(measured()))
     monkeypatch.setattr(bench_transfer, "measure_donors", give(donors))
 
     code, figures = run("--mib", "7", "--rounds", "3")
@@ -127,7 +136,7 @@ def test_the_last_line_has_every_figure(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_without_namespaces_the_rest_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench_transfer, "measure_wires", give(measured()))
+    monkeypatch.setattr(bench_transfer, "measure_loopback", give(measured()))
     monkeypatch.setattr(bench_transfer, "measure_donors", fail(NoNamespaces("only root can")))
 
     code, figures = run()
@@ -138,7 +147,7 @@ def test_without_namespaces_the_rest_is_measured(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.parametrize("error", [PeerFailed("donor 0 is gone"), MemoryError("not measured")])
 def test_a_failed_transfer_fails_the_benchmark_and_says_why(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
-    monkeypatch.setattr(bench_transfer, "measure_wires", fail(error))
+    monkeypatch.setattr(bench_transfer, "measure_loopback", fail(error))
 
     code, figures = run("--link_mib", "0")
 

@@ -146,7 +146,7 @@ def test_a_run_that_goes_on_from_another() -> None:
 def test_commits_after_the_checkpoint_are_not_in_it() -> None:
     early = replace(SOUND, outer_step=2, committed=[4, 2])
     assert faults(early) == []
-    assert sum(tokens_of(SOUND.events, 2).told.values()) == 60
+    assert sum(tokens_of(SOUND.events, 2).logged.values()) == 60
 
 
 # Replica 1 gives to outer step 3 and does not see that it is committed.

@@ -14,12 +14,12 @@ from scripts.faults.checkpoint.scenario import (
     INTERVAL,
     TROUBLES,
     TRUNCATE,
-    Found,
+    Inspection,
     Life,
-    Look,
     Moment,
     Phase,
     Plan,
+    ResumePoint,
     draw,
     judge,
 )
@@ -28,21 +28,21 @@ from scripts.faults.trials import Trial
 from scripts.stress import stress
 from scripts.testbed.command_line import FAILED, PASSED
 
-DYING = Life(slot=0, incarnation=0, whole=(10, 20), doomed=30, death=Moment(phase=Phase.MANIFEST, operation=1))
-OTHER = Life(slot=1, incarnation=0, whole=(40,))
-SAME = Life(slot=0, incarnation=1, whole=(50,))
+DYING = Life(slot=0, incarnation=0, completed=(10, 20), doomed=30, death=Moment(phase=Phase.MANIFEST, operation=1))
+OTHER = Life(slot=1, incarnation=0, completed=(40,))
+SAME = Life(slot=0, incarnation=1, completed=(50,))
 PLAN = Plan(trouble="manifest", seed=0, keep=2, lives=(DYING, OTHER, SAME))
 
 
-def look(after: Life, *listed: int, told: tuple[int, ...], **changes: Any) -> Look:
-    """A look at a folder where all is well."""
-    found = Found(step=listed[-1] if listed else 0)
-    return Look(after=after, listed=listed, told=told, found=found, **{"stagings": (), **changes})
+def inspection(after: Life, *listed: int, reported: tuple[int, ...], **changes: Any) -> Inspection:
+    """An inspection of a folder where all is well."""
+    found = ResumePoint(step=listed[-1] if listed else 0)
+    return Inspection(after=after, listed=listed, reported=reported, resume_point=found, **{"stagings": (), **changes})
 
 
-DEAD = look(DYING, 10, 20, told=(10, 20), stagings=(0,), died=Phase.MANIFEST)
-BESIDE = look(OTHER, 20, 40, told=(10, 20, 40), stagings=(0,))
-CLEARED = look(SAME, 40, 50, told=(10, 20, 40, 50))
+DEAD = inspection(DYING, 10, 20, reported=(10, 20), stagings=(0,), died=Phase.MANIFEST)
+BESIDE = inspection(OTHER, 20, 40, reported=(10, 20, 40), stagings=(0,))
+CLEARED = inspection(SAME, 40, 50, reported=(10, 20, 40, 50))
 
 
 def test_a_seed_decides_everything() -> None:
@@ -77,7 +77,7 @@ def test_steps_grow_and_every_slot_that_died_writes_again() -> None:
     for trouble in TROUBLES:
         for seed in range(40):
             lives = draw(trouble, seed).lives
-            steps = [step for life in lives for step in (*life.whole, *([life.doomed] if life.doomed else []))]
+            steps = [step for life in lives for step in (*life.completed, *([life.doomed] if life.doomed else []))]
             assert steps == [INTERVAL * (number + 1) for number in range(len(steps))]
             assert len({(life.slot, life.incarnation) for life in lives}) == len(lives)
             assert [life.slot for life in lives[-2:] if life.death is None] in ([0, 1], [1, 0])
@@ -86,26 +86,35 @@ def test_steps_grow_and_every_slot_that_died_writes_again() -> None:
 def test_all_is_well_if_the_newest_is_found_and_nothing_is_left() -> None:
     assert judge(PLAN, [DEAD, BESIDE, CLEARED]) == []
     # It was in its place when the writer died.
-    there = look(DYING, 10, 20, 30, told=(10, 20), died=Phase.OLD)
-    assert judge(PLAN, [there, look(OTHER, 30, 40, told=(10, 20, 40)), CLEARED]) == []
+    there = inspection(DYING, 10, 20, 30, reported=(10, 20), died=Phase.OLD)
+    assert judge(PLAN, [there, inspection(OTHER, 30, 40, reported=(10, 20, 40)), CLEARED]) == []
     # It died in its first write.
-    assert judge(PLAN, [look(DYING, told=(), died=Phase.TENSORS)]) == []
+    assert judge(PLAN, [inspection(DYING, reported=(), died=Phase.TENSORS)]) == []
 
 
 @pytest.mark.parametrize(
     ("wrong", "complaint"),
     [
-        (replace(DEAD, found=Found(step=10)), "step 10 was found and not step 20"),
-        (replace(DEAD, found=Found(step=0)), "nothing was found and not step 20"),
-        (replace(DEAD, found=Found(step=20, wrong=("weight is another",))), "weight is another"),
-        (replace(DEAD, found=Found(step=20, passed=("step-30",))), "a sound checkpoint was passed over: step-30"),
-        (look(DYING, 10, told=(10, 20), died=Phase.MANIFEST), "the checkpoint of step 20 was written and is gone"),
-        (look(DYING, 20, told=(10, 20), died=Phase.OLD), "old checkpoints were removed before that of step 30 was in"),
+        (replace(DEAD, resume_point=ResumePoint(step=10)), "step 10 was found and not step 20"),
+        (replace(DEAD, resume_point=ResumePoint(step=0)), "nothing was found and not step 20"),
+        (replace(DEAD, resume_point=ResumePoint(step=20, differences=("weight is another",))), "weight is another"),
+        (
+            replace(DEAD, resume_point=ResumePoint(step=20, skip_reasons=("step-30",))),
+            "a sound checkpoint was passed over: step-30",
+        ),
+        (
+            inspection(DYING, 10, reported=(10, 20), died=Phase.MANIFEST),
+            "the checkpoint of step 20 was written and is gone",
+        ),
+        (
+            inspection(DYING, 20, reported=(10, 20), died=Phase.OLD),
+            "old checkpoints were removed before that of step 30 was in",
+        ),
         (replace(DEAD, died=None), "it did not die"),
         (replace(CLEARED, stagings=(0,)), "what this slot had left half written is still there"),
     ],
 )
-def test_what_is_wrong_is_said(wrong: Look, complaint: str) -> None:
+def test_what_is_wrong_is_said(wrong: Inspection, complaint: str) -> None:
     (found,) = judge(PLAN, [wrong])[:1]
     assert complaint in found
 
@@ -114,23 +123,30 @@ def test_what_is_left_at_the_end_is_said() -> None:
     assert judge(PLAN, [DEAD, BESIDE, replace(CLEARED, stagings=(1,))]) == [
         "half written checkpoints of slots 1 are left"
     ]
-    fewer = look(SAME, 50, told=(10, 20, 40, 50))
+    fewer = inspection(SAME, 50, reported=(10, 20, 40, 50))
     assert judge(PLAN, [DEAD, BESIDE, fewer]) == [
         "the checkpoints of steps (40, 50) should have stayed, and there are (50,)"
     ]
 
 
 def test_of_a_damaged_one_the_file_must_be_named() -> None:
-    damaged = replace(DEAD, damaged="step-20/.metadata", found=Found(step=10, passed=("step-20/.metadata is short",)))
+    damaged = replace(
+        DEAD,
+        damaged="step-20/.metadata",
+        resume_point=ResumePoint(step=10, skip_reasons=("step-20/.metadata is short",)),
+    )
     assert judge(PLAN, [DEAD, damaged]) == []
-    (unnamed,) = judge(PLAN, [DEAD, replace(damaged, found=Found(step=10))])
+    (unnamed,) = judge(PLAN, [DEAD, replace(damaged, resume_point=ResumePoint(step=10))])
     assert "no error named the damaged file step-20/.metadata" in unnamed
-    (taken,) = judge(PLAN, [DEAD, replace(damaged, found=Found(step=20, passed=damaged.found.passed))])
+    (taken,) = judge(
+        PLAN,
+        [DEAD, replace(damaged, resume_point=ResumePoint(step=20, skip_reasons=damaged.resume_point.skip_reasons))],
+    )
     assert "step 20 was found and not step 10" in taken
 
 
 def test_one_whose_manifest_is_damaged_stays_beside_those_that_are_kept() -> None:
-    last = look(SAME, 20, 40, 50, told=(10, 20, 40, 50), illegible=40)
+    last = inspection(SAME, 20, 40, 50, reported=(10, 20, 40, 50), illegible=40)
     assert judge(PLAN, [DEAD, BESIDE, last]) == []
 
 
@@ -193,7 +209,9 @@ def test_a_trial_in_real_processes(trouble: str, tmp_path: Path) -> None:
     account = Scene(plan, tmp_path / "run").run()
 
     assert account.reasons == ()
-    assert [look.after for look in account.looks if not look.damaged] == list(plan.lives)
-    assert sum(look.died is not None and not look.damaged for look in account.looks) == plan.deaths
-    assert account.looks[-1].found.step == plan.lives[-1].whole[-1]
-    assert any(look.found.passed for look in account.looks) == (trouble == FLIP)
+    assert [inspection.after for inspection in account.inspections if not inspection.damaged] == list(plan.lives)
+    assert (
+        sum(inspection.died is not None and not inspection.damaged for inspection in account.inspections) == plan.deaths
+    )
+    assert account.inspections[-1].resume_point.step == plan.lives[-1].completed[-1]
+    assert any(inspection.resume_point.skip_reasons for inspection in account.inspections) == (trouble == FLIP)

@@ -8,7 +8,7 @@ from elastic_train.events import Record
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish
 from elastic_train.storage.line_file import encode_line
 from scripts.benchmarks.goodput import goodput, goodput_of_whole_intervals
-from scripts.faults.lives import full_restarts, missing_from_storage, whole_log
+from scripts.faults.lives import complete_log, full_restarts, missing_from_storage
 from scripts.faults.run_storage import run_storage, why_no_stalls
 from tests.support.skipping import skip_outside_ci
 from tests.support.walkthrough import START, event, sync
@@ -37,8 +37,8 @@ def test_the_log_of_a_killed_controller_is_completed_from_the_segments(tmp_path:
     write(tmp_path / "events.jsonl", merged)
     write(tmp_path / "segments" / "replica_0.events.jsonl", [*COMMITS, after])
     write(tmp_path / "segments" / "host" / "replica_1.events.jsonl", [before])
-    assert whole_log(tmp_path, START + 3) == [*merged, before, COMMITS[1]]
-    assert whole_log(tmp_path, None) == merged
+    assert complete_log(tmp_path, START + 3) == [*merged, before, COMMITS[1]]
+    assert complete_log(tmp_path, None) == merged
 
 
 def test_the_storage_decides_whether_the_last_commit_is_there(tmp_path: Path) -> None:
@@ -88,9 +88,9 @@ def test_runs_on_a_disk_that_stalls_are_in_their_folder_afterwards(tmp_path: Pat
         write(storage.path / "run" / "events.jsonl", COMMITS)
         storage.stall(3600.0)
         assert storage.is_stalled
-        assert whole_log(storage.behind / "run", None) == COMMITS
+        assert complete_log(storage.behind / "run", None) == COMMITS
     assert len(storage.stalls) == 1
-    assert whole_log(tmp_path / "run", None) == whole_log(storage.path / "run", None) == COMMITS
+    assert complete_log(tmp_path / "run", None) == complete_log(storage.path / "run", None) == COMMITS
 
 
 def test_the_healthy_rate_does_not_depend_on_where_its_time_cuts_an_interval() -> None:

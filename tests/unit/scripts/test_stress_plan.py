@@ -15,7 +15,7 @@ from elastic_train.config.fault_spec import KINDS
 from elastic_train.events import Record
 from elastic_train.observe.report.figures import Spread, spread
 from scripts.benchmarks.recovery_figures import by_kind, phases, recovery_figures
-from scripts.faults.check_run import BORNE_AS, CAUSE_OF_KIND, HARMLESS, Strike, judge
+from scripts.faults.check_run import CAUSE_OF_KIND, FENCE_CAUSE_OF_KIND, HARMLESS, Strike, judge
 from scripts.faults.fault_plan import EARLIEST_STEP, FaultPlan, Outage, draw_plan
 from scripts.faults.faulted_run import Outcome
 from scripts.faults.outages import OUTAGES
@@ -99,7 +99,7 @@ def test_a_recovery_is_measured_from_its_fault() -> None:
 
 
 def test_every_kind_has_the_cause_that_it_must_be_reported_with() -> None:
-    assert sorted([*CAUSE_OF_KIND, *BORNE_AS, *HARMLESS]) == sorted(KINDS)
+    assert sorted([*CAUSE_OF_KIND, *FENCE_CAUSE_OF_KIND, *HARMLESS]) == sorted(KINDS)
 
 
 def test_a_stress_test_strikes_with_what_takes_a_restart() -> None:
@@ -191,7 +191,7 @@ def kept_out(after: float, cause: str) -> Record:
     return event(after, "fenced", 1, outer_step=2, cause=cause)
 
 
-@pytest.mark.parametrize(("kind", "cause"), BORNE_AS.items())
+@pytest.mark.parametrize(("kind", "cause"), FENCE_CAUSE_OF_KIND.items())
 def test_a_fault_that_takes_no_restart_is_over_at_the_next_commit(kind: str, cause: str) -> None:
     plan = FaultPlan(faults=(FaultSpec.parse(f"1.0@25:{kind}"),), steps=60)
     verdict = judge(plan, survived(kind, kept_out(9.5, cause)))

@@ -121,7 +121,7 @@ def test_trials_are_gone_on_with(tmp_path: Path) -> None:
     def make(kind: str, seed: int) -> Trial:
         return replace(TRIAL, kind=kind, seed=seed)
 
-    made, interrupted = repeat(["kill", "stop"], range(2), path, make=make, tell=told.append)
+    made, interrupted = repeat(["kill", "stop"], range(2), path, make=make, on_trial=told.append)
 
     assert not interrupted
     assert made == told == [TRIAL, replace(TRIAL, kind="stop"), failed, replace(TRIAL, kind="stop", seed=1)]

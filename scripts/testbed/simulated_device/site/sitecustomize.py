@@ -38,10 +38,10 @@ class _TorchFinder:
 
 def _version(distribution_name: str) -> str:
     """The launcher looks for no accelerators if torch is a CPU build."""
-    found = importlib.metadata.distribution(distribution_name).version
+    version = importlib.metadata.distribution(distribution_name).version
     if distribution_name != "torch":
-        return found
-    return found.partition("+")[0] + ("+rocm7.0" if Settings.end_from_report().rocm else "+cu130")
+        return version
+    return version.partition("+")[0] + ("+rocm7.0" if Settings.end_from_report().rocm else "+cu130")
 
 
 def _run_the_hidden_sitecustomize() -> None:

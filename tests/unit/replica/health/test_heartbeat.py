@@ -248,7 +248,10 @@ def test_a_file_that_is_not_whole_yet_is_no_heartbeat(path: Path) -> None:
 
 @pytest.mark.parametrize("record", ["a.jsonl, record 17", "a\udcff.txt, record 1", "ü" * 2080, ""])
 def test_the_record_that_a_killed_rank_was_reading_is_known(path: Path, record: str) -> None:
-    reads = f"heartbeat.set_data_record('another, record 1'); heartbeat.set_data_record({record!a}); os.kill(os.getpid(), 9)"
+    reads = (
+        "heartbeat.set_data_record('another, record 1'); "
+        f"heartbeat.set_data_record({record!a}); os.kill(os.getpid(), 9)"
+    )
     with running(PROGRAM, path, "STEP", f"import os; {reads}") as rank:
         assert rank.wait() == -signal.SIGKILL
 

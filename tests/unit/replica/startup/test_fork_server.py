@@ -90,7 +90,7 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     (folder / "light_library.py").write_text(LIBRARY)
     (folder / "torch.py").write_text(TORCH)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", f"{folder}:{Path(__file__).parents[3]}")
+        patch.setenv("PYTHONPATH", f"{folder}:{Path(__file__).parents[4]}")
         patch.setenv("CUDA_VISIBLE_DEVICES", "4")
         patch.setenv("DEVICES", "1")
         with ForkSupervisor({}, accelerators=True, modules=["light_library"]):
