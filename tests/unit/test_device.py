@@ -10,7 +10,7 @@ from elastic_train.device import Device, detect, side_stream
     ("kind", "name", "backend", "pins"),
     [("cpu", "cpu", "gloo", False), ("cuda", "cuda", "nccl", True), ("rocm", "cuda", "nccl", True)],
 )
-def test_what_torch_calls_it(kind: str, name: str, backend: str, pins: bool) -> None:
+def test_each_device_kind_has_torchs_type_and_backend(kind: str, name: str, backend: str, pins: bool) -> None:
     device = Device(kind)  # type: ignore[arg-type]
 
     assert (device.type, device.backend, device.pins_memory) == (name, backend, pins)
@@ -19,7 +19,9 @@ def test_what_torch_calls_it(kind: str, name: str, backend: str, pins: bool) -> 
 @pytest.mark.parametrize(
     ("available", "hip", "kind"), [(False, None, "cpu"), (True, None, "cuda"), (True, "6.4", "rocm")]
 )
-def test_detection(monkeypatch: pytest.MonkeyPatch, available: bool, hip: str | None, kind: str) -> None:
+def test_detect_distinguishes_cpu_cuda_and_rocm(
+    monkeypatch: pytest.MonkeyPatch, available: bool, hip: str | None, kind: str
+) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: available)
     monkeypatch.setattr(torch.version, "hip", hip)
 
@@ -51,7 +53,7 @@ def test_memory_is_the_peak_of_the_process() -> None:
     assert (grown["num_alloc_retries"], grown["num_ooms"]) == (0, 0)
 
 
-def test_beside_the_main_thread_a_cpu_needs_nothing_special(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_side_stream_on_a_cpu_has_no_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*arguments: object) -> None:
         raise AssertionError("there is no accelerator")
 

@@ -41,7 +41,9 @@ def test_a_future_becomes_a_task() -> None:
         (Future(RuntimeError("host lost")), ["a mesh does not stop: host lost"]),
     ],
 )
-def test_an_ending_blocks_nothing(caplog: pytest.LogCaptureFixture, future: object, logged: list[str]) -> None:
+def test_a_shutdown_that_fails_or_hangs_is_only_logged(
+    caplog: pytest.LogCaptureFixture, future: object, logged: list[str]
+) -> None:
     with caplog.at_level(logging.WARNING, logger="elastic_train.futures"):
         asyncio.run(within(0.01, future, "a mesh does not stop"))
 

@@ -56,7 +56,7 @@ def v2(group, used, limit, stat=""):
         ("4:cpu,memory:/\n3:cpuset:/", V1, {"cpu.cfs_quota_us": -1, "cpu.cfs_period_us": 100000}, 8),
     ],
 )
-def test_cores(tmp_path, monkeypatch, membership, mount, files, cores):
+def test_usable_cores_follow_the_cgroup_quota(tmp_path, monkeypatch, membership, mount, files, cores):
     monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(8)))
 
     assert usable_cores(machine(tmp_path, membership, mount, files)) == cores
@@ -77,7 +77,9 @@ def test_cores(tmp_path, monkeypatch, membership, mount, files, cores):
         ("", V2, {}, 1000, 300, (700, 1000)),
     ],
 )
-def test_memory(tmp_path, monkeypatch, membership, mount, files, total, available, tightest):
+def test_usable_memory_follows_the_tightest_limit(
+    tmp_path, monkeypatch, membership, mount, files, total, available, tightest
+):
     monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(total=1000, available=300))
     root = machine(tmp_path, membership, mount, files)
 

@@ -66,7 +66,7 @@ def test_a_file_in_memory_opens_by_its_path(python):
             assert other.read() == b"state"
 
 
-def test_the_trial_passes_and_leaves_no_descriptor(python):
+def test_the_check_of_system_calls_passes_and_leaves_no_descriptor(python):
     before = os.listdir("/proc/self/fd")
 
     assert refused_call() == ""

@@ -44,7 +44,7 @@ def config(steps: int = 100, **diloco: Any) -> RunConfig:
     )
 
 
-def test_the_newest_that_is_sound(tmp_path: Path) -> None:
+def test_a_run_resumes_from_the_newest_valid_checkpoint(tmp_path: Path) -> None:
     sound = left_by_a_run(tmp_path, step=40, outer_step=2)
     (left_by_a_run(tmp_path, step=60, outer_step=3) / "__0_0.distcp").write_text("tensor")
 
@@ -55,14 +55,14 @@ def test_the_newest_that_is_sound(tmp_path: Path) -> None:
     assert "step-60/__0_0.distcp has 6 bytes, not 7" in passed[0]
 
 
-def test_without_one_it_says_what_to_do(tmp_path: Path) -> None:
+def test_a_resume_without_a_checkpoint_says_what_to_do(tmp_path: Path) -> None:
     with pytest.raises(EnvironmentProblem, match=r"holds no checkpoint .* checkpoint\.enable"):
         find_checkpoint(config(), tmp_path)
     with pytest.raises(EnvironmentProblem, match="no_such_run: there is no such run folder or checkpoint to resume"):
         find_checkpoint(config(), tmp_path / "no_such_run")
 
 
-def test_weights_alone_are_refused_or_passed_over_with_the_way_on(tmp_path: Path) -> None:
+def test_a_checkpoint_of_weights_alone_is_refused_or_skipped_with_advice(tmp_path: Path) -> None:
     weights = left_by_a_run(tmp_path, step=40, outer_step=2, whole=False)
     way_on = f"run its CONFIG with --checkpoint.initial_load_path {weights}"
 
@@ -85,7 +85,9 @@ def test_weights_alone_are_refused_or_passed_over_with_the_way_on(tmp_path: Path
         (config(engine="torchft"), '--resume needs diloco.engine = "elastic", not "torchft"'),
     ],
 )
-def test_a_config_that_does_not_go_on_there_is_refused(other: RunConfig, words: str, tmp_path: Path) -> None:
+def test_a_config_that_cannot_continue_from_the_checkpoint_is_refused(
+    other: RunConfig, words: str, tmp_path: Path
+) -> None:
     left_by_a_run(tmp_path, step=40, outer_step=2)
 
     with pytest.raises(ConfigError, match=words):
@@ -93,7 +95,7 @@ def test_a_config_that_does_not_go_on_there_is_refused(other: RunConfig, words: 
 
 
 @pytest.mark.parametrize("is_released", [False, True])
-def test_the_end_of_a_short_last_interval_is_taken(tmp_path: Path, is_released: bool) -> None:
+def test_a_checkpoint_after_a_short_last_interval_is_accepted(tmp_path: Path, is_released: bool) -> None:
     """The checkpoints of the releases do not record the interval. Their run's config has it."""
     origin = {"diloco.sync_every": 30}
     if is_released:
@@ -121,14 +123,14 @@ def test_the_end_of_a_short_last_interval_is_taken(tmp_path: Path, is_released: 
         ("model.flavor", "8B"),
     ],
 )
-def test_where_the_numbers_mean_something_else_the_keys_are_named(key: str, value: Any, tmp_path: Path) -> None:
+def test_a_resume_with_another_training_identity_names_the_changed_keys(key: str, value: Any, tmp_path: Path) -> None:
     left_by_a_run(tmp_path, step=40, outer_step=2, origin={key: value})
 
     with pytest.raises(ConfigError, match=re.escape(f"of a run with another config ({key} was {value!r} and is ")):
         find_checkpoint(config(), tmp_path)
 
 
-def test_one_without_the_outer_momentum_is_refused(tmp_path: Path) -> None:
+def test_a_checkpoint_without_the_outer_momentum_is_refused(tmp_path: Path) -> None:
     left_by_a_run(tmp_path, step=40, outer_step=2, origin={"diloco.engine": "torchft"})
 
     with pytest.raises(ConfigError, match=r'with diloco\.engine = "torchft": it lacks the outer momentum'):

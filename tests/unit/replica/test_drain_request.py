@@ -13,7 +13,7 @@ def test_no_replica_leaves_without_a_request() -> None:
     assert not drain_request.leaves_no_time_for(LONG_S)
 
 
-def test_what_fits_into_the_time_is_still_done() -> None:
+def test_a_drain_leaves_time_for_work_that_ends_before_its_deadline() -> None:
     drain_request = DrainRequest()
     drain_request.request(LONG_S)
     assert drain_request.is_requested
@@ -21,7 +21,7 @@ def test_what_fits_into_the_time_is_still_done() -> None:
     assert drain_request.leaves_no_time_for(2 * LONG_S)
 
 
-def test_a_later_word_counts_only_if_it_is_shorter() -> None:
+def test_a_later_request_can_only_shorten_the_deadline() -> None:
     drain_request = DrainRequest()
     drain_request.request(LONG_S)
     drain_request.request(2 * LONG_S)

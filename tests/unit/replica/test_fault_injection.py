@@ -63,7 +63,7 @@ def test_a_fault_fires_at_its_own_point_alone(point: str) -> None:
     assert [other for other in POINTS if passages.fires(other, 5)] == [point]
 
 
-def test_faults_of_other_ranks_are_theirs() -> None:
+def test_faults_of_other_ranks_do_not_fire() -> None:
     passages = Passages("0.2@1:exception", "1.0@1:exception", "2.1@1:exception")
 
     assert not any(passages.fires(point, 9) for point in POINTS)
@@ -86,7 +86,7 @@ ACTS = {"comms": "abort_groups", "nan": "poison", "garbage": "corrupt", "bitflip
 
 
 @pytest.mark.parametrize("kind", ACTS)
-def test_what_the_trainer_provides_acts_once_after_it_was_announced(kind: str) -> None:
+def test_a_fault_on_the_trainer_acts_once_after_its_announcement(kind: str) -> None:
     passages = Passages(f"1.2@5:{kind}")
     acted: list[tuple[str, int]] = []
     for act in ACTS.values():
@@ -126,7 +126,7 @@ def test_a_fault_armed_from_another_thread_fires_at_the_next_passage() -> None:
     assert [passages.fires("step", step) for step in (41, 42)] == [True, False]
 
 
-def test_many_threads_arm_while_the_rank_passes() -> None:
+def test_faults_armed_by_many_threads_all_fire() -> None:
     passages = Passages()
     threads = [
         threading.Thread(target=passages.plan.arm, args=[FaultSpec.parse(f"1.2@{n}:exception")]) for n in range(8)
@@ -192,7 +192,7 @@ def test_the_lighthouse_is_announced_and_left_to_the_controller() -> None:
         assert (said, process.returncode) == ("0.0@5:lighthouse\nwent on\n", 0)
 
 
-def test_the_supervisor_is_the_one_that_dies() -> None:
+def test_a_replica_actor_fault_kills_the_supervisor() -> None:
     with running("input()") as supervisor, running(PROGRAM, "0.0@5:replica_actor", supervisor.pid) as process:
         said, _ = process.communicate(timeout=60)
         assert (said, process.returncode) == ("0.0@5:replica_actor\nwent on\n", 0)

@@ -20,7 +20,7 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource_use, "_WAIT_S", 60.0)
 
 
-def test_it_measures_what_readers_expect_once_in_a_while(tmp_path: Path) -> None:
+def test_the_meter_periodically_returns_the_fields_that_readers_expect(tmp_path: Path) -> None:
     clock = ManualClock(0.0)
     meter = ResourceMeter(tmp_path, clock, lambda: (30, 80))
     figures = meter.take()
@@ -33,7 +33,7 @@ def test_it_measures_what_readers_expect_once_in_a_while(tmp_path: Path) -> None
     assert set(meter.take()) == set(figures)
 
 
-def test_what_cannot_be_measured_is_omitted(tmp_path: Path) -> None:
+def test_a_figure_that_cannot_be_measured_is_omitted(tmp_path: Path) -> None:
     def broken() -> tuple[int, int]:
         raise RuntimeError("CUDA error")
 

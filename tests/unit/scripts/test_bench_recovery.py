@@ -69,7 +69,7 @@ def only(log: list[Record], trained: list[Record]) -> Join:
     return join
 
 
-def test_a_join_is_told_from_the_log() -> None:
+def test_a_join_is_measured_from_the_log() -> None:
     assert only(LOG, TRAINED) == Join(
         replica=0,
         incarnation=1,
@@ -83,7 +83,7 @@ def test_a_join_is_told_from_the_log() -> None:
     )
 
 
-def test_the_log_of_the_small_run_has_one() -> None:
+def test_the_log_of_the_small_run_has_one_join() -> None:
     join = only(events(), metrics_records())
     assert (join.replica, join.incarnation, join.heal_s, join.donors, join.intervals_skipped) == (0, 1, 0.5, 1, 0)
 
@@ -99,7 +99,7 @@ def test_a_step_count_comes_from_tokens_since_a_commit_moves_the_step_on() -> No
     assert only(LOG, []).steps_before_sync is None
 
 
-def test_a_donor_that_gave_nothing_is_none() -> None:
+def test_a_donor_that_gave_no_bytes_is_not_counted() -> None:
     assert only(healed(10.0, 2, _1=100, _2=0), []).donors == 1
 
 
@@ -122,7 +122,7 @@ def test_a_replica_that_never_comes_in_skips_what_was_committed_until_it_failed(
     assert (join.steps_before_sync, join.intervals_skipped, join.wait_beyond_step_s) == (None, 1, None)
 
 
-def test_only_the_waits_of_those_that_were_there_before_count() -> None:
+def test_only_the_waits_of_survivors_count() -> None:
     """Replica 2 comes in with the same sync."""
     second = event(11.0, "heal_finished", 2, 0, donors=[1], outer_step=2, bytes=1, duration_s=1.0)
     found = joins([*LOG, second], TRAINED)
@@ -187,7 +187,7 @@ def test_every_incarnation_joins_by_itself() -> None:
     assert [(join.incarnation, join.steps_before_sync, join.heal_s) for join in found] == [(1, 7, 2.0), (2, 4, 1.0)]
 
 
-def test_figures_of_joins() -> None:
+def test_join_figures_summarize_all_joins() -> None:
     first, second = (
         Join(
             replica=0,
@@ -230,7 +230,7 @@ def test_no_joins_have_no_figures() -> None:
     }
 
 
-def test_a_slower_network_is_for_root(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_limiting_the_network_needs_root(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     done = CliRunner().invoke(bench_recovery, ["--mbit", "100", "--run_dir", str(tmp_path / "run")])
     assert done.exit_code == 2

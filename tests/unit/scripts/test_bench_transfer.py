@@ -72,7 +72,7 @@ def test_speeds_come_from_the_median_time() -> None:
     }
 
 
-def test_what_was_not_measured_has_no_figure() -> None:
+def test_an_unmeasured_method_has_no_figure() -> None:
     assert set(loopback_figures({}).values()) == {None}
     assert set(donor_figures({}).values()) == {None}
     assert loopback_figures({"raw": took(1.0)})["ratio"] is None
@@ -87,7 +87,7 @@ def test_two_donors_are_compared_with_one() -> None:
     assert figures["donors_ratio"] == pytest.approx(2 / 1.1, abs=1e-3)
 
 
-def test_the_worst_time_is_told_too() -> None:
+def test_durations_include_the_worst_time() -> None:
     assert durations({"raw": took(0.5, 0.25, 9.0)}) == {"raw": {"median_s": 0.5, "worst_s": 9.0}}
 
 
@@ -182,7 +182,7 @@ def test_the_hash_is_of_every_number() -> None:
     assert state_hash(state) != before
 
 
-def test_only_our_own_wire_takes_a_state_from_several() -> None:
+def test_only_our_own_transport_fetches_from_several_donors() -> None:
     with Peers(1, [], streams=1) as peers, pytest.raises(ValueError, match="from one donor"):
         peers.transfer(TransferMethod(transport=RAW), 2)
 
@@ -200,5 +200,5 @@ def test_a_missing_command_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         pass
 
 
-def test_a_place_is_on_this_machine_unless_told_otherwise() -> None:
+def test_a_donor_is_on_this_machine_by_default() -> None:
     assert DonorHost() == DonorHost(host=HOST, namespace="")

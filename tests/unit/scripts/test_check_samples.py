@@ -72,7 +72,7 @@ SOUND = SampledRun(
 )
 
 
-def test_a_sound_run_with_a_failure() -> None:
+def test_a_correct_run_with_a_failure_passes() -> None:
     assert faults(SOUND) == []
     assert figures(SOUND) == {
         "outer_step": 3,
@@ -84,20 +84,20 @@ def test_a_sound_run_with_a_failure() -> None:
     }
 
 
-def test_what_was_drawn_and_not_committed_does_not_matter() -> None:
+def test_uncommitted_draws_are_ignored() -> None:
     more = [*SOUND.draws, draw(1, 4, incarnation=2), draw(1, 9, incarnation=2)]
     assert faults(replace(SOUND, draws=more)) == []
 
 
 @pytest.mark.parametrize("at", range(len(SOUND.draws)))
-def test_a_sample_that_is_dropped(at: int) -> None:
+def test_a_dropped_sample_is_reported(at: int) -> None:
     lost = SOUND.draws[at]
     found = faults(replace(SOUND, draws=[*SOUND.draws[:at], *SOUND.draws[at + 1 :]]))
     # Only that which died with its reader, and was drawn again, is not missed.
     assert (found == []) == (lost == draw(1, 2))
 
 
-def test_a_committed_sample_that_was_never_drawn() -> None:
+def test_a_committed_sample_that_was_never_drawn_is_reported() -> None:
     left = [record for record in SOUND.draws if (record["shard"], record["index"]) not in {(1, 1), (0, 2), (0, 4)}]
     found = faults(replace(SOUND, draws=left))
 
@@ -105,31 +105,31 @@ def test_a_committed_sample_that_was_never_drawn() -> None:
     assert "shard 1: sample 1 is committed and was never drawn" in found
 
 
-def test_a_sample_that_is_trained_on_and_not_committed() -> None:
+def test_a_sample_that_is_trained_on_and_not_committed_is_reported() -> None:
     assert faults(replace(SOUND, committed=[6, 3])) == [
         "the checkpoint of outer step 3 holds 90 tokens, and the commits up to it took in 100"
     ]
 
 
-def test_a_sample_that_is_committed_twice() -> None:
+def test_a_sample_that_is_committed_twice_is_reported() -> None:
     events = [committed(3, 1, 3) if event == committed(3, 1, 2) else event for event in SOUND.events]
     assert faults(replace(SOUND, events=events)) == [
         "the checkpoint of outer step 3 holds 100 tokens, and the commits up to it took in 110"
     ]
 
 
-def test_a_line_that_is_doubled() -> None:
+def test_a_doubled_draw_is_reported() -> None:
     assert faults(replace(SOUND, draws=[*SOUND.draws, draw(0, 3)])) == [
         "replica 0 incarnation 0 trained on 60 tokens and drew 7 samples of 10"
     ]
 
 
-def test_a_sample_that_is_another_when_it_is_drawn_again() -> None:
+def test_a_sample_that_changes_between_draws_is_reported() -> None:
     changed = [draw(1, 2, 1, text="other") if record == draw(1, 2, 1) else record for record in SOUND.draws]
     assert faults(replace(SOUND, draws=changed)) == ["shard 1: sample 2 was not the same each time it was drawn"]
 
 
-def test_a_run_that_goes_on_from_another() -> None:
+def test_a_resumed_run_is_checked_from_its_checkpoint() -> None:
     begun = {"event": "run_restored", "outer_step": 1}
     resumed = replace(
         SOUND,
@@ -154,7 +154,7 @@ UNSEEN = [event for event in SOUND.events if event != committed(3, 1, 2)]
 
 
 @pytest.mark.parametrize("reached", [3, 4])
-def test_a_replica_that_learns_of_a_commit_from_its_peers(reached: int) -> None:
+def test_the_tokens_of_a_catch_up_count_once(reached: int) -> None:
     run = replace(SOUND, events=[*UNSEEN, caught_up(reached, 1, 2)])
     assert faults(run) == []
     assert figures(run)["untold"] == []
@@ -163,14 +163,14 @@ def test_a_replica_that_learns_of_a_commit_from_its_peers(reached: int) -> None:
     assert faults(twice) == ["the checkpoint of outer step 3 holds 100 tokens, and the commits up to it took in 110"]
 
 
-def test_what_a_replica_trained_too_late_to_give() -> None:
+def test_the_tokens_of_a_catch_up_after_the_last_commit_do_not_count() -> None:
     last = [*SOUND.events[:-1], caught_up(3, 1, 1)]
     left_out = [committed(3, 0, 2, participants=(0,)) if e == committed(3, 0, 2) else e for e in last]
     run = replace(SOUND, committed=[6, 2], events=[event for event in left_out if event != committed(3, 1, 2)])
     assert faults(run) == []
 
 
-def test_a_replica_that_ends_in_a_commit() -> None:
+def test_the_unlogged_tokens_of_a_replica_that_dies_in_a_commit_are_bounded() -> None:
     events = [event for event in UNSEEN if event["event"] != "replica_finished"]
     run = replace(SOUND, events=events)
     assert faults(run) == []
@@ -184,7 +184,7 @@ def test_a_replica_that_ends_in_a_commit() -> None:
     assert len(faults(replace(run, committed=[5, 2]))) == 1
 
 
-def test_another_run_that_is_shorter() -> None:
+def test_a_shorter_run_with_the_same_samples_does_not_differ() -> None:
     other = replace(
         SOUND,
         outer_step=1,
@@ -196,7 +196,7 @@ def test_another_run_that_is_shorter() -> None:
     assert differences(other, SOUND) == []
 
 
-def test_a_sample_that_is_another_in_another_run() -> None:
+def test_a_sample_that_differs_between_runs_is_reported() -> None:
     swapped = {0: 1, 1: 0}
     other = replace(
         SOUND,
@@ -217,7 +217,7 @@ def test_a_sample_that_is_another_in_another_run() -> None:
     ]
 
 
-def test_runs_that_cannot_be_compared() -> None:
+def test_runs_that_cut_their_data_differently_are_not_compared() -> None:
     for other in (replace(SOUND, seq_len=11), replace(SOUND, committed=[6, 4, 0], first=[0, 0, 0])):
         assert "compare runs with the same seq_len" in differences(SOUND, other)[0]
 
@@ -237,13 +237,13 @@ def test_a_line_that_a_killed_process_left_torn_is_passed_over(tmp_path: Path) -
 @pytest.mark.parametrize(
     "change", [{"shard": 2}, {"shard": -1}, {"index": -1}, {"index": "3"}, {"hash": None}, {"replica": True}]
 )
-def test_what_is_no_log_of_samples(tmp_path: Path, change: dict[str, Any]) -> None:
+def test_a_malformed_sample_log_is_refused(tmp_path: Path, change: dict[str, Any]) -> None:
     path = written(tmp_path / "reader_0.jsonl", json.dumps({**draw(0, 0), **change}), "")
     with pytest.raises(ConfigError, match=r"reader_0\.jsonl is no log of samples of 2 virtual shards"):
         read_draws(path, 2)
 
 
-def test_a_run_that_left_too_little(tmp_path: Path) -> None:
+def test_a_run_without_sample_log_or_full_checkpoint_is_refused(tmp_path: Path) -> None:
     written(tmp_path / "config.toml", "[training]", "seq_len = 10", "")
     with pytest.raises(ConfigError, match=r"no log of samples: run with --training.dataloader.log_samples true"):
         read_run(tmp_path)

@@ -22,7 +22,7 @@ def theirs(name, cluster, owner):
     return name, cluster, owner
 
 
-def test_it_finds_what_differs():
+def test_differences_between_fake_and_real_skypilot_are_listed():
     fake = ModuleType("fake")
     fake.__all__ = ["States", "gone", "status"]  # type: ignore[attr-defined]
     fake.States, fake.gone, fake.status = States, ours, ours  # type: ignore[attr-defined]

@@ -45,14 +45,14 @@ BESIDE = inspection(OTHER, 20, 40, reported=(10, 20, 40), stagings=(0,))
 CLEARED = inspection(SAME, 40, 50, reported=(10, 20, 40, 50))
 
 
-def test_a_seed_decides_everything() -> None:
+def test_the_same_seed_draws_the_same_plan() -> None:
     for trouble in TROUBLES:
         plans = [draw(trouble, seed) for seed in range(40)]
         assert plans == [draw(trouble, seed) for seed in range(40)]
         assert len({str(plan) for plan in plans}) > 20
 
 
-def test_the_trouble_decides_in_which_part_of_the_write_it_dies() -> None:
+def test_the_trouble_decides_in_which_phase_the_writer_dies() -> None:
     for phase in Phase:
         for seed in range(20):
             plan = draw(phase.value, seed)
@@ -63,7 +63,7 @@ def test_the_trouble_decides_in_which_part_of_the_write_it_dies() -> None:
     assert {draw("tensors", seed).lives[0].death.rank for seed in range(20)} == {0, 1}  # type: ignore[union-attr]
 
 
-def test_where_something_is_damaged_something_sound_is_left() -> None:
+def test_a_plan_with_damage_leaves_a_valid_checkpoint() -> None:
     for trouble in (TRUNCATE, FLIP):
         for seed in range(40):
             plan = draw(trouble, seed)
@@ -83,7 +83,7 @@ def test_steps_grow_and_every_slot_that_died_writes_again() -> None:
             assert [life.slot for life in lives[-2:] if life.death is None] in ([0, 1], [1, 0])
 
 
-def test_all_is_well_if_the_newest_is_found_and_nothing_is_left() -> None:
+def test_a_trial_passes_if_the_newest_checkpoint_is_found_and_no_staging_is_left() -> None:
     assert judge(PLAN, [DEAD, BESIDE, CLEARED]) == []
     # It was in its place when the writer died.
     there = inspection(DYING, 10, 20, 30, reported=(10, 20), died=Phase.OLD)
@@ -114,12 +114,12 @@ def test_all_is_well_if_the_newest_is_found_and_nothing_is_left() -> None:
         (replace(CLEARED, stagings=(0,)), "what this slot had left half written is still there"),
     ],
 )
-def test_what_is_wrong_is_said(wrong: Inspection, complaint: str) -> None:
+def test_each_violation_fails_the_trial_with_its_reason(wrong: Inspection, complaint: str) -> None:
     (found,) = judge(PLAN, [wrong])[:1]
     assert complaint in found
 
 
-def test_what_is_left_at_the_end_is_said() -> None:
+def test_leftovers_at_the_end_fail_the_trial() -> None:
     assert judge(PLAN, [DEAD, BESIDE, replace(CLEARED, stagings=(1,))]) == [
         "half written checkpoints of slots 1 are left"
     ]
@@ -129,7 +129,7 @@ def test_what_is_left_at_the_end_is_said() -> None:
     ]
 
 
-def test_of_a_damaged_one_the_file_must_be_named() -> None:
+def test_a_trial_fails_unless_the_damaged_file_is_named() -> None:
     damaged = replace(
         DEAD,
         damaged="step-20/.metadata",
@@ -145,7 +145,7 @@ def test_of_a_damaged_one_the_file_must_be_named() -> None:
     assert "step 20 was found and not step 10" in taken
 
 
-def test_one_whose_manifest_is_damaged_stays_beside_those_that_are_kept() -> None:
+def test_a_checkpoint_with_a_damaged_manifest_stays_beside_the_kept_ones() -> None:
     last = inspection(SAME, 20, 40, 50, reported=(10, 20, 40, 50), illegible=40)
     assert judge(PLAN, [DEAD, BESIDE, last]) == []
 
@@ -203,7 +203,7 @@ def test_the_command_tells_what_failed(
 
 
 @pytest.mark.parametrize("trouble", ["rename", FLIP])
-def test_a_trial_in_real_processes(trouble: str, tmp_path: Path) -> None:
+def test_a_trial_in_real_processes_passes(trouble: str, tmp_path: Path) -> None:
     plan = draw(trouble, 0)
 
     account = Scene(plan, tmp_path / "run").run()

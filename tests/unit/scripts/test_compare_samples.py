@@ -18,7 +18,7 @@ from scripts.testbed.command_line import FAILED, PASSED
 RUN = SampledRun(seq_len=10, outer_step=0, first=[0, 0], committed=[6, 4], draws=[], events=[])
 
 
-def test_what_two_runs_have_both_committed() -> None:
+def test_the_overlap_counts_the_samples_that_both_runs_committed() -> None:
     assert overlap(RUN, RUN) == Overlap(in_both=10, in_first_alone=0, in_second_alone=0)
     other = replace(RUN, committed=[4, 9])
     assert overlap(RUN, other) == Overlap(in_both=8, in_first_alone=2, in_second_alone=5)
@@ -67,7 +67,9 @@ def told(done: Result) -> dict[str, Any]:
     return found
 
 
-def test_two_runs_of_which_one_is_struck(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_command_makes_one_run_with_kills_and_one_without_and_reuses_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     runs = Runs()
 
     done = called(runs, tmp_path, monkeypatch)
@@ -96,7 +98,7 @@ def test_a_run_that_fails_ends_the_comparison(tmp_path: Path, monkeypatch: pytes
     assert told(done)["failed"] == ["struck: exit code 1"]
 
 
-def test_what_is_wrong_with_the_samples_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrong_samples_fail_the_comparison(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     done = called(Runs(left=replace(RUN, first=[-2, 0])), tmp_path, monkeypatch)
 
     assert done.return_value == FAILED

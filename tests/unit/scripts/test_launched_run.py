@@ -9,12 +9,12 @@ LOG = [
 ]
 
 
-def test_it_is_the_newest_one_on_whichever_host() -> None:
+def test_the_process_of_a_rank_is_its_newest_on_any_host() -> None:
     assert process_of_rank(LOG, 0, 1) == (13, 3.1)
     assert process_of_rank(LOG, 1, 1) == (21, 2.1)
     assert process_of_rank(LOG, 1, 3) == (23, 2.3)
 
 
-def test_there_may_be_none() -> None:
+def test_a_rank_that_has_not_started_has_no_process() -> None:
     assert process_of_rank(LOG, 2, 0) is None
     assert process_of_rank(LOG, 0, 2) is None

@@ -30,7 +30,7 @@ def test_the_same_seed_brings_the_same_faults() -> None:
 
 
 @pytest.mark.parametrize(("kinds", "share"), [(DEATHS, 0.8), (HANGS, 0.1), (SUPERVISION, 0.1)])
-def test_shares_of_the_kinds(kinds: tuple[str, ...], share: float) -> None:
+def test_fault_kinds_are_drawn_in_their_shares(kinds: tuple[str, ...], share: float) -> None:
     found = Counter(fault_event.kind for fault_event in some(0))
     assert sum(found[kind] for kind in kinds) / found.total() == pytest.approx(share, abs=0.03)
     assert all(found[kind] for kind in kinds)
@@ -44,7 +44,7 @@ def test_hosts_are_struck_where_there_are_several() -> None:
     assert all(with_hosts[kind] for kind in SUPERVISION + HOSTS)
 
 
-def test_the_time_between_faults_and_their_places() -> None:
+def test_faults_come_at_the_mean_rate_and_reach_every_rank() -> None:
     found = some(1)
     assert fmean(fault_event.after_s for fault_event in found) == pytest.approx(15.0, rel=0.1)
     assert {(fault_event.replica, fault_event.rank) for fault_event in found} == {

@@ -29,6 +29,6 @@ def test_a_run_is_judged_beside_the_one_without_faults(struck: RunRecord, calm: 
     assert figures["failed"] == ["exit code 1", "I1"]
 
 
-def test_both_are_drawn(struck: RunRecord, calm: RunRecord, tmp_path: Path) -> None:
+def test_the_picture_of_both_runs_is_written(struck: RunRecord, calm: RunRecord, tmp_path: Path) -> None:
     _draw(calm.run, struck.run, tmp_path / "new" / "picture.png")
     assert (tmp_path / "new" / "picture.png").read_bytes().startswith(b"\x89PNG")

@@ -47,11 +47,11 @@ def test_a_plan_leaves_room_for_every_recovery(
 
 
 @given(st.integers(0, 1000), kind_lists)
-def test_a_seed_decides_everything(seed: int, kinds: list[str]) -> None:
+def test_the_same_seed_draws_the_same_plan(seed: int, kinds: list[str]) -> None:
     assert plan_of(seed, kinds) == plan_of(seed, kinds)
 
 
-def test_seeds_differ_in_order_places_and_steps() -> None:
+def test_seeds_differ_in_the_order_targets_and_steps_of_faults() -> None:
     plans = [plan_of(seed, list(KINDS)) for seed in range(10)]
     for differing in (
         {tuple(fault.kind for fault in plan.faults) for plan in plans},
@@ -155,7 +155,7 @@ def test_a_stress_test_strikes_with_what_takes_a_restart() -> None:
         ([], "the run is not succeeded but starting, at step 0 of 60"),
     ],
 )
-def test_what_is_not_as_it_must_be_fails_the_run(log: list[Record], reason: str) -> None:
+def test_each_violation_fails_the_run_with_its_reason(log: list[Record], reason: str) -> None:
     assert reason in judge(WALK, log).reasons
 
 
@@ -222,7 +222,7 @@ def test_a_fault_that_takes_no_restart_is_over_at_the_next_commit(kind: str, cau
         ),
     ],
 )
-def test_a_fault_that_takes_no_restart_must_be_told_and_borne(log: list[Record], reason: str) -> None:
+def test_a_fault_that_takes_no_restart_must_be_fenced_and_survived(log: list[Record], reason: str) -> None:
     assert reason in judge(BORNE, log).reasons
 
 
@@ -253,7 +253,7 @@ def strike(kind: str, back: float | None, wait: float | None = None, outage: flo
 STRIKES = (strike("kill", 4.0, 0.1, 5.0), strike("kill", 12.0, 0.3, None), strike("kill", 8.0, 0.2, 2.0))
 
 
-def test_spreads() -> None:
+def test_a_spread_is_the_median_and_worst_of_the_known_values() -> None:
     assert spread([]) == spread([None]) == Spread(median_s=None, worst_s=None)
     assert spread([3.0, None, 1.0, 2.0]) == Spread(median_s=2.0, worst_s=3.0)
     assert spread([1.0, 2.0]) == Spread(median_s=1.5, worst_s=2.0)
@@ -266,7 +266,7 @@ def test_phases_come_in_the_order_in_which_they_are_reached() -> None:
     assert measured["first step"] == Spread(median_s=8.0, worst_s=12.0)
 
 
-def test_figures_of_recoveries() -> None:
+def test_recovery_figures_summarize_times_and_waits() -> None:
     assert recovery_figures(STRIKES) == {
         "median_s": 8.0,
         "worst_s": 12.0,
@@ -280,7 +280,7 @@ def test_figures_of_recoveries() -> None:
     }
 
 
-def test_figures_by_kind() -> None:
+def test_recovery_figures_are_grouped_by_kind_of_fault() -> None:
     figures = by_kind([*STRIKES, strike("hang", None)])
     assert figures == {
         "hang": {"count": 1, "recovered": 0, "median_s": None, "worst_s": None, "phases": {"detected": 1.0}},
@@ -309,7 +309,7 @@ def test_a_stress_test_is_summed_up() -> None:
     assert summary["kinds"]["kill"]["worst_s"] == 12.0
 
 
-def test_results_are_gone_on_with_where_they_ended(tmp_path: Path) -> None:
+def test_a_results_file_is_resumed_where_it_ended(tmp_path: Path) -> None:
     path, settings = tmp_path / "out" / "results.jsonl", {"kinds": ["kill"], "replicas": 3}
     first = Results(path, settings)
     first.add(result(0))

@@ -55,7 +55,7 @@ def account(**changes: Any) -> WorldResult:
     return replace(WorldResult(events=events, states=states, ends=(), wall_s=1.0), **changes)
 
 
-def test_a_world_in_which_nothing_went_wrong() -> None:
+def test_a_correct_world_passes() -> None:
     assert violations_of(SPEC, account()) == []
 
 
@@ -78,7 +78,7 @@ def test_the_oracle_weighs_by_tokens_and_looks_ahead() -> None:
     np.testing.assert_allclose(oracle.anchors[1]["norm.bias"], start - lr * (d + mu * d), rtol=1e-12)
 
 
-def test_what_a_dead_replica_brought_counts_if_others_committed_it() -> None:
+def test_a_dead_replicas_update_counts_if_others_committed_it() -> None:
     events = {0: life(0), 1: life(1)[:-2]}
     assert Oracle(SPEC, events).read == {0: [800, 8], 1: [2400, 8]}
 
@@ -145,7 +145,7 @@ def test_a_seed_decides_the_fault() -> None:
     assert [family for family in FAMILIES if draw(family, 0).stops] == ["stopped"]
 
 
-def test_trials_are_gone_on_with(tmp_path: Path) -> None:
+def test_recorded_trials_are_not_run_again(tmp_path: Path) -> None:
     fault = str(FaultSpec(replica=0, rank=0, step=3, kind="kill"))
     passed = Trial(kind="plain", seed=0, fault=fault, wall_s=1.0, counts={"retries": 2, "doubts": 1}, reasons=())
     failed = replace(passed, seed=1, reasons=("it had not ended",))

@@ -35,7 +35,7 @@ def whole(primary: int, **changes: Any) -> JoinerResult:
 FAILURE = JoinerResult(error="no donor is left", failed=True)
 
 
-def test_a_seed_decides_everything() -> None:
+def test_the_same_seed_draws_the_same_plan() -> None:
     for fault in TRANSFER_FAULTS:
         plans = [draw(fault, seed) for seed in range(40)]
         assert plans == [draw(fault, seed) for seed in range(40)]
@@ -55,12 +55,12 @@ def test_the_trouble_decides_which_donor_is_struck() -> None:
         assert draw("strangers", seed).struck == draw("flip", seed).struck == ()
 
 
-def test_a_plan_says_what_it_is() -> None:
+def test_a_plan_prints_its_description() -> None:
     assert str(PLAN) == "2 joiners, 2 donors, 8 MiB, at 50%, on 0"
     assert "of the manifests" in str(draw("mislead", 0))
 
 
-def test_all_is_well_if_every_joiner_has_a_donors_state() -> None:
+def test_a_trial_passes_if_every_joiner_has_a_donors_state() -> None:
     assert judge(PLAN, HELD, {0: whole(0), 1: whole(1)}) == []
     assert judge(PLAN, HELD, {0: whole(1, lost=(0,), refetched=5), 1: whole(1)}) == []
 
@@ -84,11 +84,11 @@ def test_without_a_donor_a_joiner_may_fail() -> None:
         (whole(0, threads=("parts 0 of replica 1",)), "joiner 0 has left threads behind: parts 0 of replica 1"),
     ],
 )
-def test_what_is_wrong_is_said(ending: JoinerResult, complaint: str) -> None:
+def test_each_violation_fails_the_trial_with_its_reason(ending: JoinerResult, complaint: str) -> None:
     assert judge(PLAN, HELD, {0: ending, 1: whole(1)}) == [complaint]
 
 
-def test_anything_else_than_a_failed_transfer_is_wrong() -> None:
+def test_any_error_but_a_failed_transfer_fails_the_trial() -> None:
     broken = JoinerResult(error="KeyError('a')")
     assert "joiner 0 ended in something else: KeyError('a')" in judge(PLAN, HELD, {0: broken, 1: whole(1)})
     assert judge(PLAN, HELD, {1: whole(1)}) == ["joiner 0 did not end"]
@@ -109,7 +109,7 @@ COUNTS = {"joiners": 2, "without_donor": 0, "refetched_bytes": 4}
 TRIAL = Trial(kind="kill", seed=0, fault=str(PLAN), wall_s=1.0, counts=COUNTS, reasons=())
 
 
-def test_trials_are_gone_on_with(tmp_path: Path) -> None:
+def test_recorded_trials_are_not_run_again(tmp_path: Path) -> None:
     failed = replace(TRIAL, seed=1, reasons=("joiner 0 did not end",))
     path = tmp_path / harness.RESULTS
     trials = Trials(path)
@@ -160,7 +160,7 @@ def test_the_command_tells_what_failed(
         (["--transfers", "kill", "--worlds", "plain"], "ask for one"),
     ],
 )
-def test_wrong_use_of_the_command(arguments: list[str], complaint: str) -> None:
+def test_wrong_use_of_the_command_is_refused(arguments: list[str], complaint: str) -> None:
     done = CliRunner().invoke(stress, arguments)
     assert done.exit_code == 2
     assert complaint in done.stderr
@@ -214,7 +214,7 @@ def test_a_cut_comes_after_as_many_bytes_as_it_should(answers: CannedServer) -> 
 
 
 @pytest.mark.parametrize("fault", ["primary", "retire"])
-def test_a_trial_in_real_processes(fault: str) -> None:
+def test_a_trial_in_real_processes_passes(fault: str) -> None:
     plan = replace(PLAN, fault=fault, mib=1, section=INNER if fault == "retire" else "")
 
     account = TransferTrial(plan).run()

@@ -6,7 +6,7 @@ import pytest
 from elastic_train.storage.atomic_file import write_atomically
 
 
-def test_a_disk_that_is_full_leaves_what_was_there(tmp_path):
+def test_a_write_to_a_full_disk_leaves_the_old_file(tmp_path):
     file = tmp_path / "index.html"
     write_atomically(file, b"before")
     # A file that may not grow stands for a full disk; the signal would end the process.

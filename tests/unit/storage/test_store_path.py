@@ -28,7 +28,7 @@ TINY = ROOT / "configs" / "llama3_tiny.toml"
 
 
 @given(st.sampled_from(["s3://", "gs://", "s3:/", "x://"]), st.text("ab./@?:#*\\ é\n", max_size=12))
-def test_a_url_is_refused_or_names_one_place(scheme, rest):
+def test_a_url_is_refused_or_names_one_location(scheme, rest):
     try:
         path = parse_url(scheme + rest)
     except ValueError:
@@ -79,7 +79,7 @@ def test_credentials_in_a_url_are_refused_and_not_shown(words, url, capsys):
         ({"checkpoint.folder": "s3://b", "scheduler.environment": '["AWS_SESSION_TOKEN=hunter2"]'}, "export the"),
     ],
 )
-def test_what_cannot_work_on_a_store_is_refused(flags, words):
+def test_a_setting_that_cannot_work_on_a_store_is_refused(flags, words):
     with pytest.raises(ConfigError, match=words) as refused:
         load_config(TINY, {"scheduler.kind": "process", **flags}, {})
     assert "hunter2" not in str(refused.value)

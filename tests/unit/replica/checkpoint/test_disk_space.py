@@ -18,7 +18,7 @@ TORCHS_WORDS = RuntimeError("[enforce fail at inline_container.cc:672] . unexpec
 @pytest.mark.parametrize(
     ("number", "words"), [(errno.ENOSPC, "the disk of {} is full"), (errno.EDQUOT, "the disk quota of {} is used up")]
 )
-def test_the_cause_behind_torchs_error(
+def test_a_full_disk_or_quota_is_found_behind_torchs_error(
     number: int, words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(descriptor: int) -> None:
@@ -46,7 +46,7 @@ def test_the_cause_behind_torchs_error(
         ({"enable": True, "interval": 100}, 0, 20),
     ],
 )
-def test_the_room_that_a_run_needs(
+def test_a_run_is_warned_exactly_if_its_checkpoints_do_not_fit(
     settings: dict[str, Any], first_step: int, needed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = RunConfig(checkpoint=CheckpointConfig(**settings), training=TrainingConfig(steps=100))

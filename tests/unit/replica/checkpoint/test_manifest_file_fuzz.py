@@ -83,7 +83,9 @@ def sealed(content: dict[str, Any]) -> bytes:
 @given(start=st.integers(0, 300), cut=st.integers(0, 300), inserted=st.binary(max_size=8))
 @example(start=0, cut=0, inserted=b"[" * 100_000)
 @example(start=0, cut=1000, inserted=b"9" * 100_000)
-def test_any_bytes(written: tuple[Path, str], start: int, cut: int, inserted: bytes) -> None:
+def test_a_manifest_with_any_changed_bytes_is_valid_or_refused(
+    written: tuple[Path, str], start: int, cut: int, inserted: bytes
+) -> None:
     path, intact = written
 
     refusal(path, intact[:start].encode() + inserted + intact[start + cut :].encode())
@@ -91,7 +93,9 @@ def test_any_bytes(written: tuple[Path, str], start: int, cut: int, inserted: by
 
 @QUICK
 @given(place=st.sampled_from(PLACES) | st.tuples(st.just("files"), NAMES), value=VALUES)
-def test_any_value_under_a_right_checksum(written: tuple[Path, str], place: tuple[str, ...], value: Any) -> None:
+def test_a_manifest_with_any_value_under_a_right_checksum_is_valid_or_refused(
+    written: tuple[Path, str], place: tuple[str, ...], value: Any
+) -> None:
     path, intact = written
     content = parent = json.loads(intact)
     for key in place[:-1]:
@@ -110,7 +114,7 @@ def test_only_regular_files_of_the_folder_are_read(written: tuple[Path, str], na
     assert refusal(path, sealed(content))
 
 
-def test_the_size_limit(written: tuple[Path, str]) -> None:
+def test_a_manifest_above_the_size_limit_is_refused(written: tuple[Path, str]) -> None:
     path, intact = written
 
     assert refusal(path, intact.encode().ljust(MANIFEST_LIMIT)) is None

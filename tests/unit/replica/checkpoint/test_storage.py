@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from tests.support.files import flip_a_bit, names_in
 
 from elastic_train.replica.checkpoint.storage import (
     MANIFEST,
@@ -37,15 +38,11 @@ def write(folder: Path, step: int, *, slot=0, text="tensors", keep=0, full=True,
     return finish(staging, replace(info(step, full=full), restores=restores), keep=keep, earlier=earlier).path
 
 
-def names(folder: Path) -> list[str]:
-    return sorted(path.name for path in folder.iterdir())
-
-
-def test_what_was_finished_is_whole(tmp_path: Path) -> None:
+def test_a_finished_checkpoint_is_valid(tmp_path: Path) -> None:
     path = write(tmp_path, 40)
 
     assert path == tmp_path / "step-40"
-    assert names(tmp_path) == ["step-40"]
+    assert names_in(tmp_path) == ["step-40"]
     assert check(path).info == info(40)
     found, passed = newest_valid(tmp_path)
     assert found is not None
@@ -53,18 +50,20 @@ def test_what_was_finished_is_whole(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("keep", "left"), [(2, ["step-100", "step-90"]), (0, ["step-100", "step-80", "step-90"])])
-def test_the_newest_are_kept(keep: int, left: list[str], tmp_path: Path) -> None:
+def test_pruning_keeps_the_newest_checkpoints(keep: int, left: list[str], tmp_path: Path) -> None:
     for step in (80, 90, 100):
         write(tmp_path, step, keep=keep)
 
-    assert names(tmp_path) == left
+    assert names_in(tmp_path) == left
 
 
 @pytest.mark.parametrize(
     ("losses", "spared"), [([3.0], [10]), ([3.0, 3.1], [20]), ([3.0, 6.0, 8.0], [10, 30]), ([3.0, 6.0, 2.9], [30])]
 )
 @pytest.mark.parametrize("is_requeued", [False, True])
-def test_the_one_before_a_spike_stays_and_the_best_that_was_not_regained(losses, spared, is_requeued, tmp_path):
+def test_pruning_spares_the_checkpoint_before_a_spike_and_the_best_unrecovered_one(
+    losses, spared, is_requeued, tmp_path
+):
     folders = [tmp_path / f"run-{number * is_requeued}" for number in range(len(losses) + 1)]
     for number, loss in enumerate(losses):
         earlier = folders[:number][::-1]
@@ -78,14 +77,14 @@ def test_the_one_before_a_spike_stays_and_the_best_that_was_not_regained(losses,
 
 
 @pytest.mark.parametrize("text", ["", "[1]", '{"step-10": null}', "[" * 10**5], ids=["empty", "list", "null", "deep"])
-def test_a_damaged_list_of_spared_ones_fails_no_checkpoint(text, tmp_path, caplog):
+def test_a_damaged_list_of_spared_checkpoints_fails_no_write(text, tmp_path, caplog):
     (tmp_path / "before_spike.json").write_text(text)
 
     assert check(write(tmp_path, 20, keep=1)).info.step == 20
     assert "before_spike.json is damaged" in caplog.text
 
 
-def test_a_spared_one_stays_while_the_run_that_spared_it_is_out_of_reach(tmp_path):
+def test_a_spared_checkpoint_stays_while_the_run_that_spared_it_is_unreachable(tmp_path):
     first, second, third = (tmp_path / name for name in ("first", "second", "third"))
     write(first, 5)
     spare(second, write(first, 10), 3.0, earlier=[tmp_path / "deleted", first])
@@ -112,10 +111,10 @@ def test_an_earlier_folder_that_cannot_be_read_stops_no_pruning(tmp_path):
     for step in (10, 20):
         write(tmp_path / "run", step, keep=1, earlier=[tmp_path / "loop"])
 
-    assert names(tmp_path / "run") == ["step-20"]
+    assert names_in(tmp_path / "run") == ["step-20"]
 
 
-def test_nothing_is_pruned_while_the_list_of_spared_ones_cannot_be_read(tmp_path):
+def test_nothing_is_pruned_while_the_list_of_spared_checkpoints_is_unreadable(tmp_path):
     spare(tmp_path, write(tmp_path, 10, keep=1), 3.0)
     listed = tmp_path / "before_spike.json"
     aside = listed.rename(tmp_path / "aside")
@@ -130,58 +129,52 @@ def test_nothing_is_pruned_while_the_list_of_spared_ones_cannot_be_read(tmp_path
     assert sorted(path.name for path in tmp_path.glob("step-*")) == ["step-10", "step-40"]
 
 
-def test_one_that_holds_the_parameters_alone_does_not_count_as_kept(tmp_path: Path) -> None:
+def test_a_checkpoint_of_parameters_alone_does_not_count_as_kept(tmp_path: Path) -> None:
     for step in (70, 80):
         write(tmp_path, step)
     write(tmp_path, 90, keep=1, full=False)
 
-    assert names(tmp_path) == ["step-80", "step-90"]
+    assert names_in(tmp_path) == ["step-80", "step-90"]
 
 
-def test_one_whose_manifest_is_damaged_does_not_count_as_kept(tmp_path: Path) -> None:
+def test_a_checkpoint_with_a_damaged_manifest_does_not_count_as_kept(tmp_path: Path) -> None:
     write(tmp_path, 70)
     (write(tmp_path, 80) / MANIFEST).write_text("{")
     write(tmp_path, 90, keep=2)
 
-    assert names(tmp_path) == ["step-70", "step-80", "step-90"]
+    assert names_in(tmp_path) == ["step-70", "step-80", "step-90"]
 
 
-def test_of_two_of_the_same_step_the_first_stays(tmp_path: Path) -> None:
+def test_the_first_of_two_checkpoints_of_one_step_stays(tmp_path: Path) -> None:
     write(tmp_path, 40, text="first")
 
     path = write(tmp_path, 40, slot=1, text="second")
 
-    assert names(tmp_path) == ["step-40"]
+    assert names_in(tmp_path) == ["step-40"]
     assert (path / "__0_0.distcp").read_text() == "first"
 
 
-def test_one_of_the_same_step_takes_the_place_of_a_damaged_one(tmp_path: Path) -> None:
-    flip(write(tmp_path, 40, text="first") / "__0_0.distcp")
+def test_a_checkpoint_replaces_a_damaged_one_of_the_same_step(tmp_path: Path) -> None:
+    flip_a_bit(write(tmp_path, 40, text="first") / "__0_0.distcp")
 
     path = write(tmp_path, 40, slot=1, text="second")
 
-    assert names(tmp_path) == ["step-40"]
+    assert names_in(tmp_path) == ["step-40"]
     assert (path / "__0_0.distcp").read_text() == "second"
     assert [entry.name for entry in tmp_path.iterdir()] == ["step-40"]
-
-
-def flip(path: Path) -> None:
-    content = bytearray(path.read_bytes())
-    content[len(content) // 2] ^= 1
-    path.write_bytes(content)
 
 
 DAMAGES: dict[str, Callable[[Path], object]] = {
     "missing": Path.unlink,
     "truncated": lambda path: path.write_bytes(path.read_bytes()[:-3]),
-    "flipped": flip,
+    "flipped": flip_a_bit,
     "empty": lambda path: path.write_bytes(b""),
 }
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
 @pytest.mark.parametrize("name", [MANIFEST, "__0_0.distcp", ".metadata"])
-def test_what_is_damaged_is_passed_over_and_its_file_named(damage: str, name: str, tmp_path: Path) -> None:
+def test_a_damaged_checkpoint_is_skipped_and_its_file_named(damage: str, name: str, tmp_path: Path) -> None:
     write(tmp_path, 30)
     newest = write(tmp_path, 40)
     DAMAGES[damage](newest / name)
@@ -195,7 +188,7 @@ def test_what_is_damaged_is_passed_over_and_its_file_named(damage: str, name: st
 
 
 @pytest.mark.parametrize("text", ["[]", "null", '{"facts": 1}', '{"checksum": ""}', "{", "\0", '{"checksum": []}'])
-def test_a_manifest_that_is_none_is_damage(text: str, tmp_path: Path) -> None:
+def test_a_malformed_manifest_makes_a_checkpoint_corrupt(text: str, tmp_path: Path) -> None:
     path = write(tmp_path, 40)
     (path / MANIFEST).write_text(text)
 
@@ -203,7 +196,7 @@ def test_a_manifest_that_is_none_is_damage(text: str, tmp_path: Path) -> None:
         check(path)
 
 
-def test_another_number_in_the_facts_is_seen(tmp_path: Path) -> None:
+def test_a_changed_number_in_the_manifest_is_detected(tmp_path: Path) -> None:
     path = write(tmp_path, 40)
     content = json.loads((path / MANIFEST).read_text())
     content["facts"]["outer_step"] = 3
@@ -213,7 +206,7 @@ def test_another_number_in_the_facts_is_seen(tmp_path: Path) -> None:
         check(path)
 
 
-def test_one_that_holds_the_parameters_alone_is_passed_over(tmp_path: Path) -> None:
+def test_a_checkpoint_of_parameters_alone_is_skipped(tmp_path: Path) -> None:
     write(tmp_path, 30)
     write(tmp_path, 40, full=False)
 
@@ -224,7 +217,7 @@ def test_one_that_holds_the_parameters_alone_is_passed_over(tmp_path: Path) -> N
     assert passed == ["the checkpoint step-40 was passed over: it holds the parameters alone"]
 
 
-def test_where_there_is_nothing_nothing_is_found(tmp_path: Path) -> None:
+def test_a_folder_without_checkpoints_yields_none(tmp_path: Path) -> None:
     staging_folder(tmp_path, 0, 0).mkdir()
     (tmp_path / "step-x").mkdir()
 
@@ -232,13 +225,13 @@ def test_where_there_is_nothing_nothing_is_found(tmp_path: Path) -> None:
     assert newest_valid(tmp_path / "no_such_folder") == (None, [])
 
 
-def test_only_what_the_own_slot_left_half_written_is_cleared_away(tmp_path: Path) -> None:
+def test_a_slot_clears_only_its_own_unfinished_writes(tmp_path: Path) -> None:
     for slot, incarnation in ((1, 0), (1, 2), (11, 0)):
         staging_folder(tmp_path, slot, incarnation).mkdir()
 
     clear_stagings(tmp_path, 1)
 
-    assert names(tmp_path) == [staging_folder(tmp_path, 11, 0).name]
+    assert names_in(tmp_path) == [staging_folder(tmp_path, 11, 0).name]
 
 
 @pytest.mark.parametrize("keep", [0, 1, 2])

@@ -91,7 +91,7 @@ def test_an_archive_of_another_name_is_refused(tmp_path: Path) -> None:
     ("file", "size", "longer", "reason"),
     [("../up", 1, b"", "outside"), ("a", 101, b"", "more than 100 bytes"), ("a", 1, b"/", "another length")],
 )
-def test_what_does_not_fit_the_folder_is_not_unpacked(
+def test_an_archive_that_does_not_fit_the_folder_is_not_unpacked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file: str, size: int, longer: bytes, reason: str
 ) -> None:
     monkeypatch.setattr(archive, "LIMIT_BYTES", 100)
@@ -107,7 +107,7 @@ VALID = Archive.pack(NAME, 3, Path(__file__).parent, [Path(__file__).name]).cont
 
 @fuzz()
 @given(damaged(VALID))
-def test_fuzz_any_change_is_noticed(content: bytes) -> None:
+def test_fuzz_any_change_of_an_archive_is_detected(content: bytes) -> None:
     with suppress(DamagedArchive):
         assert Archive.of(NAME, content).content == VALID
 

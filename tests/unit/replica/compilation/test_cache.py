@@ -95,7 +95,7 @@ def test_a_rank_trains_without_a_folder_and_without_room_for_its_archive(tmp_pat
     assert "archive" not in homeless.compile({})
 
 
-def test_the_folders_of_the_user_hold(tmp_path: Path) -> None:
+def test_the_users_cache_folders_are_respected(tmp_path: Path) -> None:
     assert Rank(tmp_path, 0, **{TRITON: "/mine"}).environ[TRITON] == "/mine"
     ours = Rank(tmp_path, 1).environ
     assert Path(ours[TRITON]).parent == Path(ours[INDUCTOR])

@@ -53,7 +53,7 @@ CONNECTION_CLOSED = "[gloo/transport/tcp/pair.cc:534] Connection closed by peer 
     ],
     ids=lambda value: value if isinstance(value, str) else type(value).__name__,
 )
-def test_cause(error: BaseException, cause: str) -> None:
+def test_each_exception_maps_to_its_cause(error: BaseException, cause: str) -> None:
     assert of_exception(error) == cause
     assert cause in CAUSES
 

@@ -30,7 +30,7 @@ def killed(name: str) -> ProcessEnd:
         (255 << 8, exited(255)),
     ],
 )
-def test_wait_statuses(status: int, end: ProcessEnd) -> None:
+def test_a_wait_status_gives_the_signal_or_exit_code(status: int, end: ProcessEnd) -> None:
     assert end_from_status(status) == end
 
 
@@ -46,7 +46,7 @@ def test_wait_statuses(status: int, end: ProcessEnd) -> None:
         ("RuntimeError: Loss is not finite", None),
     ],
 )
-def test_reports_of_supervision(text: str, end: ProcessEnd | None) -> None:
+def test_a_supervision_report_gives_the_signal_or_exit_code(text: str, end: ProcessEnd | None) -> None:
     assert end_from_report(REPORT.format(text)) == end
 
 
@@ -54,5 +54,5 @@ def test_reports_of_supervision(text: str, end: ProcessEnd | None) -> None:
     ("report", "ranks"),
     [(REPORT, [1, 3]), ("crashed_ranks=[0]", [0]), ("crashed_ranks=[]", []), ("process exited cleanly", [])],
 )
-def test_ranks_that_a_report_speaks_of(report: str, ranks: list[int]) -> None:
+def test_a_supervision_report_gives_the_crashed_ranks(report: str, ranks: list[int]) -> None:
     assert crashed_ranks(report) == ranks

@@ -135,9 +135,7 @@ def test_a_lost_peer_is_the_cause_when_nothing_else_shows(incarnation: Incarnati
     assert (failure.cause, failure.rank, failure.doubt) == ("comm_error", 3, 2)
 
 
-def test_an_end_without_an_exit_status_is_one_all_the_same(
-    incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_exit_without_a_status_is_still_a_failure(incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "EXIT_STATUS_TIMEOUT_S", 0.1)
     failure = found(incarnation, Process(ended=True), Process())
     assert (failure.cause, failure.rank, failure.doubt) == ("proc_exit", 2, 1)
@@ -171,7 +169,7 @@ def test_the_record_is_that_of_the_rank_that_failed_or_of_any_that_was_reading(i
     assert [detector.data_record(rank) for rank in (2, 3, None)] == ["", "a.jsonl, record 17", "a.jsonl, record 17"]
 
 
-def test_what_an_earlier_run_has_left_is_forgotten(incarnation: Incarnation) -> None:
+def test_the_heartbeats_of_an_earlier_run_are_removed(incarnation: Incarnation) -> None:
     path = heartbeat_path(incarnation.run_dir, 1, 0, 3)
     Heartbeat(path).close()
     detector = FailureDetector(incarnation)
@@ -197,7 +195,7 @@ def test_an_exit_status_that_comes_late_is_waited_for(
         (signal.SIGSEGV, True, "SIGSEGV"),
     ],
 )
-def test_a_kill_for_want_of_memory_is_told_as_that(
+def test_an_out_of_memory_kill_is_reported_as_such(
     incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch, status: int, counted: bool, words: str
 ) -> None:
     monkeypatch.setattr(module.OomWatch, "poll", lambda watch: counted)

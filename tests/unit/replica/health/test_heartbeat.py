@@ -68,7 +68,7 @@ WAITS = "sys.stdin.read()"
         (Phase.IDLE, 9000.0, 0.2, None),
     ],
 )
-def test_how_long_a_living_rank_may_stand_still(
+def test_a_living_rank_hangs_after_the_timeout_of_its_phase(
     phase: Phase, stuck_s: float, silent_s: float, words: str | None
 ) -> None:
     sample = HeartbeatSample(phase=phase, step=7, progress_at=NOW - stuck_s, alive_at=NOW - silent_s)
@@ -88,7 +88,7 @@ def test_silence_is_a_hang_in_every_phase_and_a_start_gets_more_of_it(phase: Pha
     )
 
 
-def test_a_phase_without_timeout_is_that_in_which_a_rank_has_nothing_to_do() -> None:
+def test_only_the_idle_phase_has_no_timeout() -> None:
     assert [phase for phase in Phase if BUDGETS.of_phase(phase) is None] == [Phase.IDLE]
 
 
@@ -120,7 +120,7 @@ def test_a_config_gives_each_phase_its_budget() -> None:
     assert (budgets.of_silence(Phase.STEP), budgets.of_silence(Phase.FIRST_STEP)) == (16.0, 64.0)
 
 
-def test_a_wait_that_cannot_be_looked_into_may_take_as_long_as_all_that_is_done_in_it() -> None:
+def test_the_quorum_timeout_covers_torchfts_blocking_wait_and_heal() -> None:
     torchft = RunConfig(diloco=DilocoConfig(engine="torchft"))
 
     assert PhaseTimeouts.of(torchft).of_phase(Phase.QUORUM) == 3600.0 + 300.0 + 90.0
@@ -137,7 +137,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "segments" / "rank_0.beacon"
 
 
-def test_a_reader_sees_where_the_rank_is(path: Path) -> None:
+def test_a_reader_sees_the_phase_and_step_of_the_rank(path: Path) -> None:
     assert HeartbeatReader(path).read() is None
     before = time.monotonic()
     heartbeat = Heartbeat(path)
@@ -161,7 +161,7 @@ def test_a_reader_sees_where_the_rank_is(path: Path) -> None:
     assert before <= times[0] <= times[-1] <= time.monotonic()
 
 
-def test_a_phase_inside_another_ends_where_it_began(path: Path) -> None:
+def test_a_nested_phase_restores_the_outer_one(path: Path) -> None:
     heartbeat = Heartbeat(path)
     try:
         heartbeat.record_progress(Phase.STEP, 5)
@@ -236,7 +236,7 @@ def test_a_reader_never_meets_half_of_a_write(path: Path) -> None:
     assert times == sorted(times)
 
 
-def test_a_file_that_is_not_whole_yet_is_no_heartbeat(path: Path) -> None:
+def test_an_incomplete_file_is_no_heartbeat(path: Path) -> None:
     Heartbeat(path).close()
     whole = path.read_bytes()[:_SAMPLE_BYTES]
 
@@ -258,7 +258,7 @@ def test_the_record_that_a_killed_rank_was_reading_is_known(path: Path, record: 
     assert HeartbeatReader(path).data_record() == record
 
 
-def test_half_of_a_name_and_one_that_does_not_fit_are_no_record(path: Path) -> None:
+def test_a_torn_or_overlong_record_name_reads_as_no_record(path: Path) -> None:
     heartbeat = Heartbeat(path)
     try:
         heartbeat.set_data_record("a.jsonl, record 17")

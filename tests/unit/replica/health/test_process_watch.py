@@ -59,7 +59,7 @@ def watching(process: ProcessId) -> Iterator[ProcessWatch]:
 
 @needs_exit_info
 @pytest.mark.parametrize("code", [0, 3, 255])
-def test_the_exit_code_of_a_process_of_another_parent(code: int) -> None:
+def test_a_watch_gets_the_exit_code_of_another_parents_child(code: int) -> None:
     with stranger() as process, watching(process.id) as watch:
         assert (watch.ended, watch.status()) == (False, None)
 
@@ -75,7 +75,7 @@ def test_the_exit_code_of_a_process_of_another_parent(code: int) -> None:
 
 @needs_exit_info
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSEGV, signal.SIGTERM])
-def test_the_signal_that_ended_a_process_of_another_parent(number: signal.Signals) -> None:
+def test_a_watch_gets_the_signal_that_ended_another_parents_child(number: signal.Signals) -> None:
     with stranger() as process, watching(process.id) as watch:
         os.kill(process.pid, number)
 
@@ -96,7 +96,7 @@ def test_a_zombie_has_ended() -> None:
         assert not is_alive(process.id)
 
 
-def test_another_process_with_the_same_pid_is_not_the_one() -> None:
+def test_a_reused_pid_is_not_taken_for_the_process() -> None:
     with stranger() as process:
         pid, created = process.id
         earlier = (pid, created - 60.0)
@@ -111,7 +111,7 @@ def test_another_process_with_the_same_pid_is_not_the_one() -> None:
         wait_until(lambda: not is_alive(process.id))
 
 
-def test_a_process_that_is_gone_before_it_is_watched() -> None:
+def test_a_process_that_is_gone_before_it_is_watched_has_no_status() -> None:
     with stranger() as process:
         process.end(0)
         wait_until(lambda: not psutil.pid_exists(process.pid))

@@ -98,7 +98,7 @@ def replica(tmp_path: Path) -> Iterator[Replica]:
     made.close()
 
 
-def test_a_rank_that_holds_the_gil_says_where_it_does(replica: Replica) -> None:
+def test_a_rank_that_holds_the_gil_dumps_its_stack(replica: Replica) -> None:
     process = replica.add("holds_the_gil")
 
     (text,) = replica.write()
@@ -111,7 +111,7 @@ def test_a_rank_that_holds_the_gil_says_where_it_does(replica: Replica) -> None:
     assert process.poll() is None
 
 
-def test_all_ranks_are_written_down_not_only_the_one_that_hangs(replica: Replica) -> None:
+def test_the_stacks_of_all_ranks_are_dumped_not_only_of_the_hung_one(replica: Replica) -> None:
     for does in ("waits", "holds_the_gil", "waits"):
         replica.add(does)
 
@@ -121,7 +121,7 @@ def test_all_ranks_are_written_down_not_only_the_one_that_hangs(replica: Replica
     assert [" in waits\n" in text for text in texts] == [True, False, True]
 
 
-def test_a_stopped_rank_is_not_asked_and_its_state_is_told(replica: Replica) -> None:
+def test_a_stopped_rank_gets_no_signal_and_its_dump_has_its_state(replica: Replica) -> None:
     replica.add("waits")
     process = replica.add("waits")
     replica.stop(1)
@@ -197,7 +197,7 @@ def test_another_process_with_the_same_pid_is_not_asked(replica: Replica) -> Non
     assert rank.answer.read_text() == ""
 
 
-def test_files_can_be_read_by_others_as_logs_can_and_raw_answers_cannot(replica: Replica) -> None:
+def test_stack_files_are_readable_like_logs_and_raw_dumps_are_private(replica: Replica) -> None:
     replica.add("waits")
     mask = os.umask(0o022)
     try:

@@ -60,7 +60,7 @@ def test_a_read_from_a_hub_has_a_phase_of_its_own_and_blames_no_record(
     assert told(tmp_path) == []
 
 
-def test_a_record_that_is_skipped_is_told_once(
+def test_a_skipped_record_is_logged_once(
     tmp_path: Path, heartbeat: Heartbeat, events: EventWriter, clock: ManualClock
 ) -> None:
     monitor = RankMonitor(heartbeat, events, clock, frozenset({RECORD}))
@@ -69,7 +69,7 @@ def test_a_record_that_is_skipped_is_told_once(
     assert told(tmp_path) == [{"event": "note", "text": f"skipped {RECORD}: two incarnations died at it"}]
 
 
-def test_a_wait_is_told_once_it_lasts_and_again_when_there_is_news(
+def test_a_wait_is_logged_once_it_lasts_and_again_when_its_reason_changes(
     tmp_path: Path, events: EventWriter, clock: ManualClock
 ) -> None:
     waits = WaitLog(events, clock)
@@ -94,7 +94,7 @@ def test_a_wait_is_told_once_it_lasts_and_again_when_there_is_news(
     ]
 
 
-def test_a_wait_is_told_while_its_thread_is_busy(tmp_path: Path, events: EventWriter, clock: ManualClock) -> None:
+def test_a_wait_is_logged_while_its_thread_is_busy(tmp_path: Path, events: EventWriter, clock: ManualClock) -> None:
     waits = WaitLog(events, clock)
     with waits.waiting(HUB):
         clock.advance(5.0)

@@ -130,7 +130,7 @@ def exits(*processes: psutil.Process) -> Callable[[], bool]:
     return lambda: all(multiprocessing.connection.wait([descriptor], GONE_S) for descriptor in waiting)
 
 
-def test_it_has_what_a_child_of_its_proxy_would_have(start: Start, tmp_path: Path) -> None:
+def test_a_forked_rank_inherits_what_a_child_of_its_proxy_would(start: Start, tmp_path: Path) -> None:
     def limited() -> None:
         os.nice(3)
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGUSR1})
@@ -159,14 +159,14 @@ def test_it_has_what_a_child_of_its_proxy_would_have(start: Start, tmp_path: Pat
         ("import ctypes; ctypes.string_at(0)", -signal.SIGSEGV, ""),
     ],
 )
-def test_its_proxy_ends_as_it_ends(start: Start, rank: str, code: int, words: str) -> None:
+def test_a_proxy_exits_with_the_status_of_its_rank(start: Start, rank: str, code: int, words: str) -> None:
     process = start(rank)
     _, errors = process.communicate(timeout=GONE_S)
     assert process.returncode == code, errors
     assert words in errors
 
 
-def test_it_gets_the_signals_of_its_proxy(start: Start) -> None:
+def test_a_rank_gets_the_signals_of_its_proxy(start: Start) -> None:
     def hold_back() -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
 
@@ -200,7 +200,7 @@ def test_whichever_process_is_killed_none_is_left(start: Start, killed: str) -> 
     assert ended()
 
 
-def test_it_does_not_outlive_its_replica_actor_for_long(start: Start) -> None:
+def test_a_rank_does_not_outlive_its_replica_actor_for_long(start: Start) -> None:
     impatient = "from elastic_train.replica import rank_proxy; rank_proxy.OWNERLESS_S = 0.0; "
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as owner:
         process = start(WAIT, impatient, env={OWNER_VARIABLE: str(owner.pid)})
@@ -210,7 +210,7 @@ def test_it_does_not_outlive_its_replica_actor_for_long(start: Start) -> None:
     assert ended()
 
 
-def test_it_outlives_the_server_and_the_next_one_comes_of_another(start: Start) -> None:
+def test_a_rank_outlives_the_server_and_a_new_server_forks_the_next(start: Start) -> None:
     process = start(WAIT)
     rank = begun(process)
     server = rank.parent().parent()
@@ -298,7 +298,9 @@ def test_the_server_sees_that_it_has_a_driver_open(tmp_path: Path) -> None:
     assert sorted(driver_files(tmp_path)) == ["/dev/dri/renderD128", "/dev/nvidiactl"]
 
 
-def test_its_exit_status_is_known_where_the_kernel_does_not_tell(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_ranks_exit_status_is_known_where_the_kernel_does_not_keep_it(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(process_watch, "_GET_INFO", 0)
     process = start(WAIT)
     rank = begun(process)

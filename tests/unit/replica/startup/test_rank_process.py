@@ -15,6 +15,6 @@ print(drain_request.current_request().warned)
 """
 
 
-def test_a_rank_hears_a_signal_that_its_parent_holds_back() -> None:
+def test_a_rank_receives_a_signal_that_its_parent_blocks() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout.split() == ["True"], done.stderr

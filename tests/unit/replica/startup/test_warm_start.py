@@ -55,7 +55,7 @@ def test_a_stand_in_ends_as_its_process_does(owner, way, codes):
     assert owner(way, "ends", "fails").stdout.readline().strip() == codes
 
 
-def test_all_end_with_a_killed_owner(owner, tmp_path):
+def test_a_killed_owner_ends_all_warm_started_processes(owner, tmp_path):
     process = owner("server", "waits")
     wait_until((tmp_path / "pid").is_symlink, within_s=END_S)
     below = psutil.Process(process.pid).children(recursive=True)

@@ -12,7 +12,7 @@ from tests.support.disks import disk_or_skip
 from tests.support.waiting import wait_until
 
 
-def test_torchtitan_starts_during_a_stall_and_its_traces_go_to_the_same_place(tmp_path: Path) -> None:
+def test_torchtitan_starts_during_a_stall_and_its_traces_keep_their_path(tmp_path: Path) -> None:
     with disk_or_skip(tmp_path) as disk, mock.patch.dict(os.environ):
         config = mock.Mock(dump_folder=str(disk.path), comm=CommConfig(save_traces_folder="traces"))
         with (

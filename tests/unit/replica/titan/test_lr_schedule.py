@@ -53,7 +53,7 @@ SETTINGS = st.fixed_dictionaries(
 
 
 @given(settings=SETTINGS, before=st.integers(0, STEPS), step=st.integers(0, STEPS - 1))
-def test_is_where_that_many_steps_lead(settings: dict[str, Any], before: int, step: int) -> None:
+def test_setting_the_lr_step_equals_taking_that_many_steps(settings: dict[str, Any], before: int, step: int) -> None:
     optimizers, schedulers = make(**settings)
     advance(optimizers, schedulers, before)
     fresh_optimizers, fresh = make(**settings)
@@ -68,7 +68,7 @@ def test_is_where_that_many_steps_lead(settings: dict[str, Any], before: int, st
     assert rates(optimizers) == rates(fresh_optimizers)
 
 
-def test_warmup_and_decay_by_hand() -> None:
+def test_warmup_and_decay_match_rates_computed_by_hand() -> None:
     optimizers, schedulers = make(warmup_steps=10, decay_ratio=0.5, min_lr_factor=0.2)
 
     def at(step: int) -> float:

@@ -199,7 +199,7 @@ def test_no_two_rows_are_equal(whole: dict[str, torch.Tensor]) -> None:
     assert len(torch.unique(rows, dim=0)) == len(rows)
 
 
-def test_weights_that_come_from_elsewhere_cannot_be_trained_on_before() -> None:
+def test_weights_are_nan_until_they_are_loaded() -> None:
     with drawn(2, 1, new_weights=False) as parameters:
         assert all(value.to_local().isnan().all() for value in parameters.values())
 
@@ -219,7 +219,7 @@ def test_weights_are_distributed_as_torchtitans_own() -> None:
         assert value.abs().max().item() == pytest.approx(expected.abs().max().item(), rel=0.3), name
 
 
-def test_a_part_is_cut_out_of_the_whole() -> None:
+def test_a_drawn_part_equals_that_slice_of_the_full_matrix() -> None:
     """Places before, on and behind the borders of the tiles that are drawn together."""
     whole = normal_part(STANDARD, (1, 2), (0, 0), (300, 2100))
 
@@ -237,7 +237,7 @@ def test_tiles_and_keys_have_numbers_of_their_own() -> None:
     assert len({tile.tobytes() for tile in tiles}) == len(tiles)
 
 
-def test_what_lies_outside_is_drawn_again() -> None:
+def test_a_truncated_normal_redraws_values_outside_its_range() -> None:
     part = normal_part(Normal(mean=1.0, std=2.0, low=-1.0, high=3.0), (1,), (0, 0), (128, 1024))
 
     assert -1.0 <= part.min() < -0.99

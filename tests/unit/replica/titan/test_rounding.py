@@ -30,7 +30,7 @@ def test_a_value_becomes_one_of_its_neighbours_and_is_right_on_average(value):
     assert rounded.double().mean().item() == pytest.approx(value, rel=2**-7 / 50, abs=0)
 
 
-def test_what_bfloat16_holds_stays_as_it_is():
+def test_a_bfloat16_value_is_not_changed_by_rounding():
     held = torch.arange(-(2**15), 2**15).to(torch.int16).view(torch.bfloat16)
     nan_of_an_accelerator = torch.full((100,), 0x7FFFFFFF, dtype=torch.int32).view(torch.float32)
 

@@ -66,7 +66,7 @@ def built() -> Iterator[Built]:
         dist.destroy_process_group()
 
 
-def test_it_is_the_8b_model(built: Built) -> None:
+def test_the_config_builds_the_8b_model(built: Built) -> None:
     assert sum(map(math.prod, built.shapes.values())) == PARAMETERS
     assert len({name.split(".")[1] for name in built.shapes if name.startswith("layers.")}) == 32
     assert built.shapes["tok_embeddings.weight"] == (128256, 4096)
@@ -83,14 +83,14 @@ def test_every_parameter_is_sharded_by_rows_over_eight_ranks(built: Built) -> No
     assert shards == {name: (rows // RANKS, *columns) for name, (rows, *columns) in built.shapes.items()}
 
 
-def test_a_plan_of_it_has_the_numbers_that_a_rank_holds(built: Built) -> None:
+def test_the_memory_plan_counts_the_parameters_that_a_rank_holds(built: Built) -> None:
     config = load_config(CONFIG, {}, {}).config
     held = [parameter.to_local() for parameter in built.parameters().values() if isinstance(parameter, DTensor)]
 
     assert share_of(config).numel == sum(parameter.numel() for parameter in held)
 
 
-def test_nothing_is_allocated(built: Built) -> None:
+def test_building_the_8b_model_allocates_nothing(built: Built) -> None:
     tensors = [*built.model.parameters(), *built.model.buffers()]
 
     assert {tensor.device.type for tensor in tensors} == {"meta"}
@@ -104,7 +104,7 @@ def test_every_layer_recomputes_its_activations(built: Built) -> None:
     assert len(recomputing) == 32
 
 
-def test_its_fragments_hold_the_whole_model(built: Built) -> None:
+def test_the_fragments_cover_the_8b_model(built: Built) -> None:
     sizes = [sum(parameter.numel() for parameter in group.parameters()) for group in split([built.model], 4)]
 
     assert sum(sizes) == PARAMETERS

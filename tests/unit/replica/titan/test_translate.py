@@ -58,7 +58,7 @@ def assert_same(theirs: Any, ours: Any, without: tuple[str, ...] = ()) -> None:
             assert getattr(theirs, field.name) == getattr(ours, field.name), field.name
 
 
-def test_optimizer() -> None:
+def test_optimizer_keys_reach_torchtitan() -> None:
     ours = OptimizerConfig(
         name="Adam", lr=1e-3, beta1=0.8, beta2=0.99, eps=1e-6, weight_decay=0.3, implementation="foreach"
     )
@@ -73,13 +73,13 @@ def test_optimizer() -> None:
     assert group["param_names"] == ["weight", "bias"]
 
 
-def test_learning_rate_schedule() -> None:
+def test_lr_scheduler_keys_reach_torchtitan() -> None:
     ours = LRSchedulerConfig(warmup_steps=7, total_steps=80, decay_ratio=0.4, decay_type="cosine", min_lr_factor=0.1)
 
     assert_same(titan(lr_scheduler=ours).lr_scheduler, ours)
 
 
-def test_training(on_gpu: None) -> None:
+def test_training_keys_reach_torchtitan(on_gpu: None) -> None:
     ours = TrainingConfig(
         local_batch_size=3,
         global_batch_size=12,
@@ -100,7 +100,7 @@ def test_training(on_gpu: None) -> None:
     assert_same(titan(training=ours).training, ours, without=of_data)
 
 
-def test_parallelism(on_gpu: None) -> None:
+def test_parallelism_keys_reach_torchtitan(on_gpu: None) -> None:
     ours = ParallelismConfig(
         data_parallel_replicate_degree=2,
         data_parallel_shard_degree=4,
@@ -136,7 +136,7 @@ def test_keys_that_torchtitan_no_longer_has_are_refused_or_without_effect() -> N
 
 
 @pytest.mark.parametrize(("ours", "theirs"), [("headtail", "headtail"), ("ptrr", "ptrr"), ("", None)])
-def test_context_parallel_load_balancer(ours: Any, theirs: str | None) -> None:
+def test_the_context_parallel_load_balancer_reaches_torchtitan(ours: Any, theirs: str | None) -> None:
     config = ParallelismConfig(context_parallel_load_balancer=ours)
 
     assert titan(parallelism=config).parallelism.context_parallel_load_balancer == theirs
@@ -156,7 +156,7 @@ def test_each_replica_profiles_into_a_folder_of_its_own(on_gpu: None) -> None:
     assert (made.save_traces_folder, made.save_memory_snapshot_folder) == ("traces/replica_2", "memory/replica_2")
 
 
-def test_metrics_of_a_replica() -> None:
+def test_metrics_keys_reach_torchtitan_with_the_replicas_slot() -> None:
     ours = MetricsConfig(log_freq=3, enable_tensorboard=True, save_tb_folder="board", save_for_all_ranks=True)
     made = titan(slot=2, metrics=ours)
 
@@ -196,14 +196,14 @@ def test_torchtitan_writes_no_checkpoints_of_its_own() -> None:
 COMPILED = CompileConfig(enable=True, components=("model",))
 
 
-def test_no_activation_checkpoint() -> None:
+def test_activation_checkpointing_can_be_turned_off() -> None:
     assert titan(activation_checkpoint=ActivationCheckpointConfig(mode="none")).activation_checkpoint is None
 
 
 @pytest.mark.parametrize(
     ("mode", "kind"), [("full", FullAC), ("selective", SelectiveAC), ("memory_budget", MemoryBudgetAC)]
 )
-def test_activation_checkpoint(mode: Any, kind: Any) -> None:
+def test_each_activation_checkpoint_mode_selects_its_config(mode: Any, kind: Any) -> None:
     ours = ActivationCheckpointConfig(mode=mode, preserve_rng_state=False, determinism_check="none", debug=True)
     made = titan(activation_checkpoint=ours, compile=COMPILED).activation_checkpoint
 
@@ -211,7 +211,7 @@ def test_activation_checkpoint(mode: Any, kind: Any) -> None:
     assert (made.preserve_rng_state, made.determinism_check, made.debug) == (False, "none", True)
 
 
-def test_details_of_activation_checkpoint() -> None:
+def test_activation_checkpoint_options_reach_torchtitan() -> None:
     def made(**keys: Any) -> Any:
         ours = ActivationCheckpointConfig(**keys)
         return titan(activation_checkpoint=ours, compile=COMPILED).activation_checkpoint
@@ -222,7 +222,7 @@ def test_details_of_activation_checkpoint() -> None:
     assert (budget.memory_budget, budget.visualize_memory_budget_pareto) == (0.25, True)
 
 
-def test_compilation() -> None:
+def test_compile_keys_reach_torchtitan() -> None:
     made = titan(
         compile=CompileConfig(enable=True, components=("model",), backend="eager"),
         parallelism=ParallelismConfig(enable_async_tensor_parallel=True),
@@ -232,7 +232,7 @@ def test_compilation() -> None:
     assert made.enable_async_tensor_parallel
 
 
-def test_timeouts_inside_a_replica() -> None:
+def test_comm_timeouts_reach_torchtitan() -> None:
     ours = CommConfig(init_timeout_seconds=33, train_timeout_seconds=22, save_traces_folder="flights")
     made = titan(slot=2, comm=ours).comm
 
@@ -250,7 +250,7 @@ def test_ranks_outwait_one_that_compiles(monkeypatch: pytest.MonkeyPatch, device
     assert titan(compile=compiler, comm=CommConfig(init_timeout_seconds=2000)).comm.init_timeout_seconds == 2000
 
 
-def test_debugging() -> None:
+def test_debug_keys_reach_torchtitan() -> None:
     ours = DebugConfig(seed=7, deterministic=True, min_step_s=1.0)
     made = titan(debug=ours, job=JobConfig(print_config=True, save_config_file="titan.json")).debug
 
@@ -273,7 +273,7 @@ ORDER = ["0F0,0F1,0B0,0B1,", ",1F0,1B0,1F1,1B1"]
         (ORDER[::-1], "stage 1 belongs on rank 1"),
     ],
 )
-def test_a_pipelines_schedule_from_a_file(tmp_path: Path, rows: list[str], said: str | None) -> None:
+def test_a_pipeline_schedule_from_a_file_is_checked(tmp_path: Path, rows: list[str], said: str | None) -> None:
     file = tmp_path / "schedule.csv"
     file.write_text("\n".join(rows))
     ours = ParallelismConfig(pipeline_parallel_degree=2, pipeline_parallel_schedule_csv=str(file))
@@ -339,7 +339,7 @@ def test_on_a_cpu_what_cannot_be_replaced_is_refused() -> None:
         titan(parallelism=ParallelismConfig(context_parallel_degree=2))
 
 
-def test_on_a_gpu_it_is_as_the_config_says(on_gpu: None) -> None:
+def test_on_a_gpu_no_setting_is_replaced(on_gpu: None) -> None:
     made = titan(training=TrainingConfig(mixed_precision_param="bfloat16"), comm=CommConfig(trace_buf_size=20_000))
 
     assert made.training.mixed_precision_param == "bfloat16"
@@ -359,7 +359,7 @@ def test_the_loss_takes_a_sequence_of_any_length(on_gpu: None, seq_len: int, chu
     assert (made.num_chunks if isinstance(made, ChunkedLossWrapper.Config) else 1) == chunks
 
 
-def test_a_pipelines_loss_is_whole(on_gpu: None) -> None:
+def test_a_pipelines_loss_is_not_chunked(on_gpu: None) -> None:
     made = titan(parallelism=ParallelismConfig(pipeline_parallel_degree=2))
 
     assert isinstance(made.loss, CrossEntropyLoss.Config)

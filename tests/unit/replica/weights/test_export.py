@@ -187,7 +187,7 @@ def test_tied_weights_are_one_after_loading_and_training(name: str, tmp_path: Pa
 
 
 @pytest.mark.parametrize("name", ["qwen3_moe", "deepseek_v2", "gpt_oss"])
-def test_a_balance_that_has_no_place_is_told(name: str, tmp_path: Path) -> None:
+def test_an_export_that_drops_the_expert_balance_says_so(name: str, tmp_path: Path) -> None:
     write(tmp_path, build(MODELS[name], seed=0, has_balance=True).state_dict(), keys=MODELS[name])
     note, _ = write_weights(tmp_path, tmp_path / "out")
     assert note.startswith(f"note: transformers' {name} has no place for the bias that balances the experts")
@@ -201,7 +201,7 @@ def test_the_balance_is_never_rounded(tmp_path: Path) -> None:
     assert torch.equal(stored, model.get_buffer(f"layers.1.moe.{BALANCE}"))
 
 
-def test_its_tokenizer_begins_texts_as_the_documents_began(tmp_path: Path) -> None:
+def test_the_exported_tokenizer_begins_texts_as_training_did(tmp_path: Path) -> None:
     write(tmp_path, build(seed=0).state_dict())
     # This class would drop the begin token.
     settings = tmp_path / "tokenizer" / "tokenizer_config.json"
@@ -232,7 +232,7 @@ def test_large_models_are_split_into_files(tmp_path: Path, monkeypatch: pytest.M
     assert torch.equal(theirs.model.norm.weight, model.norm.weight.bfloat16())
 
 
-def test_only_whole_folders_appear(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_export_leaves_no_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(tmp_path, build(seed=0).state_dict())
     before = sorted(tmp_path.iterdir())
 
@@ -253,20 +253,20 @@ def test_a_config_that_was_damaged_is_named(tmp_path: Path) -> None:
             exporting.find_model(tmp_path)
 
 
-def test_a_folder_without_a_model_does_not_write_on(tmp_path: Path) -> None:
+def test_generate_refuses_a_folder_without_a_model(tmp_path: Path) -> None:
     for text in ("{", "{}"):
         (tmp_path / "config.json").write_text(text)
         with pytest.raises(EnvironmentProblem, match="transformers cannot read the model"):
             generate(tmp_path, "", max_new_tokens=1, temperature=0.0, top_k=0, seed=0)
 
 
-def test_nothing_is_overwritten(tmp_path: Path) -> None:
+def test_an_export_overwrites_nothing(tmp_path: Path) -> None:
     (tmp_path / "kept").write_text("")
     with pytest.raises(EnvironmentProblem, match="is not empty"):
         export(tmp_path / "run", tmp_path)
 
 
-def test_which_snapshot(tmp_path: Path) -> None:
+def test_an_export_takes_the_named_step_or_the_newest_valid_checkpoint(tmp_path: Path) -> None:
     early, late = (build(seed=seed) for seed in (0, 1))
     write(tmp_path, early.state_dict(), step=20)
     damaged = write(tmp_path, late.state_dict(), step=40)
@@ -280,7 +280,7 @@ def test_which_snapshot(tmp_path: Path) -> None:
         exporting.find_model(tmp_path, 40)
 
 
-def test_weights_of_another_model_are_no_beginning(tmp_path: Path) -> None:
+def test_loading_refuses_the_weights_of_another_model(tmp_path: Path) -> None:
     snapshot = write(tmp_path, build(seed=0).state_dict())
     with pytest.raises(ConfigError, match=r"cannot be loaded .* must name weights of the model in"):
         load_weights([spec_of({"flavor": "tiny"}).model.build()], snapshot, None)
@@ -289,7 +289,7 @@ def test_weights_of_another_model_are_no_beginning(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "flavor"), [("llama3", "1B"), ("llama3", "8B"), ("qwen3", "0.6B"), ("gpt_oss", "20b")]
 )
-def test_config_and_weights_of_the_large_ones_fit_each_other(name: str, flavor: str) -> None:
+def test_config_and_weights_of_the_large_flavors_fit_each_other(name: str, flavor: str) -> None:
     """Built without memory."""
     keys = {"name": name, "flavor": flavor}
     with torch.device("meta"):

@@ -61,7 +61,7 @@ def test_the_answer_ends_with_its_turn(
 @pytest.mark.parametrize(
     ("template", "complaint"), [(None, "tokenizer has none"), ("{{ raise_exception('no system') }}", "no system")]
 )
-def test_without_a_template_that_works(tmp_path: Path, template: str | None, complaint: str) -> None:
+def test_chat_is_refused_without_a_working_template(tmp_path: Path, template: str | None, complaint: str) -> None:
     save_model(tmp_path, template)
 
     with pytest.raises(EnvironmentProblem, match=complaint):

@@ -67,7 +67,7 @@ def config(path: Path | None, *, in_hf: bool = True, assets: str = "") -> RunCon
     )
 
 
-def test_a_whole_folder_is_found_by_every_process(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_path_of_valid_weights_is_made_absolute(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (folder.parent / "latest").symlink_to(folder.name)
     monkeypatch.chdir(folder.parent)
 
@@ -81,7 +81,7 @@ def test_without_a_path_the_weights_lie_beside_the_tokenizer(folder: Path) -> No
     assert find_initial_weights(config(None, assets=str(folder)))[0].checkpoint.initial_load_path == str(folder)
 
 
-def test_tokens_that_mean_something_else_are_told(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_weights_of_another_tokenizer_get_a_note(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     other = tmp_path_factory.mktemp("other")
     (folder / "tokenizer.json").write_text("{}")
     (other / "tokenizer.json").write_text('{"version": "2"}')
@@ -91,7 +91,7 @@ def test_tokens_that_mean_something_else_are_told(folder: Path, tmp_path_factory
     assert f'set model.hf_assets_path = "{folder}", unless that is intended' in note
 
 
-def test_most_runs_begin_from_nothing() -> None:
+def test_a_config_without_initial_weights_is_unchanged() -> None:
     nothing = config(None, in_hf=False)
     assert find_initial_weights(nothing) == (nothing, [])
 
@@ -104,12 +104,12 @@ def test_most_runs_begin_from_nothing() -> None:
         ({"rms_norm_eps": 1e-6}, "rms_norm_eps is 1e-06 there and 1e-05 here"),
     ],
 )
-def test_slight_differences_are_told(folder: Path, changes: dict[str, Any], text: str) -> None:
+def test_slight_differences_of_the_model_get_a_note(folder: Path, changes: dict[str, Any], text: str) -> None:
     write_config(folder, **changes)
     assert check_folder(folder, TINY) == [text]
 
 
-def test_positions_as_newer_files_tell_them_are_the_same(folder: Path) -> None:
+def test_rope_settings_in_the_newer_format_are_no_difference(folder: Path) -> None:
     told = config_of(TINY)
     scaling = {**told.pop("rope_scaling"), "rope_theta": told.pop("rope_theta")}
     (folder / "config.json").write_text(json.dumps({**told, "rope_parameters": scaling}))
@@ -141,7 +141,7 @@ def test_another_model_shows_without_a_config_too(folder: Path) -> None:
         check_folder(folder, TINY)
 
 
-def test_a_download_that_is_not_whole_is_refused(folder: Path) -> None:
+def test_an_incomplete_download_is_refused(folder: Path) -> None:
     file = folder / "model-2.safetensors"
     whole = file.read_bytes()
     file.write_bytes(whole[:-1])
@@ -164,7 +164,7 @@ def test_quantized_weights_are_refused(folder: Path) -> None:
         check_folder(folder, TINY)
 
 
-def test_what_is_no_snapshot_is_refused(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_a_folder_that_is_no_checkpoint_is_refused(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     empty = tmp_path_factory.mktemp("empty")
     for path, text in {
         folder: "set checkpoint.initial_load_in_hf = true",
