@@ -91,15 +91,15 @@ NAMES = st.lists(st.text("a:- \\040\t\r\udcff", min_size=1, max_size=6), max_siz
 
 
 @settings(derandomize=True, max_examples=60, deadline=None)
-@given(top=NAMES, below=NAMES, place=NAMES)
-def test_groups_are_found_whatever_their_names(tmp_path_factory, top, below, place):
+@given(top=NAMES, below=NAMES, mount_point=NAMES)
+def test_groups_are_found_whatever_their_names(tmp_path_factory, top, below, mount_point):
     def escaped(names):
-        return re.sub(r"[ \t\\]", lambda found: f"\\{ord(found[0]):03o}", "/" + "/".join(names))
+        return re.sub(r"[ \t\\]", lambda match: f"\\{ord(match[0]):03o}", "/" + "/".join(names))
 
-    mount = f"{escaped(top)} {escaped(place)} rw - cgroup2 none rw"
+    mount = f"{escaped(top)} {escaped(mount_point)} rw - cgroup2 none rw"
     root = machine(tmp_path_factory.mktemp("machine"), "0::/" + "/".join(top + below), mount, {})
 
-    expected = [(root.joinpath(*place, *below[:depth]), 2) for depth in range(len(below), -1, -1)]
+    expected = [(root.joinpath(*mount_point, *below[:depth]), 2) for depth in range(len(below), -1, -1)]
     assert list(cgroups("memory", root)) == expected
 
 

@@ -86,9 +86,9 @@ def test_no_number_is_guessed_on_another_architecture(monkeypatch):
 def test_a_refused_call_is_named(call, code, lacking):
     program = "from elastic_train.system_calls import refused_call; print(refused_call())"
 
-    said = filtered(call, code, program, lacking=lacking).stdout
+    output = filtered(call, code, program, lacking=lacking).stdout
 
-    assert said.startswith(f"the system call {call} fails on this machine ({os.strerror(code)}; Linux")
+    assert output.startswith(f"the system call {call} fails on this machine ({os.strerror(code)}; Linux")
 
 
 @pytest.mark.parametrize(("call", "level"), [("pidfd_open", "error"), ("memfd_create", "warning")])

@@ -20,7 +20,7 @@ from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish, sta
 
 
 def left_by_a_run(
-    run_dir: Path, *, step: int, outer_step: int, whole: bool = True, origin: dict[str, Any] | None = None
+    run_dir: Path, *, step: int, outer_step: int, full: bool = True, origin: dict[str, Any] | None = None
 ) -> Path:
     staging = staging_folder(run_dir / "ckpt", 0, 0)
     staging.mkdir(parents=True)
@@ -30,7 +30,7 @@ def left_by_a_run(
         step=step,
         outer_step=outer_step,
         state_hash="00ff",
-        full=whole,
+        full=full,
         origin={key: value for key, value in identity.items() if key not in (origin or {}) or value is not None},
     )
     return finish(staging, info, keep=0).path
@@ -48,11 +48,11 @@ def test_a_run_resumes_from_the_newest_valid_checkpoint(tmp_path: Path) -> None:
     sound = left_by_a_run(tmp_path, step=40, outer_step=2)
     (left_by_a_run(tmp_path, step=60, outer_step=3) / "__0_0.distcp").write_text("tensor")
 
-    snapshot, passed = find_checkpoint(config(), tmp_path)
+    checkpoint, skip_reasons = find_checkpoint(config(), tmp_path)
 
-    assert (snapshot.path, snapshot.info.outer_step) == (sound, 2)
-    assert len(passed) == 1
-    assert "step-60/__0_0.distcp has 6 bytes, not 7" in passed[0]
+    assert (checkpoint.path, checkpoint.info.outer_step) == (sound, 2)
+    assert len(skip_reasons) == 1
+    assert "step-60/__0_0.distcp has 6 bytes, not 7" in skip_reasons[0]
 
 
 def test_a_resume_without_a_checkpoint_says_what_to_do(tmp_path: Path) -> None:
@@ -63,7 +63,7 @@ def test_a_resume_without_a_checkpoint_says_what_to_do(tmp_path: Path) -> None:
 
 
 def test_a_checkpoint_of_weights_alone_is_refused_or_skipped_with_advice(tmp_path: Path) -> None:
-    weights = left_by_a_run(tmp_path, step=40, outer_step=2, whole=False)
+    weights = left_by_a_run(tmp_path, step=40, outer_step=2, full=False)
     way_on = f"run its CONFIG with --checkpoint.initial_load_path {weights}"
 
     for named in (tmp_path, weights):
@@ -71,9 +71,9 @@ def test_a_checkpoint_of_weights_alone_is_refused_or_skipped_with_advice(tmp_pat
             find_checkpoint(config(), named)
         assert len(str(refusal.value).replace(str(tmp_path), "")) < 200
 
-    whole = left_by_a_run(tmp_path, step=20, outer_step=1)
-    found, (note,) = find_checkpoint(config(), tmp_path)
-    assert found.path == whole
+    full = left_by_a_run(tmp_path, step=20, outer_step=1)
+    checkpoint, (note,) = find_checkpoint(config(), tmp_path)
+    assert checkpoint.path == full
     assert note.endswith(f"{way_on}; this run goes back to step 20")
 
 
@@ -105,9 +105,9 @@ def test_a_checkpoint_after_a_short_last_interval_is_accepted(tmp_path: Path, is
     left_by_a_run(tmp_path, step=90, outer_step=3, origin=origin)
     last = left_by_a_run(tmp_path, step=100, outer_step=4, origin=origin)
 
-    found, passed = find_checkpoint(config(steps=200, sync_every=30), tmp_path)
+    checkpoint, skip_reasons = find_checkpoint(config(steps=200, sync_every=30), tmp_path)
 
-    assert (found.path, passed) == (last, [])
+    assert (checkpoint.path, skip_reasons) == (last, [])
     with pytest.raises(ConfigError, match="was 30 and is 25"):
         find_checkpoint(config(steps=200, sync_every=25), tmp_path)
 

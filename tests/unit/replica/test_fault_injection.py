@@ -99,7 +99,7 @@ def test_a_fault_on_the_trainer_acts_once_after_its_announcement(kind: str) -> N
 
 
 @pytest.mark.parametrize(
-    ("kind", "said"),
+    ("kind", "message"),
     [
         ("comms", "a communication fault before there was anything to communicate over"),
         ("nan", "a NaN before there was anything to poison"),
@@ -108,10 +108,10 @@ def test_a_fault_on_the_trainer_acts_once_after_its_announcement(kind: str) -> N
         ("slow", "a slow rank before there was anything to slow down"),
     ],
 )
-def test_a_fault_that_comes_before_what_it_acts_on_is_an_error(kind: str, said: str) -> None:
+def test_a_fault_that_comes_before_what_it_acts_on_is_an_error(kind: str, message: str) -> None:
     passages = Passages(f"1.2@5:{kind}")
 
-    with pytest.raises(InjectedError, match=f"^{said}$"):
+    with pytest.raises(InjectedError, match=f"^{message}$"):
         passages.plan.fire_due("step", 5)
 
     assert passages.announced == [f"1.2@5:{kind}"]
@@ -156,8 +156,8 @@ def test_the_installed_plan_is_the_one_of_this_rank(monkeypatch: pytest.MonkeyPa
 )
 def test_faults_that_end_their_process_are_announced_first(kind: str, code: int) -> None:
     with running(PROGRAM, f"0.0@5:{kind}", 0) as process:
-        said, _ = process.communicate(timeout=60)
-        assert (said, process.returncode) == (f"0.0@5:{kind}\n", code)
+        output, _ = process.communicate(timeout=60)
+        assert (output, process.returncode) == (f"0.0@5:{kind}\n", code)
 
 
 def test_a_stopped_process_stands_still_after_its_announcement() -> None:
@@ -188,12 +188,12 @@ def test_a_hanging_process_lives_and_runs_no_thread(tmp_path: Path) -> None:
 
 def test_the_lighthouse_is_announced_and_left_to_the_controller() -> None:
     with running(PROGRAM, "0.0@5:lighthouse", 0) as process:
-        said, _ = process.communicate(timeout=60)
-        assert (said, process.returncode) == ("0.0@5:lighthouse\nwent on\n", 0)
+        output, _ = process.communicate(timeout=60)
+        assert (output, process.returncode) == ("0.0@5:lighthouse\nwent on\n", 0)
 
 
 def test_a_replica_actor_fault_kills_the_supervisor() -> None:
     with running("input()") as supervisor, running(PROGRAM, "0.0@5:replica_actor", supervisor.pid) as process:
-        said, _ = process.communicate(timeout=60)
-        assert (said, process.returncode) == ("0.0@5:replica_actor\nwent on\n", 0)
+        output, _ = process.communicate(timeout=60)
+        assert (output, process.returncode) == ("0.0@5:replica_actor\nwent on\n", 0)
         assert supervisor.wait(60) == -signal.SIGKILL

@@ -24,7 +24,7 @@ def test_the_meter_periodically_returns_the_fields_that_readers_expect(tmp_path:
     clock = ManualClock(0.0)
     meter = ResourceMeter(tmp_path, clock, lambda: (30, 80))
     figures = meter.take()
-    assert set(figures) == {each.name for each in fields(ResourceUse)}
+    assert set(figures) == {field.name for field in fields(ResourceUse)}
     assert all(FIELD_CHECKS[name](value) for name, value in figures.items())
     assert (figures["accelerator_memory_used_bytes"], figures["accelerator_memory_limit_bytes"]) == (50, 80)
     assert figures["disk_size_bytes"] == shutil.disk_usage(tmp_path).total

@@ -39,11 +39,11 @@ def test_one_small_object_is_seen_in_a_real_process_beside_a_hundred_times_more_
                 worker.stdout.readline()
                 rows.append(take_sample(psutil.Process(worker.pid), Path(name)) | {"count": count})
 
-    found = growth({("controller", worker.pid): rows[5:]}, LOADS["syncs"])["controller"]
+    slopes = growth({("controller", worker.pid): rows[5:]}, LOADS["syncs"])["controller"]
 
     # malloc hands out a free chunk whole if the rest is too small to use: 80 bytes instead of 64.
-    assert size - 3 <= found["allocated"].mean <= 1.25 * size + 3
-    assert found["threads"] == (0, 0)
+    assert size - 3 <= slopes["allocated"].mean <= 1.25 * size + 3
+    assert slopes["threads"] == (0, 0)
 
 
 @pytest.mark.parametrize("leak", [0, 5])
@@ -62,9 +62,9 @@ def test_a_slope_is_of_the_worst_process_and_for_each_repetition_that_concerns_i
     leaking = [{"count": count, "allocated": 100 * count} for count in range(10)]
     flat = [{"count": count, "allocated": 7} for count in range(10)]
 
-    found = growth({("controller", 1): leaking, ("rank", 2): leaking, ("rank", 3): flat}, LOADS["syncs"])
+    slopes = growth({("controller", 1): leaking, ("rank", 2): leaking, ("rank", 3): flat}, LOADS["syncs"])
 
-    assert (found["controller"]["allocated"], found["rank"]["allocated"]) == ((100, 0), (800, 0))
+    assert (slopes["controller"]["allocated"], slopes["rank"]["allocated"]) == ((100, 0), (800, 0))
 
 
 def test_hastened_time_counts_by_the_slowest_steady_loop() -> None:
@@ -75,7 +75,7 @@ def test_hastened_time_counts_by_the_slowest_steady_loop() -> None:
 
 def test_the_controller_counts_the_seconds_of_its_hosts() -> None:
     slept = {"HostMonitor._silent": 20, "WorkerLink._beat": 30, "HostChanges.keep": 2}
-    rows = [{"allocated": 60 * n, "slept": {loop: n * each for loop, each in slept.items()}} for n in range(10)]
+    rows = [{"allocated": 60 * n, "slept": {loop: n * period_s for loop, period_s in slept.items()}} for n in range(10)]
 
     assert growth({("controller", 1): rows}, LOADS["host_seconds"])["controller"]["allocated"] == (3, 0)
 

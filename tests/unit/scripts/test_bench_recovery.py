@@ -125,9 +125,9 @@ def test_a_replica_that_never_comes_in_skips_what_was_committed_until_it_failed(
 def test_only_the_waits_of_survivors_count() -> None:
     """Replica 2 comes in with the same sync."""
     second = event(11.0, "heal_finished", 2, 0, donors=[1], outer_step=2, bytes=1, duration_s=1.0)
-    found = joins([*LOG, second], TRAINED)
-    assert [join.replica for join in found] == [0, 2]
-    assert found[0].wait_beyond_step_s == pytest.approx(0.15 - 0.5)
+    all_joins = joins([*LOG, second], TRAINED)
+    assert [join.replica for join in all_joins] == [0, 2]
+    assert all_joins[0].wait_beyond_step_s == pytest.approx(0.15 - 0.5)
 
 
 def test_the_joiners_step_is_one_with_no_sync_in_it() -> None:
@@ -183,8 +183,8 @@ def test_a_state_that_is_taken_in_place_is_no_join() -> None:
 def test_every_incarnation_joins_by_itself() -> None:
     again = [*healed(20.0, 4, incarnation=2, lasted=1.0), *join_sync(25.0, 5, 4, 0.1, 0.1, incarnation=2)]
     trained = [*TRAINED, *steps(20.0, 0.25, range(81, 85), 0, incarnation=2, outer_step=4)]
-    found = joins([*LOG, *again], trained)
-    assert [(join.incarnation, join.steps_before_sync, join.heal_s) for join in found] == [(1, 7, 2.0), (2, 4, 1.0)]
+    all_joins = joins([*LOG, *again], trained)
+    assert [(join.incarnation, join.steps_before_sync, join.heal_s) for join in all_joins] == [(1, 7, 2.0), (2, 4, 1.0)]
 
 
 def test_join_figures_summarize_all_joins() -> None:

@@ -39,8 +39,8 @@ def test_memory_may_grow_by_what_one_bucket_takes() -> None:
 
 def test_every_method_is_in_every_round_and_first_in_some() -> None:
     rounds = [in_turn(METHODS, turn) for turn in range(len(METHODS))]
-    assert all(sorted(one) == sorted(METHODS) for one in rounds)
-    assert {one[0] for one in rounds} == set(METHODS)
+    assert all(sorted(order) == sorted(METHODS) for order in rounds)
+    assert {order[0] for order in rounds} == set(METHODS)
 
 
 def test_the_error_is_that_against_the_weighted_mean() -> None:

@@ -43,7 +43,7 @@ GB = 10**9
 
 
 def took(*seconds: float, size: int = GB, shares: tuple[int, ...] = ()) -> list[TimedTransfer]:
-    return [TimedTransfer(seconds=one, bytes=size, hash=1, shares=shares) for one in seconds]
+    return [TimedTransfer(seconds=duration_s, bytes=size, hash=1, shares=shares) for duration_s in seconds]
 
 
 def measured() -> dict[str, list[TimedTransfer]]:
@@ -94,8 +94,8 @@ def test_durations_include_the_worst_time() -> None:
 def test_every_way_is_in_every_round_and_first_in_some() -> None:
     ways = [*COLD, *WARM]
     rounds = [in_turn(ways, turn) for turn in range(len(ways))]
-    assert all(sorted(one) == sorted(ways) for one in rounds)
-    assert {one[0] for one in rounds} == set(ways)
+    assert all(sorted(order) == sorted(ways) for order in rounds)
+    assert {order[0] for order in rounds} == set(ways)
 
 
 def test_memory_grows_with_the_state_and_the_donors() -> None:
@@ -164,7 +164,7 @@ def test_raw_sockets_bring_every_tensor(streams: int) -> None:
     receive_raw(server.address, received, streams)
     server.close()
 
-    assert all(torch.equal(one, other) for one, other in zip(sent, received, strict=True))
+    assert all(torch.equal(tensor, other) for tensor, other in zip(sent, received, strict=True))
 
 
 def test_a_state_is_half_outer_and_half_inner() -> None:

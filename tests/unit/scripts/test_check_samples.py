@@ -14,14 +14,14 @@ SEQ_LEN = 10
 
 def draw(shard: int, index: int, incarnation: int = 0, text: str = "") -> Record:
     """Replica 0 reads shard 0, and so on."""
-    told = text or f"{shard}.{index}"
+    content = text or f"{shard}.{index}"
     return {
         "replica": shard,
         "incarnation": incarnation,
         "reader": shard,
         "shard": shard,
         "index": index,
-        "hash": told,
+        "hash": content,
     }
 
 
@@ -92,17 +92,17 @@ def test_uncommitted_draws_are_ignored() -> None:
 @pytest.mark.parametrize("at", range(len(SOUND.draws)))
 def test_a_dropped_sample_is_reported(at: int) -> None:
     lost = SOUND.draws[at]
-    found = faults(replace(SOUND, draws=[*SOUND.draws[:at], *SOUND.draws[at + 1 :]]))
+    problems = faults(replace(SOUND, draws=[*SOUND.draws[:at], *SOUND.draws[at + 1 :]]))
     # Only that which died with its reader, and was drawn again, is not missed.
-    assert (found == []) == (lost == draw(1, 2))
+    assert (problems == []) == (lost == draw(1, 2))
 
 
 def test_a_committed_sample_that_was_never_drawn_is_reported() -> None:
     left = [record for record in SOUND.draws if (record["shard"], record["index"]) not in {(1, 1), (0, 2), (0, 4)}]
-    found = faults(replace(SOUND, draws=left))
+    problems = faults(replace(SOUND, draws=left))
 
-    assert "shard 0: 2 samples from 2 to 4 are committed and were never drawn" in found
-    assert "shard 1: sample 1 is committed and was never drawn" in found
+    assert "shard 0: 2 samples from 2 to 4 are committed and were never drawn" in problems
+    assert "shard 1: sample 1 is committed and was never drawn" in problems
 
 
 def test_a_sample_that_is_trained_on_and_not_committed_is_reported() -> None:
@@ -229,9 +229,9 @@ def written(path: Path, *lines: str) -> Path:
 
 
 def test_a_line_that_a_killed_process_left_torn_is_passed_over(tmp_path: Path) -> None:
-    whole = [draw(0, 0), draw(0, 1)]
-    path = written(tmp_path / "reader_0.jsonl", *map(json.dumps, whole), '{"replica":0,"inc')
-    assert read_draws(path, 2) == whole
+    draws = [draw(0, 0), draw(0, 1)]
+    path = written(tmp_path / "reader_0.jsonl", *map(json.dumps, draws), '{"replica":0,"inc')
+    assert read_draws(path, 2) == draws
 
 
 @pytest.mark.parametrize(

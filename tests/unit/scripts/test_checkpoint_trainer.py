@@ -27,25 +27,25 @@ def test_a_rank_has_as_many_tokens_a_step_as_in_a_replica(of_a_replica: int, of_
         training=TrainingConfig(local_batch_size=2, global_batch_size=of_a_replica),
     )
 
-    told = trainer_config(config, run_dir=Path("/run"), checkpoints=CHECKPOINTS, interval=20)
+    titan_config = trainer_config(config, run_dir=Path("/run"), checkpoints=CHECKPOINTS, interval=20)
     alone = translate(config, slot=0, run_dir=Path("/run"))
 
-    assert told.training.local_batch_size == alone.training.local_batch_size
-    assert told.training.global_batch_size == of_all
-    assert told.parallelism.data_parallel_replicate_degree == 3
-    assert told.parallelism.data_parallel_shard_degree == alone.parallelism.data_parallel_shard_degree
-    assert told.model_spec.flavor == "tiny"
-    assert told.dataloader.replicas == 1
-    assert (told.checkpoint.enable, told.checkpoint.interval) == (True, 20)
-    assert (told.checkpoint.folder, told.checkpoint.async_mode) == (str(CHECKPOINTS), "disabled")
+    assert titan_config.training.local_batch_size == alone.training.local_batch_size
+    assert titan_config.training.global_batch_size == of_all
+    assert titan_config.parallelism.data_parallel_replicate_degree == 3
+    assert titan_config.parallelism.data_parallel_shard_degree == alone.parallelism.data_parallel_shard_degree
+    assert titan_config.model_spec.flavor == "tiny"
+    assert titan_config.dataloader.replicas == 1
+    assert (titan_config.checkpoint.enable, titan_config.checkpoint.interval) == (True, 20)
+    assert (titan_config.checkpoint.folder, titan_config.checkpoint.async_mode) == (str(CHECKPOINTS), "disabled")
 
 
 def loader(rank: int, tokenizer: BaseTokenizer) -> RankDataLoader:
     config = RankDataLoader.Config(virtual_shards=8)
-    made: RankDataLoader = config.build(
+    loader: RankDataLoader = config.build(
         dp_world_size=2, dp_rank=rank, tokenizer=tokenizer, seq_len=4, local_batch_size=1
     )
-    return made
+    return loader
 
 
 def drawn(loader: RankDataLoader, batches: int) -> list[torch.Tensor]:

@@ -36,8 +36,10 @@ PLAN = Plan(trouble="manifest", seed=0, keep=2, lives=(DYING, OTHER, SAME))
 
 def inspection(after: Life, *listed: int, reported: tuple[int, ...], **changes: Any) -> Inspection:
     """An inspection of a folder where all is well."""
-    found = ResumePoint(step=listed[-1] if listed else 0)
-    return Inspection(after=after, listed=listed, reported=reported, resume_point=found, **{"stagings": (), **changes})
+    resume_point = ResumePoint(step=listed[-1] if listed else 0)
+    return Inspection(
+        after=after, listed=listed, reported=reported, resume_point=resume_point, **{"stagings": (), **changes}
+    )
 
 
 DEAD = inspection(DYING, 10, 20, reported=(10, 20), stagings=(0,), died=Phase.MANIFEST)
@@ -86,8 +88,8 @@ def test_steps_grow_and_every_slot_that_died_writes_again() -> None:
 def test_a_trial_passes_if_the_newest_checkpoint_is_found_and_no_staging_is_left() -> None:
     assert judge(PLAN, [DEAD, BESIDE, CLEARED]) == []
     # It was in its place when the writer died.
-    there = inspection(DYING, 10, 20, 30, reported=(10, 20), died=Phase.OLD)
-    assert judge(PLAN, [there, inspection(OTHER, 30, 40, reported=(10, 20, 40)), CLEARED]) == []
+    committed = inspection(DYING, 10, 20, 30, reported=(10, 20), died=Phase.OLD)
+    assert judge(PLAN, [committed, inspection(OTHER, 30, 40, reported=(10, 20, 40)), CLEARED]) == []
     # It died in its first write.
     assert judge(PLAN, [inspection(DYING, reported=(), died=Phase.TENSORS)]) == []
 
@@ -115,8 +117,8 @@ def test_a_trial_passes_if_the_newest_checkpoint_is_found_and_no_staging_is_left
     ],
 )
 def test_each_violation_fails_the_trial_with_its_reason(wrong: Inspection, complaint: str) -> None:
-    (found,) = judge(PLAN, [wrong])[:1]
-    assert complaint in found
+    (violation,) = judge(PLAN, [wrong])[:1]
+    assert complaint in violation
 
 
 def test_leftovers_at_the_end_fail_the_trial() -> None:
@@ -178,9 +180,9 @@ OPERATIONS = [
 def test_the_part_of_a_write_is_known_by_its_file_operations() -> None:
     phase = Phase.LEFTOVERS
     for operation, path, reads, expected in OPERATIONS:
-        found = phase_of(operation, Path(path), reads=reads, before=phase)
-        assert (operation, path, found) == (operation, path, expected)
-        phase = found or phase
+        next_phase = phase_of(operation, Path(path), reads=reads, before=phase)
+        assert (operation, path, next_phase) == (operation, path, expected)
+        phase = next_phase or phase
 
 
 @pytest.mark.parametrize(("reasons", "code"), [((), PASSED), (("it did not die",), FAILED)])

@@ -62,9 +62,9 @@ def called(runs: Runs, out: Path, monkeypatch: pytest.MonkeyPatch) -> Result:
     return CliRunner().invoke(compare_samples, ["--kills", "3", "--out", str(out), "--json"], standalone_mode=False)
 
 
-def told(done: Result) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-    return found
+def summary_of(done: Result) -> dict[str, Any]:
+    summary: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
+    return summary
 
 
 def test_the_command_makes_one_run_with_kills_and_one_without_and_reuses_them(
@@ -80,8 +80,8 @@ def test_the_command_makes_one_run_with_kills_and_one_without_and_reuses_them(
     assert target.resolved.training.dataloader.log_samples
     assert not target.resolved.checkpoint.last_save_model_only
     assert (target.resolved.debug.min_step_s, hasty.resolved.debug.min_step_s) == (0.1, 0.0)
-    assert told(done)["samples"] == {"in_both": 10, "in_struck_alone": 0, "in_calm_alone": 0}
-    assert (told(done)["kills"], told(done)["failed"]) == (3, [])
+    assert summary_of(done)["samples"] == {"in_both": 10, "in_struck_alone": 0, "in_calm_alone": 0}
+    assert (summary_of(done)["kills"], summary_of(done)["failed"]) == (3, [])
 
     again = Runs()
     assert called(again, tmp_path, monkeypatch).return_value == PASSED
@@ -95,11 +95,11 @@ def test_a_run_that_fails_ends_the_comparison(tmp_path: Path, monkeypatch: pytes
 
     assert done.return_value == FAILED
     assert len(runs.started) == 1
-    assert told(done)["failed"] == ["struck: exit code 1"]
+    assert summary_of(done)["failed"] == ["struck: exit code 1"]
 
 
 def test_wrong_samples_fail_the_comparison(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     done = called(Runs(left=replace(RUN, first=[-2, 0])), tmp_path, monkeypatch)
 
     assert done.return_value == FAILED
-    assert "struck: shard 0: 2 samples from -2 to -1 are committed and were never drawn" in told(done)["failed"]
+    assert "struck: shard 0: 2 samples from -2 to -1 are committed and were never drawn" in summary_of(done)["failed"]

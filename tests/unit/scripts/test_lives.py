@@ -21,13 +21,13 @@ def write(path: Path, records: list[Record]) -> None:
     path.write_bytes(b"".join(map(encode_line, records)))
 
 
-def store(run_dir: Path, outer_step: int, *, whole: bool = True, state_hash: str = "") -> Path:
+def store(run_dir: Path, outer_step: int, *, full: bool = True, state_hash: str = "") -> Path:
     """Write a checkpoint, and return its one file."""
     staging = run_dir / "checkpoint" / "staging"
     staging.mkdir(parents=True)
     (staging / "tensors").write_text("1234")
     state_hash = state_hash or f"anchor-{outer_step}"
-    info = CheckpointInfo(step=20 * outer_step, outer_step=outer_step, state_hash=state_hash, full=whole, origin={})
+    info = CheckpointInfo(step=20 * outer_step, outer_step=outer_step, state_hash=state_hash, full=full, origin={})
     return Path(str(finish(staging, info, keep=0).path), "tensors")
 
 
@@ -62,7 +62,7 @@ def test_the_last_checkpoint_must_have_the_state_that_was_committed(tmp_path: Pa
 
 @pytest.mark.parametrize(("status", "is_enough"), [("succeeded", True), ("interrupted", False)])
 def test_weights_alone_are_enough_only_after_the_last_step(status: str, is_enough: bool, tmp_path: Path) -> None:
-    store(tmp_path, 2, whole=False)
+    store(tmp_path, 2, full=False)
     log = [*COMMITS, event(3.0, "run_finished", status=status)]
     assert (missing_from_storage([log], [tmp_path], "checkpoint") == []) == is_enough
 

@@ -14,11 +14,11 @@ def socket_in(name: str, host: str) -> socket.socket:
 
     def make() -> socket.socket:
         enter(name)
-        made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8 << 20)
-        made.bind((host, 0))
-        made.settimeout(SOON_S)
-        return made
+        udp_socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        udp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8 << 20)
+        udp_socket.bind((host, 0))
+        udp_socket.settimeout(SOON_S)
+        return udp_socket
 
     # A thread of its own, which ends and takes its namespace with it.
     with ThreadPoolExecutor(1) as executor:

@@ -31,9 +31,9 @@ def test_the_same_seed_brings_the_same_faults() -> None:
 
 @pytest.mark.parametrize(("kinds", "share"), [(DEATHS, 0.8), (HANGS, 0.1), (SUPERVISION, 0.1)])
 def test_fault_kinds_are_drawn_in_their_shares(kinds: tuple[str, ...], share: float) -> None:
-    found = Counter(fault_event.kind for fault_event in some(0))
-    assert sum(found[kind] for kind in kinds) / found.total() == pytest.approx(share, abs=0.03)
-    assert all(found[kind] for kind in kinds)
+    counts = Counter(fault_event.kind for fault_event in some(0))
+    assert sum(counts[kind] for kind in kinds) / counts.total() == pytest.approx(share, abs=0.03)
+    assert all(counts[kind] for kind in kinds)
 
 
 def test_hosts_are_struck_where_there_are_several() -> None:
@@ -45,9 +45,9 @@ def test_hosts_are_struck_where_there_are_several() -> None:
 
 
 def test_faults_come_at_the_mean_rate_and_reach_every_rank() -> None:
-    found = some(1)
-    assert fmean(fault_event.after_s for fault_event in found) == pytest.approx(15.0, rel=0.1)
-    assert {(fault_event.replica, fault_event.rank) for fault_event in found} == {
+    faults = some(1)
+    assert fmean(fault_event.after_s for fault_event in faults) == pytest.approx(15.0, rel=0.1)
+    assert {(fault_event.replica, fault_event.rank) for fault_event in faults} == {
         (replica, rank) for replica in range(3) for rank in (0, 1)
     }
 
@@ -56,8 +56,8 @@ def test_nothing_strikes_where_nothing_runs(tmp_path: Path) -> None:
     outside = FaultEvent(after_s=0.0, kind=OUTSIDE, replica=1, rank=0)
     other = {"event": "procs_started", "replica": 0, "pids": [1]}
     assert inject_fault(outside, tmp_path, [other]) == "replica 1 has no processes yet"
-    told = FaultEvent(after_s=0.0, kind="kill", replica=1, rank=0)
-    assert "no living run" in str(inject_fault(told, tmp_path, []))
+    injected = FaultEvent(after_s=0.0, kind="kill", replica=1, rank=0)
+    assert "no living run" in str(inject_fault(injected, tmp_path, []))
 
 
 def test_a_pid_of_an_old_log_is_not_killed_once_another_process_has_it(tmp_path: Path) -> None:
@@ -72,14 +72,14 @@ def test_a_pid_of_an_old_log_is_not_killed_once_another_process_has_it(tmp_path:
 
 def half_an_hour(seed: int, **shares: float) -> list[tuple[float, FaultEvent | str]]:
     faults = timetable(draw_faults(seed, mtbf_s=10.0, replicas=3, ranks=1), seed, mtbf_s=10.0, shares=shares)
-    return list(takewhile(lambda each: each[0] < 1800, faults))
+    return list(takewhile(lambda entry: entry[0] < 1800, faults))
 
 
 def test_outages_change_no_other_fault() -> None:
     mixed = half_an_hour(3, controller=0.1, stall=0.1)
     assert [at_s for at_s, _ in mixed] == sorted(at_s for at_s, _ in mixed)
-    assert [each for each in mixed if each[1] != "stall"] == half_an_hour(3, controller=0.1, stall=0.0)
-    times, faults = zip(*(each for each in mixed if isinstance(each[1], FaultEvent)), strict=True)
+    assert [entry for entry in mixed if entry[1] != "stall"] == half_an_hour(3, controller=0.1, stall=0.0)
+    times, faults = zip(*(entry for entry in mixed if isinstance(entry[1], FaultEvent)), strict=True)
     assert list(faults) == list(islice(draw_faults(3, mtbf_s=10.0, replicas=3, ranks=1), len(faults)))
     assert list(times) == list(accumulate(fault.after_s for fault in faults))
     # The published figures are of this seed.

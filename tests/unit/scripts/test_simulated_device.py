@@ -98,10 +98,10 @@ def attend_as_torch_does():
 
     inputs = [torch.randn(1, heads, 8, 4, requires_grad=True) for heads in (4, 2, 2)]
     mask = create_block_mask(lambda batch, head, query, key: query >= key, None, None, 8, 8, "cuda")
-    found, _ = torch.compile(flex_attention)(*(each.cuda() for each in inputs), block_mask=mask, scale=None)
+    actual, _ = torch.compile(flex_attention)(*(tensor.cuda() for tensor in inputs), block_mask=mask, scale=None)
     expected = torch.nn.functional.scaled_dot_product_attention(*inputs, is_causal=True, enable_gqa=True)
-    gradients = [torch.autograd.grad(each.square().sum(), inputs) for each in (found, expected)]
-    torch.testing.assert_close((found.cpu(), gradients[0]), (expected, gradients[1]))
+    gradients = [torch.autograd.grad(tensor.square().sum(), inputs) for tensor in (actual, expected)]
+    torch.testing.assert_close((actual.cpu(), gradients[0]), (expected, gradients[1]))
 
 
 def behave():

@@ -39,9 +39,9 @@ def test_a_plan_leaves_room_for_every_recovery(
     assert all(fault.replica < replicas and fault.rank < ranks for fault in plan.faults)
     assert EARLIEST_STEP <= plan.faults[0].step <= EARLIEST_STEP + gap_steps
     assert plan.steps - plan.faults[-1].step >= gap_steps
-    for one, next_one in pairwise(plan.faults):
-        assert one.replica != next_one.replica
-        assert gap_steps <= next_one.step - one.step <= gap_steps * 4 / 3
+    for earlier, later in pairwise(plan.faults):
+        assert earlier.replica != later.replica
+        assert gap_steps <= later.step - earlier.step <= gap_steps * 4 / 3
     struck = [sum(fault.replica == replica for fault in plan.faults) for replica in range(replicas)]
     assert max(struck) - min(struck) <= 2
 
@@ -75,7 +75,7 @@ def without(name: str, incarnation: int) -> list[Record]:
 
 
 def changed(name: str, **fields: object) -> list[Record]:
-    return [each | fields if each["event"] == name else each for each in events()]
+    return [record | fields if record["event"] == name else record for record in events()]
 
 
 def test_a_recovery_is_measured_from_its_fault() -> None:
@@ -132,7 +132,7 @@ def test_a_stress_test_strikes_with_what_takes_a_restart() -> None:
         (
             sorted(
                 [*events(), event(10.9, "failure_detected", 0, 1, cause="heal_failed", error="no donor")],
-                key=lambda each: each["t"],
+                key=lambda record: record["t"],
             ),
             "replica 0 failed again on its way back from 0.0@25:kill",
         ),
@@ -183,8 +183,8 @@ def survived(kind: str, *more: Record, upto: float = 60.0) -> list[Record]:
     kept = [e for e in events() if e.get("replica") != 0 and e["t"] < 1000.0 + upto]
     ended = [e for e in events() if e["event"] in ("run_finished", "checkpoint_saved")]
     struck = event(8.0, "fault_injected", 1, rank=0, kind=kind, point="step", spec=f"1.0@25:{kind}")
-    log = {id(each): each for each in [*kept, struck, *more, *ended]}
-    return sorted(log.values(), key=lambda each: float(each["t"]))
+    log = {id(record): record for record in [*kept, struck, *more, *ended]}
+    return sorted(log.values(), key=lambda record: float(record["t"]))
 
 
 def kept_out(after: float, cause: str) -> Record:
@@ -334,7 +334,7 @@ def test_a_results_file_is_resumed_where_it_ended(tmp_path: Path) -> None:
 def test_each_life_gets_its_own_faults_and_no_outage_falls_into_a_stall(seed: int, kinds: list[str]) -> None:
     plan = draw_plan(random.Random(seed), kinds, replicas=3, ranks=1, gap_steps=100, stall_steps=300)
     assert sorted(text.partition(":")[2] for text in plan.listed) == sorted(kinds)
-    assert all(later.step - one.step > 300 for one, later in pairwise(plan.outages) if one.kind == "stall")
+    assert all(later.step - earlier.step > 300 for earlier, later in pairwise(plan.outages) if earlier.kind == "stall")
     ends = [0, *(outage.step for outage in plan.outages if outage.kind == "controller"), plan.steps]
     for life, (begin, end) in enumerate(pairwise(ends)):
         assert plan.of_life(life).faults == tuple(fault for fault in plan.faults if begin < fault.step < end)
@@ -354,7 +354,7 @@ def resumed(outer_step: int) -> list[Record]:
 
 def test_a_killed_controller_is_followed_into_the_next_run() -> None:
     plan = FaultPlan(faults=WALK.faults, steps=80, outages=(Outage(kind="controller", step=60),))
-    first, kills = [each for each in events() if each["t"] <= START + 13], [START + 13]
+    first, kills = [record for record in events() if record["t"] <= START + 13], [START + 13]
     verdict = judge(plan, first, resumed(3), kills=kills)
     assert verdict.reasons == ()
     assert [(strike.kind, strike.recovered_s) for strike in verdict.strikes] == [("kill", 3.8), ("controller", 10.0)]

@@ -60,8 +60,8 @@ def test_a_correct_world_passes() -> None:
 
 
 def test_a_prepared_group_that_only_one_member_took_is_found() -> None:
-    made = {"event": "group_made", "incarnation": 0, "rank": 0, "key": 7}
-    events = {slot: [{**made, "replica": slot, "prepared": bool(slot)}, *life(slot)] for slot in (0, 1)}
+    group_event = {"event": "group_made", "incarnation": 0, "rank": 0, "key": 7}
+    events = {slot: [{**group_event, "replica": slot, "prepared": bool(slot)}, *life(slot)] for slot in (0, 1)}
     assert "took the prepared group" in violations_of(SPEC, account(events=events))[0]
 
 

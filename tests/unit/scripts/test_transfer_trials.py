@@ -26,10 +26,10 @@ HELD = [
 ]
 
 
-def whole(primary: int, **changes: Any) -> JoinerResult:
+def healed(primary: int, **changes: Any) -> JoinerResult:
     """How the transfer of a state from a primary ends when all is well."""
-    there = JoinerResult(primary=primary, header=HELD[primary].header, hashes=HELD[primary].hashes, confirmed=True)
-    return replace(there, **changes)
+    result = JoinerResult(primary=primary, header=HELD[primary].header, hashes=HELD[primary].hashes, confirmed=True)
+    return replace(result, **changes)
 
 
 FAILURE = JoinerResult(error="no donor is left", failed=True)
@@ -61,14 +61,14 @@ def test_a_plan_prints_its_description() -> None:
 
 
 def test_a_trial_passes_if_every_joiner_has_a_donors_state() -> None:
-    assert judge(PLAN, HELD, {0: whole(0), 1: whole(1)}) == []
-    assert judge(PLAN, HELD, {0: whole(1, lost=(0,), refetched=5), 1: whole(1)}) == []
+    assert judge(PLAN, HELD, {0: healed(0), 1: healed(1)}) == []
+    assert judge(PLAN, HELD, {0: healed(1, lost=(0,), refetched=5), 1: healed(1)}) == []
 
 
 def test_without_a_donor_a_joiner_may_fail() -> None:
     plan = replace(PLAN, donors=1, orders=((0,), (0,)))
-    assert judge(plan, HELD[:1], {0: FAILURE, 1: whole(0)}) == []
-    assert judge(PLAN, HELD, {0: FAILURE, 1: whole(1)}) == [
+    assert judge(plan, HELD[:1], {0: FAILURE, 1: healed(0)}) == []
+    assert judge(PLAN, HELD, {0: FAILURE, 1: healed(1)}) == [
         "joiner 0 failed with a sound donor at hand: no donor is left"
     ]
 
@@ -76,33 +76,33 @@ def test_without_a_donor_a_joiner_may_fail() -> None:
 @pytest.mark.parametrize(
     ("ending", "complaint"),
     [
-        (whole(0, hashes=HELD[1].hashes), "joiner 0 has another state than replica 0"),
-        (whole(0, header={}), "joiner 0 has another header than replica 0"),
-        (replace(whole(0), primary=2), "joiner 0 has the state of 2, which was no donor"),
-        (whole(1, confirmed=False), "joiner 0 could not tell replica 1 that the state arrived"),
-        (whole(0, lost=(0, 1)), r"joiner 0 gave up [1], which nothing had struck"),
-        (whole(0, threads=("parts 0 of replica 1",)), "joiner 0 has left threads behind: parts 0 of replica 1"),
+        (healed(0, hashes=HELD[1].hashes), "joiner 0 has another state than replica 0"),
+        (healed(0, header={}), "joiner 0 has another header than replica 0"),
+        (replace(healed(0), primary=2), "joiner 0 has the state of 2, which was no donor"),
+        (healed(1, confirmed=False), "joiner 0 could not tell replica 1 that the state arrived"),
+        (healed(0, lost=(0, 1)), r"joiner 0 gave up [1], which nothing had struck"),
+        (healed(0, threads=("parts 0 of replica 1",)), "joiner 0 has left threads behind: parts 0 of replica 1"),
     ],
 )
 def test_each_violation_fails_the_trial_with_its_reason(ending: JoinerResult, complaint: str) -> None:
-    assert judge(PLAN, HELD, {0: ending, 1: whole(1)}) == [complaint]
+    assert judge(PLAN, HELD, {0: ending, 1: healed(1)}) == [complaint]
 
 
 def test_any_error_but_a_failed_transfer_fails_the_trial() -> None:
     broken = JoinerResult(error="KeyError('a')")
-    assert "joiner 0 ended in something else: KeyError('a')" in judge(PLAN, HELD, {0: broken, 1: whole(1)})
-    assert judge(PLAN, HELD, {1: whole(1)}) == ["joiner 0 did not end"]
+    assert "joiner 0 ended in something else: KeyError('a')" in judge(PLAN, HELD, {0: broken, 1: healed(1)})
+    assert judge(PLAN, HELD, {1: healed(1)}) == ["joiner 0 did not end"]
 
 
 def test_a_flipped_bit_costs_one_joiner_one_donor() -> None:
     plan = replace(PLAN, fault="flip", struck=())
-    assert judge(plan, HELD, {0: whole(1, lost=(0,), refetched=1), 1: whole(1)}) == []
-    assert judge(plan, HELD, {0: whole(0), 1: whole(1)}) == ["no joiner noticed the flipped bit"]
-    assert judge(plan, HELD, {0: FAILURE, 1: whole(1)}) == [
+    assert judge(plan, HELD, {0: healed(1, lost=(0,), refetched=1), 1: healed(1)}) == []
+    assert judge(plan, HELD, {0: healed(0), 1: healed(1)}) == ["no joiner noticed the flipped bit"]
+    assert judge(plan, HELD, {0: FAILURE, 1: healed(1)}) == [
         "one bit was flipped, and 1 joiners failed: no donor is left"
     ]
     alone = replace(plan, donors=1, orders=((0,), (0,)))
-    assert judge(alone, HELD[:1], {0: FAILURE, 1: whole(0)}) == []
+    assert judge(alone, HELD[:1], {0: FAILURE, 1: healed(0)}) == []
 
 
 COUNTS = {"joiners": 2, "without_donor": 0, "refetched_bytes": 4}
@@ -116,19 +116,19 @@ def test_recorded_trials_are_not_run_again(tmp_path: Path) -> None:
     trials.add(TRIAL)
     trials.add(failed)
     trials.close()
-    told: list[Trial] = []
+    reported: list[Trial] = []
 
     def make(kind: str, seed: int) -> Trial:
         return replace(TRIAL, kind=kind, seed=seed)
 
-    made, interrupted = repeat(["kill", "stop"], range(2), path, make=make, on_trial=told.append)
+    finished, interrupted = repeat(["kill", "stop"], range(2), path, make=make, on_trial=reported.append)
 
     assert not interrupted
-    assert made == told == [TRIAL, replace(TRIAL, kind="stop"), failed, replace(TRIAL, kind="stop", seed=1)]
+    assert finished == reported == [TRIAL, replace(TRIAL, kind="stop"), failed, replace(TRIAL, kind="stop", seed=1)]
     again = Trials(path)
-    assert (again.get("stop", 1), again.get("flip", 0)) == (made[3], None)
+    assert (again.get("stop", 1), again.get("flip", 0)) == (finished[3], None)
     again.close()
-    summary = sum_up(made, "troubles")
+    summary = sum_up(finished, "troubles")
     assert (summary["runs"], summary["passed"]) == (4, 3)
     assert summary["failed"] == {"kill 1": [str(PLAN), "joiner 0 did not end"]}
     assert summary["troubles"]["stop"]["joiners"] == 4
@@ -167,11 +167,11 @@ def test_wrong_use_of_the_command_is_refused(arguments: list[str], complaint: st
 
 
 def test_sections_have_the_same_shapes_for_all_and_what_the_content_says() -> None:
-    one, other = (make_section(INNER, 100_000, 3, slot) for slot in (0, 1))
-    assert {name: tensor.shape for name, tensor in one.items()} == {name: t.shape for name, t in other.items()}
-    assert any(not tensor.equal(other[name]) for name, tensor in one.items())
-    assert 90_000 < sum(tensor.nbytes for tensor in one.values()) <= 100_000
-    assert any(not tensor.numel() for tensor in one.values())
+    first, other = (make_section(INNER, 100_000, 3, slot) for slot in (0, 1))
+    assert {name: tensor.shape for name, tensor in first.items()} == {name: t.shape for name, t in other.items()}
+    assert any(not tensor.equal(other[name]) for name, tensor in first.items())
+    assert 90_000 < sum(tensor.nbytes for tensor in first.values()) <= 100_000
+    assert any(not tensor.numel() for tensor in first.values())
 
 
 @pytest.fixture

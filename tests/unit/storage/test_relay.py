@@ -53,7 +53,7 @@ os.kill(os.getpid(), 9)
 
 def test_a_killed_relay_is_replaced(tmp_path: Path) -> None:
     lines = RelayedLines(tmp_path / "lines")
-    wait_until(lambda: [each for each in psutil.Process().children() if str(lines.path) in each.cmdline()])[0].kill()
+    wait_until(lambda: [child for child in psutil.Process().children() if str(lines.path) in child.cmdline()])[0].kill()
     assert lines.wait(LONG_S)
     lines.append({"n": 1})
     lines.close()
@@ -114,9 +114,9 @@ print("after")
 def test_a_backlog_keeps_the_newest_whole_lines_and_counts_the_rest(
     tmp_path_factory: pytest.TempPathFactory, lengths: list[int], torn: int, limit: int
 ) -> None:
-    whole = b"".join(b"<" + b"x" * length + b"\n" for length in lengths)
+    content = b"".join(b"<" + b"x" * length + b"\n" for length in lengths)
     path = tmp_path_factory.mktemp("input") / "input"
-    path.write_bytes(whole + b"y" * torn)
+    path.write_bytes(content + b"y" * torn)
     backlog, source = Backlog(limit), os.open(path, os.O_RDONLY)
     backlog.fill(source, whole_lines=True)
     os.close(source)
@@ -125,7 +125,7 @@ def test_a_backlog_keeps_the_newest_whole_lines_and_counts_the_rest(
 
     kept = b"".join(piece for _, piece in pieces)
     assert len(kept) <= limit
-    assert whole.endswith(kept)
+    assert content.endswith(kept)
     assert kept[:1] in (b"", b"<")
-    assert kept == whole or len(whole) > limit
-    assert not kept or sum(dropped for dropped, _ in pieces) == len(whole) - len(kept)
+    assert kept == content or len(content) > limit
+    assert not kept or sum(dropped for dropped, _ in pieces) == len(content) - len(kept)

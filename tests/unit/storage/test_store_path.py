@@ -129,11 +129,11 @@ def test_only_a_missing_object_is_missing(error, outcome, monkeypatch, caplog):
     monkeypatch.setattr(store_path, "_client", lambda scheme: Client())
     monkeypatch.setattr(store_path, "_PAUSE_S", 0.0)
     try:
-        found = StorePath("s3", "bucket/key").read_bytes()
+        result = StorePath("s3", "bucket/key").read_bytes()
     except Exception as raised:
-        found = type(raised)
+        result = type(raised)
 
-    assert (found, "hunter2" in caplog.text) == (outcome, False)
+    assert (result, "hunter2" in caplog.text) == (outcome, False)
 
 
 class OneKey(BaseHTTPRequestHandler):

@@ -27,7 +27,7 @@ VALUES = st.recursive(
     lambda inner: st.lists(inner, max_size=2) | st.dictionaries(NAMES | st.just("size"), inner, max_size=2),
     max_leaves=4,
 )
-PLACES = [
+KEY_PATHS = [
     ("facts",),
     ("files",),
     *(("facts", name) for name in (*vars(FACTS), "more")),
@@ -92,15 +92,15 @@ def test_a_manifest_with_any_changed_bytes_is_valid_or_refused(
 
 
 @QUICK
-@given(place=st.sampled_from(PLACES) | st.tuples(st.just("files"), NAMES), value=VALUES)
+@given(key_path=st.sampled_from(KEY_PATHS) | st.tuples(st.just("files"), NAMES), value=VALUES)
 def test_a_manifest_with_any_value_under_a_right_checksum_is_valid_or_refused(
-    written: tuple[Path, str], place: tuple[str, ...], value: Any
+    written: tuple[Path, str], key_path: tuple[str, ...], value: Any
 ) -> None:
     path, intact = written
     content = parent = json.loads(intact)
-    for key in place[:-1]:
+    for key in key_path[:-1]:
         parent = parent[key]
-    parent[place[-1]] = value
+    parent[key_path[-1]] = value
 
     refusal(path, sealed(content))
 

@@ -44,9 +44,9 @@ def test_a_finished_checkpoint_is_valid(tmp_path: Path) -> None:
     assert path == tmp_path / "step-40"
     assert names_in(tmp_path) == ["step-40"]
     assert check(path).info == info(40)
-    found, passed = newest_valid(tmp_path)
-    assert found is not None
-    assert (found.path, passed) == (path, [])
+    checkpoint, skip_reasons = newest_valid(tmp_path)
+    assert checkpoint is not None
+    assert (checkpoint.path, skip_reasons) == (path, [])
 
 
 @pytest.mark.parametrize(("keep", "left"), [(2, ["step-100", "step-90"]), (0, ["step-100", "step-80", "step-90"])])
@@ -181,10 +181,10 @@ def test_a_damaged_checkpoint_is_skipped_and_its_file_named(damage: str, name: s
 
     with pytest.raises(CorruptCheckpoint, match=name.replace(".", r"\.")):
         check(newest)
-    found, passed = newest_valid(tmp_path)
-    assert found is not None
-    assert found.info == info(30)
-    assert [str(newest / name) in text for text in passed] == [True]
+    checkpoint, skip_reasons = newest_valid(tmp_path)
+    assert checkpoint is not None
+    assert checkpoint.info == info(30)
+    assert [str(newest / name) in text for text in skip_reasons] == [True]
 
 
 @pytest.mark.parametrize("text", ["[]", "null", '{"facts": 1}', '{"checksum": ""}', "{", "\0", '{"checksum": []}'])
@@ -210,11 +210,11 @@ def test_a_checkpoint_of_parameters_alone_is_skipped(tmp_path: Path) -> None:
     write(tmp_path, 30)
     write(tmp_path, 40, full=False)
 
-    found, passed = newest_valid(tmp_path)
+    checkpoint, skip_reasons = newest_valid(tmp_path)
 
-    assert found is not None
-    assert found.info.step == 30
-    assert passed == ["the checkpoint step-40 was passed over: it holds the parameters alone"]
+    assert checkpoint is not None
+    assert checkpoint.info.step == 30
+    assert skip_reasons == ["the checkpoint step-40 was passed over: it holds the parameters alone"]
 
 
 def test_a_folder_without_checkpoints_yields_none(tmp_path: Path) -> None:
@@ -245,9 +245,9 @@ def test_a_replica_that_was_cut_off_does_not_outrank_the_restored_run(tmp_path: 
         with contextlib.suppress(NotWritten):
             write(tmp_path, step, keep=keep, restores=restores)
 
-    found = {int(path.name[5:]): check(path).info.restores for path in tmp_path.iterdir()}
-    assert max(found) == 70
-    assert all(restores == (step > 50) for step, restores in found.items())
+    restores_by_step = {int(path.name[5:]): check(path).info.restores for path in tmp_path.iterdir()}
+    assert max(restores_by_step) == 70
+    assert all(restores == (step > 50) for step, restores in restores_by_step.items())
 
 
 def test_the_readers_of_a_checkpoint_keep_no_process_from_ending(tmp_path: Path) -> None:

@@ -49,7 +49,7 @@ def incarnation(tmp_path: Path) -> Incarnation:
     )
 
 
-def found(
+def root_cause(
     incarnation: Incarnation,
     *processes: Process,
     tell: Callable[[FailureDetector], None] = lambda detector: None,
@@ -82,7 +82,7 @@ def found(
 
 
 def test_a_signal_explains_why_the_other_rank_lost_its_peer(incarnation: Incarnation) -> None:
-    failure = found(
+    failure = root_cause(
         incarnation,
         Process(),
         Process(signal.SIGSEGV),
@@ -92,7 +92,7 @@ def test_a_signal_explains_why_the_other_rank_lost_its_peer(incarnation: Incarna
 
 
 def test_an_exception_that_was_reported_explains_an_exit_of_unknown_status(incarnation: Incarnation) -> None:
-    failure = found(
+    failure = root_cause(
         incarnation,
         Process(ended=True),
         Process(),
@@ -103,7 +103,7 @@ def test_an_exception_that_was_reported_explains_an_exit_of_unknown_status(incar
 
 
 def test_supervision_tells_how_a_process_ended_where_the_kernel_does_not(incarnation: Incarnation) -> None:
-    failure = found(
+    failure = root_cause(
         incarnation,
         Process(),
         Process(ended=True),
@@ -113,7 +113,7 @@ def test_supervision_tells_how_a_process_ended_where_the_kernel_does_not(incarna
 
 
 def test_supervision_is_not_believed_of_a_process_that_lives(incarnation: Incarnation) -> None:
-    failure = found(
+    failure = root_cause(
         incarnation,
         Process(),
         Process(),
@@ -125,7 +125,7 @@ def test_supervision_is_not_believed_of_a_process_that_lives(incarnation: Incarn
 
 
 def test_a_lost_peer_is_the_cause_when_nothing_else_shows(incarnation: Incarnation) -> None:
-    failure = found(
+    failure = root_cause(
         incarnation,
         Process(),
         Process(),
@@ -137,7 +137,7 @@ def test_a_lost_peer_is_the_cause_when_nothing_else_shows(incarnation: Incarnati
 
 def test_an_exit_without_a_status_is_still_a_failure(incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "EXIT_STATUS_TIMEOUT_S", 0.1)
-    failure = found(incarnation, Process(ended=True), Process())
+    failure = root_cause(incarnation, Process(ended=True), Process())
     assert (failure.cause, failure.rank, failure.doubt) == ("proc_exit", 2, 1)
     assert failure.error == "its process ended with an unknown exit status"
 
@@ -184,7 +184,7 @@ def test_an_exit_status_that_comes_late_is_waited_for(
     monkeypatch.setattr(module, "_SETTLE_S", 0.0)
     dying = Process(ended=True)
     dying.status = iter([None, None, None, signal.SIGKILL]).__next__
-    assert found(incarnation, Process(), dying).signal == "SIGKILL"
+    assert root_cause(incarnation, Process(), dying).signal == "SIGKILL"
 
 
 @pytest.mark.parametrize(
@@ -199,7 +199,7 @@ def test_an_out_of_memory_kill_is_reported_as_such(
     incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch, status: int, counted: bool, words: str
 ) -> None:
     monkeypatch.setattr(module.OomWatch, "poll", lambda watch: counted)
-    failure = found(incarnation, Process(), Process(status))
+    failure = root_cause(incarnation, Process(), Process(status))
     run_state = RunState.of([{"t": 0.0, "event": "failure_detected", "replica": 1, **failure.fields(), "host": ""}])
     assert failure_message(run_state.recoveries[0]) == f"replica 1 rank 3 failed at step 0: killed by {words}"
     assert failure.error == f"killed by {words}"

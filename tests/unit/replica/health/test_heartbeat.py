@@ -238,10 +238,10 @@ def test_a_reader_never_meets_half_of_a_write(path: Path) -> None:
 
 def test_an_incomplete_file_is_no_heartbeat(path: Path) -> None:
     Heartbeat(path).close()
-    whole = path.read_bytes()[:_SAMPLE_BYTES]
+    intact = path.read_bytes()[:_SAMPLE_BYTES]
 
-    for size in range(len(whole)):
-        path.write_bytes(whole[:size])
+    for size in range(len(intact)):
+        path.write_bytes(intact[:size])
         assert HeartbeatReader(path).read() is None
         assert HeartbeatReader(path).data_record() == ""
 
@@ -262,14 +262,14 @@ def test_a_torn_or_overlong_record_name_reads_as_no_record(path: Path) -> None:
     heartbeat = Heartbeat(path)
     try:
         heartbeat.set_data_record("a.jsonl, record 17")
-        whole = path.read_bytes()
+        intact = path.read_bytes()
         heartbeat.set_data_record("b" * 5000)
         assert HeartbeatReader(path).data_record() == ""
     finally:
         heartbeat.close()
 
     # Its end is still that of the name before.
-    path.write_bytes(whole.replace(b"record 17", b"record 16"))
+    path.write_bytes(intact.replace(b"record 17", b"record 16"))
     assert HeartbeatReader(path).data_record() == ""
 
 

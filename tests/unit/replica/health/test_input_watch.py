@@ -21,5 +21,8 @@ def test_a_wait_is_logged_while_a_folder_does_not_answer_and_a_rank_stands_still
         wait_until(lambda: watch.poll(events, idle_s=100.0) and len(read_all(log)) == 2)
         watch.close()
 
-    what = f"the file system of {disk.path}"
-    assert [(each["event"], each["what"]) for each in read_all(log)] == [("wait_started", what), ("wait_ended", what)]
+    subject = f"the file system of {disk.path}"
+    assert [(event["event"], event["what"]) for event in read_all(log)] == [
+        ("wait_started", subject),
+        ("wait_ended", subject),
+    ]

@@ -88,14 +88,14 @@ class Replica:
     def write(self, timeout_s: float = LONG_S) -> list[str]:
         """What the files say, by rank."""
         write_stacks(self.folder, self.ranks, "replica 0 failed: hang", timeout_s=timeout_s)
-        return [(self.folder / f"rank_{each.rank}.txt").read_text() for each in self.ranks]
+        return [(self.folder / f"rank_{rank.rank}.txt").read_text() for rank in self.ranks]
 
 
 @pytest.fixture
 def replica(tmp_path: Path) -> Iterator[Replica]:
-    made = Replica(tmp_path)
-    yield made
-    made.close()
+    replica = Replica(tmp_path)
+    yield replica
+    replica.close()
 
 
 def test_a_rank_that_holds_the_gil_dumps_its_stack(replica: Replica) -> None:

@@ -33,7 +33,7 @@ def heartbeat(tmp_path: Path) -> Iterator[Heartbeat]:
     heartbeat.close()
 
 
-def told(folder: Path) -> list[dict[str, object]]:
+def logged(folder: Path) -> list[dict[str, object]]:
     return [
         {name: value for name, value in event.items() if name != "t"} for event in read_all(folder / "events.jsonl")
     ]
@@ -57,7 +57,7 @@ def test_a_read_from_a_hub_has_a_phase_of_its_own_and_blames_no_record(
             assert seen() == (Phase.DATA, "")
             raise ConnectionError
         assert seen() == (phase, "")
-    assert told(tmp_path) == []
+    assert logged(tmp_path) == []
 
 
 def test_a_skipped_record_is_logged_once(
@@ -66,7 +66,7 @@ def test_a_skipped_record_is_logged_once(
     monitor = RankMonitor(heartbeat, events, clock, frozenset({RECORD}))
     for _ in range(2):
         monitor.report_skipped(RECORD)
-    assert told(tmp_path) == [{"event": "note", "text": f"skipped {RECORD}: two incarnations died at it"}]
+    assert logged(tmp_path) == [{"event": "note", "text": f"skipped {RECORD}: two incarnations died at it"}]
 
 
 def test_a_wait_is_logged_once_it_lasts_and_again_when_its_reason_changes(
@@ -79,14 +79,14 @@ def test_a_wait_is_logged_once_it_lasts_and_again_when_its_reason_changes(
         if news:
             waits.set_reason(news)
         waits.poll()
-        return len(told(tmp_path))
+        return len(logged(tmp_path))
 
     with waits.waiting(HUB):
         assert after(4.0) == 0
     with waits.waiting(HUB), waits.waiting("a part of it"):
         assert [after(4.0), after(1.0), after(60.0)] == [0, 1, 1]
         assert [after(1.0, "503"), after(1.0, "429"), after(30.0), after(60.0)] == [2, 2, 3, 3]
-    assert told(tmp_path) == [
+    assert logged(tmp_path) == [
         {"event": "wait_started", "what": HUB, "reason": "", "waited_s": 5.0},
         {"event": "wait_started", "what": HUB, "reason": "503", "waited_s": 66.0},
         {"event": "wait_started", "what": HUB, "reason": "429", "waited_s": 97.0},
@@ -98,4 +98,4 @@ def test_a_wait_is_logged_while_its_thread_is_busy(tmp_path: Path, events: Event
     waits = WaitLog(events, clock)
     with waits.waiting(HUB):
         clock.advance(5.0)
-        wait_until(lambda: told(tmp_path))
+        wait_until(lambda: logged(tmp_path))

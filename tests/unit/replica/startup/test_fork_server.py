@@ -135,15 +135,15 @@ def test_a_forked_rank_inherits_what_a_child_of_its_proxy_would(start: Start, tm
         os.nice(3)
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGUSR1})
 
-    found = []
+    surroundings = []
     for server in (os.environ[SERVER_VARIABLE], ""):
         environment = {SERVER_VARIABLE: server, "OWN": "ä\udcff"}
         process = start(SURROUNDINGS, env=environment, cwd=tmp_path, preexec_fn=limited)
         output, errors = process.communicate(timeout=GONE_S)
         assert process.returncode == 0, errors
-        found.append(json.loads(output.splitlines()[1]))
-        assert found[-1].pop("group") == process.pid
-    forked, own = found
+        surroundings.append(json.loads(output.splitlines()[1]))
+        assert surroundings[-1].pop("group") == process.pid
+    forked, own = surroundings
     assert forked["environment"].pop(SERVER_VARIABLE)
     assert own["environment"].pop(SERVER_VARIABLE) == ""
     assert forked == own

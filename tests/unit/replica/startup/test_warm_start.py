@@ -59,13 +59,13 @@ def test_a_killed_owner_ends_all_warm_started_processes(owner, tmp_path):
     process = owner("server", "waits")
     wait_until((tmp_path / "pid").is_symlink, within_s=END_S)
     below = psutil.Process(process.pid).children(recursive=True)
-    assert int(os.readlink(tmp_path / "pid")) in {each.pid for each in below}
+    assert int(os.readlink(tmp_path / "pid")) in {descendant.pid for descendant in below}
 
     process.kill()
 
-    def has_ended(each):
+    def has_ended(descendant):
         try:
-            return each.status() == psutil.STATUS_ZOMBIE
+            return descendant.status() == psutil.STATUS_ZOMBIE
         except psutil.NoSuchProcess:
             return True
 

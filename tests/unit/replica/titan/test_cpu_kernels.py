@@ -40,8 +40,8 @@ def test_a_sink_is_one_more_key_without_a_value(layer: int, window: float) -> No
     weights = torch.cat([scores, attention.sinks.view(1, -1, 1, 1).expand(2, -1, 12, 1)], dim=-1).softmax(-1)
     expected = attention.wo((weights[..., :-1] @ v).transpose(1, 2).flatten(2))
 
-    found = with_gradients(attention, attention(x, None))
-    torch.testing.assert_close(found, with_gradients(attention, expected), atol=2e-3, rtol=1e-3)
+    actual = with_gradients(attention, attention(x, None))
+    torch.testing.assert_close(actual, with_gradients(attention, expected), atol=2e-3, rtol=1e-3)
 
 
 @pytest.mark.parametrize(("family", "flavor"), [("qwen3", "tiny_moe"), ("gpt_oss", "tiny")])
@@ -54,8 +54,8 @@ def test_experts_are_torchtitans_without_bfloat16(monkeypatch: pytest.MonkeyPatc
     # Large enough for gpt-oss's clamp, and one expert has no tokens.
     x, counts = 3 * torch.randn(16, shape.dim), torch.tensor([3, 0, 8, 5])
 
-    found = with_gradients(ours, ours(x, counts))
+    actual = with_gradients(ours, ours(x, counts))
 
     monkeypatch.setattr(torch.Tensor, "bfloat16", lambda tensor: tensor)
-    for value, expected in zip(found, with_gradients(theirs, theirs(x, counts)), strict=True):
+    for value, expected in zip(actual, with_gradients(theirs, theirs(x, counts)), strict=True):
         torch.testing.assert_close(value, expected, atol=1e-5 * expected.abs().max().item(), rtol=0)

@@ -41,7 +41,7 @@ def settings(model: Any) -> dict[str, Any]:
     """All of a model's config: sizes, RoPE, routers, kernels and initialisers."""
     for layer in model.layers:
         if hasattr(layer.attention, "qkv_linear"):
-            # A closure in torchtitan. test_initial_weights compares the distributions.
+            # A closure in torchtitan. test_models_initial_weights compares the distributions.
             layer.attention.qkv_linear.wqkv.param_init = None
             layer.attention.n_kv_heads = layer.attention.n_kv_heads or layer.attention.n_heads
     return model.to_dict()

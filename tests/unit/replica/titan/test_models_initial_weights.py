@@ -92,7 +92,7 @@ def drawn(ranks: int, rank: int, seed: int = SEED, **settings: Any) -> Iterator[
 
 
 @pytest.fixture(scope="module")
-def whole() -> dict[str, torch.Tensor]:
+def unsharded() -> dict[str, torch.Tensor]:
     """All weights, as the only rank has them."""
     with drawn(1, 0) as parameters:
         return {name: value.to_local().clone() for name, value in parameters.items() if isinstance(value, DTensor)}
@@ -112,34 +112,34 @@ def whole() -> dict[str, torch.Tensor]:
     ],
 )
 def test_a_rank_has_its_part_of_the_same_weights(
-    whole: dict[str, torch.Tensor], ranks: int, rank: int, settings: dict[str, Any]
+    unsharded: dict[str, torch.Tensor], ranks: int, rank: int, settings: dict[str, Any]
 ) -> None:
     with drawn(ranks, rank, **settings) as parameters:
-        assert parameters.keys() <= whole.keys()
+        assert parameters.keys() <= unsharded.keys()
         if "pipeline_parallel_degree" in settings:
             assert "lm_head.weight" in parameters
             assert "tok_embeddings.weight" not in parameters
         else:
-            assert parameters.keys() == whole.keys()
+            assert parameters.keys() == unsharded.keys()
         for name, value in parameters.items():
             assert isinstance(value, DTensor)
-            expected = distribute_tensor(whole[name], value.device_mesh, value.placements, src_data_rank=None)
+            expected = distribute_tensor(unsharded[name], value.device_mesh, value.placements, src_data_rank=None)
             assert torch.equal(value.to_local(), expected.to_local().to(value.dtype)), name
 
 
 @pytest.mark.parametrize("model", ["qwen3 tiny_moe", "deepseek_v3 tiny", "gpt_oss tiny"])
 def test_experts_biases_and_sinks_are_the_same_in_any_sharding(model: str) -> None:
     with drawn(1, 0, model=model) as parameters:
-        whole = {name: value.to_local().clone() for name, value in parameters.items()}
-    experts = torch.cat([value.flatten(1)[:, :64] for name, value in whole.items() if "inner_experts" in name])
+        unsharded = {name: value.to_local().clone() for name, value in parameters.items()}
+    experts = torch.cat([value.flatten(1)[:, :64] for name, value in unsharded.items() if "inner_experts" in name])
     assert len(torch.unique(experts, dim=0)) == len(experts)
 
     layouts = [(3, {}), (4, {"tensor_parallel_degree": 2}), (8, {"expert_parallel_degree": 4})]
     for ranks, degrees in layouts:
         with drawn(ranks, ranks - 2, model=model, **degrees) as parameters:
-            assert parameters.keys() == whole.keys()
+            assert parameters.keys() == unsharded.keys()
             for name, value in parameters.items():
-                expected = distribute_tensor(whole[name], value.device_mesh, value.placements, src_data_rank=None)
+                expected = distribute_tensor(unsharded[name], value.device_mesh, value.placements, src_data_rank=None)
                 assert torch.equal(value.to_local(), expected.to_local()), (degrees, name)
 
 
@@ -185,15 +185,15 @@ def test_a_seed_gives_the_weights_of_the_first_release(flavor: str, squares: flo
     assert sum(value.double().square().sum().item() for value in model.parameters()) == pytest.approx(squares, rel=1e-9)
 
 
-def test_another_seed_gives_other_weights(whole: dict[str, torch.Tensor]) -> None:
+def test_another_seed_gives_other_weights(unsharded: dict[str, torch.Tensor]) -> None:
     with drawn(1, 0, seed=SEED + 1) as parameters:
-        same = {name for name, value in parameters.items() if torch.equal(value.full_tensor(), whole[name])}
+        same = {name for name, value in parameters.items() if torch.equal(value.full_tensor(), unsharded[name])}
 
-    assert same == {name for name in whole if "norm" in name}
+    assert same == {name for name in unsharded if "norm" in name}
 
 
-def test_no_two_rows_are_equal(whole: dict[str, torch.Tensor]) -> None:
-    rows = torch.cat([value for value in whole.values() if value.dim() == 2 and value.shape[1] == 64])
+def test_no_two_rows_are_equal(unsharded: dict[str, torch.Tensor]) -> None:
+    rows = torch.cat([value for value in unsharded.values() if value.dim() == 2 and value.shape[1] == 64])
 
     assert len(rows) > 2 * 2048
     assert len(torch.unique(rows, dim=0)) == len(rows)
@@ -221,18 +221,20 @@ def test_weights_are_distributed_as_torchtitans_own() -> None:
 
 def test_a_drawn_part_equals_that_slice_of_the_full_matrix() -> None:
     """Places before, on and behind the borders of the tiles that are drawn together."""
-    whole = normal_part(STANDARD, (1, 2), (0, 0), (300, 2100))
+    unsharded = normal_part(STANDARD, (1, 2), (0, 0), (300, 2100))
 
     for first, last in (((0, 0), (1, 1)), ((127, 1023), (129, 1025)), ((128, 1024), (256, 2048)), ((5, 0), (300, 7))):
         size = tuple(np.subtract(last, first))
-        assert np.array_equal(normal_part(STANDARD, (1, 2), first, size), whole[first[0] : last[0], first[1] : last[1]])
+        assert np.array_equal(
+            normal_part(STANDARD, (1, 2), first, size), unsharded[first[0] : last[0], first[1] : last[1]]
+        )
     assert normal_part(STANDARD, (1, 2), (300, 0), (0, 64)).shape == (0, 64)
 
 
 def test_tiles_and_keys_have_numbers_of_their_own() -> None:
-    whole = normal_part(STANDARD, (1, 2), (0, 0), (256, 2048))
+    unsharded = normal_part(STANDARD, (1, 2), (0, 0), (256, 2048))
     others = [normal_part(STANDARD, key, (0, 0), (128, 1024)) for key in ((1, 3), (2, 2))]
-    tiles = [*others, whole[:128, :1024], whole[128:, :1024], whole[:128, 1024:], whole[128:, 1024:]]
+    tiles = [*others, unsharded[:128, :1024], unsharded[128:, :1024], unsharded[:128, 1024:], unsharded[128:, 1024:]]
 
     assert len({tile.tobytes() for tile in tiles}) == len(tiles)
 

@@ -47,7 +47,9 @@ def unfused(model):
     for name, tensor in model.state_dict().items():
         if tensor.dim() == 3:
             projections = (tensor[:, ::2], tensor[:, 1::2]) if "mlp1" in name else (tensor,)
-            weights |= {f"{name}.{i}.{j}": one for i, stack in enumerate(projections) for j, one in enumerate(stack)}
+            weights |= {
+                f"{name}.{i}.{j}": matrix for i, stack in enumerate(projections) for j, matrix in enumerate(stack)
+            }
         elif "expert_bias" not in name and not (name == "lm_head.weight" and model.enable_weight_tying):
             weights[name] = tensor
     return {name: tensor.clone() for name, tensor in weights.items()}
@@ -95,7 +97,13 @@ def test_the_dry_run_counts_the_moments_that_muon_has(family, flavor):
     model = build(family, flavor)
     optimizers = optimizers_of(model, name="Muon")
     step(optimizers, model)
-    held = [tensor for each in optimizers for state in each.state.values() for tensor in state.values() if tensor.dim()]
+    held = [
+        tensor
+        for optimizer in optimizers
+        for state in optimizer.state.values()
+        for tensor in state.values()
+        if tensor.dim()
+    ]
     config = RunConfig(
         model=ModelConfig(name=family, flavor=flavor),
         optimizer=OptimizerConfig(name="Muon"),
@@ -137,8 +145,14 @@ def test_a_pipeline_stage_may_lack_any_kind_of_parameter():
     optimizers = optimizers_of(*stages, name="Muon", decay_norms_and_embeddings=False)
 
     adamw = torch.optim.AdamW
-    assert [type(each) for each in optimizers] == [adamw, adamw, Muon, adamw, adamw]
-    assert [group["weight_decay"] for each in optimizers for group in each.param_groups] == [0, 0, 0.1, 0, 0.1]
+    assert [type(optimizer) for optimizer in optimizers] == [adamw, adamw, Muon, adamw, adamw]
+    assert [group["weight_decay"] for optimizer in optimizers for group in optimizer.param_groups] == [
+        0,
+        0,
+        0.1,
+        0,
+        0.1,
+    ]
 
 
 @pytest.mark.parametrize(

@@ -102,9 +102,9 @@ def test_the_state_and_the_seed_decide_the_rounding(name):
 
     train(model, optimizers, 20)
 
-    for one, same, other in zip(model.parameters(), resumed[1].parameters(), resumed[2].parameters(), strict=True):
-        assert torch.equal(one, same)
-        assert not torch.equal(one, other)
+    for original, same, other in zip(model.parameters(), resumed[1].parameters(), resumed[2].parameters(), strict=True):
+        assert torch.equal(original, same)
+        assert not torch.equal(original, other)
 
 
 def test_the_state_is_that_of_torchs_adamw():

@@ -64,10 +64,10 @@ def test_optimizer_keys_reach_torchtitan() -> None:
     )
     model = torch.nn.Linear(2, 2)
 
-    [made] = titan(optimizer=ours).optimizer.build(model_parts=[model])
+    [translated] = titan(optimizer=ours).optimizer.build(model_parts=[model])
 
-    assert type(made) is torch.optim.Adam
-    [group] = made.param_groups
+    assert type(translated) is torch.optim.Adam
+    [group] = translated.param_groups
     expected = {"lr": 1e-3, "betas": (0.8, 0.99), "eps": 1e-6, "weight_decay": 0.3, "foreach": True, "fused": False}
     assert {key: group[key] for key in expected} == expected
     assert group["param_names"] == ["weight", "bias"]
@@ -150,19 +150,22 @@ def test_each_replica_profiles_into_a_folder_of_its_own(on_gpu: None) -> None:
         enable_memory_snapshot=True,
         save_memory_snapshot_folder="memory",
     )
-    made = titan(slot=2, profiling=ours).profiler
+    translated = titan(slot=2, profiling=ours).profiler
 
-    assert_same(made, ours, without=("save_traces_folder", "save_memory_snapshot_folder"))
-    assert (made.save_traces_folder, made.save_memory_snapshot_folder) == ("traces/replica_2", "memory/replica_2")
+    assert_same(translated, ours, without=("save_traces_folder", "save_memory_snapshot_folder"))
+    assert (translated.save_traces_folder, translated.save_memory_snapshot_folder) == (
+        "traces/replica_2",
+        "memory/replica_2",
+    )
 
 
 def test_metrics_keys_reach_torchtitan_with_the_replicas_slot() -> None:
     ours = MetricsConfig(log_freq=3, enable_tensorboard=True, save_tb_folder="board", save_for_all_ranks=True)
-    made = titan(slot=2, metrics=ours)
+    translated = titan(slot=2, metrics=ours)
 
-    assert_same(made.metrics, ours)
-    assert made.metrics.replica == 2
-    assert made.dump_folder == str(RUN_DIR)
+    assert_same(translated.metrics, ours)
+    assert translated.metrics.replica == 2
+    assert translated.dump_folder == str(RUN_DIR)
 
 
 def test_data_is_shared_out_over_the_replicas(tmp_path: Path) -> None:
@@ -170,21 +173,25 @@ def test_data_is_shared_out_over_the_replicas(tmp_path: Path) -> None:
         dataset="c4_test", dataset_path=str(tmp_path), dataloader=DataLoaderConfig(virtual_shards=12)
     )
 
-    made = titan(slot=2, training=training, orchestrator=OrchestratorConfig(replicas=3)).dataloader
+    translated = titan(slot=2, training=training, orchestrator=OrchestratorConfig(replicas=3)).dataloader
 
-    assert (made.sources[0].name, made.sources[0].path, made.virtual_shards) == ("c4_test", str(tmp_path), 12)
-    assert (made.replica, made.replicas, made.infinite) == (2, 3, True)
+    assert (translated.sources[0].name, translated.sources[0].path, translated.virtual_shards) == (
+        "c4_test",
+        str(tmp_path),
+        12,
+    )
+    assert (translated.replica, translated.replicas, translated.infinite) == (2, 3, True)
 
 
 def test_every_replica_validates_on_all_of_the_validation_data() -> None:
-    made = titan(
+    translated = titan(
         slot=2,
         orchestrator=OrchestratorConfig(replicas=3),
         validation=ValidationConfig(enable=True, dataset="c4_validation", freq=5, steps=6),
     ).validator
 
-    assert (made.enable, made.freq, made.steps) == (True, 5, 6)
-    data = made.dataloader
+    assert (translated.enable, translated.freq, translated.steps) == (True, 5, 6)
+    data = translated.dataloader
     assert [(source.name, source.path) for source in data.sources] == [("c4_validation", "")]
     assert (data.replica, data.replicas, data.infinite) == (0, 1, False)
 
@@ -205,39 +212,39 @@ def test_activation_checkpointing_can_be_turned_off() -> None:
 )
 def test_each_activation_checkpoint_mode_selects_its_config(mode: Any, kind: Any) -> None:
     ours = ActivationCheckpointConfig(mode=mode, preserve_rng_state=False, determinism_check="none", debug=True)
-    made = titan(activation_checkpoint=ours, compile=COMPILED).activation_checkpoint
+    translated = titan(activation_checkpoint=ours, compile=COMPILED).activation_checkpoint
 
-    assert type(made) is kind.Config
-    assert (made.preserve_rng_state, made.determinism_check, made.debug) == (False, "none", True)
+    assert type(translated) is kind.Config
+    assert (translated.preserve_rng_state, translated.determinism_check, translated.debug) == (False, "none", True)
 
 
 def test_activation_checkpoint_options_reach_torchtitan() -> None:
-    def made(**keys: Any) -> Any:
+    def translated(**keys: Any) -> Any:
         ours = ActivationCheckpointConfig(**keys)
         return titan(activation_checkpoint=ours, compile=COMPILED).activation_checkpoint
 
-    selective = made(mode="selective", per_op_sac_force_recompute_mm_shapes_by_fqns=("a", "b"))
+    selective = translated(mode="selective", per_op_sac_force_recompute_mm_shapes_by_fqns=("a", "b"))
     assert selective.force_recompute_mm_shapes_by_fqns == ["a", "b"]
-    budget = made(mode="memory_budget", memory_budget=0.25, visualize_memory_budget_pareto=True)
+    budget = translated(mode="memory_budget", memory_budget=0.25, visualize_memory_budget_pareto=True)
     assert (budget.memory_budget, budget.visualize_memory_budget_pareto) == (0.25, True)
 
 
 def test_compile_keys_reach_torchtitan() -> None:
-    made = titan(
+    translated = titan(
         compile=CompileConfig(enable=True, components=("model",), backend="eager"),
         parallelism=ParallelismConfig(enable_async_tensor_parallel=True),
     ).compile
 
-    assert (made.enable, made.components, made.backend) == (True, ["model"], "eager")
-    assert made.enable_async_tensor_parallel
+    assert (translated.enable, translated.components, translated.backend) == (True, ["model"], "eager")
+    assert translated.enable_async_tensor_parallel
 
 
 def test_comm_timeouts_reach_torchtitan() -> None:
     ours = CommConfig(init_timeout_seconds=33, train_timeout_seconds=22, save_traces_folder="flights")
-    made = titan(slot=2, comm=ours).comm
+    translated = titan(slot=2, comm=ours).comm
 
-    assert (made.init_timeout_seconds, made.train_timeout_seconds) == (33, 22)
-    assert made.save_traces_folder == "flights/replica_2"
+    assert (translated.init_timeout_seconds, translated.train_timeout_seconds) == (33, 22)
+    assert translated.save_traces_folder == "flights/replica_2"
 
 
 @pytest.mark.parametrize(("device", "is_compiled"), [("cuda", False), ("cpu", True)])
@@ -252,18 +259,18 @@ def test_ranks_outwait_one_that_compiles(monkeypatch: pytest.MonkeyPatch, device
 
 def test_debug_keys_reach_torchtitan() -> None:
     ours = DebugConfig(seed=7, deterministic=True, min_step_s=1.0)
-    made = titan(debug=ours, job=JobConfig(print_config=True, save_config_file="titan.json")).debug
+    translated = titan(debug=ours, job=JobConfig(print_config=True, save_config_file="titan.json")).debug
 
-    assert_same(made, ours, without=("min_step_s",))
-    assert (made.print_config, made.save_config_file) == (True, "titan.json")
-    assert not made.enable_structured_logging
+    assert_same(translated, ours, without=("min_step_s",))
+    assert (translated.print_config, translated.save_config_file) == (True, "titan.json")
+    assert not translated.enable_structured_logging
 
 
 ORDER = ["0F0,0F1,0B0,0B1,", ",1F0,1B0,1F1,1B1"]
 
 
 @pytest.mark.parametrize(
-    ("rows", "said"),
+    ("rows", "message"),
     [
         (ORDER, None),
         (["0F0;0F1"], "ValueError|RuntimeError|AssertionError"),
@@ -273,16 +280,16 @@ ORDER = ["0F0,0F1,0B0,0B1,", ",1F0,1B0,1F1,1B1"]
         (ORDER[::-1], "stage 1 belongs on rank 1"),
     ],
 )
-def test_a_pipeline_schedule_from_a_file_is_checked(tmp_path: Path, rows: list[str], said: str | None) -> None:
+def test_a_pipeline_schedule_from_a_file_is_checked(tmp_path: Path, rows: list[str], message: str | None) -> None:
     file = tmp_path / "schedule.csv"
     file.write_text("\n".join(rows))
     ours = ParallelismConfig(pipeline_parallel_degree=2, pipeline_parallel_schedule_csv=str(file))
     settings = {"parallelism": ours, "training": TrainingConfig(local_batch_size=2)}
 
-    if said is None:
+    if message is None:
         assert titan(**settings).parallelism.pipeline_parallel_schedule_csv == str(file)
     else:
-        with pytest.raises(ConfigError, match=f"has no schedule for 2 microbatches in 2 stages on 2 ranks.*{said}"):
+        with pytest.raises(ConfigError, match=f"has no schedule for 2 microbatches in 2 stages on 2 ranks.*{message}"):
             titan(**settings)
 
 
@@ -293,7 +300,7 @@ def test_the_refusal_of_a_schedule_keeps_a_reason_from_the_second_line(
         raise ValueError("invalid:\nthe reason")
 
     monkeypatch.setattr("torch.distributed.pipelining.schedules._validate_schedule", refuse)
-    test_a_pipelines_schedule_from_a_file(tmp_path, ORDER, "invalid: the reason")
+    test_a_pipeline_schedule_from_a_file_is_checked(tmp_path, ORDER, "invalid: the reason")
 
 
 def test_every_replica_saves_a_config_of_its_own() -> None:
@@ -304,7 +311,7 @@ def test_every_replica_saves_a_config_of_its_own() -> None:
 
 
 def test_names_of_a_pipeline_become_torchtitans() -> None:
-    made = titan(
+    translated = titan(
         parallelism=ParallelismConfig(
             pipeline_parallel_degree=2,
             pipeline_parallel_schedule="zbvzerobubble",
@@ -312,24 +319,24 @@ def test_names_of_a_pipeline_become_torchtitans() -> None:
         )
     ).parallelism
 
-    assert made.pipeline_parallel_schedule == "ZBVZeroBubble"
-    assert made.module_fqns_per_model_part == [["tok_embeddings", "layers.0"], ["layers.1", "norm", "lm_head"]]
+    assert translated.pipeline_parallel_schedule == "ZBVZeroBubble"
+    assert translated.module_fqns_per_model_part == [["tok_embeddings", "layers.0"], ["layers.1", "norm", "lm_head"]]
 
 
 def test_on_a_cpu_what_has_no_kernel_there_is_replaced() -> None:
-    made = titan(
+    translated = titan(
         training=TrainingConfig(mixed_precision_param="bfloat16", enable_cpu_offload=True),
         comm=CommConfig(trace_buf_size=20_000),
         profiling=ProfilingConfig(enable_memory_snapshot=True),
     )
 
-    assert made.training.mixed_precision_param == "float32"
-    assert not made.training.enable_cpu_offload
-    assert not made.profiler.enable_memory_snapshot
-    assert made.training.disable_cuda_graphs
-    assert made.comm.trace_buf_size == 0
-    assert isinstance(made.loss, CrossEntropyLoss.Config)
-    assert {type(layer.attention.inner_attention).__qualname__ for layer in made.model_spec.model.layers} == {
+    assert translated.training.mixed_precision_param == "float32"
+    assert not translated.training.enable_cpu_offload
+    assert not translated.profiler.enable_memory_snapshot
+    assert translated.training.disable_cuda_graphs
+    assert translated.comm.trace_buf_size == 0
+    assert isinstance(translated.loss, CrossEntropyLoss.Config)
+    assert {type(layer.attention.inner_attention).__qualname__ for layer in translated.model_spec.model.layers} == {
         "ScaledDotProductAttention.Config"
     }
 
@@ -340,33 +347,35 @@ def test_on_a_cpu_what_cannot_be_replaced_is_refused() -> None:
 
 
 def test_on_a_gpu_no_setting_is_replaced(on_gpu: None) -> None:
-    made = titan(training=TrainingConfig(mixed_precision_param="bfloat16"), comm=CommConfig(trace_buf_size=20_000))
+    translated = titan(
+        training=TrainingConfig(mixed_precision_param="bfloat16"), comm=CommConfig(trace_buf_size=20_000)
+    )
 
-    assert made.training.mixed_precision_param == "bfloat16"
-    assert made.training.disable_cuda_graphs
-    assert made.comm.trace_buf_size == 20_000
-    assert isinstance(made.loss, ChunkedLossWrapper.Config)
-    assert made.loss.loss_fn.global_vocab_size == made.model_spec.model.vocab_size
+    assert translated.training.mixed_precision_param == "bfloat16"
+    assert translated.training.disable_cuda_graphs
+    assert translated.comm.trace_buf_size == 20_000
+    assert isinstance(translated.loss, ChunkedLossWrapper.Config)
+    assert translated.loss.loss_fn.global_vocab_size == translated.model_spec.model.vocab_size
     assert "ScaledDotProductAttention.Config" not in {
-        type(layer.attention.inner_attention).__qualname__ for layer in made.model_spec.model.layers
+        type(layer.attention.inner_attention).__qualname__ for layer in translated.model_spec.model.layers
     }
 
 
 @pytest.mark.parametrize(("seq_len", "chunks"), [(64, 8), (60, 6), (49, 7), (61, 1)])
 def test_the_loss_takes_a_sequence_of_any_length(on_gpu: None, seq_len: int, chunks: int) -> None:
-    made = titan(training=TrainingConfig(seq_len=seq_len)).loss
+    translated = titan(training=TrainingConfig(seq_len=seq_len)).loss
 
-    assert (made.num_chunks if isinstance(made, ChunkedLossWrapper.Config) else 1) == chunks
+    assert (translated.num_chunks if isinstance(translated, ChunkedLossWrapper.Config) else 1) == chunks
 
 
 def test_a_pipelines_loss_is_not_chunked(on_gpu: None) -> None:
-    made = titan(parallelism=ParallelismConfig(pipeline_parallel_degree=2))
+    translated = titan(parallelism=ParallelismConfig(pipeline_parallel_degree=2))
 
-    assert isinstance(made.loss, CrossEntropyLoss.Config)
+    assert isinstance(translated.loss, CrossEntropyLoss.Config)
 
 
 def test_the_embedded_tokenizer_is_used_when_none_is_named() -> None:
-    made = titan(model=ModelConfig(flavor="tiny", hf_assets_path=""))
+    translated = titan(model=ModelConfig(flavor="tiny", hf_assets_path=""))
 
-    assert made.hf_assets_path == str(ensure_corpus().tokenizer)
+    assert translated.hf_assets_path == str(ensure_corpus().tokenizer)
     assert titan().hf_assets_path == "/assets"

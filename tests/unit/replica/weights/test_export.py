@@ -113,9 +113,9 @@ def assert_same_logits(theirs: Any, ours: Any) -> None:
     torch.testing.assert_close(theirs(tokens).logits, ours(tokens), atol=5e-5, rtol=1e-5)
 
 
-def same_weights(one: Any, other: Any) -> bool:
+def same_weights(model: Any, other: Any) -> bool:
     theirs = dict(synced_tensors(other))
-    return all(torch.equal(tensor, theirs[name]) for name, tensor in synced_tensors(one))
+    return all(torch.equal(tensor, theirs[name]) for name, tensor in synced_tensors(model))
 
 
 @each_model
@@ -273,9 +273,9 @@ def test_an_export_takes_the_named_step_or_the_newest_valid_checkpoint(tmp_path:
 
     assert exporting.find_model(tmp_path)[0].path == damaged
     next(damaged.glob("*.distcp")).write_bytes(b"")
-    found, passed = exporting.find_model(tmp_path)
-    assert found.info.step == 20
-    assert "step-40 was passed over" in passed[0]
+    checkpoint, skip_reasons = exporting.find_model(tmp_path)
+    assert checkpoint.info.step == 20
+    assert "step-40 was passed over" in skip_reasons[0]
     with pytest.raises(EnvironmentProblem, match=r"no valid checkpoint of step 40: .*; valid steps: 20$"):
         exporting.find_model(tmp_path, 40)
 

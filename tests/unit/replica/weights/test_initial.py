@@ -50,8 +50,8 @@ def folder(tmp_path: Path) -> Path:
     files = {"model-1.safetensors": dict(tensors[:5]), "model-2.safetensors": dict(tensors[5:])}
     for name, part in files.items():
         write_weights(tmp_path / name, part)
-    places = {tensor: name for name, part in files.items() for tensor in part}
-    (tmp_path / "model.safetensors.index.json").write_text(json.dumps({"weight_map": places}))
+    weight_map = {tensor: name for name, part in files.items() for tensor in part}
+    (tmp_path / "model.safetensors.index.json").write_text(json.dumps({"weight_map": weight_map}))
     write_config(tmp_path)
     return tmp_path
 
@@ -71,9 +71,9 @@ def test_the_path_of_valid_weights_is_made_absolute(folder: Path, monkeypatch: p
     (folder.parent / "latest").symlink_to(folder.name)
     monkeypatch.chdir(folder.parent)
 
-    found, notes = find_initial_weights(config(Path("latest")))
+    resolved, notes = find_initial_weights(config(Path("latest")))
 
-    assert found.checkpoint.initial_load_path == str(folder)
+    assert resolved.checkpoint.initial_load_path == str(folder)
     assert notes == [f"the run begins from the weights in {folder}"]
 
 
@@ -110,9 +110,9 @@ def test_slight_differences_of_the_model_get_a_note(folder: Path, changes: dict[
 
 
 def test_rope_settings_in_the_newer_format_are_no_difference(folder: Path) -> None:
-    told = config_of(TINY)
-    scaling = {**told.pop("rope_scaling"), "rope_theta": told.pop("rope_theta")}
-    (folder / "config.json").write_text(json.dumps({**told, "rope_parameters": scaling}))
+    hf_config = config_of(TINY)
+    scaling = {**hf_config.pop("rope_scaling"), "rope_theta": hf_config.pop("rope_theta")}
+    (folder / "config.json").write_text(json.dumps({**hf_config, "rope_parameters": scaling}))
     assert check_folder(folder, TINY) == []
 
 
@@ -143,8 +143,8 @@ def test_another_model_shows_without_a_config_too(folder: Path) -> None:
 
 def test_an_incomplete_download_is_refused(folder: Path) -> None:
     file = folder / "model-2.safetensors"
-    whole = file.read_bytes()
-    file.write_bytes(whole[:-1])
+    intact = file.read_bytes()
+    file.write_bytes(intact[:-1])
     with pytest.raises(IncompatibleWeights, match=r"model-2\.safetensors is damaged, or its download is incomplete"):
         check_folder(folder, TINY)
     file.unlink()
