@@ -113,8 +113,8 @@ def find_model(run_dir: Location, step: int | None = None) -> tuple[Checkpoint, 
     if checkpoint is None:
         details = f" ({'; '.join(skip_reasons)})" if skip_reasons else ""
         raise EnvironmentProblem(
-            f"{folder} holds no valid checkpoint{details}: a run writes one at its end and, with checkpoint.enable = true, "
-            "every checkpoint.interval steps"
+            f"{folder} holds no valid checkpoint{details}: a run writes one at its end and, with "
+            "checkpoint.enable = true, every checkpoint.interval steps"
         )
     return checkpoint, skip_reasons
 
