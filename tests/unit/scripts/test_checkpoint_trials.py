@@ -70,7 +70,7 @@ def test_a_plan_with_damage_leaves_a_valid_checkpoint() -> None:
         for seed in range(40):
             plan = draw(trouble, seed)
             assert plan.keep >= 2
-            assert len(plan.lives[0].full) >= 2
+            assert len(plan.lives[0].completed) >= 2
             assert plan.damage is not None
             assert (plan.damage.bit is None) == (trouble == TRUNCATE)
 

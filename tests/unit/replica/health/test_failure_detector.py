@@ -181,7 +181,7 @@ def test_the_heartbeats_of_an_earlier_run_are_removed(incarnation: Incarnation) 
 def test_an_exit_status_that_comes_late_is_waited_for(
     incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "_SETTLE_S", 0.0)
+    monkeypatch.setattr(module, "_ROOT_CAUSE_S", 0.0)
     dying = Process(ended=True)
     dying.status = iter([None, None, None, signal.SIGKILL]).__next__
     assert root_cause(incarnation, Process(), dying).signal == "SIGKILL"

@@ -62,7 +62,7 @@ def set_num_threads(number):
 cuda = SimpleNamespace(is_available=is_available, device_count=device_count, _is_in_bad_fork=lambda: False)
 version = SimpleNamespace(hip=None)
 """
-START = "import light_library; from elastic_train.replica import rank_process; rank_process.main()"
+START = "import light_library; from elastic_train.replica.startup import rank_process; rank_process.main()"
 WAIT = "import signal; signal.pause()"
 SURROUNDINGS = """
 import json, os, random, resource, signal, sys
@@ -201,7 +201,7 @@ def test_whichever_process_is_killed_none_is_left(start: Start, killed: str) -> 
 
 
 def test_a_rank_does_not_outlive_its_replica_actor_for_long(start: Start) -> None:
-    impatient = "from elastic_train.replica import rank_proxy; rank_proxy.OWNERLESS_S = 0.0; "
+    impatient = "from elastic_train.replica.startup import rank_proxy; rank_proxy.OWNERLESS_S = 0.0; "
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as owner:
         process = start(WAIT, impatient, env={OWNER_VARIABLE: str(owner.pid)})
         ended = exits(begun(process))
@@ -227,7 +227,7 @@ def test_a_server_that_does_not_answer_is_replaced_and_the_rank_starts_by_itself
     server = begun(start(WAIT)).parent().parent()
     ended = exits(server)
     server.suspend()
-    process = start(WAIT, "from elastic_train.replica import rank_proxy; rank_proxy._ANSWER_S = 0.1; ")
+    process = start(WAIT, "from elastic_train.replica.startup import rank_proxy; rank_proxy._REPLY_TIMEOUT_S = 0.1; ")
     assert begun(process).parent().ppid() == process.pid
     process.kill()
     assert "did not answer" in process.stderr.read()
@@ -248,7 +248,7 @@ def test_without_a_server_that_can_start_ranks_start_by_themselves(
 
 
 ORPHAN = """
-from elastic_train.replica import rank_parent
+from elastic_train.replica.startup import rank_parent
 rank_parent.show_progress()
 print("holds", rank_parent.is_orphan(), flush=True)
 print("orphan", rank_parent.is_orphan(None), flush=True)
@@ -270,7 +270,7 @@ def test_a_rank_that_holds_the_state_outlives_its_proxy(start: Start, has_server
 
 
 def test_an_orphan_without_progress_is_killed(start: Start) -> None:
-    soon = "from elastic_train.replica import rank_parent; rank_parent._SILENCE_S = 0.1; "
+    soon = "from elastic_train.replica.startup import rank_parent; rank_parent._SILENCE_S = 0.1; "
     process = start(ORPHAN, soon, env={SERVER_VARIABLE: ""}, stdin=subprocess.PIPE)
     ended = exits(begun(process))
     assert process.stdout.readline() == "holds False\n"
@@ -315,7 +315,7 @@ def test_a_ranks_exit_status_is_known_where_the_kernel_does_not_keep_it(
 
 def test_an_old_kernel_tells_the_status_without_a_server(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_watch, "_GET_INFO", 0)
-    old = "from elastic_train.replica import rank_parent as p; p.kernel_keeps_exit_status = bool; p._ZOMBIE_S = 600; "
+    old = "from elastic_train.replica.startup import rank_parent as p; p.kernel_keeps_exit_status = bool; p._ZOMBIE_S = 600; "
     rank = begun(start(WAIT, old, env={SERVER_VARIABLE: ""}))
     parent, watch = rank.parent(), process_watch.ProcessWatch((rank.pid, rank.create_time()))
     try:

@@ -12,7 +12,7 @@ from tests.support.waiting import wait_until
 END_S = 60
 OWNER = """
 import subprocess, sys, psutil
-from elastic_train.replica import warm_start
+from elastic_train.replica.startup import warm_start
 
 warm_start._SLOW_S, warm_start._read_monarch = 0, lambda: None
 with warm_start.serving_if_slow():

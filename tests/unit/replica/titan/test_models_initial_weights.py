@@ -252,5 +252,5 @@ def test_an_initialiser_that_is_not_known_is_refused() -> None:
     model = model_spec(FLAVORS["llama3"]["tiny"]).model.build()
     model.lm_head._param_init = {"weight": partial(nn.init.uniform_, a=-1.0)}
 
-    with pytest.raises(TypeError, match=r"lm_head\.weight has an initialiser that cannot be drawn by place"):
+    with pytest.raises(TypeError, match=r"lm_head\.weight has an initialiser that cannot be drawn by position"):
         draw_by_position(model, SEED)
