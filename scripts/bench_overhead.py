@@ -90,12 +90,12 @@ def bench_overhead(config: str, sync_every: int, batch: int, rounds: int, as_jso
     )
     # Otherwise torchft logs every heartbeat.
     os.environ.setdefault("RUST_LOG", "error")
-    places = Services()
+    services = Services()
     measured: list[Round] = []
     try:
         with (
             tempfile.TemporaryDirectory(prefix="bench_overhead-") as folder,
-            replicas(_REPLICAS, target.resolved, Path(folder), places) as running,
+            replicas(_REPLICAS, target.resolved, Path(folder), services) as running,
         ):
             for number in range(-1, rounds):
                 seconds: dict[str, float] = {}
@@ -113,7 +113,7 @@ def bench_overhead(config: str, sync_every: int, batch: int, rounds: int, as_jso
         click.echo(str(error), err=True)
         return FAILED
     finally:
-        places.close()
+        services.close()
     figures = summarize(measured, sync_every)
     if as_json:
         click.echo(json.dumps(figures))

@@ -150,7 +150,7 @@ class _Pair:
             children.end([self._processes[slot]], ())
             RegistryClient(self._registry.url, self._token).report_ended(slot, incarnation - 1)
             self._memory[slot].forget()
-        place = RankSpec(
+        rank_spec = RankSpec(
             slot=slot,
             rank=0,
             incarnation=incarnation,
@@ -160,7 +160,7 @@ class _Pair:
             token=self._token,
             faults=(),
         )
-        arguments = (self._scale, place, *self._memory[slot].paths(1))
+        arguments = (self._scale, rank_spec, *self._memory[slot].paths(1))
         self._processes[slot] = self._context.Process(target=run_replica, args=arguments, daemon=True)
         self._processes[slot].start()
 

@@ -159,8 +159,8 @@ def measure_donors(size: int, rounds: int, streams: int, mbit: int) -> dict[str,
     counts = {ONE_DONOR: 1, TWO_DONORS: 2}
     _require_memory(size, 2)
     with star(2, mbit) as links:
-        places = [DonorHost(host=end.host, namespace=end.name) for end in links.ends]
-        with Peers(size, places, streams=streams, joiner=links.middle) as peers:
+        donor_hosts = [DonorHost(host=end.host, namespace=end.name) for end in links.ends]
+        with Peers(size, donor_hosts, streams=streams, joiner=links.middle) as peers:
             peers.transfer(TransferMethod(transport=OURS), 2)
             transfers: dict[str, list[TimedTransfer]] = {name: [] for name in counts}
             for turn in range(rounds):

@@ -28,10 +28,12 @@ ENVIRONMENT = {"PYTHONMALLOC": "malloc", "GLIBC_TUNABLES": "glibc.malloc.tcache_
 
 _ANSWER_S = 60.0
 _SMALL = {
-    "elastic_train.run_state.outer_steps": {"ROOM": 64, "RECENT": 16, "_CELLS": 8},
+    "elastic_train.run_state.outer_steps": {"MAX_POINTS": 64, "RECENT": 16, "_CELLS": 8},
     "elastic_train.replica.titan.garbage": {"_FULL_EVERY": 1},
 }
 """Bounds of stores and of garbage, shrunk so that the warm-up reaches them. The real ones allow a few megabytes."""
+_BUSY_LOG = {"elastic_train.orchestrator.manager": {"_MERGE_S": 1.0, "_EVENT_WAIT_S": 0.0}}
+"""As if each replica logged something every second."""
 _PERIODIC = frozenset(
     {
         "Fence._watch",
@@ -144,8 +146,7 @@ def _hasten(loops: Collection[str]) -> None:
         return wait(event, shortened(loop, timeout))
 
     asyncio.sleep, threading.Event.wait = short_sleep, short_wait  # type: ignore[assignment, method-assign]
-    # As if each replica logged something every second.
-    _set({"elastic_train.orchestrator.manager": {"_MERGE_S": 1.0, "_EVENT_WAIT_S": 0.0}})
+    _set(_BUSY_LOG)
 
 
 class _StartWithMonarch:

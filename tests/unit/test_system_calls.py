@@ -102,12 +102,12 @@ print(*lines(run_checks([check for check in checks_of(None) if check.name == "sy
 
 def test_without_memfd_a_run_may_start_and_only_states_have_no_memory():
     program = """
-from elastic_train.orchestrator.certificates import _in_memory
+from elastic_train.orchestrator.certificates import _write_to_memory
 from elastic_train.replica.memory_files import MemoryFiles
 from elastic_train.system_calls import refused_call
 assert not refused_call()
 assert not MemoryFiles(for_states=True).paths(1)
-key = _in_memory(b"key")
+key = _write_to_memory(b"key")
 assert key.read_bytes() == b"key"
 for path in (key, *MemoryFiles().paths(1)):
     print(os.readlink(path).startswith("/dev/shm/"), os.stat(path).st_nlink, os.stat(path).st_mode & 0o077)

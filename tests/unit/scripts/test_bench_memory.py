@@ -1,16 +1,20 @@
 """``bench_memory`` sees a planted leak, and adds it up."""
 
+import ast
 import random
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from pkgutil import resolve_name
 
 import psutil
 import pytest
 
 from scripts.bench_memory import Month, judge
+from scripts.benchmarks import memory_probe
 from scripts.benchmarks.memory_growth import LOADS, Slope, fit, growth, probed, take_sample
+from scripts.testbed.launched_run import ROOT
 
 _MONTH = Month(hosts=32, step_s=1, log_freq=10, sync_s=30, checkpoints=48, restarts=72, new_hosts=2)
 _WORKER = """
@@ -102,3 +106,16 @@ def test_the_goal_is_not_shown_by_an_uncertain_or_missing_slope() -> None:
     del roles["rank"]
 
     assert judge({"syncs": roles}, _MONTH)["missed"] == ["samples of the rank under syncs", "controller"]
+
+
+def test_the_constants_that_the_probe_sets_exist():
+    for module, constants in (memory_probe._SMALL | memory_probe._BUSY_LOG).items():
+        assert not constants.keys() - vars(resolve_name(module)).keys(), module
+
+
+def test_the_loops_that_the_probe_hastens_exist():
+    modules = (ast.parse(path.read_bytes()) for path in (ROOT / "elastic_train").rglob("*.py"))
+    classes = (node for module in modules for node in module.body if isinstance(node, ast.ClassDef))
+    methods = {f"{owner.name}.{node.name}" for owner in classes for node in owner.body if hasattr(node, "name")}
+
+    assert not memory_probe._PERIODIC.union(*(load.loops for load in LOADS.values())) - methods

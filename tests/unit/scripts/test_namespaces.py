@@ -3,6 +3,8 @@
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from scripts.testbed.namespaces import HostNetwork, enter
 
 PACKETS = 1000
@@ -50,6 +52,7 @@ def test_hosts_reach_each_other_and_the_middle_unless_a_link_is_cut(network: Hos
         assert [arrived(first, second, 1), arrived(middle, first, 1), arrived(second, middle, 1)] == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_a_part_of_the_packets_is_lost(network: HostNetwork) -> None:
     middle, host = socket_in(network.middle.name, network.middle.host), socket_in(network.hosts[0].name, "10.77.0.2")
     with middle, host:

@@ -114,6 +114,7 @@ def behave():
     attend_as_torch_does()
 
 
+@pytest.mark.slow
 def test_memory_and_copies_behave_as_on_hardware(simulated):
     simulated(memory=4 * MIB).call(behave)
 
@@ -189,12 +190,14 @@ def kind_and_kernels():
     return detect().kind, torch.backends.cpu.get_cpu_capability()
 
 
+@pytest.mark.slow
 def test_a_process_whose_device_is_missing_has_plain_torch(simulated):
     machine = simulated(devices=1, cpus={"0": {"ATEN_CPU_CAPABILITY": "default"}})
 
     assert machine.call(kind_and_kernels) == ("cpu", "DEFAULT")
 
 
+@pytest.mark.slow
 def test_a_command_fails_if_the_device_reports_anything(simulated):
     simulated()
     program = "import torch; print(torch.version.hip, torch.cuda.device_count()); [torch.ones(1).to(i) for i in (0, 1)]"

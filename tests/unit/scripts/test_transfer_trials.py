@@ -214,6 +214,7 @@ def test_a_cut_comes_after_as_many_bytes_as_it_should(answers: CannedServer) -> 
 
 
 @pytest.mark.parametrize("fault", ["primary", "retire"])
+@pytest.mark.slow
 def test_a_trial_in_real_processes_passes(fault: str) -> None:
     plan = replace(PLAN, fault=fault, mib=1, section=INNER if fault == "retire" else "")
 

@@ -121,6 +121,7 @@ def name_on_second_accelerator() -> str:
     return name
 
 
+@pytest.mark.slow
 def test_an_accelerator_always_compiles_and_its_name_needs_no_context(
     simulated: Callable[..., SimulatedMachine],
 ) -> None:

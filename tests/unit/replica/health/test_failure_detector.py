@@ -33,6 +33,11 @@ class Process:
         return self._status
 
 
+@pytest.fixture(autouse=True)
+def short_wait_for_the_root_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_ROOT_CAUSE_S", 0.2)
+
+
 @pytest.fixture
 def incarnation(tmp_path: Path) -> Incarnation:
     """The second host's part of a replica of four ranks on two hosts: ranks 2 and 3."""

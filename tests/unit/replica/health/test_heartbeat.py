@@ -193,7 +193,9 @@ def becomes_silent(path: Path, budgets: PhaseTimeouts) -> str:
     return wait_until(lambda: hang_reason(read(path), time.monotonic(), budgets) or "")
 
 
-@pytest.mark.parametrize("phase", ["STEP", "QUORUM", "IDLE"])
+@pytest.mark.parametrize(
+    "phase", ["STEP", pytest.param("QUORUM", marks=pytest.mark.slow), pytest.param("IDLE", marks=pytest.mark.slow)]
+)
 def test_a_rank_that_holds_the_gil_becomes_silent(path: Path, phase: str) -> None:
     with running(PROGRAM, path, phase, HOLDS_THE_GIL) as rank:
         assert rank.stdout is not None

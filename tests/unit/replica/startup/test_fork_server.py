@@ -315,7 +315,10 @@ def test_a_ranks_exit_status_is_known_where_the_kernel_does_not_keep_it(
 
 def test_an_old_kernel_tells_the_status_without_a_server(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_watch, "_GET_INFO", 0)
-    old = "from elastic_train.replica.startup import rank_parent as p; p.kernel_keeps_exit_status = bool; p._ZOMBIE_S = 600; "
+    old = (
+        "from elastic_train.replica.startup import rank_parent; "
+        "rank_parent.kernel_keeps_exit_status = bool; rank_parent._ZOMBIE_S = 600; "
+    )
     rank = begun(start(WAIT, old, env={SERVER_VARIABLE: ""}))
     parent, watch = rank.parent(), process_watch.ProcessWatch((rank.pid, rank.create_time()))
     try:

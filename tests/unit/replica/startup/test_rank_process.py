@@ -5,7 +5,8 @@ import sys
 
 PROGRAM = """
 import os, runpy, signal
-from elastic_train.replica import drain_request, rank_process
+from elastic_train.replica import drain_request
+from elastic_train.replica.startup import rank_process
 
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 drain_request.current_request().accept_sigterm(True)

@@ -4,9 +4,12 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 _PROGRAM = """
 import inspect, json, pathlib, sys
 import torch
+import pytest
 from torch.distributed.pipelining import schedules, stage
 
 def parts():
@@ -39,6 +42,7 @@ print(json.dumps([is_old, changed]))
 """
 
 
+@pytest.mark.slow
 def test_a_patch_waits_for_the_first_config_that_needs_it() -> None:
     done = subprocess.run([sys.executable, "-c", _PROGRAM], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
