@@ -128,7 +128,9 @@ LOADS = {
         # Few steps and syncs, whose bytes would count as those of 83 million seconds.
         flags=_pace(10, 10),
         count=lambda _: 0,
-        loops=dict.fromkeys(("HostMonitor._silent", "OrchestrationManager._keep_merging", "WorkerLink._beat"), 1),
+        loops=dict.fromkeys(
+            ("HostMonitor._wait_for_silence", "OrchestrationManager._keep_merging", "WorkerLink._send_heartbeats"), 1
+        ),
         roles=("controller", "replica_actor"),
     ),
     "rank_seconds": Load(

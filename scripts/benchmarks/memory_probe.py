@@ -36,7 +36,7 @@ _BUSY_LOG = {"elastic_train.orchestrator.manager": {"_MERGE_S": 1.0, "_EVENT_WAI
 """As if each replica logged something every second."""
 _PERIODIC = frozenset(
     {
-        "Fence._watch",
+        "LeaseWatchdog._watch",
         "Heartbeat._beat",
         "HeartbeatRelay._send",
         "RegistryHeartbeat._run",

@@ -9,7 +9,6 @@ import pytest
 _PROGRAM = """
 import inspect, json, pathlib, sys
 import torch
-import pytest
 from torch.distributed.pipelining import schedules, stage
 
 def parts():
