@@ -107,9 +107,9 @@ class FaultPlan:
                 return
             self._pending.remove(due)
         self._announce(due)
-        self._fire(due)
+        self._act(due)
 
-    def _fire(self, spec: FaultSpec) -> None:
+    def _act(self, spec: FaultSpec) -> None:
         match spec.kind:
             case "kill":
                 os.kill(os.getpid(), signal.SIGKILL)
