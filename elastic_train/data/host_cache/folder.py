@@ -44,7 +44,7 @@ def write_failure() -> str:
 
 
 def create_once(entry: Path, create: Callable[[Path], None], progress: Progress) -> Path:
-    """Return a folder of the cache. If it is missing, one caller lets ``create`` create it under another name."""
+    """Return a folder of the cache. If it is missing, one caller lets ``create`` write it under another name."""
     if not os.path.isdir(entry):
         with explain_cache_errors(entry.parent):
             entry.parent.mkdir(parents=True, exist_ok=True)

@@ -184,7 +184,7 @@ def silent(*, around: bool, on_cpu: bool) -> list[str]:
     return sorted(paths)
 
 
-@pytest.fixture(params=["cpu", "cuda"])
+@pytest.fixture(params=["cpu", pytest.param("cuda", marks=pytest.mark.slow)])
 def on_cpu(request, monkeypatch) -> bool:
     monkeypatch.setattr(titan_fixes, "DEVICE", Device(request.param))
     return request.param == "cpu"

@@ -134,8 +134,10 @@ REFUSED = {
     ),
 }
 REFUSED |= {
-    f"stages with {fault}": ({"module_fqns_per_model_part": parts}, f"parallelism.module_fqns_per_model_part: {complaint}",
-)
+    f"stages with {fault}": (
+        {"module_fqns_per_model_part": parts},
+        f"parallelism.module_fqns_per_model_part: {complaint}",
+    )
     for fault, parts, complaint in (
         ("an unknown module", f'[[{ALL}], ["layers.6", "lm_head"]]', '"layers.6" is not a module of model.flavor'),
         ("a module twice", f'[[{ALL}], ["norm", "lm_head"]]', '"norm" is in more than one place'),

@@ -296,7 +296,7 @@ def commit(readers: list[Reader], passed: bool) -> list[int]:
 # Not shrunk: each example opens many datasets, so it would take minutes.
 @settings(max_examples=20, phases=[Phase.explicit, Phase.reuse, Phase.generate])
 @given(data=st.data(), replicas=st.integers(2, 4), ranks=st.integers(1, 2), documents=st.integers(SHARDS, 20))
-@pytest.mark.parametrize("infinite", [False, True])
+@pytest.mark.parametrize("infinite", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_every_sample_is_committed_once_over_retirements(
     infinite: bool, data: st.DataObject, replicas: int, ranks: int, documents: int
 ) -> None:

@@ -41,7 +41,7 @@ def conversation(start, question, answer):
 @pytest.fixture(scope="module")
 def root(tmp_path_factory):
     folder = tmp_path_factory.mktemp("mixture")
-    (word_tokenizer(folder / "tokenizer") / "chat_template.jinja").write_text(TEMPLATE)
+    (word_tokenizer(folder / "tokenizer", 3 * SPAN + 2000) / "chat_template.jinja").write_text(TEMPLATE)
     write_records(folder / "web" / "a.jsonl", [words(start, start + 50) for start in range(SPAN, SPAN + 2000, 50)])
     WRITERS["megatron"](
         folder / "code", [[*range(start, start + 49), END] for start in range(2 * SPAN, 2 * SPAN + 2000, 50)]
@@ -81,7 +81,7 @@ def conversations(request, tmp_path, monkeypatch):
         monkeypatch.setenv("ELASTIC_TRAIN_CACHE", str(tmp_path / "cache"))
 
 
-@pytest.mark.parametrize("readers", [2, 24])
+@pytest.mark.parametrize("readers", [2, pytest.param(24, marks=pytest.mark.slow)])
 def test_an_epoch_of_few_conversations_has_each_answer_once(root, readers):
     loaders = loaders_of(mixture(root, readers, 64, chat=1.0))
     samples = loaders[0].progress()[0].epoch_tokens // 32
@@ -94,6 +94,7 @@ def test_an_epoch_of_few_conversations_has_each_answer_once(root, readers):
     assert sorted(label for _, labels in batches for label in labels[labels > 0].tolist()) == answers
 
 
+@pytest.mark.slow
 def test_an_epoch_of_many_conversations_has_nearly_each_answer_once(root, tmp_path, monkeypatch):
     monkeypatch.setattr("elastic_train.data.host_cache.token_counts.MOST_PACKED_TOKENS", 0)
     draw = Random(0)
@@ -178,6 +179,7 @@ def resumed(config, data, folder):
     return resume_data(config, pin_data(config), folder, {})
 
 
+@pytest.mark.slow
 @settings(max_examples=8, phases=[Phase.explicit, Phase.reuse, Phase.generate])
 @given(data=st.data())
 def test_every_sample_is_committed_once_and_is_the_same_for_any_reader(root, tmp_path_factory, data):

@@ -117,6 +117,7 @@ def test_the_embedded_corpus_is_divided_into_trained_and_held_out() -> None:
     assert trained == [text for text in all_texts if text not in evaluated]
 
 
+@pytest.mark.slow
 def test_a_stream_is_divided_as_the_same_files_are(tmp_path: Path) -> None:
     texts = [f"document {number}" for number in range(10_400)]
     for number in range(4):
@@ -134,7 +135,7 @@ def test_a_stream_is_divided_as_the_same_files_are(tmp_path: Path) -> None:
     assert sorted(texts_of(open_held_out(stream, 1))) == expected[1]
 
 
-@pytest.mark.parametrize("count", [30, 12_000])
+@pytest.mark.parametrize("count", [30, pytest.param(12_000, marks=pytest.mark.slow)])
 def test_a_dataset_of_torchtitan_is_divided_into_trained_and_held_out(tmp_path: Path, count: int) -> None:
     texts = [f"document {number}" for number in range(count)]
     folder = write_records(tmp_path / "c4_test" / "data.json", texts).parent

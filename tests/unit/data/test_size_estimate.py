@@ -11,12 +11,24 @@ from elastic_train.data.tokenization.encoder import Encoder
 from tests.support.loaders import word_tokenizer, write_records
 
 
-@pytest.mark.parametrize("read_bytes", [1 << 25, 1 << 20], ids=["whole", "beginnings"])
+@pytest.fixture(scope="module")
+def texts():
+    draw = random.Random(0)
+    return [" ".join(f"w{n}" for n in draw.choices(range(1, 9999), k=draw.randint(50, 150))) for _ in range(12_000)]
+
+
+@pytest.fixture(scope="module")
+def encoder(tmp_path_factory):
+    return Encoder.load(word_tokenizer(tmp_path_factory.mktemp("tokenizer"), 9999))
+
+
+@pytest.mark.parametrize(
+    "read_bytes", [pytest.param(1 << 25, marks=pytest.mark.slow), 1 << 20], ids=["whole", "beginnings"]
+)
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.gz", "a.txt", "a.parquet", "a.arrow"])
-def test_the_estimate_is_near_the_tokens(tmp_path, monkeypatch, name, read_bytes):
+def test_the_estimate_is_near_the_tokens(tmp_path, monkeypatch, texts, encoder, name, read_bytes):
     monkeypatch.setattr(size_estimate, "_READ_BYTES", read_bytes)
-    draw, path = random.Random(0), tmp_path / name
-    texts = [" ".join(f"w{n}" for n in draw.choices(range(1, 9999), k=draw.randint(50, 150))) for _ in range(12_000)]
+    path = tmp_path / name
     table = pa.table({"text": texts})
     match path.suffix:
         case ".jsonl":
@@ -30,7 +42,6 @@ def test_the_estimate_is_near_the_tokens(tmp_path, monkeypatch, name, read_bytes
         case ".arrow":
             with pa.ipc.new_stream(path, table.schema) as stream:
                 stream.write_table(table)
-    encoder = Encoder.load(word_tokenizer(tmp_path / "tokenizer", 9999))
 
     estimate = size_estimate.estimated_tokens(find_source(str(path), ""), encoder, 128)
 

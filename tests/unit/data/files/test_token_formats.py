@@ -263,7 +263,9 @@ def test_describing_imports_nothing_heavy(tmp_path):
     subprocess.run([sys.executable, "-c", program, write_numpy(tmp_path / "a", DOCUMENTS)], check=True)
 
 
-@pytest.mark.parametrize("kind", WRITERS)
+@pytest.mark.parametrize(
+    "kind", [kind if kind == "megatron" else pytest.param(kind, marks=pytest.mark.slow) for kind in WRITERS]
+)
 @fuzz()
 @given(data=st.data())
 def test_fuzz_damaged_files_are_read_or_refused(kind, data):

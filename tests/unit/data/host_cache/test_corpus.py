@@ -4,7 +4,6 @@ import signal
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Iterator
 from pathlib import Path
 
 import filelock
@@ -25,11 +24,9 @@ write_tokenizer = corpus._write_tokenizer
 
 
 @pytest.fixture(scope="module")
-def built(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CorpusPaths]:
-    """The whole corpus, built once for this module."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("ELASTIC_TRAIN_CACHE", str(tmp_path_factory.mktemp("corpus")))
-        yield ensure_corpus()
+def built() -> CorpusPaths:
+    """The whole corpus, in the cache that all tests share."""
+    return ensure_corpus()
 
 
 @pytest.fixture
@@ -97,6 +94,7 @@ def test_cache_is_in_the_users_cache_folder(monkeypatch: pytest.MonkeyPatch, tmp
     assert cache_folder() == tmp_path / "elastic_train"
 
 
+@pytest.mark.slow
 def test_every_process_builds_the_same_files(tmp_path: Path) -> None:
     caches = [tmp_path / name for name in ("a", "b")]
     for process in [start("corpus.ensure_corpus()", cache) for cache in caches]:

@@ -3,7 +3,7 @@
 import random
 from collections import Counter
 from dataclasses import replace
-from itertools import count, islice, pairwise
+from itertools import count, islice, pairwise, product
 from pathlib import Path
 
 import datasets
@@ -43,7 +43,7 @@ TOKENS = 40_960
 
 @pytest.fixture(scope="module")
 def tokenizer(tmp_path_factory):
-    return word_tokenizer(tmp_path_factory.mktemp("tokenizer"))
+    return word_tokenizer(tmp_path_factory.mktemp("tokenizer"), TOKENS + 2)
 
 
 def documents(*kinds):
@@ -77,8 +77,13 @@ def epoch_of(config, tokens=TOKENS):
     return [inputs_of(take(loader, len(range(slot, samples, readers)))) for slot, loader in enumerate(loaders)]
 
 
-@pytest.mark.parametrize("readers", [2, 24])
-@pytest.mark.parametrize("shape", SHAPES)
+QUICK = {("books and posts", 24), ("large, so only sampled", 2)}
+
+
+@pytest.mark.parametrize(
+    ("shape", "readers"),
+    [case if case in QUICK else pytest.param(*case, marks=pytest.mark.slow) for case in product(SHAPES, (2, 24))],
+)
 def test_one_epoch_of_tokens_covers_nearly_all_data(tmp_path, tokenizer, shape, readers):
     # With few shards, a cell is larger than its sample.
     loader = DataLoaderConfig(virtual_shards=4 if "sampled" in shape and readers == 2 else 64)
@@ -89,7 +94,7 @@ def test_one_epoch_of_tokens_covers_nearly_all_data(tmp_path, tokenizer, shape, 
     assert len({token for tokens in read for token in tokens}) >= 0.98 * TOKENS
 
 
-@pytest.mark.parametrize("seq_len", [256, 1024])
+@pytest.mark.parametrize("seq_len", [pytest.param(256, marks=pytest.mark.slow), 1024])
 def test_one_epoch_covers_nearly_all_data_with_about_one_sample_per_shard(tmp_path, tokenizer, seq_len):
     file = write_records(tmp_path / "a.jsonl", SHAPES["books and posts"])
 
@@ -98,7 +103,7 @@ def test_one_epoch_covers_nearly_all_data_with_about_one_sample_per_shard(tmp_pa
     assert len({token for tokens in read for token in tokens}) >= 0.98 * TOKENS
 
 
-@pytest.mark.parametrize("shape", ["books and posts", "one document"])
+@pytest.mark.parametrize("shape", ["books and posts", pytest.param("one document", marks=pytest.mark.slow)])
 def test_each_token_has_its_own_label_wherever_a_document_is_cut(tmp_path, tokenizer, shape):
     (loader,) = loaders_of(config_of(tokenizer, dataset=str(write_records(tmp_path / "a.jsonl", SHAPES[shape]))))
     last = {int(text.rpartition("w")[2]) for text in SHAPES[shape]}
@@ -201,8 +206,13 @@ def test_nothing_held_out_is_trained_on_and_the_rest_is_an_epoch(tmp_path, token
     assert set(evaluated(replace(config, training=replace(config.training, shuffle_seed=5)))) == held_out
 
 
-@pytest.mark.parametrize("kind", WRITERS)
-def test_token_files_are_read_once_an_epoch_with_their_documents(tmp_path, tokenizer, kind):
+@pytest.mark.parametrize(
+    "kind",
+    [kind if kind in ("megatron", "nanogpt") else pytest.param(kind, marks=pytest.mark.slow) for kind in WRITERS],
+)
+def test_token_files_are_read_once_an_epoch_with_their_documents(tmp_path, kind):
+    # Each loader of token files goes through the vocabulary.
+    tokenizer = word_tokenizer(tmp_path / "tokenizer", 4000)
     (tmp_path / "data").mkdir()
     texts = [[*range(start, start + 39), END] for start in range(1, 4000, 40)]
     for number in range(2):
