@@ -134,7 +134,7 @@ _REPLICA = {
         "an incarnation has done its first inner step", {"inner_step": "", "device": "`cpu`, `cuda` or `rocm`"}
     ),
     "failure_detected": EventType(
-        "an incarnation failed, before anything is done about it",
+        "an incarnation failed; it comes before the decision about a restart",
         {
             "cause": "",
             "error": "one line",

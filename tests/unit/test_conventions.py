@@ -4,13 +4,21 @@ import ast
 import graphlib
 import re
 from collections import Counter
+from functools import cache
 from pathlib import Path
 
 import grimp
 
+from elastic_train.config.engines import ENGINES
+
 ROOT = Path(__file__).parents[2]
 MODULES = sorted((ROOT / "elastic_train").rglob("*.py"))
 PERSON = re.compile(r"(?<![a-z])(whom?|whoever|(no|some|any|every)body)(?![a-z])", re.IGNORECASE)
+
+
+@cache
+def parse(path):
+    return ast.parse(path.read_text())
 
 
 def repeated(names):
@@ -41,7 +49,7 @@ def test_one_module_opens_stores_and_one_ties_a_process_to_its_parent():
 
 
 def test_no_two_public_classes_have_one_name():
-    nodes = (node for path in MODULES for node in ast.parse(path.read_text()).body)
+    nodes = (node for path in MODULES for node in parse(path).body)
 
     assert not repeated(node.name for node in nodes if isinstance(node, ast.ClassDef) and not node.name.startswith("_"))
 
@@ -72,6 +80,44 @@ def test_text_files_are_opened_with_an_encoding():
     assert not [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in MODULES
-        for node in ast.walk(ast.parse(path.read_text()))
+        for node in ast.walk(parse(path))
         if isinstance(node, ast.Call) and follows_the_locale(node)
+    ]
+
+
+def test_no_code_compares_the_name_of_an_engine():
+    def names_an_engine(node):
+        return any(isinstance(part, ast.Constant) and part.value in ENGINES for part in ast.walk(node))
+
+    assert not [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in MODULES
+        for node in ast.walk(parse(path))
+        if isinstance(node, ast.Compare | ast.MatchValue) and names_an_engine(node)
+    ]
+
+
+def test_unit_tests_are_named_after_a_module_or_its_package():
+    def has_subject(path):
+        folder = ROOT / "elastic_train" / path.parent
+        subjects = [folder.name, *(module.stem for module in folder.glob("*.py"))] if folder.is_dir() else []
+        return any(f"{path.stem}_".startswith(f"test_{subject}_") for subject in subjects)
+
+    paths = [path.relative_to(ROOT / "tests/unit") for path in ROOT.glob("tests/unit/**/test_*.py")]
+    of_the_repository = ("docs", "scripts", "test_conventions.py")
+
+    assert not [str(path) for path in paths if path.parts[0] not in of_the_repository and not has_subject(path)]
+
+
+def test_source_files_that_docs_and_docstrings_name_exist():
+    files = "".join(
+        f"{path}\n" for name in ("elastic_train", "scripts", "tests") for path in ROOT.glob(f"{name}/**/*.py")
+    )
+    texts = [*ROOT.glob("docs/*.md"), ROOT / "README.md", ROOT / "scripts/README.md", *MODULES]
+
+    assert not [
+        f"{path.relative_to(ROOT)}: {name}"
+        for path in texts
+        for name in re.findall(r"`(\w+/[\w/]+\.py)`", path.read_text())
+        if f"/{name}\n" not in files
     ]

@@ -36,7 +36,7 @@ _TIMEOUT_FRACTION = 0.8
 _DRAINING = "the replica is draining"
 
 
-class HeldOutLoss(NamedTuple):
+class _MeanLoss(NamedTuple):
     """The mean loss over some held-out tokens."""
 
     loss: float
@@ -167,7 +167,7 @@ class Evaluator:
             return "it takes longer than recovery.evaluate_hang_timeout_s allows; lower validation.steps"
         return ""
 
-    def _validate(self, step: int) -> tuple[HeldOutLoss, dict[str, HeldOutLoss]]:
+    def _validate(self, step: int) -> tuple[_MeanLoss, dict[str, _MeanLoss]]:
         """Return the loss over all held-out tokens, and for a mixture also by source.
 
         Raises:
@@ -185,9 +185,9 @@ class Evaluator:
             by_source = dict(zip(self._names, results, strict=True))
             losses = {f"source_held_out_loss/{name}": result.loss for name, result in by_source.items()}
             metrics.log_validation(mean, step, losses)
-        return HeldOutLoss(mean, tokens), by_source
+        return _MeanLoss(mean, tokens), by_source
 
-    def _validate_source(self, data: HeldOutData, step: int) -> HeldOutLoss:
+    def _validate_source(self, data: HeldOutData, step: int) -> _MeanLoss:
         validator = self._validator
         validator.dl_config = data
         try:
@@ -201,7 +201,7 @@ class Evaluator:
         by_rank = self._context.replica_group.gather(
             [int(has_loss), loss_bits, data.tokens if self._counts_data else 0]
         )
-        return HeldOutLoss(
+        return _MeanLoss(
             loss=next(float_of(bits) for is_valid, bits, _ in by_rank if is_valid),
             tokens=sum(tokens for _, _, tokens in by_rank),
         )
