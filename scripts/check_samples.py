@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from elastic_train.config import ConfigError, load_config
-from elastic_train.data.sample_log import sample_files
+from elastic_train.data.sample_log import FOLDER
 from elastic_train.events import Record, read_all
 from scripts.testbed.command_line import CONTEXT, FAILED, PASSED, main
 
@@ -103,6 +103,11 @@ def check_samples(run_dir: Path, other_run_dir: Path | None) -> int:
     }
     click.echo(json.dumps(summary))
     return FAILED if failed else PASSED
+
+
+def sample_files(run_dir: Path) -> list[Path]:
+    """The files of all readers of a run; none if its samples were not logged."""
+    return sorted((run_dir / FOLDER).glob("reader_*.jsonl"))
 
 
 def faults(run: SampledRun) -> list[str]:

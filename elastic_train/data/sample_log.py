@@ -50,11 +50,6 @@ class SampleLog:
         self._file.close()
 
 
-def sample_files(run_dir: Path) -> list[Path]:
-    """The files of all readers of a run; none if its samples were not logged."""
-    return sorted((run_dir / FOLDER).glob("reader_*.jsonl"))
-
-
 def sample_hash(sample: Sample) -> str:
     """Return the xxh3 of a sample's inputs and labels, as 16 hexadecimal digits."""
     inputs, labels = sample

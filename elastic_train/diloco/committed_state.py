@@ -105,7 +105,7 @@ class CommittedState:
         self._hashes, self._staged = self._staged, []
         self.state_hash = header["state_hash"]
         self.history = {int(step): state for step, state in header["history"].items()}
-        self.members = [(slot, incarnation) for slot, incarnation in header["members"]]
+        self.members = [Member(slot, incarnation) for slot, incarnation in header["members"]]
         self.retired = tuple(header["retired"])
         self.recent = RecentSyncs(len(self.fragments), header["recent"])
         self.numbering.load(header["quorum_count"])

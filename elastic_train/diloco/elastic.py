@@ -52,7 +52,7 @@ from elastic_train.diloco.votes_and_weights import (
     weighted_mean,
 )
 from elastic_train.exchange.group import Group
-from elastic_train.lighthouse.members import JoinStage
+from elastic_train.lighthouse.members import JoinStage, Member
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shards import hash_text
@@ -108,7 +108,7 @@ class ElasticEngine(OuterSync):
         self._group_planner = group_planner or GroupPlanner(
             group.prepared,
             registry,
-            member=(settings.slot, settings.incarnation),
+            member=Member(settings.slot, settings.incarnation),
             rank=replica_group.rank,
             host=settings.host,
             is_enabled=config.prepare_groups,
@@ -505,7 +505,7 @@ class ElasticEngine(OuterSync):
         self._request.rebuild_group(broken=not is_intact)
         if is_committed:
             self._group_planner.on_commit(
-                [(report.slot, report.incarnation) for report in attempt.reports], is_intact=is_intact
+                [Member(report.slot, report.incarnation) for report in attempt.reports], is_intact=is_intact
             )
         return decision
 
@@ -522,7 +522,7 @@ class ElasticEngine(OuterSync):
             contribution.fragment,
             candidate_hash=attempt.candidate_hash,
             state_hash=decision.candidate_hash,
-            members=[(report.slot, report.incarnation) for report in participants],
+            members=[Member(report.slot, report.incarnation) for report in participants],
         )
         self._alerts.record(outer_step, attempt, self._committed_state.recent)
         retired = self._retire(min(report.retired for report in participants))

@@ -80,13 +80,13 @@ def likely_quorums(readiness_by_slot: Mapping[int, Readiness], last: Collection[
 
 def _from_stage(readiness_by_slot: Mapping[int, Readiness], stage: JoinStage) -> Members:
     return _in_order(
-        (slot, readiness.incarnation) for slot, readiness in readiness_by_slot.items() if readiness.stage >= stage
+        Member(slot, readiness.incarnation) for slot, readiness in readiness_by_slot.items() if readiness.stage >= stage
     )
 
 
 def _in_order(members: Iterable[Member]) -> Members:
     """The Lighthouse sorts ids as text."""
-    return tuple(sorted(members, key=lambda member: f"{replica_name(member[0])}:"))
+    return tuple(sorted(members, key=lambda member: f"{replica_name(member.slot)}:"))
 
 
 class GroupPlanner:

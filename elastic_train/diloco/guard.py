@@ -63,7 +63,7 @@ class MemberGuard:
         """Return the last commit's members that sent no report. Before the first commit, consider all replicas."""
         present = {report.slot for report in reports}
         members = self._committed_state.members or self._peers.registered()
-        return [(slot, incarnation) for slot, incarnation in members if slot not in present]
+        return [Member(slot, incarnation) for slot, incarnation in members if slot not in present]
 
 
 class MajorityGuard(MemberGuard):
@@ -107,7 +107,7 @@ def _needed(progress_by_slot: Mapping[int, ReplicaProgress], reports: Sequence[M
     """Return the replicas that a quorum without a majority lacks: all that hold a state and have not left."""
     present = {report.slot for report in reports}
     return [
-        (slot, progress.incarnation)
+        Member(slot, progress.incarnation)
         for slot, progress in progress_by_slot.items()
         if slot not in present and progress.outer_step >= 0 and not progress.left
     ]

@@ -46,7 +46,7 @@ class PeerState(IntRecord):
 
     @property
     def member(self) -> Member:
-        return self.slot, self.incarnation
+        return Member(self.slot, self.incarnation)
 
 
 NO_PEER = PeerState(slot=0, incarnation=0, outer_step=-1, state_hash=0)
@@ -83,7 +83,7 @@ class DonorOffer:
     def from_ints(cls, ints: Sequence[int]) -> DonorOffer | None:
         """Invert ``to_ints``. Return None for ``NO_OFFER``."""
         outer_step, state_hash, count, *members = ints
-        donors = tuple(zip(members[: 2 * count : 2], members[1 : 2 * count : 2], strict=True))
+        donors = tuple(map(Member._make, zip(members[: 2 * count : 2], members[1 : 2 * count : 2], strict=True)))
         return cls(outer_step=outer_step, state_hash=state_hash, donors=donors) if donors else None
 
 
@@ -211,7 +211,7 @@ class Peers:
         # One version of the membership: a joiner registers before its donor dies.
         membership = self._registry.fetch_membership()
         for slot, incarnation in sorted(
-            {*members, *((slot, entry.incarnation) for slot, entry in membership.peers.items())}
+            {*members, *(Member(slot, entry.incarnation) for slot, entry in membership.peers.items())}
         ):
             if slot in present or membership.is_dead(slot, incarnation):
                 continue
@@ -261,7 +261,7 @@ class Peers:
 
     def registered(self) -> list[Member]:
         """Return the registered replicas, including this one."""
-        return [(slot, entry.incarnation) for slot, entry in self._registry.fetch_peers().items()]
+        return [Member(slot, entry.incarnation) for slot, entry in self._registry.fetch_peers().items()]
 
     def still_training(self, members: Collection[Member], *, confirm: bool = True) -> list[int]:
         """Return slots of those members that have not reached their next sync; at least one, if there are any.
@@ -299,7 +299,7 @@ class Peers:
             if status is None or status["incarnation"] != incarnation:
                 continue
             if (status["outer_step"], status["state_hash"]) == (offer.outer_step, offer.state_hash):
-                return slot, incarnation
+                return Member(slot, incarnation)
         return None
 
     def ask(self, slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> AttemptReply | None:
@@ -349,7 +349,7 @@ class Peers:
             raise TransferFailed(f"replicas {offer.slots} are no longer registered")
 
         def others(lost: Collection[Donor]) -> list[Donor]:
-            avoid = {(donor.slot, donor.incarnation) for donor in lost} | set(offer.donors)
+            avoid = {Member(donor.slot, donor.incarnation) for donor in lost} | set(offer.donors)
             step, count = offer.outer_step, self._transfers.donors
             replacement = self._offer_from_registry(step, step, None, avoid, count) or self._offer_from_peers(
                 step, None, avoid, count
@@ -421,7 +421,7 @@ class Peers:
         return DonorOffer(
             outer_step=answer.outer_step,
             state_hash=answer.state_hash,
-            donors=tuple((donor.slot, donor.incarnation) for donor in answer.donors[:count]),
+            donors=tuple(Member(donor.slot, donor.incarnation) for donor in answer.donors[:count]),
         )
 
     def _offer_from_peers(
@@ -451,7 +451,7 @@ class Peers:
         slots = [
             slot
             for slot, entry in entries.items()
-            if slot != self.slot and (among is None or slot in among) and (slot, entry.incarnation) not in avoid
+            if slot != self.slot and (among is None or slot in among) and Member(slot, entry.incarnation) not in avoid
         ]
         steps = {slot: progress_by_slot[slot].outer_step for slot in slots if slot in progress_by_slot}
         ahead = sorted(

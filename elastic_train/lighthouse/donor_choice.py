@@ -40,7 +40,7 @@ class Holder:
 
     @property
     def member(self) -> Member:
-        return self.slot, self.incarnation
+        return Member(self.slot, self.incarnation)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,7 +63,7 @@ class DonorRequest:
 
     @property
     def member(self) -> Member:
-        return self.slot, self.incarnation
+        return Member(self.slot, self.incarnation)
 
     @property
     def replaces(self) -> bool:

@@ -17,8 +17,6 @@ logger = logging.getLogger(__name__)
 
 _Message = TypeVar("_Message", "Membership", "Changes", "DonorList", "Readiness")
 
-Member = tuple[int, int]
-"""Slot and incarnation."""
 
 INT64 = 2**63
 """Ranks pass the registry's numbers on in tensors of signed 64 bit."""
@@ -28,6 +26,13 @@ TEXT_LIMIT = 1024
 _Slot = Annotated[int, Field(ge=0, lt=REPLICA_LIMIT)]
 _Count = Annotated[int, Field(ge=0, lt=INT64)]
 _Addresses = Annotated[tuple[Annotated[str, Field(max_length=TEXT_LIMIT)], ...], Field(min_length=1)]
+
+
+class Member(NamedTuple):
+    """One incarnation of a replica."""
+
+    slot: _Slot
+    incarnation: _Count
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,7 +127,7 @@ class GroupPlan:
 
     address: Annotated[str, Field(max_length=TEXT_LIMIT)]
     """``host:port/prefix`` of its store. No two plans share one."""
-    members: tuple[tuple[_Slot, _Count], ...]
+    members: tuple[Member, ...]
     """In the order of the group's ranks."""
 
 

@@ -132,7 +132,7 @@ class Registry:
         with self._lock:
             self._check_not_ended(slot, incarnation)
             # A replica that serves a state is no longer fetching one.
-            self._leases.end((slot, incarnation))
+            self._leases.end(Member(slot, incarnation))
             holder = self._holders.get(slot)
             held: tuple[HeldState, ...] = ()
             if holder is not None and holder.incarnation == incarnation:
@@ -172,7 +172,7 @@ class Registry:
     def release_donors(self, slot: int, incarnation: int) -> None:
         """Record that a joiner no longer needs its donors."""
         with self._lock:
-            self._leases.end((slot, incarnation))
+            self._leases.end(Member(slot, incarnation))
 
     def _add(self, update: Membership) -> None:
         self.state.apply(Changes(membership=update))
@@ -349,12 +349,12 @@ def _donor_request(body: dict[str, Any]) -> DonorRequest:
         at_most=None if body.get("at_most") is None else _number(body, "at_most"),
         count=_number(body, "count", least=1),
         among=None if among is None else frozenset(among),
-        avoid=frozenset((slot, incarnation) for slot, incarnation in avoid),
+        avoid=frozenset(Member(slot, incarnation) for slot, incarnation in avoid),
     )
 
 
 def _member(body: dict[str, Any]) -> Member:
-    return _slot(body), _number(body, "incarnation")
+    return Member(_slot(body), _number(body, "incarnation"))
 
 
 def _slot(body: dict[str, Any]) -> int:

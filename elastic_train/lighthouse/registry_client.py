@@ -13,7 +13,15 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
-from elastic_train.lighthouse.members import Changes, DonorList, Membership, PeerEntry, Readiness, ReplicaProgress
+from elastic_train.lighthouse.members import (
+    Changes,
+    DonorList,
+    Member,
+    Membership,
+    PeerEntry,
+    Readiness,
+    ReplicaProgress,
+)
 from elastic_train.lighthouse.registry_link import Call, Link
 from elastic_train.lighthouse.versioned_state import VersionedState
 from elastic_train.net.http_client import RequestFailed, RequestRefused
@@ -171,7 +179,7 @@ class RegistryClient:
         count: int,
         at_most: int | None = None,
         among: Collection[int] | None = None,
-        avoid: Collection[tuple[int, int]] = (),
+        avoid: Collection[Member] = (),
     ) -> DonorList | None:
         """Request donors. They count as busy until ``release_donors`` or the next request.
 

@@ -101,7 +101,7 @@ class WorldRank:
             connect_s=spec.diloco.timeout_s,
             timeout_s=spec.diloco.timeout_s,
             library=nccl_like.library if spec.nccl_like else None,
-            ended=RegistryClient(rank_spec.registry, rank_spec.token).vacant,
+            ended=RegistryClient(rank_spec.registry, rank_spec.token).fetch_vacant_slots,
         )
         slow_down(NcclCommunicator if spec.nccl_like else GlooCommunicator, spec.setup_s)
         self._log_setups()

@@ -2,8 +2,9 @@ from pathlib import Path
 
 import torch
 
-from elastic_train.data.sample_log import SampleLog, sample_files, sample_hash
+from elastic_train.data.sample_log import SampleLog, sample_hash
 from elastic_train.events import read_all
+from scripts.check_samples import sample_files
 
 TOKENS = torch.tensor([1, 2, 3])
 

@@ -19,7 +19,7 @@ from elastic_train.exchange.communicator import Collective, GlooCommunicator, Op
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.prepared import PreparedState
 from elastic_train.exchange.store import open_store
-from elastic_train.lighthouse.members import JoinStage, Readiness
+from elastic_train.lighthouse.members import JoinStage, Member, Readiness
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from scripts.testbed import nccl_like
@@ -67,7 +67,7 @@ class Run:
         self.gate.set()
 
     def start(self, slot, incarnation=0, *, rank=0, stage=JoinStage.ANNOUNCED):
-        self.ranks.append(Rank(self, (slot, incarnation), rank))
+        self.ranks.append(Rank(self, Member(slot, incarnation), rank))
         self.ranks[-1].planner.enter(stage)
         return self.ranks[-1]
 
@@ -152,7 +152,7 @@ def slots_of(quorums):
 
 
 def test_a_joiner_with_its_state_does_not_wait_for_one_that_builds():
-    last = [(slot, 0) for slot in range(5)]
+    last = [Member(slot, 0) for slot in range(5)]
     known = reports(member=[1, 2], absent=[0], announced=[5], building=[6, 7])
     assert planner_of(known) == 1
     assert slots_of(likely_quorums(known, last)) == [[1, 2], [1, 2, 5], [1, 2, 5, 6, 7]]

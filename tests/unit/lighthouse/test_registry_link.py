@@ -17,6 +17,7 @@ from elastic_train.lighthouse.members import (
     Changes,
     GroupPlan,
     JoinStage,
+    Member,
     Membership,
     PeerEntry,
     Readiness,
@@ -38,7 +39,10 @@ HOST, WAIT_S = "127.0.0.1", 60.0
 RANKS = ("http://127.0.0.1:1",)
 AT_SYNC = ReplicaProgress(incarnation=0, outer_step=3, at_sync=True, left=False)
 PLANNING = Readiness(
-    incarnation=0, number=2, stage=JoinStage.MEMBER, plans=(GroupPlan(address="host:1/a", members=((0, 0), (1, 3))),)
+    incarnation=0,
+    number=2,
+    stage=JoinStage.MEMBER,
+    plans=(GroupPlan(address="host:1/a", members=(Member(0, 0), Member(1, 3))),),
 )
 
 

@@ -128,7 +128,7 @@ def test_a_worker_of_a_job_gets_its_certificate_and_serves_with_it(tmp_path, has
         process = await worker_of(rendezvous, authority, *(["--site_tls", *site.paths] if site else []))
         try:
             (worker,) = await asyncio.wait_for(job.complete(), TIMEOUT_S)
-            shown = await asyncio.to_thread(shown_certificate, await worker.link.port(), host_tls())
+            shown = await asyncio.to_thread(shown_certificate, await worker.link.wait_for_port(), host_tls())
             assert await worker.link.end()
             assert await process.wait() == 0
             return shown

@@ -12,7 +12,8 @@ from torchtitan.components.tokenizer import BaseTokenizer
 from elastic_train.config import ModelConfig, OrchestratorConfig, RunConfig, TrainingConfig
 from elastic_train.replica.titan.translate import translate
 from scripts.benchmarks.checkpoint_trainer import RankDataLoader, trainer_config
-from tests.unit.data.test_data_loader import CharTokenizer, reading
+from tests.support.char_tokenizer import CharTokenizer
+from tests.support.loaders import reading
 
 # Given, so that the embedded tokenizer need not be made.
 TINY = ModelConfig(flavor="tiny", hf_assets_path="/assets")

@@ -24,7 +24,7 @@ from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.snapshot_publisher import OUTER
 from elastic_train.events import EventWriter
 from elastic_train.exchange.group import Group
-from elastic_train.lighthouse.members import JoinStage
+from elastic_train.lighthouse.members import JoinStage, Member
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.outage import OutageLogger
 from elastic_train.net.tls import tls_of
@@ -69,7 +69,7 @@ class ElasticBuilder(EngineBuilder):
         self._group_planner = GroupPlanner(
             group.prepared,
             self._registry,
-            member=(incarnation.slot, incarnation.number),
+            member=Member(incarnation.slot, incarnation.number),
             rank=context.rank,
             host=incarnation.host,
             is_enabled=config.diloco.prepare_groups,

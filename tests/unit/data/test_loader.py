@@ -17,9 +17,10 @@ from torchtitan.components.loss import IGNORE_INDEX
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.position import PositionTable, ShardPosition
-from elastic_train.data.sample_log import SampleLog, sample_files, sample_hash
+from elastic_train.data.sample_log import SampleLog, sample_hash
 from elastic_train.data.sources import find_source
 from elastic_train.events import read_all
+from scripts.check_samples import sample_files
 from tests.support.char_tokenizer import BOS, EOS, CharTokenizer
 from tests.support.loaders import inputs_of, reading
 
