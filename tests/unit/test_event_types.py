@@ -11,7 +11,9 @@ EVERYWHERE = {"t", "seq", "event", "replica", "incarnation", "rank"}
 def emitted() -> Iterator[tuple[str, set[str]]]:
     """Each event that the package writes by name, with the fields that stand there."""
     for path in (ROOT / "elastic_train").rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
+        if ".emit(" not in (source := path.read_text()):
+            continue
+        for node in ast.walk(ast.parse(source)):
             match node:
                 case ast.Call(func=ast.Attribute(attr="emit"), args=[ast.Constant(value=str(name))], keywords=fields):
                     yield name, {field.arg for field in fields if field.arg is not None}

@@ -184,6 +184,7 @@ def test_status_and_dashboard_show_any_log(
     assert generate_latest(registry_of(state))
 
 
+@pytest.mark.slow
 @fuzz(2)
 @logs
 def test_a_report_is_drawn_of_any_log(

@@ -21,7 +21,6 @@ from typing import Any
 import pytest
 from prometheus_client import generate_latest
 from rich.console import Console
-from tests.support.event_logs import named
 
 from elastic_train.clock import ManualClock
 from elastic_train.events import Record, read_all
@@ -38,6 +37,7 @@ from elastic_train.run_state.run_log import RunLog, read_events_state
 from elastic_train.run_state.state import RunState
 from scripts.testbed.long_log import INTERVAL_S, SYNC_EVERY, LongLog
 from tests.support import walkthrough
+from tests.support.event_logs import named
 
 START = 1.7e9
 CLOCK = ManualClock(START)
@@ -98,7 +98,7 @@ def records_read(monkeypatch: pytest.MonkeyPatch, read: Callable[[], object]) ->
     return len(passed)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 2, 3))])
 def test_a_saved_state_changes_no_result(tmp_path: Path, seed: int) -> None:
     """The log grows by pieces that end anywhere, with a restore, damaged lines and a clock that is set back."""
     rng, complete, live = random.Random(seed), tmp_path / "whole", tmp_path / "live"
@@ -283,6 +283,7 @@ def test_page_gets_the_extremes_however_rarely_it_is_updated(tmp_path: Path, eve
     assert messages[-20:] == page_state.full_state()["happenings"]
 
 
+@pytest.mark.slow
 def test_a_report_is_drawn_of_a_thinned_run(tmp_path: Path) -> None:
     write_long_log(tmp_path, 200)
     assert page.write([tmp_path], CLOCK).runs[0].figures.syncs_committed == 200

@@ -164,7 +164,7 @@ def test_each_chart_is_written_with_its_colour(written: Written) -> None:
         assert _has_colour(path, INKS[inks.get(path.name, "train")][0])
 
 
-@pytest.mark.parametrize("moment", [0.0, 8.2])
+@pytest.mark.parametrize("moment", [0.0, pytest.param(8.2, marks=pytest.mark.slow)])
 def test_a_run_can_be_drawn_from_its_first_event_on(tmp_path: Path, moment: float) -> None:
     assert write([walkthrough.write(tmp_path, upto=moment)], ManualClock(START + 100)).page.is_file()
 

@@ -24,7 +24,12 @@ def config(flavor: Flavor = "8B", procs: int = 8, **degrees: Any) -> RunConfig:
 
 
 @pytest.mark.parametrize(
-    ("name", "flavor"), [(name, flavor) for name, flavors in FLAVORS.items() for flavor in flavors]
+    ("name", "flavor"),
+    [
+        pytest.param(name, flavor, marks=pytest.mark.slow if shape.layers > LLAMA_8B.layers else ())
+        for name, flavors in FLAVORS.items()
+        for flavor, shape in flavors.items()
+    ],
 )
 def test_counted_parameters_match_the_built_model(name, flavor):
     from elastic_train.replica.titan.models import model_spec
