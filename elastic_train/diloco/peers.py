@@ -145,7 +145,7 @@ class Peers:
         registry: RegistryClient,
         client: PeerClient,
         *,
-        transfers: TransferSettings = TransferSettings(),
+        transfers: TransferSettings | None = None,
         incarnation: int = 0,
         host: str = "",
     ) -> None:
@@ -159,7 +159,7 @@ class Peers:
         self._host = host
         self._registry = registry
         self._client = client
-        self._transfers = transfers
+        self._transfers = transfers or TransferSettings()
 
     def find_newest(self, at_least: int, among: Collection[int] | None = None) -> PeerState | None:
         """Return the newest peer from outer step ``at_least`` on, optionally one of the slots ``among``.

@@ -32,7 +32,7 @@ class Cable:
     async def _serve(self, connection: socket.socket, _peer: str) -> None:
         with (
             closed_after(await open_streams(connection)) as client,
-            closed_after(await asyncio.open_connection(HOST, self._port)) as server,
+            closed_after(Streams(*await asyncio.open_connection(HOST, self._port))) as server,
         ):
             copies = [asyncio.ensure_future(self._copy(*ends)) for ends in ((client, server), (server, client))]
             await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
@@ -41,10 +41,10 @@ class Cable:
 
     async def _copy(self, source: Streams, target: Streams) -> None:
         with contextlib.suppress(OSError):
-            while chunk := await source[0].read(_CHUNK_BYTES):
+            while chunk := await source.reader.read(_CHUNK_BYTES):
                 while self._is_cut():
                     await asyncio.sleep(_PAUSE_S)
-                target[1].write(chunk)
+                target.writer.write(chunk)
 
 
 def cut_requests(is_cut_from: Callable[[int], bool]) -> None:
