@@ -90,7 +90,7 @@ class Pulse:
         with self._changed:
             self._changed.wait_for(lambda: self._holders or not self._has_thread)
 
-    def _rewrite(self) -> None:
+    def _change(self) -> None:
         self.path.parent.mkdir(parents=True, exist_ok=True)
         try:
             self.path.write_bytes(secrets.token_hex(8).encode())
@@ -104,7 +104,7 @@ class Pulse:
         while True:
             # The write itself reports storage that fails.
             with contextlib.suppress(OSError, StoreRefused):
-                self._rewrite()
+                self._change()
             with self._changed:
                 if not self._changed.wait_for(lambda: not self._holders, self._pulse_s):
                     continue

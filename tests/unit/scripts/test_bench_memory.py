@@ -78,7 +78,7 @@ def test_hastened_time_counts_by_the_slowest_steady_loop() -> None:
 
 
 def test_the_controller_counts_the_seconds_of_its_hosts() -> None:
-    slept = {"HostMonitor._silent": 20, "WorkerLink._beat": 30, "HostChanges.keep": 2}
+    slept = {"HostMonitor._wait_for_silence": 20, "WorkerLink._send_heartbeats": 30, "HostChanges.keep": 2}
     rows = [{"allocated": 60 * n, "slept": {loop: n * period_s for loop, period_s in slept.items()}} for n in range(10)]
 
     assert growth({("controller", 1): rows}, LOADS["host_seconds"])["controller"]["allocated"] == (3, 0)
