@@ -132,7 +132,8 @@ def _resume(run_dir: Path, log: LongLog) -> Figures:
     """Measure what the log adds to a resume: the controller has imported torch anyway."""
     from elastic_train.config import RunConfig
     from elastic_train.orchestrator.run_start import beginning
-    from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo
+    from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
+    from elastic_train.replica.checkpoint.storage import Checkpoint
 
     outer_step = log.intervals - _UPDATES
     info = CheckpointInfo(step=outer_step * SYNC_EVERY, outer_step=outer_step, state_hash="", full=True, origin={})

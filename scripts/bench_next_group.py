@@ -109,7 +109,7 @@ def _disturb(run: LaunchedRun, leads: Sequence[float]) -> list[Kill]:
         time.sleep(max(0.0, arrival - lead_s - time.time()))
         victim = process_of_rank(run.events(), slot, 0)
         assert victim is not None
-        psutil.Process(victim[0]).kill()
+        psutil.Process(victim.pid).kill()
         last = _await_sync_of_all(run, before["outer_step"])
         kills.append(
             Kill(slot=slot, lead_s=lead_s, outer_steps=range(before["outer_step"] + 1, last["outer_step"] + 1))

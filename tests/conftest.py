@@ -7,6 +7,7 @@ import signal
 import threading
 import time
 import uuid
+import weakref
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,6 +17,7 @@ import psutil
 import pytest
 
 from elastic_train.cli import main
+from elastic_train.lighthouse.registry_link import Link
 from elastic_train.process_setup import limit_dns_timeout
 from scripts.testbed.namespaces import HostNetwork, NoNamespaces, host_network
 from scripts.testbed.simulated_device.machine import NoSimulatedDevice, SimulatedMachine, has_cpu_build
@@ -137,6 +139,23 @@ def cache_dir(no_leftovers: None, monkeypatch: pytest.MonkeyPatch, tmp_path_fact
     cache = tmp_path_factory.mktemp("cache")
     _put_caches_under(cache, monkeypatch)
     return cache
+
+
+@pytest.fixture(scope="module", autouse=True)
+def close_registry_links() -> Iterator[None]:
+    """A link that outlives its registry keeps dialling the port, which a later test's server may have got."""
+    links: weakref.WeakSet[Link] = weakref.WeakSet()
+    open_link = Link.__init__
+
+    def open_and_record(link: Link, *arguments: Any, **keywords: Any) -> None:
+        open_link(link, *arguments, **keywords)
+        links.add(link)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Link, "__init__", open_and_record)
+        yield
+    for link in list(links):
+        link.close()
 
 
 @pytest.fixture

@@ -6,11 +6,13 @@ What every engine uses:
 - ``schedule``: which inner steps belong to which outer step
 - ``interval``: the steps, tokens and labels between two outer steps
 - ``replica_group``: collectives between the ranks of one replica
+- ``int_record``: encodes the records that collectives carry
 - ``model_tensors``: the tensors that replicas keep equal: parameters and persistent buffers
 
 One sync of the elastic engine, in its order:
 
 - ``elastic``: the engine: the phases of a sync, and when to retry, catch up or heal
+- ``settings``: the engine's identity, and its settings for reaching peers
 - ``contribution``: a replica's input to a sync
 - ``quorum``: requests a quorum and waits for it
 - ``attempt``: one attempt, from the quorum to the candidate for the next anchor
@@ -29,7 +31,8 @@ The tensors of a sync:
 - ``outer_state``: fragments, anchor and momentum
 - ``buckets``: the three stages through which a fragment passes, bucket by bucket
 - ``compress``: codecs for pseudo-gradients
-- ``reduce``: collectives between replicas, the weighted mean, error feedback
+- ``peer_group``: collectives between replicas
+- ``reduce``: the weighted mean, and error feedback
 - ``outer_optimizer``: the outer step, and the warm-up of its momentum
 - ``arithmetic``: encoding, sum and outer step with the same bits on every device, and a probe of them
 

@@ -20,17 +20,11 @@ from elastic_train.diloco.attempt import AttemptResult
 from elastic_train.diloco.contribution import Contribution
 from elastic_train.diloco.engine import FaultHook
 from elastic_train.diloco.in_doubt import AttemptLog, Resolution, resolve
+from elastic_train.diloco.int_record import IntRecord
+from elastic_train.diloco.peer_group import PeerGroup
 from elastic_train.diloco.peers import Peers
-from elastic_train.diloco.reduce import PeerGroup
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
-from elastic_train.diloco.votes_and_weights import (
-    IntRecord,
-    Vote,
-    VoteChoice,
-    VoteResult,
-    count_votes,
-    minority,
-)
+from elastic_train.diloco.votes_and_weights import Vote, VoteChoice, VoteResult, count_votes, minority
 from elastic_train.exchange.communicator import ExchangeError
 from elastic_train.peer_ckpt.shards import combine
 

@@ -13,12 +13,14 @@ import xxhash
 from elastic_train.device import side_stream
 from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.engine import TrainerHooks
+from elastic_train.diloco.int_record import IntRecord, float_bits, float_of
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.outer_state import FlatFragment
-from elastic_train.diloco.peers import EngineSettings, Peers
-from elastic_train.diloco.reduce import PeerGroup
+from elastic_train.diloco.peer_group import PeerGroup
+from elastic_train.diloco.peers import Peers
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.diloco.votes_and_weights import IntRecord, MemberReport, UpdateSize, float_bits, float_of
+from elastic_train.diloco.settings import EngineSettings
+from elastic_train.diloco.votes_and_weights import MemberReport, UpdateSize
 from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 

@@ -37,12 +37,14 @@ from elastic_train.diloco.interval_length import EmptyInterval, GraceTiming, Joi
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
-from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, PeerState
+from elastic_train.diloco.peer_group import PeerGroup
+from elastic_train.diloco.peers import DonorOffer, Peers, PeerState
 from elastic_train.diloco.quorum import FAST_POLL_S, SLOW_POLL_S, QuorumRequest, QuorumWaiter
 from elastic_train.diloco.recent_syncs import RecentSyncs
-from elastic_train.diloco.reduce import ErrorFeedback, PeerGroup, Reducer
+from elastic_train.diloco.reduce import ErrorFeedback, Reducer
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.settings import EngineSettings
 from elastic_train.diloco.snapshot_publisher import SnapshotPublisher
 from elastic_train.diloco.sync_alerts import SyncAlerts
 from elastic_train.diloco.votes_and_weights import (

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply
-from elastic_train.diloco.peers import EngineSettings
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.settings import EngineSettings
 from elastic_train.lighthouse.members import ReplicaProgress
 from elastic_train.lighthouse.registry_client import RegistryClient, RegistryUnreachable
 from elastic_train.peer_ckpt.channel import Channels

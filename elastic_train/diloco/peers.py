@@ -12,15 +12,12 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
-import torch
-
-from elastic_train.config import PeerCkptConfig
 from elastic_train.diloco.in_doubt import AttemptReply
-from elastic_train.diloco.votes_and_weights import IntRecord
+from elastic_train.diloco.int_record import IntRecord
+from elastic_train.diloco.settings import TransferSettings
 from elastic_train.lighthouse.grace_window import newest_voters
 from elastic_train.lighthouse.members import Member, PeerEntry, ReplicaProgress
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.net.tls import Tls
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, PeerClient, TransferFailed
 
 logger = logging.getLogger(__name__)
@@ -88,51 +85,6 @@ class DonorOffer:
 
 
 NO_OFFER = [0] * (3 + 2 * MAX_DONORS)
-
-
-@dataclass(frozen=True, kw_only=True)
-class TransferSettings:
-    """The settings of state transfers."""
-
-    timeout_s: float = 300.0
-    """Timeout of a whole transfer."""
-    idle_s: float = 10.0
-    """Time without data after which a donor is dropped."""
-    donors: int = 2
-    """Donors used in parallel."""
-    streams: int = 2
-    """Connections per donor."""
-
-    @classmethod
-    def of(cls, config: PeerCkptConfig) -> TransferSettings:
-        return cls(
-            timeout_s=config.timeout_s, idle_s=config.idle_timeout_s, donors=config.donors, streams=config.streams
-        )
-
-
-@dataclass(frozen=True, kw_only=True)
-class EngineSettings:
-    """An engine's identity, and its settings for reaching peers."""
-
-    slot: int
-    incarnation: int
-    host: str
-    """Name under which peers reach this rank."""
-    registry: str
-    token: str
-    config_digest: int
-    watchdog_s: float
-    """Time within which a hung peer is detected and killed."""
-    transfers: TransferSettings = TransferSettings()
-    snapshots: int = 2
-    """How many outer steps are served at once."""
-    channel_device: torch.device | None = None
-    """Device of the process groups that transfer states. None: use only HTTP connections."""
-    tls: Tls | None = None
-    quorums_before: int = 0
-    """The highest quorum number displayed before this run attempt."""
-    largest_step: float
-    """About the most that an inner step moves one number of the model, in learning rates."""
 
 
 class Peers:

@@ -52,7 +52,7 @@ class Prefetcher:
         peers: Peers,
         sync_events: PrefetchListener,
         built: threading.Event,
-        alive: Callable[[], None],
+        on_alive: Callable[[], None],
         moment_lifetime: int,
         has_second_state: bool,
         timeout_s: float,
@@ -60,7 +60,7 @@ class Prefetcher:
         """
         Args:
             built: set once the rank waits for its state. The transfer under way is then the last one.
-            alive: called several times a second, unless a transfer has taken longer than ``timeout_s``.
+            on_alive: called several times a second, unless a transfer has taken longer than ``timeout_s``.
             moment_lifetime: for how many further outer steps moments stay usable.
             has_second_state: whether the rank will keep another outer state in this memory.
         """
@@ -69,7 +69,7 @@ class Prefetcher:
         self._peers = peers
         self._sync_events = sync_events
         self._built = built
-        self._alive = alive
+        self._on_alive = on_alive
         self._moment_lifetime = moment_lifetime
         self._has_second_state = has_second_state
         self._next_bytes = 0
@@ -179,7 +179,7 @@ class Prefetcher:
             self._memory.keep(self._indexed_snapshot)
 
     def _on_poll(self) -> None:
-        self._alive()
+        self._on_alive()
         self._memory.prepare(self._next_bytes, _PREPARED_AT_ONCE)
         if self._running_offer is not None and self._built.is_set():
             self._sync_events.on_heal_started(self._running_offer.slots, self._running_offer.outer_step)

@@ -14,7 +14,7 @@ from typing import TypeVar
 import torch
 import torch.distributed as dist
 
-from elastic_train.diloco.votes_and_weights import IntRecord
+from elastic_train.diloco.int_record import IntRecord
 
 _Record = TypeVar("_Record", bound=IntRecord)
 

@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from elastic_train.diloco.engine import SyncListener
+from elastic_train.diloco.int_record import IntRecord
 from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER
-from elastic_train.diloco.votes_and_weights import IntRecord
 from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.client import Destination, Fetched, TransferFailed, Unwanted
 from elastic_train.peer_ckpt.shards import combine

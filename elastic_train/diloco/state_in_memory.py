@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 
+from elastic_train.diloco.int_record import IntRecord
 from elastic_train.diloco.peers import DonorOffer, by_slot
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER
-from elastic_train.diloco.votes_and_weights import IntRecord
 from elastic_train.peer_ckpt.client import Donor, Fetched
 from elastic_train.peer_ckpt.snapshot import Snapshot
 

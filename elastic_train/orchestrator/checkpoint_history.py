@@ -16,9 +16,9 @@ from typing import Any
 from elastic_train.events import read_records
 from elastic_train.orchestrator.run_folder import RunFolder, holds_run
 from elastic_train.orchestrator.store_runs import continuations
+from elastic_train.replica.checkpoint.manifest_file import MANIFEST
 from elastic_train.replica.checkpoint.storage import (
     CONFIG_FILE,
-    MANIFEST,
     RUN_FILES,
     Checkpoint,
     checkpoints_in,

@@ -12,8 +12,8 @@ from typing import Protocol
 from elastic_train.futures import first_of, from_storage
 from elastic_train.orchestrator.run_attempt import RunAttempt, RunAttemptEnded
 from elastic_train.orchestrator.run_context import RunContext
-from elastic_train.replica.checkpoint.manifest_file import read_manifest
-from elastic_train.replica.checkpoint.storage import CheckpointInfo, CorruptCheckpoint, NotWritten, step_folders
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo, CorruptCheckpoint, read_manifest
+from elastic_train.replica.checkpoint.storage import NotWritten, step_folders
 from elastic_train.replica.orphan_mark import NOTICE_S, POLL_S, watch_orphans
 from elastic_train.replica.startup.rank_proxy import OWNERLESS_S
 from elastic_train.storage.store_path import Location, StoreRefused, location
@@ -115,7 +115,7 @@ async def wait_for_orphan_writes(run: RunContext, run_attempt: RunAttempt) -> No
 def _newest_in(folder: Location) -> CheckpointInfo | None:
     """Return the info of the newest checkpoint; None if there is none, or it cannot be read."""
     try:
-        return next((read_manifest(path)[0] for path in step_folders(folder)), None)
+        return next((read_manifest(path).info for path in step_folders(folder)), None)
     except (CorruptCheckpoint, OSError, StoreRefused) as error:
         logger.warning("cannot tell whether orphans have written their last commit: %s", error)
         return None

@@ -30,7 +30,7 @@ from elastic_train.orchestrator.scheduler import Host
 from elastic_train.orchestrator.scheduler.local import this_machine
 from elastic_train.orchestrator.serving_process import serving_command
 from elastic_train.replica.health.failure import EXIT_STATUS_TIMEOUT_S, ProcessEnd, end_from_report, end_from_status
-from elastic_train.replica.health.process_watch import ProcessWatch, kill_process, wait_for_exit
+from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch, kill_process, wait_for_exit
 
 logger = logging.getLogger(__name__)
 
@@ -89,7 +89,7 @@ class LighthouseProcess:
         try:
             async with asyncio.timeout(self._run.config.orchestrator.start_timeout_s):
                 # First, so that a process which fails later is killed, and keeps no port.
-                self._watch = ProcessWatch(await result(self._actor.process.call_one()))
+                self._watch = ProcessWatch(ProcessId(*await result(self._actor.process.call_one())))
                 # A call to a dead process would wait for ever.
                 done = await first_of(result(self._actor.start.call_one(ports, membership)), self._raise_at_end())
                 listening: Listening = done.pop().result()
@@ -152,7 +152,7 @@ class LighthouseProcess:
         nanoseconds = 0
         if self._watch is not None:
             with contextlib.suppress(OSError):
-                for thread in Path(f"/proc/{self._watch.process[0]}/task").iterdir():
+                for thread in Path(f"/proc/{self._watch.process.pid}/task").iterdir():
                     with contextlib.suppress(OSError, IndexError, ValueError):
                         nanoseconds += int((thread / "schedstat").read_bytes().split()[1])
         return nanoseconds / 1e9

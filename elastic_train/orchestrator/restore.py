@@ -23,7 +23,8 @@ from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, S
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.slot import ReplicaSlot
-from elastic_train.replica.checkpoint.storage import Checkpoint, CorruptCheckpoint, check, step_folders
+from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint
+from elastic_train.replica.checkpoint.storage import Checkpoint, check, step_folders
 from elastic_train.storage.store_path import StoreRefused, location
 
 logger = logging.getLogger(__name__)

@@ -29,9 +29,9 @@ from elastic_train.orchestrator.checkpoint_history import (
 from elastic_train.orchestrator.store_runs import refuse_ambiguous, take_store_folder
 from elastic_train.replica.checkpoint.disk_space import megabytes
 from elastic_train.replica.checkpoint.job_record import JobRecord
+from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import (
     Checkpoint,
-    CorruptCheckpoint,
     check,
     checkpoints_in,
     differences,

@@ -12,7 +12,8 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
+from elastic_train.replica.checkpoint.storage import Checkpoint
 
 _Result = TypeVar("_Result")
 

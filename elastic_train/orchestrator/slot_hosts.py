@@ -17,7 +17,7 @@ from elastic_train.orchestrator.monarch_env import trainer_environment
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.replica.health.process_watch import ProcessId, end_all, is_alive
+from elastic_train.replica.health.process_watch import ProcessId, end_all, is_alive, logged_processes
 from elastic_train.replica.incarnation import SegmentOffsets
 
 logger = logging.getLogger(__name__)
@@ -119,11 +119,11 @@ class SlotHosts:
         if event["event"] == "standby_started":
             # A standby outlives the incarnation that started it.
             known = [process for process in self._standby_processes if is_alive(process)]
-            self._standby_processes = [*known, *zip(event["pids"], event["created"], strict=True)]
+            self._standby_processes = [*known, *logged_processes(event)]
         elif event["event"] == "procs_started" and event.get("incarnation") == number:
             # Each host emits one.
             known = self._processes if self._processes_incarnation == number else []
-            self._processes = [*known, *zip(event["pids"], event["created"], strict=True)]
+            self._processes = [*known, *logged_processes(event)]
             self._processes_incarnation = number
 
     def abandon_actor_group(self, lost: ReplicaActorLost, after: asyncio.Future[None] | None = None) -> ReplicaFailure:

@@ -80,7 +80,7 @@ class ReplicaActor(Actor):
     @concurrent_endpoint
     async def identity(self) -> ProcessId:
         """Return this process's id, so that the caller can watch it."""
-        return os.getpid(), psutil.Process().create_time()
+        return ProcessId.of(psutil.Process())
 
     @concurrent_endpoint
     async def die(self) -> None:

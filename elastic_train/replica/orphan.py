@@ -187,7 +187,7 @@ class LastCommitWriter:
         own_step, restores = self._step, self._context.incarnation.restores
         for step, path in checkpoints_in(self._folder):
             try:
-                info = read_manifest(path)[0]
+                info = read_manifest(path).info
             except CorruptCheckpoint:
                 continue
             if info.restores > restores or step < own_step:

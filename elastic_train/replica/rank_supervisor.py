@@ -312,7 +312,7 @@ class RankSupervisor:
             return failure
         run_dir, slot, number = incarnation.run_dir, incarnation.slot, incarnation.number
         ranks = [
-            RankProcess(rank=rank, process=process, answer=incarnation.stack_answer_file(rank))
+            RankProcess(rank=rank, process=process, dump_file=incarnation.stack_answer_file(rank))
             for rank, process in zip(incarnation.ranks, processes, strict=False)
         ]
         rank_text = "" if failure.rank is None else f", rank {failure.rank}"

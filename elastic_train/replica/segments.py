@@ -19,7 +19,7 @@ from typing import Any
 
 from elastic_train.clock import SystemClock
 from elastic_train.events import EventWriter, Record, read_records
-from elastic_train.replica.health.process_watch import ProcessId, is_alive
+from elastic_train.replica.health.process_watch import ProcessId, is_alive, logged_processes
 from elastic_train.replica.incarnation import SegmentOffsets, SegmentPaths
 from elastic_train.replica.memory_files import MemoryFiles
 from elastic_train.storage.line_file import encode_line
@@ -108,7 +108,7 @@ class Handover:
     def apply(self, event: Record) -> None:
         """Update the fields from the next event."""
         if event["event"] in ("procs_started", "standby_started"):
-            known = {*self.processes, *zip(event["pids"], event["created"], strict=True)}
+            known = {*self.processes, *logged_processes(event)}
             self.processes = sorted(filter(is_alive, known))
         elif event["event"] == "fault_injected":
             self.fired_faults = [*self.fired_faults[-63:], event["spec"]]
@@ -139,7 +139,8 @@ class Segment:
         """A small file for each rank, which lives as long as the segment; empty: none."""
         self._freed = [0, 0]
         stored = json.loads(os.pread(self._handover_file, _HANDOVER_BYTES, 0) or b"{}")
-        self._handover = Handover(**stored | {"processes": [tuple(process) for process in stored.get("processes", ())]})
+        processes = [ProcessId(*process) for process in stored.get("processes", ())]
+        self._handover = Handover(**stored | {"processes": processes})
 
     @property
     def end(self) -> SegmentOffsets:

@@ -249,7 +249,7 @@ class ProcessActor(Actor):
     @endpoint
     def identity(self) -> ProcessId:
         """Return the pid and the creation time (unix seconds). Together they identify a process."""
-        return os.getpid(), psutil.Process().create_time()
+        return ProcessId.of(psutil.Process())
 
     @endpoint
     def echo(self, replies: Port[int], number: int) -> None:

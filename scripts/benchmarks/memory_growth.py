@@ -263,7 +263,7 @@ def _roles(run: LaunchedRun, load: Load) -> dict[psutil.Process, str]:
     if load.fault and (rank := process_of_rank(run.events(), 1, 0)) is not None:
         with suppress(psutil.NoSuchProcess):
             worker = next(
-                relative for relative in psutil.Process(rank[0]).parents() if roles.get(relative) == "host_worker"
+                relative for relative in psutil.Process(rank.pid).parents() if roles.get(relative) == "host_worker"
             )
             roles |= {
                 relative: STRUCK + roles[relative]

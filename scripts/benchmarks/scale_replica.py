@@ -19,8 +19,8 @@ from elastic_train.clock import SystemClock
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.outer_state import flatten
-from elastic_train.diloco.peers import EngineSettings
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.settings import EngineSettings
 from elastic_train.events import EventWriter
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.store import open_store

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from elastic_train.events import Record, read_all, read_records
+from elastic_train.replica.health.process_watch import ProcessId
 from scripts.testbed.process_tree import MarkedProcess
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -102,7 +103,7 @@ class LaunchedRun(MarkedProcess):
         return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-def process_of_rank(events: Iterable[Record], replica: int, rank: int) -> tuple[int, float] | None:
+def process_of_rank(events: Iterable[Record], replica: int, rank: int) -> ProcessId | None:
     """Pid and creation time (unix seconds) of the newest process of a rank; None: it has had none yet."""
     process = None
     for event in events:
@@ -111,5 +112,5 @@ def process_of_rank(events: Iterable[Record], replica: int, rank: int) -> tuple[
         # Each of the replica's hosts reports its own ranks.
         local_rank = rank - (event.get("first_rank") or 0)
         if 0 <= local_rank < len(event["pids"]):
-            process = (event["pids"][local_rank], event["created"][local_rank])
+            process = ProcessId(event["pids"][local_rank], event["created"][local_rank])
     return process

@@ -23,7 +23,8 @@ from elastic_train.orchestrator.store_runs import publish_run_files
 from elastic_train.replica.checkpoint import storage, tensor_files
 from elastic_train.replica.checkpoint.content import fill
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
-from elastic_train.replica.checkpoint.storage import CheckpointInfo, check, step_folders, writes_under_way
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
+from elastic_train.replica.checkpoint.storage import check, step_folders, writes_under_way
 from elastic_train.replica.checkpoint.writer import CheckpointWriter
 from elastic_train.storage import store_path
 from elastic_train.storage.store_path import StoreRefused, location
@@ -31,6 +32,7 @@ from elastic_train.tools.doctor.diagnosis import checks_of, run_checks
 from scripts.testbed.launched_run import LaunchedRun, config_path, process_of_rank
 from scripts.testbed.object_store import BUCKET
 from scripts.testbed.process_tree import MarkedProcess
+from tests.support.checkpoints import newest_valid
 from tests.support.event_logs import check_invariants, newest_commit
 from tests.support.replica_groups import group_of_one
 from tests.support.ssh import SEPARATE_HOST
@@ -141,7 +143,7 @@ def test_a_damaged_checkpoint_is_passed_over_and_then_replaced(folder):
     writer.write(1, 2)
     file = folder / "step-2" / "__0_0.distcp.replica_0-0-2"
     file.write_bytes(file.read_bytes()[::-1])
-    checkpoint, passed = storage.newest_valid(folder)
+    checkpoint, passed = newest_valid(folder)
     assert (checkpoint.info.step, passed) == (
         1,
         [f"the checkpoint step-2 was passed over: {file} has a wrong checksum"],
@@ -169,7 +171,7 @@ def test_a_writer_that_is_killed_in_mid_upload_leaves_nothing_that_counts_or_sta
     # As from one that was killed just before its manifest.
     (folder / "step-3" / "__0_0.distcp.replica_0-0-3").write_bytes(b"whole")
     assert len(store.uploads(folder.name)) == 1
-    assert (steps_in(folder), storage.newest_valid(folder)[1]) == ([1], [])
+    assert (steps_in(folder), newest_valid(folder)[1]) == ([1], [])
     assert writes_under_way(folder) == writes_under_way(folder) is not None
 
     Writer(folder, incarnation=1).write(4)

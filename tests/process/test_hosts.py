@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from elastic_train.replica.checkpoint.storage import checkpoints_in
-from elastic_train.replica.health.process_watch import is_alive
+from elastic_train.replica.health.process_watch import is_alive, logged_processes
 from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.namespaces import HostNetwork, command_in
 from scripts.testbed.process_tree import MarkedProcess
@@ -191,7 +191,7 @@ def test_a_bad_link_costs_time_and_a_replica_that_is_cut_off_ends_itself_and_com
     network.cut(cut)
     run.wait_for_event("failure_detected", END_S, lambda event: event["cause"] == "host_lost")
     # It cannot be told to end, and ends all the same.
-    ranks = list(zip(before["pids"], before["created"], strict=True))
+    ranks = logged_processes(before)
     run.wait_until(lambda: not any(map(is_alive, ranks)), END_S)
     lost = run.wait_for_event("allocation_lost", END_S)
     # The other one goes on alone.

@@ -84,7 +84,7 @@ import torch
 import torch.distributed as dist
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.checkpoint import writer as writing
-from elastic_train.replica.checkpoint.storage import CheckpointInfo
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 
 rank, folder = int(sys.argv[1]), Path(sys.argv[2])
 dist.init_process_group("gloo", store=dist.FileStore(str(folder / "store"), 2), rank=rank, world_size=2)

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from elastic_train.events import Record
-from elastic_train.replica.health.process_watch import ProcessId, is_alive
+from elastic_train.replica.health.process_watch import is_alive, logged_processes
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
 from tests.support.event_logs import check_invariants, named
@@ -14,10 +14,6 @@ from tests.support.whole_runs import inject
 
 READY_S = 240
 TWO = ("llama3_tiny.toml", "--orchestrator.replicas", "2")
-
-
-def processes(event: Record) -> list[ProcessId]:
-    return list(zip(event["pids"], event["created"], strict=True))
 
 
 def wait_for_standby(run: LaunchedRun, replica: int, after: int) -> Record:
@@ -42,7 +38,7 @@ def test_a_standby_is_replaced_when_it_is_lost_taken_when_its_replica_fails_and_
     lost = wait_for_ready_standby(run, replica, 0)
     os.kill(lost["pids"][0], signal.SIGKILL)
     standby = wait_for_ready_standby(run, replica, wait_for_standby(run, replica, lost["seq"])["seq"] - 1)
-    assert processes(standby) != processes(lost)
+    assert logged_processes(standby) != logged_processes(lost)
     # The replica noticed nothing of it.
     assert named(run, "failure_detected") == []
 
@@ -51,7 +47,7 @@ def test_a_standby_is_replaced_when_it_is_lost_taken_when_its_replica_fails_and_
     os.kill(first["pids"][0], signal.SIGKILL)
     again = run.wait_for_event("procs_started", READY_S, lambda e: (e["replica"], e["incarnation"]) == (replica, 1))
     assert again["standby"] is True
-    assert processes(again) == processes(standby)
+    assert logged_processes(again) == logged_processes(standby)
     run.wait_for_event("joined", READY_S, lambda e: e["replica"] == replica)
 
     # Another one for the next time; but a new ReplicaActor ends what it finds before it starts anything.
@@ -60,7 +56,7 @@ def test_a_standby_is_replaced_when_it_is_lost_taken_when_its_replica_fails_and_
     inject(run, "replica_actor", replica=replica)
     last = run.wait_for_event("procs_started", READY_S, lambda e: (e["replica"], e["incarnation"]) == (replica, 2))
     assert last["standby"] is False
-    assert not any(is_alive(process) for process in processes(another))
+    assert not any(is_alive(process) for process in logged_processes(another))
 
     run.process.send_signal(signal.SIGINT)
     assert run.wait(READY_S) == 130, run.tail()

@@ -16,10 +16,8 @@ from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.checkpoint.content import copy_full_state, estimated_bytes, load_checkpoint
-from elastic_train.replica.checkpoint.storage import (
-    Checkpoint,
-    CheckpointInfo,
-)
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
+from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.checkpoint.writer import CheckpointWriter
 from elastic_train.replica.training_state import StepCounters, TrainingState
 

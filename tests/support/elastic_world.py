@@ -21,9 +21,9 @@ from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.outer_state import flatten
-from elastic_train.diloco.peers import EngineSettings, TransferSettings
 from elastic_train.diloco.quorum import Quorum, QuorumRequest
 from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.settings import EngineSettings, TransferSettings
 from elastic_train.diloco.snapshot_publisher import INNER
 from elastic_train.exchange.group import Group
 from elastic_train.lighthouse.registry import RegistryServer

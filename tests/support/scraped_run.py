@@ -4,11 +4,11 @@ import json
 import os
 from pathlib import Path
 
-from elastic_train.clock import ManualClock
 from elastic_train.observe.dashboard.page_state import PageState
 from elastic_train.observe.dashboard.prometheus import registry_of
 from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
+from tests.support.clocks import ManualClock
 
 RESOURCES = {
     "accelerator_memory_used_bytes": 60e9,

@@ -10,7 +10,6 @@ from typing import Any
 from aiohttp.test_utils import TestClient, TestServer
 from rich.console import Console
 
-from elastic_train.clock import ManualClock
 from elastic_train.events import Record
 from elastic_train.observe import status
 from elastic_train.observe.dashboard.access import Access
@@ -21,6 +20,7 @@ from elastic_train.observe.report.reported_run import Run
 from elastic_train.observe.report.style import Picture
 from elastic_train.observe.terminal import Output
 from elastic_train.storage.line_file import LineFile
+from tests.support.clocks import ManualClock
 from tests.support.walkthrough import START, metrics
 
 CLOCK = ManualClock(START + 20)

@@ -4,7 +4,8 @@ import subprocess
 
 import pytest
 
-from elastic_train.clock import Clock, ManualClock, SystemClock
+from elastic_train.clock import Clock, SystemClock
+from tests.support.clocks import ManualClock
 
 
 @pytest.mark.parametrize("clock", [SystemClock(), ManualClock()])

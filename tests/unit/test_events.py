@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.clock import ManualClock
 from elastic_train.event_types import CAUSES, EVENTS
 from elastic_train.events import EventLog, EventWriter, Record, read_all, read_records
 from elastic_train.storage.line_file import LineFile
+from tests.support.clocks import ManualClock
 from tests.support.waiting import wait_until
 
 

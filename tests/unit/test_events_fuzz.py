@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from prometheus_client import generate_latest
 from rich.console import Console
 
-from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.event_types import EVENTS
 from elastic_train.events import FIELD_CHECKS, LINE_LIMIT, REPLICA_LIMIT, EventLog, Record, read_all, read_records
@@ -23,6 +22,7 @@ from elastic_train.observe.dashboard.prometheus import registry_of
 from elastic_train.observe.report import page
 from elastic_train.observe.report.reported_run import Run
 from tests.support import walkthrough
+from tests.support.clocks import ManualClock
 from tests.support.mutations import DEEP, changed, damaged, fuzz, values
 
 CLOCK = ManualClock(walkthrough.START + 20)

@@ -21,7 +21,7 @@ class Spread:
     worst_s: float | None
 
 
-class Span(NamedTuple):
+class TimeSpan(NamedTuple):
     """A part of a run; unix seconds."""
 
     start: float
@@ -139,13 +139,13 @@ def figures_of(history: RunHistory, now: float | None = None) -> Figures:
     )
 
 
-def training_span(history: RunHistory, now: float | None = None) -> Span:
+def training_span(history: RunHistory, now: float | None = None) -> TimeSpan:
     """Return the span from the first inner step to the last sync, which excludes startup and shutdown."""
     run_state = history.run_state
     trained = [s for slot in run_state.replicas for s in run_state.lane(slot, now) if s.bucket in ("train", "sync")]
     if not trained:
-        return Span(0.0, 0.0)
-    return Span(min(stretch.start for stretch in trained), max(stretch.end for stretch in trained))
+        return TimeSpan(0.0, 0.0)
+    return TimeSpan(min(stretch.start for stretch in trained), max(stretch.end for stretch in trained))
 
 
 def participation(history: RunHistory, now: float | None = None) -> dict[int, float]:
@@ -155,10 +155,10 @@ def participation(history: RunHistory, now: float | None = None) -> dict[int, fl
     """
     counts, span = active(history, now), training_span(history, now)
     full = next((t for t, count in counts if count == len(history.run_state.replicas)), span.start)
-    return shares_of_time(counts, Span(full, span.end))
+    return shares_of_time(counts, TimeSpan(full, span.end))
 
 
-def shares_of_time(counts: Sequence[ReplicaCount], span: Span) -> dict[int, float]:
+def shares_of_time(counts: Sequence[ReplicaCount], span: TimeSpan) -> dict[int, float]:
     """Return the share of the span for each number in `counts`, lowest number first.
 
     `counts` holds (time, number) for each change. Before the first change the number is 0.

@@ -41,7 +41,7 @@ from elastic_train.orchestrator.scheduler.controller_link import (
 )
 from elastic_train.orchestrator.visible_devices import find
 from elastic_train.process_setup import choose_temporary_folder
-from elastic_train.replica.health.process_watch import ProcessWatch
+from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch
 from elastic_train.replica.lease import descendants_but_ranks, is_relay, rank_parents
 from elastic_train.replica.segments import keep_segments
 from elastic_train.replica.startup.fork_supervisor import ForkSupervisor
@@ -211,14 +211,14 @@ def _wait(worker: int, link: ControllerLink, isolation_s: float) -> bool:
             if (lines := _read(link)) is None:
                 return True
             requests = filter(None, map(_WATCH_LINE.fullmatch, lines))
-            watches += [ProcessWatch((int(request[1]), int(request[2]) / 1000)) for request in requests]
+            watches += [ProcessWatch(ProcessId(int(request[1]), int(request[2]) / 1000)) for request in requests]
         dead = [watch for watch in watches if watch.descriptor < 0 or watch.descriptor in ready or watch.ended]
         # Processes die with Monarch's worker. That is the loss of the host.
         if readable([worker_pidfd], _REPORT_DELAY_S if dead else 0.0):
             return False
         for watch in dead:
             status = watch.status()
-            link.send(f"{EXITED} {watch.process[0]} {'' if status is None else status}")
+            link.send(f"{EXITED} {watch.process.pid} {'' if status is None else status}")
             watch.close()
             watches.remove(watch)
 

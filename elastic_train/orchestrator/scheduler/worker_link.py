@@ -119,10 +119,10 @@ class WorkerLink:
 
     async def exit_status(self, process: ProcessId) -> int | None:
         """As ``Host.exit_status``."""
-        pid = str(process[0])
+        pid = str(process.pid)
         status = self._exits[pid] = asyncio.get_running_loop().create_future()
         try:
-            self._send(f"{WATCH} {pid} {round(process[1] * 1000)}")
+            self._send(f"{WATCH} {pid} {round(process.created * 1000)}")
             return await status
         finally:
             self._exits.pop(pid, None)

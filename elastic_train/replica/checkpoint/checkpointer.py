@@ -19,11 +19,11 @@ from elastic_train.replica.checkpoint.content import copy_full_state, copy_param
 from elastic_train.replica.checkpoint.disk_space import room_warning
 from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import (
     CONFIG_FILE,
     WANDB_FILE,
     Checkpoint,
-    CheckpointInfo,
     NotWritten,
     run_files,
     training_identity,

@@ -36,7 +36,7 @@ from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import OUTER
 from elastic_train.peer_ckpt.shards import local
-from elastic_train.replica.checkpoint.host_copies import HostCopies
+from elastic_train.replica.checkpoint.host_copies import HostCopies, SnapshotPosition
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.titan.muon import Muon
@@ -98,9 +98,9 @@ def _register_snapshot_tensors(
     flats, are_anchor = (engine.anchor(), engine.momentum()), not _has_own_anchor(model_parts, diloco)
     for parameter, fragment, span in _spans(model_parts, diloco.fragments):
         for kind, flat in zip(("anchor", "momentum"), flats, strict=True):
-            copies.register(flat[fragment][span], (OUTER, f"{fragment}.{kind}", span.start))
+            copies.register(flat[fragment][span], SnapshotPosition(OUTER, f"{fragment}.{kind}", span.start))
         if are_anchor:
-            copies.register(parameter, (OUTER, f"{fragment}.anchor", span.start))
+            copies.register(parameter, SnapshotPosition(OUTER, f"{fragment}.anchor", span.start))
 
 
 def estimated_bytes(

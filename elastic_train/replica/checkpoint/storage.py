@@ -35,39 +35,9 @@ from elastic_train.replica.checkpoint.manifest_file import (
     read_manifest,
     require_sizes,
 )
-from elastic_train.replica.checkpoint.unfinished import clear_stagings, pulses, remove_folder, staging_folder
+from elastic_train.replica.checkpoint.unfinished import clear_stagings, pulses, remove_folder
 from elastic_train.storage.atomic_file import flush, write_atomically
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused, is_same_location, location
-
-__all__ = [
-    "CONFIG_FILE",
-    "MANIFEST",
-    "RUN_FILES",
-    "WANDB_FILE",
-    "Checkpoint",
-    "CheckpointInfo",
-    "CorruptCheckpoint",
-    "NotWritten",
-    "check",
-    "checkpoint_path",
-    "checkpoints_in",
-    "clear_stagings",
-    "differences",
-    "finish",
-    "has_resumable",
-    "is_resumable",
-    "newest_valid",
-    "restores_of",
-    "run_files",
-    "spare",
-    "staging_folder",
-    "step_folders",
-    "step_in_name",
-    "step_of",
-    "training_identity",
-    "valid_checkpoints",
-    "writes_under_way",
-]
 
 logger = logging.getLogger(__name__)
 
@@ -189,12 +159,6 @@ def check(path: Location, on_progress: Callable[[], None] = lambda: None) -> Che
         if measured[name] != entry:
             raise CorruptCheckpoint(f"{path / name} has a wrong checksum")
     return Checkpoint(path=path, info=info)
-
-
-def newest_valid(folder: Location) -> tuple[Checkpoint | None, list[str]]:
-    """Return the newest valid, resumable checkpoint below ``folder``, and the reasons for skipping newer ones."""
-    passed: list[str] = []
-    return next(valid_checkpoints(folder, passed), None), passed
 
 
 def valid_checkpoints(folder: Location, skip_reasons: list[str], *, full: bool = True) -> Iterator[Checkpoint]:

@@ -18,8 +18,8 @@ from torch.distributed.fsdp import FSDPModule
 
 from elastic_train.data.mixing import names_of
 from elastic_train.diloco.engine import OuterSync, Sync
+from elastic_train.diloco.int_record import float_bits, float_of
 from elastic_train.diloco.model_tensors import synced_tensors
-from elastic_train.diloco.votes_and_weights import float_bits, float_of
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.compilation.cache import compiles
 from elastic_train.replica.drain_request import DrainRequest

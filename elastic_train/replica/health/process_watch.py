@@ -16,9 +16,10 @@ import re
 import signal
 import struct
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import psutil
 
@@ -45,11 +46,26 @@ _STALLED_EXIT_POLL_S = 0.5
 _STATUS_TIMEOUT_S = 0.5
 """How long to wait for a status that no zombie shows."""
 
-ProcessId = tuple[int, float]
-"""Pid and creation time (unix seconds), which together identify a process uniquely."""
 
 _RECENT_S = 10.0
 """The kernel counts a kill before the process is gone, which takes seconds if it is large."""
+
+
+class ProcessId(NamedTuple):
+    """Identifies a process, also after its pid has been reused."""
+
+    pid: int
+    created: float
+    """In unix seconds."""
+
+    @classmethod
+    def of(cls, process: psutil.Process) -> ProcessId:
+        return cls(process.pid, process.create_time())
+
+
+def logged_processes(event: Mapping[str, Any]) -> list[ProcessId]:
+    """Return the processes of a ``procs_started`` or ``standby_started`` event."""
+    return [ProcessId(pid, created) for pid, created in zip(event["pids"], event["created"], strict=True)]
 
 
 def is_alive(process: ProcessId) -> bool:
@@ -78,7 +94,7 @@ def kill_process(process: ProcessId) -> None:
     """Send SIGKILL to the process if it still runs."""
     if is_alive(process):
         try:
-            os.kill(process[0], signal.SIGKILL)
+            os.kill(process.pid, signal.SIGKILL)
         except ProcessLookupError:
             return
 
@@ -112,7 +128,7 @@ class ProcessWatch:
             with suppress(OSError):
                 exit_file.write_bytes(b"")
         try:
-            self.descriptor = pidfd_open(process[0])
+            self.descriptor = pidfd_open(process.pid)
         except ProcessLookupError:
             self.descriptor = -1
 
@@ -142,15 +158,15 @@ class ProcessWatch:
     def _zombie_status(self) -> int | None:
         """Return the status of a process that has failed, until its parent takes it."""
         with suppress(OSError, IndexError, psutil.NoSuchProcess):
-            fields = Path(f"/proc/{self.process[0]}/stat").read_bytes().rpartition(b")")[2].split()
-            if fields[0] == b"Z" and abs(psutil.Process(self.process[0]).create_time() - self.process[1]) < 1.0:
+            fields = Path(f"/proc/{self.process.pid}/stat").read_bytes().rpartition(b")")[2].split()
+            if fields[0] == b"Z" and abs(psutil.Process(self.process.pid).create_time() - self.process.created) < 1.0:
                 # exit_code of proc(5). Sandboxes always show 0.
                 return int(fields[49]) or None
         return None
 
     def _stalled_exit_status(self) -> int | None:
         """Return the status of a process whose exit waits for a file system. Its parent is told only afterwards."""
-        folder = Path(f"/proc/{self.process[0]}")
+        folder = Path(f"/proc/{self.process.pid}")
         with suppress(OSError):
             if self.ended and any(_STORAGE_WAITS.search(path.read_bytes()) for path in folder.glob("task/*/wchan")):
                 # exit_code of proc(5), which is 0 until the main thread has come that far.

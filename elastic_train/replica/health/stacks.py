@@ -57,7 +57,7 @@ class RankProcess:
 
     rank: int
     process: ProcessId
-    answer: Path
+    dump_file: Path
     """The path that the rank passed to ``register_stack_dump``."""
 
 
@@ -91,16 +91,16 @@ class _StackRequest:
     def __init__(self, rank: RankProcess) -> None:
         self.rank = rank.rank
         self._process = rank.process
-        self._dump_file = rank.answer
-        self._dump_offset = _size(rank.answer)
+        self._dump_file = rank.dump_file
+        self._dump_offset = _size(rank.dump_file)
         self._asked_at = datetime.now().astimezone()
         # Read this first, since the signal wakes the process.
         self._kernel = KernelView.of(rank.process)
-        self._blocking = _blocking_threads(rank.process[0])
+        self._blocking = _blocking_threads(rank.process.pid)
         self._was_asked = self._kernel is not None and self._kernel.has_handler and not self._kernel.is_stopped
         if self._was_asked:
             try:
-                os.kill(rank.process[0], STACK_SIGNAL)
+                os.kill(rank.process.pid, STACK_SIGNAL)
             except ProcessLookupError:
                 self._was_asked = False
 
@@ -110,11 +110,11 @@ class _StackRequest:
         if not self._was_asked or not is_alive(self._process):
             return False
         # A dump has no end marker, but the thread that writes it blocks the signal meanwhile.
-        return _size(self._dump_file) == self._dump_offset or _blocking_threads(self._process[0]) != self._blocking
+        return _size(self._dump_file) == self._dump_offset or _blocking_threads(self._process.pid) != self._blocking
 
     def text(self, timeout_s: float) -> str:
         """Return the text of the rank's file after the first line."""
-        head = f"rank {self.rank}, process {self._process[0]}, at {self._asked_at.isoformat(timespec='milliseconds')}"
+        head = f"rank {self.rank}, process {self._process.pid}, at {self._asked_at.isoformat(timespec='milliseconds')}"
         kernel = self._kernel.text if self._kernel is not None else "The process is gone."
         return f"{head}\n\nPython's threads\n\n{self._python_stacks(timeout_s)}\n\nKernel state\n\n{kernel}\n"
 
@@ -150,13 +150,13 @@ class KernelView:
     @classmethod
     def of(cls, process: ProcessId) -> KernelView | None:
         """Read the view from /proc; None if the process has ended."""
-        status = _status(Path(f"/proc/{process[0]}"))
+        status = _status(Path(f"/proc/{process.pid}"))
         if not status or not is_alive(process):
             return None
         return cls(
             state=_field(status, "State"),
             has_handler=_has_stack_signal(status, "SigCgt"),
-            threads=tuple(_thread(task) for task in _tasks(process[0])),
+            threads=tuple(_thread(task) for task in _tasks(process.pid)),
         )
 
     @property

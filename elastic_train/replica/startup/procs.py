@@ -70,7 +70,7 @@ class Procs:
         except TimeoutError as error:
             raise RuntimeError(f"a rank's process has not answered within {_IDENTITY_S:g} s of its start") from error
         self.identities = [identity for _, identity in replies.items()]
-        self.watches = [ProcessWatch(identity, exit_file(identity[0])) for identity in self.identities]
+        self.watches = [ProcessWatch(identity, exit_file(identity.pid)) for identity in self.identities]
 
     @property
     def all_alive(self) -> bool:

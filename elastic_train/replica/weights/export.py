@@ -33,13 +33,8 @@ from elastic_train.config.model.schema import shape_in
 from elastic_train.data.tokenization.tokenizer import FOLDER, export_tokenizer, token_ids
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR, fill, has_section
-from elastic_train.replica.checkpoint.storage import (
-    Checkpoint,
-    CorruptCheckpoint,
-    check,
-    checkpoint_path,
-    valid_checkpoints,
-)
+from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint
+from elastic_train.replica.checkpoint.storage import Checkpoint, check, checkpoint_path, valid_checkpoints
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights.initial import CONFIG, INDEX

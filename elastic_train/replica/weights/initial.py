@@ -19,8 +19,8 @@ from elastic_train.config.model.hf_config import contradictions, minor_differenc
 from elastic_train.config.model.schema import SIZE_KEYS, shape_in, shape_of
 from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.tokenization.tokenizer import cleaned_text
-from elastic_train.replica.checkpoint.manifest_file import TORCH_INDEX
-from elastic_train.replica.checkpoint.storage import MANIFEST, CorruptCheckpoint, check
+from elastic_train.replica.checkpoint.manifest_file import MANIFEST, TORCH_INDEX, CorruptCheckpoint
+from elastic_train.replica.checkpoint.storage import check
 from elastic_train.storage.store_path import Location, StorePath, location
 
 CONFIG = "config.json"

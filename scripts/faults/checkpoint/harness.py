@@ -35,7 +35,8 @@ from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.orchestrator.resume import find_checkpoint
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica.checkpoint.content import OUTER_MOMENTUM, error_summary
-from elastic_train.replica.checkpoint.storage import MANIFEST, Checkpoint, CheckpointInfo, NotWritten, training_identity
+from elastic_train.replica.checkpoint.manifest_file import MANIFEST, CheckpointInfo
+from elastic_train.replica.checkpoint.storage import Checkpoint, NotWritten, training_identity
 from elastic_train.replica.checkpoint.writer import CheckpointWriter
 from scripts.benchmarks.transfer_peers import PeerFailed, answer_of, child_setup, peer_context
 from scripts.faults.checkpoint.scenario import (

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from elastic_train.replica.checkpoint.storage import MANIFEST
+from elastic_train.replica.checkpoint.manifest_file import MANIFEST
 from scripts.faults.checkpoint.scenario import Moment, Phase
 
 _WRITING, _COMMITTED = ".writing-", "step-"

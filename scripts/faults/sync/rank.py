@@ -19,9 +19,9 @@ from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import IncompatibleReplica, Sync, SyncKind
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.outer_state import flatten, split
-from elastic_train.diloco.peers import EngineSettings, TransferSettings
 from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.settings import EngineSettings, TransferSettings
 from elastic_train.exchange.communicator import GlooCommunicator
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.nccl import NcclCommunicator

@@ -111,13 +111,15 @@ def test_any_fault_reads_back_or_is_refused(text):
 
 @quick
 @given(texts, st.sampled_from([forms.resource, forms.label, forms.toleration, forms.volume]))
+@example("gpu=1", forms.resource)
+@example("nvidia.com/gpu=0.5", forms.resource)
 def test_any_kubernetes_form_parses_or_is_refused_with_the_right_form(text, form):
     complaint = "write "
     try:
         form(text)
     except ValueError as error:
         complaint = str(error)
-    assert complaint.startswith("write ")
+    assert complaint.startswith(("write ", "name cpu, ", "request a whole number"))
 
 
 @quick

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.clock import ManualClock
 from elastic_train.diloco.in_doubt import (
     Ask,
     AttemptLog,
@@ -20,6 +19,7 @@ from elastic_train.diloco.in_doubt import (
     Resolution,
     resolve,
 )
+from tests.support.clocks import ManualClock
 
 ATTEMPT = "17.3"
 HASH = -(2**63)

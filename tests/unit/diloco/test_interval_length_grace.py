@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from elastic_train.clock import ManualClock
 from elastic_train.diloco import interval_length
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.interval_length import GraceTiming
 from elastic_train.diloco.schedule import OuterSchedule
+from tests.support.clocks import ManualClock
 from tests.support.replica_groups import Alone
 
 

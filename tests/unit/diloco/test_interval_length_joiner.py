@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from elastic_train.clock import ManualClock
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.interval_length import JoinerTiming
 from elastic_train.diloco.schedule import OuterSchedule
+from tests.support.clocks import ManualClock
 from tests.support.replica_groups import Alone
 
 STEPS = 100

@@ -8,8 +8,9 @@ import torch
 
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply, AttemptState
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
-from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, PeerState, TransferSettings
+from elastic_train.diloco.peers import DonorOffer, Peers, PeerState
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.settings import EngineSettings, TransferSettings
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply, AttemptState
 from elastic_train.diloco.peer_endpoint import status_of
-from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers, PeerState, TransferSettings
+from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers, PeerState
+from elastic_train.diloco.settings import TransferSettings
 from elastic_train.lighthouse.members import ReplicaProgress
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient

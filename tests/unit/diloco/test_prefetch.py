@@ -111,7 +111,7 @@ class Joiner(FakePeers):
             peers=peers,
             sync_events=events,
             built=self.built,
-            alive=alive,
+            on_alive=alive,
             moment_lifetime=moment_lifetime,
             has_second_state=has_second_state,
             timeout_s=TIMEOUT_S,

@@ -7,12 +7,12 @@ from datetime import timedelta
 import pytest
 from torchft.coordination import LighthouseClient
 
-from elastic_train.clock import ManualClock
 from elastic_train.config import LighthouseConfig, OrchestratorConfig, RunConfig
 from elastic_train.lighthouse.actor import HeartbeatRelay
 from elastic_train.lighthouse.registry import Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.replica.engines.manager import ManagerAddress, RegistryHeartbeat, heartbeat_period_s
+from tests.support.clocks import ManualClock
 from tests.support.torchft_replicas import HOST, lighthouse
 from tests.support.waiting import wait_until
 

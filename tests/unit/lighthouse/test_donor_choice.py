@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.clock import ManualClock
 from elastic_train.lighthouse.donor_choice import LEASE_S, DonorRequest, HeldState, Holder, Leases, choose_donors
 from elastic_train.lighthouse.members import Member, PeerEntry
 from elastic_train.lighthouse.registry import IncarnationEnded, Registry
+from tests.support.clocks import ManualClock
 
 HOSTS = st.sampled_from(["a", "b"])
 STATES = st.builds(HeldState, outer_step=st.integers(0, 3), state_hash=st.integers(-1, 1))

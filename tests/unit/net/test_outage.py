@@ -2,8 +2,8 @@ import logging
 
 import pytest
 
-from elastic_train.clock import ManualClock
 from elastic_train.net.outage import OutageLogger
+from tests.support.clocks import ManualClock
 
 
 def test_an_outage_is_logged_at_its_start_every_minute_and_at_its_end(caplog: pytest.LogCaptureFixture) -> None:

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from elastic_train.clock import ManualClock
 from elastic_train.event_types import IMPORT_WAIT
 from elastic_train.events import Record
 from elastic_train.observe import messages, table
 from elastic_train.observe.live import LiveView, step_line
 from elastic_train.observe.summary import summary_lines
 from elastic_train.run_state.state import RunState
+from tests.support.clocks import ManualClock
 from tests.support.views import written_to
 from tests.support.walkthrough import START, event, events, metrics, metrics_records, states
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 from rich.console import Console
 
-from elastic_train.clock import ManualClock
 from elastic_train.observe.live import watch
 from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
+from tests.support.clocks import ManualClock
 from tests.support.programs import dead_pid
 from tests.support.views import name_controller, written_to
 from tests.support.walkthrough import START

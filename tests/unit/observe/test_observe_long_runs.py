@@ -22,7 +22,6 @@ import pytest
 from prometheus_client import generate_latest
 from rich.console import Console
 
-from elastic_train.clock import ManualClock
 from elastic_train.events import Record, read_all
 from elastic_train.observe import cache_keeper, commits, history, status
 from elastic_train.observe.dashboard.page_state import PageState
@@ -37,6 +36,7 @@ from elastic_train.run_state.run_log import RunLog, read_events_state
 from elastic_train.run_state.state import RunState
 from scripts.testbed.long_log import INTERVAL_S, SYNC_EVERY, LongLog
 from tests.support import walkthrough
+from tests.support.clocks import ManualClock
 from tests.support.event_logs import named
 
 START = 1.7e9

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.observe import status
 from elastic_train.run_state.state import RunState
 from tests.support import walkthrough
+from tests.support.clocks import ManualClock
 from tests.support.programs import dead_pid
 from tests.support.views import name_controller, written_to
 

@@ -1,7 +1,6 @@
 """What the controller concludes from a call to a ReplicaActor that fails."""
 
 import asyncio
-import os
 import sys
 from types import SimpleNamespace
 
@@ -15,6 +14,7 @@ from elastic_train.orchestrator import actor_handle
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
 from elastic_train.orchestrator.scheduler import Host
 from elastic_train.replica.actor import ReplicaActor
+from elastic_train.replica.health.process_watch import ProcessId
 
 KILLED = "the process this actor was running on failed: Killed(sig=9)"
 
@@ -31,7 +31,7 @@ class QueueChannel:
 
 def host_whose_actor_raises(error):
     async def identity():
-        return os.getpid(), psutil.Process().create_time()
+        return ProcessId.of(psutil.Process())
 
     async def inject():
         raise error
@@ -81,7 +81,7 @@ def test_a_local_actor_that_answers_nothing_is_killed(monkeypatch, tmp_path):
     async def scene():
         host = host_whose_actor_raises(None)
         actor = host.mesh.spawn_procs().spawn()
-        actor.identity.call_one = lambda: asyncio.sleep(0, (silent.pid, silent.create_time()))
+        actor.identity.call_one = lambda: asyncio.sleep(0, ProcessId.of(silent))
         actor.inject.call_one = asyncio.Event().wait
         actor.reply_to_port.broadcast = lambda *_: None
         handle = ReplicaActorHandle(host, "actor", 0, tmp_path, host_index=0, config=RunConfig(), clock=SystemClock())

@@ -3,8 +3,9 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from elastic_train.clock import ManualClock, SystemClock
+from elastic_train.clock import SystemClock
 from elastic_train.orchestrator.actor_handle import HostMonitor
+from tests.support.clocks import ManualClock
 
 SendHeartbeat = Callable[[int], Awaitable[int]]
 

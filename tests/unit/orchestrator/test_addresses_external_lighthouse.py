@@ -10,13 +10,13 @@ from pathlib import Path
 import grpc
 import pytest
 
-from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem, load_config
 from elastic_train.lighthouse.actor import load_native
 from elastic_train.observe.live import LiveView
 from elastic_train.orchestrator import addresses, run
 from elastic_train.orchestrator.addresses import ReservedPort, await_lighthouse, lighthouse_problem
 from elastic_train.tools.doctor.diagnosis import checks_of
+from tests.support.clocks import ManualClock
 
 TINY = Path(__file__).parents[3] / "configs" / "llama3_tiny.toml"
 

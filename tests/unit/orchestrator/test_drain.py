@@ -14,7 +14,8 @@ from elastic_train.orchestrator import drain, last_state
 from elastic_train.orchestrator.drain import Drain
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.run_end import RunResult
-from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
+from elastic_train.replica.checkpoint.storage import Checkpoint
 from tests.support.scene import FakeSlot, Scene, play
 
 END_S = 30

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem, LighthouseConfig, RecoveryConfig, RunConfig
 from elastic_train.lighthouse.actor import Listening, Ports
 from elastic_train.lighthouse.gate import MOST_STRANGERS
@@ -20,6 +19,7 @@ from elastic_train.orchestrator import lighthouse_supervisor
 from elastic_train.orchestrator.lighthouse_supervisor import LighthouseSupervisor
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.replica.health.failure import ProcessEnd
+from tests.support.clocks import ManualClock
 from tests.support.scene import Scene
 from tests.support.waiting import until
 

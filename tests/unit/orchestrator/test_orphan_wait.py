@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.clock import ManualClock
 from elastic_train.config import RunConfig
 from elastic_train.events import EventLog
 from elastic_train.orchestrator.orphan_wait import await_orphans
 from elastic_train.replica.orphan_mark import PulseWatch, orphan_mark
+from tests.support.clocks import ManualClock
 from tests.support.skipping import skip_outside_ci
 
 LOCAL = RunConfig()

@@ -20,14 +20,8 @@ from elastic_train.orchestrator.checkpoint_history import format_steps, leading_
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import claim_checkpoint_folder, find_checkpoint, resumption
 from elastic_train.orchestrator.scheduler.slurm import commands
-from elastic_train.replica.checkpoint.storage import (
-    CheckpointInfo,
-    check,
-    finish,
-    step_in_name,
-    step_of,
-    training_identity,
-)
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
+from elastic_train.replica.checkpoint.storage import check, finish, step_in_name, step_of, training_identity
 
 TEXT = """
 [model]

@@ -16,7 +16,9 @@ from elastic_train.config import (
     to_toml,
 )
 from elastic_train.orchestrator.resume import find_checkpoint
-from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish, staging_folder, training_identity
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
+from elastic_train.replica.checkpoint.storage import finish, training_identity
+from elastic_train.replica.checkpoint.unfinished import staging_folder
 
 
 def left_by_a_run(

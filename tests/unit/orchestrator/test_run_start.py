@@ -28,7 +28,8 @@ from elastic_train.observe.status import read_run_state
 from elastic_train.orchestrator.resume import claim_checkpoint_folder
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.run_start import beginning, log_start
-from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, check
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
+from elastic_train.replica.checkpoint.storage import Checkpoint, check
 from elastic_train.run_state.learning import CURVE_CELLS
 from elastic_train.run_state.state import RunState
 from elastic_train.storage.line_file import LineFile

@@ -15,7 +15,7 @@ from elastic_train.orchestrator import last_state
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.orchestrator.scheduler.local import LocalScheduler
-from elastic_train.replica.checkpoint.storage import CheckpointInfo
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
 from elastic_train.replica.incarnation import GaveUp, SaveResult, TrainResult
 from tests.support.scene import END_S, KILLED, SlotScene, play

@@ -10,7 +10,6 @@ from typing import Any
 import psutil
 import pytest
 
-from elastic_train.clock import ManualClock
 from elastic_train.config import RecoveryConfig, RunConfig
 from elastic_train.events import read_all
 from elastic_train.lighthouse.registry import RegistryServer
@@ -18,6 +17,7 @@ from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.scheduler import Allocation, Host, Scheduler
 from elastic_train.replica.health.failure import ProcessEnd
+from tests.support.clocks import ManualClock
 from tests.support.scene import END_S, SlotScene, play
 from tests.support.waiting import until
 

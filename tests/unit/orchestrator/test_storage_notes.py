@@ -3,10 +3,10 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.clock import ManualClock
 from elastic_train.events import read_all
 from elastic_train.orchestrator.storage_notes import StorageNotes, flush_last_lines
 from elastic_train.storage.relay import RelayedLines
+from tests.support.clocks import ManualClock
 from tests.support.disks import disk_or_skip
 
 

@@ -9,16 +9,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.event_logs import named
 
 from elastic_train.config import MetricsConfig, RunConfig
 from elastic_train.events import Record
 from elastic_train.orchestrator import wandb_sender
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.wandb_run import WandbRun, init_settings, run_identity
-from elastic_train.replica.checkpoint.storage import WANDB_FILE, Checkpoint, CheckpointInfo
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
+from elastic_train.replica.checkpoint.storage import WANDB_FILE, Checkpoint
 from elastic_train.run_state.state import RunState
 from tests.support.contexts import context_in
+from tests.support.event_logs import named
 from tests.support.walkthrough import data_read, event, validated
 
 STAND_IN = """

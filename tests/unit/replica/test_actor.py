@@ -12,6 +12,7 @@ import pytest
 
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.replica.actor import ReplicaActor
+from elastic_train.replica.health.process_watch import ProcessId
 from elastic_train.replica.startup.rank_proxy import SERVER_VARIABLE
 from tests.support.programs import running
 
@@ -33,7 +34,7 @@ def test_requests_end_with_a_rank_that_dies_before_it_answers(name: str, argumen
 
         endpoint = SimpleNamespace(call_one=call)
         procs = SimpleNamespace(
-            identities=[(rank.pid, psutil.Process(rank.pid).create_time())],
+            identities=[ProcessId.of(psutil.Process(rank.pid))],
             drain=call,
             drain_actor=lambda local_rank: SimpleNamespace(make_up=endpoint),
             process_actor=lambda local_rank: SimpleNamespace(arm=endpoint),

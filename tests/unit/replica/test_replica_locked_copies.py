@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from elastic_train.diloco.commit import CommittedState
+from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.outer_state import flatten
@@ -22,8 +22,8 @@ from elastic_train.system_calls import memfd_create
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from scripts.testbed.simulated_device.runtime import copied_bytes
 from tests.support.checkpointed_replicas import RecordedWriter, make_replica
+from tests.support.healing import DONOR, SCHEDULE, TIMEOUT_S, FakePeers, HealEvents
 from tests.support.replica_groups import Alone, group_of_one
-from tests.unit.diloco.test_healing import DONOR, SCHEDULE, TIMEOUT_S, FakePeers, RecordedEvents
 
 WIDTH = 100_000
 NUMEL = 4 * WIDTH
@@ -92,14 +92,14 @@ def heal_from_memory(anchor_device: str) -> Copied:
     rank, peers = Rank(file, anchor_device, seed=1), FakePeers()
     offer = DonorOffer(outer_step=1, state_hash=before.committed_state.state_hash, donors=((DONOR, 0),))
     peers.offers[offer], peers.now[DONOR, 0] = AssertionError("nothing is fetched"), (1, offer.state_hash)
-    parts: dict[str, Any] = {"peers": peers, "hooks": rank, "sync_events": RecordedEvents()}
+    parts: dict[str, Any] = {"peers": peers, "hooks": rank, "sync_events": HealEvents()}
     healer = Healer(
         replica_group=Alone(),
         committed_state=rank.committed_state,
         interval=Interval(SCHEDULE),
         publisher=rank.publisher,
         timeout_s=TIMEOUT_S,
-        remains=rank.memory.previous_snapshot,
+        previous_snapshot=rank.memory.previous_snapshot,
         **parts,
     )
 

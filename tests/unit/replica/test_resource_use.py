@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from elastic_train.clock import ManualClock
 from elastic_train.events import FIELD_CHECKS
 from elastic_train.replica import resource_use
 from elastic_train.replica.resource_use import EVERY_S, ResourceMeter
 from elastic_train.run_state.records import ResourceUse
+from tests.support.clocks import ManualClock
 
 
 @pytest.fixture(autouse=True)

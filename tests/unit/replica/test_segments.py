@@ -1,6 +1,5 @@
 """Events and metrics reach the controller through memory, which is bounded and outlives a ReplicaActor."""
 
-import os
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -9,6 +8,7 @@ import psutil
 import pytest
 
 from elastic_train.events import read_all
+from elastic_train.replica.health.process_watch import ProcessId
 from elastic_train.replica.incarnation import SegmentOffsets, SegmentPaths
 from elastic_train.replica.segments import Segment, SegmentEvents, keep_segments
 from elastic_train.storage.line_file import LineFile
@@ -49,11 +49,11 @@ def test_read_says_whether_the_segment_has_more_records(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("segment_memory")
 def test_read_records_are_freed_and_a_successor_gets_their_summary(tmp_path: Path) -> None:
-    process, read = (os.getpid(), psutil.Process().create_time()), 0
+    process, read = ProcessId.of(psutil.Process()), 0
     offsets = SegmentOffsets()
     with closing(Segment(tmp_path, 0)) as segment, writer(segment) as events:
-        events.emit("standby_started", pids=[process[0]], created=[1.0])
-        events.emit("procs_started", incarnation=4, pids=[process[0]], created=[process[1]])
+        events.emit("standby_started", pids=[process.pid], created=[1.0])
+        events.emit("procs_started", incarnation=4, pids=[process.pid], created=[process.created])
         events.emit("fault_injected", spec="early")
         for _ in range(100):
             events.emit("note", text="x" * 50_000)

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 import torch
 
-from elastic_train.clock import ManualClock
 from elastic_train.diloco.engine import StateSource, Sync, SyncKind
 from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.votes_and_weights import Excess
@@ -14,6 +13,7 @@ from elastic_train.event_types import EVENTS
 from elastic_train.events import EventWriter
 from elastic_train.peer_ckpt.shards import combine_hashes
 from elastic_train.replica.sync_events import SyncEvents
+from tests.support.clocks import ManualClock
 
 NOW = 1000.5
 SYNC = Sync(

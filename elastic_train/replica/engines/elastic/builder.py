@@ -19,8 +19,8 @@ from elastic_train.diloco.buckets import working_device
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.group_planner import GroupPlanner
 from elastic_train.diloco.outer_state import flatten, split
-from elastic_train.diloco.peers import EngineSettings, TransferSettings
 from elastic_train.diloco.quorum import QuorumRequest, await_members
+from elastic_train.diloco.settings import EngineSettings, TransferSettings
 from elastic_train.diloco.snapshot_publisher import OUTER
 from elastic_train.events import EventWriter
 from elastic_train.exchange.group import Group

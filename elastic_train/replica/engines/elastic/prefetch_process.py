@@ -27,9 +27,10 @@ from elastic_train import titan_fixes
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import init_timeout_s
 from elastic_train.device import numa_node_of
-from elastic_train.diloco.peers import Peers, TransferSettings
+from elastic_train.diloco.peers import Peers
 from elastic_train.diloco.prefetch import Prefetcher
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.settings import TransferSettings
 from elastic_train.events import EventWriter
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.tls import tls_of
@@ -162,7 +163,7 @@ def _prefetch(
         peers=peers,
         sync_events=SyncEvents(events, replica_group),
         built=built,
-        alive=on_progress,
+        on_alive=on_progress,
         moment_lifetime=_MOMENT_INTERVALS * config.diloco.fragments,
         has_second_state=config.diloco.anchor_device != "device" or config.peer_ckpt.snapshots > 1,
         timeout_s=config.peer_ckpt.timeout_s,

@@ -1,4 +1,4 @@
-"""Layouts that torchtitan cannot train are refused. test_initial_weights checks the rule against torch's FSDP."""
+"""Layouts that torchtitan cannot train are refused. test_models_initial_weights compares with torch's FSDP."""
 
 from typing import Any
 

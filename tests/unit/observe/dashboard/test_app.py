@@ -12,7 +12,6 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 from prometheus_client.parser import text_string_to_metric_families
 
-from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.event_types import CAUSES
 from elastic_train.observe.dashboard import app as app_module
@@ -25,6 +24,7 @@ from elastic_train.observe.status import as_dict, read_run_state
 from elastic_train.run_state.timeline import BUCKETS
 from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
+from tests.support.clocks import ManualClock
 from tests.support.walkthrough import START
 
 ROOT = Path(__file__).parents[4]

@@ -9,7 +9,6 @@ import pytest
 from matplotlib.figure import Figure
 from matplotlib.image import imread
 
-from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import Record
 from elastic_train.observe.palette import INKS
@@ -19,6 +18,7 @@ from elastic_train.observe.report.reported_run import Run, with_distinct_labels
 from elastic_train.observe.report.style import render_picture
 from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
+from tests.support.clocks import ManualClock
 from tests.support.walkthrough import START
 
 NAME = "<b>one</b> & $two_$"

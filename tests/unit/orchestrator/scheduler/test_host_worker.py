@@ -13,6 +13,7 @@ import pytest
 
 from elastic_train.orchestrator.addresses import ReservedPort
 from elastic_train.orchestrator.scheduler.worker_scheduler import RemoteWorker
+from elastic_train.replica.health.process_watch import ProcessId
 
 TIMEOUT_S = 60.0
 
@@ -100,13 +101,11 @@ def test_the_host_worker_reports_deaths_unless_monarchs_worker_has_died(tmp_path
         worker = RemoteWorker("a", command, tmp_path / "a.log")
         await worker.start(TIMEOUT_S)
         try:
-            reported, unreported = (
-                asyncio.ensure_future(worker.exit_status((p.pid, p.create_time()))) for p in (first, second)
-            )
+            reported, unreported = (asyncio.ensure_future(worker.exit_status(ProcessId.of(p))) for p in (first, second))
             first.terminate()
             assert await asyncio.wait_for(reported, TIMEOUT_S) == signal.SIGTERM
             # Another process has this pid now.
-            assert await asyncio.wait_for(worker.exit_status((os.getpid(), 1.0)), TIMEOUT_S) is None
+            assert await asyncio.wait_for(worker.exit_status(ProcessId(os.getpid(), 1.0)), TIMEOUT_S) is None
             for process in (*psutil.Process(worker._process.pid).children(), second):
                 process.kill()
             await asyncio.wait_for(worker.lost(), TIMEOUT_S)

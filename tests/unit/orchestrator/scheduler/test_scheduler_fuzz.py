@@ -24,6 +24,7 @@ from elastic_train.orchestrator.scheduler.queue import JobLook, JobRefused, Queu
 from elastic_train.orchestrator.scheduler.skypilot.queue import SkypilotQueue
 from elastic_train.orchestrator.scheduler.slurm import commands
 from elastic_train.orchestrator.scheduler.worker_link import WorkerLink, WorkerRendezvous
+from elastic_train.replica.health.process_watch import ProcessId
 from tests.support.mutations import DEEP, damaged, fuzz, json_like
 
 
@@ -180,7 +181,7 @@ def test_a_workers_lines_give_a_wait_status_or_none(content: bytes) -> None:
         reader = asyncio.StreamReader(limit=1 << 30)
         link = WorkerLink("host", reader, mock.Mock())
         reader.feed_data(content + b"\nexited 7\n")
-        return await link.exit_status((7, 1.0))
+        return await link.exit_status(ProcessId(7, 1.0))
 
     status = asyncio.run(scenario())
     assert status is None or 0 <= status < 65536

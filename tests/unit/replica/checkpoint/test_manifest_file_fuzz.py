@@ -9,15 +9,14 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from elastic_train.replica.checkpoint.manifest_file import MANIFEST_LIMIT, _checksum_of
-from elastic_train.replica.checkpoint.storage import (
+from elastic_train.replica.checkpoint.manifest_file import (
     MANIFEST,
+    MANIFEST_LIMIT,
     CheckpointInfo,
     CorruptCheckpoint,
-    check,
-    finish,
-    has_resumable,
+    _checksum_of,
 )
+from elastic_train.replica.checkpoint.storage import check, finish, has_resumable
 
 FACTS = CheckpointInfo(step=1, outer_step=1, state_hash="00ff", full=True, origin={}, tokens=64)
 QUICK = settings(max_examples=150, derandomize=True, database=None)

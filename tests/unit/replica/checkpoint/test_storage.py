@@ -8,20 +8,12 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.support.files import flip_a_bit, names_in
 
-from elastic_train.replica.checkpoint.storage import (
-    MANIFEST,
-    CheckpointInfo,
-    CorruptCheckpoint,
-    NotWritten,
-    check,
-    clear_stagings,
-    finish,
-    newest_valid,
-    spare,
-    staging_folder,
-)
+from elastic_train.replica.checkpoint.manifest_file import MANIFEST, CheckpointInfo, CorruptCheckpoint
+from elastic_train.replica.checkpoint.storage import NotWritten, check, finish, spare
+from elastic_train.replica.checkpoint.unfinished import clear_stagings, staging_folder
+from tests.support.checkpoints import newest_valid
+from tests.support.files import flip_a_bit, names_in
 
 
 def info(step: int, *, full: bool = True) -> CheckpointInfo:

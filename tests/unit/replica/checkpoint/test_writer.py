@@ -23,17 +23,13 @@ from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.replica.checkpoint import storage, tensor_files
 from elastic_train.replica.checkpoint import writer as writing
 from elastic_train.replica.checkpoint.content import copy_parameters
-from elastic_train.replica.checkpoint.storage import (
-    NotWritten,
-    check,
-    newest_valid,
-    staging_folder,
-    writes_under_way,
-)
+from elastic_train.replica.checkpoint.storage import NotWritten, check, writes_under_way
+from elastic_train.replica.checkpoint.unfinished import staging_folder
 from elastic_train.replica.checkpoint.write_progress import ReplicaWrite
 from elastic_train.replica.titan.optimizers import InnerOptimizers
 from elastic_train.replica.titan.steps import lr_step
 from tests.support.checkpointed_replicas import END_S, NUMEL, SHARDS, RecordedWriter, make_replica
+from tests.support.checkpoints import newest_valid
 from tests.support.replica_groups import group_of_one
 from tests.support.waiting import wait_until
 

@@ -2,9 +2,9 @@ import math
 from contextlib import closing
 from pathlib import Path
 
-from elastic_train.clock import ManualClock
 from elastic_train.events import EventWriter, read_all
 from elastic_train.replica.health.input_watch import InputWatch
+from tests.support.clocks import ManualClock
 from tests.support.disks import disk_or_skip
 from tests.support.waiting import wait_until
 

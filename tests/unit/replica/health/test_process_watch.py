@@ -35,7 +35,7 @@ class Stranger:
         assert parent.stdout is not None
         self._input = parent.stdin
         self.pid = int(parent.stdout.readline())
-        self.id: ProcessId = (self.pid, psutil.Process(self.pid).create_time())
+        self.id = ProcessId.of(psutil.Process(self.pid))
 
     def end(self, code: int) -> None:
         self._input.write(f"{code}\n")
@@ -99,7 +99,7 @@ def test_a_zombie_has_ended() -> None:
 def test_a_reused_pid_is_not_taken_for_the_process() -> None:
     with stranger() as process:
         pid, created = process.id
-        earlier = (pid, created - 60.0)
+        earlier = ProcessId(pid, created - 60.0)
 
         with watching(earlier) as watch:
             assert watch.ended

@@ -2,8 +2,8 @@
 
 import pytest
 
-from elastic_train.clock import ManualClock
 from elastic_train.replica.health.process_watch import OomWatch
+from tests.support.clocks import ManualClock
 
 
 @pytest.mark.parametrize(

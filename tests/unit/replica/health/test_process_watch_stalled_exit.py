@@ -6,7 +6,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from elastic_train.replica.health.process_watch import ProcessWatch, end_all, is_alive
+from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch, end_all, is_alive
 from tests.support.disks import disk_or_skip
 from tests.support.programs import running
 from tests.support.waiting import wait_until
@@ -28,7 +28,7 @@ def test_a_killed_process_that_waits_for_a_stalled_disk_counts_as_ended(tmp_path
         process = psutil.Process(child.pid)
         with disk.stalled():
             wait_until(lambda: process.status() != psutil.STATUS_RUNNING)
-            assert is_alive((child.pid, process.create_time()))
-            with closing(ProcessWatch((child.pid, process.create_time()))) as watch:
+            assert is_alive(ProcessId.of(process))
+            with closing(ProcessWatch(ProcessId.of(process))) as watch:
                 asyncio.run(end_all([watch.process]))
                 assert wait_until(watch.status, within_s=10) == signal.SIGKILL

@@ -76,9 +76,9 @@ class Replica:
         process = self._open.enter_context(running(PROGRAM, answer, does))
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
-        identity: ProcessId = (process.pid, psutil.Process(process.pid).create_time())
+        identity = ProcessId.of(psutil.Process(process.pid))
         self.processes.append(process)
-        self.ranks.append(RankProcess(rank=len(self.ranks), process=identity, answer=answer))
+        self.ranks.append(RankProcess(rank=len(self.ranks), process=identity, dump_file=answer))
         return process
 
     def stop(self, rank: int) -> None:
@@ -189,12 +189,14 @@ def test_a_process_without_a_handler_is_left_alone(replica: Replica) -> None:
 def test_another_process_with_the_same_pid_is_not_asked(replica: Replica) -> None:
     replica.add("waits")
     rank = replica.ranks[0]
-    replica.ranks[0] = RankProcess(rank=0, process=(rank.process[0], rank.process[1] - 60.0), answer=rank.answer)
+    replica.ranks[0] = RankProcess(
+        rank=0, process=ProcessId(rank.process.pid, rank.process.created - 60.0), dump_file=rank.dump_file
+    )
 
     (text,) = replica.write()
 
     assert "the process was gone before the stack request" in text
-    assert rank.answer.read_text() == ""
+    assert rank.dump_file.read_text() == ""
 
 
 def test_stack_files_are_readable_like_logs_and_raw_dumps_are_private(replica: Replica) -> None:
@@ -206,7 +208,7 @@ def test_stack_files_are_readable_like_logs_and_raw_dumps_are_private(replica: R
         os.umask(mask)
 
     assert (replica.folder / "rank_0.txt").stat().st_mode & 0o777 == 0o644
-    assert replica.ranks[0].answer.stat().st_mode & 0o777 == 0o600
+    assert replica.ranks[0].dump_file.stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.parametrize(

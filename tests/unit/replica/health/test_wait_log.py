@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.clock import ManualClock
 from elastic_train.events import EventWriter, read_all
 from elastic_train.replica.health.heartbeat import Heartbeat, HeartbeatReader, Phase
 from elastic_train.replica.health.wait_log import RankMonitor, WaitLog
+from tests.support.clocks import ManualClock
 from tests.support.waiting import wait_until
 
 RECORD = "a.jsonl, record 17"

@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 from elastic_train.replica.health import process_watch
+from elastic_train.replica.health.process_watch import ProcessId
 from elastic_train.replica.startup.fork_server import driver_files
 from elastic_train.replica.startup.fork_supervisor import ForkSupervisor
 from elastic_train.replica.startup.rank_proxy import (
@@ -304,7 +305,7 @@ def test_a_ranks_exit_status_is_known_where_the_kernel_does_not_keep_it(
     monkeypatch.setattr(process_watch, "_GET_INFO", 0)
     process = start(WAIT)
     rank = begun(process)
-    watch = process_watch.ProcessWatch((rank.pid, rank.create_time()), exit_file(rank.pid))
+    watch = process_watch.ProcessWatch(ProcessId.of(rank), exit_file(rank.pid))
     assert watch.status() is None
     rank.send_signal(signal.SIGUSR2)
     process.wait(GONE_S)
@@ -320,7 +321,7 @@ def test_an_old_kernel_tells_the_status_without_a_server(start: Start, monkeypat
         "rank_parent.kernel_keeps_exit_status = bool; rank_parent._ZOMBIE_S = 600; "
     )
     rank = begun(start(WAIT, old, env={SERVER_VARIABLE: ""}))
-    parent, watch = rank.parent(), process_watch.ProcessWatch((rank.pid, rank.create_time()))
+    parent, watch = rank.parent(), process_watch.ProcessWatch(ProcessId.of(rank))
     try:
         rank.send_signal(signal.SIGUSR2)
         assert exits(rank)()

@@ -18,7 +18,9 @@ from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreacha
 from elastic_train.orchestrator.scheduler.slurm import commands
 from elastic_train.orchestrator.scheduler.slurm.controller_job import TimeLimit, next_job_run, requeue
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
-from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish, staging_folder, step_folders, step_in_name
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
+from elastic_train.replica.checkpoint.storage import finish, step_folders, step_in_name
+from elastic_train.replica.checkpoint.unfinished import staging_folder
 
 FACTS = CheckpointInfo(step=20, outer_step=1, state_hash="a", full=True, origin={})
 
