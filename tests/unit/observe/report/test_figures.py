@@ -5,7 +5,14 @@ from pathlib import Path
 import pytest
 
 from elastic_train.observe.history import RunHistory
-from elastic_train.observe.report.figures import Figures, Span, figures_of, participation, shares_of_time, training_span
+from elastic_train.observe.report.figures import (
+    Figures,
+    TimeSpan,
+    figures_of,
+    participation,
+    shares_of_time,
+    training_span,
+)
 from elastic_train.observe.report.pictures import Loss, held_out_losses, interval_losses, lane, step_losses, thinned
 from elastic_train.run_state.timeline import Stretch
 from tests.support import walkthrough
@@ -43,7 +50,7 @@ def test_the_times_of_each_replica_add_up_to_the_run(figures: Figures) -> None:
 
 
 def test_rates_are_measured_over_the_training_span(history: RunHistory, figures: Figures) -> None:
-    assert training_span(history) == Span(START + 5.0, START + 13.5)
+    assert training_span(history) == TimeSpan(START + 5.0, START + 13.5)
     assert figures.tokens_a_minute == pytest.approx(60 * 800 / 8.5)
     assert figures.participants_mean == pytest.approx((3 * 3.0 + 2 * 3.8 + 3 * 1.7) / 8.5)
     assert figures.participants_least == 2
@@ -78,9 +85,9 @@ def test_a_run_that_has_just_begun_has_no_figures_yet() -> None:
 
 def test_time_shares_count_only_the_span() -> None:
     counts = [(0.0, 1), (2.0, 2), (6.0, 1), (8.0, 2)]
-    assert shares_of_time(counts, Span(2.0, 12.0)) == {1: 0.2, 2: 0.8}
-    assert shares_of_time(counts, Span(-2.0, 2.0)) == {0: 0.5, 1: 0.5}
-    assert shares_of_time([], Span(0.0, 0.0)) == {}
+    assert shares_of_time(counts, TimeSpan(2.0, 12.0)) == {1: 0.2, 2: 0.8}
+    assert shares_of_time(counts, TimeSpan(-2.0, 2.0)) == {0: 0.5, 1: 0.5}
+    assert shares_of_time([], TimeSpan(0.0, 0.0)) == {}
 
 
 def test_the_loss_of_a_step_is_the_mean_of_the_replicas_that_logged_it(history: RunHistory) -> None:
