@@ -68,7 +68,7 @@ def test_a_run_on_condas_python_recovers_from_a_kill(
     with LaunchedRun("llama3_tiny.toml", tmp_path / "run", (*flags, *steps)) as launched:
         launched.wait_for_event("sync_committed", WAIT_S, lambda event: event["participants"] == [0, 1])
         used = interpreters(launched)
-        os.kill(process_of_rank(launched.events(), 1, 0)[0], signal.SIGKILL)
+        os.kill(process_of_rank(launched.events(), 1, 0).pid, signal.SIGKILL)
         launched.wait_for_event(
             "sync_committed", WAIT_S, lambda event: event["incarnation"] == 1 and event["participants"] == [0, 1]
         )

@@ -302,7 +302,7 @@ def test_hosts_that_share_no_folder_train_restore_resume_and_export(folder, stor
             first.wait_for_event("sync_committed", END_S, lambda event: event["outer_step"] > committed + 3)
         finally:
             store.up()
-        os.kill(process_of_rank(first.events(), 0, 1)[0], signal.SIGKILL)
+        os.kill(process_of_rank(first.events(), 0, 1).pid, signal.SIGKILL)
         restored = first.wait_for_event("run_restored", END_S)
         first.wait_for_event("checkpoint_saved", END_S, lambda event: event["inner_step"] > restored["inner_step"] + 4)
         first.process.send_signal(signal.SIGINT)

@@ -79,7 +79,7 @@ def test_a_run_outlives_its_working_directory_and_saves_its_state_when_its_termi
 
         run.wait_until(lambda: seen("sync_committed"), START_S)
         working_dir.rmdir()
-        os.kill(process_of_rank(run.events(), 0, 0)[0], signal.SIGKILL)
+        os.kill(process_of_rank(run.events(), 0, 0).pid, signal.SIGKILL)
         run.wait_until(lambda: seen("first_step", 1), START_S)
         os.close(line)
         os.close(terminal)

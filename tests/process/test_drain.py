@@ -89,7 +89,7 @@ def test_a_replica_that_joins_during_the_last_write_leaves_too(launch: Launch) -
     run.wait_for_event("sync_committed", END_S, lambda event: event["participants"] == [0, 1])
     in_the_way = run.run_dir / "checkpoint"
     in_the_way.touch()
-    donor, joiner = (process_of_rank(run.events(), slot, 0)[0] for slot in (0, 1))
+    donor, joiner = (process_of_rank(run.events(), slot, 0).pid for slot in (0, 1))
     # Or the joiner could have the state before the signal arrives.
     os.kill(donor, signal.SIGSTOP)
     os.kill(joiner, signal.SIGKILL)

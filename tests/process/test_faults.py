@@ -68,7 +68,7 @@ def test_a_replica_returns_from_each_kind_of_fault_and_no_other_fails(launch: La
     assert failures["exception"]["cause"] == "exception"
     assert "InjectedError: injected by 2.0@0:exception" in failures["exception"]["error"]
     assert "Traceback (most recent call last)" in failures["exception"]["traceback"]
-    assert "in passing" in failures["exception"]["traceback"]
+    assert "in fire_due" in failures["exception"]["traceback"]
     assert failures["comms"]["cause"] == "comm_error"
     assert "stacks" not in failures["comms"]
 
@@ -76,7 +76,7 @@ def test_a_replica_returns_from_each_kind_of_fault_and_no_other_fails(launch: La
     assert "ran no Python code" in failures["hang"]["error"]
     hung, stopped = (stacks_of(run, failures[kind]) for kind in ("hang", "stop"))
     assert " in _hold_the_gil\n" in hung
-    assert " in inner_step\n" in hung
+    assert " in run_inner_step\n" in hung
     assert "state: T (stopped)" in stopped
     assert "Python's threads\n\nNone: the process is in state T (stopped)" in stopped
     assert f"stack traces: {run.run_dir / failures['stop']['stacks']}" in status

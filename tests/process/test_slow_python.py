@@ -30,7 +30,7 @@ def test_an_interpreter_that_starts_40_s_late_is_waited_for(launch, tmp_path):
     run = launch("llama3_tiny.toml", *hosts, *LEISURELY, "--orchestrator.replicas", "2", "--training.steps", "10000")
 
     run.wait_for_event("sync_committed", END_S, lambda event: event["participants"] == [0, 1])
-    os.kill(process_of_rank(run.events(), 1, 0)[0], signal.SIGKILL)
+    os.kill(process_of_rank(run.events(), 1, 0).pid, signal.SIGKILL)
     run.wait_for_event("joined", END_S)
     run.process.send_signal(signal.SIGTERM)
 

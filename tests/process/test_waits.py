@@ -102,7 +102,7 @@ def test_with_a_grace_window_the_others_go_on_without_a_stopped_replica_which_co
     run.wait_for_event("fault_injected", END_S)
     stopped = newest_commit(run)
     without = commit_of([0, 1], stopped + 1)
-    os.kill(process_of_rank(run.events(), 2, 0)[0], signal.SIGCONT)
+    os.kill(process_of_rank(run.events(), 2, 0).pid, signal.SIGCONT)
     commit_of([0, 1, 2], without)
     run.process.terminate()
     assert run.wait(END_S) == 130, run.tail()
