@@ -86,7 +86,7 @@ test-slow: $(INSTALLED)
 	$(BIN)/python -m pytest -n $(WORKERS) --dist load --maxschedchunk 1 -m slow $(PYTEST_ARGS)
 
 test-exchange: $(INSTALLED)
-	$(BIN)/python -m pytest -n $(WORKERS) $(addprefix tests/unit/,exchange diloco/test_peer_group.py diloco/test_attempt.py peer_ckpt/test_channel.py) $(PYTEST_ARGS)
+	$(BIN)/python -m pytest -n $(WORKERS) $(addprefix tests/unit/,exchange diloco/test_peer_collectives.py diloco/test_attempt.py peer_ckpt/test_channel.py) $(PYTEST_ARGS)
 
 # The first test may have to install the cluster's programs. tests/clusters/conftest.py groups and orders the tests.
 test-clusters: $(INSTALLED)

@@ -114,7 +114,7 @@ def _run_member(rank: int, world: int, times: int, pipe: Connection) -> None:
     import torch.distributed as dist
     from torch.distributed.distributed_c10d import AllreduceOptions
 
-    from elastic_train.exchange.group import Group
+    from elastic_train.exchange.reconfigurable_group import Group
     from elastic_train.exchange.store import open_store
 
     torch.set_num_threads(1)

@@ -60,7 +60,7 @@ def load_named(config: Path | None, resume: Location | None, flags: Mapping[str,
             raise click.UsageError("name a CONFIG, or with --resume a run whose config to take")
         return load(config, flags), config.stem
 
-    from elastic_train.orchestrator.checkpoint_history import resumed_run, start_of
+    from elastic_train.orchestrator.resume_candidates import resumed_run, start_of
 
     if isinstance(resume, StorePath):
         resume.require()
@@ -90,7 +90,7 @@ def _inherited_from(resume: Location | None) -> Location | None:
     if resume is None:
         return None
 
-    from elastic_train.orchestrator.checkpoint_history import resumed_run
+    from elastic_train.orchestrator.resume_candidates import resumed_run
     from elastic_train.replica.checkpoint.storage import has_resumable, is_resumable
 
     folder = resumed_run(resume)
@@ -165,7 +165,7 @@ def run_controller_job(config: Path, run_dir: Path, resume: Location | None) -> 
 
 def _has_finished(run_dir: Location, config: RunConfig) -> bool:
     """Return whether a run has trained to the end."""
-    from elastic_train.orchestrator.checkpoint_history import checkpoint_folder
+    from elastic_train.orchestrator.resume_candidates import checkpoint_folder
     from elastic_train.replica.checkpoint.storage import checkpoints_in, valid_checkpoints
     from elastic_train.run_state.run_log import read_events_state
     from elastic_train.run_state.state import RunState

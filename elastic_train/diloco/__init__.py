@@ -16,7 +16,7 @@ One sync of the elastic engine, in its order:
 - ``contribution``: a replica's input to a sync
 - ``quorum``: requests a quorum and waits for it
 - ``attempt``: one attempt, from the quorum to the candidate for the next anchor
-- ``guard``: stops an attempt whose quorum lacks a live replica
+- ``quorum_guard``: stops an attempt whose quorum lacks a live replica
 - ``votes_and_weights``: pure decisions: participants, outliers, votes, weights
 - ``commit``: the two-phase commit
 - ``in_doubt``: how a survivor decides when a peer dies during the vote
@@ -31,7 +31,7 @@ The tensors of a sync:
 - ``outer_state``: fragments, anchor and momentum
 - ``buckets``: the three stages through which a fragment passes, bucket by bucket
 - ``compress``: codecs for pseudo-gradients
-- ``peer_group``: collectives between replicas
+- ``peer_collectives``: collectives between replicas
 - ``reduce``: the weighted mean, and error feedback
 - ``outer_optimizer``: the outer step, and the warm-up of its momentum
 - ``arithmetic``: encoding, sum and outer step with the same bits on every device, and a probe of them

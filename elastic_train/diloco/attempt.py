@@ -19,7 +19,7 @@ from elastic_train.diloco.contribution import Contribution
 from elastic_train.diloco.engine import FaultHook, IncompatibleReplica
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
-from elastic_train.diloco.peer_group import PeerGroup
+from elastic_train.diloco.peer_collectives import PeerGroup
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import ErrorFeedback, Reducer
 from elastic_train.diloco.votes_and_weights import (

@@ -21,7 +21,7 @@ from elastic_train.diloco.contribution import Contribution
 from elastic_train.diloco.engine import FaultHook
 from elastic_train.diloco.in_doubt import AttemptLog, Resolution, resolve
 from elastic_train.diloco.int_record import IntRecord
-from elastic_train.diloco.peer_group import PeerGroup
+from elastic_train.diloco.peer_collectives import PeerGroup
 from elastic_train.diloco.peers import Peers
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.votes_and_weights import Vote, VoteChoice, VoteResult, count_votes, minority

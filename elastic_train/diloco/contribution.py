@@ -16,7 +16,7 @@ from elastic_train.diloco.engine import TrainerHooks
 from elastic_train.diloco.int_record import IntRecord, float_bits, float_of
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.outer_state import FlatFragment
-from elastic_train.diloco.peer_group import PeerGroup
+from elastic_train.diloco.peer_collectives import PeerGroup
 from elastic_train.diloco.peers import Peers
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.settings import EngineSettings

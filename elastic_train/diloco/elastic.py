@@ -29,17 +29,17 @@ from elastic_train.diloco.contribution import Contribution, ContributionBuilder,
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind, SyncListener, TrainerHooks
 from elastic_train.diloco.fencing import Fencing
 from elastic_train.diloco.group_planner import GroupPlanner
-from elastic_train.diloco.guard import LiveMemberMissing, MajorityGuard, MemberGuard
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.interval_length import EmptyInterval, GraceTiming, JoinerTiming, steps_until_sync
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
+from elastic_train.diloco.peer_collectives import PeerGroup
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
-from elastic_train.diloco.peer_group import PeerGroup
 from elastic_train.diloco.peers import DonorOffer, Peers, PeerState
 from elastic_train.diloco.quorum import FAST_POLL_S, SLOW_POLL_S, QuorumRequest, QuorumWaiter
+from elastic_train.diloco.quorum_guard import LiveMemberMissing, MajorityGuard, MemberGuard
 from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.diloco.reduce import ErrorFeedback, Reducer
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
@@ -53,7 +53,7 @@ from elastic_train.diloco.votes_and_weights import (
     MemberStatus,
     weighted_mean,
 )
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.lighthouse.members import JoinStage, Member
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import PeerClient

@@ -21,7 +21,7 @@ from torch.distributed import TCPStore
 
 from elastic_train.diloco.quorum import replica_name
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.exchange.prepared import PreparedGroups, PreparedState
+from elastic_train.exchange.prepared_groups import PreparedGroups, PreparedState
 from elastic_train.exchange.store import open_store
 from elastic_train.lighthouse.members import GroupPlan, JoinStage, Member, Readiness
 from elastic_train.lighthouse.registry_client import RegistryClient

@@ -25,7 +25,7 @@ from torchft.manager import Manager
 from elastic_train.diloco.engine import COLD_START_STEP, SyncFailed
 from elastic_train.diloco.peers import NO_PEER, PeerState
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.exchange.prepared import PreparedGroups
+from elastic_train.exchange.prepared_groups import PreparedGroups
 from elastic_train.exchange.store import connect_store
 
 logger = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ import torch
 from elastic_train.diloco.arithmetic import WeightedSum, encode
 from elastic_train.diloco.compress import BLOCK, FLOAT32, Codec
 from elastic_train.diloco.outer_state import Difference
-from elastic_train.diloco.peer_group import PeerGroup
+from elastic_train.diloco.peer_collectives import PeerGroup
 
 
 class ErrorFeedback:

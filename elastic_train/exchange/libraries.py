@@ -10,7 +10,7 @@ from elastic_train.config import ConfigError
 from elastic_train.device import Kind
 from elastic_train.exchange import nccl
 from elastic_train.exchange.communicator import Communicator, Library
-from elastic_train.exchange.isolated import IsolatedCommunicator
+from elastic_train.exchange.library_process import IsolatedCommunicator
 
 
 def accelerator_library(kind: Kind, device: torch.device, *, overlaps: bool = False) -> Library:

@@ -106,7 +106,7 @@ def reconfigured(backend: Any, store: dist.Store, setup: Setup) -> Any:
 
 
 def connect_classic(setup: Setup) -> Any:
-    """Connect torch's classic backend. It may hang here and its watchdog ends the process: only for ``isolated``."""
+    """Connect torch's classic backend, only in a ``library_process``: it may hang, and its watchdog ends that."""
     options = _c10d.ProcessGroupNCCL.Options()
     options._timeout = setup.backstop
     backend = _c10d.ProcessGroupNCCL(setup.store("nccl", setup.timeout_s), setup.rank, setup.world, options)

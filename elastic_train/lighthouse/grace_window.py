@@ -1,7 +1,7 @@
 """The grace window of ``diloco.grace_s``: when a quorum stops waiting for late replicas.
 
 It decides only when a quorum forms. Whether that quorum may commit is up to its members
-(``diloco/guard.py``), so a stale report can cost time but not split the run.
+(``diloco/quorum_guard.py``), so a stale report can cost time but not split the run.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ Stopping and resuming:
 - ``last_state``: has the last commit written before its last holder ends
 - ``restore``: restarts all replicas from a checkpoint
 - ``resume``: finds a checkpoint that matches the config
-- ``checkpoint_history``: what ``--resume`` names, and the checkpoints that led there
+- ``resume_candidates``: what ``--resume`` names, and the checkpoints that led there
 - ``orphan_wait``: waits for the last write of a run whose controller has died
 - ``store_runs``: the runs whose checkpoints are at one URL, and their files there
 

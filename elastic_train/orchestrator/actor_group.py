@@ -18,7 +18,7 @@ from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaA
 from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.incarnation import Incarnation, SaveResult, SegmentOffsets, TrainEnd
-from elastic_train.replica.segments import SegmentRecords
+from elastic_train.replica.log_segments import SegmentRecords
 
 logger = logging.getLogger(__name__)
 

@@ -1,6 +1,6 @@
 """Writes the replicas' records to the run's ``events.jsonl`` and ``metrics.jsonl``.
 
-Ranks write to a segment on their own host (``replica/segments.py``). The controller reads the segments through the
+Ranks write to a segment on their own host (``replica/log_segments.py``). The controller reads the segments through the
 ReplicaActors, and is the only writer of both files.
 """
 
@@ -15,7 +15,7 @@ from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.incarnation import Incarnation, SegmentOffsets
-from elastic_train.replica.segments import SegmentRecords
+from elastic_train.replica.log_segments import SegmentRecords
 
 logger = logging.getLogger(__name__)
 

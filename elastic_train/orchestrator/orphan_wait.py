@@ -9,7 +9,7 @@ from pathlib import Path
 
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
-from elastic_train.orchestrator.checkpoint_history import checkpoint_folder, resumed_run
+from elastic_train.orchestrator.resume_candidates import checkpoint_folder, resumed_run
 from elastic_train.replica.checkpoint.storage import checkpoints_in
 from elastic_train.replica.orphan_mark import NOTICE_S, POLL_S, watch_orphans
 from elastic_train.run_state.run_log import read_events_state

@@ -17,7 +17,7 @@ from elastic_train.config.engines import ENGINES, resumable_engines_text
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.optimizer_checks import resumed_optimizer
 from elastic_train.data.run_data import DATA_FILE
-from elastic_train.orchestrator.checkpoint_history import (
+from elastic_train.orchestrator.resume_candidates import (
     checkpoint_folder,
     format_steps,
     history,

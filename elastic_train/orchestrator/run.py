@@ -30,7 +30,6 @@ from elastic_train.net.tls import Tls, TlsProblem
 from elastic_train.orchestrator import monarch_client, monarch_env, run_folder, visible_devices
 from elastic_train.orchestrator.addresses import await_lighthouse, own_hosts, try_addresses, with_addresses
 from elastic_train.orchestrator.certificates import secure_controller, tls_note
-from elastic_train.orchestrator.checkpoint_history import leading_to
 from elastic_train.orchestrator.orphan_wait import await_orphans
 from elastic_train.orchestrator.resume import (
     claim_checkpoint_folder,
@@ -39,6 +38,7 @@ from elastic_train.orchestrator.resume import (
     resumption,
     without_load_step,
 )
+from elastic_train.orchestrator.resume_candidates import leading_to
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, treat_signals_as_ctrl_c
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.storage_notes import StorageNotes, flush_last_lines
@@ -46,7 +46,7 @@ from elastic_train.orchestrator.store_runs import publish_run_files, require_sto
 from elastic_train.process_setup import bypass_proxy, choose_temporary_folder, relayed_console, stderr_to
 from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.storage import Checkpoint
-from elastic_train.replica.segments import keep_segments
+from elastic_train.replica.log_segments import keep_segments
 from elastic_train.replica.startup.fork_supervisor import ForkSupervisor
 from elastic_train.replica.startup.rank_proxy import server_socket
 from elastic_train.replica.startup.warm_start import serving_if_slow

@@ -25,8 +25,8 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from elastic_train.device import detect, side_stream
 from elastic_train.exchange.communicator import Collective, Operation
-from elastic_train.exchange.group import Group
 from elastic_train.exchange.libraries import accelerator_library
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.session import Pending
 from elastic_train.exchange.store import open_store
 from elastic_train.peer_ckpt.layout import Chunk, views

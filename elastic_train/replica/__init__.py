@@ -8,7 +8,7 @@ The ReplicaActor, one on each host, supervises the ranks and imports no torch:
 - ``startup``: how a rank's process comes to be: standbys, the fork server and its proxies
 - ``health``: detects failures and finds their causes
 - ``lease``: ends the processes of a host that has lost the controller
-- ``segments``: carries events and metrics to the controller, through memory
+- ``log_segments``: carries events and metrics to the controller, through memory
 - ``memory_files``: shared memory that outlives a rank
 
 A rank trains:

@@ -35,9 +35,9 @@ from elastic_train.replica.incarnation import (
     supervisor_log_path,
 )
 from elastic_train.replica.lease import LeaseWatchdog, kill_host_processes
+from elastic_train.replica.log_segments import Segment, SegmentRecords
 from elastic_train.replica.rank_supervisor import RankSupervisor
-from elastic_train.replica.segments import Segment, SegmentRecords
-from elastic_train.replica.startup.procs import Procs
+from elastic_train.replica.startup.rank_launch import Procs
 from elastic_train.replica.trainer_actor import concurrent_endpoint
 
 logger = logging.getLogger(__name__)

@@ -33,7 +33,7 @@ class HostResources:
     memory_need_files: tuple[str, ...] = ()
     """Likewise, the files in which they record the device memory that they take."""
     segment: SegmentPaths | None = None
-    """Where the ranks write events and metrics (``segments``); None: in the run folder."""
+    """Where the ranks write events and metrics (``log_segments``); None: in the run folder."""
     relay_pipe: str = ""
     """The pipe of the relay that copies the events to the run folder; empty: none."""
     compile_folder: Path | None = None

@@ -38,9 +38,9 @@ from elastic_train.replica.incarnation import (
     TrainEnd,
     stacks_folder,
 )
+from elastic_train.replica.log_segments import Segment, SegmentEvents, if_ranks_can_open
 from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
-from elastic_train.replica.segments import Segment, SegmentEvents, if_ranks_can_open
-from elastic_train.replica.startup.procs import Procs, Standby, StandbyState, take_furthest
+from elastic_train.replica.startup.rank_launch import Procs, Standby, StandbyState, take_furthest
 from elastic_train.replica.startup.rank_proxy import is_importing
 from elastic_train.replica.trainer_actor import TrainerActor
 
@@ -252,7 +252,7 @@ class RankSupervisor:
         if incarnation is None or procs is None:
             return
         calls: dict[asyncio.Future[None], int] = {
-            asyncio.ensure_future(result(procs.drain_actor(local_rank).warned.call_one())): rank
+            asyncio.ensure_future(result(procs.drain_actor(local_rank).wait_for_warning.call_one())): rank
             for local_rank, rank in enumerate(incarnation.ranks)
         }
         done = await first_of(*calls)

@@ -66,10 +66,10 @@ class SyncEvents:
             self.emit("quorum_changed", quorum_id=number, participants=sorted(participants))
         self._last_quorum = quorum
 
-    def on_wait(self, what: str, explain: Callable[[], str]) -> None:
+    def on_wait(self, subject: str, explain: Callable[[], str]) -> None:
         """Begin or continue a wait. It is logged once, if it lasts."""
         if self._is_rank_0:
-            self._waits.begin(what, explain)
+            self._waits.begin(subject, explain)
 
     def on_wait_ended(self) -> None:
         """End the current wait, if any."""

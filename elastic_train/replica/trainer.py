@@ -50,8 +50,9 @@ from elastic_train.replica.startup import rank_parent
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import defer_traces_folder
 from elastic_train.replica.titan.garbage import GarbageCollector
+from elastic_train.replica.titan.lr_schedule import lr_step, set_lr_step
 from elastic_train.replica.titan.step_metrics import logging_rank
-from elastic_train.replica.titan.steps import builds_slowly, lr_step, set_lr_step, throw_away_step
+from elastic_train.replica.titan.throw_away_step import builds_slowly, throw_away_step
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.training_state import StepCounters, TrainingState, largest_lr
 from elastic_train.replica.weights.loading import load_weights
@@ -417,7 +418,7 @@ class ElasticTrainer(Trainer):
         self.dataloader.set_step(self.step)
         self.heartbeat.record_progress(Phase.STEP if self.first_step_done else Phase.FIRST_STEP, self.step)
         self.faults.fire_due("step", self.step)
-        self._garbage.before_step()
+        self._garbage.collect_if_due()
         tokens_before, lr = self.ntokens_seen, largest_lr(self.optimizers, self.model_parts)
         self._losses.clear()
         self._grad_norm = None

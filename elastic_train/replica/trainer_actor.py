@@ -42,7 +42,7 @@ from elastic_train.replica.incarnation import (
     TrainEnd,
     rank_log_path,
 )
-from elastic_train.replica.segments import SegmentEvents
+from elastic_train.replica.log_segments import SegmentEvents
 from elastic_train.replica.startup.rank_proxy import NOT_FORKED_VARIABLE
 from elastic_train.storage.line_file import LineFile
 
@@ -225,7 +225,7 @@ class TrainerActor(Actor):
             with nullcontext() if self._guard is None else self._guard.lock_trainer():
                 yield
         except BaseException as error:
-            from elastic_train.replica.health.causes import is_io_error, of_exception
+            from elastic_train.replica.health.exception_causes import is_io_error, of_exception
 
             if is_io_error(error):
                 read_monitor.current().report_reading("")
@@ -283,7 +283,7 @@ class DrainActor(Actor):
         MAKE_UP.outer_step = outer_step
 
     @concurrent_endpoint
-    async def warned(self) -> None:
+    async def wait_for_warning(self) -> None:
         """Wait until this process gets a preemption warning."""
         while not drain_request.current_request().warned:
             await asyncio.sleep(_POLL_S)

@@ -22,7 +22,7 @@ from elastic_train.diloco.outer_state import flatten
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.settings import EngineSettings
 from elastic_train.events import EventWriter
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.store import open_store
 from elastic_train.machine_limits import usable_cores
 from elastic_train.peer_ckpt.shards import load_optimizer

@@ -35,11 +35,11 @@ from elastic_train.diloco.compress import Scratch, make_codec
 from elastic_train.diloco.contribution import Contribution
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
-from elastic_train.diloco.peer_group import PeerGroup
+from elastic_train.diloco.peer_collectives import PeerGroup
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import ErrorFeedback, Reducer
 from elastic_train.diloco.votes_and_weights import MemberReport, averaging_weights
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.replica.memory_files import MemoryFiles

@@ -13,7 +13,7 @@ import psutil
 
 from elastic_train.events import Record, read_all, read_records, records_after
 from elastic_train.observe.invariants import last_commit_is_kept, last_commit_is_stored, violations
-from elastic_train.orchestrator.checkpoint_history import history
+from elastic_train.orchestrator.resume_candidates import history
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo, CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import check
 from scripts.faults.run_storage import RunStorage

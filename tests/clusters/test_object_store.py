@@ -15,12 +15,12 @@ import torch.distributed.checkpoint as dcp
 
 from elastic_train.config import CheckpointConfig, RunConfig, load_config
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.orchestrator.checkpoint_history import history
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import claim_checkpoint_folder
+from elastic_train.orchestrator.resume_candidates import history
 from elastic_train.orchestrator.scheduler.slurm.controller_job import next_job_run
 from elastic_train.orchestrator.store_runs import publish_run_files
-from elastic_train.replica.checkpoint import storage, tensor_files
+from elastic_train.replica.checkpoint import completion, retention, storage, tensor_files
 from elastic_train.replica.checkpoint.content import fill
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
@@ -116,15 +116,15 @@ def in_mid_upload(patch, action):
 def test_retention_keeps_the_newest_and_the_one_before_a_spike(folder, store):
     writer = Writer(folder, keep=2)
     writer.write(1, 2)
-    storage.spare(folder, folder / "step-1", 3.0)
+    retention.spare(folder, folder / "step-1", 3.0)
     writer.write(3, 4, 5)
 
     assert {key.split("/")[0] for key in store.keys(folder.name)} == {"before_spike.json", "step-1", "step-4", "step-5"}
 
 
 def test_exactly_one_of_several_concurrent_writes_of_a_step_counts(folder, store, tmp_path, monkeypatch):
-    together, commit = threading.Barrier(3), storage._commit_by_manifest
-    monkeypatch.setattr(storage, "_commit_by_manifest", lambda *words: (together.wait(END_S), commit(*words)))
+    together, commit = threading.Barrier(3), completion._commit_by_manifest
+    monkeypatch.setattr(completion, "_commit_by_manifest", lambda *words: (together.wait(END_S), commit(*words)))
     for writer in [Writer(folder, slot).begin(7, value=slot) for slot in range(3)]:
         writer.wait()
 

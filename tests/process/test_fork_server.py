@@ -53,7 +53,7 @@ def test_a_rank_with_an_accelerator_is_forked_and_asks_for_it_itself(
     monkeypatch.setenv("OMP_NUM_THREADS", "2")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     with ForkSupervisor({}, accelerators=True, modules=["made_up_driver", *RANK_MODULES, "made_up_rank"]):
-        command = [sys.executable, "-P", "-m", "elastic_train.replica.startup.rank_process"]
+        command = [sys.executable, "-P", "-m", "elastic_train.replica.startup.rank_main"]
         proxy = subprocess.run(command, capture_output=True, text=True, timeout=START_S, env=os.environ, check=False)
     assert proxy.returncode == 0, proxy.stderr
     pid, asked, *device, total = json.loads(proxy.stdout)

@@ -1,5 +1,8 @@
 """All replicas die at once: the run goes back to its last checkpoint by itself, or ends and says why."""
 
+import os
+import signal
+
 import pytest
 
 from scripts.check_samples import faults, read_run
@@ -101,3 +104,22 @@ def test_the_ranks_of_a_dead_replica_actor_write_the_last_commit(launch: Launch,
     assert (restored["outer_step"], again["outer_step"]) == (lost, lost + 1)
     check_invariants(run)
     assert faults(read_run(run.run_dir)) == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(2 * END_S)
+def test_preemption_and_kill_on_the_second_host_are_each_logged_once(launch: Launch) -> None:
+    flags = ["--orchestrator.replicas", "1", "--training.steps", "100000", "--checkpoint.enable", "true"]
+    run = launch("llama3_tiny.toml", *FLAGS, *flags, "--checkpoint.interval", "20", *TWO_HOSTS)
+    run.wait_for_event("sync_committed", END_S)
+    os.kill(named(run, "procs_started", first_rank=1)[-1]["pids"][0], signal.SIGTERM)
+    run.wait_for_event("sync_committed", END_S, lambda event: event["incarnation"] == 1)
+    os.kill(named(run, "procs_started", first_rank=1)[-1]["pids"][0], signal.SIGKILL)
+    run.wait_for_event("sync_committed", END_S, lambda event: event["incarnation"] == 2)
+    run.process.terminate()
+
+    assert run.wait(END_S) == 130, run.tail()
+    assert [event["cause"] for event in named(run, "failure_detected")] == ["preempted", "signal"]
+    assert named(run, "drain_started")[0]["rank"] == 1
+    assert len(named(run, "replica_ready")) == 3
+    check_invariants(run)

@@ -151,7 +151,7 @@ def test_a_sharded_replica_is_preempted_and_later_loses_a_rank(launch: Launch) -
     # Not the one that speaks for its replica; and the ReplicaActors and the Lighthouse, which leave it alone.
     # The proxies of the other ranks would pass it on.
     others = [
-        process for process in run.processes() if "elastic_train.replica.startup.rank_process" not in process.cmdline()
+        process for process in run.processes() if "elastic_train.replica.startup.rank_main" not in process.cmdline()
     ]
     warned_pids = [ranks[1], *(process.pid for process in others if process.pid not in (*ranks, run.process.pid))]
     assert len(warned_pids) >= 4

@@ -25,7 +25,7 @@ from elastic_train.diloco.quorum import Quorum, QuorumRequest
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.settings import EngineSettings, TransferSettings
 from elastic_train.diloco.snapshot_publisher import INNER
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.shards import load_tensors

@@ -81,7 +81,7 @@ def peak_of_a_step(config: RunConfig) -> int:
     from torchtitan.trainer import Trainer
 
     from elastic_train.replica.compilation.compiler_fixes import adapt_compiler
-    from elastic_train.replica.titan.steps import throw_away_step
+    from elastic_train.replica.titan.throw_away_step import throw_away_step
     from elastic_train.replica.titan.translate import translate
 
     memory, ranks = FakeMemory(), config.orchestrator.procs_per_replica

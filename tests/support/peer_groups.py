@@ -14,9 +14,9 @@ import torch.distributed as dist
 
 from elastic_train.diloco.compress import Codec, Float32, make_codec
 from elastic_train.diloco.outer_state import Difference
-from elastic_train.diloco.peer_group import PeerGroup
+from elastic_train.diloco.peer_collectives import PeerGroup
 from elastic_train.diloco.reduce import Reducer
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 
 HOST = "127.0.0.1"
 TIMEOUT_S = 20.0

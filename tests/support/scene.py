@@ -9,8 +9,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.support.event_logs import named
-
 from elastic_train.data.run_data import RunData
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
@@ -23,8 +21,9 @@ from elastic_train.orchestrator.slot_hosts import SlotHosts
 from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.incarnation import Incarnation, SaveResult, SegmentOffsets, TrainEnd
-from elastic_train.replica.segments import SegmentRecords
+from elastic_train.replica.log_segments import SegmentRecords
 from tests.support.contexts import context_in
+from tests.support.event_logs import named
 from tests.support.waiting import until
 
 END_S = 60

@@ -31,7 +31,7 @@ from elastic_train.config import load_config
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.compilation.compiler_fixes import adapt_compiler
 from elastic_train.replica.titan.step_metrics import logging_rank
-from elastic_train.replica.titan.steps import throw_away_step
+from elastic_train.replica.titan.throw_away_step import throw_away_step
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.training_state import load_moments, moments
 

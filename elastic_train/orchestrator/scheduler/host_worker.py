@@ -43,7 +43,7 @@ from elastic_train.orchestrator.visible_devices import find
 from elastic_train.process_setup import choose_temporary_folder
 from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch
 from elastic_train.replica.lease import descendants_but_ranks, is_relay, rank_parents
-from elastic_train.replica.segments import keep_segments
+from elastic_train.replica.log_segments import keep_segments
 from elastic_train.replica.startup.fork_supervisor import ForkSupervisor
 from elastic_train.replica.startup.rank_proxy import end_with, readable
 from elastic_train.replica.startup.warm_start import is_serving, serving_if_slow

@@ -39,8 +39,8 @@ from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.host_copies import HostCopies, SnapshotPosition
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
+from elastic_train.replica.titan.lr_schedule import set_lr_step
 from elastic_train.replica.titan.muon import Muon
-from elastic_train.replica.titan.steps import set_lr_step
 from elastic_train.replica.training_state import TrainingState
 from elastic_train.storage.store_path import Location
 

@@ -24,11 +24,12 @@ import torch.distributed.checkpoint as dcp
 
 from elastic_train.device import side_stream
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.content import error_summary
 from elastic_train.replica.checkpoint.disk_space import lack_of_room
 from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
-from elastic_train.replica.checkpoint.storage import Checkpoint, NotWritten, finish
+from elastic_train.replica.checkpoint.storage import Checkpoint, NotWritten
 from elastic_train.replica.checkpoint.tensor_files import TensorFiles
 from elastic_train.replica.checkpoint.unfinished import (
     PULSE_S,

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from elastic_train import titan_fixes
 from elastic_train.diloco.engine import FaultHook, OuterSync
 from elastic_train.events import EventWriter
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.replica.checkpoint.content import OuterContent
 from elastic_train.replica.engines.manager import make_group
 from elastic_train.replica.incarnation import Incarnation

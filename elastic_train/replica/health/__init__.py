@@ -4,7 +4,7 @@
 - ``failure_detector``: finds the rank that failed first, and the root cause
 - ``heartbeat``: a rank's progress in shared memory, and the hang timeouts
 - ``process_watch``: detects process exits and out-of-memory kills
-- ``causes``: maps exceptions to the causes of the event log
+- ``exception_causes``: maps exceptions to the causes of the event log
 - ``error_text``: names an error in one line
 - ``stacks``: stack dumps of hung ranks
 - ``input_watch``: whether the storage of the ranks' data and code answers

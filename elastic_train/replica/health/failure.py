@@ -1,6 +1,6 @@
 """The record of a failed incarnation, and how a process exited according to its wait status or to Monarch.
 
-Separate from ``causes``, because ReplicaActors need it and start without torch.
+Separate from ``exception_causes``, because ReplicaActors need it and start without torch.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ RANK_MODULES = (
     "elastic_train.replica.trainer",
     "elastic_train.replica.orphan",
     "elastic_train.replica.compilation.cache",
-    "elastic_train.replica.health.causes",
+    "elastic_train.replica.health.exception_causes",
     "elastic_train.replica.health.wait_log",
     "elastic_train.replica.health.stacks",
     "elastic_train.exchange.store",

@@ -8,8 +8,8 @@
 - ``optimizers``: the inner optimizers, and which parameters each trains and decays
 - ``muon``: Muon on sharded matrices
 - ``rounding``: optimizer steps in bfloat16 that keep small updates
-- ``lr_schedule``: the schedule of the inner learning rate
-- ``steps``: a joiner's throw-away step, and moving the LR schedule
+- ``lr_schedule``: the inner learning rate, and moving it to another step
+- ``throw_away_step``: a joiner's step on dummy data, which compiles and allocates
 - ``garbage``: when a rank collects its reference cycles
 - ``comm_traces``: the folder of the flight recorder, made without waiting for it
 - ``step_metrics``: metrics for the console, TensorBoard and ``metrics.jsonl``

@@ -20,7 +20,7 @@ class GarbageCollector:
         self._young = young
         self._steps = 0
 
-    def before_step(self) -> None:
+    def collect_if_due(self) -> None:
         """Collect if it is due. The nominal step would not do: a slow replica skips some."""
         self._steps += 1
         self._young.run(self._steps)

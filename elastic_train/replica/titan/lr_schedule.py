@@ -31,3 +31,20 @@ class LRSchedule(LRSchedulersContainer):
 
     def get_metrics(self) -> dict[str, float]:
         return {self.metric: float(self.schedulers[0].get_last_lr()[0])}
+
+
+def set_lr_step(schedulers: LRSchedulersContainer, step: int) -> None:
+    """Set every LR schedule to ``step`` finished inner steps, and write its rate to its optimizer.
+
+    Loading a schedule's state alone leaves the old rate in the optimizer until the schedule next steps, so the
+    next inner step would train with it.
+    """
+    schedulers.load_state_dict({"last_epoch": step})
+    for scheduler in schedulers:
+        for group, rate in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=True):
+            group["lr"] = rate
+
+
+def lr_step(schedulers: LRSchedulersContainer) -> int:
+    """Return the number of finished inner steps in the LR schedule."""
+    return int(schedulers.state_dict()["last_epoch"])

@@ -23,8 +23,8 @@ from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.settings import EngineSettings, TransferSettings
 from elastic_train.exchange.communicator import GlooCommunicator
-from elastic_train.exchange.group import Group
 from elastic_train.exchange.nccl import NcclCommunicator
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.session import Session
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.process_setup import redirect_output

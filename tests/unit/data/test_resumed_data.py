@@ -26,8 +26,9 @@ from elastic_train.data.run_data import (
 from elastic_train.data.selection import Selection
 from elastic_train.data.sources import Source
 from elastic_train.orchestrator.resume import find_checkpoint
+from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
-from elastic_train.replica.checkpoint.storage import Checkpoint, finish, training_identity
+from elastic_train.replica.checkpoint.storage import Checkpoint, training_identity
 from elastic_train.replica.checkpoint.unfinished import staging_folder
 
 

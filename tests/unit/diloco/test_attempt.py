@@ -13,11 +13,11 @@ from elastic_train.diloco.attempt import AttemptResult, AttemptRunner, Backgroun
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.contribution import Contribution
 from elastic_train.diloco.engine import IncompatibleReplica
-from elastic_train.diloco.guard import LiveMemberMissing
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment, flatten
-from elastic_train.diloco.peer_group import PeerGroup
+from elastic_train.diloco.peer_collectives import PeerGroup
 from elastic_train.diloco.quorum import Quorum, QuorumFailed, QuorumNumbering
+from elastic_train.diloco.quorum_guard import LiveMemberMissing
 from elastic_train.diloco.reduce import ErrorFeedback, Reducer
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus
 from elastic_train.exchange.communicator import ExchangeError

@@ -9,9 +9,9 @@ from torch import nn
 from elastic_train.diloco.buckets import Averager, run_stages
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment, OuterState
-from elastic_train.diloco.peer_group import PeerGroup
+from elastic_train.diloco.peer_collectives import PeerGroup
 from elastic_train.diloco.reduce import Reducer
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 
 CPU = torch.device("cpu")
 SIZES = (5, 600_001, 127, 0, 256, 300_000, 130)

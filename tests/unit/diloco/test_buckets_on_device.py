@@ -11,9 +11,9 @@ from elastic_train.diloco.buckets import Averager
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
-from elastic_train.diloco.peer_group import PeerGroup
+from elastic_train.diloco.peer_collectives import PeerGroup
 from elastic_train.diloco.reduce import ErrorFeedback, Reducer
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.peer_ckpt.shards import hash_tensors
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.replica.memory_files import MemoryFiles

@@ -11,9 +11,9 @@ import pytest
 
 from elastic_train.config import DilocoConfig, LighthouseConfig, RunConfig, digest
 from elastic_train.config.key_conditions import misplaced
-from elastic_train.diloco.guard import LiveMemberMissing, MajorityGuard, MemberGuard, has_majority
 from elastic_train.diloco.interval_length import steps_in_time
 from elastic_train.diloco.peers import Peers
+from elastic_train.diloco.quorum_guard import LiveMemberMissing, MajorityGuard, MemberGuard, has_majority
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
 from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.members import Membership, PeerEntry, ReplicaProgress

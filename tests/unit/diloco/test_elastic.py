@@ -28,14 +28,14 @@ from tests.support.waiting import wait_until
 
 
 def test_a_group_that_has_waited_for_long_is_set_up_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("elastic_train.exchange.group._MOST_CHECKS", 0)
+    monkeypatch.setattr("elastic_train.exchange.reconfigurable_group._MOST_CHECKS", 0)
     with world(2) as run:
         waiting, slow = run.replicas
         rebuilds: list[bool] = []
         monkeypatch.setattr(waiting.quorum_request, "rebuild_group", lambda *, broken: rebuilds.append(broken))
         slow.strike = lambda point: point == "vote" and wait_until(lambda: waiting.group.is_worn)
         run.interval()
-        monkeypatch.setattr("elastic_train.exchange.group._MOST_CHECKS", 10**9)
+        monkeypatch.setattr("elastic_train.exchange.reconfigurable_group._MOST_CHECKS", 10**9)
         slow.strike = lambda point: None
         run.interval()
     assert rebuilds == [True, False]

@@ -12,7 +12,7 @@ import torch
 from elastic_train.diloco.engine import Sync, SyncKind
 from elastic_train.diloco.group_planner import planner_of
 from elastic_train.diloco.peers import DonorOffer
-from elastic_train.exchange.prepared import PreparedState
+from elastic_train.exchange.prepared_groups import PreparedState
 from tests.support.elastic_world import (
     CONFIG,
     TIMEOUT_S,

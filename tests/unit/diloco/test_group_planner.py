@@ -16,8 +16,8 @@ from elastic_train.diloco import group_planner
 from elastic_train.diloco.group_planner import GroupPlanner, likely_quorums, planner_of
 from elastic_train.diloco.quorum import Quorum, QuorumFailed, await_members, replica_name
 from elastic_train.exchange.communicator import Collective, GlooCommunicator, Operation
-from elastic_train.exchange.group import Group
-from elastic_train.exchange.prepared import PreparedState
+from elastic_train.exchange.prepared_groups import PreparedState
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.store import open_store
 from elastic_train.lighthouse.members import JoinStage, Member, Readiness
 from elastic_train.lighthouse.registry import RegistryServer

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from elastic_train.diloco.engine import COLD_START_STEP
 from elastic_train.diloco.quorum import Quorum, QuorumFailed, QuorumNumbering, QuorumRequest, UniqueQuorumClient
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.replica.engines.manager import ManagerAddress, make_manager, slot_of
 from tests.support.torchft_replicas import HOST, OUTER, lighthouse
 

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from elastic_train.diloco.quorum import Quorum, QuorumFailed, await_members
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.store import open_store
 from elastic_train.orchestrator.addresses import ReservedPort
 

@@ -15,7 +15,8 @@ from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
 from elastic_train.replica.incarnation import Incarnation, SaveResult, TrainResult
-from elastic_train.replica.segments import SegmentRecords
+from elastic_train.replica.log_segments import SegmentRecords
+from tests.support.ranks import make_incarnation
 from tests.support.scene import END_S, play
 from tests.support.waiting import until
 
@@ -97,15 +98,12 @@ class Replica:
             report_end=self._report_end,
             before_build=lambda: asyncio.sleep(0),
         )
-        self.incarnation = Incarnation(
+        self.incarnation = make_incarnation(
             config=RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=4, hosts_per_replica=hosts)),
             run_dir=Path("run"),
-            slot=0,
             number=3,
             joining=True,
-            lighthouse="http://127.0.0.1:1",
             hosts=tuple("ab"[:hosts]),
-            fired_faults=frozenset(),
         )
 
     async def start(self) -> None:

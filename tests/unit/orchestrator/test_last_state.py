@@ -14,8 +14,8 @@ from elastic_train.orchestrator import drain, last_state, restore
 from elastic_train.orchestrator.last_state import wait_for_orphan_writes
 from elastic_train.orchestrator.run_attempt import RestoreRequest
 from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
-from elastic_train.replica.checkpoint.storage import finish
 from tests.support.contexts import context_in
 
 END_S = 20

@@ -14,8 +14,9 @@ from elastic_train.orchestrator.restart_policy import Failure
 from elastic_train.orchestrator.restore import Restorer, last_checkpoint
 from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt
 from elastic_train.orchestrator.run_end import RunResult
+from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
-from elastic_train.replica.checkpoint.storage import Checkpoint, finish, training_identity
+from elastic_train.replica.checkpoint.storage import Checkpoint, training_identity
 from tests.support.scene import FakeSlot, Scene, play
 from tests.support.waiting import until
 

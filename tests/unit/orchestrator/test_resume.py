@@ -16,12 +16,13 @@ import yaml
 from elastic_train import cli
 from elastic_train.config import ConfigError, EnvironmentProblem, load_config, to_toml
 from elastic_train.data.position import PositionTable
-from elastic_train.orchestrator.checkpoint_history import format_steps, leading_to, resumed_run
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import claim_checkpoint_folder, find_checkpoint, resumption
+from elastic_train.orchestrator.resume_candidates import format_steps, leading_to, resumed_run
 from elastic_train.orchestrator.scheduler.slurm import commands
+from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
-from elastic_train.replica.checkpoint.storage import check, finish, step_in_name, step_of, training_identity
+from elastic_train.replica.checkpoint.storage import check, step_in_name, step_of, training_identity
 
 TEXT = """
 [model]

@@ -16,8 +16,9 @@ from elastic_train.config import (
     to_toml,
 )
 from elastic_train.orchestrator.resume import find_checkpoint
+from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
-from elastic_train.replica.checkpoint.storage import finish, training_identity
+from elastic_train.replica.checkpoint.storage import training_identity
 from elastic_train.replica.checkpoint.unfinished import staging_folder
 
 

@@ -8,7 +8,7 @@ import torch
 from elastic_train.config import DilocoConfig, RunConfig, load_config
 from elastic_train.device import Device
 from elastic_train.replica.accelerator_checks import AcceleratorMissing, MemoryNeed, require_accelerator, rounding_of
-from elastic_train.replica.health.causes import of_exception
+from elastic_train.replica.health.exception_causes import of_exception
 from scripts.testbed.launched_run import config_path
 
 

@@ -14,7 +14,7 @@ from elastic_train.data.sources import Source
 from elastic_train.exchange.store import open_store
 from elastic_train.replica.data_gate import DataGate, behind_gate
 from elastic_train.replica.health.heartbeat import Heartbeat, HeartbeatReader, Phase
-from elastic_train.replica.incarnation import Incarnation
+from tests.support.ranks import make_incarnation
 from tests.support.waiting import wait_until
 
 
@@ -56,16 +56,12 @@ def test_a_rank_with_its_batch_waits_for_one_that_waits_for_the_hub(tmp_path: Pa
     ("kind", "ranks", "gated"), [("hub", 2, True), ("hub", 1, False), ("tokens", 2, True), ("stdlib", 2, False)]
 )
 def test_only_ranks_whose_data_may_be_late_pass_a_gate(tmp_path: Path, kind: str, ranks: int, gated: bool) -> None:
-    incarnation = Incarnation(
+    incarnation = make_incarnation(
         config=RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=ranks)),
         run_dir=tmp_path,
-        slot=0,
-        number=0,
-        joining=False,
         lighthouse="",
         hosts=("a",),
         data=RunData(training=(Source(kind=kind, name="corpus"),)),
-        fired_faults=frozenset(),
     )
     own = [1, 2]
     heartbeat = Heartbeat(tmp_path / "heartbeat")

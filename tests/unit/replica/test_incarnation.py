@@ -1,19 +1,13 @@
 from pathlib import Path
 
 from elastic_train.config import OrchestratorConfig, RunConfig
-from elastic_train.replica.incarnation import Incarnation
+from tests.support.ranks import make_incarnation
 
 
 def test_an_incarnation_can_be_logged_without_its_token() -> None:
-    incarnation = Incarnation(
-        config=RunConfig(),
+    incarnation = make_incarnation(
         run_dir=Path("run"),
-        slot=0,
-        number=0,
-        joining=False,
-        lighthouse="http://127.0.0.1:1",
         hosts=("127.0.0.1",),
-        fired_faults=frozenset(),
         registry="http://127.0.0.1:2",
         token="0123456789abcdef",
     )
@@ -24,16 +18,11 @@ def test_an_incarnation_can_be_logged_without_its_token() -> None:
 def test_ranks_are_spread_over_the_hosts_in_their_order() -> None:
     config = RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=6, hosts_per_replica=3))
     incarnations = [
-        Incarnation(
+        make_incarnation(
             config=config,
             run_dir=Path("run"),
-            slot=0,
-            number=0,
-            joining=False,
-            lighthouse="http://127.0.0.1:1",
             hosts=("a", "b", "c"),
             host_index=host_index,
-            fired_faults=frozenset(),
         )
         for host_index in range(3)
     ]

@@ -8,8 +8,9 @@ import pytest
 
 from elastic_train.config import CheckpointConfig, RunConfig
 from elastic_train.replica import orphan
+from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import MANIFEST, CheckpointInfo
-from elastic_train.replica.checkpoint.storage import NotWritten, finish
+from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.storage.store_path import StoreRefused
 from tests.support.ranks import make_incarnation, make_rank_context
 

@@ -13,9 +13,9 @@ from elastic_train.events import read_all
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.replica import rank_supervisor
-from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.log_segments import Segment
 from elastic_train.replica.rank_supervisor import RankSupervisor
-from elastic_train.replica.segments import Segment
+from tests.support.ranks import make_incarnation
 from tests.support.scene import play
 
 TOKEN = "0123456789abcdef"
@@ -53,15 +53,13 @@ def test_failure_returns_before_the_ranks_are_dead_and_only_a_single_host_report
 
     async def scenario() -> None:
         supervisor, client = RankSupervisor(0, segment), RegistryClient(registry.url, TOKEN)
-        incarnation = Incarnation(
+        incarnation = make_incarnation(
             config=RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=len(hosts))),
             run_dir=tmp_path,
-            slot=0,
             number=3,
             joining=True,
             lighthouse="",
             hosts=hosts,
-            fired_faults=frozenset(),
             registry=registry.url,
             token=TOKEN,
         )

@@ -32,7 +32,7 @@ STEADY = {"t": NOW, "replica": 2, "incarnation": 1}
 
 
 class Control:
-    """A control group in which the other ranks say what the test lets them."""
+    """A replica group in which the other ranks say what the test lets them."""
 
     def __init__(self, rank: int, others: Sequence[Sequence[int]] = ()) -> None:
         self.rank = rank

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import OrchestratorConfig, RunConfig
-from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.trainer_actor import set_torchrun_env
+from tests.support.ranks import make_incarnation
 
 PROGRAM = """
 import os
@@ -34,16 +34,11 @@ def test_torch_distributed_uses_the_store_that_holds_its_port() -> None:
 
 def test_rank_on_another_host_gets_torchruns_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "environ", {})
-    incarnation = Incarnation(
+    incarnation = make_incarnation(
         config=RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=6, hosts_per_replica=2)),
         run_dir=Path("run"),
-        slot=0,
-        number=0,
-        joining=False,
-        lighthouse="http://127.0.0.1:1",
         hosts=("10.0.0.1", "10.0.0.2"),
         host_index=1,
-        fired_faults=frozenset(),
     )
     set_torchrun_env(incarnation, 4, 1234)
     assert os.environ == {

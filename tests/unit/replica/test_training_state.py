@@ -14,7 +14,6 @@ from torch import nn
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
-from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.position import ShardPosition
@@ -22,22 +21,10 @@ from elastic_train.peer_ckpt.shards import StateMismatch
 from elastic_train.replica.engines.torchft.engine import SyncHooks
 from elastic_train.replica.engines.torchft.state import export_state, load_state
 from elastic_train.replica.training_state import StepCounters, TrainingState, largest_lr, load_moments, moments
+from tests.support.char_tokenizer import CharTokenizer
 from tests.support.torchft_replicas import lighthouse, member
 
 SHARDS = 3
-
-
-class ByteTokenizer(BaseTokenizer):
-    """A token for each byte."""
-
-    def encode(self, text: str, add_bos: bool = False, add_eos: bool = False) -> list[int]:
-        return list(text.encode())
-
-    def decode(self, tokens: list[int]) -> str:
-        return bytes(tokens).decode()
-
-    def get_vocab_size(self) -> int:
-        return 256
 
 
 class Rank(TrainingState):
@@ -91,7 +78,7 @@ def rank(folder: Path, seed: int, width: int = 8) -> Iterator[Any]:
     text = folder / "data.txt"
     text.write_text("\n\n".join(f"document {number} says {number * number}" for number in range(200)))
     loader = ElasticDataLoader.Config(dataset=str(text), virtual_shards=SHARDS).build(
-        dp_world_size=1, dp_rank=0, tokenizer=ByteTokenizer(), seq_len=5, local_batch_size=2
+        dp_world_size=1, dp_rank=0, tokenizer=CharTokenizer(has_bos=False, has_eos=False), seq_len=5, local_batch_size=2
     )
     hooks = SyncHooks(
         on_fault_point=lambda point: None,

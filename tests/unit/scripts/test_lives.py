@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from elastic_train.events import Record
+from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
-from elastic_train.replica.checkpoint.storage import finish
 from elastic_train.storage.line_file import encode_line
 from scripts.benchmarks.goodput import goodput, goodput_of_whole_intervals
 from scripts.faults.lives import complete_log, full_restarts, missing_from_storage

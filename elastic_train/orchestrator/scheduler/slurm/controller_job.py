@@ -20,7 +20,6 @@ from pathlib import Path
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.scheduler.slurm_checks import save_margin_s
 from elastic_train.orchestrator import run_folder
-from elastic_train.orchestrator.checkpoint_history import checkpoint_folder, resumed_run
 from elastic_train.orchestrator.resume import (
     names_checkpoint,
     refuse_step_without_run,
@@ -28,6 +27,7 @@ from elastic_train.orchestrator.resume import (
     toml_without,
     without_load_step,
 )
+from elastic_train.orchestrator.resume_candidates import checkpoint_folder, resumed_run
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
 from elastic_train.orchestrator.scheduler.slurm import commands

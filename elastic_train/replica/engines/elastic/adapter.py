@@ -11,7 +11,8 @@ import torch
 from elastic_train.data.position import PositionTable
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
-from elastic_train.replica.checkpoint.storage import checkpoints_in, is_resumable, run_files, spare
+from elastic_train.replica.checkpoint.retention import spare
+from elastic_train.replica.checkpoint.storage import checkpoints_in, is_resumable, run_files
 from elastic_train.replica.engines.builder import LoopCallbacks
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.rank_context import RankContext

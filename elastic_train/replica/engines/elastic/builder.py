@@ -23,7 +23,7 @@ from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.settings import EngineSettings, TransferSettings
 from elastic_train.diloco.snapshot_publisher import OUTER
 from elastic_train.events import EventWriter
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.lighthouse.members import JoinStage, Member
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.outage import OutageLogger

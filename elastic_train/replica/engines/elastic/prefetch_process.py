@@ -40,7 +40,7 @@ from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.memory_files import keeps_memory
 from elastic_train.replica.startup.rank_proxy import end_with
 from elastic_train.replica.sync_events import SyncEvents
-from elastic_train.replica.titan.steps import builds_slowly
+from elastic_train.replica.titan.throw_away_step import builds_slowly
 
 logger = logging.getLogger(__name__)
 

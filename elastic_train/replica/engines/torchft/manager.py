@@ -16,7 +16,7 @@ from torchft.manager import REPLICA_ID_KEY, Manager
 
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.engine import COLD_START_STEP, FaultHook
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.replica.engines.manager import (
     ManagerAddress,
     listen_at,

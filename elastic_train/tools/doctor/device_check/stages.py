@@ -17,11 +17,11 @@ from elastic_train.diloco.buckets import Averager
 from elastic_train.diloco.compress import BLOCK, make_codec
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import Difference, FlatFragment
-from elastic_train.diloco.peer_group import PeerGroup
+from elastic_train.diloco.peer_collectives import PeerGroup
 from elastic_train.diloco.reduce import ErrorFeedback, Reducer
 from elastic_train.exchange.communicator import Library
-from elastic_train.exchange.group import Group
 from elastic_train.exchange.libraries import accelerator_library
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.store import open_store
 from elastic_train.tools.doctor.device_check.ranks import CheckedRank
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, Figures

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import (
     MANIFEST,
     MANIFEST_LIMIT,
@@ -16,7 +17,7 @@ from elastic_train.replica.checkpoint.manifest_file import (
     CorruptCheckpoint,
     _checksum_of,
 )
-from elastic_train.replica.checkpoint.storage import check, finish, has_resumable
+from elastic_train.replica.checkpoint.storage import check, has_resumable
 
 FACTS = CheckpointInfo(step=1, outer_step=1, state_hash="00ff", full=True, origin={}, tokens=64)
 QUICK = settings(max_examples=150, derandomize=True, database=None)

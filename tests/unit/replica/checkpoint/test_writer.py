@@ -20,16 +20,17 @@ from torchtitan.components.checkpoint import CheckpointManager
 
 from elastic_train.config import ConfigError, OptimizerConfig
 from elastic_train.data.position import PositionTable, ShardPosition
-from elastic_train.replica.checkpoint import storage, tensor_files
+from elastic_train.replica.checkpoint import completion, storage, tensor_files
 from elastic_train.replica.checkpoint import writer as writing
 from elastic_train.replica.checkpoint.content import copy_parameters
 from elastic_train.replica.checkpoint.storage import NotWritten, check, writes_under_way
 from elastic_train.replica.checkpoint.unfinished import staging_folder
 from elastic_train.replica.checkpoint.write_progress import ReplicaWrite
+from elastic_train.replica.titan.lr_schedule import lr_step
 from elastic_train.replica.titan.optimizers import InnerOptimizers
-from elastic_train.replica.titan.steps import lr_step
 from tests.support.checkpointed_replicas import END_S, NUMEL, SHARDS, RecordedWriter, make_replica
 from tests.support.checkpoints import newest_valid
+from tests.support.files import names_in
 from tests.support.replica_groups import group_of_one
 from tests.support.waiting import wait_until
 
@@ -38,10 +39,6 @@ from tests.support.waiting import wait_until
 def group() -> Iterator[None]:
     with group_of_one():
         yield
-
-
-def names(folder: Path) -> list[str]:
-    return sorted(path.name for path in folder.iterdir())
 
 
 def same(one: Any, other: Any) -> bool:
@@ -56,7 +53,7 @@ def test_an_orphan_prunes_nothing(tmp_path: Path, is_orphan: bool, left: list[st
     for _ in range(2):
         replica.train(1)
         recorded.write(replica)
-    assert names(tmp_path) == left
+    assert names_in(tmp_path) == left
 
 
 def test_training_from_a_checkpoint_equals_uninterrupted_training(tmp_path: Path) -> None:
@@ -168,9 +165,9 @@ def test_full_disk_loses_only_that_checkpoint(
     assert recorded.failed == [
         f"the checkpoint of step 2 could not be written: the disk of {tmp_path} is full, about 70 MB are missing"
     ]
-    assert names(tmp_path) == ["step-1"]
+    assert names_in(tmp_path) == ["step-1"]
     recorded.write(replica)
-    assert names(tmp_path) == ["step-1", "step-2"]
+    assert names_in(tmp_path) == ["step-1", "step-2"]
 
 
 @pytest.mark.parametrize("settings", [{}, {"overlap_steps": 1}, {"dtype": torch.bfloat16}])
@@ -213,9 +210,9 @@ def test_unfinished_writes_of_earlier_incarnations_are_removed(tmp_path: Path) -
 
     recorded = RecordedWriter(tmp_path)
 
-    wait_until(lambda: names(tmp_path) == [staging_folder(tmp_path, 2, 0).name])
+    wait_until(lambda: names_in(tmp_path) == [staging_folder(tmp_path, 2, 0).name])
     recorded.write(make_replica())
-    assert names(tmp_path) == [staging_folder(tmp_path, 2, 0).name, "step-0"]
+    assert names_in(tmp_path) == [staging_folder(tmp_path, 2, 0).name, "step-0"]
 
 
 @contextlib.contextmanager
@@ -278,13 +275,14 @@ def test_no_file_is_read_again_for_its_checksum(tmp_path, monkeypatch):
     (tmp_path / "config.toml").write_text("[job]")
     with monkeypatch.context() as patched:
         patched.setattr(storage, "measure", no_space)
+        patched.setattr(completion, "measure", no_space)
         patched.setattr(tensor_files, "PIECE", 7)
         checkpoint = RecordedWriter(tmp_path / "ckpt", enclosed=[tmp_path / "config.toml", tmp_path / "none"]).write(
             make_replica()
         )
 
     assert check(checkpoint.path) == checkpoint
-    assert names(checkpoint.path) == [".metadata", "MANIFEST.json", "__0_0.distcp", "config.toml"]
+    assert names_in(checkpoint.path) == [".metadata", "MANIFEST.json", "__0_0.distcp", "config.toml"]
 
 
 def test_a_living_write_shows_in_the_folder_and_outlasts_the_next_incarnation(tmp_path, monkeypatch):
@@ -315,7 +313,7 @@ def test_concurrent_writes_of_one_step_leave_one_checkpoint(tmp_path, monkeypatc
 
     loaded = make_replica(seed=9)
     loaded.load(check(tmp_path / "step-0"))
-    assert names(tmp_path) == ["step-0"]
+    assert names_in(tmp_path) == ["step-0"]
     assert sum(same(replica, loaded) for replica in replicas) == 1
 
 

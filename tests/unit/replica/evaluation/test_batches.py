@@ -11,27 +11,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from torchtitan.components.loss import IGNORE_INDEX
-from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.shards.documents import Documents
 from elastic_train.replica.evaluation.batches import EvaluationAborted, HeldOutData
+from tests.support.char_tokenizer import CharTokenizer
 from tests.support.replica_groups import Alone, on_each_rank, together
 
 
-class CharTokenizer(BaseTokenizer):
+class FailingTokenizer(CharTokenizer):
     """A token for each character, and one for the end. A document with an x cannot be tokenized."""
 
     def encode(self, text: str, add_bos: bool = False, add_eos: bool = False) -> list[int]:
         if "x" in text:
             raise OSError("the disk is gone")
-        return [*map(ord, text), 1]
-
-    def decode(self, tokens: list[int]) -> str:
-        return "".join(map(chr, tokens))
-
-    def get_vocab_size(self) -> int:
-        return 0x110000
+        return super().encode(text, add_eos=True)
 
 
 def evaluate(
@@ -48,7 +42,7 @@ def evaluate(
     Rank 0 is told to leave when it has ``told_at`` batches.
     """
     controls = together(ranks)
-    settings = {"dp_world_size": ranks, "tokenizer": CharTokenizer(), "seq_len": seq_len, "local_batch_size": batch}
+    settings = {"dp_world_size": ranks, "tokenizer": FailingTokenizer(), "seq_len": seq_len, "local_batch_size": batch}
 
     def act(rank: int) -> tuple[list[list[int]], int, str]:
         labels: list[list[int]] = []
@@ -112,14 +106,20 @@ def test_the_data_is_opened_once_unless_it_failed(monkeypatch: pytest.MonkeyPatc
     data = HeldOutData(ElasticDataLoader.Config(virtual_shards=64), Alone())
 
     def read() -> list[list[int]]:
-        settings = {"dp_world_size": 1, "dp_rank": 0, "tokenizer": CharTokenizer(), "seq_len": 4, "local_batch_size": 1}
+        settings = {
+            "dp_world_size": 1,
+            "dp_rank": 0,
+            "tokenizer": FailingTokenizer(),
+            "seq_len": 4,
+            "local_batch_size": 1,
+        }
         return [labels.tolist() for _, labels in data.build(**settings)]
 
     first = read()
     assert read() == first != []
     assert opened == [1]
     with monkeypatch.context() as patch:
-        patch.setattr(CharTokenizer, "encode", lambda *_, **__: 1 // 0)
+        patch.setattr(FailingTokenizer, "encode", lambda *_, **__: 1 // 0)
         with pytest.raises(EvaluationAborted, match="division"):
             read()
     assert read() == first

@@ -17,6 +17,7 @@ from elastic_train.replica.health.failure_detector import FailureDetector
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
 from elastic_train.replica.incarnation import Incarnation, heartbeat_path
 from elastic_train.run_state.state import RunState
+from tests.support.ranks import make_incarnation
 
 TIMEOUT_S = 60.0
 
@@ -41,16 +42,12 @@ def short_wait_for_the_root_cause(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def incarnation(tmp_path: Path) -> Incarnation:
     """The second host's part of a replica of four ranks on two hosts: ranks 2 and 3."""
-    return Incarnation(
+    return make_incarnation(
         config=RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=4, hosts_per_replica=2)),
         run_dir=tmp_path,
         slot=1,
-        number=0,
-        joining=False,
-        lighthouse="http://127.0.0.1:1",
         hosts=("a", "b"),
         host_index=1,
-        fired_faults=frozenset(),
     )
 
 

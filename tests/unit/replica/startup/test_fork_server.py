@@ -63,7 +63,7 @@ def set_num_threads(number):
 cuda = SimpleNamespace(is_available=is_available, device_count=device_count, _is_in_bad_fork=lambda: False)
 version = SimpleNamespace(hip=None)
 """
-START = "import light_library; from elastic_train.replica.startup import rank_process; rank_process.main()"
+START = "import light_library; from elastic_train.replica.startup import rank_main; rank_main.main()"
 WAIT = "import signal; signal.pause()"
 SURROUNDINGS = """
 import json, os, random, resource, signal, sys

@@ -31,6 +31,6 @@ def test_a_cycle_is_freed_also_if_it_has_survived_a_collection(
         if step == used_for:
             del cycle
         assert left() is not None
-        collector.before_step()
+        collector.collect_if_due()
 
     assert left() is None

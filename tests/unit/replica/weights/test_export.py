@@ -24,9 +24,9 @@ from elastic_train.config.model.schema import ModelConfig, shape_of
 from elastic_train.data.host_cache.corpus import BOS, ensure_corpus
 from elastic_train.data.tokenization.tokenizer import copy_tokenizer
 from elastic_train.diloco.model_tensors import synced_tensors
+from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
-from elastic_train.replica.checkpoint.storage import finish
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights import export as exporting
 from elastic_train.replica.weights.export import export

@@ -17,9 +17,10 @@ from elastic_train.orchestrator.resume import claim_checkpoint_folder
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
 from elastic_train.orchestrator.scheduler.slurm import commands
 from elastic_train.orchestrator.scheduler.slurm.controller_job import TimeLimit, next_job_run, requeue
+from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
-from elastic_train.replica.checkpoint.storage import finish, step_folders, step_in_name
+from elastic_train.replica.checkpoint.storage import step_folders, step_in_name
 from elastic_train.replica.checkpoint.unfinished import staging_folder
 
 FACTS = CheckpointInfo(step=20, outer_step=1, state_hash="a", full=True, origin={})

@@ -12,8 +12,9 @@ import torch
 from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
-from elastic_train.replica.checkpoint.storage import Checkpoint, finish, step_folders
+from elastic_train.replica.checkpoint.storage import Checkpoint, step_folders
 from elastic_train.replica.engines.elastic.adapter import ElasticAdapter
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.training_state import StepCounters, TrainingState

@@ -1,7 +1,4 @@
-"""Prepares a trainer to continue at any step: a joiner's throw-away step, and moving the LR schedule.
-
-The throw-away step compiles and allocates before any peer waits for this replica.
-"""
+"""A joiner's throw-away step, which compiles and allocates before any peer waits for this replica."""
 
 from __future__ import annotations
 
@@ -10,7 +7,6 @@ from elastic_train import titan_fixes  # isort: skip  (must come before the rest
 from contextlib import nullcontext
 
 import torch
-from torchtitan.components.optimizer import LRSchedulersContainer
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import RunConfig
@@ -54,20 +50,3 @@ def throw_away_step(trainer: Trainer) -> None:
         trainer.optimizers.step()
     for buffer, value in zip(buffers, before, strict=True):
         buffer.copy_(value)
-
-
-def set_lr_step(schedulers: LRSchedulersContainer, step: int) -> None:
-    """Set every LR schedule to ``step`` finished inner steps, and write its rate to its optimizer.
-
-    Loading a schedule's state alone leaves the old rate in the optimizer until the schedule next steps, so the
-    next inner step would train with it.
-    """
-    schedulers.load_state_dict({"last_epoch": step})
-    for scheduler in schedulers:
-        for group, rate in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=True):
-            group["lr"] = rate
-
-
-def lr_step(schedulers: LRSchedulersContainer) -> int:
-    """Return the number of finished inner steps in the LR schedule."""
-    return int(schedulers.state_dict()["last_epoch"])

@@ -27,10 +27,10 @@ from elastic_train.exchange.communicator import (
     Operation,
     Setup,
 )
-from elastic_train.exchange.group import Group
-from elastic_train.exchange.isolated import IsolatedCommunicator
 from elastic_train.exchange.libraries import accelerator_library, with_spare
-from elastic_train.exchange.prepared import PreparedState
+from elastic_train.exchange.library_process import IsolatedCommunicator
+from elastic_train.exchange.prepared_groups import PreparedState
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.store import open_store
 from scripts.testbed import nccl_like
 from tests.support.programs import run_program, running
@@ -278,7 +278,7 @@ def test_a_set_up_that_timed_out_gets_longer_the_next_time(monkeypatch):
 VICTIM = """
 import sys, torch
 from elastic_train.exchange.communicator import Collective, Operation
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 from scripts.testbed import nccl_like
 group = Group(connect_s=60, timeout_s=60, library=nccl_like.library if sys.argv[2] == "True" else None)
 group.configure(sys.argv[1], "", 1, 2)
@@ -398,7 +398,7 @@ def test_a_known_death_ends_an_operation_of_a_prepared_group_too():
 HANGING_LIBRARY = """
 import sys, torch
 from elastic_train.exchange.communicator import GlooCommunicator, Setup
-from elastic_train.exchange.isolated import IsolatedCommunicator
+from elastic_train.exchange.library_process import IsolatedCommunicator
 from scripts.testbed import nccl_like
 communicator = IsolatedCommunicator(nccl_like.connect, torch.device("cpu"))
 print(communicator.process.pid, flush=True)

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from elastic_train.replica.startup import procs as module
-from elastic_train.replica.startup.procs import Procs, Standby, StandbyState, take_furthest
+from elastic_train.replica.startup import rank_launch as module
+from elastic_train.replica.startup.rank_launch import Procs, Standby, StandbyState, take_furthest
 from tests.support.scene import play
 
 LONG_S = 3600.0

@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import MANIFEST, CheckpointInfo, CorruptCheckpoint
-from elastic_train.replica.checkpoint.storage import NotWritten, check, finish, spare
+from elastic_train.replica.checkpoint.retention import spare
+from elastic_train.replica.checkpoint.storage import NotWritten, check
 from elastic_train.replica.checkpoint.unfinished import clear_stagings, staging_folder
 from tests.support.checkpoints import newest_valid
 from tests.support.files import flip_a_bit, names_in

@@ -9,7 +9,7 @@
 5. No failure ends this process.
 
 Each set-up calls its libraries from its own thread (``session``), so the caller can abandon a call that hangs. A set-up
-may also be made in advance (``prepared``).
+may also be made in advance (``prepared_groups``).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import torch.distributed as dist
 
 from elastic_train.exchange.communicator import Collective, ExchangeError, Library, Operation, Setup
 from elastic_train.exchange.libraries import with_spare
-from elastic_train.exchange.prepared import PreparedGroups
+from elastic_train.exchange.prepared_groups import PreparedGroups
 from elastic_train.exchange.session import Pending, Session
 
 _HOST = torch.device("cpu")

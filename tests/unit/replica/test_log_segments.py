@@ -10,7 +10,7 @@ import pytest
 from elastic_train.events import read_all
 from elastic_train.replica.health.process_watch import ProcessId
 from elastic_train.replica.incarnation import SegmentOffsets, SegmentPaths
-from elastic_train.replica.segments import Segment, SegmentEvents, keep_segments
+from elastic_train.replica.log_segments import Segment, SegmentEvents, keep_segments
 from elastic_train.storage.line_file import LineFile
 from tests.support.disks import disk_or_skip
 from tests.support.waiting import wait_until

@@ -47,7 +47,7 @@ class Procs:
 
     def __init__(self, name: str, ranks: int, environment: Mapping[str, str]) -> None:
         """Start the processes, without waiting for them."""
-        command = bootstrap_command("elastic_train.replica.startup.rank_process", warm=is_serving())
+        command = bootstrap_command("elastic_train.replica.startup.rank_main", warm=is_serving())
         command = command.with_env({**environment, OWNER_VARIABLE: str(os.getpid())})
         self.mesh: Any = this_host().spawn_procs({"gpus": ranks}, name=name, bootstrap_command=command)
         self.actor: ProcessActor = self.mesh.spawn("process", ProcessActor)

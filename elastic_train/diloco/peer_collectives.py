@@ -1,6 +1,6 @@
 """The collectives between replicas, and their buffers.
 
-A failed collective raises ``ExchangeError``, and its tensors must not be reused (``exchange/group.py``).
+A failed collective raises ``ExchangeError``, and its tensors must not be reused (``exchange/reconfigurable_group.py``).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from elastic_train.exchange.communicator import Collective, ExchangeError, Operation
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.peer_ckpt.shared_memory import HUGE_PAGE, private_huge_pages
 
 

@@ -1,0 +1,121 @@
+"""Deletes old checkpoints and those of an abandoned history, and spares the last one before a spike of the loss."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+from collections.abc import Mapping, Sequence
+
+from elastic_train.replica.checkpoint.manifest_file import (
+    CheckpointInfo,
+)
+from elastic_train.replica.checkpoint.storage import (
+    NotWritten,
+    folders_by_step,
+    is_resumable,
+    restores_of,
+)
+from elastic_train.replica.checkpoint.unfinished import clear_stagings, remove_folder
+from elastic_train.storage.atomic_file import flush, write_atomically
+from elastic_train.storage.store_path import Location, StorePath, StoreRefused, is_same_location
+
+logger = logging.getLogger(__name__)
+
+_SPARED = "before_spike.json"
+_RECOVERED = 1.05
+"""A loss of up to this multiple of that before a spike has recovered from it."""
+
+
+def prune(folder: Location, earlier: Sequence[Location], keep: int) -> None:
+    """Remove all checkpoints older than the newest ``keep`` resumable ones, and what earlier runs left half written."""
+    paths, listed = folders_by_step(folder), [folder]
+    for other in earlier:
+        # An earlier run's folder must not fail the checkpoint that was just written.
+        with contextlib.suppress(OSError, StoreRefused):
+            if not is_same_location(folder, other):
+                paths += folders_by_step(other)
+                listed.append(other)
+                clear_stagings(other)
+    try:
+        spared = _read_spared(listed)
+        # Two earlier runs may share a folder.
+        for _, path in dict.fromkeys(paths):
+            if keep > 0:
+                keep -= is_resumable(path)
+            elif path.name not in spared:
+                remove_folder(path)
+    except (OSError, StoreRefused) as error:
+        # Any of them may be the one before a spike.
+        logger.warning("the old checkpoints stay this time: %s", error)
+
+
+def remove_abandoned(target: Location, info: CheckpointInfo) -> None:
+    """Let no checkpoint stand above one of a later history: pruning and resuming go by the step.
+
+    Both writers look after their commit, so at least one of them sees the other.
+    """
+    steps = folders_by_step(target.parent)
+    below = (restores_of(path) for step, path in steps if step < info.step)
+    if next((restores for restores in below if restores is not None), 0) > info.restores:
+        # Its own step may have been taken by the later history.
+        if restores_of(target) == info.restores:
+            remove_folder(target)
+        raise NotWritten("the run has gone back to an earlier checkpoint, and has trained on from there")
+    for step, path in steps:
+        if step > info.step and restores_of(path) in range(info.restores):
+            logger.warning("%s is removed: the run has gone back to a checkpoint before it", path)
+            # The next checkpoint tries again.
+            with contextlib.suppress(StoreRefused):
+                remove_folder(path)
+
+
+def spare(folder: Location, checkpoint: Location, loss: float, *, earlier: Sequence[Location] = ()) -> None:
+    """Exempt the last good checkpoint before a spike from the pruning of ``folder``.
+
+    Of those before earlier spikes, the best stays exempt if the loss has not recovered since.
+
+    Args:
+        loss: the training loss before the spike.
+        earlier: the checkpoint folders of the job's earlier runs.
+
+    Raises:
+        OSError: the disk is full, or fails.
+    """
+    better = sorted(
+        (old_loss, name) for name, old_loss in _read_spared([folder, *earlier]).items() if old_loss * _RECOVERED < loss
+    )
+    losses = {checkpoint.name: loss} | {name: old_loss for old_loss, name in better[:1]}
+    folder.mkdir(parents=True, exist_ok=True)
+    _write_spared(folder, losses)
+    # A later run may fail to reach this folder, and still prune the earlier ones.
+    for other in earlier:
+        with contextlib.suppress(OSError, StoreRefused):
+            _write_spared(other, losses)
+
+
+def _write_spared(folder: Location, losses: Mapping[str, float]) -> None:
+    content = json.dumps(losses, indent=1).encode()
+    if isinstance(folder, StorePath):
+        (folder / _SPARED).write_bytes(content)
+        return
+    write_atomically(folder / _SPARED, content)
+    flush(folder / _SPARED)
+    flush(folder)
+
+
+def _read_spared(folders: Sequence[Location]) -> dict[str, float]:
+    """Return the losses by checkpoint name that ``spare`` has left in the first of these folders.
+
+    Raises:
+        OSError: the file may be there, but cannot be read now.
+    """
+    for folder in folders:
+        try:
+            return {name: float(loss) for name, loss in json.loads((folder / _SPARED).read_bytes()).items()}
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        except (ValueError, TypeError, AttributeError, RecursionError) as error:
+            # It will not mend itself, and without pruning the disk would fill.
+            logger.warning("%s is damaged, and keeps no checkpoint: %s", folder / _SPARED, error)
+    return {}
