@@ -86,7 +86,7 @@ def _rows(path: Location, kind: str, size: int, most: int) -> float:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    from elastic_train.data.files.table_readers import ARROW_FILE, arrow_input, parquet_input
+    from elastic_train.data.files.parquet_and_arrow import ARROW_FILE, arrow_input, parquet_input
 
     if kind == "parquet":
         with parquet_input(path) as opened:

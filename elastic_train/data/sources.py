@@ -24,7 +24,7 @@ from elastic_train.data.files.folder_layout import choose_files, refuse_lone_ind
 from elastic_train.data.files.folder_listing import DataFile, is_token_file, list_folder, single_file, with_samples
 from elastic_train.data.files.formats import SUFFIXES, TABLES, FileKind, check_encodings, is_binary, kind_of
 from elastic_train.data.files.ranges import location_of
-from elastic_train.data.files.text_readers import Record, read_csv, read_json, read_text
+from elastic_train.data.files.text_json_and_csv import Record, read_csv, read_json, read_text
 from elastic_train.data.files.token_formats import describe, is_companion
 from elastic_train.data.selection import EVERYTHING, TEXT_COLUMN, Selection, listed
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused, is_url, without_secrets
@@ -286,7 +286,7 @@ def texts_in(source: Source, path: Location, rows: int) -> Iterator[str]:
             yield from (text for _, text in read(path, source.kind, source.selection))
             return
         # The import takes a quarter of a second, so do it only for tables.
-        from elastic_train.data.files.table_readers import read_table
+        from elastic_train.data.files.parquet_and_arrow import read_table
 
         for texts, _ in read_table(path, source.kind, source.selection, rows):
             yield from texts.to_pylist()

@@ -4,8 +4,8 @@
 - ``folder_layout``: chooses a folder's subset, split and format
 - ``formats``: suffixes, compression and encodings
 - ``ranges``: reads byte ranges of files, and many files in parallel
-- ``text_readers``: reads text, JSON and CSV files
-- ``table_readers``: reads Parquet and Arrow files; apart, since pyarrow is slow to import
+- ``text_json_and_csv``: reads text, JSON and CSV files
+- ``parquet_and_arrow``: reads Parquet and Arrow files; apart, since pyarrow is slow to import
 - ``conversations``: reads conversations, and gives each one stored form
 - ``token_formats``: finds the ids in files of tokens, by header, index, metadata or content
 - ``token_files``: reads those ids, by memory map

@@ -14,7 +14,7 @@ from typing import Any
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.formats import TABLES
-from elastic_train.data.files.text_readers import Cell, Record, json_cells, read_csv
+from elastic_train.data.files.text_json_and_csv import Cell, Record, json_cells, read_csv
 from elastic_train.data.selection import TEXT_COLUMN, Selection
 from elastic_train.storage.store_path import Location
 
@@ -164,7 +164,7 @@ def conversations_in(path: Location, cells: Iterable[Cell]) -> Iterator[Record]:
 def _cells(path: Location, kind: str, selection: Selection) -> Iterator[Cell]:
     if kind in TABLES:
         # The import takes a quarter of a second, so do it only for tables.
-        from elastic_train.data.files.table_readers import table_values
+        from elastic_train.data.files.parquet_and_arrow import table_values
 
         values = table_values(path, kind, selection, _ROWS)
         return (("record", number, value) for number, value in enumerate(values, start=1))

@@ -26,7 +26,7 @@ from elastic_train.data import read_monitor
 from elastic_train.data.files.folder_listing import DataFile, join_path, single_file, size_text, with_samples
 from elastic_train.data.files.formats import is_plain
 from elastic_train.data.files.ranges import location_of, map_in_parallel, report_waits
-from elastic_train.data.files.text_readers import spans_lines
+from elastic_train.data.files.text_json_and_csv import spans_lines
 from elastic_train.data.host_cache.folder import Progress, cache_folder, explain_cache_errors, hold_lock
 from elastic_train.data.run_data import pin_source
 from elastic_train.data.sources import Source, find_files, find_source, name_bad_encodings

@@ -23,9 +23,9 @@ import pyarrow.compute as pc
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.conversations import conversations_in, read_conversations
 from elastic_train.data.files.formats import TABLES
+from elastic_train.data.files.parquet_and_arrow import read_table
 from elastic_train.data.files.ranges import location_of, report_waits
-from elastic_train.data.files.table_readers import read_table
-from elastic_train.data.files.text_readers import Record, json_line_cells, texts_of_cells
+from elastic_train.data.files.text_json_and_csv import Record, json_line_cells, texts_of_cells
 from elastic_train.data.selection import TEXT_COLUMN, Selection
 from elastic_train.data.sources import read_records
 from elastic_train.storage.atomic_file import flush

@@ -22,7 +22,7 @@ import filelock
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.model.flavors import EMBEDDED_VOCABULARY
-from elastic_train.data.files.text_readers import cut
+from elastic_train.data.files.text_json_and_csv import cut
 from elastic_train.data.host_cache.folder import CACHE_VARIABLE, cache_folder
 from elastic_train.data.selection import TEXT_COLUMN
 from elastic_train.storage.atomic_file import flush

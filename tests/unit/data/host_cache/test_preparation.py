@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig
-from elastic_train.data.files.text_readers import DOCUMENT_CHARS, cut
+from elastic_train.data.files.text_json_and_csv import DOCUMENT_CHARS, cut
 from elastic_train.data.host_cache import arrow_conversion, conversion_worker
 from elastic_train.data.host_cache.arrow_conversion import ensure_prepared
 from elastic_train.data.host_cache.corpus import ensure_corpus, tokenizer_folder

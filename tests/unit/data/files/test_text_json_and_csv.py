@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.files.text_readers import cut, read_json, read_text
+from elastic_train.data.files.text_json_and_csv import cut, read_json, read_text
 
 LINES = st.lists(st.text(alphabet="ab \n", max_size=12), max_size=20)
 
@@ -66,7 +66,7 @@ def test_json_lines_may_end_as_on_any_system(tmp_path: Path, ending: str) -> Non
 @given(texts=st.lists(st.text(max_size=60), max_size=8), indent=st.sampled_from([None, 1]))
 def test_array_is_read_a_little_at_a_time(texts: list[str], indent: int | None) -> None:
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
-        patch.setattr("elastic_train.data.files.text_readers._ARRAY_CHARS", 5)
+        patch.setattr("elastic_train.data.files.text_json_and_csv._ARRAY_CHARS", 5)
         path = Path(folder, "a.json")
         path.write_text(
             json.dumps([{"text": text, "n": [1.5, True]} for text in texts], indent=indent), encoding="utf-8"
