@@ -110,9 +110,9 @@ class EventLog:
                     logger.exception("a subscriber of the event log failed on %r", numbered.get("event"))
             return numbered
 
-    def emit(self, event: str, /, **fields: Any) -> Record:
-        """Add an event of the controller itself. Raise ValueError for an unknown name."""
-        return self.append(_make_record(event, self._clock.now(), {}, fields))
+    def emit(self, event: str, t: float | None = None, /, **fields: Any) -> Record:
+        """Add an event of the controller itself, at unix time `t` or now. Raise ValueError for an unknown name."""
+        return self.append(_make_record(event, self._clock.now() if t is None else t, {}, fields))
 
     def subscribe(self, callback: Callable[[Record], None]) -> None:
         """Call `callback` with every later event, in the order of `seq`, on the thread that adds it."""

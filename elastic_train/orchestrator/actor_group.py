@@ -15,6 +15,7 @@ from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.data.run_data import RunData
 from elastic_train.futures import T, cancel_all, first_of
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
+from elastic_train.orchestrator.root_cause import failure_in, wait_for_root_cause
 from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.incarnation import Incarnation, SaveResult, SegmentOffsets, TrainEnd
@@ -22,20 +23,18 @@ from elastic_train.replica.log_segments import SegmentRecords
 
 logger = logging.getLogger(__name__)
 
-_ROOT_CAUSE_WAIT_S = 3.0
-"""How long a secondary failure waits for its root cause. A host's loss may be detected after its effects."""
 _MERGE_TIMEOUT_S = 1.0
 """How long an event waits for the earlier events of a host that has not replied, and so may be lost."""
 _END_S = 30.0
 """How long a host may take to end its part of an incarnation that has failed."""
-_UNEXPLAINED = 4
-"""The ``ReplicaFailure.doubt`` of an actor that failed while its process lives. That has many possible causes."""
 
 
 class EmitEvent(Protocol):
-    """Logs an event of the replica after its hosts' pending events. It waits for those at most ``merge_timeout_s``."""
+    """Logs an event of unix time ``t`` after the hosts' pending events, waiting at most ``merge_timeout_s``."""
 
-    def __call__(self, name: str, merge_timeout_s: float | None = None, /, **fields: Any) -> Awaitable[None]: ...
+    def __call__(
+        self, name: str, t: float | None = None, merge_timeout_s: float | None = None, /, **fields: Any
+    ) -> Awaitable[None]: ...
 
 
 class ReplicaActorGroup:
@@ -46,7 +45,6 @@ class ReplicaActorGroup:
         handles: Sequence[ReplicaActorHandle],
         *,
         ranks: int,
-        grace_s: float,
         emit: EmitEvent,
         report_end: Callable[[int], Awaitable[None]],
         before_build: Callable[[], Awaitable[None]],
@@ -54,14 +52,12 @@ class ReplicaActorGroup:
         """
         Args:
             ranks: of the whole replica.
-            grace_s: time to drain after a preemption warning.
             emit: logs an event of the whole replica.
             report_end: reports that all incarnations up to a number are dead.
             before_build: awaited when the ranks of all hosts are prepared.
         """
         self._handles = list(handles)
         self._ranks = ranks
-        self._grace_s = grace_s
         self._emit = emit
         self._report_end = report_end
         self._before_build = before_build
@@ -126,7 +122,7 @@ class ReplicaActorGroup:
 
     async def train(self, late: bool = False) -> TrainEnd | ReplicaFailure:
         """Train until the run ends or the replica drains; ``late`` as in ``ReplicaActor.train``."""
-        watching = asyncio.ensure_future(self._drain_on_warning())
+        watching = asyncio.ensure_future(self._forward_warning())
         try:
             # All ranks return the same result, because the decision to leave is broadcast.
             endings: list[TrainEnd] | ReplicaFailure = await self._gather(
@@ -229,15 +225,13 @@ class ReplicaActorGroup:
         """Raise if an actor is lost, before idle ranks begin collectives that would not match those of its orphans."""
         await self._wait_for_all([handle.call(handle.actor.identity) for handle in self._handles])
 
-    async def _drain_on_warning(self) -> None:
-        """Drain the replica after a preemption warning on any host."""
+    async def _forward_warning(self) -> None:
+        """Pass another host's preemption warning on to the host of rank 0, which drains the replica."""
         try:
             replies = await first_of(*(handle.call(handle.actor.wait_for_warning) for handle in self._handles))
             if ranks := [rank for reply in replies if (rank := reply.result()) is not None]:
-                await self._emit(
-                    "drain_started", _MERGE_TIMEOUT_S, rank=min(ranks), within_s=self._grace_s, cause="preempted"
-                )
-                await self.leave(self._grace_s)
+                first = self._handles[0]
+                await first.call_with_timeout(first.actor.drain_for_preemption, min(ranks))
         except (ReplicaActorLost, TimeoutError) as error:
             logger.info("cannot send the drain request: %s", error)
 
@@ -248,7 +242,7 @@ class ReplicaActorGroup:
             running = set(replies)
             while running:
                 done, running = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-                if any(_failure(reply) is not None for reply in done):
+                if any(failure_in(reply) is not None for reply in done):
                     failure = await self._find_root_cause(replies)
                     merge_timeout_s = None if all(reply.done() for reply in replies) else _MERGE_TIMEOUT_S
                     break
@@ -259,7 +253,7 @@ class ReplicaActorGroup:
         # Every later request to the dead ranks fails too.
         if self._incarnation_number > max(self._logged_failure, self._reported_end):
             self._logged_failure = self._incarnation_number
-            await self._emit("failure_detected", merge_timeout_s, **failure.fields())
+            await self._emit("failure_detected", failure.detected_at, merge_timeout_s, **failure.fields())
             await self._end_incarnation(failure)
         return failure
 
@@ -276,23 +270,15 @@ class ReplicaActorGroup:
             await cancel_all(replies)
 
     async def _find_root_cause(self, replies: Sequence[asyncio.Future[Any]]) -> ReplicaFailure:
-        """Return the root cause among the failures that arrive within ``_ROOT_CAUSE_WAIT_S``.
+        """Return the root cause among the hosts' failures.
 
         Raises:
             ReplicaActorLost: the root cause is a lost actor.
         """
-        deadline = asyncio.get_running_loop().time() + _ROOT_CAUSE_WAIT_S
-        while True:
-            failures = [failure for reply in replies if (failure := _failure(reply)) is not None]
-            root_cause = min(failures, key=_doubt)
-            left_s = deadline - asyncio.get_running_loop().time()
-            waiting = [reply for reply in replies if not reply.done()]
-            if _doubt(root_cause) == 0 or not waiting or left_s <= 0:
-                break
-            await asyncio.wait(waiting, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+        root_cause = await wait_for_root_cause(replies)
         if isinstance(root_cause, ReplicaFailure):
             return root_cause
-        self._lost = self._handles[[_failure(reply) for reply in replies].index(root_cause)]
+        self._lost = self._handles[[failure_in(reply) for reply in replies].index(root_cause)]
         raise root_cause
 
     async def _end_incarnation(self, failure: ReplicaFailure) -> None:
@@ -316,20 +302,3 @@ class ReplicaActorGroup:
     async def _close(self, handles: Sequence[ReplicaActorHandle], grace_s: float) -> None:
         closed = await asyncio.gather(*(handle.close(grace_s) for handle in handles))
         self._closed = [handle for handle, done in zip(handles, closed, strict=True) if done]
-
-
-def _failure(reply: asyncio.Future[Any]) -> ReplicaFailure | ReplicaActorLost | None:
-    """Return the failure in a host's reply, if any. Raise any other error."""
-    if not reply.done():
-        return None
-    error = reply.exception()
-    if isinstance(error, ReplicaActorLost):
-        return error
-    result = reply.result()
-    return result if isinstance(result, ReplicaFailure) else None
-
-
-def _doubt(failure: ReplicaFailure | ReplicaActorLost) -> int:
-    if isinstance(failure, ReplicaFailure):
-        return failure.doubt
-    return 0 if failure.end is not None else _UNEXPLAINED

@@ -374,11 +374,18 @@ class ReplicaSlot:
         )
         self.apply(Trigger.RESTORE if self._hosts.allocation is not None else Trigger.REALLOCATE)
 
-    async def _emit(self, name: str, merge_timeout_s: float | None = None, /, **fields: Any) -> None:
+    async def _emit(
+        self, name: str, t: float | None = None, merge_timeout_s: float | None = None, /, **fields: Any
+    ) -> None:
         """Log an event of the whole replica, after the pending events of its hosts."""
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self.merge_events(), merge_timeout_s)
-        self._on_event(self._run.log.emit(name, replica=self.slot, incarnation=self._incarnation_number, **fields))
+        try:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self.merge_events(), merge_timeout_s)
+        finally:
+            # Also if a restore or the end of the run cancels the wait.
+            self._on_event(
+                self._run.log.emit(name, t, replica=self.slot, incarnation=self._incarnation_number, **fields)
+            )
 
     def _log_preemption(self) -> ReplicaFailure:
         """Log and return the failure of a replica that drained, for a preemption or at the user's request."""

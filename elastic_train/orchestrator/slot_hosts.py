@@ -101,7 +101,6 @@ class SlotHosts:
             self.actor_group = ReplicaActorGroup(
                 handles,
                 ranks=self._run.config.orchestrator.procs_per_replica,
-                grace_s=self._run.config.recovery.preemption_grace_s,
                 emit=emit,
                 report_end=self._report_end,
                 before_build=partial(self._run.compile_store.supply, self.slot, handles),

@@ -177,8 +177,13 @@ class ReplicaActor(Actor):
 
     @concurrent_endpoint
     async def wait_for_warning(self) -> int | None:
-        """Return the first rank that gets a preemption warning; None if training ends without one."""
+        """Return a warned rank that the host of rank 0 must learn of; None if training ends without one."""
         return await self._supervisor.wait_for_warning()
+
+    @concurrent_endpoint
+    async def drain_for_preemption(self, warned_rank: int) -> None:
+        """Drain the replica after a warning on another host. Rank 0 must be on this one."""
+        await self._call_rank(0, lambda procs: self._supervisor.drain_for_preemption(procs, warned_rank))
 
     @concurrent_endpoint
     async def leave(self, within_s: float) -> bool:

@@ -88,9 +88,11 @@ class RankSupervisor:
         """Keeps the tasks of ``_abort`` from being garbage-collected."""
         self._mesh_count = 0
         self._warned: Incarnation | None = None
-        """The incarnation that drains because one of its ranks got a preemption warning."""
+        """The incarnation of which a rank on this host got a preemption warning."""
+        self._draining: Incarnation | None = None
+        """The incarnation whose drain this host has begun, after a warning on any host."""
         self._warnings = asyncio.Queue[int | None]()
-        """Gets the current incarnation's first warned rank, and None when its training ends."""
+        """Gets the warned rank that the controller must pass on, and None when the incarnation's training ends."""
         self.detector: FailureDetector | None = None
         """Watches the current incarnation."""
         self.archive_names: list[str] = []
@@ -247,7 +249,7 @@ class RankSupervisor:
             await cancel_all([watching])
 
     async def _watch_for_warning(self, warnings: asyncio.Queue[int | None]) -> None:
-        """Put the first rank that gets a preemption warning into the queue."""
+        """Wait for a rank's preemption warning. The host of rank 0 drains; any other has the controller tell it."""
         incarnation, procs = self.incarnation, self.procs
         if incarnation is None or procs is None:
             return
@@ -261,10 +263,22 @@ class RankSupervisor:
         if rank is None or incarnation is not self.incarnation or procs is not self.procs:
             return
         self._warned = incarnation
-        warnings.put_nowait(rank)
+        if incarnation.host_index == 0:
+            await self.drain_for_preemption(procs, rank)
+        else:
+            warnings.put_nowait(rank)
+
+    async def drain_for_preemption(self, procs: Procs, warned_rank: int) -> None:
+        """Log the drain and send it to rank 0, which is on this host, once for all warnings of an incarnation."""
+        incarnation = self.incarnation
+        if incarnation is None or incarnation is self._draining:
+            return
+        self._draining, within_s = incarnation, incarnation.config.recovery.preemption_grace_s
+        self.events(incarnation).emit("drain_started", rank=warned_rank, within_s=within_s, cause="preempted")
+        await procs.drain(within_s)
 
     async def wait_for_warning(self) -> int | None:
-        """Return the first rank that gets a preemption warning; None if training ends without one."""
+        """Return a warned rank that the host of rank 0 must learn of; None if training ends without one."""
         return await self._warnings.get()
 
     async def call_all_ranks(self, request: Callable[[TrainerActor], Awaitable[T]]) -> list[T] | ReplicaFailure:
@@ -293,11 +307,13 @@ class RankSupervisor:
                 return [call.result() for call in calls]
         finally:
             await cancel_all([*calls, reported, watch])
+        # If the controller is gone, this is the only record of it.
+        logger.error("incarnation %d has failed: %s: %s", incarnation.number, failure.cause, failure.error)
         # Killed ranks may take seconds to free their memory. The controller logs the failure meanwhile.
         aborting = asyncio.ensure_future(self._abort(incarnation))
         self._aborting.add(aborting)
         aborting.add_done_callback(self._aborting.discard)
-        return replace(failure, host=incarnation.host_name)
+        return replace(failure, host=incarnation.host_name, detected_at=round(time.time(), 6))
 
     async def _collect_evidence(self, incarnation: Incarnation, failure: ReplicaFailure) -> ReplicaFailure:
         """Add the silence time and the stack traces to a failure, before the ranks are killed."""

@@ -119,7 +119,7 @@ class Lives:
 
     def logs(self) -> list[list[Record]]:
         """Return the whole log of each life, after ``end``."""
-        return [complete_log(life.run.run_dir, life.killed_t) for life in self.all]
+        return [complete_log(life.run.run_dir, was_killed=life.killed_t is not None) for life in self.all]
 
     def _launch(self, name: str, flags: Sequence[str]) -> None:
         storage = self._storage
@@ -135,21 +135,16 @@ class Lives:
             self._ended += 1
 
 
-def complete_log(run_dir: Path, killed_t: float | None) -> list[Record]:
-    """Return a run's events, with those that its controller did not live to merge.
-
-    A replica's failure after the kill is left out: it must not excuse the loss of a commit.
-    """
+def complete_log(run_dir: Path, *, was_killed: bool) -> list[Record]:
+    """Return a run's events, with those that its controller did not live to merge."""
     events = read_all(run_dir / "events.jsonl")
-    if killed_t is None:
+    if not was_killed:
         return events
     merged, late = set(map(_identity, events)), list[Record]()
     for path in run_dir.glob("segments/**/*.events.jsonl"):
         segment = read_all(path)
         last = max((index for index, event in enumerate(segment) if _identity(event) in merged), default=-1)
-        late += [
-            event for event in segment[last + 1 :] if event["event"] != "failure_detected" or event["t"] < killed_t
-        ]
+        late += segment[last + 1 :]
     return [*events, *sorted(late, key=lambda event: event["t"])]
 
 

@@ -103,7 +103,7 @@ class _FakeHosts(SlotHosts):
 
     def ensure_actor_group(self, number: int, emit: EmitEvent) -> Any:
         actors: Any = self._scene.actors
-        self.actor_group = actors
+        self.actor_group, self.emit = actors, emit
         return actors
 
 

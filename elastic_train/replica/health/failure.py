@@ -40,6 +40,8 @@ class ReplicaFailure:
     traceback: str | None = None
     detect_s: float = 0.0
     """Seconds from the last sign of life to the detection."""
+    detected_at: float | None = None
+    """Unix time of the detection on its host, which becomes the event's time; None: the controller has detected it."""
     host: str | None = None
     """Name of the failing host; None if the replica has several and it is unknown."""
     record: str = ""
@@ -52,7 +54,7 @@ class ReplicaFailure:
     def fields(self) -> dict[str, Any]:
         """Return the fields of the event ``failure_detected``."""
         fields = asdict(self)
-        del fields["doubt"]
+        del fields["doubt"], fields["detected_at"]
         return fields
 
 

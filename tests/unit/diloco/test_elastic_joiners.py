@@ -110,7 +110,7 @@ def test_a_joiner_is_no_member_before_its_group_is_connected(monkeypatch: pytest
     assert states == [PreparedState.READY]
 
 
-@pytest.mark.parametrize("knows", ["on_wait", "votes"])
+@pytest.mark.parametrize("knows", ["waits", "votes"])
 def test_a_replica_that_is_behind_catches_up_and_keeps_its_local_updates(
     knows: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from elastic_train.config import OrchestratorConfig, RunConfig
 from elastic_train.config.fault_spec import FaultSpec
-from elastic_train.orchestrator import actor_group as module
+from elastic_train.orchestrator import root_cause
 from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.replica.actor import ReplicaActor
@@ -21,7 +21,7 @@ from tests.support.scene import END_S, play
 from tests.support.waiting import until
 
 PORT = 4711
-KILLED = ReplicaFailure(cause="signal", rank=1, step=9, error="killed by SIGKILL", signal="SIGKILL")
+KILLED = ReplicaFailure(cause="signal", rank=1, step=9, error="killed by SIGKILL", signal="SIGKILL", detected_at=5.0)
 CUT = ReplicaFailure(cause="comm_error", rank=0, step=9, error="connection reset", doubt=2)
 LOST = ReplicaActorLost(ProcessEnd(cause="host_lost", error="is lost with its host b"), "lost")
 
@@ -93,7 +93,6 @@ class Replica:
         self.actor_group = ReplicaActorGroup(
             handles,
             ranks=4,
-            grace_s=7.0,
             emit=self._emit,
             report_end=self._report_end,
             before_build=lambda: asyncio.sleep(0),
@@ -114,8 +113,10 @@ class Replica:
         self.trace.clear()
         self.events.clear()
 
-    async def _emit(self, name: str, merge_timeout_s: float | None = None, /, **fields: Any) -> None:
-        self.merge_timeout_s = merge_timeout_s
+    async def _emit(
+        self, name: str, t: float | None = None, merge_timeout_s: float | None = None, /, **fields: Any
+    ) -> None:
+        self.t, self.merge_timeout_s = t, merge_timeout_s
         self.trace.append(name)
         self.events.append({"event": name, **fields})
 
@@ -164,6 +165,7 @@ def test_failure_is_logged_once_and_ends_the_ranks_on_all_hosts() -> None:
         assert await replica.actor_group.train() == KILLED
         assert replica.trace == ["failure_detected", "a end_incarnation", "b end_incarnation", "ended 3"]
         assert replica.events == [{"event": "failure_detected", **KILLED.fields()}]
+        assert replica.t == 5.0
         assert replica.merge_timeout_s is not None, "the other host may be lost"
         assert replica.actors[0].calls_to("end_incarnation") == [(3, KILLED)]
 
@@ -191,7 +193,7 @@ def test_secondary_failure_waits_for_its_root_cause() -> None:
 
 
 def test_an_unexplained_failure_is_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_ROOT_CAUSE_WAIT_S", 0.01)
+    monkeypatch.setattr(root_cause, "_ROOT_CAUSE_WAIT_S", 0.01)
 
     async def scenario() -> None:
         replica = Replica()
@@ -260,10 +262,10 @@ def test_warning_on_any_host_drains_the_replica_through_rank_0() -> None:
         await replica.start()
         training = asyncio.ensure_future(replica.actor_group.train())
         replica.actors[1].set_reply("wait_for_warning", 3)
-        await until(lambda: bool(replica.actors[0].calls_to("leave")))
-        assert replica.actors[0].calls_to("leave") == [(7.0,)]
-        assert replica.actors[1].calls_to("leave") == []
-        assert replica.events == [{"event": "drain_started", "rank": 3, "within_s": 7.0, "cause": "preempted"}]
+        await until(lambda: bool(replica.actors[0].calls_to("drain_for_preemption")))
+        assert replica.actors[0].calls_to("drain_for_preemption") == [(3,)]
+        assert replica.actors[1].calls_to("drain_for_preemption") == []
+        assert replica.events == [], "that host logs the drain"
         replica.actors[0].set_reply("train", TrainResult.LEFT)
         await asyncio.sleep(0)
         assert not training.done()
@@ -330,7 +332,7 @@ def test_a_standby_is_gone_when_that_on_one_host_is() -> None:
 
 
 def test_single_host_takes_the_same_path_and_waits_for_no_other_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_ROOT_CAUSE_WAIT_S", 2 * END_S)
+    monkeypatch.setattr(root_cause, "_ROOT_CAUSE_WAIT_S", 2 * END_S)
 
     async def scenario() -> None:
         replica = Replica(hosts=1)

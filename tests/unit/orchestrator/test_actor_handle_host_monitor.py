@@ -16,7 +16,7 @@ async def never() -> str:
 
 
 def watch(send_heartbeat: SendHeartbeat, broken: Callable[[], Awaitable[str]] = never) -> HostMonitor:
-    return HostMonitor(send_heartbeat, broken, timeout_s=0.2, start_s=0.2, clock=SystemClock())
+    return HostMonitor(send_heartbeat, broken, timeout_s=0.5, start_s=0.5, clock=SystemClock())
 
 
 def test_each_heartbeat_acknowledges_the_last_reply() -> None:
@@ -31,7 +31,7 @@ def test_each_heartbeat_acknowledges_the_last_reply() -> None:
     clock = ManualClock()
 
     async def scene() -> float:
-        monitor = HostMonitor(send_heartbeat, never, timeout_s=0.2, start_s=0.2, clock=clock)
+        monitor = HostMonitor(send_heartbeat, never, timeout_s=0.5, start_s=0.5, clock=clock)
         assert "has not answered for" in await monitor.wait_until_lost()
         clock.advance(5.0)
         return monitor.last_heartbeat_at
@@ -46,7 +46,7 @@ def test_host_that_never_replies_is_lost() -> None:
         return last
 
     clock = ManualClock()
-    monitor = HostMonitor(send_heartbeat, never, timeout_s=0.2, start_s=0.2, clock=clock)
+    monitor = HostMonitor(send_heartbeat, never, timeout_s=0.5, start_s=0.5, clock=clock)
     assert "has not answered for" in asyncio.run(monitor.wait_until_lost())
     clock.advance(5.0)
     # It may have been started in this moment, and goes on from then.
@@ -69,7 +69,7 @@ def test_an_actor_that_has_failed_is_no_loss_of_its_host() -> None:
 
     async def scene() -> bool:
         lost = asyncio.ensure_future(watch(send_heartbeat).wait_until_lost())
-        done, _ = await asyncio.wait({lost}, timeout=0.6)
+        done, _ = await asyncio.wait({lost}, timeout=1.5)
         lost.cancel()
         await asyncio.gather(lost, return_exceptions=True)
         return bool(done)

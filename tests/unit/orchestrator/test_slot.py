@@ -479,3 +479,23 @@ def test_highest_quorum_id_of_any_incarnation_is_kept_for_the_next_run_attempt(t
         assert scene.run.run_attempt.highest_quorum_id == 42
 
     play(scenario)
+
+
+def test_failure_is_logged_with_its_hosts_time_even_if_the_wait_for_earlier_events_is_cancelled(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        scene, is_reading = SlotScene(tmp_path), asyncio.Event()
+        await scene.start_training()
+
+        async def stall(*arguments: Any) -> None:
+            is_reading.set()
+            await asyncio.Future()
+
+        scene.actors.read_segment = stall
+        logging = asyncio.ensure_future(scene.hosts.emit("failure_detected", 123.5, **KILLED.fields()))
+        await is_reading.wait()
+        logging.cancel()
+        await asyncio.wait([logging])
+
+        assert [(event["t"], event["cause"]) for event in scene.events("failure_detected")] == [(123.5, "signal")]
+
+    play(scenario)

@@ -1,4 +1,4 @@
-"""What a host does by itself when one of its ranks fails. The processes are fakes, and the registry is real."""
+"""What a host does by itself when a rank fails or is warned. The processes are fakes, and the registry is real."""
 
 import asyncio
 from contextlib import closing
@@ -15,6 +15,7 @@ from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.replica import rank_supervisor
 from elastic_train.replica.log_segments import Segment
 from elastic_train.replica.rank_supervisor import RankSupervisor
+from tests.support.event_logs import named
 from tests.support.ranks import make_incarnation
 from tests.support.scene import play
 
@@ -22,12 +23,13 @@ TOKEN = "0123456789abcdef"
 
 
 class SlowToDie:
-    """Stands in for ``Procs``. Its ranks train for ever, get no warning, and die when the test lets them."""
+    """Stands in for ``Procs``. Its ranks train for ever, and are warned or die when the test lets them."""
 
     identities = watches = ()
 
     def __init__(self) -> None:
         self.killed, self.dead = asyncio.Event(), asyncio.Event()
+        self.warned, self.drains = asyncio.Event(), asyncio.Queue()
         self._pending = SimpleNamespace(call_one=lambda *_: asyncio.Future())
         prepare = SimpleNamespace(call_one=lambda: asyncio.sleep(0, SimpleNamespace(port=1, archive="")))
         trainers = SimpleNamespace(slice=lambda gpus: SimpleNamespace(prepare=prepare, train=self._pending))
@@ -36,7 +38,10 @@ class SlowToDie:
     async def wait_until_started(self) -> None: ...
 
     def drain_actor(self, local_rank: int) -> Any:
-        return SimpleNamespace(warned=self._pending)
+        return SimpleNamespace(wait_for_warning=SimpleNamespace(call_one=self.warned.wait))
+
+    async def drain(self, within_s: float) -> None:
+        self.drains.put_nowait(within_s)
 
     async def end(self) -> None:
         self.killed.set()
@@ -70,6 +75,7 @@ def test_failure_returns_before_the_ranks_are_dead_and_only_a_single_host_report
         failure = await supervisor.train(late=False)
 
         assert (failure.cause, failure.host) == ("exception", "a")
+        assert failure.detected_at >= read_all(segment.paths.events)[0]["t"]
         assert await supervisor.wait_for_warning() is None
         await procs.killed.wait()
         assert client.fetch_membership().ended == {}
@@ -81,3 +87,39 @@ def test_failure_returns_before_the_ranks_are_dead_and_only_a_single_host_report
 
     with closing(RegistryServer("127.0.0.1", 0, TOKEN)) as registry, closing(Segment(tmp_path, 0)) as segment:
         play(scenario)
+
+
+@pytest.mark.parametrize(("hosts", "host_index"), [(("a",), 0), (("a", "b"), 0), (("a", "b"), 1)])
+def test_host_of_rank_0_drains_once_without_the_controller_and_others_pass_their_warning_on(
+    tmp_path, monkeypatch, hosts, host_index
+):
+    procs = SlowToDie()
+    procs.warned.set()
+    monkeypatch.setattr(rank_supervisor, "Procs", lambda *_: procs)
+    monkeypatch.setattr(rank_supervisor, "is_importing", lambda: False)
+    config = RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=len(hosts)))
+    grace_s = config.recovery.preemption_grace_s
+
+    async def scenario() -> None:
+        supervisor = RankSupervisor(0, segment)
+        await supervisor.restart(
+            make_incarnation(config=config, run_dir=tmp_path, hosts=hosts, host_index=host_index), None
+        )
+        training = asyncio.ensure_future(supervisor.train(late=False))
+        if host_index == 0:
+            assert await procs.drains.get() == grace_s
+            await supervisor.drain_for_preemption(procs, warned_rank=1)
+        else:
+            assert await supervisor.wait_for_warning() == 1
+        assert procs.drains.empty()
+        training.cancel()
+        procs.dead.set()
+        await supervisor.kill_earlier_incarnations()
+        await supervisor.shut_down(0.0)
+
+    with closing(Segment(tmp_path, 0)) as segment:
+        play(scenario)
+        drains = named(read_all(segment.paths.events), "drain_started")
+
+    expected = [] if host_index else [(0, grace_s, "preempted")]
+    assert [(event["rank"], event["within_s"], event["cause"]) for event in drains] == expected

@@ -12,7 +12,7 @@ from scripts.benchmarks.goodput import goodput, goodput_of_whole_intervals
 from scripts.faults.lives import complete_log, full_restarts, missing_from_storage
 from scripts.faults.run_storage import run_storage, why_no_stalls
 from tests.support.skipping import skip_outside_ci
-from tests.support.walkthrough import START, event, sync
+from tests.support.walkthrough import event, sync
 
 COMMITS = [sync(float(step), 0, step, [0], 0.0) for step in (1, 2)]
 
@@ -34,12 +34,12 @@ def store(run_dir: Path, outer_step: int, *, full: bool = True, state_hash: str 
 
 def test_the_log_of_a_killed_controller_is_completed_from_the_segments(tmp_path: Path) -> None:
     merged = [event(0.0, "run_started", replicas=2, seq=1), COMMITS[0] | {"seq": 2}]
-    before, after = (event(t, "failure_detected", replica, cause="signal") for t, replica in ((1.5, 1), (4.0, 0)))
+    before = event(1.5, "first_step", 1, inner_step=1)
     write(tmp_path / "events.jsonl", merged)
-    write(tmp_path / "segments" / "replica_0.events.jsonl", [*COMMITS, after])
+    write(tmp_path / "segments" / "replica_0.events.jsonl", COMMITS)
     write(tmp_path / "segments" / "host" / "replica_1.events.jsonl", [before])
-    assert complete_log(tmp_path, START + 3) == [*merged, before, COMMITS[1]]
-    assert complete_log(tmp_path, None) == merged
+    assert complete_log(tmp_path, was_killed=True) == [*merged, before, COMMITS[1]]
+    assert complete_log(tmp_path, was_killed=False) == merged
 
 
 def test_the_storage_decides_whether_the_last_commit_is_there(tmp_path: Path) -> None:
@@ -89,9 +89,13 @@ def test_runs_on_a_disk_that_stalls_are_in_their_folder_afterwards(tmp_path: Pat
         write(storage.path / "run" / "events.jsonl", COMMITS)
         storage.stall(3600.0)
         assert storage.is_stalled
-        assert complete_log(storage.behind / "run", None) == COMMITS
+        assert complete_log(storage.behind / "run", was_killed=False) == COMMITS
     assert len(storage.stalls) == 1
-    assert complete_log(tmp_path / "run", None) == complete_log(storage.path / "run", None) == COMMITS
+    assert (
+        complete_log(tmp_path / "run", was_killed=False)
+        == complete_log(storage.path / "run", was_killed=False)
+        == COMMITS
+    )
 
 
 def test_the_healthy_rate_does_not_depend_on_where_its_time_cuts_an_interval() -> None:
