@@ -92,7 +92,7 @@ test-exchange: $(INSTALLED)
 test-clusters: $(INSTALLED)
 	$(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout 1200 tests/clusters $(PYTEST_ARGS)
 
-# Many of these tests wait for a timeout or a scheduler, so two workers leave two cores idle for much of the time.
+# Many of these tests wait for a timeout or a scheduler. A third worker uses the cores meanwhile.
 test-slow test-clusters: WORKERS = 3
 
 lint: $(INSTALLED)

@@ -90,7 +90,7 @@ rank, folder = int(sys.argv[1]), Path(sys.argv[2])
 dist.init_process_group("gloo", store=dist.FileStore(str(folder / "store"), 2), rank=rank, world_size=2)
 messages = []
 writer = writing.CheckpointWriter(
-    folder / "ckpt", slot=0, incarnation=0, keep=0, device=torch.device("cpu"), control=ReplicaGroup(60.0),
+    folder / "ckpt", slot=0, incarnation=0, keep=0, device=torch.device("cpu"), replica_group=ReplicaGroup(60.0),
     on_saved=lambda checkpoint, duration_s: messages.append(checkpoint.path.name), on_note=messages.append,
 )
 
