@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import StrEnum
 from types import MappingProxyType
+from typing import NamedTuple
 
 
 class ReplicaState(StrEnum):
@@ -100,6 +101,13 @@ def _build_table() -> Mapping[tuple[ReplicaState, Trigger], ReplicaState]:
 TRANSITIONS = _build_table()
 
 
+class StateTransition(NamedTuple):
+    """A replica's states before and after a trigger."""
+
+    old_state: ReplicaState
+    new_state: ReplicaState
+
+
 class ReplicaLifecycle:
     """The state of one replica of the run."""
 
@@ -114,11 +122,11 @@ class ReplicaLifecycle:
         """Whether `apply(trigger)` would be legal now."""
         return (self._state, trigger) in TRANSITIONS
 
-    def apply(self, trigger: Trigger) -> tuple[ReplicaState, ReplicaState]:
+    def apply(self, trigger: Trigger) -> StateTransition:
         """Take the transition and return (from, to). If there is none, keep the state and raise IllegalTransition."""
         old_state = self._state
         new_state = TRANSITIONS.get((old_state, trigger))
         if new_state is None:
             raise IllegalTransition(old_state, trigger)
         self._state = new_state
-        return old_state, new_state
+        return StateTransition(old_state, new_state)

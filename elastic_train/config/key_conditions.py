@@ -89,7 +89,7 @@ class KeyRule:
     """When the key is in force. By default the key inherits the condition of its section."""
     off: Any = ANY
     """The only value that is honoured while the key is in force."""
-    why: str = ""
+    reason: str = ""
     """Why other values are not honoured, or why the key is never in force."""
     anyway: Any = ANY
     """The effective value while the key is not in force. Setting it causes no note."""
@@ -136,8 +136,8 @@ _NO_PYTHON_CONFIGS = "torchtitan's Python configs do not exist here"
 
 TABLE: Mapping[str, KeyRule] = MappingProxyType(
     {
-        "job.config_file": KeyRule(off=None, why="name the file on the command line"),
-        "job.custom_config_module": KeyRule(off="", why=_NO_PYTHON_CONFIGS),
+        "job.config_file": KeyRule(off=None, reason="name the file on the command line"),
+        "job.custom_config_module": KeyRule(off="", reason=_NO_PYTHON_CONFIGS),
         "profiling.save_traces_folder": KeyRule(when=_PROFILES),
         "profiling.profile_freq": KeyRule(when=_PROFILES | _RECORDS_MEMORY),
         "profiling.profiler_active": KeyRule(when=_PROFILES),
@@ -148,8 +148,8 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "metrics.save_for_all_ranks": KeyRule(
             when=equals("metrics.enable_tensorboard", True) | equals("metrics.enable_wandb", True)
         ),
-        "model.converters": KeyRule(off=(), why="low-precision training such as float8 is not available"),
-        "model.print_after_conversion": KeyRule(off=False, why="no converter runs"),
+        "model.converters": KeyRule(off=(), reason="low-precision training such as float8 is not available"),
+        "model.print_after_conversion": KeyRule(off=False, reason="no converter runs"),
         "model.n_kv_heads": KeyRule(when=_FAMILY("llama3", "qwen3", "gpt_oss"), is_error=True),
         "model.hidden_dim": KeyRule(when=_DENSE_LAYERS, is_error=True),
         "model.sliding_window": KeyRule(when=_FAMILY("gpt_oss"), is_error=True),
@@ -158,15 +158,15 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "model.moe_hidden_dim": KeyRule(when=_EXPERTS, is_error=True),
         "model.route_norm": KeyRule(when=_EXPERTS, is_error=True),
         **{f"model.{key}": KeyRule(when=_FAMILY("deepseek_v3"), is_error=True) for key in _OF_DEEPSEEK},
-        "optimizer.early_step_in_backward": KeyRule(off=False, why=_GONE),
+        "optimizer.early_step_in_backward": KeyRule(off=False, reason=_GONE),
         "optimizer.stochastic_rounding": KeyRule(when=equals("training.dtype", "bfloat16")),
         "training.enable_cpu_offload": KeyRule(when=ACCELERATOR),
         "training.mixed_precision_param": KeyRule(when=ACCELERATOR, anyway="float32"),
-        "training.dataloader.num_workers": KeyRule(off=0, why=_IN_PROCESS),
-        "training.dataloader.persistent_workers": KeyRule(off=False, why=_IN_PROCESS),
+        "training.dataloader.num_workers": KeyRule(off=0, reason=_IN_PROCESS),
+        "training.dataloader.persistent_workers": KeyRule(off=False, reason=_IN_PROCESS),
         "training.dataloader.pin_memory": KeyRule(when=ACCELERATOR),
-        "training.dataloader.prefetch_factor": KeyRule(off=None, why=_IN_PROCESS),
-        "parallelism.disable_loss_parallel": KeyRule(off=False, why=_GONE),
+        "training.dataloader.prefetch_factor": KeyRule(off=None, reason=_IN_PROCESS),
+        "parallelism.disable_loss_parallel": KeyRule(off=False, reason=_GONE),
         "parallelism.enable_async_tensor_parallel": KeyRule(when=above("parallelism.tensor_parallel_degree", 1)),
         "parallelism.module_fqns_per_model_part": KeyRule(when=_PIPELINE),
         "parallelism.pipeline_parallel_first_stage_less_layers": KeyRule(when=_PIPELINE),
@@ -175,35 +175,37 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "parallelism.pipeline_parallel_schedule": KeyRule(when=_PIPELINE),
         "parallelism.pipeline_parallel_schedule_csv": KeyRule(when=_PIPELINE),
         "parallelism.pipeline_parallel_microbatch_size": KeyRule(when=_PIPELINE),
-        "parallelism.pipeline_parallel_expert_parallel_overlap": KeyRule(when=NEVER, why=_GONE),
+        "parallelism.pipeline_parallel_expert_parallel_overlap": KeyRule(when=NEVER, reason=_GONE),
         "parallelism.context_parallel_load_balancer": KeyRule(when=above("parallelism.context_parallel_degree", 1)),
-        "parallelism.context_parallel_rotate_method": KeyRule(off="allgather", why="torchtitan no longer has another"),
+        "parallelism.context_parallel_rotate_method": KeyRule(
+            off="allgather", reason="torchtitan no longer has another"
+        ),
         "parallelism.expert_parallel_degree": KeyRule(when=_EXPERTS, is_error=True),
-        "parallelism.expert_tensor_parallel_degree": KeyRule(when=NEVER, why=_GONE),
-        "parallelism.expert_parallel_comm_backend": KeyRule(when=NEVER, why="tokens always travel by all-to-all"),
+        "parallelism.expert_tensor_parallel_degree": KeyRule(when=NEVER, reason=_GONE),
+        "parallelism.expert_parallel_comm_backend": KeyRule(when=NEVER, reason="tokens always travel by all-to-all"),
         "checkpoint.enable_ft_dataloader_checkpoints": KeyRule(
-            when=_SAVES, off=True, why="the positions in the data are always part of the state"
+            when=_SAVES, off=True, reason="the positions in the data are always part of the state"
         ),
         "checkpoint.interval": KeyRule(when=_SAVES),
         "checkpoint.initial_load_model_only": KeyRule(when=given("checkpoint.initial_load_path")),
         "checkpoint.initial_load_in_hf_quantized": KeyRule(
             when=equals("checkpoint.initial_load_in_hf", True),
             off=False,
-            why="quantized weights are not read",
+            reason="quantized weights are not read",
         ),
         "checkpoint.export_dtype": KeyRule(when=equals("checkpoint.last_save_model_only", True)),
-        "checkpoint.async_mode": KeyRule(when=NEVER, why="checkpoints are always written in the background"),
-        "checkpoint.exclude_from_loading": KeyRule(when=_SAVES, off=(), why=_NO_LOADING),
-        "checkpoint.load_only": KeyRule(when=_SAVES, off=False, why=_NO_LOADING),
+        "checkpoint.async_mode": KeyRule(when=NEVER, reason="checkpoints are always written in the background"),
+        "checkpoint.exclude_from_loading": KeyRule(when=_SAVES, off=(), reason=_NO_LOADING),
+        "checkpoint.load_only": KeyRule(when=_SAVES, off=False, reason=_NO_LOADING),
         "checkpoint.create_seed_checkpoint": KeyRule(
-            when=_SAVES, off=False, why="a run always trains, and debug.seed gives its first parameters"
+            when=_SAVES, off=False, reason="a run always trains, and debug.seed gives its first parameters"
         ),
         "checkpoint.enable_first_step_checkpoint": KeyRule(
-            when=_SAVES, off=False, why="checkpoints are written every checkpoint.interval steps"
+            when=_SAVES, off=False, reason="checkpoints are written every checkpoint.interval steps"
         ),
         "activation_checkpoint.selective_ac_option": KeyRule(when=_RECOMPUTES("selective")),
         "activation_checkpoint.per_op_sac_force_recompute_mm_shapes_by_fqns": KeyRule(when=_RECOMPUTES("selective")),
-        "activation_checkpoint.early_stop": KeyRule(off=False, why=_GONE),
+        "activation_checkpoint.early_stop": KeyRule(off=False, reason=_GONE),
         "activation_checkpoint.memory_budget": KeyRule(when=_RECOMPUTES("memory_budget")),
         "activation_checkpoint.visualize_memory_budget_pareto": KeyRule(when=_RECOMPUTES("memory_budget")),
         "activation_checkpoint.preserve_rng_state": KeyRule(when=_RECOMPUTES("selective", "full")),
@@ -211,30 +213,32 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "activation_checkpoint.debug": KeyRule(when=_RECOMPUTES("selective", "full")),
         "compile.components": KeyRule(when=_COMPILES),
         "compile.backend": KeyRule(when=_COMPILES),
-        "quantize": KeyRule(when=NEVER, why="model.converters names no converter"),
+        "quantize": KeyRule(when=NEVER, reason="model.converters names no converter"),
         "comm.trace_buf_size": KeyRule(when=ACCELERATOR, anyway=0),
         "comm.save_traces_folder": KeyRule(when=above("comm.trace_buf_size", 0) & ACCELERATOR),
         "comm.save_traces_file_prefix": KeyRule(when=above("comm.trace_buf_size", 0) & ACCELERATOR),
-        "comm.mode": KeyRule(off="default", why="replicas need real communication"),
-        "memory_estimation.enable": KeyRule(off=False, why=_GONE),
-        "memory_estimation.disable_fake_mode": KeyRule(when=NEVER, why=_GONE),
+        "comm.mode": KeyRule(off="default", reason="replicas need real communication"),
+        "memory_estimation.enable": KeyRule(off=False, reason=_GONE),
+        "memory_estimation.disable_fake_mode": KeyRule(when=NEVER, reason=_GONE),
         "fault_tolerance": KeyRule(when=equals("fault_tolerance.enable", True)),
-        "fault_tolerance.replica_id": KeyRule(when=NEVER, why="the orchestrator numbers the replicas"),
-        "fault_tolerance.semi_sync_method": KeyRule(off="diloco", why="replicas sync by DiLoCo only"),
-        "fault_tolerance.module_fqns_per_model_fragment": KeyRule(off=(), why="the model is split by diloco.fragments"),
-        "experimental.custom_import": KeyRule(off="", why="only elastic_train's own models are trained"),
-        "experimental.custom_args_module": KeyRule(off="", why=_NO_PYTHON_CONFIGS),
+        "fault_tolerance.replica_id": KeyRule(when=NEVER, reason="the orchestrator numbers the replicas"),
+        "fault_tolerance.semi_sync_method": KeyRule(off="diloco", reason="replicas sync by DiLoCo only"),
+        "fault_tolerance.module_fqns_per_model_fragment": KeyRule(
+            off=(), reason="the model is split by diloco.fragments"
+        ),
+        "experimental.custom_import": KeyRule(off="", reason="only elastic_train's own models are trained"),
+        "experimental.custom_args_module": KeyRule(off="", reason=_NO_PYTHON_CONFIGS),
         "validation": KeyRule(when=_EVALUATES),
         "validation.holdout": KeyRule(when=above("validation.holdout", 0)),
-        "validation.dataloader.num_workers": KeyRule(off=0, why=_IN_PROCESS),
-        "validation.dataloader.persistent_workers": KeyRule(off=False, why=_IN_PROCESS),
+        "validation.dataloader.num_workers": KeyRule(off=0, reason=_IN_PROCESS),
+        "validation.dataloader.persistent_workers": KeyRule(off=False, reason=_IN_PROCESS),
         "validation.dataloader.virtual_shards": KeyRule(
-            when=NEVER, why="held-out data is cut into one part for each rank that reads it"
+            when=NEVER, reason="held-out data is cut into one part for each rank that reads it"
         ),
         "validation.dataloader.pin_memory": KeyRule(when=_EVALUATES & ACCELERATOR),
-        "validation.dataloader.prefetch_factor": KeyRule(off=None, why=_IN_PROCESS),
+        "validation.dataloader.prefetch_factor": KeyRule(off=None, reason=_IN_PROCESS),
         "validation.dataloader.log_samples": KeyRule(
-            off=False, why="an evaluation reads the same data again and again, on purpose"
+            off=False, reason="an evaluation reads the same data again and again, on purpose"
         ),
         "debug.deterministic_warn_only": KeyRule(when=equals("debug.deterministic", True)),
         "debug.moe_force_load_balance": KeyRule(when=_EXPERTS, is_error=True),
@@ -304,10 +308,10 @@ def unsupported(config: RunConfig) -> Iterator[Problem]:
             continue
         blamed = (key, *when.keys)
         if value is None:
-            yield Problem(blamed, f"{key} is not set: {rule.why}; set it to {value_text(rule.off)}")
+            yield Problem(blamed, f"{key} is not set: {rule.reason}; set it to {value_text(rule.off)}")
         else:
             remedy = "leave it out" if rule.off is None else f"leave it at {value_text(rule.off)}"
-            yield Problem(blamed, f"{setting_text(config, key)} is not supported: {rule.why}; {remedy}")
+            yield Problem(blamed, f"{setting_text(config, key)} is not supported: {rule.reason}; {remedy}")
 
 
 def misplaced(config: RunConfig) -> Iterator[Problem]:
@@ -325,7 +329,7 @@ def notes(config: RunConfig) -> Iterator[str]:
     """Yield notes on keys that are set but have no effect, or another effect than in torchtitan."""
     if idle := _idle(config, on_cpu=False):
         # List adjacent keys with the same reason together.
-        groups = [f"{', '.join(group)} ({why})" for why, group in groupby(idle, idle.__getitem__)]
+        groups = [f"{', '.join(group)} ({reason})" for reason, group in groupby(idle, idle.__getitem__)]
         yield f"set, but not in force: {'; '.join(groups)}"
     option = config.activation_checkpoint.selective_ac_option
     if config.activation_checkpoint.mode == "selective" and option != "op":
@@ -349,8 +353,8 @@ def remark(name: str) -> str:
         return ""
     if rule.off is not ANY:
         off = "unset" if rule.off is None else value_text(rule.off)
-        return f"Must stay {off}{f' while {when.text}' if when.text else ''}: {rule.why}."
-    return f"Never in force: {rule.why}." if when is NEVER else f"Only with {when.text}."
+        return f"Must stay {off}{f' while {when.text}' if when.text else ''}: {rule.reason}."
+    return f"Never in force: {rule.reason}." if when is NEVER else f"Only with {when.text}."
 
 
 def _rule_of(key: str) -> KeyRule:
@@ -370,5 +374,5 @@ def _idle(config: RunConfig, *, on_cpu: bool) -> dict[str, str]:
         if when.holds(config, on_cpu) or value == rule.anyway:
             continue
         is_unsupported = when is NEVER or (rule.off is not ANY and value != rule.off)
-        idle[key] = rule.why if is_unsupported else f"only with {when.text}"
+        idle[key] = rule.reason if is_unsupported else f"only with {when.text}"
     return idle

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.data.files.folder_listing import DataFile, with_samples
@@ -142,10 +142,15 @@ def _first_release_source(dataset: object, sources: Sequence[Source], refusal: s
     raise _missing_source_error(refusal, str(dataset))
 
 
-def _pair_sources(stored: Sequence[Source], sources: Sequence[Source], refusal: str) -> list[tuple[Source, Source]]:
+class _SourcePair(NamedTuple):
+    stored: Source
+    present: Source
+
+
+def _pair_sources(stored: Sequence[Source], sources: Sequence[Source], refusal: str) -> list[_SourcePair]:
     """Return each stored source with the present one that is most like it."""
     if len(stored) == len(sources) == 1:
-        return [(stored[0], sources[0])]
+        return [_SourcePair(stored[0], sources[0])]
     candidates = sorted(
         (
             (likeness, -old, -new)
@@ -162,7 +167,7 @@ def _pair_sources(stored: Sequence[Source], sources: Sequence[Source], refusal: 
     for old, before in enumerate(stored):
         if old not in pairs:
             raise _missing_source_error(refusal, before.name)
-    return [(before, sources[pairs[old]]) for old, before in enumerate(stored)]
+    return [_SourcePair(before, sources[pairs[old]]) for old, before in enumerate(stored)]
 
 
 def _likeness(before: Source, now: Source) -> tuple[bool, ...]:

@@ -8,6 +8,7 @@ rounding error to the next sync.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from typing import NamedTuple
 
 import torch
 
@@ -100,6 +101,11 @@ class Bfloat16(Codec):
         out.copy_(encoded.view(torch.bfloat16)[: out.numel()])
 
 
+class _EncodedParts(NamedTuple):
+    scales: torch.Tensor
+    numbers: torch.Tensor
+
+
 class BlockQuantizer(Codec):
     """Integers of ``bits`` bits with one float32 scale per block. The scales come first, then the integers.
 
@@ -164,11 +170,11 @@ class BlockQuantizer(Codec):
         if numel > full_blocks * BLOCK:
             out[full_blocks * BLOCK :].mul_(scales[full_blocks])
 
-    def _parts(self, encoded: torch.Tensor, total: int, at: int, numel: int) -> tuple[torch.Tensor, torch.Tensor]:
+    def _parts(self, encoded: torch.Tensor, total: int, at: int, numel: int) -> _EncodedParts:
         """Return the scales, float32 ``[blocks]``, and bytes of ``numel`` numbers from ``at`` on, out of ``total``."""
         start = 4 * _blocks(total) + at // self._per_byte
         scales = encoded[4 * _blocks(at) : 4 * _blocks(at + numel)].view(torch.float32)
-        return scales, encoded[start : start - (-numel // self._per_byte)]
+        return _EncodedParts(scales, encoded[start : start - (-numel // self._per_byte)])
 
 
 def _with_kernels(codec: Codec, bits: int) -> Codec:

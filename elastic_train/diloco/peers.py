@@ -11,6 +11,7 @@ import random
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
+from typing import NamedTuple
 
 from elastic_train.diloco.in_doubt import AttemptReply
 from elastic_train.diloco.int_record import IntRecord
@@ -85,6 +86,13 @@ class DonorOffer:
 
 
 NO_OFFER = [0] * (3 + 2 * MAX_DONORS)
+
+
+class TimeToSync(NamedTuple):
+    """The seconds until a peer reaches its sync, and those of one of its inner steps."""
+
+    left_s: float
+    step_s: float
 
 
 class Peers:
@@ -194,7 +202,7 @@ class Peers:
             [*own, *(progress for slot, progress in progress_by_slot.items() if slot != self.slot)]
         )
 
-    def time_to_sync(self, outer_step: int) -> tuple[float, float]:
+    def time_to_sync(self, outer_step: int) -> TimeToSync:
         """Return the seconds until a peer at ``outer_step`` reaches its sync, and of its inner step; 0 if unknown."""
         progress_by_slot, entries = self.fetch_progress(), self._registry.membership.peers
         at_same_step = [
@@ -208,8 +216,8 @@ class Peers:
             status = self._client.replica_status(entries[slot].addresses[0]) or {}
             left_us, step_us = status.get("sync_in_us"), status.get("step_us")
             if status.get("outer_step") == outer_step and type(left_us) is type(step_us) is int and step_us:
-                return left_us / 1e6, step_us / 1e6
-        return 0.0, 0.0
+                return TimeToSync(left_us / 1e6, step_us / 1e6)
+        return TimeToSync(0.0, 0.0)
 
     def registered(self) -> list[Member]:
         """Return the registered replicas, including this one."""

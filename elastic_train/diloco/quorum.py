@@ -17,7 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch.distributed import TCPStore
 from torchft.manager import Manager
@@ -253,6 +253,13 @@ class QuorumNumbering:
         self.base, self._last, self._key = values
 
 
+class QuorumPoll(NamedTuple):
+    """The state of a request for a quorum, as all ranks see it."""
+
+    has_quorum: bool
+    peer_ahead: PeerState | None
+
+
 class QuorumWaiter:
     """Waits for the quorum, or for a peer that is ahead. Rank 0 polls and broadcasts the result."""
 
@@ -283,14 +290,14 @@ class QuorumWaiter:
             self._poller.stop()
             self._poller = None
 
-    def poll(self, request: QuorumRequest, outer_step: int) -> tuple[bool, PeerState | None]:
+    def poll(self, request: QuorumRequest, outer_step: int) -> QuorumPoll:
         """Return at once whether rank 0 has the quorum, and any peer that is ahead."""
         peer_ahead = self._peer_ahead(outer_step)
         has_quorum, *peer_ints = self._replica_group.broadcast(
             [int(request.is_answered), *(peer_ahead or NO_PEER).to_ints()]
         ).wait()
         ahead = PeerState.from_ints(peer_ints)
-        return bool(has_quorum), ahead if ahead.outer_step > outer_step else None
+        return QuorumPoll(bool(has_quorum), ahead if ahead.outer_step > outer_step else None)
 
     def wait(self, request: QuorumRequest, outer_step: int, deadline: float) -> PeerState | None:
         """Wait until rank 0 has the quorum (return None) or finds a peer that is ahead (return the peer).

@@ -19,6 +19,12 @@ from elastic_train.diloco.outer_state import Difference
 from elastic_train.diloco.peer_collectives import PeerGroup
 
 
+class _Members(NamedTuple):
+    rank: int
+    world: int
+    names: tuple[str, ...]
+
+
 class ErrorFeedback:
     """Error feedback of one fragment: each sync's compression error is added to the next sync's data.
 
@@ -31,7 +37,7 @@ class ErrorFeedback:
         """Errors of this rank's own pseudo-gradient."""
         self.summed = Residual()
         """Errors of the sums that this rank computed for all members."""
-        self._members: tuple[int, int, tuple[str, ...]] | None = None
+        self._members: _Members | None = None
 
     def commit(self) -> None:
         """Keep the errors of a committed sync."""
@@ -55,7 +61,7 @@ class ErrorFeedback:
     def set_members(self, rank: int, world: int, names: tuple[str, ...] = ()) -> None:
         """Set this rank's position for the next bucket. Another position or other members mean other sums."""
         if self._members != (rank, world, names):
-            self._members = (rank, world, names)
+            self._members = _Members(rank, world, names)
             self.discard_sums()
 
 
@@ -152,6 +158,11 @@ class _Codecs(NamedTuple):
 _UNCOMPRESSED = _Codecs(FLOAT32, FLOAT32, FLOAT32)
 
 
+class _Errors(NamedTuple):
+    old: torch.Tensor | None
+    new: torch.Tensor | None
+
+
 class Bucket(ABC):
     """A range of a fragment on its way from this rank's pseudo-gradient d to sum_i w_i d_i over the members.
 
@@ -205,12 +216,13 @@ class Bucket(ABC):
         size = self._codecs.fill.encoded_size(numel)
         return self._peer_group.buffer(f"{name} {self.buffer_index}", count * size, torch.uint8).view(count, size)
 
-    def _errors(self, residual: Residual | None, numel: int) -> tuple[torch.Tensor | None, torch.Tensor | None]:
+    def _errors(self, residual: Residual | None, numel: int) -> _Errors:
         """Return the errors of the last sync, and room for those of this one."""
         if residual is None:
-            return None, None
-        return residual.committed(self.span.start), residual.reserve(
-            self.span.start, lambda: self._peer_group.allocate(numel)
+            return _Errors(None, None)
+        return _Errors(
+            residual.committed(self.span.start),
+            residual.reserve(self.span.start, lambda: self._peer_group.allocate(numel)),
         )
 
 

@@ -53,6 +53,11 @@ class _Lent(NamedTuple):
     loan: Loan
 
 
+class _CopiedSections(NamedTuple):
+    inner: dict[str, torch.Tensor]
+    outer: dict[str, torch.Tensor]
+
+
 class SnapshotPublisher:
     """The snapshots of one rank: the newest and, with two buffer sets, the previous one."""
 
@@ -265,9 +270,7 @@ class SnapshotPublisher:
             self._is_published.set()
         self._on_published(full_header)
 
-    def _copy(
-        self, buffer_set: _BufferSet, moments: Mapping[str, torch.Tensor]
-    ) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
+    def _copy(self, buffer_set: _BufferSet, moments: Mapping[str, torch.Tensor]) -> _CopiedSections:
         """Return the inner and outer sections of the next snapshot."""
         self._hooks.on_fault_point("snapshot")
         inner = {name: self._host_copy(buffer_set.moments, name, tensor) for name, tensor in moments.items()}
@@ -277,7 +280,7 @@ class SnapshotPublisher:
                 name = f"{index}.{kind}"
                 on_host = tensor.device.type == "cpu"
                 outer[name] = tensor if on_host else self._host_copy(buffer_set.mirrors, name, tensor)
-        return inner, outer
+        return _CopiedSections(inner, outer)
 
     def _host_copy(self, buffers: dict[str, torch.Tensor], name: str, tensor: torch.Tensor) -> torch.Tensor:
         return self._buffer(buffers, name, tuple(tensor.shape), tensor.dtype).copy_(tensor)

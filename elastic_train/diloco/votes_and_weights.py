@@ -162,12 +162,17 @@ def scaled_up(size: float, lr_sum: float, to_lr_sum: float) -> float:
     return size * max(1.0, to_lr_sum / lr_sum) if lr_sum else size
 
 
+class _SortedSizes(NamedTuple):
+    norms: list[float]
+    elements: list[float]
+
+
 class PeerSizes:
     """The sizes of the members' updates. They are sorted once for each ``lr_sum``, not once for each member."""
 
     def __init__(self, members: Sequence[MemberReport]) -> None:
         self._trained = {report.slot: report for report in members if report.lr_sum}
-        self._sorted: dict[float, tuple[list[float], list[float]]] = {}
+        self._sorted: dict[float, _SortedSizes] = {}
 
     def of_peers(self, report: MemberReport) -> UpdateSize | None:
         """Return the median norm and largest element of the other members' updates; None if none has trained."""
@@ -177,7 +182,7 @@ class PeerSizes:
             return None
         if report.lr_sum not in self._sorted:
             norms, elements = zip(*(_scaled_sizes(peer, report.lr_sum) for peer in self._trained.values()), strict=True)
-            self._sorted[report.lr_sum] = sorted(norms), sorted(elements)
+            self._sorted[report.lr_sum] = _SortedSizes(sorted(norms), sorted(elements))
         # The lower median: of two peers, a faulty one must not hide this one.
         middle = (count - 1) // 2
         own_sizes = (math.nan, math.nan) if own is None else _scaled_sizes(own, report.lr_sum)

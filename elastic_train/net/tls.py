@@ -13,6 +13,7 @@ import ssl
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import NamedTuple
 
 from elastic_train.config import PeerCkptConfig
 
@@ -22,6 +23,14 @@ _VARIABLE = "ELASTIC_TRAIN_TLS"
 
 class TlsProblem(ValueError):
     """A TLS file is missing or invalid. The message names the file."""
+
+
+class TlsPaths(NamedTuple):
+    """The files of an identity."""
+
+    certificate: str
+    key: str
+    authority: str
 
 
 @dataclass(frozen=True)
@@ -43,9 +52,9 @@ class Tls:
         return cls(Path(config.tls_certificate), Path(config.tls_key), Path(config.tls_authority))
 
     @property
-    def paths(self) -> tuple[str, str, str]:
+    def paths(self) -> TlsPaths:
         """Certificate, key and authority."""
-        return str(self.certificate), str(self.key), str(self.authority)
+        return TlsPaths(str(self.certificate), str(self.key), str(self.authority))
 
     def server_context(self) -> ssl.SSLContext:
         """Return a server context that requires a client certificate.

@@ -49,11 +49,11 @@ def recovery_lines(recovery: Recovery, run_state: RunState) -> list[str]:
 
 def _outcome(run_state: RunState) -> list[str]:
     named = f"run {run_state.name}" if run_state.name else "run"
-    why = f" ({messages.cause(run_state.cause)})" if run_state.cause else ""
+    reason = f" ({messages.cause(run_state.cause)})" if run_state.cause else ""
     of_steps = "" if run_state.steps is None else f" of {run_state.steps}"
     lines = [
-        f"{named} {run_state.status}{why}: {run_state.inner_step}{of_steps} steps, {run_state.outer_step} outer steps, "
-        f"{messages.seconds(run_state.wall_s())}",
+        f"{named} {run_state.status}{reason}: {run_state.inner_step}{of_steps} steps, "
+        f"{run_state.outer_step} outer steps, {messages.seconds(run_state.wall_s())}",
         headline.held_out(run_state),
     ]
     if shown := messages.tokens_in_model(run_state):

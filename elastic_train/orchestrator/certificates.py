@@ -15,6 +15,7 @@ import ssl
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -100,7 +101,14 @@ class HostKey:
         return Tls(_write_to_memory(_pem(certificate)), _write_to_memory(private), _write_to_memory(_pem(authority)))
 
 
-def adopt(issued: Tls, address: str, site: Tls | None) -> tuple[str, str]:
+class AdoptedIdentity(NamedTuple):
+    """The name under which a process is reached, and a note for the user, which may be empty."""
+
+    name: str
+    note: str
+
+
+def adopt(issued: Tls, address: str, site: Tls | None) -> AdoptedIdentity:
     """Choose the identity of this process and its children. Call it before Monarch is imported.
 
     Monarch checks names, so a site's certificate serves only if it names this host.
@@ -125,18 +133,25 @@ def adopt(issued: Tls, address: str, site: Tls | None) -> tuple[str, str]:
         tls = Tls(tls.certificate, tls.key, trusted)
     set_host_tls(tls)
     monarch_env.use_tls(tls)
-    return name, note
+    return AdoptedIdentity(name, note)
 
 
-def secure_controller(config: RunConfig) -> tuple[str, str]:
-    """Give the controller its identity. Return the address for Monarch's root, and a note for the user or ""."""
+class ControllerIdentity(NamedTuple):
+    """The address for Monarch's root, and a note for the user, which may be empty."""
+
+    root_address: str
+    note: str
+
+
+def secure_controller(config: RunConfig) -> ControllerIdentity:
+    """Give the controller its identity."""
     host = config.orchestrator.advertise_host
     if (authority := authority_of(config)) is None:
-        return monarch_env.monarch_address(host, 0, tls=False), ""
+        return ControllerIdentity(monarch_env.monarch_address(host, 0, tls=False), "")
     key, address = HostKey(), address_of(host)
     issued = key.files(authority.sign(key.public, address), authority.certificate)
     name, note = adopt(issued, address, Tls.of_site(config.peer_ckpt))
-    return monarch_env.monarch_address(name, 0, tls=True), note
+    return ControllerIdentity(monarch_env.monarch_address(name, 0, tls=True), note)
 
 
 def tls_note(config: RunConfig) -> str:

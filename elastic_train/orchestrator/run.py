@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem, RunConfig
@@ -167,13 +167,19 @@ def _check_and_run(
             view.stop()
 
 
+class _StartingPoint(NamedTuple):
+    config: RunConfig
+    checkpoint: Checkpoint | None
+    notes: list[str]
+
+
 def _find_starting_point(
     config: RunConfig,
     resume: Location | None,
     run_dir: Path | None,
     job: JobRecord | None,
     on_wait: Callable[[str], None],
-) -> tuple[RunConfig, Checkpoint | None, list[str]]:
+) -> _StartingPoint:
     """Return the config with all that it inherits, the checkpoint to go on from, and notes for the user."""
     if resume is None:
         refuse_step_without_run(config)
@@ -190,7 +196,7 @@ def _find_starting_point(
             f"checkpoint.interval = {config.checkpoint.interval} is not reached within training.steps = "
             f"{config.training.steps}: no checkpoint is written but the last state"
         )
-    return config, checkpoint, start_notes
+    return _StartingPoint(config, checkpoint, start_notes)
 
 
 def _store_inputs(config: RunConfig, data: RunData, job: JobRecord | None, folder: run_folder.RunFolder) -> None:

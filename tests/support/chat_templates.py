@@ -181,5 +181,5 @@ CONVERSATIONS = {
 
 def expected(judge: Any, messages: list[dict[str, Any]], tagged: str) -> tuple[list[int], list[bool]]:
     """Ids and mask according to a tokenizer of transformers."""
-    found = judge.apply_chat_template(messages, chat_template=tagged, return_assistant_tokens_mask=True)
-    return found["input_ids"], [bool(bit) for bit in found["assistant_masks"]]
+    encoding = judge.apply_chat_template(messages, chat_template=tagged, return_assistant_tokens_mask=True)
+    return encoding["input_ids"], [bool(bit) for bit in encoding["assistant_masks"]]

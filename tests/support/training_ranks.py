@@ -34,8 +34,9 @@ from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.throw_away_step import throw_away_step
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.training_state import load_moments, moments
+from tests.support.paths import CONFIGS
 
-CONFIG = Path(__file__).parents[2] / "configs" / "llama3_tiny.toml"
+CONFIG = CONFIGS / "llama3_tiny.toml"
 STEPS = 3
 
 

@@ -5,13 +5,12 @@ import graphlib
 import re
 from collections import Counter
 from functools import cache
-from pathlib import Path
 
 import grimp
 
 from elastic_train.config.engines import ENGINES
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 MODULES = sorted((ROOT / "elastic_train").rglob("*.py"))
 PERSON = re.compile(r"(?<![a-z])(whom?|whoever|(no|some|any|every)body)(?![a-z])", re.IGNORECASE)
 

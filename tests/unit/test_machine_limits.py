@@ -19,8 +19,9 @@ from elastic_train.tools.doctor.probe import Probe
 from elastic_train.tools.planning.machine_fit import machine_notes
 from elastic_train.tools.sweep.grid import make_grid
 from elastic_train.tools.sweep.sweep_command import _environments
+from tests.support.paths import CONFIGS
 
-TINY = Path(__file__).parents[2] / "configs" / "llama3_tiny.toml"
+TINY = CONFIGS / "llama3_tiny.toml"
 V2 = "/ /cg rw shared:4 - cgroup2 cgroup2 rw,nsdelegate"
 V1 = "/ /cg rw - cgroup cgroup rw,cpu,memory"
 DOCKER = "/docker/1f /cg ro - cgroup cgroup rw,cpu,memory"

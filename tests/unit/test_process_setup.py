@@ -7,10 +7,10 @@ import pytest
 from elastic_train.process_setup import bypass_proxy, choose_temporary_folder
 
 
-@pytest.mark.parametrize(("folder", "why"), [("/no/such", "No such file"), ("/" + "long" * 20, "more than 48 bytes")])
-def test_a_tmpdir_that_cannot_hold_sockets_is_replaced(folder, why):
+@pytest.mark.parametrize(("folder", "cause"), [("/no/such", "No such file"), ("/" + "long" * 20, "more than 48 bytes")])
+def test_a_tmpdir_that_cannot_hold_sockets_is_replaced(folder, cause):
     environ = {"TMPDIR": folder}
-    assert why in choose_temporary_folder(environ)
+    assert cause in choose_temporary_folder(environ)
     assert environ == {"TMPDIR": "/tmp"}
 
 

@@ -102,17 +102,17 @@ def _environment(config: RunConfig) -> Iterator[Problem]:
         # A message never has the value, which may be a secret.
         name, _, value = entry.partition("=")
         if not _VARIABLE.fullmatch(name):
-            why = 'is not the name of a variable: write "NAME=value" or "NAME", without spaces around the name'
+            reason = 'is not the name of a variable: write "NAME=value" or "NAME", without spaces around the name'
         elif name in _OWN_VARIABLES:
-            why = "is set by the controller: leave it out"
+            reason = "is set by the controller: leave it out"
         elif name in seen:
-            why = "is there more than once: keep one"
+            reason = "is there more than once: keep one"
         elif any(character in value for character in "\0\r\n"):
-            why = "has a line break or NUL in its value: set it for the controller, and give only its name"
+            reason = "has a line break or NUL in its value: set it for the controller, and give only its name"
         else:
             seen.add(name)
             continue
-        yield Problem((key,), f'{key}: "{without_values(key, name)[:_SHOWN]}" {why}')
+        yield Problem((key,), f'{key}: "{without_values(key, name)[:_SHOWN]}" {reason}')
         return
 
 

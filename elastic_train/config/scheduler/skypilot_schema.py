@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from elastic_train.config.section import Count, PositiveInt, Strings, section
 
 
@@ -65,7 +67,14 @@ class SkypilotConfig:
     some libraries than elastic_train."""
 
 
-def mount_of(entry: str) -> tuple[str, str]:
+class FileMount(NamedTuple):
+    """A path on a cluster's machines, and what SkyPilot puts there."""
+
+    target: str
+    source: str
+
+
+def mount_of(entry: str) -> FileMount:
     """Split "PLACE=SOURCE". SkyPilot refuses a target that ends with a slash."""
     target, _, source = entry.partition("=")
-    return target.strip().rstrip("/"), source.strip()
+    return FileMount(target.strip().rstrip("/"), source.strip())

@@ -336,7 +336,12 @@ def _datatrove(file: _Opened) -> TokenFile | None:
     return _checked(file, TokenFile(str(file.path), f"<u{width}", 0, tokens, kind), str(stated_by))
 
 
-def _datatrove_metadata(path: Location) -> tuple[int | None, int]:
+class _DatatroveMetadata(NamedTuple):
+    width: int | None
+    tokens: int
+
+
+def _datatrove_metadata(path: Location) -> _DatatroveMetadata:
     """Return the width, which early versions do not write, and the count."""
     with _open_file(path) as file:
         lines = file.head.splitlines()
@@ -347,7 +352,7 @@ def _datatrove_metadata(path: Location) -> tuple[int | None, int]:
         raise EnvironmentProblem(
             f'{path} has no width "|2" or "|4" at the end of its first line: {_AGAIN}, or remove it'
         )
-    return int(width) if separator else None, int(lines[1])
+    return _DatatroveMetadata(int(width) if separator else None, int(lines[1]))
 
 
 class Width(NamedTuple):

@@ -185,12 +185,17 @@ def _borders(texts: StoredTexts, cells: int, *, divides: bool) -> Indices:
     return np.append(np.unique(borders), texts.size)
 
 
-def _samples(start: int, stop: int) -> list[tuple[int, int]]:
+class _ByteRange(NamedTuple):
+    start: int
+    stop: int
+
+
+def _samples(start: int, stop: int) -> list[_ByteRange]:
     """Return ranges of bytes that are spread evenly over a cell."""
     firsts = (
         start + (stop - start) * (2 * number + 1) // (2 * _SAMPLES) - _SAMPLE_BYTES // 2 for number in range(_SAMPLES)
     )
-    return [(first, first + _SAMPLE_BYTES) for first in firsts]
+    return [_ByteRange(first, first + _SAMPLE_BYTES) for first in firsts]
 
 
 def _inputs(part: TextPart, encoder: Encoder) -> int:

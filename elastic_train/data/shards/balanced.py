@@ -35,6 +35,18 @@ class _EpochLayout(NamedTuple):
     tokens_before_shard: Indices
 
 
+class ByteRanges(NamedTuple):
+    """Ranges of bytes in the stored texts."""
+
+    starts: Indices
+    stops: Indices
+
+
+class _Cut(NamedTuple):
+    block: int
+    offset: int
+
+
 class BalancedShards:
     """The virtual shards of one dataset. Stored positions rely on these rules: never change them."""
 
@@ -57,18 +69,18 @@ class BalancedShards:
         epochs_per_round = self._shards * self._seq_len // self._counts.total
         return _BalancedShard(self, index, empty_epochs=epochs_per_round + _UNLUCKY_EPOCHS)
 
-    def ranges(self, shard: int, epoch: int) -> tuple[Indices, Indices]:
+    def ranges(self, shard: int, epoch: int) -> ByteRanges:
         """Return where the ranges of bytes begin and end that a shard reads in an epoch."""
         size = int(self._quota(shard, epoch))
         if not size:
-            return np.zeros(0, np.int64), np.zeros(0, np.int64)
+            return ByteRanges(np.zeros(0, np.int64), np.zeros(0, np.int64))
         layout = self._layout(epoch)
         start = int(layout.tokens_before_shard[shard])
         (first, first_offset), (last, last_offset) = self._cut(epoch, start), self._cut(epoch, start + size)
         blocks = layout.blocks[first : last + 1]
         starts, stops = self._counts.offsets[self._borders[blocks]], self._counts.offsets[self._borders[blocks + 1]]
         starts[0], stops[-1] = first_offset, last_offset
-        return starts[starts < stops], stops[starts < stops]
+        return ByteRanges(starts[starts < stops], stops[starts < stops])
 
     def _quota(self, shard: int | Indices, epoch: int) -> Indices:
         """Return a shard's tokens in an epoch, as if all epochs were one stream whose samples go to the shards in turn.
@@ -90,19 +102,19 @@ class BalancedShards:
         quotas = self._quota(shards, epoch)
         return _EpochLayout(blocks, np.cumsum(sizes) - sizes, (np.cumsum(quotas) - quotas)[np.argsort(shards)])
 
-    def _cut(self, epoch: int, token: int) -> tuple[int, int]:
+    def _cut(self, epoch: int, token: int) -> _Cut:
         """Return which block in an epoch's order has that token of the epoch, and its byte offset."""
         blocks, before, _ = self._layout(epoch)
         # Blocks that seem to have no tokens are read too, also at both ends.
         if token == 0:
-            return 0, int(self._counts.offsets[self._borders[blocks[0]]])
+            return _Cut(0, int(self._counts.offsets[self._borders[blocks[0]]]))
         if token == self._counts.total:
-            return len(blocks) - 1, int(self._counts.offsets[self._borders[blocks[-1] + 1]])
+            return _Cut(len(blocks) - 1, int(self._counts.offsets[self._borders[blocks[-1] + 1]]))
         number = int(np.searchsorted(before, token, "right")) - 1
         offset = self._counts.offset_of(
             int(self._counts.tokens[self._borders[blocks[number]]] + token - before[number])
         )
-        return number, offset if self._divides else int(self.texts.offsets[self.texts.rows_at(np.array(offset))])
+        return _Cut(number, offset if self._divides else int(self.texts.offsets[self.texts.rows_at(np.array(offset))]))
 
 
 class _BalancedShard(Shard):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import errno
@@ -183,25 +185,33 @@ def held_out_of(source: Source) -> HeldOut:
     return ensure_holdout(source if source.key or source.is_streamed else pin_source(source), logger.info)
 
 
-def _open_dataset(source: Source, patient: bool) -> tuple[AnyDataset, Callable[[Record], str] | None, Sequence[str]]:
+class _OpenedDataset(NamedTuple):
+    dataset: AnyDataset
+    text_of: Callable[[Record], str] | None
+    files: Sequence[str]
+
+
+def _open_dataset(source: Source, patient: bool) -> _OpenedDataset:
     """Return the dataset, a getter for a record's text, and its file names if it has the column ``file``."""
     datasets.disable_progress_bars()
     match source.kind:
         case "tokens":
             raise AssertionError("token files have no documents")
         case "stdlib":
-            return datasets.Dataset.from_file(str(ensure_corpus().documents)), None, ()
+            return _OpenedDataset(datasets.Dataset.from_file(str(ensure_corpus().documents)), None, ())
         case "text" | "json" | "csv" | "parquet" | "arrow":
             prepared = ensure_prepared(source if source.key else pin_source(source), logger.info)
             parts = [datasets.table.MemoryMappedTable.from_file(str(path)) for path in prepared.parts]
             # The key identifies the content. Without a fingerprint, ``datasets`` would hash part of the data.
-            return datasets.Dataset(datasets.table.concat_tables(parts), fingerprint=source.key), None, prepared.files
+            return _OpenedDataset(
+                datasets.Dataset(datasets.table.concat_tables(parts), fingerprint=source.key), None, prepared.files
+            )
         case "torchtitan":
             entry = DATASETS[source.name]
             data = read_with_retries(source.name, lambda: entry.loader(source.path or entry.path), patient=patient)
-            return data, entry.sample_processor, ()
+            return _OpenedDataset(data, entry.sample_processor, ())
         case "hub":
-            return read_with_retries(source.name, lambda: _from_hub(source), patient=patient), None, ()
+            return _OpenedDataset(read_with_retries(source.name, lambda: _from_hub(source), patient=patient), None, ())
 
 
 def _from_hub(source: Source) -> datasets.IterableDataset:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 from jinja2 import Environment, StrictUndefined
@@ -139,10 +139,19 @@ def facts(run: Run) -> str:
     return "; ".join(filter(None, parts))
 
 
-def recovery(figures: Figures) -> list[tuple[str, str, str]]:
+class RecoveryRow(NamedTuple):
+    """A row of the table of recovery times."""
+
+    phase: str
+    median: str
+    worst: str
+
+
+def recovery(figures: Figures) -> list[RecoveryRow]:
     """Return each recovery phase with its median and worst time."""
     return [
-        (PHASES[name], _seconds(spread.median_s), _seconds(spread.worst_s)) for name, spread in figures.phases.items()
+        RecoveryRow(PHASES[name], _seconds(spread.median_s), _seconds(spread.worst_s))
+        for name, spread in figures.phases.items()
     ]
 
 
@@ -183,35 +192,41 @@ def _number(value: float | None, form: str) -> str:
     return _NONE if value is None else format(value, form)
 
 
-_COMPARISON_ROWS: Sequence[tuple[str, str, Callable[[Figures], str]]] = (
-    ("Held-out loss", "of the shared model, at its last evaluation", lambda f: _held_out(f, "loss")),
-    (
+class _ComparisonRow(NamedTuple):
+    name: str
+    meaning: str
+    value_of: Callable[[Figures], str]
+
+
+_COMPARISON_ROWS: Sequence[_ComparisonRow] = (
+    _ComparisonRow("Held-out loss", "of the shared model, at its last evaluation", lambda f: _held_out(f, "loss")),
+    _ComparisonRow(
         "First held-out loss",
         "over all resumes; step 0 is the starting weights",
         lambda f: f"{_held_out(f, 'first_loss')} at step {_held_out(f, 'first_step', 'd')}" if f.held_out else _NONE,
     ),
-    ("Training loss", "mean over the last interval", lambda f: _number(f.loss, ".4f")),
-    (
+    _ComparisonRow("Training loss", "mean over the last interval", lambda f: _number(f.loss, ".4f")),
+    _ComparisonRow(
         "Efficiency",
         "share of all replicas' time that went into inner steps, since training began",
         lambda f: _number(f.shares.get("train"), ".1%"),
     ),
-    (
+    _ComparisonRow(
         "Efficiency with the start",
         "the same over the whole run",
         lambda f: _number(f.efficiency, ".1%"),
     ),
-    (
+    _ComparisonRow(
         "Tokens in the model",
         "of those planned, if no replica fails",
         lambda f: messages.tokens(f.tokens_in_model, f.tokens_planned) if f.tokens_in_model else _NONE,
     ),
-    (
+    _ComparisonRow(
         RATE.capitalize(),
         "trained into the model by all replicas, from the beginning of training to the last sync",
         lambda f: _number(f.tokens_per_s, ",.0f"),
     ),
-    (
+    _ComparisonRow(
         "Committed syncs",
         "of those attempted",
         lambda f: (
@@ -219,24 +234,28 @@ _COMPARISON_ROWS: Sequence[tuple[str, str, Callable[[Figures], str]]] = (
             + ("" if f.committed_share is None else f", {f.committed_share:.1%}")
         ),
     ),
-    (
+    _ComparisonRow(
         "Participants",
         "replicas that took part, mean and minimum since all had started",
         lambda f: (
             _NONE if f.participants_mean is None else f"{f.participants_mean:.2f}, at least {f.participants_least}"
         ),
     ),
-    ("Participants in a sync", "mean over the outer steps", lambda f: _number(f.sync_participants_mean, ".2f")),
-    (
+    _ComparisonRow(
+        "Participants in a sync", "mean over the outer steps", lambda f: _number(f.sync_participants_mean, ".2f")
+    ),
+    _ComparisonRow(
         "Bytes per token",
         "sent by all replicas for outer syncs, per committed token",
         lambda f: _number(f.bytes_per_token, ",.1f"),
     ),
-    ("Failures", "of replicas, whatever the cause", lambda f: str(f.failures)),
-    ("Excluded updates", "times that a replica was kept out of the average", lambda f: str(f.fences or _NONE)),
-    ("Loss spikes", "of all replicas together", lambda f: str(f.spikes or _NONE)),
-    ("Recovery time", "median, until the end of the first inner step", lambda f: _spread(f.recovered)),
-    (
+    _ComparisonRow("Failures", "of replicas, whatever the cause", lambda f: str(f.failures)),
+    _ComparisonRow(
+        "Excluded updates", "times that a replica was kept out of the average", lambda f: str(f.fences or _NONE)
+    ),
+    _ComparisonRow("Loss spikes", "of all replicas together", lambda f: str(f.spikes or _NONE)),
+    _ComparisonRow("Recovery time", "median, until the end of the first inner step", lambda f: _spread(f.recovered)),
+    _ComparisonRow(
         "Survivors' longest wait",
         "at a sync, for a replica that was down or rejoining",
         lambda f: _seconds(f.survivor_wait_s),

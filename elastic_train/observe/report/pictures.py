@@ -183,6 +183,11 @@ def lane(stretches: Sequence[Stretch], start: float, end: float, columns: int = 
     return shown
 
 
+class _Line(NamedTuple):
+    x: list[float]
+    y: list[float]
+
+
 def learning(runs: Sequence[Run]) -> Picture | None:
     """Draw the held-out and the training loss of each run by tokens, over all resumes; None if there is neither."""
     states = [run.history.run_state for run in runs]
@@ -193,8 +198,8 @@ def learning(runs: Sequence[Run]) -> Picture | None:
     by_tokens = all(point.tokens is not None for point in points)
     is_evaluated = any(history.evaluations for history in curves)
 
-    def line(points: Sequence[LossPoint]) -> tuple[list[float], list[float]]:
-        return [(p.tokens or 0) if by_tokens else p.inner_step for p in points], [p.loss for p in points]
+    def line(points: Sequence[LossPoint]) -> _Line:
+        return _Line([(p.tokens or 0) if by_tokens else p.inner_step for p in points], [p.loss for p in points])
 
     def paint(figure: Figure) -> None:
         (axes,) = add_panels(figure, 1, 1, top=0.3)

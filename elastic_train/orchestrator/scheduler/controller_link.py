@@ -14,6 +14,7 @@ import socket
 import ssl
 import threading
 import time
+from typing import NamedTuple
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.net.tls import Tls
@@ -61,6 +62,13 @@ class Released(EOFError):
     """The controller has ended the link on purpose."""
 
 
+class IssuedCertificates(NamedTuple):
+    """The certificate of a signed key, and that of the authority that signed it."""
+
+    certificate: bytes
+    authority: bytes
+
+
 class ControllerLink:
     """Lines to and from the controller."""
 
@@ -105,7 +113,7 @@ class ControllerLink:
             else:
                 self._connection.sendall(f"{line}\n".encode())
 
-    def request_certificates(self, public_key: bytes, timeout_s: float) -> tuple[bytes, bytes]:
+    def request_certificates(self, public_key: bytes, timeout_s: float) -> IssuedCertificates:
         """Have a key signed. Return its certificate and the authority's.
 
         Raises:
@@ -115,7 +123,7 @@ class ControllerLink:
             certificate, authority = map(from_word, self._ask(f"{KEY} {as_word(public_key)}", CERTIFICATE, timeout_s))
         except ValueError as error:
             raise EnvironmentProblem(f"this host got no certificate: {error}") from error
-        return certificate, authority
+        return IssuedCertificates(certificate, authority)
 
     def claim_port(self, port: int, timeout_s: float) -> bool:
         """Return whether the worker may listen at this port.

@@ -12,6 +12,8 @@ Persistent buffers count as parameters here. They are in the same sections, unde
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import warnings
@@ -229,13 +231,19 @@ def _parts(model_parts: Sequence[nn.Module], fragments: int, flat: Flat) -> Iter
         yield names[id(parameter)], flat[fragment][span]
 
 
-def _spans(model_parts: Sequence[nn.Module], fragments: int) -> Iterator[tuple[torch.Tensor, str, slice]]:
+class _ParameterSpan(NamedTuple):
+    parameter: torch.Tensor
+    fragment: str
+    span: slice
+
+
+def _spans(model_parts: Sequence[nn.Module], fragments: int) -> Iterator[_ParameterSpan]:
     """Yield each parameter, the number of its fragment, and its range in the fragment's flat tensors."""
     for index, module in enumerate(split(model_parts, fragments)):
         start = 0
         for _, parameter in synced_tensors(module):
             stop = start + local(parameter.detach()).numel()
-            yield parameter, str(index), slice(start, stop)
+            yield _ParameterSpan(parameter, str(index), slice(start, stop))
             start = stop
 
 

@@ -40,15 +40,15 @@ def fork_rank(proxy: socket.socket) -> None:
         proxy: the connection to the rank's proxy, which gets its pid and its exit status.
     """
     global _parent  # noqa: PLW0603
-    parent, (ours, theirs) = os.getpid(), socket.socketpair()
+    parent, (local_end, remote_end) = os.getpid(), socket.socketpair()
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     if (rank_pid := os.fork()) != 0:
-        theirs.close()
-        _supervise(rank_pid, proxy, ours)
-    ours.close()
+        remote_end.close()
+        _supervise(rank_pid, proxy, local_end)
+    local_end.close()
     proxy.close()
     end_with(parent)
-    _parent = theirs
+    _parent = remote_end
 
 
 def show_progress() -> None:

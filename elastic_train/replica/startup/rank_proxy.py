@@ -97,14 +97,14 @@ def run_without_server(fork_rank: Callable[[socket.socket], None]) -> None:
     """Fork a parent and a rank from this process, which stays as the proxy. Return only in the rank."""
     end_with(os.getppid())
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _FORWARDED)
-    ours, theirs = socket.socketpair()
+    local_end, remote_end = socket.socketpair()
     if os.fork() == 0:
-        ours.close()
-        fork_rank(theirs)
+        local_end.close()
+        fork_rank(remote_end)
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         return
-    theirs.close()
-    replies = ours.makefile("rb")
+    remote_end.close()
+    replies = local_end.makefile("rb")
     _stand_in_for(pidfd_open(_read_reply(replies)["pid"]), replies)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import shlex
 from pathlib import Path
+from typing import NamedTuple
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.orchestrator import monarch_env
@@ -84,7 +85,13 @@ def _job(config: RunConfig) -> Request:
     )
 
 
-def _example(config: RunConfig) -> tuple[BatchQueue, JobRequest, list[str]]:
+class _ExampleJob(NamedTuple):
+    queue: BatchQueue
+    request: JobRequest
+    placeholders: list[str]
+
+
+def _example(config: RunConfig) -> _ExampleJob:
     """Return the queue, the first replica's job, and explanations of its placeholders."""
     address = config.orchestrator.advertise_host
     if not address:
@@ -104,4 +111,4 @@ def _example(config: RunConfig) -> tuple[BatchQueue, JobRequest, list[str]]:
         placeholders.append(f"{_ANY_PORT} for a free port of the controller")
     if address == _UNKNOWN:
         placeholders.append(f"{_UNKNOWN} for its address")
-    return queue, request, placeholders
+    return _ExampleJob(queue, request, placeholders)

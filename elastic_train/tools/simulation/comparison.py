@@ -10,6 +10,7 @@ import random
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from statistics import NormalDist
+from typing import NamedTuple
 
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.run_state.timeline import ReplicaCount
@@ -176,9 +177,14 @@ def stop_and_reload(
     )
 
 
+class _Stretch(NamedTuple):
+    start_s: float
+    end_s: float
+
+
 def _stretches(
     config: RunConfig, inputs: Inputs, failures: Iterator[SimulatedFailure], rng: random.Random, most_s: float
-) -> Iterator[tuple[float, float]]:
+) -> Iterator[_Stretch]:
     """Yield start and end of each training period. A failure during a restart yields an empty period."""
     released = began = min(most_s, inputs.start_s.draw(rng))
     for failure in failures:
@@ -187,17 +193,17 @@ def _stretches(
             break
         if t < began and failure.is_injected:
             continue
-        yield min(began, t), t
+        yield _Stretch(min(began, t), t)
         kind = KINDS[failure.kind]
         away_s = kind.unnoticed_s(config.recovery, inputs.detect_s.draw(rng))
         if kind.cause in _NEEDS_ANOTHER_HOST:
             away_s += inputs.allocate_s.draw(rng)
         away_s += inputs.cold_restart_s.draw(rng) + inputs.checkpoint_s.draw(rng)
         began = min(most_s, max(began, t + away_s))
-    yield began, most_s
+    yield _Stretch(began, most_s)
 
 
-def _participants(stretches: list[tuple[float, float]], replicas: int, most_s: float) -> list[ReplicaCount]:
+def _participants(stretches: list[_Stretch], replicas: int, most_s: float) -> list[ReplicaCount]:
     changes = []
     for began, ended in stretches:
         if ended > began:

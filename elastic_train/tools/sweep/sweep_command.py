@@ -142,8 +142,8 @@ def _environments(grid: Grid, jobs: int | None) -> list[dict[str, str]]:
 
 
 def _resume_hint(missing: Sequence[str], sweep_result: SweepResult, folder: SweepFolder) -> str:
-    why = "interrupted" if sweep_result.interrupted else "not complete"
+    reason = "interrupted" if sweep_result.interrupted else "not complete"
     return (
-        f"{why}: {len(missing)} points are missing ({', '.join(missing)}); to go on, repeat the command, "
+        f"{reason}: {len(missing)} points are missing ({', '.join(missing)}); to go on, repeat the command, "
         f"which reuses the runs in {folder.path}"
     )

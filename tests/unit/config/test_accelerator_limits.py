@@ -1,15 +1,13 @@
 """What only an accelerator refuses is refused before the start, and never on a CPU."""
 
-from pathlib import Path
-
 import pytest
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, load_config
 from elastic_train.config.accelerator_limits import check_shared_torch, refused_by_accelerators
 from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.config.parallelism import machine_problem
+from tests.support.paths import CONFIGS
 
-CONFIGS = Path(__file__).parents[3] / "configs"
 EXPERTS = {"model.name": "qwen3", "model.flavor": "tiny_moe"}
 TENSOR = {"orchestrator.procs_per_replica": "2", "parallelism.tensor_parallel_degree": "2"}
 OF_PYPI = ["filelock", 'nvidia-nccl-cu13; platform_system == "Linux"']

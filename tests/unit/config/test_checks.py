@@ -564,7 +564,7 @@ def test_an_unsupported_key_is_refused_when_it_is_on(key):
     message = refusal(flags=switched_on(key) | {key: ON[key]})
     rule = UNSUPPORTED[key]
     assert f"{key} = " in message
-    assert f"is not supported: {rule.why}" in message
+    assert f"is not supported: {rule.reason}" in message
     assert message.endswith("leave it out" if rule.off is None else f"leave it at {value_text(rule.off)}")
 
 
@@ -577,7 +577,7 @@ def test_an_unsupported_key_is_accepted_at_its_off_value(key):
 @pytest.mark.parametrize("key", [key for key in UNSUPPORTED if condition(key).keys])
 def test_an_unsupported_key_is_accepted_with_a_note_while_its_section_is_off(key):
     (note,) = load(flags={key: ON[key]}).notes
-    assert note == f"set, but not in force: {key} ({UNSUPPORTED[key].why})"
+    assert note == f"set, but not in force: {key} ({UNSUPPORTED[key].reason})"
 
 
 def test_neighbouring_keys_with_one_unmet_condition_are_noted_together():

@@ -1,17 +1,16 @@
 """The configs for clusters: complete, consistent, and planned without any cluster."""
 
-from pathlib import Path
-
 import pytest
 
 from elastic_train.config import RunConfig, load_config
 from elastic_train.config.model.parameter_count import total
 from elastic_train.config.model.schema import shape_of
-from elastic_train.orchestrator.monarch_env import SETTINGS
 from elastic_train.tools.planning.job_requests import requests_of
 from elastic_train.tools.planning.plan import RunPlan, plan_lines, plan_of
+from tests.support.paths import CONFIGS
 
-CONFIGS = Path(__file__).parents[3] / "configs"
+pytestmark = pytest.mark.usefixtures("clean_monarch_environment")
+
 
 # Replicas, ranks of each, and the memory of an accelerator in bytes.
 CLUSTERS = {
@@ -21,15 +20,6 @@ CLUSTERS = {
     "llama3_1b_slurm": (4, 4, 40 * 2**30),
 }
 WHERE = {"orchestrator.advertise_host": "10.1.2.3", "scheduler.port": "7000", "scheduler.python": "/opt/python"}
-
-
-@pytest.fixture(autouse=True)
-def settings(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Monarch's settings are put into the environment, and must not stay there for other tests."""
-    for name in (*SETTINGS, "RES_OPTIONS"):
-        # Set first, so that it is taken out again at the end.
-        monkeypatch.setenv(name, "")
-        monkeypatch.delenv(name)
 
 
 def loaded(name: str, **overrides: str) -> RunConfig:

@@ -4,8 +4,7 @@ import pytest
 
 from elastic_train.config import ConfigError, Loaded, load_config
 from elastic_train.config.keys import value_of
-
-CONFIGS = Path(__file__).parents[3] / "configs"
+from tests.support.paths import CONFIGS
 
 
 @pytest.fixture

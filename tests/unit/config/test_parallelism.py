@@ -15,8 +15,9 @@ from torchtitan.distributed.pipeline_parallel import (
 
 from elastic_train.config import ConfigError, RunConfig, load_config
 from elastic_train.config.parallelism import SCHEDULES, kept_microbatches, machine_problem, modules_of_ranks, stages
+from tests.support.paths import CONFIGS
 
-CONFIG = Path(__file__).parents[3] / "configs" / "llama3_debug.toml"
+CONFIG = CONFIGS / "llama3_debug.toml"
 ALL = '"tok_embeddings", "layers.0", "layers.1", "layers.2", "layers.3", "layers.4", "layers.5", "norm"'
 
 

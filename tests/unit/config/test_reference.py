@@ -1,15 +1,13 @@
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from elastic_train.config import RunConfig, load_config, reference
 from elastic_train.config.keys import keys
 from elastic_train.event_types import EVENTS, GROUPS
-
-ROOT = Path(__file__).parents[3]
+from tests.support.paths import CONFIGS, ROOT
 
 
 def test_the_reference_is_what_the_schema_says():
@@ -24,7 +22,7 @@ def test_the_reference_is_what_the_schema_says():
 
 
 def test_the_reference_file_is_the_default_config():
-    loaded = load_config(ROOT / "configs" / "reference.toml", {}, {})
+    loaded = load_config(CONFIGS / "reference.toml", {}, {})
     assert loaded.config == RunConfig()
     assert loaded.notes == ()
 

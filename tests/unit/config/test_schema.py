@@ -1,7 +1,6 @@
 import dataclasses
 import json
 import pickle
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,8 +8,9 @@ from pydantic import ValidationError
 
 from elastic_train.config import DilocoConfig, ParallelismConfig, RunConfig, digest, load_config
 from elastic_train.config.keys import keys, sections, value_of, value_text
+from tests.support.paths import ROOT
 
-DATA = Path(__file__).parents[2] / "data"
+DATA = ROOT / "tests" / "data"
 
 # Where a default is ours: no files of torchtitan's repository, and aliases stand for nothing until they are
 # given.

@@ -155,9 +155,9 @@ def test_other_columns_other_splits_and_zero_weights_are_no_overlap(tmp_path: Pa
     def notes(*sources: SourceConfig) -> list[str]:
         return check_inputs(RunConfig(training=TrainingConfig(sources=sources)))
 
-    whole, hub = SourceConfig(dataset=str(tmp_path)), SourceConfig(dataset="o/a")
-    assert not notes(whole, SourceConfig(dataset=str(file), dataset_column="title"))
-    assert not notes(whole, SourceConfig(dataset=str(file), weight=0))
+    local_source, hub = SourceConfig(dataset=str(tmp_path)), SourceConfig(dataset="o/a")
+    assert not notes(local_source, SourceConfig(dataset=str(file), dataset_column="title"))
+    assert not notes(local_source, SourceConfig(dataset=str(file), weight=0))
     assert not notes(hub, SourceConfig(dataset="o/a", dataset_split="test"))
     assert "both read o/a" in notes(hub, SourceConfig(dataset="o/a", dataset_split="all"))[0]
 

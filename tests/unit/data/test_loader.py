@@ -71,8 +71,8 @@ def sync(loaders: list[ElasticDataLoader]) -> PositionTable:
 
 def equal(batch: Any, other: Any) -> bool:
     return batch[0].keys() == other[0].keys() and all(
-        torch.equal(mine, yours)
-        for mine, yours in zip([*batch[0].values(), batch[1]], [*other[0].values(), other[1]], strict=True)
+        torch.equal(tensor, other_tensor)
+        for tensor, other_tensor in zip([*batch[0].values(), batch[1]], [*other[0].values(), other[1]], strict=True)
     )
 
 
@@ -128,16 +128,16 @@ def test_samples_come_from_the_least_read_shard(dataset: list[str]) -> None:
 
 
 def test_positions_of_others_are_those_of_the_last_commit(dataset: list[str]) -> None:
-    mine, other = make_loaders(2, 1)
-    next(iter(mine))
+    loader, other = make_loaders(2, 1)
+    next(iter(loader))
     next(iter(other))
-    assert mine.committed == PositionTable.start(SHARDS)
-    assert mine.positions()[1] == ShardPosition()
+    assert loader.committed == PositionTable.start(SHARDS)
+    assert loader.positions()[1] == ShardPosition()
 
-    table = sync([mine, other])
+    table = sync([loader, other])
 
-    assert mine.committed == table
-    assert mine.positions() == other.positions() == table
+    assert loader.committed == table
+    assert loader.positions() == other.positions() == table
     assert [row[3] for row in table.to_list()] == [1, 1, 1, 1, 0, 0, 0, 0]
 
 
@@ -338,53 +338,56 @@ def test_every_sample_is_committed_once_over_retirements(
 
     table = living[0].loader.committed
     for shard, expected in enumerate(samples_of(texts)):
-        mine = [sample for sample in committed if sample in expected]
-        assert len(mine) == table[shard].samples
+        own_samples = [sample for sample in committed if sample in expected]
+        assert len(own_samples) == table[shard].samples
         if infinite:
-            assert mine[: len(expected)] == expected[: len(mine)]
-            assert set(Counter(mine).values()) <= {len(mine) // len(expected), len(mine) // len(expected) + 1}
+            assert own_samples[: len(expected)] == expected[: len(own_samples)]
+            assert set(Counter(own_samples).values()) <= {
+                len(own_samples) // len(expected),
+                len(own_samples) // len(expected) + 1,
+            }
         else:
-            assert mine == expected
+            assert own_samples == expected
 
 
 def test_shards_of_a_retired_replica_go_on_where_they_are_committed(dataset: list[str]) -> None:
     loaders = make_loaders(2, 1)
-    mine, other = loaders
-    mine_batches, other_batches = iter(mine), iter(other)
-    next(mine_batches)
+    loader, other = loaders
+    own_batches, other_batches = iter(loader), iter(other)
+    next(own_batches)
     next(other_batches)
     table = sync(loaders)
-    next(mine_batches)
+    next(own_batches)
     next(other_batches)
-    reached = mine.positions()
+    reached = loader.positions()
 
-    mine.retire([1])
+    loader.retire([1])
 
-    assert mine.retired == {1}
-    assert mine.positions() == reached
-    assert all(mine.positions()[shard] == table[shard] for shard in range(1, SHARDS, 2))
+    assert loader.retired == {1}
+    assert loader.positions() == reached
+    assert all(loader.positions()[shard] == table[shard] for shard in range(1, SHARDS, 2))
     for _ in range(5):
-        next(mine_batches)
-    assert {row[3] for row in mine.positions().to_list()} == {2}
-    assert mine.positions().delta(mine.committed).any(dim=1).all()
+        next(own_batches)
+    assert {row[3] for row in loader.positions().to_list()} == {2}
+    assert loader.positions().delta(loader.committed).any(dim=1).all()
 
 
 def test_retiring_a_replica_twice_changes_nothing(dataset: list[str]) -> None:
-    mine, *_ = make_loaders(3, 1)
-    batches = iter(mine)
-    mine.retire([2])
+    loader, *_ = make_loaders(3, 1)
+    batches = iter(loader)
+    loader.retire([2])
     for _ in range(4):
         next(batches)
-    reached = mine.positions()
+    reached = loader.positions()
 
-    mine.retire({2})
-    mine.retire([])
+    loader.retire({2})
+    loader.retire([])
 
-    assert mine.retired == {2}
-    assert mine.positions() == reached
-    mine.retire([1])
-    assert mine.retired == {1, 2}
-    assert mine.positions() == reached
+    assert loader.retired == {2}
+    assert loader.positions() == reached
+    loader.retire([1])
+    assert loader.retired == {1, 2}
+    assert loader.positions() == reached
 
 
 @pytest.mark.parametrize("first", ["retired", "restored"])
@@ -406,9 +409,9 @@ def test_new_loader_goes_on_with_shards_that_it_took_over(dataset: list[str], fi
 
 def test_shards_without_documents_are_left_when_a_replica_retires(dataset: list[str]) -> None:
     del dataset[3:]
-    mine = make_loader(replicas=2, seq_len=4, batch=3, infinite=False)
-    mine.retire([1])
-    (batch,) = mine
+    loader = make_loader(replicas=2, seq_len=4, batch=3, infinite=False)
+    loader.retire([1])
+    (batch,) = loader
 
     assert sorted(batch[1][:, 0].tolist()) == [FIRST, FIRST + 1, FIRST + 2]
 
@@ -423,15 +426,15 @@ def test_shards_without_documents_are_left_when_a_replica_retires(dataset: list[
     ],
 )
 def test_an_invalid_retirement_raises_and_changes_nothing(dataset: list[str], slots: list[int], message: str) -> None:
-    mine, *_ = make_loaders(3, 1)
-    mine.retire([2])
-    reached = mine.positions()
+    loader, *_ = make_loaders(3, 1)
+    loader.retire([2])
+    reached = loader.positions()
 
     with pytest.raises(ValueError, match=message):
-        mine.retire(slots)
+        loader.retire(slots)
 
-    assert mine.retired == {2}
-    assert mine.positions() == reached
+    assert loader.retired == {2}
+    assert loader.positions() == reached
 
 
 def test_every_sample_that_is_drawn_is_logged(dataset: list[str], tmp_path: Path) -> None:

@@ -77,7 +77,7 @@ def test_three_stages_run_at_once():
 @pytest.mark.parametrize("failing", range(3))
 @pytest.mark.parametrize("number", [0, 7])
 def test_a_stage_that_fails_ends_all_of_them(failing, number):
-    stages = [lambda bucket, each=each: 1 / ((each, bucket) != (failing, number)) for each in range(3)]
+    stages = [lambda bucket, stage=stage: 1 / ((stage, bucket) != (failing, number)) for stage in range(3)]
     with pytest.raises(ZeroDivisionError):
         run_stages(CPU, range(8), *stages)
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("sync_")]

@@ -60,9 +60,11 @@ def compare_with_hosts():
     worlds = (["through"], ["through", "host"], ["device", "offload", "through"])
     for layouts, compression in itertools.product(worlds, ("none", "bf16", "int8", "int4")):
         results, weights = [], [0.3, 0.6, 0.1][: len(layouts)]
-        for each in (["host"] * len(layouts), layouts):
+        for rank_layouts in (["host"] * len(layouts), layouts):
             with members(len(layouts)) as joined:
-                results += joined.each(lambda rank: synced(joined.peer_groups[rank], each[rank], compression, weights))  # noqa: B023
+                results += joined.each(
+                    lambda rank: synced(joined.peer_groups[rank], rank_layouts[rank], compression, weights)  # noqa: B023
+                )
         assert all(result == results[0] for result in results), (layouts, compression)
 
 

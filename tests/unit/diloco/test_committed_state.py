@@ -46,13 +46,13 @@ def shown(committed_state: CommittedState, outer_step: int, **header: Any) -> Sn
 
 
 def test_all_replicas_begin_with_the_same_hash() -> None:
-    one, other = committed_state_of(3, 2), committed_state_of(3, 2)
+    state, other = committed_state_of(3, 2), committed_state_of(3, 2)
 
-    assert one.state_hash == other.state_hash == combine([one.rank_hash])
-    assert one.rank_hash == combine([fragment.committed.hash() for fragment in one.fragments])
-    assert committed_state_of(3, 2, first=1.0).state_hash != one.state_hash
-    assert one.is_sound()
-    assert (one.history, one.members) == ({}, [])
+    assert state.state_hash == other.state_hash == combine([state.rank_hash])
+    assert state.rank_hash == combine([fragment.committed.hash() for fragment in state.fragments])
+    assert committed_state_of(3, 2, first=1.0).state_hash != state.state_hash
+    assert state.is_sound()
+    assert (state.history, state.members) == ({}, [])
 
 
 def test_the_state_hash_combines_the_ranks_hashes_in_order() -> None:

@@ -78,11 +78,11 @@ def test_error_is_at_most_half_a_scale(name: str, values: torch.Tensor) -> None:
 def test_bytes_are_those_of_the_formula(name: str, values: torch.Tensor) -> None:
     blocks = by_block(values)
     scales = np.abs(blocks).max(axis=1) / np.float32(LARGEST[name])
-    whole = np.rint(blocks / np.where(scales == 0, np.float32(1), scales)[:, None]).astype(np.int64)
+    rounded = np.rint(blocks / np.where(scales == 0, np.float32(1), scales)[:, None]).astype(np.int64)
     if name == "int8":
-        numbers = whole.astype(np.int8).view(np.uint8).flatten()[: values.numel()]
+        numbers = rounded.astype(np.int8).view(np.uint8).flatten()[: values.numel()]
     else:
-        halves = (whole + 8).reshape(-1, 2)
+        halves = (rounded + 8).reshape(-1, 2)
         numbers = (halves[:, 0] + 16 * halves[:, 1]).astype(np.uint8)[: (values.numel() + 1) // 2]
 
     out = encoded(codec_called(name), values).numpy()

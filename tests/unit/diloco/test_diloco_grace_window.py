@@ -136,12 +136,12 @@ def splits(guard: type[MemberGuard], seed: int) -> bool:
     chance = random.Random(seed)
     run = [Replica(slot) for slot in range(chance.randint(2, 5))]
     for commit in range(60):
-        one, donor = chance.sample(run, 2)
+        joiner, donor = chance.sample(run, 2)
         if chance.random() < 0.15:
-            one.incarnation += 1
-            one.load(donor)
-        elif chance.random() < 0.5 and len(donor.history) > len(one.history):
-            one.load(donor)
+            joiner.incarnation += 1
+            joiner.load(donor)
+        elif chance.random() < 0.5 and len(donor.history) > len(joiner.history):
+            joiner.load(donor)
         quorum = chance.sample(run, chance.randint(1, len(run)))
         reports = [
             report(r.slot, outer_step=len(r.history), is_voter=r.is_voter, finite=chance.random() > 0.2) for r in quorum
@@ -150,7 +150,7 @@ def splits(guard: type[MemberGuard], seed: int) -> bool:
         heard = {r.slot for r in run if chance.random() < 0.5}
         if all(passes(guard, r, reports, run, heard) for r in quorum):
             for r in counted:
-                r.history, r.members = (*r.history, commit), [(each.slot, each.incarnation) for each in counted]
+                r.history, r.members = (*r.history, commit), [(member.slot, member.incarnation) for member in counted]
             for r in quorum:
                 r.is_voter = r in counted
         longest = max((r.history for r in run), key=len)

@@ -84,11 +84,11 @@ def test_an_update_that_grows_from_sync_to_sync_does_not_raise_its_own_limit(siz
     for outer_step in range(1, 40):
         factor = growth**outer_step
         changes = [{size: times(factor)[size]}, *[SOUND] * peers]
-        if found := outliers(recent, *changes):
+        if outlier_slots := outliers(recent, *changes):
             break
         recent.add(outer_step + 1, reports(recent, *changes))
 
-    assert found == [0]
+    assert outlier_slots == [0]
     assert factor / growth <= 10 < factor
 
 
@@ -181,8 +181,8 @@ def test_the_smaller_of_two_outliers_is_a_participant():
     assert outliers(after(SOUND), {"norm": 20 * NORM}, FLIPPED) == [1]
 
 
-@pytest.mark.parametrize(("damage", "found"), [("none", []), ("bit", [1]), ("noise", [1])])
-def test_damage_to_a_model_that_adam_trains_makes_an_outlier(damage, found):
+@pytest.mark.parametrize(("damage", "outlier_slots"), [("none", []), ("bit", [1]), ("noise", [1])])
+def test_damage_to_a_model_that_adam_trains_makes_an_outlier(damage, outlier_slots):
     rows: list[MemberReport] = []
     for slot in range(2):
         torch.manual_seed(0)
@@ -205,26 +205,26 @@ def test_damage_to_a_model_that_adam_trains_makes_an_outlier(damage, found):
         sizes = {"norm": norm, "largest": largest, "usual_norm": usual[0], "usual_largest": usual[1]}
         rows.append(replace(REPORT, slot=slot, lr_sum=0.02, **sizes))
 
-    assert [slot for slot, status in enumerate(classify(rows)) if status is MemberStatus.OUTLIER] == found
+    assert [slot for slot, status in enumerate(classify(rows)) if status is MemberStatus.OUTLIER] == outlier_slots
 
 
 def spikes(*syncs):
     """Return the spikes by outer step. A sync is a loss, or one for each replica."""
-    recent, found = RecentSyncs(1), {}
+    recent, spikes_by_step = RecentSyncs(1), {}
     for outer_step, losses in enumerate(syncs, 1):
         changes = [{"loss": loss} for loss in (losses if isinstance(losses, tuple) else (losses, losses))]
         # As a joiner gets it.
         recent = RecentSyncs(1, json.loads(json.dumps(recent.to_list(), allow_nan=False)))
         if spike := recent.add(outer_step, reports(recent, *changes)):
-            found[outer_step] = spike
-    return found
+            spikes_by_step[outer_step] = spike
+    return spikes_by_step
 
 
 def test_a_spike_is_reported_once_and_the_next_one_again():
-    found = spikes(*[3.0] * 5, 7.0, 20.0, 90.0, *[3.0] * 2 * WINDOW, 7.0)
+    spikes_by_step = spikes(*[3.0] * 5, 7.0, 20.0, 90.0, *[3.0] * 2 * WINDOW, 7.0)
 
-    assert list(found) == [6, 9 + 2 * WINDOW]
-    assert found[6] == LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=4)
+    assert list(spikes_by_step) == [6, 9 + 2 * WINDOW]
+    assert spikes_by_step[6] == LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=4)
 
 
 def test_the_good_outer_step_is_before_the_loss_began_to_rise():

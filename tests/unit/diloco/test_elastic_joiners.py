@@ -62,7 +62,7 @@ def join_after(run: World, peers_steps: int) -> tuple[Replica, Replica]:
     # A snapshot is published in the background. With the one before, the joiner would be behind.
     peers = joiner.engine._peers
     wait_until(lambda: (offer := peers.find_donors(0)) is not None and offer.outer_step == 1)
-    wait_until(lambda: peers.time_to_sync(1)[1] > 0)
+    wait_until(lambda: peers.time_to_sync(1).step_s > 0)
     run.lighthouse.expect(0, 1)
     joiner.engine.join()
     joiner.engine.settled()

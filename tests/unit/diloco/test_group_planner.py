@@ -43,11 +43,11 @@ class Rank:
     def wait_for_states(self, *states):
         """Wait until its prepared groups are in these states, and return their addresses."""
 
-        def found():
+        def matching_addresses():
             held = self.group.prepared.states
             return [set(held)] if sorted(held.values(), key=str) == sorted(states, key=str) else None
 
-        return wait_until(found)[0]
+        return wait_until(matching_addresses)[0]
 
     def close(self):
         self.planner.close()
@@ -110,12 +110,12 @@ class Run:
 
     def commit(self, ranks, *, is_intact=True):
         for rank in ranks:
-            rank.planner.on_commit([each.member for each in ranks], is_intact=is_intact)
+            rank.planner.on_commit([peer.member for peer in ranks], is_intact=is_intact)
 
     def close(self):
         self.gate.set()
-        for each in (*self.ranks, self.controller, self.registry):
-            each.close()
+        for resource in (*self.ranks, self.controller, self.registry):
+            resource.close()
 
 
 @pytest.fixture

@@ -457,8 +457,8 @@ def heal(left: LeftInMemory, rank: int, replica_group: ReplicaGroup, now: Mappin
     # Over the network comes a state with other moments.
     part = left.donors[rank][1]
     inner = {name: tensor + 1 for name, tensor in part.sections[INNER].items()}
-    whole = combine([part.header["rank_hash"], hash_tensors(inner)])
-    replica.add_offer(Snapshot({**part.header, "whole_hash": whole}, {**part.sections, INNER: inner}), left.offer)
+    full_hash = combine([part.header["rank_hash"], hash_tensors(inner)])
+    replica.add_offer(Snapshot({**part.header, "whole_hash": full_hash}, {**part.sections, INNER: inner}), left.offer)
     replica.fake_peers.now.update(now)
     assert replica.healer.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
     assert holds(replica, part)
@@ -479,20 +479,20 @@ def test_a_current_state_is_loaded_from_the_hosts_memory(left: LeftInMemory) -> 
         assert replica.fake_peers.fetched == replica.fake_peers.notified == []
         assert replica.fake_peers.released_count == 1
         assert torch.equal(replica.rank.moment, torch.full((4,), 100.0 * (rank + 1)))
-        whole = left.parts[rank].header["whole_hash"]
-        assert replica.sync_events.calls[1:] == [("heal_finished", 4, LAST - 2, 0, whole)]
+        full_hash = left.parts[rank].header["whole_hash"]
+        assert replica.sync_events.calls[1:] == [("heal_finished", 4, LAST - 2, 0, full_hash)]
         assert replica.sync_events.sources == [StateSource.MEMORY]
 
 
 @pytest.mark.parametrize(
-    "why",
+    "cause",
     ["no peer answers", "a peer is newer", "another state", "one rank has none", "an anchor", "a moment", "index"],
 )
-def test_all_ranks_fetch_if_the_state_in_memory_is_stale_or_damaged(left: LeftInMemory, why: str) -> None:
-    left.keep(*((0,) if why == "one rank has none" else (0, 1)))
+def test_all_ranks_fetch_if_the_state_in_memory_is_stale_or_damaged(left: LeftInMemory, cause: str) -> None:
+    left.keep(*((0,) if cause == "one rank has none" else (0, 1)))
     replica_groups = together(2)
     now = {(DONOR, 0): (LAST - 2, left.offer.state_hash)}
-    match why:
+    match cause:
         case "no peer answers":
             now = {}
         case "a peer is newer":
@@ -512,7 +512,7 @@ def test_all_ranks_fetch_if_the_state_in_memory_is_stale_or_damaged(left: LeftIn
         return moved, replica.fake_peers.fetched, replica.sync_events.sources
 
     # Sound moments stay, whatever becomes of the outer state.
-    are_fetched = why in ("one rank has none", "a moment", "index")
+    are_fetched = cause in ("one rank has none", "a moment", "index")
     assert on_each_rank(2, act) == [(are_fetched, [DONOR], [StateSource.PEERS])] * 2
 
 

@@ -77,15 +77,15 @@ def test_a_pseudo_gradient_in_buckets_equals_one_in_a_single_piece(shapes: list[
     fragment = fragment_of(parameters)
     for number, parameter in enumerate(parameters):
         parameter.data *= number
-    whole = torch.empty(fragment.numel)
-    fragment.write_pseudo_gradient(whole)
+    buffer = torch.empty(fragment.numel)
+    fragment.write_pseudo_gradient(buffer)
 
     parts = torch.empty(fragment.numel)
     for start in range(0, fragment.numel, bucket):
         fragment.write_pseudo_gradient(parts[start : start + bucket], start)
 
-    assert torch.equal(parts, whole)
-    assert torch.equal(whole, fragment.committed.anchor - flat(parameters))
+    assert torch.equal(parts, buffer)
+    assert torch.equal(buffer, fragment.committed.anchor - flat(parameters))
 
 
 @given(shapes=SHAPES, keep=st.sampled_from([0.0, 0.25, 1.0]))
@@ -169,9 +169,9 @@ def test_the_hash_covers_every_bit_of_anchor_and_momentum(kind: str, index: int)
 
 
 def test_anchor_and_momentum_are_not_the_same_to_the_hash() -> None:
-    one, two = torch.ones(3), torch.zeros(3)
+    first, second = torch.ones(3), torch.zeros(3)
 
-    assert OuterState(anchor=one, momentum=two).hash() != OuterState(anchor=two, momentum=one).hash()
+    assert OuterState(anchor=first, momentum=second).hash() != OuterState(anchor=second, momentum=first).hash()
 
 
 @given(st.lists(st.integers(-(2**63), 2**63 - 1), max_size=4))

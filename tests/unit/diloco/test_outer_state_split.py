@@ -139,9 +139,9 @@ def test_parameters_of_the_model_itself_sync_too() -> None:
 def test_a_single_fragment_is_the_whole_model_in_its_own_order() -> None:
     model = Model(3)
 
-    [whole] = split([model], 1)
+    [fragment] = split([model], 1)
 
-    assert [name for name, _ in whole.named_parameters()] == [f"0.{name}" for name, _ in model.named_parameters()]
+    assert [name for name, _ in fragment.named_parameters()] == [f"0.{name}" for name, _ in model.named_parameters()]
 
 
 def test_more_fragments_than_layers_are_refused() -> None:

@@ -50,7 +50,7 @@ class Replica:
     def status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
         self.asked += 1
         answer = self.attempt_log.answer(attempt, dead)
-        told = status_of(
+        status = status_of(
             slot=self.slot,
             incarnation=self.incarnation,
             outer_step=self.outer_step,
@@ -59,7 +59,7 @@ class Replica:
             at_sync=False,
             answer=answer,
         )
-        return {**told, **self.nonsense}
+        return {**status, **self.nonsense}
 
 
 class World:
@@ -98,8 +98,8 @@ def world() -> Iterator[World]:
 
 
 def newest(peers: Peers, at_least: int = 0, among: Sequence[int] | None = None) -> tuple[int, int] | None:
-    found = peers.find_newest(at_least, among)
-    return (found.slot, found.outer_step) if found is not None else None
+    newest_peer = peers.find_newest(at_least, among)
+    return (newest_peer.slot, newest_peer.outer_step) if newest_peer is not None else None
 
 
 @given(
@@ -345,11 +345,11 @@ def test_donors_are_found_among_the_peers_if_the_registry_offers_none(world: Wor
     assert peers.find_donors(0, [0, 1]) == DonorOffer(outer_step=7, state_hash=7, donors=((1, 0),))
 
 
-@pytest.mark.parametrize("told", [True, False])
-def test_after_a_failure_donors_are_offered_one_at_a_time(world: World, told: bool) -> None:
+@pytest.mark.parametrize("is_announced", [True, False])
+def test_after_a_failure_donors_are_offered_one_at_a_time(world: World, is_announced: bool) -> None:
     for slot in (0, 1, 3):
         world.add(slot, 7).state_hash = 7
-        if told:
+        if is_announced:
             world.registry_client.report_state(slot, 0, outer_step=7, state_hash=7, host=HOST)
     peers = world.peers()
 
@@ -393,13 +393,17 @@ def test_each_rank_takes_the_part_of_the_same_rank(world: World) -> None:
 def test_a_transfer_reports_its_progress_by_slot(world: World) -> None:
     replica = world.add(0, 5)
     replica.server.publish(snapshot(5))
-    told: list[tuple[int, int, Mapping[int, int]]] = []
+    progress_reports: list[tuple[int, int, Mapping[int, int]]] = []
 
     world.peers().fetch(
-        offer_of(replica), ["outer"], ["outer"], alive=lambda: None, on_progress=lambda *news: told.append(news)
+        offer_of(replica),
+        ["outer"],
+        ["outer"],
+        alive=lambda: None,
+        on_progress=lambda *news: progress_reports.append(news),
     )
 
-    assert told[-1] == (16, 16, {0: 16})
+    assert progress_reports[-1] == (16, 16, {0: 16})
 
 
 def test_a_member_that_is_lost_is_replaced_by_another_with_the_same_state(world: World) -> None:

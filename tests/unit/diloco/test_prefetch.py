@@ -33,7 +33,7 @@ Cue = Callable[["Joiner"], None]
 
 def state_at(outer_step: int, rank: int = 0, ranks: int = 1) -> tuple[DonorOffer, Snapshot]:
     """One rank's part of the donors' state, which has other numbers at every outer step."""
-    parts = [donor_at(outer_step, first=100.0 * outer_step + each)[1] for each in range(ranks)]
+    parts = [donor_at(outer_step, first=100.0 * outer_step + rank)[1] for rank in range(ranks)]
     state_hash = combine(part.header["rank_hash"] for part in parts)
     offer = DonorOffer(outer_step=outer_step, state_hash=state_hash, donors=((DONOR, 0),))
     return offer, Snapshot({**parts[rank].header, "state_hash": state_hash}, parts[rank].sections)
@@ -165,12 +165,14 @@ def test_the_heal_loads_what_was_prefetched_where_it_lies(joiner: Joiner) -> Non
 
     assert joiner.heal() == []
 
-    size, whole = tensor_bytes(joiner.state.sections), joiner.state.header["whole_hash"]
-    assert joiner.replica.sync_events.calls[1:] == [("heal_finished", DONOR, FIRST, size, whole)]
+    size, full_hash = tensor_bytes(joiner.state.sections), joiner.state.header["whole_hash"]
+    assert joiner.replica.sync_events.calls[1:] == [("heal_finished", DONOR, FIRST, size, full_hash)]
     assert joiner.replica.sync_events.sources == [StateSource.PEERS]
     assert joiner.notified == [DONOR]
-    found = joiner.replica.previous_snapshot.sections
-    assert all(tensor is found[part][name] for part in found for name, tensor in joiner.shown.sections[part].items())
+    sections = joiner.replica.previous_snapshot.sections
+    assert all(
+        tensor is sections[part][name] for part in sections for name, tensor in joiner.shown.sections[part].items()
+    )
 
 
 @pytest.mark.parametrize(
@@ -321,12 +323,12 @@ def test_a_section_that_is_being_overwritten_is_not_in_the_index(joiner: Joiner,
     joiner.heal()
     for _ in range(2 if section == INNER else 1):
         joiner.commit()
-    found: list[Snapshot | None] = []
-    joiner.in_transfers = [lambda joiner: found.append(joiner.memory().previous_snapshot)]
+    snapshots: list[Snapshot | None] = []
+    joiner.in_transfers = [lambda joiner: snapshots.append(joiner.memory().previous_snapshot)]
 
     joiner.prefetch()
 
-    assert [list(snapshot.sections) if snapshot else [] for snapshot in found] == [[INNER] * (section == OUTER)]
+    assert [list(snapshot.sections) if snapshot else [] for snapshot in snapshots] == [[INNER] * (section == OUTER)]
 
 
 def test_the_log_says_once_that_a_built_rank_waits_for_its_transfer(joiner: Joiner) -> None:
@@ -349,14 +351,14 @@ def test_with_a_full_memory_file_the_heal_fetches_everything(joiner: Joiner) -> 
     assert joiner.heal() == [(FIRST, INNER, OUTER)]
 
 
-@pytest.mark.parametrize("why", ["sound", "a moment", "an anchor", "none", "another donor", "another outer step"])
-def test_all_ranks_use_their_prefetch_or_none_does(why: str) -> None:
+@pytest.mark.parametrize("cause", ["sound", "a moment", "an anchor", "none", "another donor", "another outer step"])
+def test_all_ranks_use_their_prefetch_or_none_does(cause: str) -> None:
     joiners = [Joiner(replica_group) for replica_group in together(2)]
     assert on_each_rank(2, lambda rank: joiners[rank].prefetch()) == [[(FIRST, INNER), (FIRST, OUTER)]] * 2
     memory = joiners[1].memory()
     state_in_memory = StateInMemory.of(memory.previous_snapshot)
     moments = state_in_memory.moments
-    match why:
+    match cause:
         case "a moment":
             flip(memory.previous_snapshot.sections[INNER]["exp_avg"])
         case "an anchor":
@@ -370,7 +372,7 @@ def test_all_ranks_use_their_prefetch_or_none_does(why: str) -> None:
             older = Snapshot({**moments.snapshot.header, "outer_step": FIRST - 1}, moments.snapshot.sections)
             memory.keep(replace(state_in_memory, moments=replace(moments, snapshot=older)).to_snapshot())
 
-    fetched = {"sound": [], "an anchor": [(FIRST, OUTER)]}.get(why, [(FIRST, INNER, OUTER)])
+    fetched = {"sound": [], "an anchor": [(FIRST, OUTER)]}.get(cause, [(FIRST, INNER, OUTER)])
     assert on_each_rank(2, lambda rank: joiners[rank].heal()) == [fetched] * 2
     for joiner in joiners:
         os.close(joiner.file)

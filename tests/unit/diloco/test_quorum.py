@@ -132,15 +132,15 @@ def test_numbers_that_come_again_after_a_restart_give_new_keys() -> None:
 
 
 def test_a_broken_group_gets_another_key_even_under_the_number_it_had() -> None:
-    one, other = member(), member()
-    keys = [keys_of(1, PAIR, (one, 1), (other, 1))]
+    first, other = member(), member()
+    keys = [keys_of(1, PAIR, (first, 1), (other, 1))]
     for _ in range(3):
         # Its peer may not have noticed.
-        one.stamp(True)
-        keys.append(keys_of(1, PAIR, (one, 1), (other, 1)))
+        first.stamp(True)
+        keys.append(keys_of(1, PAIR, (first, 1), (other, 1)))
 
-    assert all(mine == its for mine, its in keys)
-    assert len({mine for mine, _ in keys}) == 4
+    assert all(key == other_key for key, other_key in keys)
+    assert len({key for key, _ in keys}) == 4
 
 
 def test_a_new_incarnation_under_an_old_id_has_a_group_with_the_survivor_at_once() -> None:
@@ -155,12 +155,12 @@ def test_a_new_incarnation_under_an_old_id_has_a_group_with_the_survivor_at_once
 
 def test_a_member_that_was_left_behind_has_a_group_with_the_others_at_once() -> None:
     """What it was in last has the number and the members of what it is in now, as counted after a restart."""
-    one, other, behind = member(), member(), member()
+    first, other, behind = member(), member(), member()
     trio = ("replica_0:a", "replica_1:b", "replica_2:c")
-    keys_of(1, trio, (one, 3), (other, 3), (behind, 3))
-    keys_of(2, PAIR, (one, 4), (other, 4))
+    keys_of(1, trio, (first, 3), (other, 3), (behind, 3))
+    keys_of(2, PAIR, (first, 4), (other, 4))
 
-    after = keys_of(1, trio, (one, 5), (other, 5), (behind, 4))
+    after = keys_of(1, trio, (first, 5), (other, 5), (behind, 4))
 
     assert len(set(after)) == 1
 

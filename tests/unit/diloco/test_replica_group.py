@@ -29,12 +29,12 @@ def test_single_values_are_broadcast_from_rank_0_and_gathered_in_rank_order() ->
 
 
 def test_a_sum_is_a_new_tensor(replica_group: ReplicaGroup) -> None:
-    mine = torch.tensor([1, 2])
+    tensor = torch.tensor([1, 2])
 
-    total = replica_group.sum(mine)
+    total = replica_group.sum(tensor)
     total.zero_()
 
-    assert mine.tolist() == [1, 2]
+    assert tensor.tolist() == [1, 2]
 
 
 def test_after_an_abort_every_exchange_fails(replica_group: ReplicaGroup) -> None:

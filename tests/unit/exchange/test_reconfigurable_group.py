@@ -9,7 +9,6 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from itertools import count
-from pathlib import Path
 from types import SimpleNamespace
 
 import psutil
@@ -33,6 +32,7 @@ from elastic_train.exchange.prepared_groups import PreparedState
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.exchange.store import open_store
 from scripts.testbed import nccl_like
+from tests.support.paths import ROOT
 from tests.support.programs import run_program, running
 from tests.support.waiting import wait_until
 
@@ -46,7 +46,7 @@ in_process = pytest.mark.parametrize("library", [None, nccl_like.library], ids=[
 @pytest.fixture(autouse=True)
 def surroundings(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]), prepend=":")
+    monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=":")
 
 
 class Members:
@@ -92,9 +92,9 @@ def check_all_operations(rank, group):
     for numel in (3, 100_000):
         rows = run(group, Collective.ALL_GATHER, torch.full((numel,), rank + 1.0), torch.zeros(2, numel))
         assert rows.sum(dim=1).tolist() == [numel, 2 * numel]
-    mine = torch.tensor([0, 1], dtype=torch.uint8) + 10 * rank
-    assert run(group, Collective.ALL_TO_ALL, mine, torch.empty_like(mine)).tolist() == [rank, 10 + rank]
-    assert run(group, Collective.SEND if rank else Collective.RECEIVE, mine, None, 1 - rank).tolist() == [10, 11]
+    values = torch.tensor([0, 1], dtype=torch.uint8) + 10 * rank
+    assert run(group, Collective.ALL_TO_ALL, values, torch.empty_like(values)).tolist() == [rank, 10 + rank]
+    assert run(group, Collective.SEND if rank else Collective.RECEIVE, values, None, 1 - rank).tolist() == [10, 11]
 
 
 @in_process
@@ -107,9 +107,11 @@ def test_results_are_complete_when_an_operation_returns(library):
 def sent_by_socket():
     """Bytes that the peer has acknowledged, for each TCP connection of this process."""
     sent = {}
-    for found in psutil.Process().net_connections("tcp"):
-        with suppress(OSError), socket.socket(fileno=os.dup(found.fd)) as each:
-            sent[found.fd] = struct.unpack_from("Q", each.getsockopt(socket.SOL_TCP, socket.TCP_INFO, 256), 120)[0]
+    for connection in psutil.Process().net_connections("tcp"):
+        with suppress(OSError), socket.socket(fileno=os.dup(connection.fd)) as duplicate:
+            sent[connection.fd] = struct.unpack_from(
+                "Q", duplicate.getsockopt(socket.SOL_TCP, socket.TCP_INFO, 256), 120
+            )[0]
     return sent
 
 
@@ -357,8 +359,8 @@ def test_a_prepared_group_leaves_the_spare_alone_and_its_process_ends_with_it():
         alone.set_up()
         alone.check_sum()
         assert spare.process.poll() is None
-    for each in communicators:
-        each.abort()
+    for open_communicator in communicators:
+        open_communicator.abort()
 
 
 def noting_connect(path, setup):

@@ -213,10 +213,10 @@ def test_changes_are_usable_or_refused(value):
 @fuzz()
 @given(damaged(encode({"id": 1, "target": "/roll", "body": None}) * 2))
 def test_any_bytes_are_messages_or_end_the_link(content):
-    ours, theirs = socket.socketpair()
-    with ours, theirs, suppress(ValueError):
-        theirs.sendall(content[:4096])
-        assert all(isinstance(message, dict) for message in LinkEnd(ours, 1000).receive())
+    local_end, remote_end = socket.socketpair()
+    with local_end, remote_end, suppress(ValueError):
+        remote_end.sendall(content[:4096])
+        assert all(isinstance(message, dict) for message in LinkEnd(local_end, 1000).receive())
 
 
 @pytest.fixture(scope="module")

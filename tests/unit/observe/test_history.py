@@ -12,11 +12,6 @@ from tests.support import walkthrough
 from tests.support.walkthrough import START, event, sync
 
 
-@pytest.fixture
-def history(tmp_path: Path) -> RunHistory:
-    return RunHistory.of(walkthrough.write(tmp_path))
-
-
 def test_commits_of_all_participants_merge_into_one_outer_step(history: RunHistory) -> None:
     assert [(c.outer_step, c.participants, c.tokens, c.bytes) for c in history.commits] == [
         (1, (0, 1, 2), 300, 12288),

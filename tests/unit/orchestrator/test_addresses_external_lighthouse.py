@@ -5,7 +5,6 @@ import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress
-from pathlib import Path
 
 import grpc
 import pytest
@@ -17,8 +16,9 @@ from elastic_train.orchestrator import addresses, run
 from elastic_train.orchestrator.addresses import ReservedPort, await_lighthouse, lighthouse_problem
 from elastic_train.tools.doctor.diagnosis import checks_of
 from tests.support.clocks import ManualClock
+from tests.support.paths import CONFIGS
 
-TINY = Path(__file__).parents[3] / "configs" / "llama3_tiny.toml"
+TINY = CONFIGS / "llama3_tiny.toml"
 
 
 @pytest.fixture

@@ -123,13 +123,13 @@ def test_a_joiner_writes_if_it_is_the_last_holder(tmp_path: Path, donor_dies) ->
     assert ("the replicas leave now" in scene.notes) == (donor_dies == "before the drain")
 
 
-@pytest.mark.parametrize("why", ["its time is over", "it has had its time", "the storage has the last commit"])
-def test_a_joiner_without_a_donor_does_not_hold_up_the_end(tmp_path: Path, monkeypatch, why) -> None:
-    monkeypatch.setattr(drain, "_HEALING_S", 0.001 if why == "its time is over" else 2 * END_S)
+@pytest.mark.parametrize("cause", ["its time is over", "it has had its time", "the storage has the last commit"])
+def test_a_joiner_without_a_donor_does_not_hold_up_the_end(tmp_path: Path, monkeypatch, cause) -> None:
+    monkeypatch.setattr(drain, "_HEALING_S", 0.001 if cause == "its time is over" else 2 * END_S)
     scene = DrainScene(tmp_path, 4, 0)
     scene.joiners, scene.slots[1].state = {0, 1}, ReplicaState.HEALING
-    scene.run.run_attempt.is_state_lost = why == "it has had its time"
-    scene.run.run_attempt.saved_step = 4 if why == "the storage has the last commit" else 0
+    scene.run.run_attempt.is_state_lost = cause == "it has had its time"
+    scene.run.run_attempt.saved_step = 4 if cause == "the storage has the last commit" else 0
     scene.drain()
     assert scene.saves == [0, 0]
 

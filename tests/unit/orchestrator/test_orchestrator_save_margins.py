@@ -9,8 +9,8 @@ from elastic_train.orchestrator.scheduler import make_queue
 from elastic_train.orchestrator.scheduler.kubernetes.manifests import manifests
 from elastic_train.orchestrator.scheduler.slurm import controller_job
 from elastic_train.orchestrator.scheduler.worker_command import job_request
+from tests.support.paths import CONFIGS
 
-CONFIGS = Path(__file__).parents[3] / "configs"
 SAVE_S = 256
 """8.03 billion parameters of 16 bytes, at 500 MB/s."""
 
@@ -41,6 +41,6 @@ def test_a_short_job_keeps_time_to_train_and_is_warned(tmp_path: Path) -> None:
 def test_grace_period_of_pods_includes_the_last_save(tmp_path: Path) -> None:
     config = loaded("llama3_8b_k8s_mi355x.toml").config
     assert f"terminationGracePeriodSeconds: {60 + SAVE_S}\n" in replica_job(config, tmp_path)
-    (job,) = (each for each in manifests(config, "run") if each["kind"] == "Job")
+    (job,) = (manifest for manifest in manifests(config, "run") if manifest["kind"] == "Job")
     grace_s = job["spec"]["template"]["spec"]["terminationGracePeriodSeconds"]
     assert grace_s == config.orchestrator.drain_timeout_s + 60 + SAVE_S

@@ -139,16 +139,16 @@ def test_a_start_that_fails_leaves_no_folder(tmp_path: Path) -> None:
 
 
 def test_a_start_that_fails_leaves_the_users_folder_and_latest_as_they_were(tmp_path: Path) -> None:
-    config, mine = config_below(tmp_path), tmp_path / "mine"
+    config, user_folder = config_below(tmp_path), tmp_path / "mine"
     earlier = create(config, "earlier", None)
-    mine.mkdir()
-    (mine / "notes.txt").touch()
+    user_folder.mkdir()
+    (user_folder / "notes.txt").touch()
 
-    with pytest.raises(EnvironmentProblem), reserve_for_block(config, "run", mine):
-        create(config, "run", mine, fill_the_disk)
+    with pytest.raises(EnvironmentProblem), reserve_for_block(config, "run", user_folder):
+        create(config, "run", user_folder, fill_the_disk)
 
-    assert [path.name for path in mine.iterdir()] == ["notes.txt"]
+    assert [path.name for path in user_folder.iterdir()] == ["notes.txt"]
     assert (tmp_path / "latest").resolve() == earlier.path
-    with reserve_for_block(config, "run", mine):
-        create(config, "run", mine)
-    assert (mine / "logs").is_dir()
+    with reserve_for_block(config, "run", user_folder):
+        create(config, "run", user_folder)
+    assert (user_folder / "logs").is_dir()

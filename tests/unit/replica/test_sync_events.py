@@ -232,11 +232,11 @@ def test_a_heal_from_memory_names_the_peer_that_confirmed_it(tmp_path: Path) -> 
 
 
 def test_other_ranks_contribute_to_the_heal_event(tmp_path: Path) -> None:
-    told: list[list[list[int]]] = []
+    gathered_rows: list[list[list[int]]] = []
 
     class Listening(Control):
         def gather(self, row: Sequence[int]) -> list[list[int]]:
-            told.append([list(row)])
+            gathered_rows.append([list(row)])
             return super().gather(row)
 
     book = Book(tmp_path)
@@ -244,7 +244,7 @@ def test_other_ranks_contribute_to_the_heal_event(tmp_path: Path) -> None:
 
     sync_events.on_heal_finished(1, {1: 100}, 5, 0.9, -7)
 
-    assert told == [[[1, 100, 900, -7, 2, 1, 100, *[0] * 30]]]
+    assert gathered_rows == [[[1, 100, 900, -7, 2, 1, 100, *[0] * 30]]]
     assert book.events() == []
 
 

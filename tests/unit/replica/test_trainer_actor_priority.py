@@ -14,9 +14,9 @@ def priority() -> int:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere a thread has no priority of its own")
 def test_low_priority_applies_only_to_the_working_thread() -> None:
-    before, found = priority(), []
-    run_at_low_priority(lambda: found.append(priority()))
-    assert found == [19]
+    before, priorities = priority(), []
+    run_at_low_priority(lambda: priorities.append(priority()))
+    assert priorities == [19]
     assert priority() == before
 
 

@@ -13,7 +13,7 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from pydantic.alias_generators import to_camel
@@ -52,6 +52,13 @@ class ApiFailed(Exception):
         super().__init__(text)
         self.status = status
         self.reason = reason
+
+
+class _MeshPath(NamedTuple):
+    group: str
+    version: str
+    namespace: str
+    plural: str
 
 
 class KubernetesApi:
@@ -181,8 +188,8 @@ class KubernetesApi:
         return _raw() | ({"dry_run": _ALL} if self._is_dry else {})
 
     @property
-    def _mesh_path(self) -> tuple[str, str, str, str]:
-        return MESH_GROUP, MESH_VERSION, self._namespace, MESH_PLURAL
+    def _mesh_path(self) -> _MeshPath:
+        return _MeshPath(MESH_GROUP, MESH_VERSION, self._namespace, MESH_PLURAL)
 
 
 def _configuration(settings: KubernetesConfig, environ: Mapping[str, str]) -> Any:
@@ -253,13 +260,18 @@ def _translate_errors() -> Iterator[None]:
         raise ApiFailed(0, "", f"the response is not from an API server: {error}") from error
 
 
-def _status_of(error: Any) -> tuple[str, str]:
+class _ErrorStatus(NamedTuple):
+    reason: str
+    message: str
+
+
+def _status_of(error: Any) -> _ErrorStatus:
     """Return the reason and message of a refusal, which may come from a proxy."""
     try:
         status = parse_json(error.body)
-        return str(status["reason"]), str(status["message"])
+        return _ErrorStatus(str(status["reason"]), str(status["message"]))
     except (ValueError, KeyError, TypeError):
-        return str(error.reason or ""), " ".join(str(error.body or "").split())[:200]
+        return _ErrorStatus(str(error.reason or ""), " ".join(str(error.body or "").split())[:200])
 
 
 class _Model(BaseModel):

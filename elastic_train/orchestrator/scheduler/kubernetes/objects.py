@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
 
@@ -168,7 +168,14 @@ def finished_pod(settings: KubernetesConfig, pod: Object) -> Object:
     return pod | {"spec": spec}
 
 
-def volumes_of(settings: KubernetesConfig) -> tuple[list[Object], list[Object]]:
+class PodVolumes(NamedTuple):
+    """A pod's volumes, and where its container mounts them."""
+
+    sources: list[Object]
+    mounts: list[Object]
+
+
+def volumes_of(settings: KubernetesConfig) -> PodVolumes:
     """Return the pods' volumes and their mounts."""
     sources: list[Object] = []
     mounts: list[Object] = []
@@ -181,16 +188,23 @@ def volumes_of(settings: KubernetesConfig) -> tuple[list[Object], list[Object]]:
         )
         sources.append({"name": name, **source})
         mounts.append({"name": name, "mountPath": volume.path, **({"readOnly": True} if volume.read_only else {})})
-    return sources, mounts
+    return PodVolumes(sources, mounts)
 
 
-def image_of(settings: KubernetesConfig) -> tuple[Object, Object]:
+class ImageFields(NamedTuple):
+    """The fields that say which image is pulled, and how."""
+
+    container: Object
+    pod: Object
+
+
+def image_of(settings: KubernetesConfig) -> ImageFields:
     """Return the image fields of a container and of its pod."""
     container: Object = {"image": settings.image}
     if settings.image_pull_policy != "auto":
         container["imagePullPolicy"] = settings.image_pull_policy
     secrets = [{"name": name} for name in settings.image_pull_secrets]
-    return container, {"imagePullSecrets": secrets} if secrets else {}
+    return ImageFields(container, {"imagePullSecrets": secrets} if secrets else {})
 
 
 def amounts(entries: tuple[str, ...]) -> Object:

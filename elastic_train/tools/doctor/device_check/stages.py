@@ -6,6 +6,7 @@ import contextlib
 import time
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -111,14 +112,19 @@ def _hard_numbers(numel: int, generator: torch.Generator) -> dict[str, torch.Ten
     return {"normal": normal, "large": normal * 1e30, "tiny": normal * 1e-38, "half": halves, "zero": normal * 0}
 
 
-def _encoded_and_decoded(method: str, values: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+class _RoundTrip(NamedTuple):
+    message: torch.Tensor
+    decoded: torch.Tensor
+
+
+def _encoded_and_decoded(method: str, values: torch.Tensor) -> _RoundTrip:
     codec = make_codec(method)
     assert codec is not None
     message = torch.zeros(codec.encoded_size(values.numel()), dtype=torch.uint8, device=values.device)
     decoded = torch.empty_like(values)
     encode(codec, [Difference(values)], message)
     WeightedSum(codec, message[None], [1.0], values.numel()).write(decoded)
-    return message, decoded
+    return _RoundTrip(message, decoded)
 
 
 def _random_tensors(seed: int, scale: float = 1.0) -> list[torch.Tensor]:

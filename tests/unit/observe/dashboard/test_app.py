@@ -25,9 +25,9 @@ from elastic_train.run_state.timeline import BUCKETS
 from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
 from tests.support.clocks import ManualClock
+from tests.support.paths import CONFIGS, ROOT
 from tests.support.walkthrough import START
 
-ROOT = Path(__file__).parents[4]
 INJECT = {"op": "inject", "replica": 1, "rank": 0, "kind": "kill", "point": "step"}
 
 
@@ -308,7 +308,7 @@ def test_lane_shows_the_activity_that_the_last_event_began(run_dir: Path) -> Non
 
 def test_grafana_panels_and_docs_match_the_served_metrics(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.0)
-    panels = json.loads((ROOT / "configs" / "grafana.json").read_text())["panels"]
+    panels = json.loads((CONFIGS / "grafana.json").read_text())["panels"]
     asked = " ".join(target["expr"] for panel in panels for target in panel.get("targets", []))
     documented = (ROOT / "docs" / "dashboard.md").read_text()
 

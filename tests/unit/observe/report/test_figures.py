@@ -1,7 +1,5 @@
 """The figures of a report equal those of the run state, and pictures get no more points than they can show."""
 
-from pathlib import Path
-
 import pytest
 
 from elastic_train.observe.history import RunHistory
@@ -17,11 +15,6 @@ from elastic_train.observe.report.pictures import Loss, held_out_losses, interva
 from elastic_train.run_state.timeline import Stretch
 from tests.support import walkthrough
 from tests.support.walkthrough import START, event
-
-
-@pytest.fixture
-def history(tmp_path: Path) -> RunHistory:
-    return RunHistory.of(walkthrough.write(tmp_path))
 
 
 @pytest.fixture

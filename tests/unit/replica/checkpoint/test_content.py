@@ -27,8 +27,8 @@ class Model(nn.Module):
 
 
 def flats(model: Model, fragments: int) -> dict[str, torch.Tensor]:
-    made = flatten(split([model], fragments), device=torch.device("cpu"), pin_memory=False)
-    return {str(index): fragment.committed.anchor for index, fragment in enumerate(made)}
+    outer_states = flatten(split([model], fragments), device=torch.device("cpu"), pin_memory=False)
+    return {str(index): fragment.committed.anchor for index, fragment in enumerate(outer_states)}
 
 
 @pytest.mark.parametrize("fragments", [1, 2, 4])

@@ -41,10 +41,10 @@ def group() -> Iterator[None]:
         yield
 
 
-def same(one: Any, other: Any) -> bool:
-    mine, theirs = one.optimizers.state_dict(), other.optimizers.state_dict()
-    moments = [torch.equal(mine[key], theirs[key]) for key in mine if key.startswith("state.")]
-    return all(moments) and torch.equal(one.model_parts[0].weight, other.model_parts[0].weight)
+def same(first: Any, other: Any) -> bool:
+    first_state, other_state = first.optimizers.state_dict(), other.optimizers.state_dict()
+    moments = [torch.equal(first_state[key], other_state[key]) for key in first_state if key.startswith("state.")]
+    return all(moments) and torch.equal(first.model_parts[0].weight, other.model_parts[0].weight)
 
 
 @pytest.mark.parametrize(("is_orphan", "left"), [(False, ["step-2"]), (True, ["step-1", "step-2"])])
@@ -178,7 +178,9 @@ def test_the_estimated_size_is_that_of_the_tensors(settings: dict[str, Any]) -> 
     moments = [value for name, value in state["optimizer"].items() if "exp_avg" in name]
     outer = [*state["outer_momentum"].values(), *state.get("outer_anchor", {}).values()]
 
-    assert replica.estimate_bytes() == sum(each.nbytes for each in (state["weight"], state["bias"], *moments, *outer))
+    assert replica.estimate_bytes() == sum(
+        tensor.nbytes for tensor in (state["weight"], state["bias"], *moments, *outer)
+    )
     assert replica.estimate_bytes(torch.bfloat16) == 2 * NUMEL
 
 
@@ -256,7 +258,7 @@ def test_a_write_that_is_stuck_outside_the_storage_shows_no_progress(tmp_path, m
 
         def counted():
             looks.append(look())
-            if sum(each.still_s > 1 for each in looks) == 2:
+            if sum(look.still_s > 1 for look in looks) == 2:
                 go_on.set()
             return looks[-1]
 
@@ -264,7 +266,7 @@ def test_a_write_that_is_stuck_outside_the_storage_shows_no_progress(tmp_path, m
         recorded.writer.start(replica.copy(), replica.info)
         recorded.writer.wait(lambda: signs.append(looks[-1]))
 
-    assert not [each for each in signs if each.still_s > 1]
+    assert not [sign for sign in signs if sign.still_s > 1]
 
 
 def test_a_rank_that_only_waits_sees_the_progress_of_another():

@@ -2,7 +2,6 @@
 
 import json
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 import torch
@@ -23,9 +22,10 @@ from elastic_train.replica.incarnation import TrainResult
 from elastic_train.replica.trainer import ElasticTrainer
 from elastic_train.storage.line_file import LineFile
 from elastic_train.tools.planning.memory import memory_of
+from tests.support.paths import CONFIGS
 from tests.support.ranks import RecordedHeartbeat, make_incarnation, only_rank
 
-TINY = Path(__file__).parents[4] / "configs" / "llama3_tiny.toml"
+TINY = CONFIGS / "llama3_tiny.toml"
 FLAGS = {
     "orchestrator.replicas": "1",
     "orchestrator.procs_per_replica": "1",

@@ -91,7 +91,7 @@ def test_a_slot_keeps_its_id_over_incarnations_and_shares_it_with_no_other() -> 
 
 
 def test_run_id_depends_on_the_token_and_hides_it() -> None:
-    one, two = (
+    first, second = (
         ManagerAddress.of(
             make_incarnation(number=number, token=token),
             rank=0,
@@ -99,8 +99,8 @@ def test_run_id_depends_on_the_token_and_hides_it() -> None:
         )
         for number, token in ((0, "secret"), (1, "another"))
     )
-    assert one.run != two.run
-    assert "secret" not in one.run
+    assert first.run != second.run
+    assert "secret" not in first.run
 
 
 def test_a_new_run_attempt_shares_no_id_with_the_previous_one() -> None:

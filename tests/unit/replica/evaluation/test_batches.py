@@ -73,25 +73,27 @@ def evaluate(
 def test_every_label_counts_once_and_ranks_end_together(
     texts: list[str], ranks: int, seq_len: int, microbatches: int
 ) -> None:
-    found = evaluate(texts, ranks, seq_len=seq_len, microbatches=microbatches)
+    evaluation = evaluate(texts, ranks, seq_len=seq_len, microbatches=microbatches)
 
     expected = Counter(token for text in texts if text for token in [*map(ord, text[1:]), 1])
     if not expected:
-        assert found == [([], 0, "its data holds no text")] * ranks
+        assert evaluation == [([], 0, "its data holds no text")] * ranks
         return
-    labels = Counter(label for batches, _, _ in found for batch in batches for label in batch if label != IGNORE_INDEX)
+    labels = Counter(
+        label for batches, _, _ in evaluation for batch in batches for label in batch if label != IGNORE_INDEX
+    )
     assert labels == expected
-    assert sum(tokens for _, tokens, _ in found) == expected.total()
-    (drawn,) = {len(batches) for batches, _, _ in found}
+    assert sum(tokens for _, tokens, _ in evaluation) == expected.total()
+    (drawn,) = {len(batches) for batches, _, _ in evaluation}
     assert drawn % microbatches == 0
 
 
 def test_all_ranks_abort_together() -> None:
-    found = evaluate(["a" * 16, "b" * 16], ranks=2, told_at=1)
-    assert [(len(batches), reason) for batches, _, reason in found] == [(1, "it leaves")] * 2
+    evaluation = evaluate(["a" * 16, "b" * 16], ranks=2, told_at=1)
+    assert [(len(batches), reason) for batches, _, reason in evaluation] == [(1, "it leaves")] * 2
 
-    found = evaluate(["a" * 16, "x"], ranks=2)
-    assert found == [([], 0, "its data cannot be read: the disk is gone")] * 2
+    evaluation = evaluate(["a" * 16, "x"], ranks=2)
+    assert evaluation == [([], 0, "its data cannot be read: the disk is gone")] * 2
 
 
 def test_the_data_is_opened_once_unless_it_failed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -223,7 +223,7 @@ def test_evaluation_before_the_first_step_has_that_steps_timeout(
     recovery = replace(rank.incarnation.config.recovery, evaluate_hang_timeout_s=1e-9)
     monkeypatch.setattr(rank.incarnation, "config", replace(rank.incarnation.config, recovery=recovery))
     monkeypatch.setattr(rank.evaluator, "first_step_done", has_trained)
-    monkeypatch.setattr(rank.heartbeat, "during", lambda each: contextlib.nullcontext(phases.append(each)))
+    monkeypatch.setattr(rank.heartbeat, "during", lambda phase: contextlib.nullcontext(phases.append(phase)))
 
     rank.evaluator.evaluate_idle(rank.engine)
 
@@ -236,7 +236,7 @@ def test_compiling_rank_has_the_long_timeout_for_its_first_evaluation(
 ) -> None:
     phases: list[Phase] = []
     monkeypatch.setattr("elastic_train.replica.evaluation.evaluator.compiles", lambda config: True)
-    monkeypatch.setattr(rank.heartbeat, "during", lambda each: contextlib.nullcontext(phases.append(each)))
+    monkeypatch.setattr(rank.heartbeat, "during", lambda phase: contextlib.nullcontext(phases.append(phase)))
     monkeypatch.setattr(rank.evaluator, "_has_run", False)
 
     for _ in range(2):

@@ -27,6 +27,7 @@ from elastic_train.replica.startup.rank_proxy import (
     is_importing,
 )
 from elastic_train.system_calls import pidfd_open
+from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 
 GONE_S = 20
@@ -91,7 +92,7 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     (folder / "light_library.py").write_text(LIBRARY)
     (folder / "torch.py").write_text(TORCH)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", f"{folder}:{Path(__file__).parents[4]}")
+        patch.setenv("PYTHONPATH", f"{folder}:{ROOT}")
         patch.setenv("CUDA_VISIBLE_DEVICES", "4")
         patch.setenv("DEVICES", "1")
         with ForkSupervisor({}, accelerators=True, modules=["light_library"]):

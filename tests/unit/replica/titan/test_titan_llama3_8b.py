@@ -21,8 +21,9 @@ from elastic_train.config import load_config
 from elastic_train.diloco.outer_state import split
 from elastic_train.replica.titan.translate import translate
 from elastic_train.tools.planning.memory import share_of
+from tests.support.paths import CONFIGS
 
-CONFIG = Path(__file__).parents[4] / "configs" / "llama3_8b.toml"
+CONFIG = CONFIGS / "llama3_8b.toml"
 PARAMETERS = 8_030_261_248
 RANKS, RANK = 8, 3
 

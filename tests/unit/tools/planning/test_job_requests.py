@@ -10,14 +10,7 @@ from elastic_train.orchestrator.scheduler.queue import BatchQueue, JobLook, JobR
 from elastic_train.tools.planning import job_requests
 from elastic_train.tools.planning.job_requests import requests_of
 
-
-@pytest.fixture(autouse=True)
-def settings(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Monarch's settings are put into the environment, and must not stay there for other tests."""
-    for name in (*SETTINGS, "RES_OPTIONS"):
-        # Set first, so that it is taken out again at the end.
-        monkeypatch.setenv(name, "")
-        monkeypatch.delenv(name)
+pytestmark = pytest.mark.usefixtures("clean_monarch_environment")
 
 
 @pytest.fixture

@@ -1,7 +1,6 @@
 """What a config comes to, and how it is told."""
 
 import dataclasses
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,8 +9,7 @@ from elastic_train.config import DilocoConfig, RunConfig, load_config
 from elastic_train.tools.planning.machine_fit import torch_notes
 from elastic_train.tools.planning.plan import plan_lines, plan_of
 from elastic_train.tools.planning.traffic import Rates, accelerated_sync_seconds, sync_seconds
-
-CONFIGS = Path(__file__).parents[4] / "configs"
+from tests.support.paths import CONFIGS
 
 
 def config(**overrides: str) -> RunConfig:

@@ -1,5 +1,4 @@
 import random
-from pathlib import Path
 
 import pytest
 
@@ -8,9 +7,8 @@ from elastic_train.tools.simulation.flags import MEANING
 from elastic_train.tools.simulation.inputs import Duration, Inputs, assumed, given
 from elastic_train.tools.simulation.measured import measured
 from tests.support import walkthrough
+from tests.support.paths import CONFIGS
 from tests.support.simulated import inputs
-
-CONFIGS = Path(__file__).parents[4] / "configs"
 
 
 def test_every_input_has_a_help_text():

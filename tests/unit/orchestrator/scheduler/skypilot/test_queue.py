@@ -17,8 +17,9 @@ from elastic_train.config.scheduler.skypilot_schema import SkypilotConfig
 from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, JobRequest, QueueUnreachable
 from elastic_train.orchestrator.scheduler.skypilot import queue as skypilot
 from elastic_train.orchestrator.scheduler.skypilot.queue import SkypilotQueue, task_of
+from tests.support.paths import ROOT
 
-FAKE = Path(__file__).parents[4] / "fake_sky"
+FAKE = ROOT / "tests" / "fake_sky"
 JOB = "replica-0-abc123-1"
 
 

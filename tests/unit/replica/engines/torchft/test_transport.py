@@ -45,9 +45,9 @@ class Ends:
 
 @pytest.fixture(params=[0, 2], ids=["whole", "in chunks"])
 def ends(request: pytest.FixtureRequest) -> Iterator[Ends]:
-    made = Ends(request.param)
-    yield made
-    made.close()
+    transport_ends = Ends(request.param)
+    yield transport_ends
+    transport_ends.close()
 
 
 def test_a_state_arrives_and_is_measured(ends: Ends) -> None:
@@ -79,8 +79,10 @@ def test_a_transfer_that_failed_was_not_received(ends: Ends) -> None:
 
 def test_transport_listens_on_the_advertised_address_alone(ends: Ends) -> None:
     port = urlsplit(ends.donor.metadata()).port
-    listening = [each.laddr for each in psutil.Process().net_connections() if each.status == psutil.CONN_LISTEN]
-    assert [place.ip for place in listening if place.port == port] == ["127.0.0.1"]
+    listening = [
+        connection.laddr for connection in psutil.Process().net_connections() if connection.status == psutil.CONN_LISTEN
+    ]
+    assert [address.ip for address in listening if address.port == port] == ["127.0.0.1"]
 
 
 @pytest.mark.parametrize("chunks", [0, 2])

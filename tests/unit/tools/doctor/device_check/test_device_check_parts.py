@@ -22,8 +22,7 @@ from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkip
 from elastic_train.tools.doctor.device_check.trial_configs import model_config, survival_config, with_replicas
 from elastic_train.tools.planning.memory import memory_of, needed_on_host, share_of
 from tests.support.mutations import fuzz
-
-CONFIGS = Path(__file__).parents[5] / "configs"
+from tests.support.paths import CONFIGS
 
 
 def loaded(name: str, **flags: str) -> RunConfig:
