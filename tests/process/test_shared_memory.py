@@ -33,6 +33,7 @@ def check_replica_rejoined(events: list[Record]) -> None:
 
 
 @pytest.mark.timeout(END_S + 60)
+@pytest.mark.slow
 def test_a_killed_replica_heals_from_its_hosts_memory(launch: Launch) -> None:
     events = wait_for_success(
         launch("llama3_tiny.toml", *PAIR, '["0.1@25:kill"]', "--orchestrator.procs_per_replica", "2")

@@ -166,6 +166,7 @@ def test_the_probe_notices_subnormal_numbers_that_are_flushed(request):
     assert probe(CPU) != PROBE
 
 
+@pytest.mark.slow
 def test_unlike_processors_and_releases_share_no_cache_file(tmp_path):
     source = "from elastic_train.kernel_compiler import kernel\nprint(kernel('i8()')(lambda: {})())"
 

@@ -326,6 +326,7 @@ def test_plans_go_on_after_a_restart_of_the_registry(run):
         rank.wait_for_states(READY, READY)
 
 
+@pytest.mark.slow
 def test_abandoned_groups_leave_nothing_behind(run, monkeypatch):
     def held():
         return process.num_fds(), process.num_threads(), run.store.num_keys()

@@ -143,6 +143,7 @@ def finish_and_watch(run_dir: Path) -> None:
     "read",
     [status.read_run_state, RunHistory.of, lambda run_dir: read_events_state(run_dir, RunState), finish_and_watch],
 )
+@pytest.mark.slow
 def test_a_reader_reads_only_the_tail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, read: Any) -> None:
     write_long_log(tmp_path / "run")
     cache_keeper.renew(tmp_path / "run")
@@ -173,6 +174,7 @@ DAMAGES: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.slow
 def test_a_saved_state_that_does_not_fit_is_made_again(tmp_path: Path, damage: str) -> None:
     write_long_log(tmp_path, 100)
     status.read_run_state(tmp_path)
@@ -260,6 +262,7 @@ def test_thinning_keeps_totals_and_extremes(
             )
 
 
+@pytest.mark.slow
 def test_the_state_does_not_grow_with_the_run(tmp_path: Path) -> None:
     sizes = []
     for syncs in (SYNCS, 4 * SYNCS):

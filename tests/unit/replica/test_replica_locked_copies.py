@@ -6,6 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 import torch
 
 from elastic_train.diloco.committed_state import CommittedState
@@ -147,6 +148,7 @@ def count_all(folder: Path) -> dict[str, Copied]:
         }
 
 
+@pytest.mark.slow
 def test_heals_and_checkpoints_copy_only_through_locked_memory(
     simulated: Callable[[], SimulatedMachine], tmp_path: Path
 ) -> None:

@@ -27,6 +27,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.slow
 def test_torch_distributed_uses_the_store_that_holds_its_port() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=120, check=False)
     assert done.stdout.split() == ["1", "True"], done.stderr

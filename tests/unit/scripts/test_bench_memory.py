@@ -113,6 +113,7 @@ def test_the_constants_that_the_probe_sets_exist():
         assert not constants.keys() - vars(resolve_name(module)).keys(), module
 
 
+@pytest.mark.slow
 def test_the_loops_that_the_probe_hastens_exist():
     modules = (ast.parse(path.read_bytes()) for path in (ROOT / "elastic_train").rglob("*.py"))
     classes = (node for module in modules for node in module.body if isinstance(node, ast.ClassDef))

@@ -25,6 +25,7 @@ def test_a_missed_goal_is_named(largest, crowd, missed):
     assert judge({"runs": runs, "stand_ins": crowd})["missed"] == missed
 
 
+@pytest.mark.slow
 def test_a_stand_in_syncs_is_replaced_and_leaves_no_process(tmp_path):
     flags = ["--replicas", "0", "--stand_ins", "1", "--syncs", "2", "--interval_s", "0.1", "--json"]
     with MarkedProcess([sys.executable, "-m", "scripts.bench_replicas", *flags], tmp_path / "console") as bench:

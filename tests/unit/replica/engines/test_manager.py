@@ -170,6 +170,7 @@ input()
 """
 
 
+@pytest.mark.slow
 def test_a_replica_that_is_back_under_its_old_id_is_what_the_others_wait_for() -> None:
     """With heartbeats that count for a minute, the Lighthouse takes the killed member for one that is late."""
     with (
