@@ -254,9 +254,11 @@ def test_an_abort_inside_an_operation_ends_it_on_all_members(library):
 
 @in_process
 def test_a_death_known_from_elsewhere_ends_the_operation(library):
-    reports = iter([{7}, {7, 1}])
+    reports = iter(())
     with members(2, library, ended=lambda slots: set(slots).intersection(next(reports, ()))) as both:
         both.set_up()
+        # Only now: a slow set-up asks too.
+        reports = iter([{7}, {7, 1}])
         with pytest.raises(ExchangeError, match="replica 1 has ended"):
             total(both.groups[0])
 
@@ -393,6 +395,8 @@ def test_a_known_death_ends_an_operation_of_a_prepared_group_too():
             group.prepared.agree(7)
             group.configure("unused", "", rank, 2, 7)
         both.check_sum()
+        # Only now: a slow set-up asks too.
+        reports = iter([{7}, {7, 1}])
         with pytest.raises(ExchangeError, match="replica 1 has ended"):
             total(both.groups[0])
 

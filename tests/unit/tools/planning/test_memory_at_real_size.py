@@ -18,7 +18,7 @@ OFFLINE = {
 }
 
 
-@pytest.mark.parametrize("name", [CONFIGS[0], *(pytest.param(name, marks=pytest.mark.slow) for name in CONFIGS[1:])])
+@pytest.mark.parametrize("name", CONFIGS)
 @pytest.mark.slow
 def test_a_step_on_fake_tensors_takes_a_little_less_than_the_estimate(simulated, name):
     config = load_config(ROOT / "configs" / name, OFFLINE, {}).config
