@@ -395,8 +395,6 @@ def test_a_known_death_ends_an_operation_of_a_prepared_group_too():
             group.prepared.agree(7)
             group.configure("unused", "", rank, 2, 7)
         both.check_sum()
-        # Only now: a slow set-up asks too.
-        reports = iter([{7}, {7, 1}])
         with pytest.raises(ExchangeError, match="replica 1 has ended"):
             total(both.groups[0])
 
