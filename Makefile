@@ -88,12 +88,9 @@ test-slow: $(INSTALLED)
 test-exchange: $(INSTALLED)
 	$(BIN)/python -m pytest -n $(WORKERS) $(addprefix tests/unit/,exchange diloco/test_peer_collectives.py diloco/test_attempt.py peer_ckpt/test_channel.py) $(PYTEST_ARGS)
 
-# The first test may have to install the cluster's programs. tests/clusters/conftest.py groups and orders the tests.
+# The first test may have to install the cluster's programs. The tests of a file share a cluster, and mostly wait.
 test-clusters: $(INSTALLED)
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout 1200 tests/clusters $(PYTEST_ARGS)
-
-# Many of these tests wait for a timeout or a scheduler. A third worker uses the cores meanwhile.
-test-slow test-clusters: WORKERS = 3
+	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --timeout 1200 tests/clusters $(PYTEST_ARGS)
 
 lint: $(INSTALLED)
 	$(BIN)/ruff check .

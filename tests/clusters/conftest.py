@@ -12,21 +12,6 @@ from scripts.testbed.kubernetes_programs import NoCluster
 from scripts.testbed.object_store import ObjectStore
 from tests.support.skipping import skip_outside_ci
 
-LONGEST_FIRST = ("test_kubernetes", "test_slurm", "test_skypilot", "test_object_store", "test_data_on_store")
-"""Beginnings of file names. The files of Kubernetes share a cluster, and one checks that no other cluster appears."""
-
-
-# Before xdist reads the groups.
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Keeps tests that share a testbed on one worker, and starts the longest groups first."""
-    groups: dict[str, list[pytest.Item]] = {name: [] for name in LONGEST_FIRST}
-    for item in items:
-        name = next(filter(item.path.stem.startswith, LONGEST_FIRST), item.path.stem)
-        item.add_marker(pytest.mark.xdist_group(name))
-        groups.setdefault(name, []).append(item)
-    items[:] = [item for group in groups.values() for item in group]
-
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KubernetesTestbed]:
