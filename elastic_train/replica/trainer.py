@@ -101,28 +101,22 @@ class ElasticTrainer(Trainer):
                 )
             )
         )
-        self.incarnation = incarnation
-        self.run_config = config
-        self.heartbeat = heartbeat
-        self.faults = faults
         self.drain_request = drain_request
-        self.schedule = OuterSchedule(
+        schedule = OuterSchedule(
             steps=config.training.steps,
             sync_every=config.diloco.sync_every,
             fragments=config.diloco.fragments,
             first=incarnation.resume.info.outer_step if incarnation.resume else 0,
             first_step=incarnation.resume.info.step if incarnation.resume else 0,
         )
-        self.replica_group = ReplicaGroup(self.config.comm.init_timeout_seconds)
-        self.rank = self.replica_group.rank
-        self.sync_events = SyncEvents(events, self.replica_group)
+        replica_group = ReplicaGroup(self.config.comm.init_timeout_seconds)
         self.context = RankContext(
             incarnation=incarnation,
             device=self.device,
-            schedule=self.schedule,
-            replica_group=self.replica_group,
+            schedule=schedule,
+            replica_group=replica_group,
             heartbeat=heartbeat,
-            sync_events=self.sync_events,
+            sync_events=SyncEvents(events, replica_group),
             faults=faults,
         )
         self.state = TrainingState(
@@ -137,14 +131,14 @@ class ElasticTrainer(Trainer):
             on_fault_point=self.on_fault_point, data_progress=self.data_progress, check_drain=self.check_drain
         )
         self.metrics_processor.note = lambda text: events.emit("note", text=text)
-        self.metrics_processor.gather_texts = self.replica_group.gather_texts
-        if self.rank == logging_rank(self.parallel_dims, self.config.parallelism.pipeline_parallel_schedule):
+        self.metrics_processor.gather_texts = replica_group.gather_texts
+        if replica_group.rank == logging_rank(self.parallel_dims, self.config.parallelism.pipeline_parallel_schedule):
             self.metrics_processor.sink = lambda record: self._write_metrics(record, metrics)
 
         batch_rank = self.parallel_dims.get_mesh("batch").get_local_rank() if self.parallel_dims.dp_enabled else 0
-        batch_ranks = self.replica_group.gather_int(batch_rank)
+        batch_ranks = replica_group.gather_int(batch_rank)
         # Ranks that share a batch (tensor, context, pipeline parallel) read the same data. Count only one.
-        self._counts_data = batch_ranks.index(batch_rank) == self.rank
+        self._counts_data = batch_ranks.index(batch_rank) == replica_group.rank
         if config.training.dataloader.log_samples and self._counts_data:
             self.dataloader.log_to(
                 SampleLog(
@@ -158,7 +152,7 @@ class ElasticTrainer(Trainer):
         self._data_ranks = len(set(batch_ranks)) * self.parallel_dims.cp
         self._garbage = GarbageCollector(self.gc_handler)
         self._tokens_trained = 0
-        self.first_step_done = False
+        self._has_trained = False
         self._losses: list[torch.Tensor] = []
         self._passes_left = 0
         """Forward and backward passes of the running inner step. The throw-away step has none to count."""
@@ -176,7 +170,12 @@ class ElasticTrainer(Trainer):
         self._evaluator: Evaluator | None = None
         if config.validation.enable:
             self._evaluator = Evaluator(
-                self.context, self.model_parts, self.validator, drain_request, counts_data=self._counts_data
+                self.context,
+                self.model_parts,
+                self.validator,
+                drain_request,
+                counts_data=self._counts_data,
+                has_trained=lambda: self._has_trained,
             )
         self._lost_evaluation = 0
         """The controller's request (``MAKE_UP``), as all ranks know it."""
@@ -184,21 +183,21 @@ class ElasticTrainer(Trainer):
         logs_for_the_run = (incarnation.slot, incarnation.number) == (0, 0)
         if logs_for_the_run:
             for note in device_notes(config):
-                self.sync_events.note(note)
+                self.context.sync_events.note(note)
             self._checkpointer.warn_of_little_room()
         restored = None if incarnation.joining else self._load_first_state()
         self._data_events = DataEvents(self.context, self.dataloader, events, counts_data=self._counts_data)
         if logs_for_the_run:
             self._data_events.log_plan()
         elif restored is not None:
-            self._data_events.log_progress(self.schedule.first)
+            self._data_events.log_progress(schedule.first)
         self._store = open_replica_store(self.context)
         self._group = self._engine_builder.make_group(self.context)
         self._engine: OuterSync | None = None
         for optimizer in self.optimizers:
             optimizer.register_step_pre_hook(self._on_optimizer_step)
         # A joiner has no engine yet, so the anchor is looked up later.
-        aborts = (self.replica_group.abort, self._group.abort)
+        aborts = (replica_group.abort, self._group.abort)
         faults.attach(self.model_parts, lambda: self.engine.anchor(), aborts)  # noqa: PLW0108
         if not incarnation.joining:
             # Before the start barrier opens, so that the Lighthouse has all replicas at the first quorum request.
@@ -253,30 +252,31 @@ class ElasticTrainer(Trainer):
             SyncFailed: too many syncs failed in a row, under an engine that does not retry them.
             ReplicaBroken: another rank of this replica is gone.
         """
-        self.heartbeat.record_progress(Phase.BUILD)
-        if self.incarnation.joining:
-            if builds_slowly(self.run_config):
+        context = self.context
+        context.heartbeat.record_progress(Phase.BUILD)
+        if context.incarnation.joining:
+            if builds_slowly(context.config):
                 self._warm_up()
             self._build_engine(restored=None)
-        if self.incarnation.joining or late:
+        if context.incarnation.joining or late:
             self._join()
         else:
             self.engine.enter()
-        self.heartbeat.record_progress(Phase.BUILD)
+        context.heartbeat.record_progress(Phase.BUILD)
         with self.config.profiler.build(global_step=self.step, base_folder=self.config.dump_folder) as profiler:
-            rank_batches = behind_gate(self.dataloader, self.incarnation, self._store, self.heartbeat)
+            rank_batches = behind_gate(self.dataloader, context.incarnation, self._store, context.heartbeat)
             batches = self.batch_generator(rank_batches)
             gave_up = self._train_intervals(batches, profiler)
         self.has_stopped = True
-        if self.outer_step < self.schedule.outer_steps:
+        if self.outer_step < context.schedule.outer_steps:
             self.engine.leave()
             if gave_up is None:
-                self.sync_events.on_left(self.step, self.outer_step)
-            self.heartbeat.record_progress(Phase.IDLE)
+                context.sync_events.on_left(self.step, self.outer_step)
+            context.heartbeat.record_progress(Phase.IDLE)
             return gave_up or TrainResult.LEFT
-        lost_no_token = self.run_config.diloco.traits.retries_syncs
-        self.sync_events.on_finished(self.step, self.outer_step, self._tokens_trained if lost_no_token else None)
-        self.heartbeat.record_progress(Phase.IDLE)
+        lost_no_token = context.config.diloco.traits.retries_syncs
+        context.sync_events.on_finished(self.step, self.outer_step, self._tokens_trained if lost_no_token else None)
+        context.heartbeat.record_progress(Phase.IDLE)
         return TrainResult.FINISHED
 
     def save(self, full: bool) -> None:
@@ -308,9 +308,9 @@ class ElasticTrainer(Trainer):
 
     def _load_first_state(self) -> OuterContent | None:
         """Load the checkpoint or the initial weights that the run starts from. Return a checkpoint's outer state."""
-        if self.incarnation.resume is not None:
-            return load_checkpoint(self.incarnation.resume, self.state, self.run_config.diloco)
-        settings, spec = self.run_config.checkpoint, self.config.model_spec
+        if self.context.incarnation.resume is not None:
+            return load_checkpoint(self.context.incarnation.resume, self.state, self.context.config.diloco)
+        settings, spec = self.context.config.checkpoint, self.config.model_spec
         if settings.initial_load_path is not None:
             adapter = spec.state_dict_adapter(self.model_config, None) if settings.initial_load_in_hf else None
             load_weights(self.model_parts, location(settings.initial_load_path), adapter)
@@ -328,7 +328,7 @@ class ElasticTrainer(Trainer):
 
     def _warm_up(self) -> None:
         began = time.monotonic()
-        with self.heartbeat.during(Phase.FIRST_STEP):
+        with self.context.heartbeat.during(Phase.FIRST_STEP):
             throw_away_step(self)
         logger.info("the throw-away step took %.2f s", time.monotonic() - began)
 
@@ -337,7 +337,7 @@ class ElasticTrainer(Trainer):
         try:
             sync = self.engine.join()
         except NoPeerState as error:
-            self.sync_events.on_heal_failed("heal_failed", str(error))
+            self.context.sync_events.on_heal_failed("heal_failed", str(error))
             raise
         self.apply_sync(sync)
         self.state.is_loaded = True
@@ -346,13 +346,15 @@ class ElasticTrainer(Trainer):
         """Train until the run ends or this replica stops. Its state is then that of its last commit."""
         gave_up = None
         try:
-            while self.outer_step < self.schedule.outer_steps and self._train_interval(batches, profiler):
+            while self.outer_step < self.context.schedule.outer_steps and self._train_interval(batches, profiler):
                 continue
         except DrainNow:
             pass
         except (SyncFailed, ReplicaBroken) as error:
             # An orphan may be left in doubt, as its peers end too.
-            if not self.run_config.diloco.traits.retries_syncs or not (isinstance(error, SyncFailed) or self.is_orphan):
+            if not self.context.config.diloco.traits.retries_syncs or not (
+                isinstance(error, SyncFailed) or self.is_orphan
+            ):
                 raise
             logger.exception("this replica gives up")
             text, trace = one_line(error), traceback.format_exc()
@@ -375,7 +377,7 @@ class ElasticTrainer(Trainer):
                 began += self._evaluator.make_up(self.engine, self._lost_evaluation, trained=steps > 0)
             # Start the broadcast before the step and read it after, so that it overlaps with compute.
             no_time = self.drain_request.leaves_no_time_for(self.engine.steps_to_sync * self.step_s)
-            requests = self.replica_group.broadcast([int(no_time), MAKE_UP.outer_step])
+            requests = self.context.replica_group.broadcast([int(no_time), MAKE_UP.outer_step])
             self.run_inner_step(batches)
             steps += 1
             self.step_s = (time.monotonic() - began) / steps
@@ -388,23 +390,23 @@ class ElasticTrainer(Trainer):
         sync = self.engine.sync()
         self.apply_sync(sync)
         # Stay for one more sync if work was carried over, so that it is not lost.
-        return sync.carried > 0 or not self.replica_group.broadcast_bool(self.drain_request.is_requested)
+        return sync.carried > 0 or not self.context.replica_group.broadcast_bool(self.drain_request.is_requested)
 
     def check_drain(self) -> None:
         """Raise ``DrainNow`` in an orphan, or if a drain must not wait longer. All ranks must call this."""
         self._check_orphan()
         self._check_deserted()
-        if self.replica_group.broadcast_bool(self.drain_request.leaves_no_time_for(0.0)):
+        if self.context.replica_group.broadcast_bool(self.drain_request.leaves_no_time_for(0.0)):
             raise DrainNow
 
     def _check_deserted(self) -> None:
         """End a drain that has no member to sync with: this replica would commit alone, or wait in vain."""
-        if self.replica_group.broadcast_bool(self.drain_request.is_requested and self.engine.is_deserted):
+        if self.context.replica_group.broadcast_bool(self.drain_request.is_requested and self.engine.is_deserted):
             raise DrainNow
 
     def _check_orphan(self) -> None:
         # With several hosts, only some ranks may have lost the controller.
-        if self.replica_group.any(rank_parent.is_orphan()):
+        if self.context.replica_group.any(rank_parent.is_orphan()):
             self.is_orphan = True
             raise DrainNow
 
@@ -412,12 +414,13 @@ class ElasticTrainer(Trainer):
 
     def run_inner_step(self, batches: Iterator[Any]) -> None:
         """Train one inner step. The engine sets its number."""
+        context = self.context
         began = time.monotonic()
         self.step = self.engine.next_step
         self._move_lr_to(self.step - 1)
         self.dataloader.set_step(self.step)
-        self.heartbeat.record_progress(Phase.STEP if self.first_step_done else Phase.FIRST_STEP, self.step)
-        self.faults.fire_due("step", self.step)
+        context.heartbeat.record_progress(Phase.STEP if self._has_trained else Phase.FIRST_STEP, self.step)
+        context.faults.fire_due("step", self.step)
         self._garbage.collect_if_due()
         tokens_before, lr = self.ntokens_seen, largest_lr(self.optimizers, self.model_parts)
         self._losses.clear()
@@ -428,20 +431,18 @@ class ElasticTrainer(Trainer):
             self.train_step(batches)
         except DataloaderExhaustedError as error:
             raise DataError(
-                f"the dataset ended at step {self.step} of {self.schedule.steps}: lower training.steps or add data"
+                f"the dataset ended at step {self.step} of {context.schedule.steps}: lower training.steps or add data"
             ) from error
         tokens = (self.ntokens_seen - tokens_before) * self._data_ranks
         self._tokens_trained += tokens
-        time.sleep(max(0.0, self.run_config.debug.min_step_s - (time.monotonic() - began)))
-        time.sleep(self.faults.slowness * (time.monotonic() - began))
-        if not self.first_step_done:
-            self.first_step_done = True
-            if self._evaluator is not None:
-                self._evaluator.first_step_done = True
+        time.sleep(max(0.0, context.config.debug.min_step_s - (time.monotonic() - began)))
+        time.sleep(context.faults.slowness * (time.monotonic() - began))
+        if not self._has_trained:
+            self._has_trained = True
             set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
             if titan_fixes.DEVICE.kind != "cpu":
                 self._memory_need.record(torch.cuda.memory_reserved(self.device))
-            self.sync_events.on_first_step(self.step, titan_fixes.DEVICE.kind)
+            context.sync_events.on_first_step(self.step, titan_fixes.DEVICE.kind)
         # A rank's loss is only its share of the replica's mean, so scale it by the number of data ranks.
         loss = torch.stack(self._losses).sum() * self._data_ranks if self._losses else None
         self.engine.step_ended(
@@ -454,7 +455,7 @@ class ElasticTrainer(Trainer):
                 lr=lr,
             )
         )
-        self.heartbeat.record_progress(Phase.STEP)
+        context.heartbeat.record_progress(Phase.STEP)
 
     def forward_backward_step(self, **batch: Any) -> torch.Tensor:
         """Run torchtitan's step and keep the loss on the device: reading it would wait for the accelerator."""
@@ -477,8 +478,8 @@ class ElasticTrainer(Trainer):
         metrics.append(
             {
                 "t": round(time.time(), 6),
-                "replica": self.incarnation.slot,
-                "incarnation": self.incarnation.number,
+                "replica": self.context.incarnation.slot,
+                "incarnation": self.context.incarnation.number,
                 "outer_step": self.outer_step,
                 "tokens": self._tokens_trained + self._step_tokens,
                 **record,
@@ -487,7 +488,7 @@ class ElasticTrainer(Trainer):
 
     @property
     def _step_tokens(self) -> int:
-        training = self.run_config.training
+        training = self.context.config.training
         per_rank = training.local_batch_size * training.seq_len * self.gradient_accumulation_steps
         return per_rank * self._data_ranks // self.parallel_dims.cp
 
@@ -496,8 +497,8 @@ class ElasticTrainer(Trainer):
     def on_fault_point(self, point: str) -> None:
         """Handle a named point of the outer sync: fire any fault that is due there."""
         if point == "quorum":
-            self.heartbeat.record_progress(Phase.QUORUM)
-        self.faults.fire_due(point, self.step)
+            self.context.heartbeat.record_progress(Phase.QUORUM)
+        self.context.faults.fire_due(point, self.step)
         if rank_parent.is_orphan():
             # The group may be newer than the one that ``isolate`` has aborted.
             self._group.abort()
@@ -505,26 +506,27 @@ class ElasticTrainer(Trainer):
     def data_progress(self) -> torch.Tensor:
         """Return how far the replica's ranks have read since the last commit, as int64 ``[virtual_shards, 7]``."""
         delta = self.dataloader.positions().delta(self.dataloader.committed)
-        return self.replica_group.sum(delta if self._counts_data else torch.zeros_like(delta))
+        return self.context.replica_group.sum(delta if self._counts_data else torch.zeros_like(delta))
 
     def apply_sync(self, sync: Sync) -> None:
         """Update step, LR and data positions after a sync. Save and evaluate if due."""
-        self.step = self.schedule.start(sync.outer_step)
+        context = self.context
+        self.step = context.schedule.start(sync.outer_step)
         self._move_lr_to(self.step)
         match sync.kind:
             case SyncKind.COMMITTED:
                 assert sync.progress is not None
                 self.dataloader.commit(self.dataloader.committed.plus(sync.progress))
                 self.dataloader.retire(sync.retired)
-                anchor_hash = self.engine.anchor_hash(self.replica_group.gather_int)
-                self.sync_events.on_committed(sync, step=self.step, anchor_hash=anchor_hash)
-                if self.incarnation.slot == min(sync.participants):
+                anchor_hash = self.engine.anchor_hash(context.replica_group.gather_int)
+                context.sync_events.on_committed(sync, step=self.step, anchor_hash=anchor_hash)
+                if context.incarnation.slot == min(sync.participants):
                     self._data_events.log_progress(sync.outer_step)
             case SyncKind.FAILED:
-                self.sync_events.on_failed(sync)
+                context.sync_events.on_failed(sync)
                 self.dataloader.restore(self.dataloader.committed)
         self.engine.settled()
-        self.heartbeat.record_progress(Phase.STEP, self.step)
+        context.heartbeat.record_progress(Phase.STEP, self.step)
         if sync.committed:
             self._checkpointer.save_if_due(self.engine, sync)
             if self._evaluator is not None:

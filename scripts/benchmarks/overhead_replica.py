@@ -192,7 +192,7 @@ class _Bench:
             store=self._store,
             restored=None,
         )
-        self._engines: dict[str, OuterSync] = {ELASTIC: elastic, STOCK: torchft, PLAIN: _alone(self._trainer.schedule)}
+        self._engines: dict[str, OuterSync] = {ELASTIC: elastic, STOCK: torchft, PLAIN: _alone(context.schedule)}
         self._batches = self._trainer.batch_generator(self._trainer.dataloader)
 
     def enter(self) -> None:

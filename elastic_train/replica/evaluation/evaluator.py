@@ -8,7 +8,7 @@ last evaluation, and for those that were lost (``orchestrator.evaluations``). Th
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
@@ -54,18 +54,19 @@ class Evaluator:
         drain_request: DrainRequest,
         *,
         counts_data: bool,
+        has_trained: Callable[[], bool],
     ) -> None:
         """
         Args:
             counts_data: false on all but one of the ranks that read the same batches.
+            has_trained: whether the rank has made an inner step. Until then an evaluation gets that step's timeout.
         """
         self._context = context
         self._model_parts = model_parts
         self._validator = validator
         self._drain_request = drain_request
         self._counts_data = counts_data
-        self.first_step_done = False
-        """Before the rank's first inner step, an evaluation gets as much time as that step."""
+        self._has_trained = has_trained
         self._deadline = 0.0
         self._made_up_step = 0
         self._has_run = False
@@ -139,7 +140,7 @@ class Evaluator:
         context = self._context
         began, step = time.monotonic(), context.schedule.start(outer_step)
         # A pass without gradients has kernels of its own.
-        is_warm = self.first_step_done and (self._has_run or not compiles(context.config))
+        is_warm = self._has_trained() and (self._has_run or not compiles(context.config))
         phase = Phase.EVALUATE if is_warm else Phase.FIRST_EVALUATE
         self._has_run = True
         timeout_s = PhaseTimeouts.of(context.config).of_phase(phase)

@@ -12,7 +12,7 @@ from elastic_train.replica.engines.elastic.adapter import ElasticAdapter
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.startup import rank_parent
 from elastic_train.replica.trainer import ElasticTrainer
-from tests.support.ranks import RecordedHeartbeat, make_rank_context
+from tests.support.ranks import make_rank_context
 from tests.support.replica_groups import Alone
 
 
@@ -23,7 +23,10 @@ def make_trainer(sync: Sync, *, drains: bool, is_deserted: bool = False) -> Any:
         drain_request.request(60.0)
     engine = SimpleNamespace(due=True, sync=lambda: sync, is_deserted=is_deserted)
     trainer = SimpleNamespace(
-        engine=engine, apply_sync=lambda sync: None, replica_group=Alone(), drain_request=drain_request
+        engine=engine,
+        apply_sync=lambda sync: None,
+        context=SimpleNamespace(replica_group=Alone()),
+        drain_request=drain_request,
     )
     trainer._check_orphan = partial(ElasticTrainer._check_orphan, trainer)
     trainer._check_deserted = partial(ElasticTrainer._check_deserted, trainer)
@@ -83,7 +86,7 @@ def test_a_rank_that_is_stopped_by_an_orphan_on_another_host_is_an_orphan_too() 
     rank = make_trainer(Sync(kind=SyncKind.COMMITTED, outer_step=3), drains=False)
     rank.engine.due, rank.engine.steps_to_sync, rank.step_s, rank._evaluator = False, 9, 0.0, None
     rank.run_inner_step, rank._check_deserted, rank.is_orphan = lambda batches: None, lambda: None, False
-    rank.replica_group = SimpleNamespace(
+    rank.context.replica_group = SimpleNamespace(
         broadcast=lambda row: SimpleNamespace(wait=lambda: [1, 0]), any=lambda own: True
     )
     with pytest.raises(DrainNow):
@@ -100,7 +103,9 @@ def test_joiner_without_a_state_logs_heal_failed() -> None:
     joiner: Any = SimpleNamespace(
         state=SimpleNamespace(),
         engine=SimpleNamespace(join=join),
-        sync_events=SimpleNamespace(on_heal_failed=lambda cause, error: failures.append((cause, error))),
+        context=make_rank_context(
+            sync_events=SimpleNamespace(on_heal_failed=lambda *failure: failures.append(failure))
+        ),
     )
     with pytest.raises(NoPeerState):
         ElasticTrainer._join(joiner)
@@ -111,13 +116,13 @@ def test_joiner_without_a_state_logs_heal_failed() -> None:
 def test_fault_point_fires_the_due_faults(point: str, phases: list[Phase]) -> None:
     fired = []
     faults = SimpleNamespace(fire_due=lambda point, step: fired.append((point, step)))
-    trainer = SimpleNamespace(step=7, heartbeat=RecordedHeartbeat(), faults=faults)
+    trainer = SimpleNamespace(step=7, context=make_rank_context(faults=faults))
 
     ElasticTrainer.on_fault_point(trainer, point)
 
     assert fired == [(point, 7)]
     # From here on the rank waits for peers, for as long as they need.
-    assert trainer.heartbeat.phases == phases
+    assert trainer.context.heartbeat.phases == phases
 
 
 def test_quorum_wait_has_its_own_phase_and_ends_at_the_drain_deadline() -> None:

@@ -72,8 +72,15 @@ class Rank(Trainer):
             on_validated=lambda *values: self.events.append(values[:5]), note=lambda text: self.events.append((text,))
         )
         context = make_rank_context(self.incarnation, heartbeat=self.heartbeat, sync_events=self.sync_events)
-        self.evaluator = Evaluator(context, self.model_parts, self.validator, DrainRequest(), counts_data=True)
-        self.evaluator.first_step_done = True
+        self.evaluator = Evaluator(
+            context,
+            self.model_parts,
+            self.validator,
+            DrainRequest(),
+            counts_data=True,
+            has_trained=lambda: self.has_trained,
+        )
+        self.has_trained = True
         self.batches = self.batch_generator(self.dataloader)
 
     def evaluate(self, outer_step: int = 1, participants: tuple[int, ...] = (0, 1)) -> Any:
@@ -222,7 +229,7 @@ def test_evaluation_before_the_first_step_has_that_steps_timeout(
     phases: list[Phase] = []
     recovery = replace(rank.incarnation.config.recovery, evaluate_hang_timeout_s=1e-9)
     monkeypatch.setattr(rank.incarnation, "config", replace(rank.incarnation.config, recovery=recovery))
-    monkeypatch.setattr(rank.evaluator, "first_step_done", has_trained)
+    monkeypatch.setattr(rank, "has_trained", has_trained)
     monkeypatch.setattr(rank.heartbeat, "during", lambda phase: contextlib.nullcontext(phases.append(phase)))
 
     rank.evaluator.evaluate_idle(rank.engine)
