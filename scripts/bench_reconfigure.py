@@ -62,11 +62,11 @@ def bench_reconfigure(times: int, replicas: int, as_json: bool) -> int:
     pipes, processes = [], []
     try:
         for rank in range(replicas):
-            ours, theirs = context.Pipe()
-            process = context.Process(target=_run_member, args=(rank, replicas, times, theirs), daemon=True)
+            parent_end, child_end = context.Pipe()
+            process = context.Process(target=_run_member, args=(rank, replicas, times, child_end), daemon=True)
             process.start()
-            theirs.close()
-            pipes.append(ours)
+            child_end.close()
+            pipes.append(parent_end)
             processes.append(process)
         port = _receive(pipes[0])
         for pipe in pipes:

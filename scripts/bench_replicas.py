@@ -116,18 +116,18 @@ def _measure_stand_ins(
     settings: tuple[int, int, int, float, float | None], log: Path, limit_s: float
 ) -> dict[str, Any]:
     context = multiprocessing.get_context("spawn")
-    ours, theirs = context.Pipe(duplex=False)
-    process = context.Process(target=run_stand_ins, args=(*settings, log, theirs))
+    parent_end, child_end = context.Pipe(duplex=False)
+    process = context.Process(target=run_stand_ins, args=(*settings, log, child_end))
     process.start()
     try:
-        if ours in wait([ours, process.sentinel], limit_s):
-            return dict(ours.recv())
+        if parent_end in wait([parent_end, process.sentinel], limit_s):
+            return dict(parent_end.recv())
         return {"error": f"they failed or took over {limit_s:g} s:\n{log.read_text(errors='replace')[-1500:]}"}
     finally:
         with suppress(psutil.NoSuchProcess):
             for child in psutil.Process(process.pid).children(recursive=True):
                 child.kill()
-        children.end([process], [ours, theirs])
+        children.end([process], [parent_end, child_end])
 
 
 def _show(figures: dict[str, Any], as_json: bool) -> dict[str, Any]:

@@ -181,9 +181,9 @@ def read_run(run_dir: Path) -> SampledRun:
     skip_reasons: list[str] = []
     checkpoint = next(valid_checkpoints(run_dir / config.checkpoint.folder, skip_reasons), None)
     if checkpoint is None:
-        why = f" ({'; '.join(skip_reasons)})" if skip_reasons else ""
+        reasons = f" ({'; '.join(skip_reasons)})" if skip_reasons else ""
         raise ConfigError(
-            f"{run_dir} has no checkpoint with positions in the data{why}: run to the end with "
+            f"{run_dir} has no checkpoint with positions in the data{reasons}: run to the end with "
             "--checkpoint.last_save_model_only false, or with --checkpoint.enable true"
         )
     events = read_all(run_dir / "events.jsonl")

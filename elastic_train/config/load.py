@@ -370,11 +370,11 @@ def resolve(layer: Layer, *, fault_tolerance: bool) -> tuple[Layer, list[str]]:
         if alias == _GROUP_SIZE and source.value == 0 and source.value is not False:
             continue
         meant = Setting(convert(source.value), source.name, source.where)
-        ours = given.setdefault(key, meant)
-        if ours.value != meant.value:
+        earlier = given.setdefault(key, meant)
+        if earlier.value != meant.value:
             problems.append(
                 f"{source}: {alias} = {value_text(source.value)} is another name of {key}, which is given as "
-                f"{value_text(ours.value)}; keep one of them"
+                f"{value_text(earlier.value)}; keep one of them"
             )
         if alias in RENAMED:
             old.append(f"{alias} as {key}")

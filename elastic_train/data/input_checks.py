@@ -199,7 +199,7 @@ def _shared(training: Source, validation: Source) -> str:
     if training.is_local and validation.is_local:
         # Links share size and time, and resolving every path of a large dataset would be slow.
         stamps = {(file.size, file.modified_ns) for file in validation.files}
-        ours, theirs = (
+        trained_paths, evaluated_paths = (
             {
                 os.path.realpath(file.path_in(source.path))
                 for file in source.files
@@ -207,7 +207,7 @@ def _shared(training: Source, validation: Source) -> str:
             }
             for source in (training, validation)
         )
-        return listed(map(os.path.basename, sorted(ours & theirs)), _NAMED_FILES)
+        return listed(map(os.path.basename, sorted(trained_paths & evaluated_paths)), _NAMED_FILES)
     trained, evaluated = training.selection, validation.selection
     splits = {trained.split or "train", evaluated.split or "train"}
     same_part = (trained.subset, trained.files) == (evaluated.subset, evaluated.files) and (

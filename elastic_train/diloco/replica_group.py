@@ -128,7 +128,7 @@ class ReplicaGroup:
 
     def _check(self) -> None:
         if self._aborted:
-            raise ReplicaBroken("the control group of this replica was aborted")
+            raise ReplicaBroken("the group of this replica's ranks was aborted")
 
 
 @contextmanager
@@ -136,4 +136,4 @@ def _broken_if_it_fails() -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        raise ReplicaBroken(f"the control group of this replica failed: {error}") from error
+        raise ReplicaBroken(f"the group of this replica's ranks failed: {error}") from error

@@ -87,17 +87,17 @@ def _serve(config: RunConfig, token: str, tls: Tls) -> Listening:
 
 def _fork_server(start: Callable[[], T]) -> T:
     """Start a server in a process that lasts as long as this one, and return its address."""
-    ours, theirs = multiprocessing.Pipe(duplex=False)
+    parent_end, child_end = multiprocessing.Pipe(duplex=False)
 
     def serve() -> None:
-        theirs.send(start())
+        child_end.send(start())
         parent = multiprocessing.parent_process()
         assert parent is not None
         parent.join()
 
     multiprocessing.get_context("fork").Process(target=serve).start()
-    theirs.close()
-    return cast(T, ours.recv())
+    child_end.close()
+    return cast(T, parent_end.recv())
 
 
 def _await(calls: list[Future[Any]]) -> None:

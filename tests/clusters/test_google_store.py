@@ -15,7 +15,7 @@ from elastic_train.replica.checkpoint.storage import check, writes_under_way
 from elastic_train.storage import store_path
 from elastic_train.storage.store_path import StoreRefused, location
 from scripts.testbed.kubernetes_programs import CACHE, run
-from tests.clusters.test_object_store import Writer, steps_in, value_in
+from tests.support.checkpoints import Writer, steps_in, value_in
 from tests.support.replica_groups import group_of_one
 from tests.support.waiting import wait_until
 

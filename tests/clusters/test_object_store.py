@@ -14,7 +14,6 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from elastic_train.config import CheckpointConfig, RunConfig, load_config
-from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import claim_checkpoint_folder
 from elastic_train.orchestrator.resume_candidates import history
@@ -23,16 +22,14 @@ from elastic_train.orchestrator.store_runs import publish_run_files
 from elastic_train.replica.checkpoint import completion, retention, storage, tensor_files
 from elastic_train.replica.checkpoint.content import fill
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
-from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import check, step_folders, writes_under_way
-from elastic_train.replica.checkpoint.writer import CheckpointWriter
 from elastic_train.storage import store_path
 from elastic_train.storage.store_path import StoreRefused, location
 from elastic_train.tools.doctor.diagnosis import checks_of, run_checks
 from scripts.testbed.launched_run import LaunchedRun, config_path, process_of_rank
 from scripts.testbed.object_store import BUCKET
 from scripts.testbed.process_tree import MarkedProcess
-from tests.support.checkpoints import newest_valid
+from tests.support.checkpoints import Writer, newest_valid, steps_in, value_in
 from tests.support.event_logs import check_invariants, newest_commit
 from tests.support.replica_groups import group_of_one
 from tests.support.ssh import SEPARATE_HOST
@@ -56,49 +53,11 @@ def folder(store):
     return location(f"s3://{BUCKET}/{os.urandom(4).hex()}")
 
 
-class Writer(CheckpointWriter):
-    def __init__(self, folder, slot=0, incarnation=0, keep=0, **settings):
-        self.notes = []
-        super().__init__(
-            folder,
-            slot=slot,
-            incarnation=incarnation,
-            keep=keep,
-            device=torch.device("cpu"),
-            replica_group=ReplicaGroup(END_S),
-            on_saved=lambda checkpoint, duration_s: None,
-            on_note=self.notes.append,
-            pulse_s=0.2,
-            **settings,
-        )
-
-    def begin(self, step, value=0.0, size=1 << 20):
-        identity = storage.training_identity(RunConfig())
-        info = CheckpointInfo(step=step, outer_step=1, state_hash="", full=True, origin=identity)
-        self.start({"numbers": torch.full((size // 4,), float(value))}, info)
-        return self
-
-    def write(self, *steps):
-        for step in steps:
-            self.begin(step).wait()
-
-
-def value_in(path, size=1 << 20, reader=tensor_files.tensor_reader):
-    state = {"numbers": torch.zeros(size // 4)}
-    fill(state, reader(path))
-    [value] = state["numbers"].unique().tolist()
-    return value
-
-
 def norm_in(path):
     reader = tensor_files.tensor_reader(path)
     state = {"norm.weight": torch.zeros(reader.read_metadata().state_dict_metadata["norm.weight"].size)}
     fill(state, reader)
     return state["norm.weight"]
-
-
-def steps_in(folder):
-    return [storage.step_in_name(path) for path in step_folders(folder)]
 
 
 def in_mid_upload(patch, action):

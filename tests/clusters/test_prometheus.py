@@ -15,11 +15,11 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+from tests.support.paths import ROOT
 from tests.support.scraped_run import live_run
 from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
 
-ROOT = Path(__file__).parents[2]
 RULES_FILE = ROOT / "configs" / "prometheus_alerts.yml"
 RULES = {
     rule["alert"].removeprefix("ElasticTrain"): rule

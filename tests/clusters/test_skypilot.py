@@ -14,10 +14,11 @@ from elastic_train.config import load_config
 from elastic_train.config.scheduler.skypilot_schema import SkypilotConfig
 from elastic_train.orchestrator.scheduler.queue import JobRefused, JobRequest
 from elastic_train.orchestrator.scheduler.skypilot.queue import SkypilotQueue, task_of
-from scripts.testbed.launched_run import ROOT, LaunchedRun
+from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.skypilot import INFRA, SkypilotTestbed
 from scripts.testbed.slurm import TestbedFailed
 from tests.support.event_logs import check_invariants, named
+from tests.support.paths import ROOT
 from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
 from tests.support.whole_runs import as_flags

@@ -27,10 +27,11 @@ from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, Job
 from elastic_train.orchestrator.scheduler.slurm.queue import SlurmQueue
 from scripts.testbed import slurm_programs
 from scripts.testbed.kubernetes_programs import ClusterFailed
-from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path, merged_flags
+from scripts.testbed.launched_run import LaunchedRun, config_path, merged_flags
 from scripts.testbed.slurm import NODES, SlurmTestbed, TestbedFailed
 from tests.support.controller_jobs import kill_controller, last_commit
 from tests.support.event_logs import check_invariants, named
+from tests.support.paths import ROOT
 from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
 from tests.support.whole_runs import LEISURELY, inject, wait_for_joint_commit

@@ -15,12 +15,13 @@ import pytest
 
 from elastic_train.config import load_config
 from elastic_train.replica.incarnation import rank_log_path
-from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path
+from scripts.testbed.launched_run import LaunchedRun, config_path
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.process.conftest import Launch, slow_after_first
-from tests.process.test_parallelism import PIPELINE, train_layouts
 from tests.support.event_logs import check_invariants, named
 from tests.support.fake_step import counted_bytes
+from tests.support.layouts import PIPELINE, train_layouts
+from tests.support.paths import ROOT
 from tests.support.whole_runs import as_flags
 
 Simulated = Callable[..., SimulatedMachine]

@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from elastic_train.tools.doctor.device_check import CHECKS
-from scripts.testbed.launched_run import ROOT
 from tests.process.conftest import CustomizePython
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.slow
 

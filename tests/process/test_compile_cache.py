@@ -7,8 +7,8 @@ import pytest
 from elastic_train.events import Record
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
-from tests.process.test_parallelism import LAYOUTS, train_layouts
 from tests.support.event_logs import check_invariants, named
+from tests.support.layouts import LAYOUTS, train_layouts
 from tests.support.whole_runs import LEISURELY, inject
 
 pytestmark = pytest.mark.slow

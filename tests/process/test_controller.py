@@ -14,10 +14,11 @@ import psutil
 import pytest
 
 from elastic_train.orchestrator.control_socket import request_stop
-from scripts.testbed.launched_run import ROOT, LaunchedRun, process_of_rank
+from scripts.testbed.launched_run import LaunchedRun, process_of_rank
 from tests.process.conftest import Launch
 from tests.support.controller_jobs import last_commit
 from tests.support.event_logs import named
+from tests.support.paths import ROOT
 
 START_S = 120
 GONE_S = 60

@@ -18,8 +18,8 @@ from elastic_train.storage.line_file import LineFile
 from scripts.screenshot import dashboard
 from scripts.testbed.chromium import NoChromium, chromium
 from tests.support import walkthrough
+from tests.support.control_server import Controller
 from tests.support.skipping import skip_outside_ci
-from tests.unit.orchestrator.test_control_socket import Controller
 
 PATIENCE_MS = 60_000
 

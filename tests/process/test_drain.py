@@ -9,7 +9,7 @@ import pytest
 
 from scripts.testbed.launched_run import process_of_rank
 from tests.process.conftest import Launch
-from tests.process.test_resume import samples_and_steps
+from tests.support.checkpoints import samples_and_steps
 from tests.support.event_logs import check_invariants, named, newest_commit
 
 pytestmark = pytest.mark.slow

@@ -18,8 +18,8 @@ from elastic_train.replica.engines.elastic.prefetch_process import NAME
 from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.process.conftest import Launch
-from tests.process.test_samples import check_samples
 from tests.support.event_logs import check_invariants, named
+from tests.support.whole_runs import check_samples
 
 pytestmark = pytest.mark.slow
 

@@ -1,39 +1,17 @@
 """Every degree of parallelism trains as one rank does, in a replica's ranks and in whole runs."""
 
-import json
-import subprocess
-import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from scripts.testbed.launched_run import LaunchedRun
-from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.process.conftest import Launch
 from tests.support.event_logs import check_invariants, named
+from tests.support.layouts import LAYOUTS, PIPELINE, train_layouts
 
 pytestmark = pytest.mark.slow
 
 END_S = 240
-PIPELINE = {"parallelism.pipeline_parallel_degree": "2", "training.local_batch_size": "4"}
-LAYOUTS: dict[str, tuple[int, dict[str, str]]] = {
-    "one rank": (1, {"training.local_batch_size": "4"}),
-    "tensor and shards": (
-        4,
-        {
-            "training.local_batch_size": "2",
-            "parallelism.tensor_parallel_degree": "2",
-            "activation_checkpoint.mode": "full",
-        },
-    ),
-    "1F1B and copies": (
-        4,
-        PIPELINE | {"training.local_batch_size": "2", "parallelism.data_parallel_replicate_degree": "2"},
-    ),
-    "zero bubble": (2, PIPELINE | {"parallelism.pipeline_parallel_schedule": "InterleavedZeroBubble"}),
-    "V": (2, PIPELINE | {"parallelism.pipeline_parallel_schedule": "dualpipev"}),
-}
 ONE_RANK = {"one rank": LAYOUTS["one rank"]}
 EXPERTS = {"parallelism.expert_parallel_degree": "2", "training.local_batch_size": "2"}
 TENSOR = {"parallelism.tensor_parallel_degree": "2", "training.local_batch_size": "4"}
@@ -49,32 +27,6 @@ MODELS = {
     ("deepseek_v3", "tiny"): ONE_RANK | {"experts and 1F1B": (4, PIPELINE | EXPERTS)},
     ("gpt_oss", "tiny"): ONE_RANK | {"experts": (2, EXPERTS), "tensor": (2, TENSOR)},
 }
-
-
-# The ranks are forks, so the imports may not start the driver.
-RANKS = """
-from elastic_train.device import assume_cuda_available
-with assume_cuda_available({}):
-    from tests.support.training_ranks import main
-main()
-"""
-
-
-def train_layouts(
-    layouts: list[tuple[int, dict[str, str]]], machine: SimulatedMachine | None = None
-) -> tuple[list[dict[str, Any]], str]:
-    """What each layout logged, and the end of the ranks' output."""
-    completed = subprocess.run(
-        [*(machine.prefix if machine else ()), sys.executable, "-c", RANKS.format(machine is not None)],
-        input=json.dumps(layouts),
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert completed.returncode == 0, completed.stderr
-    return [json.loads(line) for line in completed.stdout.splitlines() if line.startswith("{")], completed.stderr[
-        -3000:
-    ]
 
 
 @pytest.mark.parametrize(("family", "flavor"), MODELS)

@@ -20,7 +20,7 @@ import psutil
 import pytest
 
 from elastic_train.orchestrator.scheduler.controller_link import AUTHORITY_VARIABLE
-from scripts.testbed.launched_run import ROOT, LaunchedRun
+from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.namespaces import HostNetwork, Node, command_in
 from scripts.testbed.process_tree import MarkedProcess
 from tests.support import ssh
@@ -28,6 +28,7 @@ from tests.support.event_logs import check_invariants, named
 from tests.support.kube_api import kube_api
 from tests.support.kubelet import Kubelet
 from tests.support.listeners import Listener, listeners
+from tests.support.paths import ROOT
 from tests.support.skipping import skip_outside_ci
 from tests.support.whole_runs import LEISURELY, as_flags
 

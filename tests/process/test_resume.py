@@ -3,11 +3,10 @@
 from pathlib import Path
 
 import pytest
-import torch
-import torch.distributed.checkpoint as dcp
 
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
+from tests.support.checkpoints import samples_and_steps
 from tests.support.event_logs import check_invariants, named
 from tests.support.files import flip_a_bit
 from tests.support.programs import running
@@ -21,14 +20,6 @@ FLAGS = [
     *("--checkpoint.enable", "true", "--checkpoint.interval", str(SYNC_EVERY)),
     *("--checkpoint.last_save_model_only", "false", "--debug.min_step_s", "0.05"),
 ]
-
-
-def samples_and_steps(checkpoint: Path) -> tuple[torch.Tensor, float]:
-    """Samples read of each virtual shard, and how often the inner optimizer has stepped."""
-    positions, steps = torch.zeros(64, 4, dtype=torch.int64), torch.zeros(())
-    state = {"dataloader": {"positions": positions}, "optimizer": {"state.norm.weight.step": steps}}
-    dcp.load(state, storage_reader=dcp.FileSystemReader(checkpoint), no_dist=True)
-    return positions[:, 3], steps.item()
 
 
 def checkpoints(run: LaunchedRun) -> list[Path]:

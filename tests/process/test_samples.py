@@ -1,16 +1,10 @@
 """Every sample enters the model exactly once, also in a run whose replicas are killed."""
 
-import json
-import subprocess
-import sys
-from typing import Any
-
 import pytest
 
 from elastic_train.run_state.state import RunState
-from scripts.testbed.launched_run import ROOT, LaunchedRun
 from tests.process.conftest import Launch
-from tests.support.whole_runs import inject
+from tests.support.whole_runs import check_samples, inject
 
 END_S = 200
 SEQ_LEN = 64
@@ -18,13 +12,6 @@ FLAGS = [
     *("--training.steps", "150", "--diloco.sync_every", "5", "--debug.min_step_s", "0.05"),
     *("--training.dataloader.log_samples", "true", "--checkpoint.last_save_model_only", "false"),
 ]
-
-
-def check_samples(run: LaunchedRun) -> tuple[int, dict[str, Any]]:
-    command = [sys.executable, "-m", "scripts.check_samples", str(run.run_dir)]
-    completed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
-    assert completed.stdout, completed.stderr
-    return completed.returncode, json.loads(completed.stdout.splitlines()[-1])
 
 
 @pytest.mark.slow

@@ -1,8 +1,13 @@
 """Flags, faults and waits for tests that start ``elastic-train run``."""
 
+import json
+import subprocess
+import sys
 from collections.abc import Mapping
+from typing import Any
 
 from scripts.testbed.launched_run import LaunchedRun
+from tests.support.paths import ROOT
 
 LEISURELY = ("--diloco.sync_every", "3", "--debug.min_step_s", "0.4")
 """For runs that train while a test waits for something else: frequent syncs, and little use of the cores."""
@@ -29,3 +34,10 @@ def wait_for_joint_commit(run: LaunchedRun, after: int = 0) -> None:
             _COMMIT_S,
             lambda e, slot=slot: e["replica"] == slot and e["participants"] == [0, 1] and e["seq"] > after,
         )
+
+
+def check_samples(run: LaunchedRun) -> tuple[int, dict[str, Any]]:
+    command = [sys.executable, "-m", "scripts.check_samples", str(run.run_dir)]
+    completed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+    assert completed.stdout, completed.stderr
+    return completed.returncode, json.loads(completed.stdout.splitlines()[-1])

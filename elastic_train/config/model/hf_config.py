@@ -148,24 +148,24 @@ def keys_of(config_json: Mapping[str, Any]) -> dict[str, Any]:
 
 def contradictions(config_json: Mapping[str, Any], shape: Shape) -> Iterator[str]:
     """Yield the entries of a ``config.json`` whose weights do not fit ``shape``."""
-    ours = config_of(shape)
-    kind = ours["model_type"]
+    own_json = config_of(shape)
+    kind = own_json["model_type"]
     if config_json.get("model_type", kind) != kind:
         entries = ["model_type"]
     else:
         entries = [entry for entry in (*_FIELDS[kind], *_fixed(kind, 0)) if entry not in _MINOR]
         entries.remove("max_position_embeddings")
-    yield from _differences(_renamed(config_json), {entry: ours[entry] for entry in entries})
+    yield from _differences(_renamed(config_json), {entry: own_json[entry] for entry in entries})
 
 
 def minor_differences(config_json: Mapping[str, Any], shape: Shape) -> Iterator[str]:
     """Yield the entries of a ``config.json`` that allow loading the weights, but change the results."""
-    ours = config_of(shape)
-    actual = {**_completed(config_json, ours["model_type"]), **_rope_in(config_json)}
-    scaling = ours["rope_scaling"] or {"rope_type": "default"}
+    own_json = config_of(shape)
+    actual = {**_completed(config_json, own_json["model_type"]), **_rope_in(config_json)}
+    scaling = own_json["rope_scaling"] or {"rope_type": "default"}
     # Without the same kind of scaling, all of its entries differ.
     entries = scaling if actual["rope_type"] == scaling["rope_type"] else ["rope_type"]
-    wanted = {**ours, **scaling}
+    wanted = {**own_json, **scaling}
     for entry in (*_MINOR, "layer_types", "rope_theta", *entries):
         if entry in wanted and actual.get(entry, wanted[entry]) != wanted[entry]:
             yield f"{entry} is {actual[entry]!r} there and {wanted[entry]!r} here"

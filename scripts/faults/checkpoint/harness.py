@@ -125,13 +125,13 @@ class Scene:
         ends: list[Connection] = []
         try:
             for rank in range(RANKS):
-                ours, theirs = self._context.Pipe()
-                arguments = (theirs, self._run_dir, self._plan.keep, life, rank)
+                parent_end, child_end = self._context.Pipe()
+                arguments = (child_end, self._run_dir, self._plan.keep, life, rank)
                 process: BaseProcess = self._context.Process(target=_run_rank, args=arguments, daemon=True)
                 process.start()
-                theirs.close()
+                child_end.close()
                 processes.append(process)
-                ends.append(ours)
+                ends.append(parent_end)
             for step in life.completed:
                 answer_of(ends[0], str(life), _TIMEOUT_S)
                 self._reported.append(step)

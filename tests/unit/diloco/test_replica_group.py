@@ -46,5 +46,5 @@ def test_after_an_abort_every_exchange_fails(replica_group: ReplicaGroup) -> Non
         lambda: replica_group.sum(torch.ones(1)),
         replica_group.barrier,
     ):
-        with pytest.raises(ReplicaBroken, match="control group of this replica was aborted"):
+        with pytest.raises(ReplicaBroken, match="group of this replica's ranks was aborted"):
             exchange()

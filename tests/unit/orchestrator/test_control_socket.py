@@ -1,9 +1,7 @@
-import asyncio
 import json
 import os
 import socket
 import stat
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,36 +9,10 @@ from typing import Any
 import pytest
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.orchestrator.control_socket import ControlServer, send_request
+from elastic_train.orchestrator.control_socket import send_request
 from elastic_train.orchestrator.run_folder import RunFolder
+from tests.support.control_server import Controller
 from tests.support.programs import dead_pid
-
-
-class Controller:
-    """A control server on a loop of its own, as a run has it."""
-
-    def __init__(self) -> None:
-        self.requests: list[Any] = []
-        self.server = ControlServer(self._answer)
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever)
-        self._thread.start()
-        self._run(self.server.start())
-
-    def close(self) -> None:
-        self._run(self.server.close())
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
-
-    async def _answer(self, request: Any) -> dict[str, Any]:
-        self.requests.append(request)
-        if request["inject"] == "bad":
-            raise RuntimeError("the slot is on fire")
-        return {"ok": True, "text": f"{request['inject']} it is"}
-
-    def _run(self, step: Any) -> None:
-        asyncio.run_coroutine_threadsafe(step, self._loop).result(30)
 
 
 @pytest.fixture

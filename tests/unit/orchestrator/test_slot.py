@@ -227,15 +227,17 @@ def test_last_holder_writes_before_it_restarts_for_failed_syncs(tmp_path: Path) 
     play(scenario)
 
 
-@pytest.mark.parametrize("why", ["nothing new", "torchft"])
-def test_leaving_replica_writes_no_state_that_is_old_or_not_resumable(tmp_path: Path, why: str) -> None:
+@pytest.mark.parametrize("reason", ["nothing new", "torchft"])
+def test_leaving_replica_writes_no_state_that_is_old_or_not_resumable(tmp_path: Path, reason: str) -> None:
     torchft = dataclasses.replace(CONFIG.diloco, engine="torchft")
 
     async def scenario() -> None:
-        scene = SlotScene(tmp_path, config=dataclasses.replace(CONFIG, diloco=torchft) if why == "torchft" else CONFIG)
+        scene = SlotScene(
+            tmp_path, config=dataclasses.replace(CONFIG, diloco=torchft) if reason == "torchft" else CONFIG
+        )
         task = await scene.start_training()
         scene.run.run_attempt.holders.discard(1)
-        if why == "torchft":
+        if reason == "torchft":
             scene.actors.emit("sync_committed", outer_step=2)
         scene.actors.end_training(TrainResult.LEFT)
         await until(lambda: "close" in scene.actors.calls)
@@ -443,16 +445,16 @@ def test_leaving_replica_writes_if_its_peer_dies_during_its_periodic_checkpoint(
     play(scenario)
 
 
-@pytest.mark.parametrize("why", ["all leave", "the run drains", "torchft"])
-def test_replica_with_a_periodic_checkpoint_under_way_leaves_the_last_write_to_a_peer(tmp_path, why) -> None:
+@pytest.mark.parametrize("reason", ["all leave", "the run drains", "torchft"])
+def test_replica_with_a_periodic_checkpoint_under_way_leaves_the_last_write_to_a_peer(tmp_path, reason) -> None:
     torchft = dataclasses.replace(PERIODIC, diloco=dataclasses.replace(CONFIG.diloco, engine="torchft"))
 
     async def scenario() -> None:
-        scene = SlotScene(tmp_path, config=torchft if why == "torchft" else PERIODIC)
+        scene = SlotScene(tmp_path, config=torchft if reason == "torchft" else PERIODIC)
         task = await scene.start_training()
         run_attempt = scene.run.run_attempt
         run_attempt.leaving.add(1)
-        scene.run.draining = why == "the run drains"
+        scene.run.draining = reason == "the run drains"
         scene.actors.background_write = asyncio.Event()
         scene.actors.emit("sync_committed", outer_step=2)
         scene.actors.end_training(TrainResult.LEFT)

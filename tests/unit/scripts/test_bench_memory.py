@@ -14,7 +14,7 @@ import pytest
 from scripts.bench_memory import Month, judge
 from scripts.benchmarks import memory_probe
 from scripts.benchmarks.memory_growth import LOADS, Slope, fit, growth, probed, take_sample
-from scripts.testbed.launched_run import ROOT
+from tests.support.paths import ROOT
 
 _MONTH = Month(hosts=32, step_s=1, log_freq=10, sync_s=30, checkpoints=48, restarts=72, new_hosts=2)
 _WORKER = """

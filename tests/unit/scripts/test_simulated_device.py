@@ -14,9 +14,9 @@ import pytest
 import torch
 
 from elastic_train.device import detect, page_lock, page_unlock
-from scripts.testbed.launched_run import ROOT
 from scripts.testbed.simulated_device.runtime import copied_bytes
 from scripts.testbed.simulated_device.settings import REPORTS_VARIABLE
+from tests.support.paths import ROOT
 
 MIB = 1 << 20
 

@@ -6,8 +6,8 @@ from elastic_train.config import load_config
 from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.config.model.parameter_count import total
 from elastic_train.config.model.schema import shape_of
-from scripts.testbed.launched_run import ROOT
 from tests.support.fake_step import counted_bytes, peak_of_a_step
+from tests.support.paths import ROOT
 
 CONFIGS = sorted(path.name for path in (ROOT / "configs").glob("llama3_8b*.toml"))
 # The embedded tokenizer and text stand in for those that a user downloads.
