@@ -113,7 +113,7 @@ _REPLICA = {
         },
     ),
     "standby_started": EventType(
-        "the processes of a [standby](architecture.md#standbys) run and begin to import; `incarnation` is the one that "
+        "the processes of a [standby](architecture.md#standbys) run; `incarnation` is the one that "
         "is running meanwhile",
         {"pids": "", "created": ""},
     ),

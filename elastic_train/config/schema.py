@@ -199,7 +199,7 @@ class RecoveryConfig:
     """Random fraction of the backoff, so that replicas do not all restart at once."""
 
     standby: bool = True
-    """Keep hot spares for each replica: processes that have finished their imports and take over after a failure. They
+    """Keep hot spares for each replica: processes that are started in advance and take over after a failure. They
     use host memory (little if forked, else about 0.6 GiB per rank) and no accelerator memory."""
 
     standbys: PositiveInt = 1

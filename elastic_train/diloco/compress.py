@@ -3,6 +3,8 @@
 Links between replicas are slow, and pseudo-gradients tolerate coarse rounding. Streaming DiLoCo (arXiv 2501.18512)
 found no loss at 4 bits per number, with sums in float32. :class:`elastic_train.diloco.reduce.ErrorFeedback` adds the
 rounding error to the next sync.
+
+In host memory ``arithmetic`` encodes with compiled copies (``host_kernels``), which must give the same bits.
 """
 
 from __future__ import annotations

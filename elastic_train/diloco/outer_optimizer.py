@@ -1,4 +1,8 @@
-"""The outer optimizer, which turns the averaged pseudo-gradient into the next anchor."""
+"""The outer optimizer, which turns the averaged pseudo-gradient into the next anchor.
+
+``OuterOptimizer.step`` defines the step and runs on accelerators. In host memory ``arithmetic`` runs its compiled copy,
+``host_kernels.outer_step``, which must give the same bits: change both.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """What to do about a failed replica, or about the loss of all: a pure function of what failed before and the config.
 
-The manager carries the decision out. Kept apart from it, the escalation can be tested over whole histories
+``slot`` and ``restore`` carry the decision out. Apart from them, the escalation can be tested over whole histories
 without a process, a clock or a random number of its own.
 """
 
