@@ -112,12 +112,12 @@ class ReplicaActorGroup:
         if isinstance(ports, ReplicaFailure):
             return ports
         await self._before_build()
-        replies = await self._gather(
+        ready_times: list[float] | ReplicaFailure = await self._gather(
             [handle.call(handle.actor.build, incarnation.number, ports[0]) for handle in self._handles]
         )
-        if isinstance(replies, ReplicaFailure):
-            return replies
-        await self._emit("replica_ready")
+        if isinstance(ready_times, ReplicaFailure):
+            return ready_times
+        await self._emit("replica_ready", max(ready_times))
         return None
 
     async def train(self, late: bool = False) -> TrainEnd | ReplicaFailure:
@@ -223,7 +223,7 @@ class ReplicaActorGroup:
 
     async def _require_all(self) -> None:
         """Raise if an actor is lost, before idle ranks begin collectives that would not match those of its orphans."""
-        await self._wait_for_all([handle.call(handle.actor.identity) for handle in self._handles])
+        await self._wait_for_all([handle.call(handle.actor.process_id) for handle in self._handles])
 
     async def _forward_warning(self) -> None:
         """Pass another host's preemption warning on to the host of rank 0, which drains the replica."""

@@ -224,7 +224,7 @@ class ReplicaActorHandle:
         try:
             # On another host, the first heartbeat has a timeout.
             async with asyncio.timeout(_STARTED_S if host.is_here else None):
-                process = await self.actor.identity.call_one()
+                process = await self.actor.process_id.call_one()
         except TimeoutError:
             return ReplicaActorLost(None, f"its process did not start within {_STARTED_S:.0f} s")
         except Exception as error:

@@ -78,7 +78,7 @@ class ReplicaActor(Actor):
         return True
 
     @concurrent_endpoint
-    async def identity(self) -> ProcessId:
+    async def process_id(self) -> ProcessId:
         """Return this process's id, so that the caller can watch it."""
         return ProcessId.of(psutil.Process())
 
@@ -121,8 +121,8 @@ class ReplicaActor(Actor):
         return await self._run_start_phase(self._supervisor.restart(incarnation, handle))
 
     @concurrent_endpoint
-    async def build(self, number: int, port: int) -> ReplicaFailure | None:
-        """Build the trainers of the prepared incarnation ``number``, up to the start barrier.
+    async def build(self, number: int, port: int) -> float | ReplicaFailure:
+        """Build the trainers of the prepared incarnation ``number``, up to the start barrier. Return this host's time.
 
         Args:
             port: of the ranks' rendezvous store.
@@ -252,7 +252,7 @@ class ReplicaActor(Actor):
         try:
             while not reply.done():
                 if procs is not self._supervisor.procs or (
-                    procs.identities and not is_alive(procs.identities[local_rank])
+                    procs.process_ids and not is_alive(procs.process_ids[local_rank])
                 ):
                     return []
                 await asyncio.wait({reply}, timeout=_POLL_S)

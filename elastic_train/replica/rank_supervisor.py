@@ -107,9 +107,8 @@ class RankSupervisor:
             with waits.waiting(f"the data to be prepared on {incarnation.host_name}"):
                 await prepare_in_subprocess(data, lambda text: waits.set_reason(text.removeprefix("data: ")))
         except DataNotReady as error:
-            return ReplicaFailure(
-                cause="data_error", rank=None, step=0, error=first_line(str(error)), host=incarnation.host_name
-            )
+            failure = ReplicaFailure(cause="data_error", rank=None, step=0, error=first_line(str(error)))
+            return _record_failure(incarnation, failure)
         return None
 
     async def kill_earlier_incarnations(self) -> None:
@@ -172,7 +171,7 @@ class RankSupervisor:
         except Exception as error:
             logger.exception("the processes could not be started")
             cause, text = "proc_exit", one_line(error)
-        return ReplicaFailure(cause=cause, rank=None, step=0, error=text, host=incarnation.host_name)
+        return _record_failure(incarnation, ReplicaFailure(cause=cause, rank=None, step=0, error=text))
 
     async def _spawn(self, incarnation: Incarnation, handle: Any) -> None:
         procs = await take_furthest(self._standbys.values())
@@ -205,10 +204,10 @@ class RankSupervisor:
             dict(incarnation.environment),
         )
 
-    async def build(self, port: int) -> ReplicaFailure | None:
-        """Build the trainers, up to the start barrier."""
+    async def build(self, port: int) -> float | ReplicaFailure:
+        """Build the trainers, up to the start barrier. Return the unix time at which they were ready."""
         replies = await self.call_all_ranks(lambda trainer: trainer.build.call_one(port))
-        return replies if isinstance(replies, ReplicaFailure) else None
+        return replies if isinstance(replies, ReplicaFailure) else round(time.time(), 6)
 
     async def make_standby(self, number: int) -> None:
         """Start the warm standby ``number``. Return when it is ready or gone."""
@@ -285,15 +284,15 @@ class RankSupervisor:
         """Call every local rank. Wait until all have returned, or one fails, dies or hangs."""
         if self._trainers is None:
             return _ENDED
-        incarnation, detector = self.incarnation, self.detector
+        incarnation, detector, trainers = self.incarnation, self.detector, self._trainers
         assert incarnation is not None
         assert detector is not None
         calls = {
-            asyncio.ensure_future(result(request(self._trainers.slice(gpus=local_rank)))): rank
+            asyncio.ensure_future(result(request(trainers.slice(gpus=local_rank)))): rank
             for local_rank, rank in enumerate(incarnation.ranks)
         }
         reported = asyncio.ensure_future(detector.reported.wait())
-        watch = asyncio.ensure_future(detector.first_failure())
+        watch = asyncio.ensure_future(detector.wait_for_failure())
         try:
             running = set(calls)
             while running:
@@ -307,13 +306,14 @@ class RankSupervisor:
                 return [call.result() for call in calls]
         finally:
             await cancel_all([*calls, reported, watch])
-        # If the controller is gone, this is the only record of it.
-        logger.error("incarnation %d has failed: %s: %s", incarnation.number, failure.cause, failure.error)
+        if trainers is not self._trainers:
+            # This host has killed them on request, as for a restore.
+            return replace(failure, host=incarnation.host_name)
         # Killed ranks may take seconds to free their memory. The controller logs the failure meanwhile.
         aborting = asyncio.ensure_future(self._abort(incarnation))
         self._aborting.add(aborting)
         aborting.add_done_callback(self._aborting.discard)
-        return replace(failure, host=incarnation.host_name, detected_at=round(time.time(), 6))
+        return _record_failure(incarnation, failure)
 
     async def _collect_evidence(self, incarnation: Incarnation, failure: ReplicaFailure) -> ReplicaFailure:
         """Add the silence time and the stack traces to a failure, before the ranks are killed."""
@@ -323,7 +323,7 @@ class RankSupervisor:
         if self.detector is not None:
             silence_s, record = self.detector.silence_s(failure.rank), self.detector.data_record(failure.rank)
             failure = replace(failure, detect_s=round(silence_s, 3), record=record)
-        processes = self.procs.identities if self.procs is not None else []
+        processes = self.procs.process_ids if self.procs is not None else []
         if not needs_stack_dump(failure, incarnation.config.orchestrator.procs_per_replica):
             return failure
         run_dir, slot, number = incarnation.run_dir, incarnation.slot, incarnation.number
@@ -403,7 +403,7 @@ class RankSupervisor:
             self.detector.watch(())
         if procs is not None:
             # If one survives, the next call retries the kill.
-            self._orphans += procs.identities
+            self._orphans += procs.process_ids
             await procs.end()
         await end_all(self._orphans)
         self._orphans = []
@@ -418,6 +418,12 @@ class RankSupervisor:
         return self._writer.bind(incarnation=incarnation.number)
 
 
+def _record_failure(incarnation: Incarnation, failure: ReplicaFailure) -> ReplicaFailure:
+    """Log a failure, and return it with this host's name and time. Without a controller that is its only record."""
+    logger.error("incarnation %d has failed: %s: %s", incarnation.number, failure.cause, failure.error)
+    return replace(failure, host=incarnation.host_name, detected_at=round(time.time(), 6))
+
+
 def _pid_fields(procs: Procs) -> dict[str, Any]:
     """Return the event fields that identify the processes."""
-    return {"pids": [pid for pid, _ in procs.identities], "created": [created for _, created in procs.identities]}
+    return {"pids": [pid for pid, _ in procs.process_ids], "created": [created for _, created in procs.process_ids]}

@@ -247,7 +247,7 @@ class ProcessActor(Actor):
     """Serves requests while the trainer is busy."""
 
     @endpoint
-    def identity(self) -> ProcessId:
+    def process_id(self) -> ProcessId:
         """Return the pid and the creation time (unix seconds). Together they identify a process."""
         return ProcessId.of(psutil.Process())
 

@@ -54,7 +54,7 @@ class KubernetesTestbed:
         self.log = self.directory / "log"
         self.runs = self.directory / "runs"
         """The ``job.dump_folder`` of runs. Pods see it at the same path."""
-        self._cgroup = f"elastic-train-{hashlib.sha256(os.fsencode(self.directory)).hexdigest()[:12]}"
+        self.cgroup = f"elastic-train-{hashlib.sha256(os.fsencode(self.directory)).hexdigest()[:12]}"
 
     def up(self, nodes: int = 2, *, detached: bool = False) -> None:
         """Start it, and wait until its nodes are ready. Whatever is left of an earlier one goes.
@@ -81,7 +81,7 @@ class KubernetesTestbed:
         """End every process of it, which takes its networks and mounts away, and remove its cgroups."""
         for file in self.directory.glob("*.power"):
             self._kill(file.stem)
-        wait_for(self._remove_cgroups, f"the cgroups {self._cgroup} are still in use", _LEAVE_S)
+        wait_for(self._remove_cgroups, f"the cgroups {self.cgroup} are still in use", _LEAVE_S)
 
     def kubectl(self, *words: str | Path, text: str = "", timeout_s: float = 120.0) -> str:
         """Run kubectl with ``text`` as its input, and return its output."""
@@ -117,7 +117,7 @@ class KubernetesTestbed:
         if self._power(node) or not (self.directory / f"{node}.kubeconfig").exists():
             raise ClusterFailed(f"{node} is not a node that is off: name one of `kubectl get nodes` that is")
         for hierarchy in _hierarchies():
-            for group in (hierarchy / self._cgroup, hierarchy / self._cgroup / node):
+            for group in (hierarchy / self.cgroup, hierarchy / self.cgroup / node):
                 group.mkdir(exist_ok=True)
                 if (shares := group / "cpu.shares").exists():
                     # By default all pods together get as much time on a busy machine as one other process.
@@ -238,7 +238,7 @@ class KubernetesTestbed:
     def _boot(self, name: str, detached: bool) -> None:
         programs = install()
         tied = () if detached else ("setpriv", "--pdeathsig", "KILL")
-        first = (sys.executable, "-m", machine.__name__, name, self.directory, programs, self._cgroup)
+        first = (sys.executable, "-m", machine.__name__, name, self.directory, programs, self.cgroup)
         with (self.log / f"{name}.log").open("ab") as console:
             process = psutil.Popen(
                 (*tied, *_UNSHARE, *first),
@@ -256,7 +256,7 @@ class KubernetesTestbed:
         with contextlib.suppress(FileNotFoundError, psutil.NoSuchProcess):
             process = psutil.Process(int((self.directory / f"{name}.power").read_text(encoding="utf-8")))
             # Another process may have got the number since.
-            if {name, self._cgroup} <= set(process.cmdline()):
+            if {name, self.cgroup} <= set(process.cmdline()):
                 return process
         return None
 
@@ -276,7 +276,7 @@ class KubernetesTestbed:
         (self.directory / f"{name}.power").unlink()
 
     def _remove_cgroups(self) -> bool:
-        groups = [hierarchy / self._cgroup for hierarchy in _hierarchies()]
+        groups = [hierarchy / self.cgroup for hierarchy in _hierarchies()]
         for group in groups:
             for folder, _, _ in os.walk(group, topdown=False):
                 with contextlib.suppress(OSError):

@@ -41,12 +41,13 @@ def test_the_testbed_enforces_each_kind_of_network_policy(cluster, namespace):
 @pytest.mark.usefixtures("cluster")
 def test_a_second_cluster_loses_a_node_gets_it_back_and_leaves_nothing(tmp_path):
     def machine_state() -> tuple[object, ...]:
-        cgroups = {path.name for path in Path("/sys/fs/cgroup/memory").glob("elastic-train-*")}
         mounts = Path("/proc/mounts").read_text(encoding="utf-8")
-        return cgroups, str(tmp_path) in mounts, {"br0", "n1", "n2"} & set(psutil.net_if_addrs())
+        return str(tmp_path) in mounts, {"br0", "n1", "n2"} & set(psutil.net_if_addrs())
 
     before, others = machine_state(), set(psutil.Process().children(recursive=True))
     with kubernetes_cluster(tmp_path) as second:
+        cgroup = Path("/sys/fs/cgroup/memory") / second.cgroup
+        assert cgroup.exists()
         first_node, second_node = start_probes(second, "default", "probe", {})
         port = {Port(second_node.address, FIRST)}
         wait_for(lambda: reached(second, first_node, port), "the second node is not reached", 30)
@@ -59,4 +60,5 @@ def test_a_second_cluster_loses_a_node_gets_it_back_and_leaves_nothing(tmp_path)
         wait_for(lambda: reached(second, first_node, {Port(new.address, FIRST)}), "the second node is not back", 30)
     assert started
     assert not [process for process in started if process.is_running()]
+    assert not cgroup.exists()
     assert machine_state() == before

@@ -74,7 +74,7 @@ class FailureDetector:
                 if local_rank < len(self._processes) and self._processes[local_rank].ended:
                     self._ends[self._ranks.start + local_rank] = end
 
-    async def first_failure(self) -> ReplicaFailure:
+    async def wait_for_failure(self) -> ReplicaFailure:
         """Wait until a process exits or hangs."""
         began = time.monotonic()
         while True:

@@ -27,7 +27,7 @@ from elastic_train.replica.trainer_actor import DrainActor, PreloadActor, Proces
 logger = logging.getLogger(__name__)
 
 _STOP_S = 30.0
-_IDENTITY_S = 90.0
+_PROCESS_ID_S = 90.0
 """Without its pid, only this reveals a dead process. Monarch itself gives up on a start after 30 s."""
 _REPLY_POLL_S = 0.1
 
@@ -54,7 +54,7 @@ class Procs:
         """Serves requests in each process, even while its trainer is busy."""
         self.drain_actors: DrainActor = self.mesh.spawn("drain", DrainActor)
         """Takes drain requests and reports preemption warnings in each process."""
-        self.identities: list[ProcessId] = []
+        self.process_ids: list[ProcessId] = []
         """By rank; empty until they have started."""
         self.watches: list[ProcessWatch] = []
         self._stop: asyncio.Task[bool] | None = None
@@ -66,16 +66,16 @@ class Procs:
     async def wait_until_started(self) -> None:
         """Wait until all of them run. Raise RuntimeError if one does not."""
         try:
-            replies = await asyncio.wait_for(result(self.actor.identity.call()), _IDENTITY_S)
+            replies = await asyncio.wait_for(result(self.actor.process_id.call()), _PROCESS_ID_S)
         except TimeoutError as error:
-            raise RuntimeError(f"a rank's process has not answered within {_IDENTITY_S:g} s of its start") from error
-        self.identities = [identity for _, identity in replies.items()]
-        self.watches = [ProcessWatch(identity, exit_file(identity.pid)) for identity in self.identities]
+            raise RuntimeError(f"a rank's process has not answered within {_PROCESS_ID_S:g} s of its start") from error
+        self.process_ids = [process for _, process in replies.items()]
+        self.watches = [ProcessWatch(process, exit_file(process.pid)) for process in self.process_ids]
 
     @property
     def all_alive(self) -> bool:
         """Whether none of them has ended."""
-        return bool(self.identities) and all(is_alive(identity) for identity in self.identities)
+        return bool(self.process_ids) and all(is_alive(process) for process in self.process_ids)
 
     def process_actor(self, local_rank: int) -> ProcessActor:
         """Return the actor in one process."""
@@ -96,7 +96,7 @@ class Procs:
     async def ping(self, timeout_s: float) -> bool:
         """Return whether all processes reply within ``timeout_s``. Stopped and dead ones do not."""
         self._pings += 1
-        number, missing, deadline = self._pings, len(self.identities), time.monotonic() + timeout_s
+        number, missing, deadline = self._pings, len(self.process_ids), time.monotonic() + timeout_s
         try:
             if self.all_alive:
                 self.actor.echo.broadcast(self._echo_port, number)
@@ -110,7 +110,7 @@ class Procs:
                 self._echo = None
                 if not echo.cancelled() and echo.result() == number:
                     missing -= 1
-        return not missing and bool(self.identities)
+        return not missing and bool(self.process_ids)
 
     async def end(self) -> None:
         """Kill all processes and wait until they are dead.
@@ -125,13 +125,13 @@ class Procs:
             self._stop = asyncio.ensure_future(within(_STOP_S, self.mesh.stop("replaced"), "a mesh does not stop"))
             _stopping.add(self._stop)
             self._stop.add_done_callback(_stopping.discard)
-        if not self.identities:
+        if not self.process_ids:
             # The pids are not known yet, so Monarch must stop the mesh.
             await asyncio.wait({self._stop})
         watches, self.watches = self.watches, []
         for watch in watches:
             watch.close()
-        await end_all(self.identities)
+        await end_all(self.process_ids)
 
 
 class StandbyState(StrEnum):

@@ -108,7 +108,7 @@ class Replica:
     async def start(self) -> None:
         for actor in self.actors:
             actor.set_reply("prepare", PORT if actor.name == "a" else 0)
-            actor.set_reply("build", None)
+            actor.set_reply("build", 1.0)
         assert await self.actor_group.start(self.incarnation) is None
         self.trace.clear()
         self.events.clear()
@@ -135,12 +135,12 @@ def test_hosts_build_with_the_store_of_rank_0_once_all_are_prepared() -> None:
         second.set_reply("prepare", 0)
         await until(lambda: bool(first.calls_to("build")) and bool(second.calls_to("build")))
         assert first.calls_to("build") == second.calls_to("build") == [(3, PORT)]
-        first.set_reply("build", None)
+        first.set_reply("build", 2.0)
         await asyncio.sleep(0)
         assert not replica.events
-        second.set_reply("build", None)
+        second.set_reply("build", 1.0)
         assert await starting is None
-        assert replica.events == [{"event": "replica_ready"}]
+        assert (replica.events, replica.t) == ([{"event": "replica_ready"}], 2.0)
 
     play(scenario)
 
@@ -170,7 +170,7 @@ def test_failure_is_logged_once_and_ends_the_ranks_on_all_hosts() -> None:
         assert replica.actors[0].calls_to("end_incarnation") == [(3, KILLED)]
 
         for actor in replica.actors:
-            actor.set_reply("identity", (1, 0.0))
+            actor.set_reply("process_id", (1, 0.0))
             actor.set_reply("save", SaveResult(failure=KILLED))
         assert await replica.actor_group.save(True) == SaveResult(failure=KILLED)
         assert len(replica.events) == 1
@@ -338,7 +338,7 @@ def test_single_host_takes_the_same_path_and_waits_for_no_other_failure(monkeypa
         replica = Replica(hosts=1)
         (actor,) = replica.actors
         actor.set_reply("prepare", PORT)
-        actor.set_reply("build", None)
+        actor.set_reply("build", 1.0)
         assert await replica.actor_group.start(replica.incarnation) is None
         actor.set_reply("wait_for_warning", None)
         actor.set_reply("train", CUT)
@@ -360,8 +360,8 @@ def test_idle_ranks_begin_no_collective_without_the_actor_of_another_host(reques
     async def scenario() -> None:
         replica = Replica()
         first, second = replica.actors
-        first.set_reply("identity", (1, 0.0))
-        for endpoint in ("identity", request_):
+        first.set_reply("process_id", (1, 0.0))
+        for endpoint in ("process_id", request_):
             second.set_reply(endpoint, LOST)
         with pytest.raises(ReplicaActorLost):
             await getattr(replica.actor_group, request_)(*[True] * (request_ == "save"))

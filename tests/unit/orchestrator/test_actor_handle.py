@@ -30,14 +30,14 @@ class QueueChannel:
 
 
 def host_whose_actor_raises(error):
-    async def identity():
+    async def process_id():
         return ProcessId.of(psutil.Process())
 
     async def inject():
         raise error
 
     actor = SimpleNamespace(
-        identity=SimpleNamespace(call_one=identity),
+        process_id=SimpleNamespace(call_one=process_id),
         inject=SimpleNamespace(call_one=inject),
         reply_to_port=SimpleNamespace(broadcast=lambda port, number, method: port.put_nowait((number, "events"))),
     )
@@ -81,7 +81,7 @@ def test_a_local_actor_that_answers_nothing_is_killed(monkeypatch, tmp_path):
     async def scene():
         host = host_whose_actor_raises(None)
         actor = host.mesh.spawn_procs().spawn()
-        actor.identity.call_one = lambda: asyncio.sleep(0, ProcessId.of(silent))
+        actor.process_id.call_one = lambda: asyncio.sleep(0, ProcessId.of(silent))
         actor.inject.call_one = asyncio.Event().wait
         actor.reply_to_port.broadcast = lambda *_: None
         handle = ReplicaActorHandle(host, "actor", 0, tmp_path, host_index=0, config=RunConfig(), clock=SystemClock())

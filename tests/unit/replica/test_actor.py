@@ -34,7 +34,7 @@ def test_requests_end_with_a_rank_that_dies_before_it_answers(name: str, argumen
 
         endpoint = SimpleNamespace(call_one=call)
         procs = SimpleNamespace(
-            identities=[ProcessId.of(psutil.Process(rank.pid))],
+            process_ids=[ProcessId.of(psutil.Process(rank.pid))],
             drain=call,
             drain_actor=lambda local_rank: SimpleNamespace(make_up=endpoint),
             process_actor=lambda local_rank: SimpleNamespace(arm=endpoint),

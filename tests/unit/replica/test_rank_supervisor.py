@@ -1,6 +1,7 @@
 """What a host does by itself when a rank fails or is warned. The processes are fakes, and the registry is real."""
 
 import asyncio
+import time
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -25,7 +26,7 @@ TOKEN = "0123456789abcdef"
 class SlowToDie:
     """Stands in for ``Procs``. Its ranks train for ever, and are warned or die when the test lets them."""
 
-    identities = watches = ()
+    process_ids = watches = ()
 
     def __init__(self) -> None:
         self.killed, self.dead = asyncio.Event(), asyncio.Event()
@@ -123,3 +124,45 @@ def test_host_of_rank_0_drains_once_without_the_controller_and_others_pass_their
 
     expected = [] if host_index else [(0, grace_s, "preempted")]
     assert [(event["rank"], event["within_s"], event["cause"]) for event in drains] == expected
+
+
+def test_ranks_that_are_killed_on_request_are_not_logged_as_a_failure(tmp_path, monkeypatch, caplog):
+    procs = SlowToDie()
+    procs.dead.set()
+    monkeypatch.setattr(rank_supervisor, "Procs", lambda *_: procs)
+    monkeypatch.setattr(rank_supervisor, "is_importing", lambda: False)
+
+    async def scenario() -> None:
+        supervisor = RankSupervisor(0, segment)
+        await supervisor.restart(make_incarnation(run_dir=tmp_path), None)
+        training = asyncio.ensure_future(supervisor.train(late=False))
+        await asyncio.sleep(0)
+        await supervisor.kill_earlier_incarnations()
+        supervisor.detector.report(0, "exception", "a peer rank is gone", "")
+
+        assert (await training).detected_at is None
+        assert "has failed" not in caplog.text
+        await supervisor.shut_down(0.0)
+
+    with closing(Segment(tmp_path, 0)) as segment:
+        play(scenario)
+
+
+def test_failed_spawn_is_logged_with_the_hosts_name_and_time(tmp_path, monkeypatch, caplog):
+    def refuse(*_):
+        raise OSError("no more processes")
+
+    monkeypatch.setattr(rank_supervisor, "Procs", refuse)
+    monkeypatch.setattr(rank_supervisor, "is_importing", lambda: False)
+
+    async def scenario() -> None:
+        supervisor, began = RankSupervisor(0, segment), time.time()
+        failure = await supervisor.restart(make_incarnation(run_dir=tmp_path, hosts=("a",)), None)
+
+        assert (failure.cause, failure.host) == ("proc_exit", "a")
+        assert failure.detected_at > began
+        assert "incarnation 0 has failed: proc_exit" in caplog.text
+        await supervisor.shut_down(0.0)
+
+    with closing(Segment(tmp_path, 0)) as segment:
+        play(scenario)

@@ -63,7 +63,7 @@ def root_cause(
         detector = FailureDetector(incarnation)
         detector.watch(processes)  # type: ignore[arg-type]
         tell(detector)
-        first = asyncio.ensure_future(detector.first_failure())
+        first = asyncio.ensure_future(detector.wait_for_failure())
         await asyncio.sleep(0)
 
         async def call(rank: int) -> Any:
@@ -153,7 +153,7 @@ def test_a_rank_that_runs_no_python_hangs(incarnation: Incarnation) -> None:
 
     async def scene() -> tuple[ReplicaFailure, int, float]:
         detector = FailureDetector(replace(incarnation, config=impatient))
-        failure = await asyncio.wait_for(detector.first_failure(), TIMEOUT_S)
+        failure = await asyncio.wait_for(detector.wait_for_failure(), TIMEOUT_S)
         return failure, detector.last_step(), detector.silence_s(2)
 
     failure, step, silence_s = asyncio.run(scene())
