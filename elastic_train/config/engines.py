@@ -5,7 +5,7 @@ It is apart from the engines (``replica/engines/``), because the controller and 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
@@ -83,6 +83,13 @@ TORCHFT = EngineTraits(
     ),
 )
 ENGINES = {traits.name: traits for traits in (ELASTIC, TORCHFT)}
+ENGINE_KEYS = ("diloco.engine",)
+"""The keys that choose the engine. Checkpoints record their values."""
+
+
+def recorded_traits(origin: Mapping[str, object]) -> EngineTraits | None:
+    """Return the traits of the engine that wrote a checkpoint with this ``origin``; None if it is unknown."""
+    return ENGINES.get(str(origin.get("diloco.engine")))
 
 
 def engines_text(has_trait: Callable[[EngineTraits], bool]) -> str:

@@ -169,6 +169,13 @@ class ElasticDataLoader(BaseDataLoader):
         self._batch_size = local_batch_size
         self._infinite = config.infinite
         self._pin_memory = config.pin_memory and titan_fixes.DEVICE.pins_memory
+        self._open_for: Callable[[int], ElasticDataLoader] = lambda slot: replace(config, replica=slot).build(
+            dp_world_size=dp_world_size,
+            dp_rank=dp_rank,
+            tokenizer=tokenizer,
+            seq_len=seq_len,
+            local_batch_size=local_batch_size,
+        )
         self._slot = config.replica
         self._replicas = config.replicas
         self._ranks = dp_world_size
@@ -266,6 +273,14 @@ class ElasticDataLoader(BaseDataLoader):
         """
         if (retired := self._retired.union(slots)) != self._retired:
             self._take_over(retired)
+
+    def open_stand_in(self, slot: int) -> ElasticDataLoader:
+        """Open a loader that reads what this rank of another replica would read after the last commit."""
+        loader = self._open_for(slot)
+        loader.commit(self._committed)
+        loader.restore(self._committed)
+        loader.retire(self._retired)
+        return loader
 
     def close(self) -> None:
         """Stop reading ahead."""

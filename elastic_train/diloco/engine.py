@@ -95,6 +95,9 @@ class Sync:
     """Mean gradient norm, weighted in the same way."""
     cause: str | None = None
     """Why it failed; None if it did not."""
+    is_logged: bool = True
+    """Whether a commit is hashed and logged. An engine that commits at every step may log a few, with the tokens of all
+    since. It must log the last one, and those that are saved or evaluated."""
 
     @property
     def committed(self) -> bool:
@@ -149,8 +152,12 @@ class OuterSync(ABC):
             NoPeerState: no peer has a state, or its transfer failed.
         """
 
-    def on_gradients_ready(self) -> None:
-        """Read or replace the gradients of an inner step, after its last backward pass and before they are clipped."""
+    def on_gradients_ready(self, label_count: torch.Tensor) -> None:
+        """Read or replace the gradients of an inner step, after its last backward pass and before they are clipped.
+
+        Args:
+            label_count: the labels in the replica's loss, by which the gradients are divided; a scalar on the device.
+        """
         return
 
     def before_optimizer(self) -> None:
@@ -284,8 +291,8 @@ class SyncListener(Protocol):
     def on_quorum(self, number: int, participants: Sequence[int]) -> None:
         """Report a quorum and the slots of its members."""
 
-    def on_wait(self, awaited: str, explain: Callable[[], str]) -> None:
-        """Report that the replica waits, or still waits, for ``awaited``. Any thread may call ``explain`` for why."""
+    def on_wait(self, subject: str, explain: Callable[[], str]) -> None:
+        """Report that the replica waits, or still waits, for ``subject``. Any thread may call ``explain`` for why."""
 
     def on_wait_ended(self) -> None:
         """Report the end of a wait, if there was one. Any thread may call this."""

@@ -6,7 +6,9 @@ steps stays aligned with its peers.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+from elastic_train.config import RunConfig
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,6 +29,15 @@ class OuterSchedule:
     """The run's first outer step: above 0 if it resumes from a checkpoint."""
     first_step: int = 0
     """The inner step of outer step ``first``. Intervals count from here, as a finished run's last may be short."""
+
+    @classmethod
+    def of(cls, config: RunConfig) -> OuterSchedule:
+        """Return the schedule of a run that begins at step 0."""
+        return cls(steps=config.training.steps, sync_every=config.diloco.sync_every, fragments=config.diloco.fragments)
+
+    def resumed_at(self, outer_step: int, step: int) -> OuterSchedule:
+        """Return the schedule that goes on from a checkpoint of these steps."""
+        return replace(self, first=outer_step, first_step=step)
 
     @property
     def interval(self) -> int:

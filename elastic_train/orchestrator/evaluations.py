@@ -66,7 +66,7 @@ class EvaluationLedger:
 
     def __init__(self, config: RunConfig) -> None:
         self._config = config
-        self._schedule = self._schedule_from(0, 0)
+        self._schedule = OuterSchedule.of(config)
         self._versions: dict[int, _ModelVersion] = {}
         self._begin(range(config.orchestrator.replicas), 0)
         self._committed: set[int] = set()
@@ -164,7 +164,7 @@ class EvaluationLedger:
 
     def _restore(self, outer_step: int, inner_step: int, slots: Iterable[int]) -> None:
         """Forget what came after a checkpoint, as it is trained again."""
-        self._schedule = self._schedule_from(outer_step, inner_step)
+        self._schedule = OuterSchedule.of(self._config).resumed_at(outer_step, inner_step)
         self._begin(slots, outer_step)
         self._committed.clear()
         self._lost = {earlier: slot for earlier, slot in (self._lost | self._turns).items() if earlier <= outer_step}
@@ -176,16 +176,6 @@ class EvaluationLedger:
 
     def _begin(self, slots: Iterable[int], outer_step: int) -> None:
         self._versions = dict.fromkeys(slots, _ModelVersion(outer_step, committed=False))
-
-    def _schedule_from(self, outer_step: int, step: int) -> OuterSchedule:
-        diloco = self._config.diloco
-        return OuterSchedule(
-            steps=self._config.training.steps,
-            sync_every=diloco.sync_every,
-            fragments=diloco.fragments,
-            first=outer_step,
-            first_step=step,
-        )
 
 
 class Evaluations:

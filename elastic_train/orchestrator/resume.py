@@ -13,7 +13,7 @@ from typing import NamedTuple
 from elastic_train.clock import SystemClock
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
 from elastic_train.config.derived import learning_rate
-from elastic_train.config.engines import ENGINES, resumable_engines_text
+from elastic_train.config.engines import recorded_traits, resumable_engines_text
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.optimizer_checks import resumed_optimizer
 from elastic_train.data.run_data import DATA_FILE
@@ -251,7 +251,7 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
         ConfigError: the checkpoint was written with an incompatible config, or no step is left to train.
     """
     origin = checkpoint.info.origin
-    traits = ENGINES.get(str(origin.get("diloco.engine")))
+    traits = recorded_traits(origin)
     if traits is None or not traits.is_resumable:
         raise ConfigError(
             f'the checkpoint {checkpoint.path} was written with diloco.engine = "{origin.get("diloco.engine")}": it '
@@ -266,7 +266,8 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
         key=len,
     )
     old_interval, interval = _interval_of(checkpoint), config.diloco.sync_every // config.diloco.fragments
-    if old_interval != interval:
+    # The outer momentum fits only updates of the same length.
+    if old_interval != interval and None not in (traits.outer_state, config.diloco.traits.outer_state):
         differing.append(f"diloco.sync_every / diloco.fragments was {old_interval:g} and is {interval}")
     if differing:
         raise ConfigError(

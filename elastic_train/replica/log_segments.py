@@ -128,7 +128,7 @@ class Segment:
         names = (
             memory_paths.split(os.pathsep)
             if memory_paths
-            else (on_disk.events, on_disk.metrics, f"{on_disk.events}.legacy")
+            else (on_disk.events, on_disk.metrics, f"{on_disk.events}.handover")
         )
         self._files = [os.open(name, os.O_RDWR | os.O_CREAT, 0o644) for name in names]
         self._handover_file = self._files[_NAMES.index("handover")]

@@ -22,6 +22,7 @@ from torchtitan.components.dataloader import DataloaderExhaustedError
 from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.trainer import Trainer
 
+from elastic_train.data.loader import Batch
 from elastic_train.data.sample_log import SampleLog
 from elastic_train.data.sources import DataError
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
@@ -102,13 +103,9 @@ class ElasticTrainer(Trainer):
             )
         )
         self.drain_request = drain_request
-        schedule = OuterSchedule(
-            steps=config.training.steps,
-            sync_every=config.diloco.sync_every,
-            fragments=config.diloco.fragments,
-            first=incarnation.resume.info.outer_step if incarnation.resume else 0,
-            first_step=incarnation.resume.info.step if incarnation.resume else 0,
-        )
+        schedule = OuterSchedule.of(config)
+        if incarnation.resume:
+            schedule = schedule.resumed_at(incarnation.resume.info.outer_step, incarnation.resume.info.step)
         replica_group = ReplicaGroup(self.config.comm.init_timeout_seconds)
         self.context = RankContext(
             incarnation=incarnation,
@@ -128,7 +125,10 @@ class ElasticTrainer(Trainer):
             is_loaded=not incarnation.joining,
         )
         self.callbacks = LoopCallbacks(
-            on_fault_point=self.on_fault_point, data_progress=self.data_progress, check_drain=self.check_drain
+            on_fault_point=self.on_fault_point,
+            data_progress=self.data_progress,
+            check_drain=self.check_drain,
+            add_gradients=self.add_gradients,
         )
         self.metrics_processor.note = lambda text: events.emit("note", text=text)
         self.metrics_processor.gather_texts = replica_group.gather_texts
@@ -152,6 +152,7 @@ class ElasticTrainer(Trainer):
         self._data_ranks = len(set(batch_ranks)) * self.parallel_dims.cp
         self._garbage = GarbageCollector(self.gc_handler)
         self._tokens_trained = 0
+        self._tokens_before_step = 0
         self._has_trained = False
         self._losses: list[torch.Tensor] = []
         self._passes_left = 0
@@ -422,7 +423,8 @@ class ElasticTrainer(Trainer):
         context.heartbeat.record_progress(Phase.STEP if self._has_trained else Phase.FIRST_STEP, self.step)
         context.faults.fire_due("step", self.step)
         self._garbage.collect_if_due()
-        tokens_before, lr = self.ntokens_seen, largest_lr(self.optimizers, self.model_parts)
+        self._tokens_before_step = self.ntokens_seen
+        lr = largest_lr(self.optimizers, self.model_parts)
         self._losses.clear()
         self._grad_norm = None
         labels_before = self.dataloader.labels
@@ -433,7 +435,7 @@ class ElasticTrainer(Trainer):
             raise DataError(
                 f"the dataset ended at step {self.step} of {context.schedule.steps}: lower training.steps or add data"
             ) from error
-        tokens = (self.ntokens_seen - tokens_before) * self._data_ranks
+        tokens = self._step_tokens
         self._tokens_trained += tokens
         time.sleep(max(0.0, context.config.debug.min_step_s - (time.monotonic() - began)))
         time.sleep(context.faults.slowness * (time.monotonic() - began))
@@ -464,8 +466,20 @@ class ElasticTrainer(Trainer):
             self._losses.append(loss.detach().clone())
         self._passes_left -= 1
         if self._passes_left == 0:
-            self.engine.on_gradients_ready()
+            self.engine.on_gradients_ready(batch["global_valid_tokens"])
         return loss
+
+    def add_gradients(self, batches: Iterator[Batch], label_count: torch.Tensor) -> torch.Tensor:
+        """Run one more forward and backward pass, as ``LoopCallbacks.add_gradients`` describes."""
+        microbatches = [next(batches) for _ in range(self.num_pipeline_parallel_microbatches)]
+        inputs = [{name: tensor.to(self.device) for name, tensor in tensors.items()} for tensors, _ in microbatches]
+        labels = [tensor.to(self.device) for _, tensor in microbatches]
+        is_pipelined = self.parallel_dims.pp_enabled
+        return super().forward_backward_step(
+            input_dict=inputs if is_pipelined else inputs[0],
+            labels=labels if is_pipelined else labels[0],
+            global_valid_tokens=label_count,
+        )
 
     def _move_lr_to(self, steps: int) -> None:
         """Move the LR schedule to the nominal step, which a commit can change."""
@@ -488,9 +502,8 @@ class ElasticTrainer(Trainer):
 
     @property
     def _step_tokens(self) -> int:
-        training = self.context.config.training
-        per_rank = training.local_batch_size * training.seq_len * self.gradient_accumulation_steps
-        return per_rank * self._data_ranks // self.parallel_dims.cp
+        """The replica's tokens in the running inner step so far."""
+        return (self.ntokens_seen - self._tokens_before_step) * self._data_ranks
 
     # -- the outer sync ------------------------------------------------------------------------------------------
 
@@ -518,10 +531,8 @@ class ElasticTrainer(Trainer):
                 assert sync.progress is not None
                 self.dataloader.commit(self.dataloader.committed.plus(sync.progress))
                 self.dataloader.retire(sync.retired)
-                anchor_hash = self.engine.anchor_hash(context.replica_group.gather_int)
-                context.sync_events.on_committed(sync, step=self.step, anchor_hash=anchor_hash)
-                if context.incarnation.slot == min(sync.participants):
-                    self._data_events.log_progress(sync.outer_step)
+                if sync.is_logged:
+                    self._log_commit(sync)
             case SyncKind.FAILED:
                 context.sync_events.on_failed(sync)
                 self.dataloader.restore(self.dataloader.committed)
@@ -531,3 +542,9 @@ class ElasticTrainer(Trainer):
             self._checkpointer.save_if_due(self.engine, sync)
             if self._evaluator is not None:
                 self._evaluator.evaluate_if_due(self.engine, sync, self.step_s)
+
+    def _log_commit(self, sync: Sync) -> None:
+        anchor_hash = self.engine.anchor_hash(self.context.replica_group.gather_int)
+        self.context.sync_events.on_committed(sync, step=self.step, anchor_hash=anchor_hash)
+        if self.context.incarnation.slot == min(sync.participants):
+            self._data_events.log_progress(sync.outer_step)

@@ -12,14 +12,12 @@ Persistent buffers count as parameters here. They are in the same sections, unde
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed.checkpoint as dcp
@@ -29,7 +27,7 @@ from torchtitan.components.checkpoint import DATALOADER, LR_SCHEDULER, OPTIMIZER
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from elastic_train.config import ConfigError, DilocoConfig, RunConfig
-from elastic_train.config.engines import OuterStateKind
+from elastic_train.config.engines import OuterStateKind, recorded_traits
 from elastic_train.data.position import POSITIONS, PositionTable
 from elastic_train.diloco.engine import OuterSync
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
@@ -61,7 +59,7 @@ class OuterContent:
     """The outer state that was read, by parameter: this rank's shards."""
 
     momentum: Mapping[str, torch.Tensor]
-    """Empty if the engine has no outer state."""
+    """Empty if this engine has no outer state; zeros if the one that wrote the checkpoint had none."""
     anchor: Mapping[str, torch.Tensor] | None
     """None: the parameters are the anchor."""
     recent: RecentSyncs
@@ -152,8 +150,12 @@ def load_checkpoint(checkpoint: Checkpoint, state: TrainingState, diloco: Diloco
         # The live tensors: reading fills them.
         OPTIMIZER: {k: v for k, v in state.optimizers.state_dict().items() if k.startswith(_MOMENTS)},
         DATALOADER: positions,
-        OUTER_MOMENTUM: momentum,
     }
+    if (recorded_traits(checkpoint.info.origin) or diloco.traits).outer_state is None:
+        for tensor in momentum.values():
+            local(tensor).zero_()
+    else:
+        entries[OUTER_MOMENTUM] = momentum
     anchor = None
     try:
         if has_section(checkpoint.path, OUTER_ANCHOR):
@@ -166,6 +168,10 @@ def load_checkpoint(checkpoint: Checkpoint, state: TrainingState, diloco: Diloco
             "optimizer and the training.dataloader.virtual_shards of the run that wrote it, on hosts that all see it"
         ) from error
     model.load_state_dict(entries)
+    if anchor is not None and not has_outer_state:
+        # The anchor is the shared model, and the data positions exclude training beyond it.
+        for name, parameter in named_parameters(state.model_parts):
+            local(parameter).copy_(local(anchor[name]))
     # Sources that the resume has added come last, and begin at their start.
     table = PositionTable.from_tensors(positions).extended(len(state.dataloader.committed))
     state.load_positions(table)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config import RunConfig
+from elastic_train.config.engines import ENGINE_KEYS
 from elastic_train.config.keys import value_of
 from elastic_train.config.model.schema import SIZE_KEYS, shape_in, shape_of
 from elastic_train.config.optimizer_checks import optimizer_identity
@@ -40,7 +41,6 @@ _STEP_FOLDER = re.compile(r"step-([0-9]+)")
 _PATHS = ("model.hf_assets_path", "training.dataset", "training.dataset_path")
 _MODEL = ("model.name", "model.flavor")
 _KEYS = (
-    "diloco.engine",
     *_MODEL,
     *_PATHS,
     "training.seq_len",
@@ -172,9 +172,10 @@ def step_of(path: Location) -> int | None:
 
 
 def training_identity(config: RunConfig) -> dict[str, Any]:
-    """Return the config values that must not change when a run resumes from a checkpoint."""
+    """Return the config values that decide which runs can resume from a checkpoint."""
     sizes = {f"model.{key}": size for key in SIZE_KEYS if (size := getattr(config.model, key)) is not None}
-    return {key: value_of(config, key) for key in (*_KEYS, *_INTERVAL)} | sizes | optimizer_identity(config)
+    keys = (*ENGINE_KEYS, *_KEYS, *_INTERVAL)
+    return {key: value_of(config, key) for key in keys} | sizes | optimizer_identity(config)
 
 
 def differences(origin: Mapping[str, Any], config: RunConfig, *, by_content: bool = False) -> list[str]:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 import torch
 import torch.distributed as dist
 
 from elastic_train import titan_fixes
+from elastic_train.data.loader import Batch
 from elastic_train.diloco.engine import FaultHook, OuterSync
 from elastic_train.events import EventWriter
 from elastic_train.exchange.reconfigurable_group import Group
@@ -29,6 +30,9 @@ class LoopCallbacks:
     """Returns the data that the replica has read since the last commit. All ranks must call it."""
     check_drain: Callable[[], None]
     """Raises ``DrainNow`` if the replica must not wait any longer. All ranks must call it."""
+    add_gradients: Callable[[Iterator[Batch], torch.Tensor], torch.Tensor]
+    """Runs one more pass on these batches, and adds its gradients, divided by this count of labels. Returns the rank's
+    share of its loss, which the step's logged loss omits. All ranks must call it, in ``on_gradients_ready``."""
 
 
 class EngineBuilder(ABC):

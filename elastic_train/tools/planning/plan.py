@@ -108,9 +108,7 @@ def plan_of(config: RunConfig) -> RunPlan:
         memory=memory_of(config),
         tokens=_tokens(config),
         traffic=traffic_of(config),
-        schedule=OuterSchedule(
-            steps=config.training.steps, sync_every=config.diloco.sync_every, fragments=config.diloco.fragments
-        ),
+        schedule=OuterSchedule.of(config),
     )
 
 

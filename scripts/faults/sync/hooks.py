@@ -201,7 +201,7 @@ class WorldListener:
         self._hooks.participants = participants
         self._replica_log.emit("quorum", number=number, participants=sorted(participants))
 
-    def on_wait(self, awaited: str, explain: Callable[[], str]) -> None:
+    def on_wait(self, subject: str, explain: Callable[[], str]) -> None:
         """Do nothing: commit events already record the wait."""
 
     def on_wait_ended(self) -> None:

@@ -1,7 +1,6 @@
 """What a host does by itself when a rank fails or is warned. The processes are fakes, and the registry is real."""
 
 import asyncio
-import time
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -156,11 +155,11 @@ def test_failed_spawn_is_logged_with_the_hosts_name_and_time(tmp_path, monkeypat
     monkeypatch.setattr(rank_supervisor, "is_importing", lambda: False)
 
     async def scenario() -> None:
-        supervisor, began = RankSupervisor(0, segment), time.time()
+        supervisor = RankSupervisor(0, segment)
         failure = await supervisor.restart(make_incarnation(run_dir=tmp_path, hosts=("a",)), None)
 
         assert (failure.cause, failure.host) == ("proc_exit", "a")
-        assert failure.detected_at > began
+        assert failure.detected_at >= caplog.records[0].created
         assert "incarnation 0 has failed: proc_exit" in caplog.text
         await supervisor.shut_down(0.0)
 

@@ -1,19 +1,23 @@
 """A further engine needs only its own code, its traits and an entry in the factory. The trainer is the real one."""
 
-import json
+from contextlib import closing, contextmanager
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 from elastic_train.clock import SystemClock
-from elastic_train.config import DilocoConfig, load_config
+from elastic_train.config import load_config
 from elastic_train.config.engines import ELASTIC, ENGINES
 from elastic_train.config.keys import keys
 from elastic_train.diloco.engine import OuterSync, Sync, SyncKind
-from elastic_train.events import EventWriter
+from elastic_train.events import EventWriter, read_all
 from elastic_train.orchestrator.resume import newest_checkpoint
 from elastic_train.peer_ckpt.shards import local
+from elastic_train.replica.checkpoint.content import copy_full_state, load_checkpoint
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
+from elastic_train.replica.checkpoint.storage import training_identity
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.engines.builder import EngineBuilder
 from elastic_train.replica.engines.factory import BUILDERS
@@ -22,6 +26,8 @@ from elastic_train.replica.incarnation import TrainResult
 from elastic_train.replica.trainer import ElasticTrainer
 from elastic_train.storage.line_file import LineFile
 from elastic_train.tools.planning.memory import memory_of
+from tests.support.checkpoints import Writer
+from tests.support.event_logs import named
 from tests.support.paths import CONFIGS
 from tests.support.ranks import RecordedHeartbeat, make_incarnation, only_rank
 
@@ -39,33 +45,48 @@ FLAGS = {
     "checkpoint.interval": "2",
     "debug.seed": "7",
 }
+TWO_REPLICAS = {"orchestrator.replicas": "2"}
+PASSES = 2
+TRAITS = replace(ELASTIC, name="survivor", outer_state=None, uses_registry=False, serves_snapshots=False)
 
 
-class HalvingEngine(OuterSync):
-    """Averages each step's gradients with zeros, and has no outer state."""
+class SurvivorEngine(OuterSync):
+    """Averages gradients as the only living replica, which trains the batches of the others too."""
 
     outer_step, due = 0, False
 
     def __init__(self, context, state, callbacks):
         self.outer_step = context.schedule.first
-        self.norms = []
-        self._model, self._callbacks = state.model_parts[0], callbacks
+        self._state, self._callbacks = state, callbacks
+        self._dead_slots = range(1, context.config.orchestrator.replicas)
 
     @property
     def next_step(self):
         return self.outer_step + 1
 
-    def on_gradients_ready(self):
-        gradients = [local(parameter.grad).div_(2) for parameter in self._model.parameters()]
-        self.norms.append(float(torch.nn.utils.get_total_norm(gradients)))
+    def on_gradients_ready(self, label_count):
+        self._progress, all_labels = self._callbacks.data_progress(), label_count.clone()
+        for slot in self._dead_slots:
+            with closing(self._state.dataloader.open_stand_in(slot)) as loader:
+                for _ in range(PASSES):
+                    self._callbacks.add_gradients(iter(loader), label_count)
+                self._progress += loader.positions().delta(loader.committed)
+                all_labels += loader.labels
+        for parameter in self._state.model_parts[0].parameters():
+            local(parameter.grad).mul_(label_count / all_labels)
 
     def step_ended(self, trained):
         self.due = True
 
     def sync(self):
         self.outer_step, self.due = self.outer_step + 1, False
-        progress = self._callbacks.data_progress()
-        return Sync(kind=SyncKind.COMMITTED, outer_step=self.outer_step, participants=(0,), progress=progress)
+        return Sync(
+            kind=SyncKind.COMMITTED,
+            outer_step=self.outer_step,
+            participants=(0,),
+            progress=self._progress,
+            is_logged=self.outer_step % 2 == 0,
+        )
 
     def anchor_hash(self, gather):
         return "00ff"
@@ -76,20 +97,28 @@ class HalvingEngine(OuterSync):
     open_membership = enter = join = leave_out = settled = anchor = momentum = write_anchor = close = do_nothing
 
 
-class HalvingBuilder(EngineBuilder):
+class SurvivorBuilder(EngineBuilder):
     def build(self, context, state, callbacks, **unused):
-        return HalvingEngine(context, state, callbacks)
+        return SurvivorEngine(context, state, callbacks)
 
 
 @pytest.fixture
-def config(monkeypatch):
-    traits = replace(ELASTIC, name="halving", outer_state=None, uses_registry=False, serves_snapshots=False)
-    monkeypatch.setattr(DilocoConfig, "traits", traits)
-    monkeypatch.setitem(BUILDERS, traits, HalvingBuilder)
-    return load_config(TINY, FLAGS, {}).config
+def new_config(monkeypatch):
+    """Adds the engine, and makes configs that choose it."""
+    monkeypatch.setitem(ENGINES, TRAITS.name, TRAITS)
+    monkeypatch.setitem(BUILDERS, TRAITS, SurvivorBuilder)
+
+    def load(flags):
+        config = load_config(TINY, FLAGS | flags, {}).config
+        # The key's type lists the names, and was fixed at import.
+        object.__setattr__(config.diloco, "engine", TRAITS.name)
+        return config
+
+    return load
 
 
-def train(config, run_dir, resume=None):
+@contextmanager
+def open_trainer(config, run_dir, resume=None):
     with only_rank():
         trainer = ElasticTrainer(
             make_incarnation(config=config, run_dir=run_dir, resume=resume),
@@ -99,11 +128,20 @@ def train(config, run_dir, resume=None):
             faults=FaultPlan((), replica=0, rank=0, announce=None, supervisor_pid=0),
             drain_request=DrainRequest(),
         )
-        try:
-            assert trainer.run() is TrainResult.FINISHED
-        finally:
-            trainer.close()
-    return trainer.engine, [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
+        with closing(trainer):
+            yield trainer
+
+
+def train(config, run_dir, resume=None):
+    """Return each step's gradient norm before clipping."""
+    with open_trainer(config, run_dir, resume) as trainer:
+        assert trainer.run() is TrainResult.FINISHED
+    return [step["grad_norm"] for step in read_all(run_dir / "metrics.jsonl")]
+
+
+def checkpoint_for(config, run_dir):
+    checkpoint, _ = newest_checkpoint(config, run_dir, [run_dir / "checkpoint" / "step-2"])
+    return checkpoint
 
 
 def test_every_engine_of_the_config_has_traits_and_a_builder():
@@ -111,18 +149,47 @@ def test_every_engine_of_the_config_has_traits_and_a_builder():
     assert keys()["diloco.engine"].wanted.split('"')[1::2] == list(ENGINES)
 
 
-def test_new_engine_changes_gradients_before_clipping_and_resumes_exactly(config, tmp_path):
-    engine, steps = train(config, tmp_path / "first")
-    assert len(steps) == 4
-    assert [step["grad_norm"] for step in steps] == pytest.approx(engine.norms, rel=1e-4)
+def test_new_engine_takes_over_a_peers_batches_and_resumes_exactly(new_config, tmp_path):
+    config, first, whole = new_config(TWO_REPLICAS), tmp_path / "first", tmp_path / "whole"
 
-    checkpoint, _ = newest_checkpoint(config, tmp_path / "first", [tmp_path / "first" / "checkpoint" / "step-2"])
-    resumed, _ = train(config, tmp_path / "second", checkpoint)
-    assert resumed.norms == engine.norms[2:]
+    norms = train(config, first)
+
+    assert norms == pytest.approx(train(new_config({"training.global_batch_size": "4"}), whole), rel=1e-4)
+    assert [step["tokens"] / config.training.seq_len for step in read_all(first / "metrics.jsonl")] == [4, 8, 12, 16]
+    assert [commit["outer_step"] for commit in named(first, "sync_committed")] == [2, 4]
+    assert train(config, tmp_path / "second", checkpoint_for(config, first)) == norms[2:]
 
 
-def test_memory_estimate_follows_the_traits_of_a_new_engine(config, monkeypatch):
-    without_outer_state = memory_of(config)
-    monkeypatch.setattr(DilocoConfig, "traits", ELASTIC)
+def test_diloco_resumes_a_new_engines_checkpoint_with_another_interval_and_no_momentum(new_config, tmp_path):
+    elastic = load_config(TINY, FLAGS | {"diloco.sync_every": "2"}, {}).config
+    with open_trainer(new_config({}), tmp_path) as trainer:
+        trainer.run()
+        trainer.finish_write()
 
-    assert (without_outer_state.spare, len(memory_of(config).host) - len(without_outer_state.host)) == (0, 3)
+        outer = load_checkpoint(checkpoint_for(elastic, tmp_path), trainer.state, elastic.diloco)
+
+        assert (trainer.step, outer.anchor) == (2, None)
+        assert {bool(local(tensor).any()) for tensor in outer.momentum.values()} == {False}
+
+
+def test_new_engine_resumes_from_the_anchor_of_a_diloco_checkpoint(new_config, tmp_path):
+    config = new_config({})
+    elastic = load_config(TINY, FLAGS | {"diloco.sync_every": "2", "diloco.overlap_steps": "1"}, {}).config
+    with open_trainer(config, tmp_path) as trainer:
+        parameters = [local(parameter.detach()) for parameter in trainer.model_parts[0].parameters()]
+        outer_state = {"0": torch.full((sum(map(torch.numel, parameters)),), 0.5)}
+        engine = SimpleNamespace(anchor=lambda: outer_state, momentum=lambda: outer_state)
+        info = CheckpointInfo(step=2, outer_step=1, state_hash="", full=True, origin=training_identity(elastic))
+        writer = Writer(tmp_path / "checkpoint")
+        writer.start(copy_full_state(trainer.state, engine, elastic.diloco), info)
+        writer.wait()
+
+        load_checkpoint(checkpoint_for(config, tmp_path), trainer.state, config.diloco)
+
+        assert all((parameter == 0.5).all() for parameter in parameters)
+
+
+def test_memory_estimate_follows_the_traits_of_a_new_engine(new_config):
+    elastic, without_outer_state = memory_of(load_config(TINY, FLAGS, {}).config), memory_of(new_config({}))
+
+    assert (without_outer_state.spare, len(elastic.host) - len(without_outer_state.host)) == (0, 3)
