@@ -247,6 +247,16 @@ def _describe(process: psutil.Process) -> str:
 
 
 @pytest.fixture
+def lighthouse_address() -> Iterator[str]:
+    """The address of a Lighthouse in this process."""
+    # It imports torch, which most tests do not need.
+    from tests.support.torchft_replicas import lighthouse
+
+    with lighthouse() as address:
+        yield address
+
+
+@pytest.fixture
 def network(request: pytest.FixtureRequest) -> Iterator[HostNetwork]:
     """Two hosts that are network namespaces, or as many as the test asks for, and one between them."""
     try:

@@ -113,7 +113,7 @@ are not flags. `--training.sources` takes the whole array:
 
 ## Paths
 
-Paths are settled when the config is loaded, and the run's `config.toml` has the result. A relative path starts at the
+Paths are resolved when the config is loaded, and the run's `config.toml` has the result. A relative path starts at the
 current folder, not at the config file. Variables such as `$HOME` and backslashes are refused.
 
 | `scheduler.kind` | `job.dump_folder`, data, tokenizer, initial weights, schedule file, TLS files |

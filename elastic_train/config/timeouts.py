@@ -133,11 +133,11 @@ def adapted_timeouts(config: RunConfig, chosen: Collection[str]) -> list[Adapted
 def timeout_problems(config: RunConfig) -> Iterator[Problem]:
     """Yield the timeouts that contradict each other."""
     setting = partial(setting_text, config)
-    for shorter, longer, why in _order(config):
+    for shorter, longer, reason in _order(config):
         if _seconds(config, shorter) >= _seconds(config, longer):
             yield Problem(
                 (shorter, longer),
-                f"{setting(shorter)} must be shorter than {setting(longer)}: {why}",
+                f"{setting(shorter)} must be shorter than {setting(longer)}: {reason}",
             )
     host, isolation = "recovery.host_timeout_s", "recovery.isolation_timeout_s"
     if _seconds(config, host) > _LONGEST_HOST_TIMEOUT_S:

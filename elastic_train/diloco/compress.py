@@ -179,13 +179,13 @@ class BlockQuantizer(Codec):
         return _EncodedParts(scales, encoded[start : start - (-numel // self._per_byte)])
 
 
-def _with_kernels(codec: Codec, bits: int) -> Codec:
+def _enable_kernels(codec: Codec, bits: int) -> Codec:
     """Mark an object and not its class, whose subclasses may have another format."""
     codec.kernel_bits = bits
     return codec
 
 
-FLOAT32 = _with_kernels(Float32(), 32)
+FLOAT32 = _enable_kernels(Float32(), 32)
 
 
 def make_codec(name: str) -> Codec | None:
@@ -197,10 +197,10 @@ def make_codec(name: str) -> Codec | None:
     if name == "none":
         return None
     if name == "bf16":
-        return _with_kernels(Bfloat16(), 16)
+        return _enable_kernels(Bfloat16(), 16)
     if name in ("int8", "int4"):
         bits = int(name[3:])
-        return _with_kernels(BlockQuantizer(name, bits=bits), bits)
+        return _enable_kernels(BlockQuantizer(name, bits=bits), bits)
     raise ValueError(f"unknown compression {name!r}: use none, bf16, int8 or int4")
 
 

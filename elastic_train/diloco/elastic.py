@@ -375,12 +375,12 @@ class ElasticEngine(OuterSync):
             attempt = self._make_attempt(sync_began, is_retry=failures > 0)
             if isinstance(attempt, Sync):
                 return attempt
-            decision = self._vote(attempt)
-            if decision.outcome is CommitOutcome.COMMITTED:
+            commit_result = self._vote(attempt)
+            if commit_result.outcome is CommitOutcome.COMMITTED:
                 attempt.wait_s += guarded_s
                 self._fencing.on_commit()
-                return self._commit(attempt, decision)
-            if (sync := self._recover(attempt, decision)) is not None:
+                return self._commit(attempt, commit_result)
+            if (sync := self._recover(attempt, commit_result)) is not None:
                 return sync
             if self._contribution is not None:
                 self._contribution = self._contribution_builder.recheck(self._contribution, is_voter=self._is_voter)
@@ -395,7 +395,7 @@ class ElasticEngine(OuterSync):
                 return self._postpone()
             else:
                 failures += 1
-                self._prepare_retry(attempt, decision, failures, time.monotonic() - attempt_began)
+                self._prepare_retry(attempt, commit_result, failures, time.monotonic() - attempt_began)
 
     def _make_attempt(self, sync_began: float, *, is_retry: bool) -> AttemptResult | Sync:
         """Run an attempt up to its candidate. Return a ``Sync`` if the replica caught up with a peer instead."""
@@ -489,12 +489,12 @@ class ElasticEngine(OuterSync):
         contribution = self._contribution
         assert contribution is not None
         rank_hash = self._committed_state.rank_hash_with(contribution.fragment, attempt.candidate_hash)
-        decision = self._protocol.run(attempt, rank_hash)
-        if decision.doubt is not None:
-            self._sync_events.on_doubt_resolved(self.outer_step + 1, decision.doubt, decision.doubt_s)
-        if decision.voted:
-            self._last_vote = YesVote(self.outer_step + 1, decision.candidate_hash, contribution)
-        is_committed = decision.outcome is CommitOutcome.COMMITTED
+        commit_result = self._protocol.run(attempt, rank_hash)
+        if commit_result.doubt is not None:
+            self._sync_events.on_doubt_resolved(self.outer_step + 1, commit_result.doubt, commit_result.doubt_s)
+        if commit_result.voted:
+            self._last_vote = YesVote(self.outer_step + 1, commit_result.candidate_hash, contribution)
+        is_committed = commit_result.outcome is CommitOutcome.COMMITTED
         if not is_committed and (feedback := self._feedback[contribution.fragment]) is not None:
             feedback.abort()
         if self._is_voter and self._replica_group.any(bool(attempt.statuses) and not attempt.is_participant):
@@ -502,16 +502,19 @@ class ElasticEngine(OuterSync):
         # A member that was left out may reach this outer step in another group, and so not notice that it has changed.
         has_all = len(attempt.participants) == len(attempt.reports)
         is_intact = (
-            decision.group_is_intact and is_committed and has_all and not self._replica_group.any(self._group.is_worn)
+            commit_result.group_is_intact
+            and is_committed
+            and has_all
+            and not self._replica_group.any(self._group.is_worn)
         )
         self._request.rebuild_group(broken=not is_intact)
         if is_committed:
             self._group_planner.on_commit(
                 [Member(report.slot, report.incarnation) for report in attempt.reports], is_intact=is_intact
             )
-        return decision
+        return commit_result
 
-    def _commit(self, attempt: AttemptResult, decision: CommitResult) -> Sync:
+    def _commit(self, attempt: AttemptResult, commit_result: CommitResult) -> Sync:
         """Make the candidate the anchor, write it to the parameters, and begin the next interval."""
         contribution, interval = self._contribution, self._interval
         assert contribution is not None
@@ -523,7 +526,7 @@ class ElasticEngine(OuterSync):
             outer_step,
             contribution.fragment,
             candidate_hash=attempt.candidate_hash,
-            state_hash=decision.candidate_hash,
+            state_hash=commit_result.candidate_hash,
             members=[Member(report.slot, report.incarnation) for report in participants],
         )
         self._alerts.record(outer_step, attempt, self._committed_state.recent)
@@ -622,27 +625,27 @@ class ElasticEngine(OuterSync):
 
     # -- after an attempt without a commit -------------------------------------------------------------------------
 
-    def _recover(self, attempt: AttemptResult, decision: CommitResult) -> Sync | None:
+    def _recover(self, attempt: AttemptResult, commit_result: CommitResult) -> Sync | None:
         """Catch up or heal, if the attempt shows that this replica needs to. Return None if it must retry."""
-        match decision.outcome:
+        match commit_result.outcome:
             case CommitOutcome.LEFT_OUT if attempt.status is MemberStatus.OUTLIER and not attempt.participants:
                 return self._train_again(attempt.excess)
             case CommitOutcome.LEFT_OUT:
-                sync = self._handle_left_out(attempt, decision)
+                sync = self._handle_left_out(attempt, commit_result)
             case CommitOutcome.MISMATCH:
-                sync = self._fencing.handle_mismatch(decision)
+                sync = self._fencing.handle_mismatch(commit_result)
             case _:
                 sync = self._fencing.handle_abort(attempt)
         return None if sync is None else self._rejoin(sync)
 
-    def _handle_left_out(self, attempt: AttemptResult, decision: CommitResult) -> Sync | None:
+    def _handle_left_out(self, attempt: AttemptResult, commit_result: CommitResult) -> Sync | None:
         """Fetch the state of a participant after this replica was left out of the average."""
         # An outlier without participants returns to its last commit, which it still serves.
         donors = [report.slot for report in attempt.participants or attempt.compared]
         if attempt.status is not MemberStatus.BEHIND:
             return self._fencing.handle_left_out(attempt, donors)
         # If the vote passed, the participants are about to replace their snapshots with the next outer step.
-        next_outer_step = attempt.outer_step + int(decision.group_is_intact)
+        next_outer_step = attempt.outer_step + int(commit_result.group_is_intact)
         offer = self._healer.find_donors(next_outer_step, donors)
         offer = offer or self._healer.find_donors(attempt.outer_step, donors)
         return self._catch_up(offer) if offer is not None else None
@@ -683,9 +686,11 @@ class ElasticEngine(OuterSync):
         self._interval.begin(self.outer_step)
         return Sync(kind=SyncKind.POSTPONED, outer_step=self.outer_step)
 
-    def _prepare_retry(self, attempt: AttemptResult, decision: CommitResult, failures: int, duration_s: float) -> None:
+    def _prepare_retry(
+        self, attempt: AttemptResult, commit_result: CommitResult, failures: int, duration_s: float
+    ) -> None:
         """Log a failed attempt. Raise if it was the last allowed, or if the replica must leave."""
-        cause = decision.reason if attempt.error is None else str(attempt.error)
+        cause = commit_result.reason if attempt.error is None else str(attempt.error)
         self._sync_events.on_retry(self.outer_step + 1, failures, cause, duration_s)
         # Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state.
         quorum_rank = attempt.quorum.rank if attempt.quorum is not None else 0

@@ -90,12 +90,12 @@ class Fencing:
         """Heal if the mean was not finite and this replica's anchor is corrupt, which may be the cause."""
         return self._heal_if_corrupt() if self._replica_group.any(isinstance(attempt.error, NonFiniteMean)) else None
 
-    def handle_mismatch(self, decision: CommitResult) -> Sync | None:
+    def handle_mismatch(self, commit_result: CommitResult) -> Sync | None:
         """Handle different candidates from the same data: one replica's outer state is corrupt."""
         if (healed := self._heal_if_corrupt()) is not None:
             return healed
         self._mismatches += 1
-        if self._mismatches > 1 and decision.is_in_minority:
+        if self._mismatches > 1 and commit_result.is_in_minority:
             step = self._interval.outer_step + 1
             raise Diverged(f"the candidate for outer step {step} differs from that of most replicas")
         return None

@@ -17,7 +17,7 @@ from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.peers import DonorOffer, Peers
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher, whole_hash
+from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher, full_hash
 from elastic_train.diloco.state_fetcher import StateFetcher
 from elastic_train.diloco.state_in_memory import StateInMemory, StatePart, have_moments, have_outer
 from elastic_train.peer_ckpt.client import Fetched
@@ -163,7 +163,7 @@ class Healer:
             logger.info("the moments are those of outer step %d", moments.header["outer_step"])
             self._hooks.load_positions(outer, included=False)
             rank_hash = moments.header["rank_hash"]
-        if whole_hash(rank_hash, self._hooks.moments()) != moments.header["whole_hash"]:
+        if full_hash(rank_hash, self._hooks.moments()) != moments.header["whole_hash"]:
             raise NoPeerState("the state in place differs from the donor's: it was damaged on the way")
 
     def _report(self, parts: Sequence[StatePart], confirmer: int, duration_s: float) -> None:
@@ -203,7 +203,7 @@ class Healer:
         if have_moments(self._state_in_memory, offer, self._replica_group):
             assert self._state_in_memory is not None
             moments = self._state_in_memory.moments.snapshot
-            is_sound = whole_hash(moments.header["rank_hash"], moments.sections[INNER]) == moments.header["whole_hash"]
+            is_sound = full_hash(moments.header["rank_hash"], moments.sections[INNER]) == moments.header["whole_hash"]
             self._hooks.on_alive()
             if self._replica_group.all(is_sound):
                 return self._state_in_memory

@@ -69,13 +69,13 @@ class JoinerTiming:
 
     def peers_arrive_soon(self) -> bool:
         """Return whether the peers would arrive during another inner step. Every rank must call this."""
-        return self._replica_group.broadcast_bool(self._replica_group.rank == 0 and self._peers_arrive_soon())
+        return self._replica_group.broadcast_bool(self._replica_group.rank == 0 and self._poll_peers_arrival())
 
-    def _peers_arrive_soon(self) -> bool:
+    def _poll_peers_arrival(self) -> bool:
         outer_step, now = self._interval.outer_step, self._monotonic()
         if (outer_step, now) < (self._asked_for, self._ask_again_at):
             return False
-        left_s, step_s = self._peers.time_to_sync(outer_step)
+        left_s, step_s = self._peers.fetch_time_to_sync(outer_step)
         spare_s = left_s - max(step_s, self._interval.pace_s)
         # Asking at half the time that is left follows the peers' jitter with few requests.
         self._asked_for, self._ask_again_at = outer_step, now + spare_s / 2
@@ -170,7 +170,7 @@ class GraceTiming:
         """
         self._peers_sync = None
         if self._replica_group.rank == 0 and (self._is_joiner if has_requested else not self.has_rejoined):
-            left_s, step_s = self._peers.time_to_sync(self._interval.outer_step)
+            left_s, step_s = self._peers.fetch_time_to_sync(self._interval.outer_step)
             self._peers_sync = ExpectedSync(time.monotonic() + left_s, step_s) if step_s else None
         self._interval.shorten_to(self._replica_group.broadcast_int(self._steps_that_fit()))
         self.has_rejoined = True

@@ -37,7 +37,7 @@ class _StateId(NamedTuple):
 
 
 def status_of(
-    *, slot: int, incarnation: int, outer_step: int, state_hash: int, left: bool, at_sync: bool, answer: AttemptReply
+    *, slot: int, incarnation: int, outer_step: int, state_hash: int, left: bool, at_sync: bool, reply: AttemptReply
 ) -> Mapping[str, Any]:
     """Return the status response that ``Peers`` reads.
 
@@ -50,7 +50,7 @@ def status_of(
         "state_hash": state_hash,
         "left": left,
         "at_sync": at_sync,
-        **answer.as_mapping(),
+        **reply.as_mapping(),
     }
 
 
@@ -183,7 +183,7 @@ class PeerEndpoint:
             state_hash=state_hash,
             left=self._left,
             at_sync=self._at_sync,
-            answer=self._attempt_log.answer(attempt, dead),
+            reply=self._attempt_log.answer(attempt, dead),
         )
         return {
             **status,

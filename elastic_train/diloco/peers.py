@@ -202,7 +202,7 @@ class Peers:
             [*own, *(progress for slot, progress in progress_by_slot.items() if slot != self.slot)]
         )
 
-    def time_to_sync(self, outer_step: int) -> TimeToSync:
+    def fetch_time_to_sync(self, outer_step: int) -> TimeToSync:
         """Return the seconds until a peer at ``outer_step`` reaches its sync, and of its inner step; 0 if unknown."""
         progress_by_slot, entries = self.fetch_progress(), self._registry.membership.peers
         at_same_step = [

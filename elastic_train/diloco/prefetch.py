@@ -50,7 +50,7 @@ class Prefetcher:
         *,
         replica_group: ReplicaGroup,
         peers: Peers,
-        sync_events: PrefetchListener,
+        listener: PrefetchListener,
         built: threading.Event,
         on_alive: Callable[[], None],
         moment_lifetime: int,
@@ -67,7 +67,7 @@ class Prefetcher:
         self._memory = memory
         self._replica_group = replica_group
         self._peers = peers
-        self._sync_events = sync_events
+        self._listener = listener
         self._built = built
         self._on_alive = on_alive
         self._moment_lifetime = moment_lifetime
@@ -75,7 +75,7 @@ class Prefetcher:
         self._next_bytes = 0
         """At least this much is allocated after the running transfer. Its pages are made meanwhile."""
         self._fetcher = StateFetcher(
-            replica_group, peers, sync_events, on_alive=self._on_poll, timeout_s=timeout_s, hurry=built
+            replica_group, peers, listener, on_alive=self._on_poll, timeout_s=timeout_s, hurry=built
         )
         self._indexed_snapshot = memory.previous_snapshot
         self._state_in_memory: StateInMemory | None = None
@@ -144,7 +144,7 @@ class Prefetcher:
     def _fetch(self, offer: DonorOffer, section: str, is_wanted: Callable[[], bool] = lambda: True) -> StatePart | None:
         if offer.outer_step != self._logged_outer_step:
             self._logged_outer_step = offer.outer_step
-            self._sync_events.on_prefetch_started(offer.slots, offer.outer_step)
+            self._listener.on_prefetch_started(offer.slots, offer.outer_step)
         began, self._running_offer, self._next_bytes = time.monotonic(), offer, 0
         # The bytes are hashed where they are loaded. Until then the chunks' checksums and the headers vouch for them.
         fetched = self._fetcher.fetch(
@@ -182,5 +182,5 @@ class Prefetcher:
         self._on_alive()
         self._memory.prepare(self._next_bytes, _PREPARED_AT_ONCE)
         if self._running_offer is not None and self._built.is_set():
-            self._sync_events.on_heal_started(self._running_offer.slots, self._running_offer.outer_step)
+            self._listener.on_heal_started(self._running_offer.slots, self._running_offer.outer_step)
             self._running_offer = None

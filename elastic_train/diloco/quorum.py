@@ -96,6 +96,13 @@ Rendezvous = Callable[[Quorum, str], None]
 """Called with a quorum and its store's address before a new group is set up; raises if that cannot succeed."""
 
 
+class _Membership(NamedTuple):
+    """The Lighthouse's number for a quorum, and its members."""
+
+    number: int
+    replica_ids: tuple[str, ...]
+
+
 class UniqueQuorumClient:
     """Wraps torchft's ManagerClient: makes quorum ids unique, and keeps the last response.
 
@@ -124,7 +131,7 @@ class UniqueQuorumClient:
         self._rendezvous = rendezvous
         self._draw = draw
         self._key = 0
-        self._membership: tuple[int, tuple[str, ...]] | None = None
+        self._membership: _Membership | None = None
         self._stamp = 0
         self.quorum: Quorum | None = None
 
@@ -142,10 +149,11 @@ class UniqueQuorumClient:
             **{**request, "step": stamp << _STEP_BITS | step, "commit_failures": int(stamp > 0)}
         )
         members = tuple(response.replica_ids)
-        membership = (response.quorum_id, members)
+        membership = _Membership(response.quorum_id, members)
         before = self._key
         if membership != self._membership or response.max_step > step:
-            text = repr((membership, response.max_step)).encode()
+            # A plain tuple keeps the names of the class and its fields out of the key.
+            text = repr((tuple(membership), response.max_step)).encode()
             self._key = int.from_bytes(hashlib.blake2b(text, digest_size=7).digest(), "big")
             self._membership = membership
         self.quorum = Quorum(key=self._key, number=response.quorum_id, replica_ids=members, rank=response.replica_rank)

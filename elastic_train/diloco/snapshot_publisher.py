@@ -297,6 +297,6 @@ class SnapshotPublisher:
         return buffers[name]
 
 
-def whole_hash(rank_hash: int, moments: Mapping[str, torch.Tensor]) -> int:
+def full_hash(rank_hash: int, moments: Mapping[str, torch.Tensor]) -> int:
     """Return the hash of all tensors that a joiner's rank loads: outer state and live moments."""
     return combine([rank_hash, hash_tensors(moments)])

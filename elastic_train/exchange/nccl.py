@@ -90,10 +90,10 @@ def can_reconfigure() -> bool:
 def connect_reconfigurable(setup: Setup) -> Any:
     """Connect torch's ``nccl2``. Each set-up gets a new backend: a backend keeps its store, whose host may die."""
     store = setup.store("nccl", setup.timeout_s)
-    return reconfigured(_nccl2(store, setup.rank, setup.world, setup.backstop), store, setup)
+    return reconfigure(_nccl2(store, setup.rank, setup.world, setup.backstop), store, setup)
 
 
-def reconfigured(backend: Any, store: dist.Store, setup: Setup) -> Any:
+def reconfigure(backend: Any, store: dist.Store, setup: Setup) -> Any:
     """Exchange the handles of a new reconfigurable backend, and connect it."""
     store.set(f"handle/{setup.rank}", backend.get_reconfigure_handle())
     options = _c10d.ReconfigureOptions()

@@ -43,7 +43,7 @@ class Session:
         self._setup = setup
         self._library = library
         self.gloo = GlooCommunicator(carries_data=library is None)
-        self._data: Communicator | None = None
+        self._data_communicator: Communicator | None = None
         self._queue: SimpleQueue[tuple[Pending, Callable[[], None]] | None] = SimpleQueue()
         self._changed = threading.Condition()
         self._closing = threading.Lock()
@@ -79,8 +79,8 @@ class Session:
             self._changed.notify_all()
         with self._closing:
             self.gloo.abort()
-            if self._data is not None:
-                self._data.abort()
+            if self._data_communicator is not None:
+                self._data_communicator.abort()
         self._queue.put(None)
 
     def _submit(self, name: str, call: Callable[[], None], timeout_s: float) -> Pending:
@@ -139,13 +139,13 @@ class Session:
         return True
 
     def _connect_library(self) -> None:
-        if self._library is not None and self._data is None:
-            self._data = self._library()
+        if self._library is not None and self._data_communicator is None:
+            self._data_communicator = self._library()
             if self.failure is not None:
                 raise ExchangeError(self.failure)
-            self._data.connect(self._setup)
+            self._data_communicator.connect(self._setup)
 
     def _run_on_library(self, operation: Operation) -> None:
         self._connect_library()
-        assert self._data is not None
-        self._data.run(operation)
+        assert self._data_communicator is not None
+        self._data_communicator.run(operation)

@@ -14,7 +14,7 @@ from datetime import timedelta
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import psutil
 from monarch.actor import Actor, concurrent_endpoint
@@ -44,6 +44,14 @@ class Ports:
     registry: int
 
 
+class ServerProcess(NamedTuple):
+    """Identifies the servers' process, as ``ProcessId`` does in the layers above."""
+
+    pid: int
+    created: float
+    """In unix seconds."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Listening:
     """Addresses of the running Lighthouse and registry."""
@@ -52,8 +60,7 @@ class Listening:
     """``http://host:port``."""
     registry: str
     """``http://host:port``."""
-    process: tuple[int, float]
-    """Pid and creation time (unix seconds) of the server process. Together they are unique."""
+    process: ServerProcess
 
 
 class LighthouseActor(Actor):
@@ -74,7 +81,7 @@ class LighthouseActor(Actor):
         self._strangers: asyncio.Queue[str] = asyncio.Queue()
 
     @concurrent_endpoint
-    async def process(self) -> tuple[int, float]:
+    async def process(self) -> ServerProcess:
         """Return ``Listening.process``, by which a process whose start fails can be killed."""
         return _this_process()
 
@@ -177,8 +184,8 @@ class LighthouseServices:
         return int(self._server.address().rpartition(":")[2])
 
 
-def _this_process() -> tuple[int, float]:
-    return os.getpid(), psutil.Process().create_time()
+def _this_process() -> ServerProcess:
+    return ServerProcess(os.getpid(), psutil.Process().create_time())
 
 
 def _url(host: str, port: int) -> str:

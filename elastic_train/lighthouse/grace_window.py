@@ -44,14 +44,14 @@ class GraceWindow:
         """
         by_slot = {slot: reports.get(slot) for slot in living}
         reported = [report for report in by_slot.values() if report is not None]
-        if self.is_over(reported, now):
+        if self.poll_expired(reported, now):
             return [slot for slot, report in by_slot.items() if report is not None and report.at_sync]
         newest = max((report.outer_step for report in reported), default=-1)
         return [
             slot for slot, report in by_slot.items() if report is None or report.at_sync or report.outer_step == newest
         ]
 
-    def is_over(self, reports: Collection[ReplicaProgress], now: float) -> bool:
+    def poll_expired(self, reports: Collection[ReplicaProgress], now: float) -> bool:
         """Return whether the majority has waited long enough, by the reports of the living replicas."""
         if not majority_has_arrived(reports):
             self._opened = None

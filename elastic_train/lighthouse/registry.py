@@ -111,13 +111,13 @@ class Registry:
             if slot not in self.membership.retired:
                 self._add(Membership(retired=(*self.membership.retired, slot)))
 
-    def record_progress(self, slot: int, report: ReplicaProgress) -> None:
+    def record_progress(self, slot: int, progress: ReplicaProgress) -> None:
         """Record how far a replica is, unless it has ended."""
-        self.state.apply(Changes(progress={slot: report}))
+        self.state.apply(Changes(progress={slot: progress}))
 
-    def record_readiness(self, slot: int, report: Readiness) -> None:
+    def record_readiness(self, slot: int, readiness: Readiness) -> None:
         """Record a replica's stage and plans, unless a later report has come."""
-        self.state.apply(Changes(readiness={slot: report}))
+        self.state.apply(Changes(readiness={slot: readiness}))
 
     def record_state(self, slot: int, incarnation: int, state: HeldState, *, host: str, load: int) -> None:
         """Record that a replica serves a state, as the newest of its last two.

@@ -103,7 +103,7 @@ async def wait_for_orphan_writes(run: RunContext, run_attempt: RunAttempt) -> No
         return
     folder = location(run.config.checkpoint.folder, run.folder.path)
     watch = watch_orphans(folder, run.clock)
-    while await from_storage(watch.is_alive) or run.clock.monotonic() < run_attempt.expect_orphans_until:
+    while await from_storage(watch.poll_alive) or run.clock.monotonic() < run_attempt.expect_orphans_until:
         await asyncio.sleep(POLL_S)
     info = await from_storage(_newest_in, folder)
     if info is not None and info.restores == run_attempt.number:

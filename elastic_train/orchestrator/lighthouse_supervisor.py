@@ -291,7 +291,7 @@ class LighthouseSupervisor:
         self._starts += 1
         listening = await process.start(self._ports, membership)
         self._started_at = self._run.clock.monotonic()
-        address, pid = listening.lighthouse, listening.process[0]
+        address, pid = listening.lighthouse, listening.process.pid
         self._run.log.emit("lighthouse_started", address=address, pid=pid, restarts=self._starts - 1)
         return listening
 

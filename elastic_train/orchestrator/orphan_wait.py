@@ -37,7 +37,7 @@ def await_orphans(
     folder = checkpoint_folder(run, config.checkpoint.folder)
     watch, reported = watch_orphans(folder, clock), set[str]()
     deadline = clock.monotonic() + _unnoticed_s(config, run, folder, is_requeue)
-    while watch.is_alive() or clock.monotonic() < deadline:
+    while watch.poll_alive() or clock.monotonic() < deadline:
         if watch.has_changed:
             # They have noticed, and the mark tells when they are done.
             deadline = 0.0

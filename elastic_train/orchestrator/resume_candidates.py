@@ -21,6 +21,7 @@ from elastic_train.replica.checkpoint.storage import (
     CONFIG_FILE,
     RUN_FILES,
     Checkpoint,
+    StepFolder,
     checkpoints_in,
     step_folders,
     step_in_name,
@@ -96,7 +97,7 @@ def checkpoint_folder(run_dir: Location, default_name: str) -> Location:
     return run_dir / default_name
 
 
-def history(resume: Location, folder_name: str) -> Iterator[tuple[int, Location]]:
+def history(resume: Location, folder_name: str) -> Iterator[StepFolder]:
     """Yield the steps and folders of the checkpoints in the history of a ``--resume`` argument, newest first.
 
     None of them is verified.
@@ -118,11 +119,11 @@ def history(resume: Location, folder_name: str) -> Iterator[tuple[int, Location]
         yield from _inherited_checkpoints(run)
 
 
-def leading_to(checkpoint: Checkpoint) -> tuple[tuple[int, Location], ...]:
+def leading_to(checkpoint: Checkpoint) -> tuple[StepFolder, ...]:
     """Return the steps and folders of a checkpoint and of those that led to it, newest first."""
     path, step = checkpoint.path, checkpoint.info.step
     others = () if is_copy(path) else history(path, path.parent.name)
-    return ((step, path), *((earlier, other) for earlier, other in others if earlier < step))
+    return (StepFolder(step, path), *(other for other in others if other.step < step))
 
 
 def is_copy(checkpoint: Location) -> bool:
@@ -130,7 +131,7 @@ def is_copy(checkpoint: Location) -> bool:
     return owner_of(checkpoint.parent) is None and resumed_run(checkpoint) in (None, checkpoint.resolve())
 
 
-def _inherited_checkpoints(run_dir: Location | None) -> Iterator[tuple[int, Location]]:
+def _inherited_checkpoints(run_dir: Location | None) -> Iterator[StepFolder]:
     """Yield the checkpoint that a run began from, and those that led to it."""
     start, seen = start_of(run_dir), set[Location]()
     while start.checkpoint is not None and start.checkpoint not in seen:
@@ -141,9 +142,9 @@ def _inherited_checkpoints(run_dir: Location | None) -> Iterator[tuple[int, Loca
             return
         # A copy such as "best" may have been replaced since.
         if step_of(start.checkpoint) == start.step:
-            yield start.step, start.checkpoint
+            yield StepFolder(start.step, start.checkpoint)
         if not is_copy(start.checkpoint):
-            yield from ((step, path) for step, path in checkpoints_in(start.checkpoint.parent) if step < start.step)
+            yield from (other for other in checkpoints_in(start.checkpoint.parent) if other.step < start.step)
         start = earlier
 
 

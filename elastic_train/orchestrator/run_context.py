@@ -22,8 +22,8 @@ from elastic_train.orchestrator.run_attempt import RunAttempt
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler import Scheduler
 from elastic_train.orchestrator.standbys import StandbyGate
+from elastic_train.replica.checkpoint.storage import StepFolder
 from elastic_train.storage.line_file import Lines
-from elastic_train.storage.store_path import Location
 
 
 @dataclass(kw_only=True)
@@ -42,7 +42,7 @@ class RunContext:
     """Called with every record of metrics.jsonl."""
     data: RunData | None = None
     """The run's data, fixed when the run began."""
-    earlier_checkpoints: tuple[tuple[int, Location], ...] = ()
+    earlier_checkpoints: tuple[StepFolder, ...] = ()
     """As in ``Incarnation``."""
     lighthouse: str = ""
     """The Lighthouse's address, once it is known."""

@@ -9,9 +9,8 @@ from typing import NamedTuple
 
 from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
-from elastic_train.replica.checkpoint.storage import Checkpoint
+from elastic_train.replica.checkpoint.storage import Checkpoint, StepFolder
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.storage.store_path import Location
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,7 +74,7 @@ class Incarnation:
     """The run's secret, required in requests to the registry and to peers. Never write it to a log or file."""
     resume: Checkpoint | None = None
     """The checkpoint that the run starts from, if any. A joiner still gets its state from a donor."""
-    earlier_checkpoints: tuple[tuple[int, Location], ...] = ()
+    earlier_checkpoints: tuple[StepFolder, ...] = ()
     """Steps and folders of the checkpoint that ``--resume`` found and of those that led to it, newest first."""
     restores: int = 0
     """How often this run was restored from a checkpoint."""

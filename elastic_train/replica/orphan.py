@@ -173,7 +173,7 @@ class LastCommitWriter:
 
     def _next_action(self) -> int:
         # In this order: a write that has just ended must be found by one of the two.
-        is_being_written = self._writes.is_alive()
+        is_being_written = self._writes.poll_alive()
         try:
             if self._is_needless():
                 return _END

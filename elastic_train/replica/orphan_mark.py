@@ -47,7 +47,7 @@ class PulseWatch:
         """Whether the value is a pulse that its disk has refused, which leaves only zeros."""
         return isinstance(self._value, bytes) and self._value.startswith(b"\0")
 
-    def is_alive(self) -> bool:
+    def poll_alive(self) -> bool:
         began = self._clock.monotonic()
         try:
             value = self._read()

@@ -39,6 +39,13 @@ def ends_and_extremes(curve: Mapping[int, tuple[int, float]]) -> set[int]:
     return {min(curve), max(curve), *(end(cell, key=cell.__getitem__) for cell in cells.values() for end in (min, max))}
 
 
+class RunningTotal(NamedTuple):
+    """The tokens of an outer step and of all before it."""
+
+    outer_step: int
+    tokens: int
+
+
 class TrainingLoss(NamedTuple):
     """The training loss at both ends of a log."""
 
@@ -121,15 +128,15 @@ class OuterSteps:
         recent = (step.tokens for k, step in self.by_number.items() if k <= outer_step and not self._is_older(k))
         return self._older_until(outer_step) + (0 if self._is_older(outer_step) else sum(recent))
 
-    def running_totals(self, also: Iterable[int] = ()) -> Iterator[tuple[int, int]]:
+    def running_totals(self, also: Iterable[int] = ()) -> Iterator[RunningTotal]:
         """Yield outer steps with `tokens_until`, in order: those of `by_number`, and the older ones of `also`."""
         tokens = 0
         for k in sorted({*self.by_number, *filter(self._is_older, also)}):
             if self._is_older(k):
-                yield k, self._older_until(k)
+                yield RunningTotal(k, self._older_until(k))
             else:
                 tokens += self.by_number[k].tokens
-                yield k, tokens + self._older_until(k)
+                yield RunningTotal(k, tokens + self._older_until(k))
 
     @property
     def last_t(self) -> float | None:
@@ -157,5 +164,5 @@ class OuterSteps:
                 self._older.append(k)
                 self._older_tokens.append(tokens)
         curve = {k: (step.inner_step, step.loss) for k, _ in older if (step := self.by_number[k]).loss is not None}
-        kept = ends_and_extremes(curve) | {older[0][0]}
+        kept = ends_and_extremes(curve) | {older[0].outer_step}
         self.by_number = {k: step for k, step in self.by_number.items() if k in kept or not self._is_older(k)}

@@ -68,6 +68,11 @@ class ScaleHooks:
 
     def load_positions(self, snapshot: Snapshot, *, included: bool) -> None: ...
 
+    def spare_checkpoint(self, path: str, loss: float) -> None: ...
+
+    def checkpoint_until(self, outer_step: int) -> str | None:
+        return None
+
     def progress(self) -> torch.Tensor:
         return torch.zeros(1, 1, dtype=torch.int64)
 

@@ -9,7 +9,8 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
-from tests.support.event_logs import check_invariants, named
+from tests.support.event_logs import named
+from tests.support.whole_runs import wait_for_losses
 
 END_S = 200
 STEPS = 18
@@ -23,20 +24,13 @@ BIAS = "layers.1.moe.expert_bias_E"
 pytestmark = [pytest.mark.timeout(2 * END_S + 60), pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
 
 
-def wait_for_losses(run: LaunchedRun) -> list[float]:
-    """The evaluated losses of a run that succeeded, the oldest first."""
-    assert run.wait(END_S) == 0, run.tail()
-    check_invariants(run)
-    return [event["loss"] for event in sorted(named(run, "validated"), key=lambda event: event["outer_step"])]
-
-
 def train_through_a_kill(launch: Launch, *flags: str) -> LaunchedRun:
     # Both replicas are needed for a quorum, so the other one waits for the return.
     run = launch(
         "llama3_tiny.toml", *RUN, "--orchestrator.replicas", "2", "--lighthouse.min_replicas", "2",
         "--training.steps", str(STEPS), "--faults.at", '["1.0@10:kill"]', *flags,
     )  # fmt: skip
-    start, first, *_, last = wait_for_losses(run)
+    start, first, *_, last = wait_for_losses(run, END_S).values()
     assert last < first < start
     assert [event["cause"] for event in named(run, "failure_detected")] == ["signal"]
     commits = named(run, "sync_committed")
@@ -89,7 +83,7 @@ def test_experts_on_two_ranks_return_and_resume_on_one(launch: Launch) -> None:
         "--optimizer.lr", "0", "--diloco.outer_momentum", "0", "--diloco.outer_nesterov", "false",
         "--resume", str(first.run_dir), name="second",
     )  # fmt: skip
-    assert wait_for_losses(second)
+    assert wait_for_losses(second, END_S)
     after = saved(second, STEPS + 1)
     experts = [name for name, tensor in before.items() if name.startswith("layers.") and tensor.dim() == 3]
     assert experts

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
-from tests.support.event_logs import check_invariants, named
+from tests.support.event_logs import named
 from tests.support.layouts import LAYOUTS, PIPELINE, train_layouts
+from tests.support.whole_runs import wait_for_losses
 
 pytestmark = pytest.mark.slow
 
@@ -66,13 +66,6 @@ RUN = (
 )  # fmt: skip
 
 
-def wait_for_losses(run: LaunchedRun) -> dict[int, float]:
-    """The evaluated loss after each inner step that has one, of a run that succeeded."""
-    assert run.wait(END_S) == 0, run.tail()
-    check_invariants(run)
-    return {event["inner_step"]: event["loss"] for event in named(run, "validated")}
-
-
 @pytest.mark.timeout(2 * END_S + 60)
 def test_a_pipeline_returns_from_a_death_and_goes_on_in_another_layout(launch: Launch, tmp_path: Path) -> None:
     # Held-out data that ends in the middle of a pass.
@@ -84,7 +77,7 @@ def test_a_pipeline_returns_from_a_death_and_goes_on_in_another_layout(launch: L
         "--training.steps", "20", "--parallelism.pipeline_parallel_degree", "2", "--faults.at", '["1.1@15:kill"]',
         name="pipeline",
     )  # fmt: skip
-    before = wait_for_losses(pipeline)
+    before = wait_for_losses(pipeline, END_S)
     commits = named(pipeline, "sync_committed", outer_step=2)
     assert {(commit["replica"], commit["incarnation"]) for commit in commits} == {(0, 0), (1, 1)}
     assert len({commit["anchor_hash"] for commit in commits}) == 1
@@ -93,4 +86,4 @@ def test_a_pipeline_returns_from_a_death_and_goes_on_in_another_layout(launch: L
         "llama3_tiny.toml", *RUN, str(held_out), "--orchestrator.replicas", "1", "--training.steps", "30",
         "--parallelism.tensor_parallel_degree", "2", "--resume", str(pipeline.run_dir), name="tensor",
     )  # fmt: skip
-    assert before[10] > before[20] > wait_for_losses(tensor)[30]
+    assert before[10] > before[20] > wait_for_losses(tensor, END_S)[30]

@@ -48,12 +48,6 @@ def bits(tensors: dict[str, Arrays]) -> dict[str, bytes]:
 
 
 @pytest.fixture
-def address() -> Iterator[str]:
-    with lighthouse() as address:
-        yield address
-
-
-@pytest.fixture
 def patient() -> Iterator[str]:
     """Address of a Lighthouse that does not take a late replica for dead."""
     with lighthouse(heartbeat_timeout_ms=10_000) as address:
@@ -107,10 +101,10 @@ def test_anchors_are_the_same_bits_and_follow_nesterov(patient: str, generator: 
 
 @pytest.mark.parametrize("moment", ["formed", "vote"])
 def test_the_survivor_goes_on_and_its_peer_comes_back(
-    address: str, generator: np.random.Generator, moment: Moment
+    lighthouse_address: str, generator: np.random.Generator, moment: Moment
 ) -> None:
-    survivor, victim = (ReplicaProcess(address, slot, OUTER) for slot in (0, 1))
-    joiner = ReplicaProcess(address, 1, OUTER)
+    survivor, victim = (ReplicaProcess(lighthouse_address, slot, OUTER) for slot in (0, 1))
+    joiner = ReplicaProcess(lighthouse_address, 1, OUTER)
     oracle = Oracle(OUTER)
     with replicas(survivor, victim, joiner):
         survivor.open()

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from scripts.testbed.launched_run import LaunchedRun
+from tests.support.event_logs import check_invariants, named
 from tests.support.paths import ROOT
 
 LEISURELY = ("--diloco.sync_every", "3", "--debug.min_step_s", "0.4")
@@ -24,6 +25,14 @@ def inject(run: LaunchedRun, kind: str, *, replica: int, rank: int = 0) -> None:
     """Inject a fault from the command line. The run must accept it."""
     reply = run.command("inject", "--replica", str(replica), "--rank", str(rank), "--kind", kind)
     assert reply.returncode == 0, reply.stdout + reply.stderr
+
+
+def wait_for_losses(run: LaunchedRun, timeout_s: float) -> dict[int, float]:
+    """Wait until the run has succeeded. Return its evaluated losses by inner step, the oldest first."""
+    assert run.wait(timeout_s) == 0, run.tail()
+    check_invariants(run)
+    evaluations = sorted(named(run, "validated"), key=lambda event: event["outer_step"])
+    return {event["inner_step"]: event["loss"] for event in evaluations}
 
 
 def wait_for_joint_commit(run: LaunchedRun, after: int = 0) -> None:

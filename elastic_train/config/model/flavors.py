@@ -24,7 +24,7 @@ EMBEDDED_VOCABULARY = 2048
 
 @dataclass(frozen=True, kw_only=True)
 class Shape:
-    """All that makes a model. ``model_schema`` has the key of each field, with its meaning."""
+    """All that makes a model. ``schema`` has the key of each field, with its meaning."""
 
     family: Family = "llama3"
     layers: int

@@ -174,7 +174,7 @@ def _times(config: RunConfig) -> Iterator[Problem]:
         "controller_time_limit": ("orchestrator.drain_timeout_s", "the run starts to shut down that long before"),
     }
     for name in _TIMES:
-        key, (other, why) = f"{_SLURM}.{name}", least[name]
+        key, (other, reason) = f"{_SLURM}.{name}", least[name]
         if not (value := value_of(config, key)) or _FORBIDDEN.search(value):
             continue
         seconds = time_limit_s(value)
@@ -187,7 +187,7 @@ def _times(config: RunConfig) -> Iterator[Problem]:
         elif seconds <= 2 * value_of(config, other):
             yield Problem(
                 (key, other),
-                f"{setting_text(config, key)} must be longer than twice {setting_text(config, other)}: {why}",
+                f"{setting_text(config, key)} must be longer than twice {setting_text(config, other)}: {reason}",
             )
 
 

@@ -177,6 +177,13 @@ class _OpenFiles:
 _OPEN = _OpenFiles()
 
 
+class TokenSpan(NamedTuple):
+    """Consecutive ids, and the offsets in them at which a document begins."""
+
+    ids: Ids
+    document_starts: Ids
+
+
 class TokenFiles:
     """The ids of all files in a row. Files are opened when they are read, and need no closing."""
 
@@ -189,7 +196,7 @@ class TokenFiles:
         self._owner = object()
         self.count = self._starts[-1]
 
-    def read(self, start: int, length: int) -> tuple[Ids, Ids]:
+    def read(self, start: int, length: int) -> TokenSpan:
         """Return ``length`` ids from ``start`` on, and the ascending offsets in them at which a document begins.
 
         The first file follows the last. A document begins with each file, and where its index says. In a file without
@@ -224,7 +231,7 @@ class TokenFiles:
                 shift = done - first + before + 1
             begins += [offset + shift for offset in offsets]
             done += stop - first
-        return ids, np.array(list(dict.fromkeys(begins)), np.int64)
+        return TokenSpan(ids, np.array(list(dict.fromkeys(begins)), np.int64))
 
 
 class _FileCheck(NamedTuple):

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from elastic_train.config import RunConfig
 from elastic_train.config.engines import ENGINE_KEYS
@@ -52,6 +52,13 @@ _INTERVAL = ("diloco.sync_every", "diloco.fragments")
 
 class NotWritten(RuntimeError):
     """A checkpoint could not be written; the message has the reason. The replica still holds the state."""
+
+
+class StepFolder(NamedTuple):
+    """A checkpoint's folder and its step. Its content is not verified."""
+
+    step: int
+    path: Location
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -144,16 +151,16 @@ def restores_of(path: Location) -> int | None:
 
 def step_folders(folder: Location) -> list[Location]:
     """Return the checkpoint folders in ``folder``, newest first."""
-    return [path for _, path in checkpoints_in(folder)]
+    return [checkpoint.path for checkpoint in checkpoints_in(folder)]
 
 
-def checkpoints_in(folder: Location) -> list[tuple[int, Location]]:
+def checkpoints_in(folder: Location) -> list[StepFolder]:
     """Return the steps and folders of the checkpoints in ``folder``, newest first."""
     checkpoints = folders_by_step(folder)
     if isinstance(folder, StorePath):
         # There a step's folder is also where its files are staged.
         objects = folder.sizes() if checkpoints else {}
-        return [(step, path) for step, path in checkpoints if path / MANIFEST in objects]
+        return [checkpoint for checkpoint in checkpoints if checkpoint.path / MANIFEST in objects]
     return checkpoints
 
 
@@ -214,9 +221,9 @@ def _model_differences(origin: Mapping[str, Any], config: RunConfig) -> list[str
     ]
 
 
-def folders_by_step(folder: Location) -> list[tuple[int, Location]]:
+def folders_by_step(folder: Location) -> list[StepFolder]:
     """As ``checkpoints_in``, but on a store also with the folders of unfinished writes."""
     if not folder.is_dir():
         return []
     steps = {step: path for path in folder.iterdir() if (step := step_in_name(path)) is not None}
-    return [(step, steps[step]) for step in sorted(steps, reverse=True)]
+    return [StepFolder(step, steps[step]) for step in sorted(steps, reverse=True)]

@@ -11,7 +11,7 @@ import json
 from collections.abc import Iterable
 from fnmatch import fnmatch
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.model.flavors import Shape
@@ -37,6 +37,13 @@ _TOKENIZER = "tokenizer.json"
 
 class IncompatibleWeights(ValueError):
     """A folder does not hold the required weights; the message has the reason."""
+
+
+class TensorInfo(NamedTuple):
+    """A tensor as the header of a safetensors file describes it."""
+
+    shape: tuple[int, ...]
+    dtype: str
 
 
 def find_initial_weights(config: RunConfig) -> tuple[RunConfig, list[str]]:
@@ -134,11 +141,15 @@ def check_folder(folder: Path, shape: Shape) -> list[str]:
     _refuse(contradictions(config, shape), other_model)
     missing = {*_read_json(folder / INDEX).get("weight_map", {}).values()} - {file.name for file in files}
     _refuse(missing, f"{folder} lacks files that its index names")
-    tensors: dict[str, tuple[tuple[int, ...], str]] = {}
+    tensors: dict[str, TensorInfo] = {}
     for file in files:
         tensors |= _tensors_in(file)
     _refuse(
-        (f"{name} is {kind}" for name, (_, kind) in tensors.items() if kind not in _TYPES and ".layers." in name),
+        (
+            f"{name} is {info.dtype}"
+            for name, info in tensors.items()
+            if info.dtype not in _TYPES and ".layers." in name
+        ),
         quantized,
     )
     embedding = (shape.vocabulary, shape.dim)
@@ -150,7 +161,11 @@ def check_folder(folder: Path, shape: Shape) -> list[str]:
     }
     _refuse((name for name in expected if name not in tensors), f"{folder} lacks weights of the run's model")
     _refuse(
-        (f"{name} is {tensors[name][0]} and not {size}" for name, size in expected.items() if tensors[name][0] != size),
+        (
+            f"{name} is {tensors[name].shape} and not {size}"
+            for name, size in expected.items()
+            if tensors[name].shape != size
+        ),
         other_model,
     )
     return list(minor_differences(config, shape)) if config else []
@@ -181,7 +196,7 @@ def _read_json(path: Path) -> dict[str, Any]:
     return content
 
 
-def _tensors_in(file: Path) -> dict[str, tuple[tuple[int, ...], str]]:
+def _tensors_in(file: Path) -> dict[str, TensorInfo]:
     """Return the shape and type of each tensor.
 
     Raises:
@@ -192,6 +207,6 @@ def _tensors_in(file: Path) -> dict[str, tuple[tuple[int, ...], str]]:
     try:
         with safe_open(file, framework="numpy") as opened:
             slices = {name: opened.get_slice(name) for name in opened.keys()}  # noqa: SIM118 - it is no mapping
-            return {name: (tuple(part.get_shape()), part.get_dtype()) for name, part in slices.items()}
+            return {name: TensorInfo(tuple(part.get_shape()), part.get_dtype()) for name, part in slices.items()}
     except (OSError, SafetensorError) as error:
         raise IncompatibleWeights(f"{file} is damaged, or its download is incomplete ({error})") from error

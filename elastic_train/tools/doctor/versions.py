@@ -82,8 +82,8 @@ def judge_libraries(libraries: Sequence[Requirement], versions: Mapping[str, str
 
 def judge_imports(probe: Probe) -> Iterator[Finding]:
     """Report import failures and the platform of the torch build."""
-    for name, why in probe.failures.items():
-        yield error(f"{name} cannot be imported: {why}", "install a build of it for this machine and this torch")
+    for name, reason in probe.failures.items():
+        yield error(f"{name} cannot be imported: {reason}", "install a build of it for this machine and this torch")
     if probe.torch:
         collectives = "RCCL" if probe.rocm else "NCCL"
         yield ok(

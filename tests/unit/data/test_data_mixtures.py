@@ -355,7 +355,7 @@ def test_a_skipped_conversation_makes_no_other_count_twice(root, monkeypatch):
     assert (answers() - all_answers, len(all_answers - answers())) == (Counter(), 1 + (3 * SPAN + 25) % 17)
 
 
-def test_a_role_that_does_not_count_is_a_note(root, tmp_path):
+def test_a_chat_role_that_is_not_trained_on_gets_a_note(root, tmp_path):
     chats = [[*conversation(5, 1, 1), {"role": "bot", "content": "w9"}]]
 
     (note,) = check_inputs(

@@ -385,7 +385,7 @@ def test_a_member_with_another_config_raises_and_its_peers_name_it(
 
 
 @pytest.mark.parametrize("guarded", [{0}, {0, 1}])
-def test_a_guard_that_says_no_leaves_everything_as_it_was(guarded: set[int]) -> None:
+def test_an_attempt_refused_by_the_guard_changes_no_state(guarded: set[int]) -> None:
     def refuse(reports: list[MemberReport]) -> None:
         assert [report.slot for report in reports] == [0, 1]
         raise LiveMemberMissing("replica 2 lives on")

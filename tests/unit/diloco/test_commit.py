@@ -303,7 +303,7 @@ def test_a_replica_commits_if_any_rank_saw_the_vote_pass(rank: int) -> None:
     assert [rank_id for rank_id, peer_group in world.peer_groups.items() if peer_group.aborted] == [(1, rank)]
 
 
-def test_a_refusal_that_one_rank_saw_is_no_doubt() -> None:
+def test_a_replica_aborts_without_queries_if_one_rank_saw_the_vote_refused() -> None:
     world = World(faults={(0, 0): "deaf", (1, 1): "elsewhere"})
 
     sound, _ = world.of_replicas()
@@ -364,7 +364,7 @@ def test_an_attempt_in_doubt_does_not_wait_for_dead_members(ranks: int) -> None:
     assert world.questions == []
 
 
-def test_a_doubt_that_no_member_ends_breaks_the_replica() -> None:
+def test_an_unresolved_doubt_raises_replica_broken() -> None:
     world = World(
         faults={(slot, rank): "deaf" for slot in range(2) for rank in range(2)},
         silent=frozenset({0, 1}),

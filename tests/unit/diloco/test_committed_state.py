@@ -170,7 +170,7 @@ def test_the_header_names_the_state_and_its_outer_step() -> None:
 
 
 @pytest.mark.parametrize("carried", [set(), {0}, {1}, {0, 1}])
-def test_fragments_that_are_carried_keep_what_they_have_learned(carried: set[int]) -> None:
+def test_adopting_a_state_keeps_local_updates_of_carried_fragments(carried: set[int]) -> None:
     parameters = [nn.Parameter(torch.arange(float(size))) for size in (3, 2)]
     modules = [nn.ParameterList([parameter]) for parameter in parameters]
     committed_state = CommittedState(flatten(modules, device=torch.device("cpu"), pin_memory=False), Alone())

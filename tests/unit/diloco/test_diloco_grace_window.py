@@ -31,17 +31,17 @@ def progress(at_sync: bool, outer_step: int = 5, voters: int = 4) -> ReplicaProg
 
 def test_the_window_runs_from_the_arrival_of_the_majority() -> None:
     window, here, away = GraceWindow(2.0), progress(True), progress(False)
-    assert not window.is_over([here, here, away, away], 0.0)
-    assert not window.is_over([here, here, here, away], 100.0)
-    assert not window.is_over([here, here, here, away], 101.9)
-    assert window.is_over([here, here, here, away], 102.0)
+    assert not window.poll_expired([here, here, away, away], 0.0)
+    assert not window.poll_expired([here, here, here, away], 100.0)
+    assert not window.poll_expired([here, here, here, away], 101.9)
+    assert window.poll_expired([here, here, here, away], 102.0)
     # The next sync has a window of its own, even if no look fell between the two.
-    assert not window.is_over([progress(True, 6, 3)] * 2 + [progress(False, 6, 3), away], 103.0)
+    assert not window.poll_expired([progress(True, 6, 3)] * 2 + [progress(False, 6, 3), away], 103.0)
 
 
 @pytest.mark.parametrize("other", [progress(True, voters=0), progress(True, 4), progress(True)._replace(left=True)])
 def test_joiners_and_replicas_that_are_behind_or_have_left_open_no_window(other: ReplicaProgress) -> None:
-    assert not GraceWindow(0.0).is_over([progress(True), progress(True), other, other, progress(False)], 0.0)
+    assert not GraceWindow(0.0).poll_expired([progress(True), progress(True), other, other, progress(False)], 0.0)
 
 
 def test_a_replica_that_is_behind_is_awaited_only_at_the_sync() -> None:
@@ -82,7 +82,9 @@ def test_only_participants_that_made_the_last_commit_are_its_majority() -> None:
         ((0, 1, 1, 5), 0, 4),
     ],
 )
-def test_a_slow_member_trains_what_fits(step_s: tuple[float, ...], overlap: int, steps: int | None) -> None:
+def test_a_slow_members_steps_are_limited_by_the_grace_window(
+    step_s: tuple[float, ...], overlap: int, steps: int | None
+) -> None:
     assert steps_in_time(step_s, [20] * len(step_s), len(step_s) - 1, overlap=overlap, grace_s=2.0) == steps
 
 

@@ -55,7 +55,7 @@ def times(factor):
 
 @pytest.mark.parametrize("syncs_before", [0, 3])
 @pytest.mark.parametrize("sick", [FLIPPED, HUGE, {"norm": 10 * NORM}], ids=["one weight", "huge", "everywhere"])
-def test_a_sick_update_is_found_among_two_and_more(sick, syncs_before):
+def test_an_outlier_is_detected_among_two_or_more_members(sick, syncs_before):
     recent = after(*[SOUND] * syncs_before)
 
     assert outliers(recent, sick, SOUND) == [0]
@@ -65,7 +65,7 @@ def test_a_sick_update_is_found_among_two_and_more(sick, syncs_before):
 
 
 @pytest.mark.parametrize("before", [(), (SOUND,), (FROZEN,) * WINDOW])
-def test_an_update_that_is_too_small_gets_no_other_fenced(before):
+def test_a_tiny_update_does_not_make_normal_updates_outliers(before):
     assert outliers(after(*before), FROZEN, SOUND) == []
     assert outliers(after(*before), FROZEN, SOUND, FROZEN) == []
 
@@ -132,7 +132,7 @@ def test_a_resumed_run_knows_the_usual_loss_and_no_sizes():
 
 
 @pytest.mark.parametrize("peers", [[], [SOUND]], ids=["alone", "with a peer"])
-def test_an_update_that_passed_on_data_read_again_sets_no_standard(peers):
+def test_a_large_update_on_reread_data_does_not_raise_the_outlier_limit(peers):
     recent = after(SOUND)
     recent.add(2, reports(recent, times(20) | {"rereads": True}, *peers))
 

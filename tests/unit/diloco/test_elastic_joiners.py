@@ -62,7 +62,7 @@ def join_after(run: World, peers_steps: int) -> tuple[Replica, Replica]:
     # A snapshot is published in the background. With the one before, the joiner would be behind.
     peers = joiner.engine._peers
     wait_until(lambda: (offer := peers.find_donors(0)) is not None and offer.outer_step == 1)
-    wait_until(lambda: peers.time_to_sync(1).step_s > 0)
+    wait_until(lambda: peers.fetch_time_to_sync(1).step_s > 0)
     run.lighthouse.expect(0, 1)
     joiner.engine.join()
     joiner.engine.settled()
@@ -80,7 +80,7 @@ def test_a_joiner_begins_no_step_that_its_peers_would_wait_for(peers_steps: int,
 
 
 @pytest.mark.parametrize("overlap_steps", [0, 1])
-def test_a_joiner_whose_first_step_does_not_fit_brings_it_to_the_sync_after(overlap_steps: int) -> None:
+def test_a_joiner_too_late_for_one_sync_contributes_to_the_next(overlap_steps: int) -> None:
     with world(1, replace(CONFIG, sync_every=5, overlap_steps=overlap_steps)) as run:
         peer, joiner = join_after(run, 4 - overlap_steps)
         assert not joiner.quorum_request.pending

@@ -283,7 +283,7 @@ def test_a_group_that_was_offered_in_a_failed_rendezvous_is_not_used_later(run):
     assert prepared.take(99) is None
 
 
-def test_a_plan_stays_for_the_ranks_that_come_after_the_planner(run):
+def test_a_prepared_group_stays_available_to_ranks_slower_than_the_planner(run):
     ranks = [[run.start(slot, rank=rank) for slot in range(3)] for rank in range(2)]
     for same in ranks:
         run.attempt(same)

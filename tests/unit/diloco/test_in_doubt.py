@@ -259,7 +259,7 @@ def test_a_member_that_voted_yes_cannot_take_it_back() -> None:
         attempt_log.record_novote(ATTEMPT)
 
 
-def test_a_promise_binds_for_its_attempt_and_its_members() -> None:
+def test_a_member_reported_dead_is_ignored_only_in_that_attempt() -> None:
     attempt_log = AttemptLog()
     for attempt in ("1", "2"):
         attempt_log.open(attempt)
@@ -553,13 +553,13 @@ class Credulous(AttemptLog):
         return True
 
 
-def test_the_simulation_would_find_promises_not_kept() -> None:
+def test_simulation_diverges_if_members_accept_replies_from_dead_members() -> None:
     assert any(ends_apart(Network(seed, failures_of(seed), make_attempt_log=Credulous)) for seed in SEEDS)
 
 
-def test_the_simulation_would_find_questions_that_do_not_tell_the_dead() -> None:
+def test_simulation_diverges_if_queries_omit_dead_members() -> None:
     assert any(ends_apart(Network(seed, failures_of(seed), tell_dead=False)) for seed in SEEDS)
 
 
-def test_the_simulation_would_find_old_answers_counted() -> None:
+def test_simulation_diverges_if_stale_replies_count() -> None:
     assert any(ends_apart(Network(seed, failures_of(seed), cache=True)) for seed in SEEDS)

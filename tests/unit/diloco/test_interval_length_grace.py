@@ -19,7 +19,7 @@ class Joiner:
     def __init__(self, clock: ManualClock) -> None:
         self._clock = clock
         self.interval = Interval(OuterSchedule(steps=100, sync_every=20))
-        peers: Any = SimpleNamespace(time_to_sync=lambda _: (10.5, 1.0), has_reached=lambda _: False)
+        peers: Any = SimpleNamespace(fetch_time_to_sync=lambda _: (10.5, 1.0), has_reached=lambda _: False)
         endpoint: Any = SimpleNamespace(set_at_sync=lambda _: None)
         self.grace_timing = GraceTiming(1.0, self.interval, Alone(), peers, endpoint)
 

@@ -18,11 +18,11 @@ def train(arrives_at, *, step_s=1.0, peer_step_s=1.0):
     clock, asked = ManualClock(), []
     interval, began = Interval(OuterSchedule(steps=STEPS, sync_every=STEPS)), clock.monotonic()
 
-    def time_to_sync(outer_step):
+    def fetch_time_to_sync(outer_step):
         asked.append(now := clock.monotonic() - began)
         return max(0.0, arrives_at(now) - now), peer_step_s
 
-    timing = JoinerTiming(interval, Alone(), SimpleNamespace(time_to_sync=time_to_sync), clock.monotonic)
+    timing = JoinerTiming(interval, Alone(), SimpleNamespace(fetch_time_to_sync=fetch_time_to_sync), clock.monotonic)
     while not (interval.full or (interval.done and timing.peers_arrive_soon())):
         clock.advance(step_s)
         interval.add(Trained(tokens=1, seconds=step_s))

@@ -44,7 +44,7 @@ def move(parameters: nn.ParameterList, by: float) -> None:
 
 
 @given(shapes=SHAPES)
-def test_the_anchor_begins_as_the_parameters_and_the_momentum_as_nothing(shapes: list[Shape]) -> None:
+def test_the_initial_anchor_equals_the_parameters_and_the_momentum_is_zero(shapes: list[Shape]) -> None:
     parameters = module(shapes)
     fragment = fragment_of(parameters)
 
@@ -89,7 +89,7 @@ def test_a_pseudo_gradient_in_buckets_equals_one_in_a_single_piece(shapes: list[
 
 
 @given(shapes=SHAPES, keep=st.sampled_from([0.0, 0.25, 1.0]))
-def test_parameters_become_the_anchor_and_keep_a_share_of_what_they_were(shapes: list[Shape], keep: float) -> None:
+def test_write_parameters_keeps_the_given_share_of_the_local_update(shapes: list[Shape], keep: float) -> None:
     parameters = module(shapes)
     fragment = fragment_of(parameters)
     before = flat(parameters)

@@ -208,7 +208,7 @@ def test_a_registry_that_is_away_is_asked_again(world: World) -> None:
     assert SLOT in world.registry_client().fetch_peers()
 
 
-def test_a_replica_that_left_gives_its_state_and_goes_on_no_more(world: World) -> None:
+def test_a_replica_that_left_is_a_donor_but_not_a_live_peer(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     peer_endpoint.register()
     peer_endpoint.set_state(3, 30)

@@ -49,7 +49,7 @@ class Replica:
 
     def status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
         self.asked += 1
-        answer = self.attempt_log.answer(attempt, dead)
+        reply = self.attempt_log.answer(attempt, dead)
         status = status_of(
             slot=self.slot,
             incarnation=self.incarnation,
@@ -57,7 +57,7 @@ class Replica:
             state_hash=self.state_hash,
             left=self.left,
             at_sync=False,
-            answer=answer,
+            reply=reply,
         )
         return {**status, **self.nonsense}
 
@@ -142,7 +142,7 @@ def test_a_donor_that_is_gone_confirms_nothing(world: World) -> None:
     assert peers.find_confirming_donor(offer) is None
 
 
-def test_the_newest_peer_is_found_with_all_that_it_says(world: World) -> None:
+def test_find_newest_returns_the_state_of_the_peer_with_the_highest_outer_step(world: World) -> None:
     world.add(0, 4)
     world.add(3, 6, incarnation=2)
     world.add(4, 5)

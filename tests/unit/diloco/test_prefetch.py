@@ -109,7 +109,7 @@ class Joiner(FakePeers):
             self.memory(room),
             replica_group=self.replica_group,
             peers=peers,
-            sync_events=events,
+            listener=events,
             built=self.built,
             on_alive=alive,
             moment_lifetime=moment_lifetime,
@@ -157,7 +157,7 @@ def joiner() -> Iterator[Joiner]:
     os.close(joiner.file)
 
 
-def test_the_heal_loads_what_was_prefetched_where_it_lies(joiner: Joiner) -> None:
+def test_heal_uses_prefetched_tensors_without_a_copy(joiner: Joiner) -> None:
     assert joiner.prefetch() == [(FIRST, INNER), (FIRST, OUTER)]
     assert joiner.events.calls == [("prefetch_started", DONOR, FIRST)]
     assert joiner.released_count == 2

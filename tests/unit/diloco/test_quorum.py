@@ -102,7 +102,7 @@ def test_the_same_quorum_keeps_its_key_while_steps_are_committed() -> None:
     assert len({key_of(client, 4, PAIR, step) for step in (1, 2, 3)}) == 1
 
 
-def test_members_that_hear_the_same_have_the_same_key() -> None:
+def test_old_and_new_members_of_a_quorum_derive_the_same_key() -> None:
     old, new = member(), member(is_new=True)
     key_of(old, 3, ALONE, 7)
 
@@ -165,7 +165,7 @@ def test_a_member_that_was_left_behind_has_a_group_with_the_others_at_once() -> 
     assert len(set(after)) == 1
 
 
-def test_a_key_fits_where_torchft_carries_it() -> None:
+def test_a_key_is_a_positive_56_bit_integer() -> None:
     """In a signed 64-bit integer, where 0 stands for no quorum."""
     client = member()
 
@@ -176,7 +176,7 @@ def test_a_key_fits_where_torchft_carries_it() -> None:
 
 
 @given(st.data())
-def test_all_members_have_one_key_and_a_group_that_is_theirs(data: st.DataObject) -> None:
+def test_members_agree_on_the_key_and_on_rebuilding_their_group(data: st.DataObject) -> None:
     """Over any history of a Lighthouse and of three replicas that are restarted, fail in a sync or miss some."""
     clients = [member(is_new=True) for _ in range(3)]
     steps, groups = [1, 1, 1], [0, 0, 0]
@@ -432,7 +432,7 @@ def test_the_same_number_for_another_group_indicates_a_restart() -> None:
     assert shown(numbering, quorum_of(1, group=1)) == shown(joiner, quorum_of(1, group=1)) == 2
 
 
-def test_a_joiner_counts_like_its_peers() -> None:
+def test_a_joiner_gets_the_same_quorum_number_as_its_peers() -> None:
     old, joiner = QuorumNumbering(), QuorumNumbering()
     for number in (4, 1, 2):
         shown(old, quorum_of(number))

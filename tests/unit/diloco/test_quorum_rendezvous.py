@@ -19,7 +19,7 @@ def arrive(port, quorum_rank, *, key=1, rank=0, dead=(), timeout_s=3600.0):
 
 
 @pytest.mark.parametrize("other", [{"key": 2}, {"rank": 1}])
-def test_members_meet_and_that_counts_for_no_other_group(other):
+def test_arrivals_at_one_rendezvous_do_not_count_for_another_group(other):
     store = open_store(HOST)
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda quorum_rank: arrive(store.port, quorum_rank), (0, 1)))

@@ -212,7 +212,7 @@ def test_the_mean_is_zero_if_all_weights_are(joined: Members, codec: str) -> Non
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_feedback_makes_up_for_what_was_lost(peers: Members, codec: str) -> None:
+def test_error_feedback_compensates_compression_errors(peers: Members, codec: str) -> None:
     rounds, numel, weights = 10, 1000, some_weights(peers.world)
     parts = gradients(peers.world, numel)
     errors = {}
@@ -297,7 +297,7 @@ def _rank_and_world(reduce: Reducers, feedback: ErrorFeedback, joined: Members) 
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_own_errors_wait_while_a_member_is_alone(two: Members, codec: str) -> None:
+def test_a_sync_of_a_lone_member_preserves_its_error_feedback(two: Members, codec: str) -> None:
     reduce, parts, weights = Reducers(two, codec, feedback=True), gradients(2, 1000), some_weights(2)
     the_same(reduce(parts, weights))
     reduce.commit()
@@ -373,7 +373,7 @@ def test_weights_must_be_those_of_the_members(two: Members) -> None:
 
 
 @pytest.mark.parametrize("ends", list(itertools.product(["commit", "abort", "reset"], repeat=4)), ids="-".join)
-def test_residual_keeps_what_the_last_commit_held(ends: tuple[str, ...]) -> None:
+def test_residual_keeps_only_committed_errors(ends: tuple[str, ...]) -> None:
     residual, expected = Residual(), {0: 0.0, 8: 0.0}
     for number, end in enumerate(ends, start=1):
         held = {0: float(number)} if number % 2 else {0: float(number), 8: -float(number)}

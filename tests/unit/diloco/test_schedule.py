@@ -99,7 +99,7 @@ def test_a_replica_at_the_nominal_pace_counts_one_by_one(interval: tuple[OuterSc
 
 
 @given(trained_intervals(), st.integers(1, 60))
-def test_a_replica_at_another_pace_walks_from_the_first_to_the_last(
+def test_any_quota_spreads_its_steps_evenly_over_the_nominal_interval(
     interval: tuple[OuterSchedule, int], quota: int
 ) -> None:
     schedule, outer_step = interval
@@ -130,5 +130,5 @@ def test_a_replica_with_its_own_quota_skips_or_repeats_nominal_steps(quota: int,
     assert [schedule.number(1, done, quota) for done in range(1, quota + 1)] == numbers
 
 
-def test_an_interval_that_ends_before_its_first_step_is_at_its_end() -> None:
+def test_a_quota_of_zero_maps_to_the_last_step_of_the_interval() -> None:
     assert OuterSchedule(steps=10, sync_every=4).number(1, 1, 0) == 8

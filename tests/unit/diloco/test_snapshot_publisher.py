@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from elastic_train.diloco.outer_state import FlatFragment, flatten
-from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher, whole_hash
+from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher, full_hash
 from elastic_train.peer_ckpt.client import Donor, PeerClient
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import combine, hash_tensors
@@ -256,10 +256,10 @@ def test_a_section_is_retired_in_all_snapshots(publishing: Publishing, section: 
 def test_a_snapshots_hash_covers_outer_state_and_moments(publishing: Publishing) -> None:
     shown = publishing.publish()
 
-    assert whole_hash(-7, publishing.rank.moments()) == shown.header["whole_hash"]
-    assert whole_hash(-8, publishing.rank.moments()) != shown.header["whole_hash"]
+    assert full_hash(-7, publishing.rank.moments()) == shown.header["whole_hash"]
+    assert full_hash(-8, publishing.rank.moments()) != shown.header["whole_hash"]
     publishing.rank.step += 1
-    assert whole_hash(-7, publishing.rank.moments()) != shown.header["whole_hash"]
+    assert full_hash(-7, publishing.rank.moments()) != shown.header["whole_hash"]
 
 
 # -- what the next incarnation would find ------------------------------------------------------------------------------

@@ -374,7 +374,7 @@ def noting_connect(path, setup):
 
 
 @pytest.mark.slow
-def test_a_process_that_waits_starts_its_library_alone_meanwhile_and_survives_a_failure_of_that(tmp_path):
+def test_a_spare_process_warms_up_its_library_and_survives_a_failed_warm_up(tmp_path):
     worlds = tmp_path / "worlds"
     spare = IsolatedCommunicator(partial(noting_connect, worlds), CPU)
     libraries = iter([spare, IsolatedCommunicator(DEADLY, CPU)])
@@ -436,7 +436,7 @@ def test_members_connect_torchs_reconfigurable_backends():
         store = setup.store("any", 60)
         backend = dist.ProcessGroupGloo(store, rank, 2, timeout=timedelta(seconds=60), enable_reconfigure=True)
         operation = Operation(Collective.ALL_GATHER, torch.tensor([rank]), torch.zeros(2, 1, dtype=torch.int64))
-        operation.start(nccl.reconfigured(backend, store, setup), setup.backstop).wait()
+        operation.start(nccl.reconfigure(backend, store, setup), setup.backstop).wait()
         return operation.result.tolist(), backend
 
     with members(2, None) as both:

@@ -213,7 +213,7 @@ def test_a_replica_gives_its_last_two_outer_steps() -> None:
     assert registry.assign_donors(replace(donor_request(), at_most=2)).outer_step == 2
 
 
-def test_a_new_incarnation_has_nothing_of_the_old() -> None:
+def test_a_new_incarnation_is_no_donor_until_it_reports_its_own_state() -> None:
     registry = registry_of(2)
     registry.register(0, entry(1))
     assert members(registry, donor_request()) == [(1, 0)]

@@ -67,7 +67,7 @@ def test_a_replica_that_registers_again_has_new_addresses() -> None:
 
 
 @given(REPORTS, REPORTS)
-def test_news_never_bring_a_replica_back_to_life(
+def test_later_reports_never_revive_a_dead_incarnation(
     before: list[tuple[bool, int, int]], reports: list[tuple[bool, int, int]]
 ) -> None:
     assert dead(after(before)) <= dead(after(reports, after(before)))

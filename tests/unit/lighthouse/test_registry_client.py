@@ -85,7 +85,7 @@ def test_every_client_learns_of_the_retired_in_one_order(keep, server: RegistryS
     assert client.fetch_membership().retired == other.fetch_membership().retired == (3, 1)
 
 
-def test_a_registry_that_starts_anew_learns_again_what_is_held(
+def test_a_state_report_restores_donor_and_retirements_in_a_restarted_registry(
     keep, server: RegistryServer, client: RegistryClient
 ) -> None:
     client.register(0, 1, RANKS)

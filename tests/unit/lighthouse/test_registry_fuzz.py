@@ -1,11 +1,9 @@
 """No request breaks the registry for its clients, and no answer breaks a client."""
 
 import json
-from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
 
-import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -29,13 +27,6 @@ REQUESTS = {
     "/heartbeat": MEMBER | {"id": "replica_1", "valid_ms": 100},
     "/donors": MEMBER | {"host": "a", "at_least": 0, "at_most": 9, "count": 2, "among": [0], "avoid": [[0, 1]]},
 }
-
-
-@pytest.fixture(scope="module")
-def registry() -> Iterator[RegistryServer]:
-    server = RegistryServer("127.0.0.1", 0, TOKEN)
-    yield server
-    server.close()
 
 
 @fuzz()

@@ -109,7 +109,7 @@ def test_readiness_counts_until_a_later_report_or_the_end_of_its_incarnation():
     assert state.readiness == {0: successor}
 
 
-def test_a_vacancy_costs_a_request_only_if_it_is_a_members_and_is_confirmed(keep, monkeypatch):
+def test_vacant_slots_are_confirmed_by_a_request_only_if_a_member_has_ended(keep, monkeypatch):
     registry = keep(RegistryServer(HOST, 0, TOKEN))
     client = keep(RegistryClient(registry.url, TOKEN))
     client.report_ended(7, 0)

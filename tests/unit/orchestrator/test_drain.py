@@ -335,7 +335,7 @@ def test_the_write_does_not_wait_for_a_replica_that_the_majority_has_left_out(
     assert (bool(pauses), scene.saves) == (waits, [0, 1, 0])
 
 
-def test_a_run_that_comes_to_its_end_meanwhile_ends_by_itself(tmp_path: Path) -> None:
+def test_a_drain_requests_no_save_if_a_replica_has_finished(tmp_path: Path) -> None:
     scene = DrainScene(tmp_path, 4, 4)
     scene.slots[1].finished = True
     scene.drain()

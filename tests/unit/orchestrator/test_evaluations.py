@@ -88,7 +88,7 @@ def test_third_replica_is_asked_if_the_second_dies_and_a_later_evaluation_may_su
     assert ledger.is_idle
 
 
-def test_an_evaluation_that_kills_is_not_asked_of_the_last_holder_nor_for_ever() -> None:
+def test_retries_of_a_fatal_evaluation_are_bounded_and_spare_the_last_holder() -> None:
     ledger = apply_story(EvaluationLedger(CONFIG), "0 commit 2, 2 commit 2, 1 died")
     assert ledger.take_request() == (0, 2)
 

@@ -37,7 +37,7 @@ def orphans_write(run: RunContext, step: int, *, full: bool = True, restores: in
 
 
 @pytest.mark.parametrize(("full", "restores", "stored"), [(True, 1, 2), (False, 1, 0), (True, 0, 0)])
-def test_late_holders_are_outdated_by_what_orphans_of_this_attempt_wrote(
+def test_an_orphan_checkpoint_of_this_run_attempt_outdates_older_holders(
     tmp_path: Path, full, restores, stored
 ) -> None:
     run = context_in(tmp_path)

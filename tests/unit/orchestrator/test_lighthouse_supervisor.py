@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import EnvironmentProblem, LighthouseConfig, RecoveryConfig, RunConfig
-from elastic_train.lighthouse.actor import Listening, Ports
+from elastic_train.lighthouse.actor import Listening, Ports, ServerProcess
 from elastic_train.lighthouse.gate import MOST_STRANGERS
 from elastic_train.lighthouse.members import Membership
 from elastic_train.lighthouse.registry import RegistryServer
@@ -46,7 +46,9 @@ class FakeProcess:
         self.registry = RegistryServer(HOST, ports.registry, self._scene.run.token, membership=membership)
         self._scene.answers = True
         lighthouse = f"http://{HOST}:{ports.lighthouse}"
-        return Listening(lighthouse=lighthouse, registry=self.registry.url, process=(100 + self.number, 0.0))
+        return Listening(
+            lighthouse=lighthouse, registry=self.registry.url, process=ServerProcess(100 + self.number, 0.0)
+        )
 
     async def wait_for_exit(self) -> ProcessEnd:
         return await asyncio.shield(self.over)

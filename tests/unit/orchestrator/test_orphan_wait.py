@@ -60,7 +60,7 @@ def test_storage_stall_or_error_is_not_taken_for_the_end_of_the_orphans() -> Non
         return answer
 
     watch = PulseWatch(read, clock)
-    assert [watch.is_alive() for _ in range(4)] == [True] * 4
+    assert [watch.poll_alive() for _ in range(4)] == [True] * 4
 
 
 @pytest.mark.parametrize("left", [None, b"1"])
@@ -72,7 +72,7 @@ def test_storage_that_is_always_slow_keeps_no_dead_writer_alive(left) -> None:
         return left
 
     watch = PulseWatch(read, clock, absent_s=3.0)
-    looks = [watch.is_alive() for _ in range(20)]
+    looks = [watch.poll_alive() for _ in range(20)]
     assert (looks[0], looks[-1]) == (True, False)
 
 

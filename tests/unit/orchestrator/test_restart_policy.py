@@ -246,9 +246,7 @@ def test_a_record_that_kills_although_it_is_skipped_is_not_tried_for_ever() -> N
         ([killed_at("x"), killed_at("x", cause="comm_error")], False),
     ],
 )
-def test_a_record_is_deadly_when_two_incarnations_died_of_what_data_can_do(
-    failures: list[Failure], deadly: bool
-) -> None:
+def test_a_record_is_deadly_after_two_failures_that_data_can_cause(failures: list[Failure], deadly: bool) -> None:
     assert is_deadly("x", failures) is deadly
     assert not is_deadly("", [killed_at(""), killed_at("")])
 

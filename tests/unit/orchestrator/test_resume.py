@@ -203,7 +203,7 @@ def test_history_excludes_a_newer_run_at_the_path_of_an_earlier_one(make_run, co
         resumed_path(config, second)
 
 
-def test_notes_name_what_stays_but_not_what_the_job_prunes(make_run, config):
+def test_notes_list_earlier_checkpoint_folders_unless_the_job_prunes_them(make_run, config):
     first = make_run("first", [10, 20, 30])
     second = make_run("second", [30], began=at(first, 20), t=2.0)
 
@@ -272,7 +272,7 @@ def test_the_history_goes_back_through_runs_with_an_absolute_folder(make_run, co
         ("enabled = false", {"holdout": 0.02}, 0.02, False),
     ],
 )
-def test_a_job_evaluates_as_the_run_that_only_its_controller_sees(
+def test_a_job_inherits_validation_settings_from_a_run_that_submit_cannot_see(
     make_run, call, file, config, tmp_path, monkeypatch, named, earlier, holdout, evaluates
 ):
     monkeypatch.setattr(commands, "check", lambda: None)

@@ -18,10 +18,10 @@ from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.scheduler import Allocation, Host, Scheduler
 from elastic_train.replica.health.failure import ProcessEnd
 from tests.support.clocks import ManualClock
+from tests.support.identities import TOKEN
 from tests.support.scene import END_S, SlotScene, play
 from tests.support.waiting import until
 
-TOKEN = "0123456789abcdef"
 SILENCE_S = 10.0
 
 
@@ -43,13 +43,6 @@ class RemoteScheduler(Scheduler):
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
         self.released.append((failed, within_s))
         self.ended_at_release.append(dict((await asyncio.to_thread(self._registry.fetch_membership)).ended))
-
-
-@pytest.fixture
-def registry() -> Iterator[RegistryServer]:
-    server = RegistryServer("127.0.0.1", 0, TOKEN)
-    yield server
-    server.close()
 
 
 @pytest.fixture

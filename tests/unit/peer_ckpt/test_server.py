@@ -169,7 +169,7 @@ def test_a_server_that_could_serve_nothing_does_not_start(settings: dict[str, An
 
 
 @pytest.mark.parametrize("header", [{}, {"outer_step": "12"}, {"outer_step": -1}, {"outer_step": True}])
-def test_a_state_of_no_outer_step_cannot_be_published(server: PeerServer, header: dict[str, Any]) -> None:
+def test_a_snapshot_without_a_valid_outer_step_cannot_be_published(server: PeerServer, header: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="cannot be published"):
         server.publish(Snapshot(header, sections()))
 

@@ -232,7 +232,7 @@ def test_a_kept_snapshot_is_found_until_it_is_forgotten(file: int) -> None:
     assert memory_in(file).previous_snapshot is None
 
 
-def test_new_tensors_take_the_pages_around_what_was_kept_and_no_others(file: int) -> None:
+def test_new_tensors_reuse_free_pages_without_overwriting_the_kept_snapshot(file: int) -> None:
     sizes = [300_000, 700_000, 500_000]
     memory = memory_in(file)
     tensors = [memory.allocate((size,), torch.float32).fill_(1) for size in 2 * sizes]
@@ -309,7 +309,7 @@ def test_forget_clears_the_index_only_for_the_kept_snapshot(file: int) -> None:
     assert is_same(memory_in(file).previous_snapshot, later)
 
 
-def test_a_snapshot_that_lies_elsewhere_is_not_kept_and_the_one_before_is_not_either(file: int) -> None:
+def test_keeping_a_snapshot_outside_the_memory_file_clears_the_index(file: int) -> None:
     memory = memory_in(file)
     memory.keep(state(memory))
 

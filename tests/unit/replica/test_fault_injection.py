@@ -108,7 +108,7 @@ def test_a_fault_on_the_trainer_acts_once_after_its_announcement(kind: str) -> N
         ("slow", "a slow rank before there was anything to slow down"),
     ],
 )
-def test_a_fault_that_comes_before_what_it_acts_on_is_an_error(kind: str, message: str) -> None:
+def test_a_fault_raises_if_its_target_does_not_exist_yet(kind: str, message: str) -> None:
     passages = Passages(f"1.2@5:{kind}")
 
     with pytest.raises(InjectedError, match=f"^{message}$"):

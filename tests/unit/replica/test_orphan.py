@@ -90,7 +90,9 @@ def test_orphan_retries_while_the_store_refuses(tmp_path: Path, monkeypatch: pyt
         assert rank.count_writes() == 3
 
 
-def test_a_look_at_a_stalled_folder_is_no_hang(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_orphan_reports_progress_while_listing_a_stalled_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rank = Orphan(tmp_path)
 
     def stalled(folder: Path) -> list[object]:

@@ -31,7 +31,7 @@ SYNC = Sync(
 STEADY = {"t": NOW, "replica": 2, "incarnation": 1}
 
 
-class Control:
+class FakeReplicaGroup:
     """A replica group in which the other ranks say what the test lets them."""
 
     def __init__(self, rank: int, others: Sequence[Sequence[int]] = ()) -> None:
@@ -50,7 +50,7 @@ class Book:
     def __init__(self, folder: Path, rank: int = 0, others: Sequence[Sequence[int]] = ()) -> None:
         self._path = folder / "events.jsonl"
         self.events_writer = EventWriter(self._path, ManualClock(NOW), replica=2, incarnation=1)
-        self.sync_events = SyncEvents(self.events_writer, Control(rank, others))  # type: ignore[arg-type]
+        self.sync_events = SyncEvents(self.events_writer, FakeReplicaGroup(rank, others))  # type: ignore[arg-type]
 
     def events(self) -> list[dict[str, Any]]:
         """What was written, without what stands in every event."""
@@ -234,7 +234,7 @@ def test_a_heal_from_memory_names_the_peer_that_confirmed_it(tmp_path: Path) -> 
 def test_other_ranks_contribute_to_the_heal_event(tmp_path: Path) -> None:
     gathered_rows: list[list[list[int]]] = []
 
-    class Listening(Control):
+    class Listening(FakeReplicaGroup):
         def gather(self, row: Sequence[int]) -> list[list[int]]:
             gathered_rows.append([list(row)])
             return super().gather(row)

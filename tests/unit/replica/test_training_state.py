@@ -294,7 +294,7 @@ def test_moments_of_another_shape_are_refused(donor: Any, joiner: Any) -> None:
     assert moments(joiner.optimizers) == {}
 
 
-def test_counters_hand_on_what_was_committed_and_no_more(donor: Any, joiner: Any) -> None:
+def test_counters_include_only_committed_data_positions(donor: Any, joiner: Any) -> None:
     donor.inner_step()
 
     joiner.load_counters(through_json(donor))

@@ -306,7 +306,7 @@ def test_a_replica_waits_until_its_last_rank_goes_on() -> None:
     assert messages.waited(run_state) == ["replicas waited for the data hub once, 41.0 s in all, 41.0 s at worst"]
 
 
-def test_repeated_waits_of_many_replicas_are_echoes() -> None:
+def test_a_wait_that_many_replicas_repeat_is_shown_once_per_round() -> None:
     log = [waits(after + slot / 10, slot, 0, f"try {after}") for after in (5.0, 35.0, 65.0) for slot in range(8)]
     run_state, shown = state_after(started(8)), []
     for record in log:

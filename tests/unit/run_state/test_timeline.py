@@ -23,7 +23,7 @@ def test_sync_time_is_cut_from_the_end_of_the_preceding_training() -> None:
     ]
 
 
-def test_no_more_is_moved_than_was_spent_since_the_last_switch() -> None:
+def test_move_is_limited_to_the_time_since_the_last_switch() -> None:
     line = Timeline(0.0, keep=True)
     line.switch(10.0, "train")
     line.move(12.0, 5.0, "wait")

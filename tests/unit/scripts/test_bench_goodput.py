@@ -68,7 +68,7 @@ def test_without_a_checkpoint_a_kill_throws_away_everything() -> None:
     assert [tokens_contained(progress, [3.5], until) for until in (3.4, 3.6, 9.5, 10.5)] == [30, 0, 0, 10]
 
 
-def test_a_kill_in_a_restart_changes_nothing_that_counts() -> None:
+def test_a_kill_during_a_restart_loses_no_further_tokens() -> None:
     progress = [*FIRST_LIFE, *SECOND_LIFE]
     random.Random(0).shuffle(progress)
 
@@ -94,7 +94,7 @@ def test_figures_are_rates_ratios_and_efficiencies() -> None:
     assert figures["calm"]["torchrun_checkpoint"] == 1200.0
 
 
-def test_nothing_is_compared_with_an_arm_that_lost_more_than_it_did() -> None:
+def test_there_is_no_ratio_to_an_arm_with_negative_goodput() -> None:
     figures = summarize(
         {"elastic": Measured(tokens_a_minute=900.0), "torchrun_checkpoint": Measured(tokens_a_minute=-10.0)}
     )

@@ -62,7 +62,7 @@ def test_the_error_covers_a_planted_slope_below_noise_and_passing_buffers(leak: 
     assert max(error for _, error in slopes) < 2
 
 
-def test_a_slope_is_of_the_worst_process_and_for_each_repetition_that_concerns_it() -> None:
+def test_growth_is_that_of_the_worst_process_per_repetition_of_its_own() -> None:
     leaking = [{"count": count, "allocated": 100 * count} for count in range(10)]
     flat = [{"count": count, "allocated": 7} for count in range(10)]
 
@@ -71,7 +71,7 @@ def test_a_slope_is_of_the_worst_process_and_for_each_repetition_that_concerns_i
     assert (slopes["controller"]["allocated"], slopes["rank"]["allocated"]) == ((100, 0), (800, 0))
 
 
-def test_hastened_time_counts_by_the_slowest_steady_loop() -> None:
+def test_accelerated_time_is_measured_by_the_slowest_periodic_loop() -> None:
     rows = [{"allocated": 60 * n, "slept": {"fast": 30 * n, "slow": 20 * n, "once": min(n, 1)}} for n in range(10)]
 
     assert growth({("rank", 1): rows}, LOADS["rank_seconds"]) == {"rank": {"count": 180, "allocated": (3, 0)}}

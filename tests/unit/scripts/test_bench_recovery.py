@@ -168,7 +168,7 @@ def test_only_the_last_steps_before_the_transfer_are_compared_with() -> None:
     assert only(LOG, [*warming_up, *before, *during]).step_ratios == pytest.approx((2.0,))
 
 
-def test_a_transfer_that_turned_to_another_state_began_with_the_first() -> None:
+def test_a_restarted_transfer_is_measured_from_its_first_start() -> None:
     log = [event(6.0, "heal_started", 0, 1), *LOG]
     trained = [*steps(4.0, 0.1, range(1, 20), 1), *steps(6.1, 0.2, range(30, 38), 1)]
     assert only(log, trained).step_ratios == pytest.approx((2.0,))

@@ -91,7 +91,7 @@ def test_durations_include_the_worst_time() -> None:
     assert durations({"raw": took(0.5, 0.25, 9.0)}) == {"raw": {"median_s": 0.5, "worst_s": 9.0}}
 
 
-def test_every_way_is_in_every_round_and_first_in_some() -> None:
+def test_every_transfer_method_runs_in_each_round_and_first_in_one() -> None:
     ways = [*COLD, *WARM]
     rounds = [in_turn(ways, turn) for turn in range(len(ways))]
     assert all(sorted(order) == sorted(ways) for order in rounds)

@@ -54,7 +54,7 @@ def test_the_same_seed_draws_the_same_plan() -> None:
         assert len({str(plan) for plan in plans}) > 20
 
 
-def test_the_trouble_decides_in_which_phase_the_writer_dies() -> None:
+def test_a_plan_kills_the_writer_in_the_requested_phase() -> None:
     for phase in Phase:
         for seed in range(20):
             plan = draw(phase.value, seed)

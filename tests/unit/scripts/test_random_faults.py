@@ -52,7 +52,7 @@ def test_faults_come_at_the_mean_rate_and_reach_every_rank() -> None:
     }
 
 
-def test_nothing_strikes_where_nothing_runs(tmp_path: Path) -> None:
+def test_injection_reports_a_missing_replica_or_run(tmp_path: Path) -> None:
     outside = FaultEvent(after_s=0.0, kind=OUTSIDE, replica=1, rank=0)
     other = {"event": "procs_started", "replica": 0, "pids": [1]}
     assert inject_fault(outside, tmp_path, [other]) == "replica 1 has no processes yet"

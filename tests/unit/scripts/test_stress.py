@@ -102,7 +102,7 @@ def test_every_kind_has_the_cause_that_it_must_be_reported_with() -> None:
     assert sorted([*CAUSE_OF_KIND, *FENCE_CAUSE_OF_KIND, *HARMLESS]) == sorted(KINDS)
 
 
-def test_a_stress_test_strikes_with_what_takes_a_restart() -> None:
+def test_the_default_fault_kinds_are_those_that_need_recovery() -> None:
     (kinds,) = [parameter for parameter in stress.params if parameter.name == "kinds"]
     assert kinds.default == "kill,exit,segfault,exception,comms,hang,stop,replica_actor,controller,stall"
 

@@ -46,7 +46,7 @@ def test_the_same_seed_draws_the_same_plan() -> None:
             assert set(plan.struck) <= set(range(plan.donors))
 
 
-def test_the_trouble_decides_which_donor_is_struck() -> None:
+def test_the_fault_kind_selects_the_failing_donors() -> None:
     for seed in range(20):
         assert len(draw("kill", seed).struck) == 1
         assert draw("primary", seed).struck == draw("primary", seed).orders[0][:1]
@@ -166,7 +166,7 @@ def test_wrong_use_of_the_command_is_refused(arguments: list[str], complaint: st
     assert complaint in done.stderr
 
 
-def test_sections_have_the_same_shapes_for_all_and_what_the_content_says() -> None:
+def test_sections_of_two_slots_have_equal_shapes_and_different_values() -> None:
     first, other = (make_section(INNER, 100_000, 3, slot) for slot in (0, 1))
     assert {name: tensor.shape for name, tensor in first.items()} == {name: t.shape for name, t in other.items()}
     assert any(not tensor.equal(other[name]) for name, tensor in first.items())

@@ -61,7 +61,7 @@ def test_a_killed_relay_is_replaced(tmp_path: Path) -> None:
     assert read_all(lines.path) == [{"n": 1}]
 
 
-def test_more_than_a_line_file_keeps_waits_for_room_on_a_full_disk(tmp_path: Path) -> None:
+def test_a_relay_keeps_more_than_the_backlog_limit_while_the_disk_is_full(tmp_path: Path) -> None:
     lines, count = RelayedLines(tmp_path / "lines"), 2 * BACKLOG_BYTES // 100_000
     resource.prlimit(lines._relay._pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
     for number in range(count):
@@ -83,7 +83,7 @@ def test_records_wait_until_their_file_can_be_opened(tmp_path: Path, capfd: pyte
     assert (read_all(lines.path), lines.has_failed) == ([{"n": 0}], False)
 
 
-def test_a_console_that_is_a_pipe_takes_more_than_its_reader() -> None:
+def test_a_relayed_console_does_not_block_on_an_unread_pipe() -> None:
     program = """
 import os
 from elastic_train.process_setup import relayed_console

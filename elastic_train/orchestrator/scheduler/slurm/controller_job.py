@@ -107,7 +107,7 @@ def _resolve_resume(config: RunConfig, resume: Location | None) -> tuple[RunConf
     if resume is None:
         refuse_step_without_run(config)
     elif names_checkpoint(config, resume):
-        resume = resumption(config, resume)[1].path
+        resume = resumption(config, resume).checkpoint.path
     elif isinstance(resume, StorePath):
         refuse_ambiguous(resume)
     return without_load_step(config), resume

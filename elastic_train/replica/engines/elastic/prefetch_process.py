@@ -161,7 +161,7 @@ def _prefetch(
         SharedMemory(memory_file, node=node),
         replica_group=replica_group,
         peers=peers,
-        sync_events=SyncEvents(events, replica_group),
+        listener=SyncEvents(events, replica_group),
         built=built,
         on_alive=on_progress,
         moment_lifetime=_MOMENT_INTERVALS * config.diloco.fragments,

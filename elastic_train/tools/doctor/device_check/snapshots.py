@@ -13,7 +13,7 @@ from torch import nn
 from elastic_train.device import numa_node_of
 from elastic_train.diloco.engine import TrainerHooks
 from elastic_train.diloco.outer_state import flatten
-from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher, whole_hash
+from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher, full_hash
 from elastic_train.peer_ckpt.channel import Channels, library_of
 from elastic_train.peer_ckpt.client import Donor, PeerClient
 from elastic_train.peer_ckpt.server import PeerServer
@@ -93,8 +93,8 @@ def check_transfer(rank: CheckedRank) -> Figures:
     if device.type == "cuda":
         torch.cuda.synchronize(device)
     loaded_s = time.perf_counter() - began
-    joined_hash = whole_hash(joiner_fragment.committed.hash(), joiner.moments())
-    if not fetched.snapshot.header["whole_hash"] == joined_hash == whole_hash(rank_hash, donor.moments()):
+    joined_hash = full_hash(joiner_fragment.committed.hash(), joiner.moments())
+    if not fetched.snapshot.header["whole_hash"] == joined_hash == full_hash(rank_hash, donor.moments()):
         raise CheckFailed("the joiner's state has another hash than the donor's")
     require_same(joiner.model.weight, donor.model.weight, "parameters")
     moved = sum(tensor.nbytes for section in sections.values() for tensor in section.values())

@@ -112,7 +112,7 @@ def test_the_tokenizer_is_counted_as_a_run_counts_it():
     assert tokenizer_size("t") is None
 
 
-def test_a_flavor_that_grows_is_noted():
+def test_a_vocabulary_enlarged_for_the_tokenizer_gets_a_note():
     assert any("3072, and not 2048" in note for note in load("flavor=tiny hf_assets_path=t").notes)
 
 

@@ -52,7 +52,7 @@ def test_held_out_files_are_not_trained_on(tmp_path: Path, train: str, validatio
 
 
 @pytest.mark.parametrize("suffix", [".txt", ".csv", ".jsonl.gz"])
-def test_a_topic_is_no_split(tmp_path: Path, suffix: str) -> None:
+def test_a_split_word_inside_a_title_excludes_no_file(tmp_path: Path, suffix: str) -> None:
     stems = ["intro", "dev-guide", "blood-test-results", "Test-Tutorial", "Test2-Transition", "performance-evaluation"]
     write_named_files(tmp_path, *(stem + suffix for stem in [*stems, "staff-training", "dev-notes/a"]))
 
@@ -104,7 +104,7 @@ def test_subsets_are_selected_by_folder_or_by_dataset_card(tmp_path: Path) -> No
     assert names(tmp_path) == ["en/a.jsonl"]
 
 
-def test_metadata_is_no_second_kind(tmp_path: Path) -> None:
+def test_a_metadata_file_does_not_count_as_a_second_format(tmp_path: Path) -> None:
     source = source_in(write_named_files(tmp_path, "a.txt", "metadata.json"))
 
     assert (source.kind, source.left_out) == ("text", "1 file of metadata (metadata.json)")

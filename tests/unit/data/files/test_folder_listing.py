@@ -52,7 +52,7 @@ def test_a_broken_link_to_a_document_is_an_error(tmp_path: Path) -> None:
         names(tmp_path)
 
 
-def test_a_name_that_is_not_read_hides_no_file(tmp_path: Path) -> None:
+def test_a_linked_file_is_listed_even_if_its_other_name_is_ignored(tmp_path: Path) -> None:
     write_named_files(tmp_path, "a.bin", "README", "_SUCCESS", ".hidden")
     (tmp_path / "b.txt").symlink_to("a.bin")
     (tmp_path / "c.png").symlink_to("gone.png")

@@ -199,7 +199,7 @@ def test_an_index_that_does_not_ascend_is_named(tmp_path):
 def test_a_new_reader_sees_a_replaced_file(tmp_path):
     opened(path := write_llmc(tmp_path / "a", [[5, 6]])).read(0, 2)
     write_llmc(tmp_path / "b", [[7, 8]]).replace(path)
-    assert opened(path).read(0, 2)[0].tolist() == [7, 8]
+    assert opened(path).read(0, 2).ids.tolist() == [7, 8]
 
 
 def test_many_files_of_many_datasets_need_few_descriptors_also_in_threads(tmp_path):
@@ -209,7 +209,7 @@ def test_many_files_of_many_datasets_need_few_descriptors_also_in_threads(tmp_pa
     resource.setrlimit(resource.RLIMIT_NOFILE, (psutil.Process().num_fds() + 100, limits[1]))
     try:
         with ThreadPoolExecutor(3) as threads:
-            read_back = list(threads.map(lambda reader: reader.read(0, 600)[0][::2].tolist(), readers))
+            read_back = list(threads.map(lambda reader: reader.read(0, 600).ids[::2].tolist(), readers))
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     assert read_back == [list(range(300))] * 12
@@ -228,7 +228,7 @@ def test_a_read_copies_no_index(tmp_path):
     files = opened(write_megatron(tmp_path / "a", np.full((50_000, 4), 300)))
     tracemalloc.start()
     try:
-        assert files.read(100_001, 9)[1].tolist() == [3, 7]
+        assert files.read(100_001, 9).document_starts.tolist() == [3, 7]
         assert tracemalloc.get_traced_memory()[1] < 50_000
     finally:
         tracemalloc.stop()

@@ -64,13 +64,13 @@ def test_each_format_is_described_in_json_values(tmp_path, kind, dtype, width):
 def test_a_header_may_name_any_integer_type(tmp_path, write, dtype):
     documents = random_documents(60, 100, 0)
     files = describe([write(tmp_path / "a", documents, dtype)])
-    assert TokenFiles(files, 100, 0).read(0, files[0].tokens)[0].tolist() == joined(documents).tolist()
+    assert TokenFiles(files, 100, 0).read(0, files[0].tokens).ids.tolist() == joined(documents).tolist()
 
 
 def test_the_rows_of_an_array_follow_each_other(tmp_path):
     with (tmp_path / "a.npy").open("wb") as file:
         np.lib.format.write_array(file, np.arange(600, dtype="uint16").reshape(20, 30), version=(2, 0))
-    assert TokenFiles(describe([tmp_path / "a.npy"]), 600, 0).read(0, 600)[0].tolist() == list(range(600))
+    assert TokenFiles(describe([tmp_path / "a.npy"]), 600, 0).read(0, 600).ids.tolist() == list(range(600))
 
 
 def zipf(vocabulary: int, count: int = 5000) -> np.ndarray:

@@ -171,7 +171,7 @@ input()
 
 
 @pytest.mark.slow
-def test_a_replica_that_is_back_under_its_old_id_is_what_the_others_wait_for() -> None:
+def test_a_quorum_waits_for_a_killed_member_until_it_returns_under_its_id() -> None:
     """With heartbeats that count for a minute, the Lighthouse takes the killed member for one that is late."""
     with (
         lighthouse(min_replicas=2, heartbeat_timeout_ms=60_000) as address,

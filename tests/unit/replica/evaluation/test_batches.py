@@ -35,18 +35,18 @@ def evaluate(
     seq_len: int = 4,
     batch: int = 2,
     microbatches: int = 1,
-    told_at: int | None = None,
+    abort_at: int | None = None,
 ) -> list[tuple[list[list[int]], int, str]]:
     """Of each rank the labels of its batches, how many of them count, and why it was given up.
 
-    Rank 0 is told to leave when it has ``told_at`` batches.
+    Rank 0 is told to leave when it has ``abort_at`` batches.
     """
     controls = together(ranks)
     settings = {"dp_world_size": ranks, "tokenizer": FailingTokenizer(), "seq_len": seq_len, "local_batch_size": batch}
 
     def act(rank: int) -> tuple[list[list[int]], int, str]:
         labels: list[list[int]] = []
-        obstacle = lambda: "it leaves" if rank == 0 and len(labels) == told_at else ""  # noqa: E731
+        obstacle = lambda: "it leaves" if rank == 0 and len(labels) == abort_at else ""  # noqa: E731
         data = HeldOutData(ElasticDataLoader.Config(), controls[rank], obstacle, microbatches=microbatches)
         try:
             for _, drawn in data.build(dp_rank=rank, **settings):
@@ -89,7 +89,7 @@ def test_every_label_counts_once_and_ranks_end_together(
 
 
 def test_all_ranks_abort_together() -> None:
-    evaluation = evaluate(["a" * 16, "b" * 16], ranks=2, told_at=1)
+    evaluation = evaluate(["a" * 16, "b" * 16], ranks=2, abort_at=1)
     assert [(len(batches), reason) for batches, _, reason in evaluation] == [(1, "it leaves")] * 2
 
     evaluation = evaluate(["a" * 16, "x"], ranks=2)

@@ -114,7 +114,7 @@ def test_supervision_tells_how_a_process_ended_where_the_kernel_does_not(incarna
     assert (failure.rank, failure.signal) == (3, "SIGKILL")
 
 
-def test_supervision_is_not_believed_of_a_process_that_lives(incarnation: Incarnation) -> None:
+def test_a_supervision_report_of_a_crash_is_ignored_if_the_process_is_alive(incarnation: Incarnation) -> None:
     failure = root_cause(
         incarnation,
         Process(),

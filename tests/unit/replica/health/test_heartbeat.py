@@ -77,7 +77,7 @@ def test_a_living_rank_hangs_after_the_timeout_of_its_phase(
 
 
 @pytest.mark.parametrize("phase", Phase)
-def test_silence_is_a_hang_in_every_phase_and_a_start_gets_more_of_it(phase: Phase) -> None:
+def test_silence_is_a_hang_in_every_phase_with_a_longer_timeout_at_startup(phase: Phase) -> None:
     silent_s = 60.5 if phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.FIRST_EVALUATE, Phase.DATA) else 15.5
     sample = HeartbeatSample(phase=phase, step=7, progress_at=NOW - silent_s, alive_at=NOW - silent_s)
 

@@ -323,7 +323,7 @@ def test_names_of_a_pipeline_become_torchtitans() -> None:
     assert translated.module_fqns_per_model_part == [["tok_embeddings", "layers.0"], ["layers.1", "norm", "lm_head"]]
 
 
-def test_on_a_cpu_what_has_no_kernel_there_is_replaced() -> None:
+def test_accelerator_settings_get_fallbacks_on_a_cpu() -> None:
     translated = titan(
         training=TrainingConfig(mixed_precision_param="bfloat16", enable_cpu_offload=True),
         comm=CommConfig(trace_buf_size=20_000),
@@ -341,7 +341,7 @@ def test_on_a_cpu_what_has_no_kernel_there_is_replaced() -> None:
     }
 
 
-def test_on_a_cpu_what_cannot_be_replaced_is_refused() -> None:
+def test_context_parallelism_is_refused_on_a_cpu() -> None:
     with pytest.raises(ConfigError, match=r"parallelism\.context_parallel_degree = 2 needs accelerators"):
         titan(parallelism=ParallelismConfig(context_parallel_degree=2))
 

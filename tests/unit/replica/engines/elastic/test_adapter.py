@@ -14,7 +14,7 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
-from elastic_train.replica.checkpoint.storage import Checkpoint, step_folders
+from elastic_train.replica.checkpoint.storage import Checkpoint, StepFolder, step_folders
 from elastic_train.replica.engines.elastic.adapter import ElasticAdapter
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.training_state import StepCounters, TrainingState
@@ -78,7 +78,7 @@ class Loader:
     [(ShardPosition(), [0, 4, 0, 9, 0, 0, 0]), (ShardPosition(document=3, samples=7), [0, 1, 0, 2, 0, 0, 0])],
     ids=["nothing", "most"],
 )
-def test_a_replica_that_catches_up_goes_on_counting_what_the_peers_have_not(
+def test_a_catch_up_keeps_reads_pending_that_the_peers_have_not_committed(
     included: ShardPosition, read: list[int]
 ) -> None:
     loader = Loader()
@@ -117,7 +117,7 @@ def test_the_last_good_checkpoint_is_resumable_and_not_later(tmp_path: Path) -> 
         return finish(staging, info, keep=keep)
 
     older, resumed = write("before", 10), write("before", 20)
-    earlier = ((20, resumed.path), (10, older.path))
+    earlier = (StepFolder(20, resumed.path), StepFolder(10, older.path))
     good, _, _ = write("now", 40), write("now", 50, full=False), write("now", 60)
     schedule = OuterSchedule(steps=100, sync_every=10, first=2, first_step=20)
 

@@ -1,7 +1,6 @@
 """The outer sync of a replica that is alone in its quorum."""
 
 import dataclasses
-from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -12,15 +11,9 @@ from torch import nn
 from elastic_train.diloco.engine import NoPeerState, SyncFailed, SyncKind
 from elastic_train.diloco.interval import Trained
 from elastic_train.replica.engines.torchft.engine import SyncHooks
-from tests.support.torchft_replicas import NOTHING_READ, OUTER, Member, lighthouse, member
+from tests.support.torchft_replicas import NOTHING_READ, OUTER, Member, member
 
 INNER_STEP = Trained(tokens=8, seconds=0.5)
-
-
-@pytest.fixture
-def address() -> Iterator[str]:
-    with lighthouse() as address:
-        yield address
 
 
 def make_parameters() -> list[nn.Parameter]:
@@ -52,14 +45,14 @@ def flat(tensors: dict[str, torch.Tensor]) -> list[float]:
     ("momentum", "nesterov", "decay"), [(0.9, True, 0.0), (0.9, False, 0.0), (0.0, False, 0.0), (0.5, True, 0.1)]
 )
 def test_outer_step_follows_the_configured_optimizer(
-    address: str, momentum: float, nesterov: bool, decay: float
+    lighthouse_address: str, momentum: float, nesterov: bool, decay: float
 ) -> None:
     config = dataclasses.replace(
         OUTER, outer_lr=0.5, outer_momentum=momentum, outer_nesterov=nesterov, outer_weight_decay=decay
     )
     parameters = make_parameters()
     anchor, velocity = np.ones(1), np.zeros(1)
-    with member(address, modules(parameters, 1), torch.optim.SGD(parameters), config=config) as seat:
+    with member(lighthouse_address, modules(parameters, 1), torch.optim.SGD(parameters), config=config) as seat:
         seat.engine.enter()
         for by in (0.25, -0.5, 1.0):
             parameters[0].data += by
@@ -72,11 +65,11 @@ def test_outer_step_follows_the_configured_optimizer(
             assert seat.engine.anchor()["0.0"].tolist() == parameters[0].tolist()
 
 
-def test_the_momentum_warms_up(address: str) -> None:
+def test_the_momentum_warms_up(lighthouse_address: str) -> None:
     config = dataclasses.replace(OUTER, outer_lr=1.0, outer_momentum=0.75, outer_warmup=3)
     parameters = make_parameters()
     anchor, velocity = 1.0, 0.0
-    with member(address, modules(parameters, 1), torch.optim.SGD(parameters), config=config) as seat:
+    with member(lighthouse_address, modules(parameters, 1), torch.optim.SGD(parameters), config=config) as seat:
         seat.engine.enter()
         for momentum in (1 / 2, 2 / 3, 3 / 4, 3 / 4):
             parameters[0].data += 1
@@ -87,9 +80,9 @@ def test_the_momentum_warms_up(address: str) -> None:
             assert parameters[0].tolist() == pytest.approx([anchor] * 3, abs=1e-5)
 
 
-def test_the_parameters_can_be_set_to_the_anchor_and_an_interval_made_shorter(address: str) -> None:
+def test_the_parameters_can_be_set_to_the_anchor_and_an_interval_made_shorter(lighthouse_address: str) -> None:
     parameters = make_parameters()
-    with member(address, modules(parameters, 2), torch.optim.SGD(parameters)) as seat:
+    with member(lighthouse_address, modules(parameters, 2), torch.optim.SGD(parameters)) as seat:
         seat.engine.enter()
         seat.engine.leave_out(5)
         move(parameters, 0.5)
@@ -100,11 +93,11 @@ def test_the_parameters_can_be_set_to_the_anchor_and_an_interval_made_shorter(ad
         assert [parameter.unique().tolist() for parameter in parameters] == [[1.0], [1.0]]
 
 
-def test_a_sync_passes_its_points_in_order(address: str) -> None:
+def test_a_sync_passes_its_points_in_order(lighthouse_address: str) -> None:
     parameters, points = make_parameters(), Points()
     quorums: list[Any] = []
     with member(
-        address,
+        lighthouse_address,
         modules(parameters, 1),
         torch.optim.SGD(parameters),
         slot=3,
@@ -124,12 +117,12 @@ def test_a_sync_passes_its_points_in_order(address: str) -> None:
         assert seat.manager.quorum == quorums[-1]
 
 
-def test_fragments_sync_in_turn(address: str) -> None:
+def test_fragments_sync_in_turn(lighthouse_address: str) -> None:
     config = dataclasses.replace(
         OUTER, sync_every=4, fragments=2, outer_momentum=0.0, outer_nesterov=False, outer_lr=1.0
     )
     parameters = make_parameters()
-    with member(address, modules(parameters, 2), torch.optim.SGD(parameters), config=config) as seat:
+    with member(lighthouse_address, modules(parameters, 2), torch.optim.SGD(parameters), config=config) as seat:
         engine = seat.engine
         engine.enter()
         anchors = []
@@ -143,12 +136,12 @@ def test_fragments_sync_in_turn(address: str) -> None:
     assert anchors == [(2.0, 1.0), (2.0, 3.0), (4.0, 3.0)]
 
 
-def test_a_reduction_that_overlaps_takes_what_was_trained_before_it(address: str) -> None:
+def test_a_reduction_that_overlaps_takes_what_was_trained_before_it(lighthouse_address: str) -> None:
     config = dataclasses.replace(
         OUTER, sync_every=4, overlap_steps=1, outer_momentum=0.0, outer_nesterov=False, outer_lr=1.0, merge_alpha=0.0
     )
     parameters = make_parameters()
-    with member(address, modules(parameters, 1), torch.optim.SGD(parameters), config=config) as seat:
+    with member(lighthouse_address, modules(parameters, 1), torch.optim.SGD(parameters), config=config) as seat:
         engine = seat.engine
         engine.enter()
         for moved_before in (1.0, 0.0, 0.0):
@@ -164,10 +157,10 @@ def test_a_reduction_that_overlaps_takes_what_was_trained_before_it(address: str
         assert parameters[0].tolist() == [2.0] * 3
 
 
-def test_merge_alpha_keeps_a_part_of_the_local_parameters(address: str) -> None:
+def test_merge_alpha_keeps_a_part_of_the_local_parameters(lighthouse_address: str) -> None:
     config = dataclasses.replace(OUTER, merge_alpha=0.25, outer_momentum=0.0, outer_nesterov=False, outer_lr=0.5)
     parameters = make_parameters()
-    with member(address, modules(parameters, 1), torch.optim.SGD(parameters), config=config) as seat:
+    with member(lighthouse_address, modules(parameters, 1), torch.optim.SGD(parameters), config=config) as seat:
         seat.engine.enter()
         parameters[0].data += 4.0
         assert seat.engine.sync().committed
@@ -188,9 +181,9 @@ def fail_next(seat: Member) -> None:
     seat.manager.allreduce = allreduce
 
 
-def test_a_failed_sync_leaves_nothing_behind(address: str) -> None:
+def test_a_failed_sync_leaves_nothing_behind(lighthouse_address: str) -> None:
     parameters, points = make_parameters(), Points()
-    with member(address, modules(parameters, 1), torch.optim.SGD(parameters), hooks=points.hooks) as seat:
+    with member(lighthouse_address, modules(parameters, 1), torch.optim.SGD(parameters), hooks=points.hooks) as seat:
         engine = seat.engine
         engine.enter()
         move(parameters, 1.0)
@@ -211,10 +204,10 @@ def test_a_failed_sync_leaves_nothing_behind(address: str) -> None:
         assert engine.sync().outer_step == 2
 
 
-def test_sync_counts_the_tokens_since_the_last(address: str) -> None:
+def test_sync_counts_the_tokens_since_the_last(lighthouse_address: str) -> None:
     parameters = make_parameters()
     hooks = dataclasses.replace(NOTHING_READ, participants=lambda: (4, 0, 2))
-    with member(address, modules(parameters, 1), torch.optim.SGD(parameters), hooks=hooks) as seat:
+    with member(lighthouse_address, modules(parameters, 1), torch.optim.SGD(parameters), hooks=hooks) as seat:
         engine = seat.engine
         engine.enter()
         steps: list[int] = []
@@ -233,10 +226,10 @@ def test_sync_counts_the_tokens_since_the_last(address: str) -> None:
     assert [sync.participants for sync in syncs] == [(0, 2, 4)] * 3
 
 
-def test_too_many_failures_in_a_row_raise_sync_failed(address: str) -> None:
+def test_too_many_failures_in_a_row_raise_sync_failed(lighthouse_address: str) -> None:
     config = dataclasses.replace(OUTER, max_retries=2)
     parameters = make_parameters()
-    with member(address, modules(parameters, 1), torch.optim.SGD(parameters), config=config) as seat:
+    with member(lighthouse_address, modules(parameters, 1), torch.optim.SGD(parameters), config=config) as seat:
         engine = seat.engine
         engine.enter()
         for fails in (True, True, False, True, True):
@@ -249,11 +242,11 @@ def test_too_many_failures_in_a_row_raise_sync_failed(address: str) -> None:
             engine.sync()
 
 
-def test_a_joiner_that_finds_no_donor_does_not_train(address: str) -> None:
+def test_a_joiner_that_finds_no_donor_does_not_train(lighthouse_address: str) -> None:
     parameters, points = make_parameters(), Points()
     inner = torch.optim.SGD(parameters)
     with (
-        member(address, modules(parameters, 1), inner, first_step=0, hooks=points.hooks) as seat,
+        member(lighthouse_address, modules(parameters, 1), inner, first_step=0, hooks=points.hooks) as seat,
         pytest.raises(NoPeerState, match="no member has state"),
     ):
         seat.engine.join()
@@ -261,7 +254,7 @@ def test_a_joiner_that_finds_no_donor_does_not_train(address: str) -> None:
     assert points.passed == ["quorum"]
 
 
-def test_progress_is_asked_for_after_the_quorum(address: str) -> None:
+def test_progress_is_asked_for_after_the_quorum(lighthouse_address: str) -> None:
     parameters, points = make_parameters(), Points()
     read = torch.tensor([[1, 2, 3, 4], [0, 0, 0, 0]])
     asked: list[list[str]] = []
@@ -271,7 +264,7 @@ def test_progress_is_asked_for_after_the_quorum(address: str) -> None:
         return read.clone()
 
     hooks = SyncHooks(on_fault_point=points.passed.append, progress=progress, on_state=lambda: None)
-    with member(address, modules(parameters, 1), torch.optim.SGD(parameters), hooks=hooks) as seat:
+    with member(lighthouse_address, modules(parameters, 1), torch.optim.SGD(parameters), hooks=hooks) as seat:
         outcome = seat.engine.sync()
 
     assert outcome.progress is not None
@@ -279,9 +272,9 @@ def test_progress_is_asked_for_after_the_quorum(address: str) -> None:
     assert asked == [["quorum", "reduce"]]
 
 
-def test_state_goes_from_one_engine_to_another(address: str) -> None:
+def test_state_goes_from_one_engine_to_another(lighthouse_address: str) -> None:
     parameters = make_parameters()
-    with member(address, modules(parameters, 1), torch.optim.SGD(parameters)) as seat:
+    with member(lighthouse_address, modules(parameters, 1), torch.optim.SGD(parameters)) as seat:
         seat.engine.enter()
         move(parameters, 1.0)
         seat.engine.sync()
