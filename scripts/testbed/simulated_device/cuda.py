@@ -21,7 +21,7 @@ _driver = SimpleNamespace(pid=None, devices=[])
 
 def _start_driver() -> None:
     if _driver.pid is None:
-        settings = Settings.end_from_report()
+        settings = Settings.of_process()
         _driver.devices = settings.present()
         library().simulated_start(len(_driver.devices), settings.memory, os.fsencode(os.environ[REPORTS_VARIABLE]))
         _driver.pid = os.getpid()
@@ -52,7 +52,7 @@ def is_available() -> bool:
 
 
 def device_count() -> int:
-    return len(_driver.devices if _driver.pid else Settings.end_from_report().present())
+    return len(_driver.devices if _driver.pid else Settings.of_process().present())
 
 
 def current_device() -> int:

@@ -29,7 +29,7 @@ class Settings:
     """Ids of devices that are missing. A process that is given only such gets plain torch, and these variables."""
 
     @classmethod
-    def end_from_report(cls) -> Settings:
+    def of_process(cls) -> Settings:
         """Read them anew each time, because a forked rank replaces its environment."""
         return cls(**json.loads(os.environ[SETTINGS_VARIABLE]))
 

@@ -16,7 +16,7 @@ class _TorchFinder:
         spec = PathFinder.find_spec(name, path) if name == "torch" else None
         if spec is None:
             return None
-        settings = Settings.end_from_report()
+        settings = Settings.of_process()
         if settings.visible() and not settings.present():
             os.environ.update(settings.cpus[settings.visible()[0]])
             return spec
@@ -41,7 +41,7 @@ def _version(distribution_name: str) -> str:
     version = importlib.metadata.distribution(distribution_name).version
     if distribution_name != "torch":
         return version
-    return version.partition("+")[0] + ("+rocm7.0" if Settings.end_from_report().rocm else "+cu130")
+    return version.partition("+")[0] + ("+rocm7.0" if Settings.of_process().rocm else "+cu130")
 
 
 def _run_the_hidden_sitecustomize() -> None:
