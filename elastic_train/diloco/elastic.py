@@ -347,6 +347,8 @@ class ElasticEngine(OuterSync):
 
     def leave(self) -> None:
         self._waiter.stop()
+        if self._quorum_request is not None and self._quorum_request.pending:
+            self._quorum_request.abandon(self._group.abort)
         self._close_membership()
         self._peer_endpoint.leave()
 

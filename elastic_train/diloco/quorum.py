@@ -227,6 +227,11 @@ class QuorumRequest:
         """
         self._client.stamp(broken)
 
+    def abandon(self, abort_group: Callable[[], None]) -> None:
+        """Abort the group of the pending request once it is set up. Its other members would wait for this one."""
+        assert self._request is not None, "no request was sent"
+        self._request.add_done_callback(lambda _: abort_group())
+
     def shutdown(self) -> None:
         """Leave the quorum and stop sending heartbeats."""
         self._manager.shutdown(wait=False)

@@ -117,6 +117,11 @@ class LighthouseRequest(QuorumRequest):
 
     def rebuild_group(self, broken: bool) -> None: ...
 
+    def abandon(self, abort_group: Callable[[], None]) -> None:
+        if self.is_answered:
+            self.take()
+            abort_group()
+
     def shutdown(self) -> None:
         self.left = True
 

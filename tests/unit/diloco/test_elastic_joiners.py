@@ -69,6 +69,21 @@ def join_after(run: World, peers_steps: int) -> tuple[Replica, Replica]:
     return peer, joiner
 
 
+def test_a_joiner_that_leaves_with_a_quorum_does_not_cost_its_peer_a_timeout() -> None:
+    with world(1, replace(CONFIG, sync_every=5, timeout_s=3600.0)) as run:
+        peer, joiner = join_after(run, 0)
+
+        def leave() -> None:
+            wait_until(lambda: joiner.quorum_request.is_answered)
+            run.lighthouse.expect(0)
+            joiner.engine.leave()
+            assert joiner.group.errored()
+
+        _, (sync,) = run.each(lambda replica: leave() if replica is joiner else peer.until_committed(), [joiner, peer])
+
+        assert sync.participants == (0,)
+
+
 @pytest.mark.parametrize(("peers_steps", "is_due"), [(0, False), (3, False), (4, True)])
 def test_a_joiner_begins_no_step_that_its_peers_would_wait_for(peers_steps: int, is_due: bool) -> None:
     with world(1, replace(CONFIG, sync_every=5)) as run:

@@ -481,3 +481,18 @@ def test_all_members_show_the_same_number_and_it_only_grows(history: list[tuple[
                 looks_the_same = before[0] == quorum
                 assert min(numbers) > before[1] or (looks_the_same and min(numbers) == before[1])
             seen[slot] = quorum, min(numbers)
+
+
+@pytest.mark.parametrize("is_answered", [False, True])
+def test_the_group_of_an_abandoned_request_is_aborted_once_it_is_set_up(is_answered: bool) -> None:
+    manager, aborts = FakeManager(), []
+    request = QuorumRequest(manager)
+    request.send(0)
+    if is_answered:
+        manager.answers(1)
+
+    request.abandon(lambda: aborts.append(request.is_answered))
+
+    if not is_answered:
+        manager.answers(1)
+    assert aborts == [True]
