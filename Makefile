@@ -90,7 +90,7 @@ test-exchange: $(INSTALLED)
 
 # The first test may have to install the cluster's programs. The tests of a file share a cluster, and mostly wait.
 test-clusters: $(INSTALLED)
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --timeout 1200 tests/clusters $(PYTEST_ARGS)
+	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --timeout 1200 tests/clusters $(PYTEST_ARGS)
 
 lint: $(INSTALLED)
 	$(BIN)/ruff check .

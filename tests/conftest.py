@@ -101,16 +101,17 @@ def session_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[P
     """Keeps all tests away from the user's caches, settings and network; gives the shared cache folder.
 
     For the session, so that runs which several tests look at are covered too. The embedded corpus is shared
-    by all tests: it is built once, in seconds, and only read from then on.
+    by all tests and workers: it is built once, in seconds, and only read from then on.
     """
     cache = tmp_path_factory.mktemp("cache")
+    shared = tmp_path_factory.getbasetemp().parent if "PYTEST_XDIST_WORKER" in os.environ else cache
     with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in os.environ if name.startswith("TORCHFT_")]:
             patch.delenv(name)
         patch.setenv(MARK, SESSION)
         patch.setenv("HF_HUB_OFFLINE", "1")
         patch.setenv("WANDB_MODE", "disabled")
-        patch.setenv("ELASTIC_TRAIN_CACHE", str(cache / "elastic_train"))
+        patch.setenv("ELASTIC_TRAIN_CACHE", str(shared / "elastic_train"))
         _put_caches_under(cache, patch)
         yield cache
 

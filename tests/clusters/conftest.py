@@ -13,9 +13,9 @@ from scripts.testbed.object_store import ObjectStore
 from tests.support.skipping import skip_outside_ci
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KubernetesTestbed]:
-    """Two nodes that all tests share. A test that powers a node off starts its own, with `kubernetes_cluster`."""
+    """Two nodes that the tests of a file share. Even when idle, they would take time from later files."""
     testbed = KubernetesTestbed(tmp_path_factory.mktemp("kubernetes"))
     try:
         testbed.up(nodes=2)

@@ -11,15 +11,19 @@ import pytest
 
 from elastic_train.events import read_all
 from elastic_train.orchestrator.scheduler.kubernetes.manifests import INSTANCE_LABEL
-from scripts.testbed.kubernetes import CHECKOUT, KubernetesTestbed, kubernetes_cluster
+from scripts.testbed.kubernetes import CHECKOUT, KubernetesTestbed
 from scripts.testbed.kubernetes_machine import wait_for
 from scripts.testbed.kubernetes_programs import ClusterFailed
+from scripts.testbed.launched_run import WITHOUT_HOLDOUT
 from tests.support.controller_jobs import kill_controller, last_commit
 from tests.support.event_logs import check_invariants
 from tests.support.probe_pods import Port, reached, start_probes
+from tests.support.whole_runs import LEISURELY
 
 RUN = "elastic-train-llama3-tiny"
 TRAIN_S = 200
+FRUGAL = (*LEISURELY, *WITHOUT_HOLDOUT, "--recovery.standby", "false")
+INTERVAL = 3
 LISTEN = "0A"
 
 
@@ -28,7 +32,7 @@ class AppliedRun:
 
     def __init__(self, cluster: KubernetesTestbed, namespace: str, *flags: str) -> None:
         self.cluster, self.namespace, self.dump = cluster, namespace, cluster.runs / namespace
-        self.flags = ("--training.steps", "100000", "--job.dump_folder", str(self.dump), *flags)
+        self.flags = ("--training.steps", "100000", "--job.dump_folder", str(self.dump), *FRUGAL, *flags)
         self.apply()
 
     def apply(self, *changes: str) -> str:
@@ -164,51 +168,50 @@ def test_a_run_is_closed_to_strangers_is_scraped_and_survives_a_drained_worker_a
     assert run.kubectl("delete", kinds, "-l", f"{INSTANCE_LABEL}={RUN}").count("deleted") == 4
 
 
-@pytest.mark.usefixtures("cluster")
-def test_the_controller_resumes_after_a_drain_a_suspension_and_the_death_of_its_node(tmp_path):
-    with kubernetes_cluster(tmp_path) as own:
-        checkpoints = ("--checkpoint.enable", "true", "--checkpoint.interval", "20")
-        run = AppliedRun(own, "train", "--orchestrator.replicas", "1", *checkpoints)
+# It comes last, as it leaves a node of the cluster without power.
+def test_the_controller_resumes_after_a_drain_a_suspension_and_the_death_of_its_node(cluster):
+    checkpoints = ("--checkpoint.enable", "true", "--checkpoint.interval", str(2 * INTERVAL))
+    run = AppliedRun(cluster, "train", "--orchestrator.replicas", "1", *checkpoints)
 
-        def node() -> str:
-            (controller,) = run.pods("controller")
-            return controller["spec"]["nodeName"]
+    def node() -> str:
+        (controller,) = run.pods("controller")
+        return controller["spec"]["nodeName"]
 
-        def suspend(value: str) -> None:
-            run.kubectl("patch", f"job/{RUN}", "--patch", f'{{"spec": {{"suspend": {value}}}}}')
+    def suspend(value: str) -> None:
+        run.kubectl("patch", f"job/{RUN}", "--patch", f'{{"spec": {{"suspend": {value}}}}}')
 
-        def resumed_step(number: int) -> int:
-            run.wait(lambda: run.events("run_started", number), f"controller {number} has not started")
-            notes = "\n".join(event["text"] for event in run.events("note", number))
-            match = re.search(r"goes on from \S+ \(step (\d+) of 100000\)", notes)
-            assert match, notes
-            return int(match[1])
+    def resumed_step(number: int) -> int:
+        run.wait(lambda: run.events("run_started", number), f"controller {number} has not started")
+        notes = "\n".join(event["text"] for event in run.events("note", number))
+        match = re.search(r"goes on from \S+ \(step (\d+) of 100000\)", notes)
+        assert match, notes
+        return int(match[1])
 
-        run.wait(lambda: run.events("checkpoint_saved"), "there is no checkpoint")
-        # The next controller must not read this config either: its notes name the old number of steps.
-        with pytest.raises(ClusterFailed, match="field is immutable"):
-            run.apply("--training.steps", "200000")
+    run.wait(lambda: run.events("checkpoint_saved"), "there is no checkpoint")
+    # The next controller must not read this config either: its notes name the old number of steps.
+    with pytest.raises(ClusterFailed, match="field is immutable"):
+        run.apply("--training.steps", "200000")
 
-        first = node()
-        own.kubectl("drain", first)
-        own.kubectl("uncordon", first)
-        step = resumed_step(2)
-        assert step == run.events("run_finished")[0]["inner_step"] > 0
+    first = node()
+    cluster.kubectl("drain", first)
+    cluster.kubectl("uncordon", first)
+    step = resumed_step(2)
+    assert step == run.events("run_finished")[0]["inner_step"] > 0
 
-        # This controller has no checkpoint of its own yet.
-        suspend("true")
-        run.wait(lambda: not own.get("-n", "train", "pods")["items"], "the suspended run still has pods")
-        suspend("false")
-        step = max(step, resumed_step(3))
-        run.wait(lambda: run.events("checkpoint_saved", 3), "the resumed run has no checkpoint")
-        assert run.events("sync_committed", 3)[0]["inner_step"] == step + 20
+    # This controller has no checkpoint of its own yet.
+    suspend("true")
+    run.wait(lambda: not cluster.get("-n", "train", "pods")["items"], "the suspended run still has pods")
+    suspend("false")
+    step = max(step, resumed_step(3))
+    run.wait(lambda: run.events("checkpoint_saved", 3), "the resumed run has no checkpoint")
+    assert run.events("sync_committed", 3)[0]["inner_step"] == step + INTERVAL
 
-        dead = node()
-        own.power_off(dead)
-        own.kubectl("taint", "node", dead, "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute")
-        later = resumed_step(4)
-        assert later > step
-        run.wait(lambda: run.events("sync_committed", 4), "the run does not train after the loss of its node")
-        assert run.events("sync_committed", 4)[0]["inner_step"] == later + 20
-        assert node() != dead
-        assert not own.get("-n", "train", f"job/{RUN}")["status"].get("failed")
+    dead = node()
+    cluster.power_off(dead)
+    cluster.kubectl("taint", "node", dead, "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute")
+    later = resumed_step(4)
+    assert later > step
+    run.wait(lambda: run.events("sync_committed", 4), "the run does not train after the loss of its node")
+    assert run.events("sync_committed", 4)[0]["inner_step"] == later + INTERVAL
+    assert node() != dead
+    assert not cluster.get("-n", "train", f"job/{RUN}")["status"].get("failed")

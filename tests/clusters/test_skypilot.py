@@ -4,6 +4,7 @@ import dataclasses
 import json
 import shutil
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -39,6 +40,14 @@ def sky() -> Iterator[SkypilotTestbed]:
     finally:
         testbed.down()
         shutil.rmtree(testbed.folder)
+
+
+@pytest.fixture(autouse=True)
+def slurm_logs(sky: SkypilotTestbed) -> Iterator[None]:
+    """Adds SLURM's logs to the report of a failure. SkyPilot's errors do not say why a job has ended."""
+    yield
+    for log in (sky.slurm.log / "slurmctld.log", *sky.home.glob(".sky_provision/*.out")):
+        sys.stdout.write(f"{log.name}:\n{log.read_text(errors='replace')[-8000:]}\n")
 
 
 def test_skypilot_has_what_the_fake_has_and_understands_the_config_of_the_docs(

@@ -26,11 +26,14 @@ LAYOUTS: dict[str, tuple[int, dict[str, str]]] = {
     "V": (2, PIPELINE | {"parallelism.pipeline_parallel_schedule": "dualpipev"}),
 }
 
-# The ranks are forks, so the imports may not start the driver.
+# The ranks are forks, so the imports may not start the driver. Garbage collection would add a third to their time.
 RANKS = """
+import gc
+gc.disable()
 from elastic_train.device import assume_cuda_available
 with assume_cuda_available({}):
     from tests.support.training_ranks import main
+gc.freeze()
 main()
 """
 

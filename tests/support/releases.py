@@ -13,5 +13,7 @@ def unpack_run(release: str, folder: Path) -> Path:
     The second release's run has its data/ beside it, and continued.json: what that release did after `--resume`.
     """
     with tarfile.open(RELEASED / release / "run.tar.xz") as archive:
-        archive.extractall(folder, filter="data")
+        # Python has filters from 3.11.4 on, and Debian 12 has 3.11.2.
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(folder)
     return folder if release == FIRST else folder / "run"

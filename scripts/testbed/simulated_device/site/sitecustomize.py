@@ -1,5 +1,7 @@
 """Gives a Python process the simulated device when it imports torch. Python imports this module at its start."""
 
+import atexit
+import gc
 import importlib.metadata
 import importlib.util
 import os
@@ -53,6 +55,9 @@ def _run_the_hidden_sitecustomize() -> None:
         spec.loader.exec_module(module)
 
 
+# Collections during the imports, and at the exit, would take seconds in each process.
+gc.set_threshold(100_000)
+atexit.register(gc.freeze)
 importlib.metadata.version = _version
 sys.meta_path.insert(0, _TorchFinder())
 _run_the_hidden_sitecustomize()
