@@ -12,6 +12,13 @@ from scripts.testbed.kubernetes_programs import NoCluster
 from scripts.testbed.object_store import ObjectStore
 from tests.support.skipping import skip_outside_ci
 
+LONGEST = ("test_slurm_cluster.py", "test_skypilot.py", "test_kubernetes_run.py", "test_object_store.py")
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Begin with the longest files, so that the workers end together."""
+    items.sort(key=lambda item: LONGEST.index(item.path.name) if item.path.name in LONGEST else len(LONGEST))
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KubernetesTestbed]:

@@ -16,7 +16,9 @@ import pytest
 from scripts.testbed.kubernetes_programs import CACHE, run
 from scripts.testbed.launched_run import LaunchedRun, process_of_rank
 from tests.support.event_logs import named
+from tests.support.paths import ROOT
 from tests.support.skipping import skip_outside_ci
+from tests.support.whole_runs import LEISURELY
 
 WAIT_S = 300.0
 VERSION = sysconfig.get_python_version()
@@ -42,7 +44,7 @@ def python(tmp_path: Path) -> Path:
             (prefix / "ready").touch()
     venv = tmp_path / "venv"
     run(prefix / "bin/python", "-m", "venv", "--without-pip", venv)
-    libraries = [Path(__file__).parents[2], *(path for path in sys.path if path.endswith("-packages"))]
+    libraries = [ROOT, *(path for path in sys.path if path.endswith("-packages"))]
     (venv / f"lib/python{VERSION}/site-packages/libraries.pth").write_text("\n".join(map(str, libraries)))
     return venv / "bin/python"
 
@@ -63,7 +65,7 @@ def test_a_run_on_condas_python_recovers_from_a_kill(
     monkeypatch.setattr(sys, "executable", str(python))
     # Hosts add their workers and certificates to what a local run uses.
     flags = ("--scheduler.kind", "process", "--orchestrator.replicas", "2", "--recovery.standby", "false")
-    steps = ("--training.steps", "10000", "--diloco.sync_every", "5")
+    steps = ("--training.steps", "10000", *LEISURELY)
 
     with LaunchedRun("llama3_tiny.toml", tmp_path / "run", (*flags, *steps)) as launched:
         launched.wait_for_event("sync_committed", WAIT_S, lambda event: event["participants"] == [0, 1])

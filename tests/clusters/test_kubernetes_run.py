@@ -168,8 +168,7 @@ def test_a_run_is_closed_to_strangers_is_scraped_and_survives_a_drained_worker_a
     assert run.kubectl("delete", kinds, "-l", f"{INSTANCE_LABEL}={RUN}").count("deleted") == 4
 
 
-# It comes last, as it leaves a node of the cluster without power.
-def test_the_controller_resumes_after_a_drain_a_suspension_and_the_death_of_its_node(cluster):
+def test_the_controller_resumes_after_a_drain_a_suspension_and_the_death_of_its_node(cluster, request):
     checkpoints = ("--checkpoint.enable", "true", "--checkpoint.interval", str(2 * INTERVAL))
     run = AppliedRun(cluster, "train", "--orchestrator.replicas", "1", *checkpoints)
 
@@ -208,7 +207,9 @@ def test_the_controller_resumes_after_a_drain_a_suspension_and_the_death_of_its_
 
     dead = node()
     cluster.power_off(dead)
+    request.addfinalizer(lambda: cluster.power_on(dead))
     cluster.kubectl("taint", "node", dead, "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute")
+    request.addfinalizer(lambda: cluster.kubectl("taint", "node", dead, "node.kubernetes.io/out-of-service-"))
     later = resumed_step(4)
     assert later > step
     run.wait(lambda: run.events("sync_committed", 4), "the run does not train after the loss of its node")

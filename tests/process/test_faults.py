@@ -87,7 +87,7 @@ def test_a_replica_returns_from_each_kind_of_fault_and_no_other_fails(launch: La
 @pytest.mark.timeout(2 * END_S)
 def test_peers_of_a_rank_that_stops_in_the_reduction_wait_for_one_operation_and_go_on(launch: Launch) -> None:
     # The reduction must have more than one bucket, or it is over when the first is.
-    buckets = ("--model.flavor", "debugmodel", "--diloco.bucket_mb", "1", "--diloco.sync_every", "3")
+    buckets = ("--model.flavor", "debugmodel", "--diloco.bucket_mb", "1", *LEISURELY)
     patient = ("--recovery.silence_timeout_s", "20", "--diloco.timeout_s", "5")
     fault = ("--training.steps", "100000", "--faults.at", '["2.0@5/reduce:stop"]')
     run = launch("llama3_tiny.toml", *buckets, *patient, *fault)
