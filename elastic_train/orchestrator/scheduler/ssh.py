@@ -121,22 +121,22 @@ class SshScheduler(WorkerScheduler):
                 await self._hosts_changed.wait()
             return shares
 
-    async def _give_back(self, share: HostShare, *, failed: bool) -> None:
+    async def _give_back(self, part: HostShare, *, failed: bool) -> None:
         async with self._hosts_changed:
-            self._hosts.give_back(share, failed=failed, now=_now())
+            self._hosts.give_back(part, failed=failed, now=_now())
             self._hosts_changed.notify_all()
 
-    async def _address(self, share: HostShare) -> str:
+    async def _address(self, part: HostShare) -> str:
         try:
-            address = self._addresses[share.host] = await asyncio.to_thread(host_address, self._shell, share.host)
+            address = self._addresses[part.host] = await asyncio.to_thread(host_address, self._shell, part.host)
         except OSError as error:
             raise HostFailed(f"its address is not known ({error.strerror}): name it by its address") from error
         # This asks ssh too, and `_command` may not block.
-        self._logins[share.host] = await asyncio.to_thread(self._shell.login, share.host)
+        self._logins[part.host] = await asyncio.to_thread(self._shell.login, part.host)
         return address
 
-    def _command(self, share: HostShare, address: str) -> list[str]:
-        return [*self._logins[share.host], remote_worker(self._config, address, position=share.position)]
+    def _command(self, part: HostShare, address: str) -> list[str]:
+        return [*self._logins[part.host], remote_worker(self._config, address, position=part.position)]
 
     def _first_input(self) -> bytes:
         return remote_input(self._config)
@@ -155,14 +155,14 @@ class ProcessScheduler(WorkerScheduler):
     async def _take(self) -> tuple[HostShare, ...]:
         return tuple(self._add_host() for _ in range(self._config.orchestrator.hosts_per_replica))
 
-    async def _give_back(self, share: HostShare, *, failed: bool) -> None:
-        self._used_positions.discard(share.position)
+    async def _give_back(self, part: HostShare, *, failed: bool) -> None:
+        self._used_positions.discard(part.position)
 
-    async def _address(self, share: HostShare) -> str:
+    async def _address(self, part: HostShare) -> str:
         return self._config.orchestrator.advertise_host
 
-    def _command(self, share: HostShare, address: str) -> list[str]:
-        return worker_command(self._config, "--address", address, position=share.position)
+    def _command(self, part: HostShare, address: str) -> list[str]:
+        return worker_command(self._config, "--address", address, position=part.position)
 
     def _add_host(self) -> HostShare:
         position = next(number for number in range(len(self._used_positions) + 1) if number not in self._used_positions)

@@ -209,11 +209,11 @@ class WorkerScheduler(Scheduler):
         """Wait for shares of different hosts, for one replica."""
 
     @abstractmethod
-    async def _give_back(self, share: HostShare, *, failed: bool) -> None:
+    async def _give_back(self, part: HostShare, *, failed: bool) -> None:
         """Release a share. After a failure, avoid its host for a while."""
 
     @abstractmethod
-    async def _address(self, share: HostShare) -> str:
+    async def _address(self, part: HostShare) -> str:
         """Return the host's address for other hosts.
 
         Raises:
@@ -221,7 +221,7 @@ class WorkerScheduler(Scheduler):
         """
 
     @abstractmethod
-    def _command(self, share: HostShare, address: str) -> list[str]:
+    def _command(self, part: HostShare, address: str) -> list[str]:
         """The program that reaches the host, with its arguments."""
 
     def _first_input(self) -> bytes:
