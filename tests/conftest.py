@@ -97,8 +97,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def session_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Keeps all tests away from the user's caches, settings and network; gives the shared cache folder.
+def session_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keeps all tests away from the user's caches, settings and network.
 
     For the session, so that runs which several tests look at are covered too. The embedded corpus is shared
     by all tests and workers: it is built once, in seconds, and only read from then on.
@@ -113,11 +113,11 @@ def session_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[P
         patch.setenv("WANDB_MODE", "disabled")
         patch.setenv("ELASTIC_TRAIN_CACHE", str(shared / "elastic_train"))
         _put_caches_under(cache, patch)
-        yield cache
+        yield
 
 
 @pytest.fixture(autouse=True)
-def no_leftovers(request: pytest.FixtureRequest, session_surroundings: Path) -> Iterator[None]:
+def no_leftovers(request: pytest.FixtureRequest, session_surroundings: None) -> Iterator[None]:
     """Fails a process test that leaves a process running. The first to be set up, so it looks last."""
     yield
     if request.node.get_closest_marker("process") is None:

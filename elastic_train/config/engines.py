@@ -84,7 +84,7 @@ TORCHFT = EngineTraits(
 )
 ENGINES = {traits.name: traits for traits in (ELASTIC, TORCHFT)}
 ENGINE_KEYS = ("diloco.engine",)
-"""The keys that choose the engine. Checkpoints record their values."""
+"""The keys that choose the engine, here and in ``DilocoConfig.traits``. Checkpoints record their values."""
 
 
 def recorded_traits(origin: Mapping[str, object]) -> EngineTraits | None:

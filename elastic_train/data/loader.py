@@ -275,8 +275,16 @@ class ElasticDataLoader(BaseDataLoader):
             self._take_over(retired)
 
     def open_stand_in(self, slot: int) -> ElasticDataLoader:
-        """Open a loader that reads what this rank of another replica would read after the last commit."""
+        """Open a loader that reads what this rank of another replica would read after the last commit.
+
+        It mixes the sources by the weights of the present step, and writes to this loader's log.
+
+        Raises:
+            ValueError: that replica is retired, so its shards have other readers.
+        """
         loader = self._open_for(slot)
+        loader._shares, loader._log = self._shares, self._log
+        loader.on_repeat, loader._repeating = self.on_repeat, self._repeating
         loader.commit(self._committed)
         loader.restore(self._committed)
         loader.retire(self._retired)

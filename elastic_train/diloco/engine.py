@@ -97,7 +97,8 @@ class Sync:
     """Why it failed; None if it did not."""
     is_logged: bool = True
     """Whether a commit is hashed and logged. An engine that commits at every step may log a few, with the tokens of all
-    since. It must log the last one, and those that are saved or evaluated."""
+    since. It must log those that are saved or evaluated, and the last, at the latest in ``leave``: the controller
+    knows only logged commits."""
 
     @property
     def committed(self) -> bool:

@@ -17,6 +17,8 @@ from typing import Any
 from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
 
+from itertools import islice
+
 import torch
 from torchtitan.components.dataloader import DataloaderExhaustedError
 from torchtitan.distributed.utils import set_pg_timeouts
@@ -471,7 +473,7 @@ class ElasticTrainer(Trainer):
 
     def add_gradients(self, batches: Iterator[Batch], label_count: torch.Tensor) -> torch.Tensor:
         """Run one more forward and backward pass, as ``LoopCallbacks.add_gradients`` describes."""
-        microbatches = [next(batches) for _ in range(self.num_pipeline_parallel_microbatches)]
+        microbatches = list(islice(self.batch_generator(batches), self.num_pipeline_parallel_microbatches))
         inputs = [{name: tensor.to(self.device) for name, tensor in tensors.items()} for tensors, _ in microbatches]
         labels = [tensor.to(self.device) for _, tensor in microbatches]
         is_pipelined = self.parallel_dims.pp_enabled

@@ -43,7 +43,7 @@ def _ready_server(machine: SimulatedMachine | None) -> Iterator[psutil.Process]:
 
 
 @pytest.fixture(scope="session")
-def fork_servers(session_surroundings: Path) -> Iterator[Callable[[SimulatedMachine | None], psutil.Process]]:
+def fork_servers(session_surroundings: None) -> Iterator[Callable[[SimulatedMachine | None], psutil.Process]]:
     """Gives this test process's fork server for the CPU, or for the torch of a simulated machine."""
     servers: dict[object, psutil.Process] = {}
 

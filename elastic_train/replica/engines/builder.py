@@ -32,7 +32,8 @@ class LoopCallbacks:
     """Raises ``DrainNow`` if the replica must not wait any longer. All ranks must call it."""
     add_gradients: Callable[[Iterator[Batch], torch.Tensor], torch.Tensor]
     """Runs one more pass on these batches, and adds its gradients, divided by this count of labels. Returns the rank's
-    share of its loss, which the step's logged loss omits. All ranks must call it, in ``on_gradients_ready``."""
+    share of its loss. Metrics and ``Trained`` count the pass's tokens, but not its loss and labels. All ranks must call
+    it, in ``on_gradients_ready``."""
 
 
 class EngineBuilder(ABC):

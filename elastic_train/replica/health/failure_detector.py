@@ -68,7 +68,7 @@ class FailureDetector:
         self.reported.set()
 
     def on_supervision_report(self, report: str) -> None:
-        """Record an exit status from Monarch's supervision. ``first_failure`` detects the exit itself sooner."""
+        """Record an exit status from Monarch's supervision. ``wait_for_failure`` detects the exit itself sooner."""
         if end := end_from_report(report):
             for local_rank in crashed_ranks(report):
                 if local_rank < len(self._processes) and self._processes[local_rank].ended:
@@ -101,7 +101,7 @@ class FailureDetector:
 
         Args:
             calls: the calls to the ranks, each with its rank. A call or a rank must have failed.
-            first: the result of :meth:`first_failure`, possibly pending.
+            first: the result of :meth:`wait_for_failure`, possibly pending.
         """
         began = time.monotonic()
         while True:

@@ -148,7 +148,8 @@ def _first_starts(events: Iterable[Record]) -> Iterator[float]:
         if event["event"] == "replica_state" and event["to"] == "STARTING":
             hosts[event["replica"]] = event["t"]
         elif event["event"] == "replica_ready" and event["replica"] in hosts:
-            yield event["t"] - hosts[event["replica"]]
+            # The two times are of the controller's clock and a host's.
+            yield max(0.0, event["t"] - hosts[event["replica"]])
 
 
 def _start_s(events: Sequence[Record]) -> list[float]:

@@ -3,8 +3,10 @@
 import json
 import shutil
 from collections import Counter
+from contextlib import closing
 from dataclasses import replace
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import Phase, given, settings
@@ -71,6 +73,21 @@ def test_each_replica_has_the_mixture_and_weights_change_at_their_step(root):
         assert sources_of(take(loader, 200)) == pytest.approx({0: 140, 1: 60}, abs=2)
         loader.set_step(9)
         assert sources_of(take(loader, 200)) == pytest.approx({0: 70, 1: 30, 2: 100}, abs=2)
+
+
+def test_a_stand_in_reads_and_logs_what_the_peer_would_read_after_the_last_commit(root):
+    own, peer, _ = loaders_of(mixture(root, 3, web=7.0, chat={"weight": 0.0, "weight_from_step": {"9": 10.0}}))
+    take(peer, 5)
+    commit([own, peer])
+    for loader in (own, peer):
+        loader.retire([2])
+        loader.set_step(9)
+    logged = []
+    own.log_to(SimpleNamespace(add=lambda shard, index, sample: logged.append(shard)))
+
+    with closing(own.open_stand_in(1)) as stand_in:
+        assert inputs_of(take(stand_in, 20)) == inputs_of(take(peer, 20))
+    assert len(logged) == 20
 
 
 @pytest.fixture(params=["few", "many"])

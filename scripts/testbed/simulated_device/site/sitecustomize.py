@@ -55,7 +55,7 @@ def _run_the_hidden_sitecustomize() -> None:
         spec.loader.exec_module(module)
 
 
-# Collections during the imports, and at the exit, would take seconds in each process.
+# Collect garbage rarely, and not at the exit: passes over torch's modules would take seconds in each process.
 gc.set_threshold(100_000)
 atexit.register(gc.freeze)
 importlib.metadata.version = _version

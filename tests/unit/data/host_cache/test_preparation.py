@@ -26,7 +26,7 @@ HALF = r"\ud83d"
 
 
 @pytest.fixture(autouse=True)
-def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, session_surroundings: Path) -> Path:
+def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, session_surroundings: None) -> Path:
     """A cache of the test's own, in which the embedded corpus is there already."""
     corpus = ensure_corpus().tokenizer.parent
     folder = tmp_path / "cache"

@@ -160,7 +160,11 @@ def test_new_engine_takes_over_a_peers_batches_and_resumes_exactly(new_config, t
     assert train(config, tmp_path / "second", checkpoint_for(config, first)) == norms[2:]
 
 
-def test_diloco_resumes_a_new_engines_checkpoint_with_another_interval_and_no_momentum(new_config, tmp_path):
+def test_diloco_resumes_a_new_engines_checkpoint_with_another_interval_and_no_momentum(
+    new_config, tmp_path, monkeypatch
+):
+    # New memory is often zero by chance.
+    monkeypatch.setattr(torch, "empty_like", torch.ones_like)
     elastic = load_config(TINY, FLAGS | {"diloco.sync_every": "2"}, {}).config
     with open_trainer(new_config({}), tmp_path) as trainer:
         trainer.run()
