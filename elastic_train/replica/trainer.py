@@ -12,12 +12,10 @@ import time
 import traceback
 from collections.abc import Iterator
 from datetime import timedelta
+from itertools import islice
 from typing import Any
 
 from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
-
-
-from itertools import islice
 
 import torch
 from torchtitan.components.dataloader import DataloaderExhaustedError
@@ -355,9 +353,8 @@ class ElasticTrainer(Trainer):
             pass
         except (SyncFailed, ReplicaBroken) as error:
             # An orphan may be left in doubt, as its peers end too.
-            if not self.context.config.diloco.traits.retries_syncs or not (
-                isinstance(error, SyncFailed) or self.is_orphan
-            ):
+            may_give_up = isinstance(error, SyncFailed) or self.is_orphan
+            if not (may_give_up and self.context.config.diloco.traits.retries_syncs):
                 raise
             logger.exception("this replica gives up")
             text, trace = one_line(error), traceback.format_exc()
