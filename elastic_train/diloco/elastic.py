@@ -347,8 +347,6 @@ class ElasticEngine(OuterSync):
 
     def leave(self) -> None:
         self._waiter.stop()
-        if self._quorum_request is not None and self._quorum_request.pending:
-            self._quorum_request.abandon(self._group.abort)
         self._close_membership()
         self._peer_endpoint.leave()
 
@@ -755,6 +753,8 @@ class ElasticEngine(OuterSync):
     def _close_membership(self, stage: JoinStage = JoinStage.ABSENT) -> None:
         self._group_planner.enter(stage)
         if self._quorum_request is not None:
+            if self._quorum_request.pending:
+                self._quorum_request.abandon(self._group.abort)
             self._quorum_request.shutdown()
             self._quorum_request = None
 

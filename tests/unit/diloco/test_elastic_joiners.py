@@ -84,6 +84,22 @@ def test_a_joiner_that_leaves_with_a_quorum_does_not_cost_its_peer_a_timeout() -
         assert sync.participants == (0,)
 
 
+def test_a_joiner_that_catches_up_with_the_last_commit_aborts_the_group_of_its_quorum() -> None:
+    with world(1, replace(CONFIG, sync_every=5), steps=10) as run:
+        peer, joiner = join_after(run, 0)
+        run.lighthouse.expect(0)
+        peer.until_committed()
+        while not joiner.engine.due:
+            joiner.train(1.0, steps=1)
+        assert joiner.engine.sync().kind is SyncKind.CAUGHT_UP
+        # As if another joiner had asked too, which would now wait in that group.
+        run.lighthouse.expect(1)
+
+        joiner.engine.settled()
+
+        assert joiner.group.errored()
+
+
 @pytest.mark.parametrize(("peers_steps", "is_due"), [(0, False), (3, False), (4, True)])
 def test_a_joiner_begins_no_step_that_its_peers_would_wait_for(peers_steps: int, is_due: bool) -> None:
     with world(1, replace(CONFIG, sync_every=5)) as run:
