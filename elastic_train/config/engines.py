@@ -52,6 +52,10 @@ class EngineTraits:
     """The times that the dry run and ``simulate`` estimate are those of this engine."""
     fixed_keys: tuple[FixedKey, ...] = ()
 
+    def __post_init__(self) -> None:
+        if self.is_resumable and self.outer_state is OuterStateKind.LIKE_PARAMETERS:
+            raise ValueError(f"the engine {self.name} cannot resume: checkpoints do not store its kind of outer state")
+
 
 ELASTIC = EngineTraits(
     name="elastic",

@@ -133,6 +133,14 @@ class OuterSync(ABC):
         """With a grace window, whether no other member of the last commit trains on. Ranks may differ."""
         return False
 
+    @property
+    def has_committed_step(self) -> bool:
+        """Whether the last inner step is a commit already, as with averaged gradients. The same on all ranks.
+
+        :meth:`sync` must then return it without waiting. A drain calls that first, since such a step has no ``rewind``.
+        """
+        return False
+
     @abstractmethod
     def open_membership(self) -> None:
         """Register with the Lighthouse. From now on peers wait for this replica at their syncs."""
@@ -148,6 +156,9 @@ class OuterSync(ABC):
     @abstractmethod
     def join(self) -> Sync:
         """Join a run in progress: load a peer's state and become a member.
+
+        The controller follows a joiner by its events. So the engine calls ``on_heal_started`` and ``on_heal_finished``
+        of its ``SyncListener`` around the load, and ``on_joined`` at its first quorum.
 
         Raises:
             NoPeerState: no peer has a state, or its transfer failed.
@@ -214,7 +225,7 @@ class OuterSync(ABC):
         """Overwrite the parameters with the anchor."""
 
     def rewind(self) -> None:
-        """Discard the training since the last commit, if the engine can resume from that commit."""
+        """Discard the training since the last commit. A resumable engine must, as a checkpoint may follow."""
         return
 
     def leave(self) -> None:

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
-from typing import TypeVar
+from itertools import count
+from typing import Self, TypeVar
 
 import torch.distributed as dist
 
@@ -27,16 +28,27 @@ class DataGate:
         """
         Args:
             store: a store that only this incarnation uses.
-            ranks: number of ranks in the replica.
+            ranks: how many ranks wait for each other; 1: the gate is always open.
         """
         self._store = dist.PrefixStore("data_gate", store)
         self._ranks = ranks
         self._heartbeat = heartbeat
+        self._batch_numbers = count()
 
-    def batches(self, rank_batches: Iterable[T]) -> Iterator[T]:
-        """Return the batches of this rank, each once every rank has its own."""
-        for number, batch in enumerate(rank_batches):
-            self._wait_for_all(number)
+    @classmethod
+    def of(cls, incarnation: Incarnation, store: dist.Store, heartbeat: Heartbeat) -> Self:
+        """Make a rank's gate. It is always open unless a rank may wait long for its data."""
+        data = incarnation.data
+        may_be_late = data is not None and any(source.is_streamed or source.is_local for source in data.training)
+        return cls(store, incarnation.config.orchestrator.procs_per_replica if may_be_late else 1, heartbeat)
+
+    def batches(self, rank_batches: Iterable[T]) -> Iterable[T]:
+        """Return the batches of this rank, each once every rank has its own. Several loaders can share the gate."""
+        return rank_batches if self._ranks == 1 else self._hold(rank_batches)
+
+    def _hold(self, rank_batches: Iterable[T]) -> Iterator[T]:
+        for batch in rank_batches:
+            self._wait_for_all(next(self._batch_numbers))
             yield batch
 
     def _wait_for_all(self, number: int) -> None:
@@ -57,13 +69,3 @@ class DataGate:
         except dist.DistStoreError:
             return False
         return True
-
-
-def behind_gate(
-    rank_batches: Iterable[T], incarnation: Incarnation, store: dist.Store, heartbeat: Heartbeat
-) -> Iterable[T]:
-    """Return the batches of a rank, behind a gate if one of its replica's ranks may wait long for its own."""
-    ranks, data = incarnation.config.orchestrator.procs_per_replica, incarnation.data
-    if ranks == 1 or data is None or not any(source.is_streamed or source.is_local for source in data.training):
-        return rank_batches
-    return DataGate(store, ranks, heartbeat).batches(rank_batches)

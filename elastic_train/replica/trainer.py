@@ -34,7 +34,7 @@ from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, 
 from elastic_train.replica.checkpoint.checkpointer import Checkpointer
 from elastic_train.replica.checkpoint.content import OuterContent, load_checkpoint
 from elastic_train.replica.data_events import DataEvents
-from elastic_train.replica.data_gate import behind_gate
+from elastic_train.replica.data_gate import DataGate
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
 from elastic_train.replica.engines.builder import LoopCallbacks
 from elastic_train.replica.engines.factory import make_engine_builder
@@ -193,6 +193,7 @@ class ElasticTrainer(Trainer):
         elif restored is not None:
             self._data_events.log_progress(schedule.first)
         self._store = open_replica_store(self.context)
+        self._data_gate = DataGate.of(incarnation, self._store, heartbeat)
         self._group = self._engine_builder.make_group(self.context)
         self._engine: OuterSync | None = None
         for optimizer in self.optimizers:
@@ -265,8 +266,7 @@ class ElasticTrainer(Trainer):
             self.engine.enter()
         context.heartbeat.record_progress(Phase.BUILD)
         with self.config.profiler.build(global_step=self.step, base_folder=self.config.dump_folder) as profiler:
-            rank_batches = behind_gate(self.dataloader, context.incarnation, self._store, context.heartbeat)
-            batches = self.batch_generator(rank_batches)
+            batches = self.batch_generator(self._data_gate.batches(self.dataloader))
             gave_up = self._train_intervals(batches, profiler)
         self.has_stopped = True
         if self.outer_step < context.schedule.outer_steps:
@@ -370,6 +370,20 @@ class ElasticTrainer(Trainer):
         Raises:
             DrainNow: a drain request leaves no time for the sync.
         """
+        try:
+            self._run_inner_steps(batches, profiler)
+            self.check_drain()
+        except DrainNow:
+            if self.engine.has_committed_step:
+                self.apply_sync(self.engine.sync())
+            raise
+        sync = self.engine.sync()
+        self.apply_sync(sync)
+        # Stay for one more sync if work was carried over, so that it is not lost.
+        return sync.carried > 0 or not self.context.replica_group.broadcast_bool(self.drain_request.is_requested)
+
+    def _run_inner_steps(self, batches: Iterator[Any], profiler: Any) -> None:
+        """Train until a sync is due, or raise ``DrainNow``."""
         began, steps = time.monotonic(), 0
         self._check_deserted()
         while not self.engine.due:
@@ -386,11 +400,6 @@ class ElasticTrainer(Trainer):
             if drain_now:
                 self._check_orphan()
                 raise DrainNow
-        self.check_drain()
-        sync = self.engine.sync()
-        self.apply_sync(sync)
-        # Stay for one more sync if work was carried over, so that it is not lost.
-        return sync.carried > 0 or not self.context.replica_group.broadcast_bool(self.drain_request.is_requested)
 
     def check_drain(self) -> None:
         """Raise ``DrainNow`` in an orphan, or if a drain must not wait longer. All ranks must call this."""
@@ -470,7 +479,8 @@ class ElasticTrainer(Trainer):
 
     def add_gradients(self, batches: Iterator[Batch], label_count: torch.Tensor) -> torch.Tensor:
         """Run one more forward and backward pass, as ``LoopCallbacks.add_gradients`` describes."""
-        microbatches = list(islice(self.batch_generator(batches), self.num_pipeline_parallel_microbatches))
+        gated_batches = self.batch_generator(self._data_gate.batches(batches))
+        microbatches = list(islice(gated_batches, self.num_pipeline_parallel_microbatches))
         inputs = [{name: tensor.to(self.device) for name, tensor in tensors.items()} for tensors, _ in microbatches]
         labels = [tensor.to(self.device) for _, tensor in microbatches]
         is_pipelined = self.parallel_dims.pp_enabled

@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from itertools import chain
 from pathlib import Path
 from threading import Event
 
@@ -12,7 +13,7 @@ from elastic_train.config import OrchestratorConfig, RunConfig
 from elastic_train.data.run_data import RunData
 from elastic_train.data.sources import Source
 from elastic_train.exchange.store import open_store
-from elastic_train.replica.data_gate import DataGate, behind_gate
+from elastic_train.replica.data_gate import DataGate
 from elastic_train.replica.health.heartbeat import Heartbeat, HeartbeatReader, Phase
 from tests.support.ranks import make_incarnation
 from tests.support.waiting import wait_until
@@ -37,7 +38,9 @@ def test_a_rank_with_its_batch_waits_for_one_that_waits_for_the_hub(tmp_path: Pa
         heartbeat.record_progress(Phase.STEP)
     keys = store.num_keys()
     with ThreadPoolExecutor(2) as ranks:
-        quick = DataGate(store, 2, heartbeats[0]).batches([0, 1])
+        # Each of these batches comes from another loader.
+        gate = DataGate(store, 2, heartbeats[0])
+        quick = chain(gate.batches([0]), gate.batches([1]))
         others = ranks.submit(list, DataGate(client, 2, heartbeats[1]).batches(slow()))
         assert next(quick) == 0
         waiting = ranks.submit(next, quick)
@@ -65,5 +68,5 @@ def test_only_ranks_whose_data_may_be_late_pass_a_gate(tmp_path: Path, kind: str
     )
     own = [1, 2]
     heartbeat = Heartbeat(tmp_path / "heartbeat")
-    assert (behind_gate(own, incarnation, dist.HashStore(), heartbeat) is not own) is gated
+    assert (DataGate.of(incarnation, dist.HashStore(), heartbeat).batches(own) is not own) is gated
     heartbeat.close()

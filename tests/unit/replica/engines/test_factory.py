@@ -9,7 +9,7 @@ import torch
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import load_config
-from elastic_train.config.engines import ELASTIC, ENGINES
+from elastic_train.config.engines import ELASTIC, ENGINES, OuterStateKind
 from elastic_train.config.keys import keys
 from elastic_train.diloco.engine import OuterSync, Sync, SyncKind
 from elastic_train.events import EventWriter, read_all
@@ -18,6 +18,7 @@ from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.content import copy_full_state, load_checkpoint
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import training_identity
+from elastic_train.replica.data_gate import DataGate
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.engines.builder import EngineBuilder
 from elastic_train.replica.engines.factory import BUILDERS
@@ -63,6 +64,10 @@ class SurvivorEngine(OuterSync):
     @property
     def next_step(self):
         return self.outer_step + 1
+
+    @property
+    def has_committed_step(self):
+        return self.due
 
     def on_gradients_ready(self, label_count):
         self._progress, all_labels = self._callbacks.data_progress(), label_count.clone()
@@ -139,8 +144,8 @@ def train(config, run_dir, resume=None):
     return [step["grad_norm"] for step in read_all(run_dir / "metrics.jsonl")]
 
 
-def checkpoint_for(config, run_dir):
-    checkpoint, _ = newest_checkpoint(config, run_dir, [run_dir / "checkpoint" / "step-2"])
+def checkpoint_for(config, run_dir, step=2):
+    checkpoint, _ = newest_checkpoint(config, run_dir, [run_dir / "checkpoint" / f"step-{step}"])
     return checkpoint
 
 
@@ -158,6 +163,37 @@ def test_new_engine_takes_over_a_peers_batches_and_resumes_exactly(new_config, t
     assert [step["tokens"] / config.training.seq_len for step in read_all(first / "metrics.jsonl")] == [4, 8, 12, 16]
     assert [commit["outer_step"] for commit in named(first, "sync_committed")] == [2, 4]
     assert train(config, tmp_path / "second", checkpoint_for(config, first)) == norms[2:]
+
+
+def test_a_drain_without_time_keeps_the_step_that_a_new_engine_has_committed(new_config, tmp_path):
+    config, drained = new_config(TWO_REPLICAS | {"checkpoint.enable": "false"}), tmp_path / "drained"
+    norms = train(config, tmp_path / "whole")
+    with open_trainer(config, drained) as trainer:
+        trainer.drain_request.request(0.0)
+        assert trainer.run() is TrainResult.LEFT
+        trainer.save(full=True)
+
+    assert train(config, tmp_path / "resumed", checkpoint_for(config, drained, step=1)) == norms[1:]
+
+
+def test_a_peers_batches_pass_the_data_gate_too(new_config, tmp_path, monkeypatch):
+    passed = []
+
+    def count(gate, batches):
+        for batch in batches:
+            passed.append(batch)
+            yield batch
+
+    monkeypatch.setattr(DataGate, "batches", count)
+
+    steps = len(train(new_config(TWO_REPLICAS), tmp_path))
+
+    assert len(passed) == steps * 2 * PASSES
+
+
+def test_an_engine_cannot_resume_with_an_outer_state_that_checkpoints_omit():
+    with pytest.raises(ValueError, match="checkpoints do not store"):
+        replace(ELASTIC, outer_state=OuterStateKind.LIKE_PARAMETERS)
 
 
 def test_diloco_resumes_a_new_engines_checkpoint_with_another_interval_and_no_momentum(
