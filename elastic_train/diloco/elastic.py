@@ -266,7 +266,9 @@ class ElasticEngine(OuterSync):
             # A quorum that included this replica now would set up its group inside the sync.
             self._group_planner.await_group(self._replica_group, self._config.timeout_s, self._hooks.on_alive)
             self._joins_after_step = (
-                self._grace_timing is None and not self._interval.full and self._joiner_timing.peers_arrive_soon()
+                self._grace_timing is None
+                and not self._interval.full
+                and self._joiner_timing.ask_if_peers_arrive_soon()
             )
             if self._joins_after_step:
                 return healed
@@ -291,7 +293,7 @@ class ElasticEngine(OuterSync):
                 return
         if self._has_early_request and self._background is None:
             has_quorum, self._peer_ahead = self._waiter.poll(self._request, self.outer_step)
-            if self._peer_ahead is None and (has_quorum or self._joiner_timing.peers_arrive_soon()):
+            if self._peer_ahead is None and (has_quorum or self._joiner_timing.ask_if_peers_arrive_soon()):
                 interval.end_after(self._overlap_of(self.outer_step))
                 self._start_in_background()
         elif self._background is None and interval.done == interval.quota - self._overlap_of(self.outer_step):

@@ -67,7 +67,7 @@ class JoinerTiming:
         """The outer step of the last estimate."""
         self._ask_again_at = 0.0
 
-    def peers_arrive_soon(self) -> bool:
+    def ask_if_peers_arrive_soon(self) -> bool:
         """Return whether the peers would arrive during another inner step. Every rank must call this."""
         return self._replica_group.broadcast_bool(self._replica_group.rank == 0 and self._poll_peers_arrival())
 

@@ -219,7 +219,7 @@ class Peers:
                 return TimeToSync(left_us / 1e6, step_us / 1e6)
         return TimeToSync(0.0, 0.0)
 
-    def registered(self) -> list[Member]:
+    def fetch_registered(self) -> list[Member]:
         """Return the registered replicas, including this one."""
         return [Member(slot, entry.incarnation) for slot, entry in self._registry.fetch_peers().items()]
 

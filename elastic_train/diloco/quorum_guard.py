@@ -62,7 +62,7 @@ class MemberGuard:
     def _absent(self, reports: Sequence[MemberReport]) -> list[Member]:
         """Return the last commit's members that sent no report. Before the first commit, consider all replicas."""
         present = {report.slot for report in reports}
-        members = self._committed_state.members or self._peers.registered()
+        members = self._committed_state.members or self._peers.fetch_registered()
         return [Member(slot, incarnation) for slot, incarnation in members if slot not in present]
 
 

@@ -132,7 +132,7 @@ class GlooCommunicator:
         self.connections = 1
         """To each peer, each with a thread of its own."""
         self.checks = 0
-        """Receives that ``closed_peer`` has posted. gloo keeps about 100 bytes of each until the connections close."""
+        """Receives that ``find_closed_peer`` has posted. gloo keeps about 100 bytes of each until it disconnects."""
 
     def connect(self, setup: Setup) -> None:
         self._setup = setup
@@ -192,7 +192,7 @@ class GlooCommunicator:
             incoming[rank].copy_(outgoing[rank])
         return works
 
-    def closed_peer(self) -> int | None:
+    def find_closed_peer(self) -> int | None:
         """Return a member that has died or aborted, of the next few. gloo refuses a receive from it at once.
 
         Each check is a message to the peer. A member that finds one aborts, so the news spreads from one to all.

@@ -96,7 +96,7 @@ class Session:
             return
         if now - running.began > running.timeout_s:
             self.fail(f"timed out after {running.timeout_s:g} s")
-        elif (peer := self.gloo.closed_peer()) is not None:
+        elif (peer := self.gloo.find_closed_peer()) is not None:
             self.fail(f"rank {peer} has died or aborted")
         elif now - max(running.began, self._checked_at) > _DEATH_POLL_S and not (
             self._death_check and self._death_check.is_alive()

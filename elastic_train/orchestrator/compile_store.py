@@ -48,6 +48,11 @@ class _Announcement(NamedTuple):
     serial: int
 
 
+class _SlotArchive(NamedTuple):
+    slot: int
+    name: str
+
+
 class CompileStore:
     """The best archive of each name that the run has seen."""
 
@@ -59,8 +64,7 @@ class CompileStore:
         """In the order of their last use."""
         self._earlier: dict[str, asyncio.Future[None]] = {}
         """By name: the single attempt to read an archive from the earlier run's folder."""
-        self._handles: dict[tuple[int, str], ReplicaActorHandle] = {}
-        """By slot and name."""
+        self._handles: dict[_SlotArchive, ReplicaActorHandle] = {}
         self._untried: dict[int, set[str]] = {}
         """By slot: the archives of an incarnation that has not made a step yet."""
         self._suspect_slots: set[int] = set()
@@ -97,7 +101,7 @@ class CompileStore:
         try:
             async with asyncio.timeout(_SUPPLY_S):
                 serials = await handle.call_with_timeout(handle.actor.list_compile_archives, discard)
-                self._handles |= {(slot, name): handle for name in serials}
+                self._handles |= {_SlotArchive(slot, name): handle for name in serials}
                 if discard:
                     return
                 untried |= {name for name, serial in serials.items() if serial}
@@ -111,7 +115,7 @@ class CompileStore:
 
     def _on_event(self, event: Record) -> None:
         slot = event.get("replica", -1)
-        if event["event"] == "compiled" and (handle := self._handles.get((slot, event.get("archive", "")))):
+        if event["event"] == "compiled" and (handle := self._handles.get(_SlotArchive(slot, event.get("archive", "")))):
             # A rank packs only after a step.
             self._proven.add(event["archive"])
             self._announced.put_nowait(_Announcement(handle, event["archive"], event["serial"]))

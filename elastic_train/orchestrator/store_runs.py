@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from itertools import count, takewhile
 from pathlib import Path
+from typing import NamedTuple
 
 from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem, RunConfig
@@ -125,17 +126,23 @@ def refuse_ambiguous(url: StorePath) -> None:
         )
 
 
-def job_on_store(folder_name: str, run_dir: Path) -> tuple[str, list[StorePath]] | None:
-    """Return the id of the newest job whose first run folder is ``run_dir``, and its folders, newest first."""
+class StoredJob(NamedTuple):
+    """A job whose runs wrote to a store."""
+
+    id: str
+    folders: list[StorePath]
+    """Of its runs' checkpoints, newest first."""
+
+
+def find_job_on_store(folder_name: str, run_dir: Path) -> StoredJob | None:
+    """Return the newest job whose first run folder is ``run_dir``."""
     folder = location(folder_name)
     if not isinstance(folder, StorePath):
         return None
     first = str(run_dir.resolve())
     jobs = {candidate: owner.job for candidate, owner in _runs_at(folder).items() if owner.job_dir == first}
-    job = next(filter(None, jobs.values()), None)
-    return (
-        None if job is None else (job, [candidate for candidate, candidate_job in jobs.items() if candidate_job == job])
-    )
+    job_id = next(filter(None, jobs.values()), None)
+    return None if job_id is None else StoredJob(job_id, [path for path in jobs if jobs[path] == job_id])
 
 
 def _ancestors_of(folder: Location, base: StorePath, runs: Mapping[StorePath, FolderOwner]) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from http import HTTPStatus
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import xxhash
@@ -46,6 +46,13 @@ _PIECE_BYTES = 1 << 20
 _CHANNEL = "channel"
 _MIN_SENDFILE_BYTES = 64 << 10
 """Bytes: a smaller tensor is faster to copy than to send with ``sendfile``."""
+
+
+class _Delivery(NamedTuple):
+    """A snapshot that a joiner fetches."""
+
+    outer_step: int
+    joiner: str
 
 
 class PeerServer:
@@ -100,7 +107,7 @@ class PeerServer:
         self._channels = channels
         self._changed = threading.Condition()
         self._published: list[Snapshot] = []
-        self._served_headers: OrderedDict[tuple[int, str], Mapping[str, Any]] = OrderedDict()
+        self._served_headers: OrderedDict[_Delivery, Mapping[str, Any]] = OrderedDict()
         self._requests_by_joiner: Counter[str] = Counter()
         self._closed = False
         self._server = TokenServer(host, 0, token, self._respond, tls=tls)
@@ -268,7 +275,7 @@ class PeerServer:
     def _confirm_taken(self, request: HttpRequest) -> None:
         outer_step, joiner = _number(request, "outer_step"), _joiner(request)
         with self._changed:
-            header = self._served_headers.pop((outer_step, joiner), None)
+            header = self._served_headers.pop(_Delivery(outer_step, joiner), None)
         if header is None:
             request.refuse(HTTPStatus.NOT_FOUND, f"{joiner} has taken nothing of outer step {outer_step} here")
             return
@@ -296,7 +303,7 @@ class PeerServer:
     def _remember_header(self, snapshot: Snapshot, joiner: str) -> None:
         """Keep the header for ``/taken``, which may arrive after the snapshot is gone."""
         with self._changed:
-            self._served_headers[_outer_step(snapshot), joiner] = snapshot.header
+            self._served_headers[_Delivery(_outer_step(snapshot), joiner)] = snapshot.header
             while len(self._served_headers) > _MAX_SERVED_HEADERS:
                 self._served_headers.popitem(last=False)
 

@@ -47,6 +47,11 @@ class _RankHeal(NamedTuple):
         return cls(primary, size, duration_ms, state_hash, donor_bytes)
 
 
+class _LoggedQuorum(NamedTuple):
+    number: int
+    slots: list[int]
+
+
 class SyncEvents:
     """The events of one incarnation: those of ``diloco.engine.SyncListener``, and the trainer's."""
 
@@ -55,15 +60,15 @@ class SyncEvents:
         self._replica_group = replica_group
         self._waits = WaitLog(events, SystemClock())
         self._is_rank_0 = replica_group.rank == 0
-        self._last_quorum: tuple[int, list[int]] | None = None
+        self._last_quorum: _LoggedQuorum | None = None
         self._failures = 0
         self._next_progress = 0.0
 
     def on_quorum(self, number: int, participants: Sequence[int]) -> None:
         """Log a quorum if it differs from the last."""
-        quorum = (number, sorted(participants))
+        quorum = _LoggedQuorum(number, sorted(participants))
         if quorum != self._last_quorum:
-            self.emit("quorum_changed", quorum_id=number, participants=sorted(participants))
+            self.emit("quorum_changed", quorum_id=number, participants=quorum.slots)
         self._last_quorum = quorum
 
     def on_wait(self, subject: str, explain: Callable[[], str]) -> None:

@@ -157,10 +157,17 @@ class ControllerLink:
             os.dup2(devnull.fileno(), 0)
 
 
+class Connected(NamedTuple):
+    """A worker's link to the controller, and this host's address on it."""
+
+    link: ControllerLink
+    local_address: str
+
+
 def connect_to_controller(
     controller: str, job: str, part_variable: str, host_variable: str, *, tls: bool, site: Tls | None
-) -> tuple[ControllerLink, str]:
-    """Connect to the controller at ``host:port``. Return the link and its local address.
+) -> Connected:
+    """Connect to the controller at ``host:port``.
 
     Raises:
         EnvironmentProblem: the controller is unreachable or not the run's, or this host's index in the job is missing.
@@ -175,7 +182,7 @@ def connect_to_controller(
     address = str(connection.getsockname()[0])
     link = ControllerLink(connection)
     link.send(f"{CALL} {token} {job} {host_index or 0} {address} {name}")
-    return link, address
+    return Connected(link, address)
 
 
 def _make_client_context(site: Tls | None) -> ssl.SSLContext:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from torchtitan.components.metrics import BaseLogger, MetricsProcessor, _get_metrics_rank
 from torchtitan.distributed import ParallelDims
@@ -139,6 +139,11 @@ class StepMetrics(MetricsProcessor):
             super().log_validation(loss, step, extra_metrics)
 
 
+class _LoggedStep(NamedTuple):
+    metrics: dict[str, Any]
+    step: int
+
+
 class BackgroundLog(BaseLogger):
     """Passes steps on to TensorBoard's logger in a thread, which makes that logger at the first step."""
 
@@ -151,7 +156,7 @@ class BackgroundLog(BaseLogger):
         self.last: dict[str, Any] = {}
         """The metrics that were logged last."""
         self._note = note
-        self._steps: queue.SimpleQueue[tuple[dict[str, Any], int] | None] = queue.SimpleQueue()
+        self._steps: queue.SimpleQueue[_LoggedStep | None] = queue.SimpleQueue()
         self._closing = threading.Event()
         self._thread = (
             None if make_logger is None else threading.Thread(target=self._write, args=(make_logger,), daemon=True)
@@ -164,7 +169,7 @@ class BackgroundLog(BaseLogger):
         if self._thread.ident is None:
             self._thread.start()
         if self._steps.qsize() < _QUEUE_SIZE:
-            self._steps.put((metrics, step))
+            self._steps.put(_LoggedStep(metrics, step))
 
     def close(self) -> None:
         self._closing.set()
@@ -179,7 +184,7 @@ class BackgroundLog(BaseLogger):
             closing = self._closing.is_set()
             try:
                 target = target or make_logger()
-                target.log(*entry)
+                target.log(entry.metrics, entry.step)
                 entry = self._steps.get()
             except Exception as error:  # a viewer's failure must not end the training
                 logger.warning("TensorBoard's files cannot be written: %s", error)

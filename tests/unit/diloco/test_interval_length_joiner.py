@@ -23,7 +23,7 @@ def train(arrives_at, *, step_s=1.0, peer_step_s=1.0):
         return max(0.0, arrives_at(now) - now), peer_step_s
 
     timing = JoinerTiming(interval, Alone(), SimpleNamespace(fetch_time_to_sync=fetch_time_to_sync), clock.monotonic)
-    while not (interval.full or (interval.done and timing.peers_arrive_soon())):
+    while not (interval.full or (interval.done and timing.ask_if_peers_arrive_soon())):
         clock.advance(step_s)
         interval.add(Trained(tokens=1, seconds=step_s))
     return clock.monotonic() - began, len(asked)

@@ -222,7 +222,7 @@ def test_a_search_asks_one_peer_of_many(world: World) -> None:
 @pytest.mark.parametrize("away", [True, False])
 def test_a_peer_that_is_further_than_the_registry_knows_is_found_in_the_end(world: World, away: bool) -> None:
     replicas, peers = crowd(world, training=9), world.peers()
-    peers.registered()
+    peers.fetch_registered()
     if away:
         world.registry.close()
     assert peers.find_newest(5) is None

@@ -16,6 +16,7 @@ import sys
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.scheduler.slurm_checks import save_margin_s
@@ -33,7 +34,7 @@ from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreacha
 from elastic_train.orchestrator.scheduler.slurm import commands
 from elastic_train.orchestrator.scheduler.slurm.sbatch_script import TIME_IS_UP, controller_script
 from elastic_train.orchestrator.scheduler.slurm.site_defaults import job_environment, without_gpus
-from elastic_train.orchestrator.store_runs import job_on_store, refuse_ambiguous, require_store
+from elastic_train.orchestrator.store_runs import find_job_on_store, refuse_ambiguous, require_store
 from elastic_train.replica.checkpoint.job_record import JobRecord, job_of
 from elastic_train.replica.checkpoint.storage import RUN_FILES, has_resumable
 from elastic_train.run_state.lineage import owner_of
@@ -62,12 +63,19 @@ def describe(config: RunConfig, *, name: str, run_dir: Path | None, resume: Loca
     return _script(config, name, run_folder.proposed(config, name, run_dir), resume)
 
 
+class SubmittedJob(NamedTuple):
+    """A controller that SLURM has taken."""
+
+    id: str
+    run_dir: Path
+
+
 def submit(
     config: RunConfig, *, name: str, run_dir: Path | None, resume: Location | None, left_open: Collection[str] = ()
-) -> tuple[str, Path]:
-    """Submit the controller. Return its job id and its run folder.
+) -> SubmittedJob:
+    """Submit the controller.
 
-    The folder gets the config as it is now, without the keys ``left_open``, and the script.
+    Its run folder gets the config as it is now, without the keys ``left_open``, and the script.
 
     Raises:
         ConfigError: the scheduler is not SLURM, or the named checkpoint does not match the config.
@@ -88,7 +96,7 @@ def submit(
         ) from error
     _config_file(folder, name).write_text(toml_without(config, left_open), encoding="utf-8")
     try:
-        return commands.sbatch(script, without_gpus(job_environment(os.environ, {}))), folder
+        return SubmittedJob(commands.sbatch(script, without_gpus(job_environment(os.environ, {}))), folder)
     except (JobRefused, commands.SubmitLimitReached) as refusal:
         _remove_job_files(folder, name)
         raise EnvironmentProblem(f"SLURM does not take the controller's job: {refusal}") from refusal
@@ -181,9 +189,9 @@ def next_job_run(run_dir: Path, resume: Location | None, folder_name: str) -> Jo
     upcoming = next(path for number in numbers if not run_folder.holds_run(path := _numbered(run_dir, number)))
     runs = [earlier[number] for number in sorted(earlier, reverse=True)]
     folders: dict[Location, Location] = {run: checkpoint_folder(run, folder_name) for run in runs}
-    if (stored := job_on_store(folder_name, run_dir)) is not None and (not earlier or stored[0] == job_id):
+    if (stored := find_job_on_store(folder_name, run_dir)) is not None and (not earlier or stored.id == job_id):
         # The run folders may have gone with their machines.
-        job_id, folders = stored[0], {folder / RUN_FILES: folder for folder in stored[1]}
+        job_id, folders = stored.id, {folder / RUN_FILES: folder for folder in stored.folders}
     # The user may have deleted a folder, and another run have taken its path.
     folders = {run: path for run, path in folders.items() if (owner := owner_of(path)) is None or owner.job == job_id}
     to_prune = {
@@ -201,10 +209,15 @@ def next_job_run(run_dir: Path, resume: Location | None, folder_name: str) -> Jo
     )
 
 
-def _runs_of_job(first: Path, resume: Location | None) -> tuple[str, dict[int, Path]]:
-    """Return the job's id, and the folders of its runs by their numbers. The user may have deleted some."""
+class _EarlierRuns(NamedTuple):
+    job_id: str
+    run_dirs: dict[int, Path]
+    """By the run's number. The user may have deleted some."""
+
+
+def _runs_of_job(first: Path, resume: Location | None) -> _EarlierRuns:
     if not run_folder.holds_run(first):
-        return secrets.token_hex(8), {}
+        return _EarlierRuns(secrets.token_hex(8), {})
     numbered = re.compile(rf"{re.escape(first.name)}-([2-9]|[1-9][0-9]+)")
     folders = {int(match[1]): path for path in first.parent.iterdir() if (match := numbered.fullmatch(path.name))}
     records = {number: job_of(path) for number, path in (folders | {1: first}).items() if run_folder.holds_run(path)}
@@ -215,7 +228,8 @@ def _runs_of_job(first: Path, resume: Location | None) -> tuple[str, dict[int, P
         # A job that began with an earlier release has no records. Its runs are resumed, but never pruned.
         return record.id == job_id if record is not None else records[1] is None and path.resolve() != resumed
 
-    return job_id, {n: _numbered(first, n) for n, record in records.items() if belongs(_numbered(first, n), record)}
+    run_dirs = {n: _numbered(first, n) for n, record in records.items() if belongs(_numbered(first, n), record)}
+    return _EarlierRuns(job_id, run_dirs)
 
 
 def _numbered(first: Path, number: int) -> Path:
