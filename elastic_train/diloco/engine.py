@@ -135,9 +135,9 @@ class OuterSync(ABC):
 
     @property
     def has_committed_step(self) -> bool:
-        """Whether the last inner step is a commit already, as with averaged gradients. The same on all ranks.
+        """Whether the sync that is due only returns a commit that the last inner step has made. The same on all ranks.
 
-        :meth:`sync` must then return it without waiting. A drain calls that first, since such a step has no ``rewind``.
+        A step on averaged gradients cannot be undone, so a drain makes that sync before :meth:`rewind`.
         """
         return False
 
@@ -225,7 +225,10 @@ class OuterSync(ABC):
         """Overwrite the parameters with the anchor."""
 
     def rewind(self) -> None:
-        """Discard the training since the last commit. A resumable engine must, as a checkpoint may follow."""
+        """Discard the training since the last commit. A resumable engine must, as a checkpoint may follow.
+
+        That includes the counters of the ``TrainingState``, which already count an inner step that was broken off.
+        """
         return
 
     def leave(self) -> None:

@@ -374,7 +374,7 @@ class ElasticTrainer(Trainer):
             self._run_inner_steps(batches, profiler)
             self.check_drain()
         except DrainNow:
-            if self.engine.has_committed_step:
+            if self.engine.due and self.engine.has_committed_step:
                 self.apply_sync(self.engine.sync())
             raise
         sync = self.engine.sync()

@@ -54,22 +54,20 @@ TRAITS = replace(ELASTIC, name="survivor", outer_state=None, uses_registry=False
 class SurvivorEngine(OuterSync):
     """Averages gradients as the only living replica, which trains the batches of the others too."""
 
-    outer_step, due = 0, False
+    outer_step, due, has_committed_step = 0, False, True
 
     def __init__(self, context, state, callbacks):
         self.outer_step = context.schedule.first
-        self._state, self._callbacks = state, callbacks
+        self._state, self._callbacks, self._sync_events = state, callbacks, context.sync_events
         self._dead_slots = range(1, context.config.orchestrator.replicas)
 
     @property
     def next_step(self):
         return self.outer_step + 1
 
-    @property
-    def has_committed_step(self):
-        return self.due
-
     def on_gradients_ready(self, label_count):
+        # A real engine would wait for its quorum here.
+        self._callbacks.check_drain()
         self._progress, all_labels = self._callbacks.data_progress(), label_count.clone()
         for slot in self._dead_slots:
             with closing(self._state.dataloader.open_stand_in(slot)) as loader:
@@ -85,13 +83,26 @@ class SurvivorEngine(OuterSync):
 
     def sync(self):
         self.outer_step, self.due = self.outer_step + 1, False
-        return Sync(
+        self._last_sync = Sync(
             kind=SyncKind.COMMITTED,
             outer_step=self.outer_step,
             participants=(0,),
             progress=self._progress,
             is_logged=self.outer_step % 2 == 0,
         )
+        return self._last_sync
+
+    def settled(self):
+        self._committed_counters = self._state.export_counters()
+
+    enter = settled
+
+    def rewind(self):
+        self._state.load_counters(self._committed_counters)
+
+    def leave(self):
+        if not self._last_sync.is_logged:
+            self._sync_events.on_committed(self._last_sync, step=self.outer_step, anchor_hash="00ff")
 
     def anchor_hash(self, gather):
         return "00ff"
@@ -99,7 +110,7 @@ class SurvivorEngine(OuterSync):
     def do_nothing(self, *arguments):
         pass
 
-    open_membership = enter = join = leave_out = settled = anchor = momentum = write_anchor = close = do_nothing
+    open_membership = join = leave_out = anchor = momentum = write_anchor = close = do_nothing
 
 
 class SurvivorBuilder(EngineBuilder):
@@ -165,30 +176,39 @@ def test_new_engine_takes_over_a_peers_batches_and_resumes_exactly(new_config, t
     assert train(config, tmp_path / "second", checkpoint_for(config, first)) == norms[2:]
 
 
-def test_a_drain_without_time_keeps_the_step_that_a_new_engine_has_committed(new_config, tmp_path):
+@pytest.mark.parametrize(("hook", "step"), [("step_ended", 1), ("on_gradients_ready", 2)])
+def test_a_new_engine_resumes_exactly_after_a_drain_without_time(new_config, tmp_path, hook, step):
     config, drained = new_config(TWO_REPLICAS | {"checkpoint.enable": "false"}), tmp_path / "drained"
     norms = train(config, tmp_path / "whole")
     with open_trainer(config, drained) as trainer:
-        trainer.drain_request.request(0.0)
+        method = getattr(trainer.engine, hook)
+
+        def drain_and_call(*arguments):
+            if trainer.step == step:
+                trainer.drain_request.request(0.0)
+            method(*arguments)
+
+        setattr(trainer.engine, hook, drain_and_call)
         assert trainer.run() is TrainResult.LEFT
         trainer.save(full=True)
 
+    assert [commit["outer_step"] for commit in named(drained, "sync_committed")] == [1]
     assert train(config, tmp_path / "resumed", checkpoint_for(config, drained, step=1)) == norms[1:]
 
 
 def test_a_peers_batches_pass_the_data_gate_too(new_config, tmp_path, monkeypatch):
-    passed = []
+    gates = []
 
     def count(gate, batches):
         for batch in batches:
-            passed.append(batch)
+            gates.append(gate)
             yield batch
 
     monkeypatch.setattr(DataGate, "batches", count)
 
     steps = len(train(new_config(TWO_REPLICAS), tmp_path))
 
-    assert len(passed) == steps * 2 * PASSES
+    assert (len(gates), len(set(gates))) == (steps * 2 * PASSES, 1)
 
 
 def test_an_engine_cannot_resume_with_an_outer_state_that_checkpoints_omit():
