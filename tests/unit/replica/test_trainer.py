@@ -21,13 +21,14 @@ def make_trainer(sync: Sync, *, drains: bool, is_deserted: bool = False) -> Any:
     drain_request = DrainRequest()
     if drains:
         drain_request.request(60.0)
-    engine = SimpleNamespace(due=True, sync=lambda: sync, is_deserted=is_deserted)
+    engine = SimpleNamespace(due=True, sync=lambda: sync, is_deserted=is_deserted, has_committed_step=False)
     trainer = SimpleNamespace(
         engine=engine,
         apply_sync=lambda sync: None,
         context=SimpleNamespace(replica_group=Alone()),
         drain_request=drain_request,
     )
+    trainer._run_inner_steps = partial(ElasticTrainer._run_inner_steps, trainer)
     trainer._check_orphan = partial(ElasticTrainer._check_orphan, trainer)
     trainer._check_deserted = partial(ElasticTrainer._check_deserted, trainer)
     trainer.check_drain = partial(ElasticTrainer.check_drain, trainer)
