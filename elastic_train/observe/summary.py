@@ -143,7 +143,11 @@ def _cost(recovery: Recovery, run_state: RunState) -> str:
 def _never_back(recovery: Recovery, run_state: RunState) -> str:
     if recovery.replica in run_state.retired:
         return "it did not come back"
-    return "it is not back yet" if run_state.ended_t is None else "it was not back when the run ended"
+    if run_state.ended_t is None:
+        return "it is not back yet"
+    if recovery.t_healed is None:
+        return "it was not back when the run ended"
+    return "it had the state again, but the run ended before its first step"
 
 
 def _idle_until(recovery: Recovery, run_state: RunState) -> float:

@@ -116,6 +116,19 @@ def test_a_replica_on_its_way_back_is_not_given_up(ends: bool, expected: str) ->
     assert any(line.endswith(expected) for line in summary_lines(RunState.of(log)))
 
 
+def test_a_replica_that_healed_at_the_last_commit_is_not_called_absent() -> None:
+    log = [
+        event(0.0, "run_started", replicas=2),
+        event(6.0, "failure_detected", 1, cause="signal", signal="SIGKILL"),
+        event(8.0, "heal_finished", 1, incarnation=1, donors=[0], outer_step=1),
+        event(10.0, "run_finished", status="succeeded"),
+    ]
+
+    (cost,) = (line for line in summary_lines(RunState.of(log)) if "cost:" in line)
+
+    assert cost.endswith("it had the state again, but the run ended before its first step")
+
+
 def test_failure_message_names_the_stack_trace_folder() -> None:
     log = [
         event(0.0, "run_started", replicas=2, run_dir="/runs/a"),
