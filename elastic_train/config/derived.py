@@ -69,6 +69,9 @@ _LATER = (
     "validation.holdout",
     "diloco.outer_warmup",
     "diloco.grace_s",
+    "diloco.averaging",
+    "diloco.gradient_steps",
+    "diloco.constant_batch",
 )
 
 
@@ -95,6 +98,8 @@ def checkpoint_bytes(config: RunConfig) -> int:
     """Return the size of a resumable checkpoint."""
     # Parameters, Adam's moments and the outer momentum in float32, and the anchor where it is not the parameters.
     per_parameter = 20 if config.diloco.fragments > 1 or config.diloco.overlap_steps else 16
+    if config.diloco.traits.outer_state is None:
+        per_parameter = 12
     return per_parameter * total(shape_of(config.model))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from elastic_train.config.engines import ENGINES, EngineTraits
+from elastic_train.config.engines import EngineTraits, traits_of
 from elastic_train.config.section import Count, Decay, Fraction, NonNegative, Port, Positive, PositiveInt, section
 
 
@@ -16,8 +16,20 @@ class DilocoConfig:
     """Implementation of the sync. elastic: a replica that dies costs the others no inner step. torchft: torchft's
     DiLoCo, which rolls back to the last sync if a sync fails."""
 
+    averaging: Literal["updates", "gradients"] = "updates"
+    """What the replicas average. updates: DiLoCo, every diloco.sync_every steps, which suits slow links. gradients: at
+    every step, which is ordinary data parallel training and needs fast links."""
+
+    gradient_steps: PositiveInt | None = None
+    """The steps that average gradients, counted from step 0. The run then changes to DiLoCo. Unset: all of them."""
+
+    constant_batch: bool = True
+    """While a replica is down, the others train its micro-batches too, so the loss is that of a run without failures.
+    false: the batch shrinks instead, steps keep their speed, and that replica's data waits for it."""
+
     sync_every: PositiveInt = 20
-    """The averaging interval, H in DiLoCo. Inner steps from one outer sync to the next."""
+    """The averaging interval, H in DiLoCo. Inner steps from one outer sync to the next. With averaged gradients: steps
+    between two comparisons of the replicas' hashes, and between two logged commits."""
 
     interval: Literal["steps", "time"] = "steps"
     """Sync after equal steps or equal time. With time, fast replicas do not wait for slow ones, and sync_every is the
@@ -60,7 +72,7 @@ class DilocoConfig:
 
     compression: Literal["none", "bf16", "int8", "int4"] = "none"
     """Quantization of the data that replicas exchange. The rounding error is added to the next exchange (error
-    feedback)."""
+    feedback). Gradients travel as bf16 at the least, and without error feedback."""
 
     bucket_mb: PositiveInt = 32
     """Bucket size: megabytes sent in one collective. Larger buckets are faster and take more memory."""
@@ -99,4 +111,13 @@ class DilocoConfig:
     @property
     def traits(self) -> EngineTraits:
         """What the chosen engine can do."""
-        return ENGINES[self.engine]
+        return traits_of(self.engine, self.averaging, self.gradient_steps)
+
+    @property
+    def gradient_compression(self) -> str:
+        """The compression of gradients. Integers need error feedback, which would make replicas differ."""
+        return "none" if self.compression == "none" else "bf16"
+
+    def gradient_steps_of(self, steps: int) -> int:
+        """Return how many of a run's first ``steps`` steps average gradients."""
+        return min(self.gradient_steps or steps, steps) if self.averaging == "gradients" else 0

@@ -6,7 +6,7 @@ It is apart from the engines (``replica/engines/``), because the controller and 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -50,6 +50,8 @@ class EngineTraits:
     """A sync needs memory for a few buckets (``diloco.bucket_mb``), and not for a whole fragment."""
     is_modelled: bool
     """The times that the dry run and ``simulate`` estimate are those of this engine."""
+    averages_gradients: bool = False
+    """Replicas average gradients at every step: in the whole run, or if it has an outer state, in its first steps."""
     fixed_keys: tuple[FixedKey, ...] = ()
 
     def __post_init__(self) -> None:
@@ -79,6 +81,7 @@ TORCHFT = EngineTraits(
     syncs_in_buckets=False,
     is_modelled=False,
     fixed_keys=(
+        FixedKey("diloco.averaging", "updates", "runs DiLoCo only"),
         FixedKey("diloco.weighting", "uniform", "weighs all replicas alike"),
         FixedKey("diloco.interval", "steps", "counts inner steps alone"),
         FixedKey("diloco.compression", "none", "does not compress"),
@@ -87,13 +90,27 @@ TORCHFT = EngineTraits(
     ),
 )
 ENGINES = {traits.name: traits for traits in (ELASTIC, TORCHFT)}
-ENGINE_KEYS = ("diloco.engine",)
-"""The keys that choose the engine, here and in ``DilocoConfig.traits``. Checkpoints record their values."""
+GRADIENTS = replace(ELASTIC, outer_state=None, serves_snapshots=False, averages_gradients=True)
+GRADIENTS_FIRST = replace(ELASTIC, averages_gradients=True)
+"""The elastic engine with ``diloco.averaging = "gradients"``: without ``diloco.gradient_steps``, and with it."""
+ENGINE_KEYS = ("diloco.engine", "diloco.averaging", "diloco.gradient_steps")
+"""The keys that choose the engine, as the arguments of ``traits_of``. Checkpoints record their values."""
 
 
-def recorded_traits(origin: Mapping[str, object]) -> EngineTraits | None:
-    """Return the traits of the engine that wrote a checkpoint with this ``origin``; None if it is unknown."""
-    return ENGINES.get(str(origin.get("diloco.engine")))
+def traits_of(engine: str, averaging: object, gradient_steps: object) -> EngineTraits:
+    """Return the traits of the engine that these values of ``ENGINE_KEYS`` choose."""
+    if ENGINES[engine] is not ELASTIC or averaging != "gradients":
+        return ENGINES[engine]
+    return GRADIENTS if gradient_steps is None else GRADIENTS_FIRST
+
+
+def recorded_traits(origin: Mapping[str, object], step: int) -> EngineTraits | None:
+    """Return the traits of the engine that wrote a checkpoint of ``step`` with this ``origin``; None if unknown."""
+    engine, averaging, gradient_steps = map(origin.get, ENGINE_KEYS)
+    if not isinstance(engine, str) or engine not in ENGINES:
+        return None
+    has_changed = isinstance(gradient_steps, int) and step > gradient_steps
+    return ENGINES[engine] if has_changed else traits_of(engine, averaging, None)
 
 
 def engines_text(has_trait: Callable[[EngineTraits], bool]) -> str:

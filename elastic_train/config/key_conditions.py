@@ -124,6 +124,12 @@ _RECOMPUTES = partial(equals, "activation_checkpoint.mode")
 _OWN_LIGHTHOUSE = equals("lighthouse.address", "")
 _REGISTERS = engine_has(lambda traits: traits.uses_registry)
 _SERVES_SNAPSHOTS = engine_has(lambda traits: traits.serves_snapshots)
+_GRADIENTS = equals("diloco.averaging", "gradients")
+_UPDATES = equals("diloco.averaging", "updates") | given("diloco.gradient_steps")
+_OF_DILOCO = (
+    "interval", "weighting", "outer_lr", "outer_momentum", "outer_nesterov", "outer_weight_decay", "fragments",
+    "overlap_steps",
+)  # fmt: skip
 _HEALS_IN_QUORUM = engine_has(lambda traits: traits.heals_in_quorum)
 _RANDOM_FAULTS = above("faults.every_s", 0)
 _SCHEDULER = partial(equals, "scheduler.kind")
@@ -247,17 +253,20 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "lighthouse.heartbeat_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
         "lighthouse.quorum_tick_ms": KeyRule(when=_OWN_LIGHTHOUSE),
         "diloco.grace_s": KeyRule(when=_REGISTERS & _OWN_LIGHTHOUSE, is_error=True),
-        "diloco.outer_warmup": KeyRule(when=above("diloco.outer_momentum", 0)),
+        "diloco.gradient_steps": KeyRule(when=_GRADIENTS),
+        "diloco.constant_batch": KeyRule(when=_GRADIENTS),
+        **{f"diloco.{key}": KeyRule(when=_UPDATES) for key in _OF_DILOCO},
+        "diloco.outer_warmup": KeyRule(when=above("diloco.outer_momentum", 0) & _UPDATES),
         "diloco.merge_alpha": KeyRule(when=above("diloco.overlap_steps", 0), is_error=True),
         "diloco.bucket_mb": KeyRule(when=engine_has(lambda traits: traits.syncs_in_buckets)),
         "diloco.prepare_groups": KeyRule(when=_REGISTERS),
-        "diloco.anchor_device": KeyRule(when=ACCELERATOR),
+        "diloco.anchor_device": KeyRule(when=ACCELERATOR & _UPDATES),
         "diloco.quorum_retries": KeyRule(when=_HEALS_IN_QUORUM),
-        "peer_ckpt.idle_timeout_s": KeyRule(when=_SERVES_SNAPSHOTS),
-        "peer_ckpt.donors": KeyRule(when=_SERVES_SNAPSHOTS),
-        "peer_ckpt.streams": KeyRule(when=_SERVES_SNAPSHOTS),
-        "peer_ckpt.snapshots": KeyRule(when=_SERVES_SNAPSHOTS),
-        "peer_ckpt.shared_memory": KeyRule(when=_SERVES_SNAPSHOTS),
+        "peer_ckpt.idle_timeout_s": KeyRule(when=_REGISTERS),
+        "peer_ckpt.donors": KeyRule(when=_REGISTERS),
+        "peer_ckpt.streams": KeyRule(when=_REGISTERS),
+        "peer_ckpt.snapshots": KeyRule(when=_SERVES_SNAPSHOTS & _UPDATES),
+        "peer_ckpt.shared_memory": KeyRule(when=_SERVES_SNAPSHOTS & _UPDATES),
         "peer_ckpt.http_chunks": KeyRule(when=_HEALS_IN_QUORUM),
         "recovery.restores": KeyRule(when=engine_has(lambda traits: traits.is_resumable)),
         "recovery.standbys": KeyRule(when=equals("recovery.standby", True)),
@@ -337,6 +346,11 @@ def notes(config: RunConfig) -> Iterator[str]:
             f"activation_checkpoint.selective_ac_option = {value_text(option)}: "
             'torchtitan no longer counts layers, so "op" holds; results are the same, memory differs'
         )
+    diloco = config.diloco
+    if diloco.traits.averages_gradients and diloco.grace_s is not None:
+        yield "diloco.grace_s is not in force while gradients are averaged: every step waits for every living replica"
+    if diloco.traits.averages_gradients and diloco.compression != diloco.gradient_compression:
+        yield f"{setting_text(config, 'diloco.compression')} is for DiLoCo's updates only: gradients travel as bf16"
 
 
 def notes_on_cpu(config: RunConfig) -> Iterator[str]:

@@ -35,22 +35,29 @@ def outer_settings(config: RunConfig, chosen: Collection[str], resumed: Mapping[
     Args:
         resumed: the values in the config of the run that is resumed; None: the run is new.
     """
-    if resumed is not None:
+    diloco, replicas, steps = config.diloco, config.orchestrator.replicas, config.training.steps
+    beta2 = {_BETA2: resumed[_BETA2]} if resumed is not None and _BETA2 in resumed and _BETA2 not in chosen else {}
+    if diloco.traits.outer_state is None:
+        return OuterSettings(beta2)
+    if resumed is not None and _had_outer_optimizer(resumed):
         return _inherited(chosen, resumed)
-    diloco, replicas = config.diloco, config.orchestrator.replicas
-    syncs = -(-config.training.steps // diloco.sync_every)
+    syncs = max(1, -(-(steps - diloco.gradient_steps_of(steps)) // diloco.sync_every))
     run = f"{replicas} replica{'s' * (replicas > 1)} and {syncs} sync{'s' * (syncs > 1)}"
-    values = {key: value for key, value in _fitting(replicas, syncs).items() if key not in chosen}
+    values = {key: value for key, value in _fitting(replicas, syncs).items() if key not in chosen} | beta2
     if _LR not in chosen and _MOMENTUM not in chosen:
         return OuterSettings(values, f"chosen for {run}, as the config names no outer optimizer: {_text(values)}")
     overshoots = diloco.outer_lr / (1 - diloco.outer_momentum) > _OVERSHOOT * _gain(replicas)
     if not overshoots or diloco.outer_warmup or syncs > _MANY_SYNCS:
-        return OuterSettings({})
+        return OuterSettings(beta2)
     return OuterSettings(
-        {},
+        beta2,
         f"with {run}, {_LR} = {diloco.outer_lr:g} and {_MOMENTUM} = {diloco.outer_momentum:g} made small models "
         "learn far less than they can: leave both keys out, and the run chooses them",
     )
+
+
+def _had_outer_optimizer(resumed: Mapping[str, Any]) -> bool:
+    return resumed.get("diloco.averaging") != "gradients" or resumed.get("diloco.gradient_steps") is not None
 
 
 def _gain(replicas: int) -> float:

@@ -71,7 +71,8 @@ class Holdout:
             return self._described(key)
         steps = validation.steps
         limit = f"about {SEQUENCES} sequences" if steps == -1 else f"{steps} batch{'es' * (steps > 1)} per rank"
-        interval = config.diloco.sync_every // config.diloco.fragments
+        diloco = config.diloco
+        interval = 1 if diloco.traits.outer_state is None else diloco.sync_every // diloco.fragments
         every = max(validation.freq, interval)
         # Evaluations follow syncs.
         about = "about " * bool(every % interval)

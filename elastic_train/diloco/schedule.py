@@ -18,6 +18,8 @@ class OuterSchedule:
     With ``fragments`` > 1 every outer step syncs one fragment, and each fragment syncs once in
     ``sync_every`` inner steps (Streaming DiLoCo, arXiv 2501.18512). The last inner step syncs however short
     its interval is, and syncs every fragment, so that all replicas end with the same parameters.
+
+    Each of the first ``gradient_steps`` inner steps is an outer step of its own.
     """
 
     steps: int
@@ -25,6 +27,8 @@ class OuterSchedule:
     sync_every: int
     """Inner steps between two syncs of the same fragment."""
     fragments: int = 1
+    gradient_steps: int = 0
+    """The inner steps from step 0 on that average gradients; at most ``steps``."""
     first: int = 0
     """The run's first outer step: above 0 if it resumes from a checkpoint."""
     first_step: int = 0
@@ -33,7 +37,13 @@ class OuterSchedule:
     @classmethod
     def of(cls, config: RunConfig) -> OuterSchedule:
         """Return the schedule of a run that begins at step 0."""
-        return cls(steps=config.training.steps, sync_every=config.diloco.sync_every, fragments=config.diloco.fragments)
+        diloco, steps = config.diloco, config.training.steps
+        return cls(
+            steps=steps,
+            sync_every=diloco.sync_every,
+            fragments=1 if diloco.traits.outer_state is None else diloco.fragments,
+            gradient_steps=diloco.gradient_steps_of(steps),
+        )
 
     def resumed_at(self, outer_step: int, step: int) -> OuterSchedule:
         """Return the schedule that goes on from a checkpoint of these steps."""
@@ -41,17 +51,26 @@ class OuterSchedule:
 
     @property
     def interval(self) -> int:
-        """Inner steps between two outer steps, except at the end of the run."""
+        """Inner steps between two outer steps of DiLoCo, except at the end of the run."""
         return self.sync_every // self.fragments
+
+    @property
+    def diloco_from(self) -> int:
+        """The outer step from which the replicas average updates. Those up to it average gradients."""
+        return self.first + max(0, self.gradient_steps - self.first_step)
 
     @property
     def outer_steps(self) -> int:
         """Outer steps of the whole run."""
-        return self.first - (self.first_step - self.steps) // self.interval + self.fragments - 1
+        if self.gradient_steps == self.steps:
+            return self.diloco_from
+        return self.diloco_from - (self.start(self.diloco_from) - self.steps) // self.interval + self.fragments - 1
 
     def start(self, outer_step: int) -> int:
         """Return the nominal step right after ``outer_step`` syncs have committed."""
-        return min(self.first_step + (outer_step - self.first) * self.interval, self.steps)
+        change = self.diloco_from
+        length = 1 if outer_step < change and self.first_step <= self.gradient_steps else self.interval
+        return min(max(self.first_step, self.gradient_steps) + (outer_step - change) * length, self.steps)
 
     def passes(self, outer_step: int, every: int) -> bool:
         """Return whether ``outer_step`` is the first after another ``every`` inner steps of the run."""

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
-from elastic_train.config.derived import learning_rate
+from elastic_train.config.derived import learning_rate, tokens_of_step
 from elastic_train.config.engines import recorded_traits, resumable_engines_text
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.optimizer_checks import resumed_optimizer
@@ -251,7 +251,7 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
         ConfigError: the checkpoint was written with an incompatible config, or no step is left to train.
     """
     origin = checkpoint.info.origin
-    traits = recorded_traits(origin)
+    traits = recorded_traits(origin, checkpoint.info.step)
     if traits is None or not traits.is_resumable:
         raise ConfigError(
             f'the checkpoint {checkpoint.path} was written with diloco.engine = "{origin.get("diloco.engine")}": it '
@@ -267,7 +267,7 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
     )
     old_interval, interval = _interval_of(checkpoint), config.diloco.sync_every // config.diloco.fragments
     # The outer momentum fits only updates of the same length.
-    if old_interval != interval and None not in (traits.outer_state, config.diloco.traits.outer_state):
+    if old_interval != interval and traits.outer_state is not None and not _averages_gradients(config, checkpoint):
         differing.append(f"diloco.sync_every / diloco.fragments was {old_interval:g} and is {interval}")
     if differing:
         raise ConfigError(
@@ -279,6 +279,11 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
             f"the checkpoint {checkpoint.path} is of step {checkpoint.info.step} and training.steps is "
             f"{config.training.steps}: raise training.steps, which counts from step 0"
         )
+
+
+def _averages_gradients(config: RunConfig, checkpoint: Checkpoint) -> bool:
+    """Return whether the step after the checkpoint averages gradients."""
+    return checkpoint.info.step < config.diloco.gradient_steps_of(config.training.steps)
 
 
 def _by_source(config: RunConfig) -> Iterator[RunConfig]:
@@ -311,11 +316,30 @@ def resume_notes(
     pruned_folders = {folder.resolve() for folder in pruned}
     return [
         f"the run goes on from {checkpoint.path} (step {checkpoint.info.step} of {config.training.steps})",
+        *_averaging_notes(config, checkpoint),
         *_schedule_notes(config, checkpoint),
         *_staying_notes(
             [folder for folder in folders if folder.resolve() not in pruned_folders and step_folders(folder)]
         ),
     ]
+
+
+def _averaging_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
+    traits = recorded_traits(checkpoint.info.origin, checkpoint.info.step)
+    did, does = traits is not None and traits.averages_gradients, _averages_gradients(config, checkpoint)
+    if did and not does:
+        yield "the checkpoint is of averaged gradients: DiLoCo goes on from it with an outer momentum of 0"
+    elif does and not did:
+        yield "the checkpoint is of DiLoCo: this run averages gradients from its anchor on, and drops the outer momentum"
+    elif does and (folder := resumed_run(checkpoint.path)) is not None and (old_config := config_in(folder)):
+        old_batch, batch = (
+            run.orchestrator.replicas * tokens_of_step(run) // run.training.seq_len for run in (old_config, config)
+        )
+        if old_batch != batch:
+            yield (
+                f"a step had {old_batch} sequences over all replicas, and now has {batch}: "
+                "training.global_batch_size counts those of one replica, so change it to keep the batch"
+            )
 
 
 def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:

@@ -27,7 +27,7 @@ from torchtitan.components.checkpoint import DATALOADER, LR_SCHEDULER, OPTIMIZER
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from elastic_train.config import ConfigError, DilocoConfig, RunConfig
-from elastic_train.config.engines import OuterStateKind, recorded_traits
+from elastic_train.config.engines import OuterStateKind
 from elastic_train.data.position import POSITIONS, PositionTable
 from elastic_train.diloco.engine import OuterSync
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
@@ -75,7 +75,7 @@ def copy_full_state(
     """
     parts, copies = state.model_parts, copies or HostCopies()
     entries: dict[str, Any] = {}
-    if diloco.traits.outer_state is OuterStateKind.FLAT:
+    if diloco.traits.outer_state is OuterStateKind.FLAT and engine.momentum():
         _register_snapshot_tensors(parts, engine, diloco, copies)
         entries[OUTER_MOMENTUM] = by_parameter(parts, diloco.fragments, engine.momentum(), copies)
         if _has_own_anchor(parts, diloco):
@@ -134,16 +134,21 @@ def copy_parameters(model_parts: Sequence[nn.Module], dtype: torch.dtype) -> dic
 
 
 @torch.no_grad()
-def load_checkpoint(checkpoint: Checkpoint, state: TrainingState, diloco: DilocoConfig) -> OuterContent:
+def load_checkpoint(
+    checkpoint: Checkpoint, state: TrainingState, diloco: DilocoConfig, *, averages_gradients: bool = False
+) -> OuterContent:
     """Load a checkpoint: parameters, moments, LR, step and data positions. Each rank reads independently.
 
     Hyperparameters such as learning rate and weight decay come from this run's config.
+
+    Args:
+        averages_gradients: whether the next step does. The outer state is then left out.
 
     Raises:
         ConfigError: the checkpoint is for another model or optimizer.
     """
     model, positions = ModelWrapper(state.model_parts), dict[str, torch.Tensor]()
-    has_outer_state = diloco.traits.outer_state is OuterStateKind.FLAT
+    has_outer_state = diloco.traits.outer_state is OuterStateKind.FLAT and not averages_gradients
     momentum = like_parameters(state.model_parts) if has_outer_state else {}
     entries: dict[str, Any] = {
         **model.state_dict(),
@@ -151,13 +156,13 @@ def load_checkpoint(checkpoint: Checkpoint, state: TrainingState, diloco: Diloco
         OPTIMIZER: {k: v for k, v in state.optimizers.state_dict().items() if k.startswith(_MOMENTS)},
         DATALOADER: positions,
     }
-    if (recorded_traits(checkpoint.info.origin) or diloco.traits).outer_state is None:
-        for tensor in momentum.values():
-            local(tensor).zero_()
-    else:
-        entries[OUTER_MOMENTUM] = momentum
     anchor = None
     try:
+        if has_section(checkpoint.path, OUTER_MOMENTUM):
+            entries[OUTER_MOMENTUM] = momentum
+        else:
+            for tensor in momentum.values():
+                local(tensor).zero_()
         if has_section(checkpoint.path, OUTER_ANCHOR):
             entries[OUTER_ANCHOR] = anchor = like_parameters(state.model_parts)
         positions |= _stored_part(checkpoint.path, state.dataloader.committed)
