@@ -35,6 +35,7 @@ from elastic_train.observe.messages import size as size_text
 from elastic_train.orchestrator import visible_devices
 from elastic_train.orchestrator.store_runs import variables_left_here
 from elastic_train.storage.store_path import is_url, parse_url
+from elastic_train.tools.planning.averaging import advice, failure_text
 from elastic_train.tools.planning.memory import memory_of
 
 _LARGE_DIM = 1024
@@ -65,6 +66,7 @@ class InitAnswers:
     size: str = ""
     scheduler: str = "local"
     replicas: int = 2
+    averaging: str = "updates"
     gpus: int | None = None
     steps: int | None = None
     hosts: str = ""
@@ -192,6 +194,12 @@ def first_config(answers: InitAnswers) -> FirstConfig:
     )
 
 
+def averaging_advice(answers: InitAnswers) -> str:
+    """Return the dry run's choice between DiLoCo and averaged gradients. Raises as `first_config` does."""
+    flavor = answers.size or usual_size(answers)
+    return advice(_load_entries([*_training(answers, flavor), *_machines(answers, _gpus(answers, flavor))]))
+
+
 def _can_hold_out(config: RunConfig, source: Source) -> bool:
     try:
         preview_holdout(config, source)
@@ -245,9 +253,7 @@ def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
     if not is_large:
         yield _Entry("activation_checkpoint.mode", "none")
     interval = min(steps, 30 if is_large else 10)
-    yield _Entry("diloco.sync_every", interval, "Steps between two averagings. The run chooses the outer optimizer.")
-    if answers.scheduler != "local" and answers.replicas >= _FEWEST_FOR_GRACE:
-        yield _Entry("diloco.grace_s", 5.0, "How long a majority waits for a slow or hung replica.")
+    yield from _averaging(answers, interval)
     yield _Entry(
         "validation.holdout", 0.01, "Share of the documents that are kept out of training, for the held-out loss."
     )
@@ -262,6 +268,17 @@ def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
         yield _Entry("checkpoint.folder", answers.store, "Every host needs credentials for it (docs/object-stores.md).")
     yield _Entry("checkpoint.interval", every)
     yield _Entry("checkpoint.last_save_model_only", False)
+
+
+def _averaging(answers: InitAnswers, interval: int) -> Iterator[_Entry]:
+    if answers.averaging == "gradients":
+        comment = 'Data parallel training. "updates": DiLoCo, for slow links. A dry run compares them.'
+        yield _Entry("diloco.averaging", answers.averaging, comment)
+        yield _Entry("diloco.sync_every", interval, "Steps between two comparisons of the replicas' hashes.")
+        return
+    yield _Entry("diloco.sync_every", interval, "Steps between two averagings. The run chooses the outer optimizer.")
+    if answers.scheduler != "local" and answers.replicas >= _FEWEST_FOR_GRACE:
+        yield _Entry("diloco.grace_s", 5.0, "How long a majority waits for a slow or hung replica.")
 
 
 def _machines(answers: InitAnswers, gpus: int) -> Iterator[_Entry]:
@@ -355,6 +372,9 @@ def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
     if answers.scheduler == "skypilot" and not answers.image:
         yield "the machines need elastic_train: set scheduler.skypilot.setup and scheduler.python (docs/skypilot.md)"
     if answers.scheduler != "local":
+        if config.diloco.traits.averages_gradients and answers.replicas > 1:
+            yield f"by the dry run's estimate, {advice(config)}"
+            yield failure_text(config)
         return
     accelerators, replicas = visible_devices.find(os.environ), config.orchestrator.replicas
     try:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from elastic_train.cli.first_config import InitAnswers
 
 _SCHEDULERS = ("local", "ssh", "slurm", "kubernetes", "skypilot")
+_AVERAGINGS = ("updates", "gradients")
 _ONLY_FOR = {
     "hosts": ("ssh",),
     "partition": ("slurm",),
@@ -63,6 +64,11 @@ _QUESTIONS = {
 @click.option("--scheduler", type=click.Choice(_SCHEDULERS), help="Where to train. [default: local, this machine]")
 @click.option("--replicas", type=click.IntRange(min=1), metavar="N", help="Copies of the model. [default: 2]")
 @click.option(
+    "--averaging",
+    type=click.Choice(_AVERAGINGS),
+    help="updates: DiLoCo, for slow links. gradients: data parallel training, for fast ones. [default: updates]",
+)
+@click.option(
     "--gpus", type=click.IntRange(min=0), metavar="N", help="Accelerators of each replica. [default: by size]"
 )
 @click.option("--steps", type=click.IntRange(min=1), metavar="N", help="Training steps. [default: by size]")
@@ -93,7 +99,7 @@ def init(file: str, force: bool, **flags: Any) -> int:
         force = asks and click.confirm(f"{path} exists. Overwrite it?")
         if not force:
             raise click.UsageError(f"{path} exists: name another file, or overwrite it with --force")
-    answers = _ask(InitAnswers()) if asks else InitAnswers(**given)
+    answers = _ask_averaging(_ask(InitAnswers())) if asks else InitAnswers(**given)
     _check_flags(answers)
     text, reads, notes = first_config(answers)
     with path.open("w" if force else "x", encoding="utf-8") as out:
@@ -142,6 +148,24 @@ def _ask(answers: InitAnswers) -> InitAnswers:
             ).strip()
     question = "URL for checkpoints, as s3://bucket/run (empty: the hosts share a folder)"
     return _ask_until_valid(replace(answers, **more), "store", question, check_store)
+
+
+def _ask_averaging(answers: InitAnswers) -> InitAnswers:
+    """Ask the last question. Prepared answers may end before it, and then get the default."""
+    from elastic_train.cli.first_config import averaging_advice
+
+    if answers.replicas == 1:
+        return answers
+    click.echo("Replicas average updates (DiLoCo, for slow links) or gradients (data parallel, with a lower loss).")
+    click.echo(f"By the dry run's estimate, {averaging_advice(answers)}.")
+    try:
+        return replace(answers, averaging=click.prompt("Average", answers.averaging, type=click.Choice(_AVERAGINGS)))
+    except click.Abort as abort:
+        # click raises the same for Ctrl-C.
+        if not isinstance(abort.__context__, EOFError):
+            raise
+        click.echo()
+        return answers
 
 
 def _ask_until_valid(

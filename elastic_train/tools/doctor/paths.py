@@ -40,8 +40,8 @@ from elastic_train.tools.planning.memory import share_of
 _MOUNTS = Path("/proc/self/mountinfo")
 _SHARED = ("nfs", "lustre", "gpfs", "beegfs", "ceph", "fuse", "9p", "cifs", "smb", "afs", "weka", "wekafs", "panfs")
 """Type prefixes of shared file systems."""
-_CHECKPOINT_BYTES = 20
-"""Per parameter: its value, both moments, anchor and outer momentum."""
+_INNER_BYTES, _OUTER_BYTES = 12, 8
+"""Of a checkpoint, per parameter: its value and both moments; anchor and outer momentum."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -210,7 +210,8 @@ def judge_folder(folder: FolderFacts, config: RunConfig) -> Iterator[Finding]:
             "written by a replica, and read by all (docs/hosts.md)",
         )
     kept = 1 + (checkpoint.keep_latest_k if checkpoint.enable else 0)
-    needed = _CHECKPOINT_BYTES * share_of(config).numel * config.orchestrator.procs_per_replica * kept
+    per_parameter = _INNER_BYTES + (0 if config.diloco.traits.outer_state is None else _OUTER_BYTES)
+    needed = per_parameter * share_of(config).numel * config.orchestrator.procs_per_replica * kept
     if folder.free_bytes < needed:
         yield warning(
             f"{'a checkpoint takes' if kept == 1 else f'{kept} checkpoints take'} up to {messages.size(needed)}, and "

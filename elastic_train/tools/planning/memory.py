@@ -23,6 +23,7 @@ from elastic_train.config.model.flavors import Shape
 from elastic_train.config.model.parameter_count import Weight, units_of
 from elastic_train.config.model.schema import shape_of
 from elastic_train.config.parallelism import expert_ranks, kept_microbatches, modules_of_ranks
+from elastic_train.tools.planning.phases import phases_of
 
 _BYTES = {"float32": 4, "bfloat16": 2}
 _OUTER_BYTES = 4
@@ -44,6 +45,10 @@ _CODEC_BUCKETS = 5
 """The additional temporaries with compression."""
 _HASH_BYTES, _HASHED_AT_ONCE = 16, 1 << 22
 """Temporaries of the hash on an accelerator: bytes for each number, and how many numbers at most."""
+_PIECE_BYTES = 1 << 30
+"""With averaged gradients: the parameters of a rank that a joiner fetches at once, at most."""
+_HELD_PIECES = 2
+"""A donor's host copies, each with its moments. A joiner holds less: one, and its gradients of a few steps."""
 _CHANNEL_BYTES = 2 * (16 << 20)
 """The staging buffers of the two channels to one peer (``peer_ckpt/channel.py``)."""
 
@@ -140,7 +145,7 @@ class Memory:
     device: tuple[Item, ...]
     host: tuple[Item, ...]
     spare: int
-    """Maximum extra host bytes after keeping a snapshot for a slow peer."""
+    """Maximum extra host bytes for a joiner: a snapshot that is kept for a slow one, or pieces of the state."""
 
     @property
     def on_device(self) -> int:
@@ -152,18 +157,26 @@ class Memory:
 
 
 def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
-    """Estimate the memory of one rank.
+    """Estimate the memory of one rank. A run that changes to DiLoCo needs the larger of its two phases in each place.
 
     Args:
         accelerated: whether it has an accelerator. One without has both on its host; it trains in float32, with its
             logits in one piece (docs/architecture.md).
     """
+    phases = [_memory_of_phase(phase, accelerated) for phase in phases_of(config)]
+    if not accelerated:
+        return max(phases, key=lambda memory: memory.on_device + memory.on_host)
+    device = max(phases, key=lambda memory: memory.on_device).device
+    return replace(max(phases, key=lambda memory: memory.on_host + memory.spare), device=device)
+
+
+def _memory_of_phase(config: RunConfig, accelerated: bool) -> Memory:
     share = share_of(config)
     if not accelerated:
         config = replace(config, training=replace(config.training, mixed_precision_param="float32"))
     trained, outer = tuple(_trained(config, share, accelerated)), tuple(_outer_sync(config, share, accelerated))
     offloads, exchanges_on_device = config.training.enable_cpu_offload, config.diloco.backend == "nccl"
-    states, work = trained[:3], trained[3:]
+    states, work = (*trained[:3], *_mean_gradients(config, share)), trained[3:]
     device = (
         *(() if offloads else states),
         *work,
@@ -238,6 +251,23 @@ def _moments(config: RunConfig, share: Share) -> int:
     return _BYTES[config.training.dtype] * (2 * share.numel - saved)
 
 
+def _mean_gradients(config: RunConfig, share: Share) -> Iterator[Item]:
+    """Yield the float32 mean with its cast and a bucket of scratch. A rank keeps its own gradients for a retry."""
+    if config.diloco.traits.averages_gradients:
+        cast = 0 if config.training.dtype == "float32" else _BYTES[config.training.dtype]
+        yield Item(name="mean of the gradients", size=(_OUTER_BYTES + cast) * share.numel + _bucket(config, share))
+
+
+def state_bytes(config: RunConfig, share: Share) -> int:
+    """Return the bytes of a rank's parameters and moments: all that a joiner fetches with averaged gradients."""
+    return _BYTES[config.training.dtype] * share.numel + _moments(config, share)
+
+
+def pieces_of(config: RunConfig, share: Share) -> int:
+    """Return in how many pieces it fetches them. Each takes a step at least."""
+    return -(-_BYTES[config.training.dtype] * share.numel // _PIECE_BYTES)
+
+
 def _gathered(config: RunConfig, share: Share) -> int:
     """Return the bytes of the largest unit and of the next layer, which FSDP's ``fully_shard`` prefetches.
 
@@ -289,6 +319,9 @@ def _outer_state(config: RunConfig, share: Share, location: str) -> Iterator[Ite
     if is_flat and location == diloco.anchor_device:
         yield Item(name="anchor and outer momentum", size=pair)
         yield Item(name="candidate for both", size=pair)
+    if diloco.traits.averages_gradients and location == "host":
+        # DiLoCo writes most of a checkpoint from its snapshot.
+        yield Item(name="copy for a checkpoint", size=state_bytes(config, share))
     if diloco.traits.serves_snapshots and location == "host":
         shown = moments + (pair if is_flat and diloco.anchor_device == "device" else 0)
         yield Item(name="snapshots for peers", size=shown * config.peer_ckpt.snapshots)
@@ -303,7 +336,7 @@ def _outer_sync(config: RunConfig, share: Share, accelerated: bool) -> Iterator[
     yield Item(name="buckets of the outer sync", size=_WIRE_BUCKETS * _bucket(config, share))
     if diloco.overlap_steps:
         yield Item(name="stored pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
-    if diloco.compression != "none" and replicas > 1:
+    if diloco.compression != "none" and replicas > 1 and not diloco.traits.averages_gradients:
         bucket = _bucket(config, share)
         pieces = [bucket, -(-bucket // replicas)] if replicas > 2 else [bucket]
         if accelerated and diloco.backend != "nccl":
@@ -361,6 +394,8 @@ def _ranks_on_host(config: RunConfig) -> int:
 
 def _spare(config: RunConfig, share: Share) -> int:
     """Return the extra bytes for a slow peer. An anchor on the accelerator needs none: it is published as a copy."""
+    if config.diloco.traits.averages_gradients:
+        return _HELD_PIECES * min(3 * _PIECE_BYTES, state_bytes(config, share))
     keeps = config.diloco.traits.outer_state is OuterStateKind.FLAT and config.peer_ckpt.snapshots > 1
     return 2 * _OUTER_BYTES * share.numel if keeps and config.diloco.anchor_device == "host" else 0
 

@@ -14,20 +14,23 @@ from elastic_train.config.model.schema import model_title, shape_of
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.observe import messages
 from elastic_train.storage.store_path import is_url
-from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, share_of
+from elastic_train.tools.planning.averaging import choice_lines, passes_of
+from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, pieces_of, share_of
+from elastic_train.tools.planning.phases import phases_of
 from elastic_train.tools.planning.traffic import (
     ACCELERATOR_TFLOPS,
     BUS_GB_S,
+    LINKS_GBIT_S,
+    MEASURED,
+    MEASURED_GRADIENTS,
     Traffic,
     accelerated_sync_seconds,
-    interval_seconds,
     seconds,
+    step_seconds,
     sync_seconds,
     traffic_of,
 )
 
-_LINKS_GBIT_S = (25, 100, 400)
-"""Host link speeds for which times are shown."""
 _COMMON_GBIT_S = 10
 """Link speed assumed of every cluster."""
 _CORES = (1, 4, 16)
@@ -129,15 +132,15 @@ def _degrees(config: RunConfig) -> tuple[Degree, ...]:
 
 
 def _tokens(config: RunConfig) -> Tokens:
-    training, diloco = config.training, config.diloco
+    diloco = phases_of(config)[-1].diloco
     replica_step = tokens_of_step(config)
     step = replica_step * config.orchestrator.replicas
     return Tokens(
         replica_step=replica_step,
         step=step,
-        sync=step * (diloco.sync_every // diloco.fragments),
-        run=step * training.steps,
-        passes=replica_step // (training.local_batch_size * config.data_parallel_degree * training.seq_len),
+        sync=step * (1 if diloco.traits.averages_gradients else diloco.sync_every // diloco.fragments),
+        run=step * config.training.steps,
+        passes=passes_of(config),
     )
 
 
@@ -152,8 +155,9 @@ def plan_lines(config: RunConfig, plan: RunPlan, requests: Sequence[Request]) ->
         "",
         *_memory(plan),
         "",
-        *_traffic(config, plan),
+        *(line for phase in phases_of(config) for line in _traffic(phase, plan.share)),
         *_uploads(config),
+        *(("", *choice_lines(config)) if config.diloco.traits.is_modelled and len(plan.allocations) > 1 else ()),
         *(line for request in requests for line in ("", f"{request.title}:", "", *request.text.splitlines())),
     ]
 
@@ -195,10 +199,15 @@ def _training(plan: RunPlan) -> Iterator[str]:
     passes = f", in {tokens.passes} passes" if tokens.passes > 1 else ""
     yield f"{schedule.steps:,} inner steps, {tokens.run:,} tokens"
     yield f"  an inner step: {tokens.replica_step:,} tokens a replica{passes}, {tokens.step:,} in all"
+    if schedule.gradient_steps == schedule.steps:
+        yield "  the replicas average their gradients at every step"
+        return
+    if schedule.gradient_steps:
+        yield f"  the replicas average their gradients up to step {schedule.gradient_steps:,}, then change to DiLoCo"
     part = "" if schedule.fragments == 1 else f", each of one of {schedule.fragments} fragments"
     yield (
         f"  an outer sync every {_count(schedule.interval, 'step')}{part}: {tokens.sync:,} tokens; "
-        f"{schedule.outer_steps:,} in all"
+        f"{schedule.outer_steps - schedule.gradient_steps:,} in all"
     )
 
 
@@ -209,7 +218,9 @@ def _memory(plan: RunPlan) -> Iterator[str]:
     yield f"memory of a rank on its host, estimated: {messages.size(memory.on_host)}"
     yield from _items(memory.host)
     if memory.spare:
-        yield f"  {messages.size(memory.spare):>9}  more at most, once a slow peer has read its state"
+        has_snapshots = plan.schedule.gradient_steps < plan.schedule.steps
+        when = "once a slow peer has read its state" if has_snapshots else "while a joiner fetches its state"
+        yield f"  {messages.size(memory.spare):>9}  more at most, {when}"
     of_host = (memory.on_host + memory.spare) * max(len(ranks) for ranks in plan.allocations[0].ranks)
     yield f"  a host needs up to {messages.size(of_host)} for each replica, or part of one, that is on it"
 
@@ -218,25 +229,29 @@ def _items(items: Iterable[Item]) -> Iterator[str]:
     return (f"  {messages.size(item.size):>9}  {item.name}" for item in items if item.size)
 
 
-def _traffic(config: RunConfig, plan: RunPlan) -> Iterator[str]:
-    traffic, compression = plan.traffic, config.diloco.compression
+def _traffic(config: RunConfig, share: Share) -> Iterator[str]:
+    """Yield the traffic of one phase of the run."""
+    traffic, compression, traits = traffic_of(config), config.diloco.compression, config.diloco.traits
+    exchange = "a step with averaged gradients" if traits.averages_gradients else "an outer sync"
     how = "uncompressed" if compression == "none" else compression
     yield (
-        f"an outer sync sends {messages.size(traffic.sync_rank)} from a rank, "
+        f"{exchange} sends {messages.size(traffic.sync_rank)} from a rank, "
         f"{messages.size(traffic.sync_replica)} from a replica ({how})"
     )
     if traffic.sync_host:
         yield f"  the host of one replica needs {_times(traffic.sync_host)}"
-    if config.diloco.traits.is_modelled:
-        yield from _sync_times(config, plan)
-    if config.diloco.traits.serves_snapshots:
+    if traits.is_modelled:
+        yield from _sync_times(config, share)
+    if traits.serves_snapshots or traits.averages_gradients:
         yield (
             f"a replica that comes back takes {messages.size(traffic.state_replica)} from its peers, "
             "beside their training"
         )
         hosts = config.orchestrator.hosts_per_replica
         yield f"  its host needs {_times(traffic.state_replica // hosts)}"
-        if config.scheduler.kind not in ("local", "process") and config.orchestrator.replicas > 1:
+        if traits.averages_gradients:
+            yield f"  it trains after {_count(pieces_of(config, share), 'step')} at the earliest: one for each piece"
+        elif config.scheduler.kind not in ("local", "process") and config.orchestrator.replicas > 1:
             yield from _late_state(config, traffic.state_replica // hosts)
 
 
@@ -247,9 +262,9 @@ def _uploads(config: RunConfig) -> Iterator[str]:
         yield f"  its host needs {_times(size // config.orchestrator.hosts_per_replica)}"
 
 
-def _sync_times(config: RunConfig, plan: RunPlan) -> Iterator[str]:
+def _sync_times(config: RunConfig, share: Share) -> Iterator[str]:
     diloco, replicas = config.diloco, config.orchestrator.replicas
-    numel = plan.share.numel // diloco.fragments
+    numel = share.numel // diloco.fragments
 
     def by_cores(estimate: Callable[..., float]) -> str:
         times = {cores: messages.seconds(estimate(cores=cores)) for cores in _CORES}
@@ -260,12 +275,13 @@ def _sync_times(config: RunConfig, plan: RunPlan) -> Iterator[str]:
     accelerated = by_cores(partial(accelerated_sync_seconds, numel, diloco, replicas=replicas))
     yield f"  a rank with an accelerator works on it for {accelerated}, if it copies {BUS_GB_S} GB/s"
     if not asks_for_accelerators(config):
-        on_cpu = by_cores(partial(sync_seconds, numel, replicas=replicas, compression=diloco.compression))
+        rates = MEASURED_GRADIENTS if diloco.traits.averages_gradients else MEASURED
+        on_cpu = by_cores(partial(sync_seconds, numel, replicas=replicas, compression=diloco.compression, rates=rates))
         yield f"  one without for {on_cpu}, at the rates of an AMD EPYC"
 
 
 def _late_state(config: RunConfig, size: int) -> Iterator[str]:
-    interval_s = interval_seconds(config)
+    interval_s = config.diloco.sync_every // config.diloco.fragments * step_seconds(config)
     needed_gbit_s = seconds(size, 1) / (2 * interval_s)
     if needed_gbit_s > _COMMON_GBIT_S:
         yield (
@@ -276,7 +292,7 @@ def _late_state(config: RunConfig, size: int) -> Iterator[str]:
 
 
 def _times(size: int) -> str:
-    times = [f"{messages.seconds(seconds(size, link))} at {link} Gbit/s" for link in _LINKS_GBIT_S]
+    times = [f"{messages.seconds(seconds(size, link))} at {link} Gbit/s" for link in LINKS_GBIT_S]
     return f"{', '.join(times)}, if nothing else is slower"
 
 

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.config.derived import gloo_connections, tokens_of_step
 from elastic_train.config.model.parameter_count import active
 from elastic_train.config.model.schema import shape_of
-from elastic_train.tools.planning.memory import Share, share_of
+from elastic_train.tools.planning.memory import Share, share_of, state_bytes
+from elastic_train.tools.planning.phases import phases_of
 
 _ENCODED_BYTES = {"none": 4.0, "bf16": 2.0, "int8": 1 + 4 / 128, "int4": 1 / 2 + 4 / 128}
 """Bytes per element. ``diloco.compress`` adds a four-byte scale for every 128."""
 _STATE_BYTES = 16
 """Per parameter: anchor, outer momentum, and both moments of the inner optimizer."""
 
+LINKS_GBIT_S = (25, 100, 400)
+"""Host link speeds for which times are shown."""
 ACCELERATOR_TFLOPS = 400
 """Assumed training throughput of one accelerator."""
 BUS_GB_S = 40
@@ -29,7 +32,7 @@ class Traffic:
     """Bytes sent by the fullest rank and by its replica."""
 
     sync_rank: int
-    """Per sync of one fragment."""
+    """Per sync of one fragment, or per step with averaged gradients."""
     sync_replica: int
     sync_host: int
     """From one host of the replica."""
@@ -39,14 +42,15 @@ class Traffic:
 
 
 def traffic_of(config: RunConfig) -> Traffic:
-    """Return the traffic with all replicas present.
+    """Return the traffic with all replicas present; of a run that changes to DiLoCo, that after the change.
 
     An optimal all-reduce sends each element twice, except the rank's own part. So does the compressed exchange
     (docs/diloco.md).
     """
+    config = phases_of(config)[-1]
     share, procs = share_of(config), config.orchestrator.procs_per_replica
     sync = _sync(config, share)
-    state = _STATE_BYTES * share.numel
+    state = state_bytes(config, share) if config.diloco.traits.averages_gradients else _STATE_BYTES * share.numel
     hosts = config.orchestrator.hosts_per_replica
     return Traffic(
         sync_rank=sync,
@@ -93,6 +97,8 @@ MEASURED = Rates(
     new_parameters=0.39,
 )
 """The ``rates`` of ``python -m scripts.bench_sync`` on an AMD EPYC."""
+MEASURED_GRADIENTS = replace(MEASURED, outer_step=0.0)
+"""Gradients pass the same stages but one."""
 
 
 def sync_seconds(numel: int, *, replicas: int, compression: str, cores: float, rates: Rates = MEASURED) -> float:
@@ -115,15 +121,15 @@ def accelerated_sync_seconds(
     if diloco.backend != "nccl":
         compression = diloco.compression if replicas > 1 else "none"
         # Two members decode both messages. Error feedback lies on the host too.
-        copied_bytes += _ENCODED_BYTES[compression] * (2 if replicas == 2 else 1) + (0 if compression == "none" else 4)
+        feedback = 0 if compression == "none" or diloco.traits.outer_state is None else 4
+        copied_bytes += _ENCODED_BYTES[compression] * (2 if replicas == 2 else 1) + feedback
         gloo_ns = rates.gloo * sent_bytes(compression, replicas) / 4 / gloo_connections(replicas, cores)
     # Before the buckets the anchor is copied to measure the update, and after them as the new parameters.
     return numel * (max(gloo_ns, copied_bytes / BUS_GB_S) + 2 * anchor / BUS_GB_S) / 1e9
 
 
-def interval_seconds(config: RunConfig) -> float:
-    """Return the time from one sync to the next, at six operations for each active parameter and token."""
+def step_seconds(config: RunConfig) -> float:
+    """Return the time that a step computes, at six operations for each active parameter and token."""
     operations = 6 * active(shape_of(config.model)) * tokens_of_step(config)
     step_s = operations / (config.orchestrator.procs_per_replica * ACCELERATOR_TFLOPS * 1e12)
-    steps = config.diloco.sync_every // config.diloco.fragments
-    return steps * max(step_s, config.debug.min_step_s, _SHORTEST_STEP_S)
+    return max(step_s, config.debug.min_step_s, _SHORTEST_STEP_S)

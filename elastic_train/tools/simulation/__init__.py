@@ -8,7 +8,7 @@ shown with its source.
 - ``inputs``: given and assumed durations
 - ``measured``: durations read from a run folder
 - ``failure_rates``: draws the failures
-- ``comparison``: three training methods under the same failures
+- ``comparison``: the training methods under the same failures, and the choice between ours
 - ``cluster``: the event loop of one run
 - ``replicas``: replica state, membership and quorum rules
 - ``outcome``: time accounting and the result

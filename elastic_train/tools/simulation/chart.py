@@ -13,14 +13,21 @@ from matplotlib.ticker import MaxNLocator
 
 from elastic_train.observe.report.style import TimeUnit, add_panels, draw_legend, light, render_picture
 from elastic_train.storage.atomic_file import write_atomically
-from elastic_train.tools.simulation.comparison import ELASTIC, LOCKSTEP, RELOAD, Comparison
+from elastic_train.tools.simulation.comparison import DILOCO, ELASTIC, GRADIENTS, LOCKSTEP, RELOAD, Comparison
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-_INKS: Mapping[str, str] = {ELASTIC: "run", LOCKSTEP: "other-1", RELOAD: "reference"}
+_INKS: Mapping[str, str] = {
+    ELASTIC: "run",
+    DILOCO: "other-3",
+    GRADIENTS: "other-2",
+    LOCKSTEP: "other-1",
+    RELOAD: "reference",
+}
 _PANEL_INCHES = 2.3
-_BAR = 0.25
+_BARS = 0.81
+"""The width of all bars of one cluster size."""
 
 
 def draw(comparisons: Sequence[Comparison], path: Path) -> None:
@@ -37,15 +44,17 @@ def draw(comparisons: Sequence[Comparison], path: Path) -> None:
 
 
 def _draw_shares(axes: Axes, comparisons: Sequence[Comparison]) -> None:
-    for number, (method, ink) in enumerate(_INKS.items()):
-        positions = [size + (_BAR + 0.02) * (number - 1) for size in range(len(comparisons))]
+    inks = {method: _INKS[method] for method in comparisons[0].outcomes}
+    pitch = _BARS / len(inks)
+    for number, (method, ink) in enumerate(inks.items()):
+        positions = [size + pitch * (number - (len(inks) - 1) / 2) for size in range(len(comparisons))]
         shares = [100 * comparison.outcomes[method].useful for comparison in comparisons]
-        bars = axes.bar(positions, shares, width=_BAR, color=light(ink))
+        bars = axes.bar(positions, shares, width=pitch - 0.02, color=light(ink))
         axes.bar_label(bars, fmt="%.1f", fontsize="small", color=light("muted"), padding=2)
     axes.set_xticks(range(len(comparisons)), [f"{comparison.hosts:,} hosts" for comparison in comparisons])
     # A single group of bars would fill the whole width.
     axes.set(ylabel="% of time that counts", ylim=(0, 108), xlim=(-1, len(comparisons)))
-    draw_legend(axes, [Patch(color=light(ink), label=method) for method, ink in _INKS.items()])
+    draw_legend(axes, [Patch(color=light(ink), label=method) for method, ink in inks.items()])
 
 
 def _draw_participants(axes: Axes, comparison: Comparison) -> None:

@@ -5,6 +5,7 @@ Training replicas move in step, so an interval is one event for all of them. Onl
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
@@ -24,11 +25,12 @@ from elastic_train.orchestrator.restart_policy import (
     decide,
     decide_restore,
 )
+from elastic_train.tools.planning.memory import pieces_of
 from elastic_train.tools.planning.plan import plan_of
 from elastic_train.tools.simulation.failure_rates import KINDS, FailureKind, SimulatedFailure
 from elastic_train.tools.simulation.inputs import Inputs
 from elastic_train.tools.simulation.outcome import Outcome
-from elastic_train.tools.simulation.replicas import Members, Replica, is_complete
+from elastic_train.tools.simulation.replicas import FetchEnd, Members, Replica, is_complete
 
 _Steps = Generator[simpy.Event, Any, None]
 """A simpy process."""
@@ -45,9 +47,13 @@ class SyncSchedule:
     wait_s: float = 0.0
     """Wait for the slowest replica due to jitter, on top of Inputs.wait_s."""
     is_lockstep: bool = False
-    """Whether gradients are averaged at each step. A failure then costs all replicas that step, and all wait while a
-    joiner heals.
+    """Whether gradients are averaged at each step as torchft does it. A failure then costs all replicas that step, and
+    all wait while a joiner heals.
     """
+    gradient_steps: float = 0
+    """The first steps, which average gradients as this program does it; infinity: all."""
+    gradient_wait_s: float = 0.0
+    """``wait_s`` for each of those."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,13 +97,15 @@ class Cluster:
             steps,
         )
         self._rng = random.Random(f"{seed} cluster")
-        self._tokens = plan_of(config).tokens.replica_step
+        plan = plan_of(config)
+        self._tokens, self._passes = plan.tokens.replica_step, plan.tokens.passes
+        self._pieces = pieces_of(config, plan.share)
         self._env = simpy.Environment()
         self._replicas = [Replica(slot=slot) for slot in range(config.orchestrator.replicas)]
         self._membership = Members(len(self._replicas))
         self._progress = self._saved = _Progress()
         self._failure_count = self._retired = 0
-        self._end = ""
+        self._end, self._committed_at = "", 0.0
 
         self._joiner_trained_s: dict[int, float] = {}
         """Training seconds of members that joined during this interval."""
@@ -125,6 +133,7 @@ class Cluster:
             failures=self._failure_count,
             retired=self._retired,
             end=self._end,
+            open_s=seconds - self._committed_at if process.is_alive else 0.0,
         )
 
     # -- run attempts ------------------------------------------------------------------------------------------------
@@ -207,6 +216,9 @@ class Cluster:
     def _train(self) -> _Steps:
         try:
             while self._steps is None or self._progress.step < self._steps:
+                if self._averages_gradients():
+                    yield from self._train_gradient_step()
+                    continue
                 yield from self._train_interval()
                 while not (yield from self._sync()):
                     if self._schedule.is_lockstep:
@@ -233,24 +245,28 @@ class Cluster:
 
     def _sync(self) -> _Attempt:
         """Run one attempt and return whether it committed."""
-        env, inputs = self._env, self._inputs
+        inputs = self._inputs
         self._membership.switch(self._env.now, "wait")
         yield from self._wait_for_quorum()
+        yield from self._wait_for_joiners()
         if self._schedule.is_lockstep:
             exchange_s = inputs.exchange_s.draw(self._rng)
         else:
             beside_s = self._config.diloco.overlap_steps * self._step_s
             exchange_s = max(0.0, inputs.sync_s.draw(self._rng) - beside_s)
-        self._membership.switch(self._env.now, "sync")
-        if exchange_s and not self._member_failed.triggered:
-            yield env.timeout(exchange_s) | self._member_failed
-        if self._member_failed.triggered:
+        if not (yield from self._exchange(exchange_s)):
             return False
-        self._commit()
+        full_members = len(self._membership.members) - len(self._joiner_trained_s)
+        self._commit(full_members * self._quota * self._step_s + sum(self._joiner_trained_s.values()))
         return True
 
+    def _exchange(self, exchange_s: float) -> _Attempt:
+        self._membership.switch(self._env.now, "sync")
+        if exchange_s and not self._member_failed.triggered:
+            yield self._env.timeout(exchange_s) | self._member_failed
+        return not self._member_failed.triggered
+
     def _wait_for_quorum(self) -> _Steps:
-        """Wait for the quorum and its joiners."""
         env, lighthouse = self._env, self._config.lighthouse
         asked = env.now
         while not is_complete(self._membership.quorum_view(env.now, asked), lighthouse):
@@ -263,10 +279,12 @@ class Cluster:
         if not self._schedule.is_lockstep:
             # A member's death fails only an exchange in progress. The others keep their training.
             self._member_failed = env.event()
+
+    def _wait_for_joiners(self) -> _Steps:
         joining = list(self._membership.joiners)
         if not joining:
             return
-        yield env.timeout(self._draw_joining_s(len(joining)))
+        yield self._env.timeout(self._draw_joining_s(len(joining)))
         for slot in joining:
             if slot in self._membership.joiners:
                 self._admit(self._replicas[slot])
@@ -288,10 +306,8 @@ class Cluster:
         replica.running_since = now
         self._membership.enter(now, replica)
 
-    def _commit(self) -> None:
-        full_members = len(self._membership.members) - len(self._joiner_trained_s)
-        trained_s = full_members * self._quota * self._step_s + sum(self._joiner_trained_s.values())
-        before = self._progress
+    def _commit(self, trained_s: float) -> None:
+        before, self._committed_at = self._progress, self._env.now
         self._progress = _Progress(
             commits=before.commits + 1,
             step=before.step + self._quota,
@@ -307,6 +323,51 @@ class Cluster:
         changed, self._changed = self._changed, self._env.event()
         changed.succeed()
 
+    # -- averaged gradients ------------------------------------------------------------------------------------------
+
+    def _averages_gradients(self) -> bool:
+        return self._progress.step < self._schedule.gradient_steps
+
+    def _train_gradient_step(self) -> _Steps:
+        """Train and commit one step. After a death the survivors keep their gradients, and add what is missing."""
+        env, inputs, membership = self._env, self._inputs, self._membership
+        self._quota, self._step_s, self._began = 1, inputs.step_s.draw(self._rng), env.now
+        pass_s = self._step_s / self._passes
+        wait_s = inputs.wait_s.draw(self._rng) / self._config.diloco.sync_every + self._schedule.gradient_wait_s
+        batch, holders = 0, 1
+        while True:
+            membership.switch(env.now, "wait")
+            yield from self._wait_for_quorum()
+            if not batch:
+                self._advance_joiners()
+            # Without members the run is about to restore, which interrupts this process.
+            members = max(1, len(membership.members))
+            kept = batch * members // holders
+            batch = self._passes * (len(self._replicas) if self._config.diloco.constant_batch else members)
+            share, holders = (batch - kept) / members, members
+            membership.switch(env.now, "train")
+            yield env.timeout(share * pass_s)
+            # Micro-batches are dealt whole, so those with fewer wait for those with more.
+            membership.switch(env.now, "wait")
+            if idle_s := (math.ceil(share) - share) * pass_s + (0.0 if kept else wait_s):
+                yield env.timeout(idle_s)
+            if (yield from self._exchange(inputs.exchange_s.draw(self._rng))):
+                break
+        self._commit(batch * pass_s)
+        if not self._averages_gradients():
+            for slot in list(membership.joiners):
+                self._admit(self._replicas[slot])
+
+    def _advance_joiners(self) -> None:
+        """Begin the fetch of each new joiner, and admit those that have their state. The members train on."""
+        now, commits = self._env.now, self._progress.commits
+        for replica in [self._replicas[slot] for slot in self._membership.joiners]:
+            if replica.fetch_end is None:
+                replica.fetch_end = FetchEnd(now + self._inputs.transfer_s.draw(self._rng), commits + self._pieces)
+                self._membership.spend(now, replica, "heal")
+            elif now >= replica.fetch_end.t and commits >= replica.fetch_end.commits:
+                self._admit(replica)
+
     # -- failures ----------------------------------------------------------------------------------------------------
 
     def _inject_failures(self) -> _Steps:
@@ -321,7 +382,7 @@ class Cluster:
         env, slot, membership = self._env, replica.slot, self._membership
         unnoticed_s = kind.unnoticed_s(self._config.recovery, self._inputs.detect_s.draw(self._rng))
         step = self._step() if slot in membership.members or slot in membership.joiners else 0
-        if slot in membership.members and not self._member_failed.triggered:
+        if membership.is_in_quorum(replica) and not self._member_failed.triggered:
             self._member_failed.succeed()
         self._failure_count += 1
         self._joiner_trained_s.pop(slot, None)
@@ -341,7 +402,11 @@ class Cluster:
     def _has_state(self) -> bool:
         """Return whether a replica can act as donor."""
         membership = self._membership
-        return bool(membership.members) or (bool(membership.joiners) and not self._schedule.is_lockstep)
+        return bool(membership.members) or (bool(membership.joiners) and self._fetches_first())
+
+    def _fetches_first(self) -> bool:
+        """Return whether a joiner has its state before it requests the quorum, as with DiLoCo."""
+        return not (self._schedule.is_lockstep or self._averages_gradients())
 
     def _step(self) -> int:
         done = int((self._env.now - self._began) / self._step_s)
@@ -415,14 +480,14 @@ class Cluster:
         while not self._has_state():
             yield self._changed
         lifecycle.apply(Trigger.HEAL_STARTED)
-        if not self._schedule.is_lockstep:
+        if fetches_first := self._fetches_first():
             membership.spend(env.now, replica, "heal")
             yield env.timeout(self._inputs.transfer_s.draw(self._rng))
             lifecycle.apply(Trigger.HEAL_FINISHED)
             membership.spend(env.now, replica, "wait")
         membership.request_quorum(env.now, replica)
         self._notify()
-        if not self._schedule.is_lockstep:
+        if fetches_first:
             # The log of a run counts it as training from the end of its first step on.
             yield env.timeout(self._step_s)
             if replica.slot in membership.joiners:

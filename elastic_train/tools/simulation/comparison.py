@@ -1,4 +1,4 @@
-"""Compare three training methods on the same cluster under the same failures.
+"""Compare training methods on the same cluster under the same failures.
 
 The baseline stops and restarts all replicas after a failure, and loses the work since the last checkpoint.
 """
@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.run_state.timeline import ReplicaCount
+from elastic_train.tools.planning.averaging import chosen_averaging
 from elastic_train.tools.planning.plan import plan_of
 from elastic_train.tools.simulation.cluster import Cluster, SyncSchedule
 from elastic_train.tools.simulation.failure_rates import (
@@ -29,6 +30,9 @@ from elastic_train.tools.simulation.outcome import Outcome
 _NEEDS_ANOTHER_HOST = frozenset({"host_lost", "device_error"})
 
 ELASTIC = "this program"
+DILOCO = "with DiLoCo"
+GRADIENTS = "with averaged gradients"
+"""This program in the ways that its config did not choose for the whole run."""
 LOCKSTEP = "per-step elastic"
 RELOAD = "checkpoint and restart"
 
@@ -61,6 +65,21 @@ class Comparison:
     outcomes: Mapping[str, Outcome]
     """By training method."""
 
+    def ours(self, way: str) -> Outcome:
+        """Return the outcome of this program with ``DILOCO`` or ``GRADIENTS`` alone."""
+        return self.outcomes.get(way, self.outcomes[ELASTIC])
+
+    @property
+    def speed(self) -> float | None:
+        """Tokens a second with averaged gradients, as a share of DiLoCo's; None if DiLoCo committed nothing."""
+        gradients, diloco = self.ours(GRADIENTS), self.ours(DILOCO)
+        return gradients.tokens_per_s / diloco.tokens_per_s if diloco.tokens else None
+
+    @property
+    def averaging(self) -> str | None:
+        """The value to take for ``diloco.averaging``; None without a ``speed``."""
+        return None if self.speed is None else chosen_averaging(self.speed)
+
 
 def sized(config: RunConfig, hosts: int) -> RunConfig:
     """Return the config resized to ``hosts`` hosts. Raises ConfigError."""
@@ -77,24 +96,33 @@ def sized(config: RunConfig, hosts: int) -> RunConfig:
 
 
 def compare(config: RunConfig, inputs: Inputs, scenario: Scenario) -> Comparison:
-    """Simulate all three methods for the duration of the elastic run. Raises ConfigError."""
+    """Simulate all methods for the duration of the config's own. Raises ConfigError."""
     rates, seed = scenario.rates, scenario.seed
     interval = config.diloco.sync_every // config.diloco.fragments
     steps = config.training.steps if scenario.seconds is None else None
+    gradient_steps = (config.diloco.gradient_steps or math.inf) if config.diloco.traits.averages_gradients else 0
+    if steps is not None and gradient_steps >= steps:
+        gradient_steps = math.inf
     most_s = scenario.seconds
     if most_s is None:
         syncs_s = (inputs.sync_s.mean + inputs.wait_s.mean) / interval
+        syncs_s += inputs.exchange_s.mean + inputs.wait_s.mean if gradient_steps else 0.0
         most_s = _MOST_SLOWDOWN * (inputs.start_s.most + config.training.steps * (inputs.step_s.mean + syncs_s))
     replicas, spread_s = config.orchestrator.replicas, scenario.jitter * inputs.step_s.mean
     slowest_s = spread_s * slowest_of(replicas)
-    schedule = SyncSchedule(steps=interval, wait_s=math.sqrt(interval) * slowest_s)
-    elastic = Cluster(
-        config, inputs, draw_failures(config, rates, seed), schedule=schedule, seed=seed, steps=steps
-    ).run(most_s)
-    schedule = SyncSchedule(steps=1, wait_s=slowest_s, is_lockstep=True)
-    lockstep = Cluster(config, inputs, draw_failures(config, rates, seed), schedule=schedule, seed=seed).run(
-        elastic.seconds
-    )
+
+    def run(schedule: SyncSchedule, most_s: float, steps: int | None = None) -> Outcome:
+        failures = draw_failures(config, rates, seed)
+        return Cluster(config, inputs, failures, schedule=schedule, seed=seed, steps=steps).run(most_s)
+
+    ours = SyncSchedule(steps=interval, wait_s=math.sqrt(interval) * slowest_s, gradient_wait_s=slowest_s)
+    elastic = run(replace(ours, gradient_steps=gradient_steps), most_s, steps)
+    others = {
+        way: run(replace(ours, gradient_steps=first), elastic.seconds)
+        for way, first in ((DILOCO, 0), (GRADIENTS, math.inf))
+        if first != gradient_steps
+    }
+    lockstep = run(SyncSchedule(steps=1, wait_s=slowest_s, is_lockstep=True), elastic.seconds)
     every_s = scenario.checkpoint_every_s
     if every_s is None:
         every_s = best_interval_s(inputs.checkpoint_s.mean, mean_gap_s(config, rates))
@@ -113,7 +141,7 @@ def compare(config: RunConfig, inputs: Inputs, scenario: Scenario) -> Comparison
         replicas=replicas,
         accelerators=replicas * orchestrator.procs_per_replica,
         checkpoint_every_s=every_s,
-        outcomes={ELASTIC: elastic, LOCKSTEP: lockstep, RELOAD: reload},
+        outcomes={ELASTIC: elastic, **others, LOCKSTEP: lockstep, RELOAD: reload},
     )
 
 

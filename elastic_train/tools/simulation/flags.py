@@ -91,7 +91,7 @@ FLAGS: tuple[click.Option, ...] = (
         type=_POSITIVE,
         default=400.0,
         show_default=True,
-        help="Link speed of a host, used to estimate unmeasured sync and transfer times.",
+        help="Link speed of a host, used to estimate unmeasured times of syncs, gradients and transfers.",
     ),
     click.Option(
         ["--jitter"],

@@ -13,6 +13,7 @@ from dataclasses import dataclass, fields, replace
 
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.observe import messages
+from elastic_train.tools.planning.averaging import diloco_cost, gradient_cost
 from elastic_train.tools.planning.plan import plan_of
 from elastic_train.tools.planning.traffic import seconds
 
@@ -20,10 +21,6 @@ _FLOPS = 3e14
 """bfloat16 throughput of well-tuned training on one MI300X or H100."""
 _LEAST_STEP_S = 0.05
 """Step time of a model too small to keep an accelerator busy."""
-_BACKWARD = 2 / 3
-"""Fraction of a step that can overlap with the gradient exchange."""
-_EXCHANGED_BYTES = 8
-"""For one parameter, where gradients are averaged in float32 by an all-reduce."""
 _STORAGE_BYTES_S = 10e9
 _SAVED_BYTES = 12
 """Checkpoint bytes per parameter: its value and both moments."""
@@ -117,6 +114,26 @@ def given(flags: Mapping[str, str | None]) -> dict[str, Duration]:
     return durations
 
 
+def inputs_of(config: RunConfig, link_gbit_s: float, known: Mapping[str, Duration]) -> Inputs:
+    """Return the ``known`` durations, and assume the others. ``exchange_s`` follows a known step and sync."""
+    inputs = assumed(config, link_gbit_s).with_durations(known)
+    if "exchange_s" in known:
+        return inputs
+    return replace(inputs, exchange_s=_exchange(config, link_gbit_s, inputs.step_s.mean, known.get("sync_s")))
+
+
+def _exchange(config: RunConfig, link_gbit_s: float, step_s: float, sync: Duration | None = None) -> Duration:
+    gradients = gradient_cost(config)
+    whole_s, rate = gradients.whole_s(link_gbit_s), f"{link_gbit_s:g} Gbit/s for each host"
+    if whole_s > seconds(gradients.host_bytes, link_gbit_s):
+        rate = "a rank's copies and gloo, which are slower than the link"
+    if sync is not None and (sync_bytes := diloco_cost(config).host_bytes):
+        whole_s, rate = sync.mean * gradients.host_bytes / sync_bytes, "the bytes a second of sync_s"
+    return Duration.of(
+        gradients.added_s(whole_s, step_s), f"assumed: {rate}; the part that outlasts the last backward pass"
+    )
+
+
 def assumed(config: RunConfig, link_gbit_s: float) -> Inputs:
     """Estimate all inputs from the config and a host's link speed."""
     plan = plan_of(config)
@@ -124,14 +141,13 @@ def assumed(config: RunConfig, link_gbit_s: float) -> Inputs:
     step_s = max(flops / _FLOPS, _LEAST_STEP_S, config.debug.min_step_s)
     link = f"assumed: {link_gbit_s:g} Gbit/s for each host, and nothing slower"
     hosts = config.orchestrator.hosts_per_replica
-    gradients_s = seconds(_EXCHANGED_BYTES * plan.parameters // hosts, link_gbit_s)
     return Inputs(
         step_s=Duration.of(
             step_s,
             f"assumed: {_FLOPS / 1e12:.0f} TFLOP/s an accelerator, 6 for each parameter and token",
         ),
         wait_s=Duration.of(0.0, "assumed: all are equally fast"),
-        sync_s=Duration.of(seconds(plan.traffic.sync_host, link_gbit_s), link),
+        sync_s=Duration.of(seconds(diloco_cost(config).host_bytes, link_gbit_s), link),
         start_s=Duration.of(120.0, "assumed"),
         detect_s=Duration.of(0.5, "assumed"),
         restart_s=Duration.of(30.0, "assumed"),
@@ -143,7 +159,5 @@ def assumed(config: RunConfig, link_gbit_s: float) -> Inputs:
             _SAVED_BYTES * plan.parameters / _STORAGE_BYTES_S,
             f"assumed: {_STORAGE_BYTES_S / 1e9:.0f} GB/s to and from storage",
         ),
-        exchange_s=Duration.of(
-            max(0.0, gradients_s - _BACKWARD * step_s), f"{link}; the part that outlasts the backward pass"
-        ),
+        exchange_s=_exchange(config, link_gbit_s, step_s),
     )

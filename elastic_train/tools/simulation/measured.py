@@ -5,6 +5,8 @@ The effect of failures on other replicas is excluded, because the simulation com
 
 from __future__ import annotations
 
+import math
+import tomllib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -28,9 +30,13 @@ _START_EVENT_NAMES = (
 
 @dataclass(frozen=True, kw_only=True)
 class _Interval:
-    """One replica's time between two commits."""
+    """One replica's time between two logged commits."""
 
     t: float
+    began: float
+    first_step: int
+    steps: int
+    participants: int
     step_s: float
     wait_s: float
     sync_s: float
@@ -50,11 +56,21 @@ def measured(run_dir: Path) -> dict[str, Duration]:
 
     RunLog(folder, on_event=on_event, on_metrics=None).read()
     recoveries = run_state.recoveries
-    intervals = list(_intervals(syncs))
+    gradient_steps, all_intervals = _gradient_steps(folder), list(_intervals(syncs))
+    intervals = [interval for interval in all_intervals if interval.first_step >= gradient_steps]
+    # While a replica is away the others train its batches too, so only steps of all show the time of one.
+    gradient_intervals = [
+        interval
+        for interval in all_intervals
+        if interval.first_step + interval.steps <= gradient_steps
+        and interval.participants >= len(run_state.replicas)
+        and not any(_overlaps(recovery, interval) for recovery in recoveries)
+    ]
     undisturbed = [
         interval for interval in intervals if not any(_disturbs(recovery, interval) for recovery in recoveries)
     ]
-    step_s = sum(interval.step_s for interval in intervals) / len(intervals) if intervals else 0.0
+    steps_s = [interval.step_s for interval in (*gradient_intervals, *intervals)]
+    step_s = sum(steps_s) / len(steps_s) if steps_s else 0.0
     warm = _warm(events)
     restarted = [recovery for recovery in recoveries if recovery.t_ready is not None]
     delays_s = {
@@ -64,9 +80,11 @@ def measured(run_dir: Path) -> dict[str, Duration]:
     }
     cold = [_restart_s(recovery, delays_s) for recovery in restarted if _failed_incarnation(recovery) not in warm]
     samples = {
-        "step_s": [interval.step_s for interval in intervals],
+        "step_s": steps_s,
         "wait_s": [interval.wait_s for interval in undisturbed],
         "sync_s": [interval.sync_s for interval in intervals],
+        # A logged commit has the sums of its steps. They include the wait for the slowest replica.
+        "exchange_s": [(interval.wait_s + interval.sync_s) / interval.steps for interval in gradient_intervals],
         "start_s": _start_s(events),
         "detect_s": [recovery.t_detected - recovery.t_fault for recovery in recoveries if recovery.t_fault is not None],
         "restart_s": [
@@ -83,6 +101,17 @@ def measured(run_dir: Path) -> dict[str, Duration]:
         ],
     }
     return {name: Duration.measured(values, _times(len(values))) for name, values in samples.items() if values}
+
+
+def _gradient_steps(folder: Path) -> float:
+    """Return the step up to which the run averaged gradients; 0 if its config cannot be read."""
+    try:
+        diloco = dict(tomllib.loads((folder / "config.toml").read_text(encoding="utf-8"))["diloco"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return 0
+    if diloco.get("averaging") != "gradients":
+        return 0
+    return steps if isinstance(steps := diloco.get("gradient_steps"), int) else math.inf
 
 
 def _times(count: int) -> str:
@@ -103,7 +132,22 @@ def _intervals(events: Iterable[Record]) -> Iterator[_Interval]:
         wait_s, sync_s = event.get("wait_s", 0.0), event.get("reduce_s", 0.0)
         trained_s = event["t"] - before["t"] - wait_s - sync_s
         if trained_s > 0:
-            yield _Interval(t=event["t"], step_s=trained_s / steps, wait_s=wait_s, sync_s=sync_s)
+            yield _Interval(
+                t=event["t"],
+                began=before["t"],
+                first_step=before["inner_step"],
+                steps=steps,
+                participants=min(len(commit.get("participants", ())) for commit in (before, event)),
+                step_s=trained_s / steps,
+                wait_s=wait_s,
+                sync_s=sync_s,
+            )
+
+
+def _overlaps(recovery: Recovery, interval: _Interval) -> bool:
+    """Return whether a replica did not train in some step of the interval."""
+    ended = recovery.t_first_step or recovery.t_failed_again or math.inf
+    return recovery.t_origin <= interval.t and interval.began < ended
 
 
 def _disturbs(recovery: Recovery, interval: _Interval) -> bool:

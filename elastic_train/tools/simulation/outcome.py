@@ -59,6 +59,15 @@ class Outcome:
     """Replicas that were given up."""
     end: str = ""
     """Why the run ended early, for display."""
+    open_s: float = 0.0
+    """From the last commit to the time limit, if that ended the run."""
+
+    @property
+    def tokens_per_s(self) -> float:
+        """The speed of training, without the start and without an interval that the time limit cut off."""
+        if not self.tokens:
+            return 0.0
+        return self.tokens / (self.seconds - self.open_s - self.participants[0].t)
 
     @property
     def efficiency(self) -> float:

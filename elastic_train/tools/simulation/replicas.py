@@ -7,6 +7,7 @@ replicas cost as much as three.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import simpy
 
@@ -16,6 +17,13 @@ from elastic_train.orchestrator.restart_policy import Failure
 from elastic_train.run_state.timeline import ReplicaCount
 from elastic_train.tools.simulation.failure_rates import FailureKind
 from elastic_train.tools.simulation.outcome import TimeAccount
+
+
+class FetchEnd(NamedTuple):
+    """A joiner has its state once the run has reached both."""
+
+    t: float
+    commits: int
 
 
 @dataclass(eq=False, kw_only=True)
@@ -31,6 +39,8 @@ class Replica:
     bucket: str = "down"
     """Where its time goes, unless it trains in step with the others."""
     running_since: float | None = None
+    fetch_end: FetchEnd | None = None
+    """Of a joiner that takes part in steps with averaged gradients."""
     recovery_process: simpy.Process | None = None
     """The recovery from its last failure."""
 
@@ -107,6 +117,7 @@ class Members:
     def enter(self, t: float, replica: Replica) -> None:
         """Make the replica a member."""
         self.joiners.pop(replica.slot, None)
+        replica.fetch_end = None
         self.account.move(t, replica.bucket, self._phase)
         self.members.add(replica.slot)
         self._count(t)
@@ -122,15 +133,21 @@ class Members:
         slot = replica.slot
         if slot in self.members or slot in self.joiners:
             self._silent[slot] = beats_until
+        if self.is_in_quorum(replica):
+            self._missing.add(slot)
+        replica.fetch_end = None
         if slot in self.members:
             self.members.remove(slot)
-            self._missing.add(slot)
             self.account.move(t, self._phase, "down")
             self._count(t)
         else:
             self.joiners.pop(slot, None)
             self.account.move(t, replica.bucket, "down")
         replica.bucket = "down"
+
+    def is_in_quorum(self, replica: Replica) -> bool:
+        """Return whether the replica's death fails an exchange: it trains, or sends zeros while it fetches a state."""
+        return replica.slot in self.members or replica.fetch_end is not None
 
     def clear_missing(self) -> None:
         """Stop waiting for dead members once a quorum has formed."""

@@ -15,13 +15,15 @@ from elastic_train.config.engines import engines_text
 from elastic_train.observe import messages
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.storage.line_file import to_json_value
-from elastic_train.tools.simulation.comparison import Comparison, Scenario, compare, sized
+from elastic_train.tools.planning.averaging import LEAST_SPEED, RULE
+from elastic_train.tools.simulation.comparison import GRADIENTS, Comparison, Scenario, compare, sized
 from elastic_train.tools.simulation.failure_rates import FailureRates
-from elastic_train.tools.simulation.inputs import Inputs, assumed, given
+from elastic_train.tools.simulation.inputs import Inputs, given, inputs_of
 from elastic_train.tools.simulation.measured import measured
 from elastic_train.tools.simulation.outcome import Outcome
 
 _COLUMNS = ("", "efficiency", "counts", "participants", "commits", "tokens", "wasted accelerator time")
+_DECIDING = ("step_s", "sync_s", "exchange_s")
 
 
 def simulate(
@@ -54,13 +56,16 @@ def simulate(
         jitter=jitter,
         seed=seed,
     )
-    inputs = assumed(sizes[-1], link_gbit_s)
-    if run_dir is not None:
-        inputs = inputs.with_durations(measured(run_dir))
-    inputs = inputs.with_durations(given(durations))
+    inputs = inputs_of(sizes[-1], link_gbit_s, ({} if run_dir is None else measured(run_dir)) | given(durations))
     for note in _left_out(config):
         click.echo(f"note: {note}", err=True)
     comparisons = [compare(size, inputs, scenario) for size in sizes]
+    if config.diloco.constant_batch and any(map(_loses_by_waiting, comparisons)):
+        click.echo(
+            "note: averaged gradients wait while survivors train a missing replica's micro-batches: try more and "
+            "smaller ones, or --diloco.constant_batch false",
+            err=True,
+        )
     json_text = json.dumps(as_dict(comparisons, inputs, scenario, cost_per_hour))
     for line in [json_text] if as_json else lines(comparisons, inputs, scenario, cost_per_hour):
         click.echo(line)
@@ -88,7 +93,11 @@ def lines(
     for comparison in comparisons:
         yield ""
         yield from _table(comparison, cost_per_hour)
+        yield f"  {_choice_text(comparison)}"
     yield ""
+    yield f"the rule: {RULE}"
+    if guessed := [name for name in _DECIDING if durations[name].source.startswith("assumed")]:
+        yield f"the choice rests on assumed {', '.join(guessed)}: give --link_gbit_s, your own times, or --from a run"
     yield "efficiency: time in inner steps, of all replicas' time; counts: time whose steps are in the model at the end"
 
 
@@ -118,6 +127,12 @@ def as_dict(
                     "replicas": comparison.replicas,
                     "accelerators": comparison.accelerators,
                     "checkpoint_every_s": comparison.checkpoint_every_s,
+                    "choice": {
+                        "averaging": comparison.averaging,
+                        "speed": comparison.speed,
+                        "least_speed": LEAST_SPEED,
+                        "reason": _choice_text(comparison),
+                    },
                     "ways": {
                         method: _outcome(outcome, comparison.accelerators, cost_per_hour)
                         for method, outcome in comparison.outcomes.items()
@@ -133,6 +148,22 @@ def as_dict(
 def wasted_hours(outcome: Outcome, accelerators: int) -> float:
     """Accelerator hours that left nothing in the model."""
     return (1 - outcome.useful) * accelerators * outcome.seconds / 3600
+
+
+def _choice_text(comparison: Comparison) -> str:
+    if comparison.speed is None:
+        return "no choice of diloco.averaging: DiLoCo committed nothing in this time"
+    shares = comparison.ours(GRADIENTS).shares
+    return (
+        f'take diloco.averaging = "{comparison.averaging}": averaged gradients train {comparison.speed:.1%} of '
+        f"DiLoCo's tokens a second; {shares['sync']:.1%} of their time is the exchange, {shares['wait']:.1%} is waiting"
+    )
+
+
+def _loses_by_waiting(comparison: Comparison) -> bool:
+    """Return whether failures, more than the links, may have decided against averaged gradients."""
+    outcome = comparison.ours(GRADIENTS)
+    return comparison.averaging == "updates" and outcome.failures > 0 and outcome.spent["wait"] > outcome.spent["sync"]
 
 
 def _rates_text(scenario: Scenario) -> str:

@@ -261,7 +261,8 @@ def config_text(config: RunConfig, reason: str, left_open: Collection[str] = ())
 
 def _toml_lines(config: RunConfig, left_open: Collection[str]) -> Iterator[str]:
     # Naming one of these matters even at its default: otherwise the run chooses it.
-    values = changed(config) | {key: value_of(config, key) for key in OPEN_KEYS}
+    open_keys = () if config.diloco.traits.outer_state is None else OPEN_KEYS
+    values = changed(config) | {key: value_of(config, key) for key in open_keys}
     values = {key: value for key, value in values.items() if key not in (*left_open, SOURCES)}
     for section in sections().values():
         lines = [f"{key.field} = {value_text(values[key.path])}" for key in section.keys if key.path in values]

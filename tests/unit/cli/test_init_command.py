@@ -207,6 +207,35 @@ def test_a_file_is_overwritten_only_on_request(call):
     assert (call("init", "--force", "--steps", 9)[0], written_config().training.steps) == (0, 9)
 
 
+def test_averaged_gradients_are_a_flag_and_the_last_question(call, monkeypatch):
+    flags = ("--scheduler", "slurm", "--replicas", 4, "--gpus", 1, "--averaging", "gradients")
+    code, out, _ = call("init", "flags.toml", *flags)
+    diloco = written_config("flags.toml").diloco
+    assert (code, diloco.averaging, diloco.grace_s) == (0, "gradients", None)
+    assert "2 micro-batches for 1" in out
+
+    monkeypatch.setattr(init_command, "_is_interactive", lambda: True)
+    monkeypatch.setattr("sys.stdin", io.StringIO("slurm\n\n\n\n4\n1\n\n\n\nboth\ngradients\n"))
+    code, out, _ = call("init")
+    assert (code, written_config()) == (0, written_config("flags.toml"))
+    assert "By the dry run's estimate, take diloco.averaging" in out
+
+
+def test_answers_may_end_before_the_last_question_but_ctrl_c_writes_nothing(call, monkeypatch):
+    class Interrupted(io.StringIO):
+        def readline(self, *_):
+            if line := super().readline():
+                return line
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(init_command, "_is_interactive", lambda: True)
+    monkeypatch.setattr("sys.stdin", Interrupted("\n" * 5))
+    assert call("init")[0] != 0
+    assert not Path("my_run.toml").exists()
+    monkeypatch.setattr("sys.stdin", io.StringIO("\n" * 5))
+    assert (call("init")[0], written_config().diloco.averaging) == (0, "updates")
+
+
 def test_a_terminal_is_asked_again_after_a_wrong_answer(call, monkeypatch, tmp_path):
     answers = [
         "ssh",

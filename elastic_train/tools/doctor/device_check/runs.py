@@ -82,9 +82,15 @@ class _WatchedRun:
             lambda: any(len(commit["participants"]) == SURVIVAL_REPLICAS for commit in self.commits[seen:]),
         )
 
-    def sync_figures(self) -> Figures:
+    def sync_figures(self, *, sums_steps: bool = False) -> Figures:
         """Return the medians of a sync."""
-        stages = _medians([{"quorum": commit["wait_s"], "exchange": commit["reduce_s"]} for commit in self.commits])
+        samples, logged = [], dict[int, int]()
+        for commit in self.commits:
+            # With averaged gradients a logged commit has the sums of all outer steps since the one before.
+            syncs = commit["outer_step"] - logged.get(commit["replica"], 0) if sums_steps else 1
+            logged[commit["replica"]] = commit["outer_step"]
+            samples.append({"quorum": commit["wait_s"] / syncs, "exchange": commit["reduce_s"] / syncs})
+        stages = _medians(samples)
         return {"sync_s": round(sum(stages.values()), 3), "sync_stages_s": stages}
 
     def _on_event(self, event: Record) -> None:
@@ -147,7 +153,7 @@ def check_model(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None
     }
     usage_text = f"a rank took {size(peak)}"
     if replicas > 1:
-        trial.figures |= run.sync_figures()
+        trial.figures |= run.sync_figures(sums_steps=config.diloco.traits.averages_gradients)
     elif assumed := sum(item.size for item in beside_the_rank(config, "device")):
         # One replica exchanges nothing, so its peak lacks what the library takes for that.
         trial.figures["assumed_exchange_bytes"] = assumed

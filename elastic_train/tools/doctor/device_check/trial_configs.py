@@ -121,6 +121,8 @@ def _on_this_machine(config: RunConfig) -> RunConfig:
         diloco=replace(
             diloco,
             sync_every=diloco.fragments * max(2, diloco.overlap_steps + 1),
+            # A run that changes to DiLoCo tries both ways.
+            gradient_steps=diloco.gradient_steps and 2,
             interval="steps",
             grace_s=None,
             manager_port=0,

@@ -22,6 +22,7 @@ from elastic_train.tools.doctor.hardware import RdmaPort
 from elastic_train.tools.doctor.machine import UNLIMITED, Limits
 from elastic_train.tools.doctor.paths import FolderFacts
 from elastic_train.tools.doctor.probe import Accelerator, Probe, parse_probe
+from elastic_train.tools.planning.phases import as_gradients
 
 GPU = Accelerator(name="AMD Instinct MI300X", memory=206_000_000_000)
 CPU_ONLY = Probe(failures={}, torch="2.13.0+cpu")
@@ -317,6 +318,10 @@ class TestFiles:
         findings = list(paths.judge_folder(self.folder(free_bytes=10**11), large(make_config)))
         assert levels(findings) == [Level.OK, Level.WARNING]
         assert "a checkpoint takes up to 160.6 GB, and 100.0 GB are free" in findings[1].text
+
+    def test_a_checkpoint_of_averaged_gradients_has_no_outer_state(self, make_config) -> None:
+        config = as_gradients(large(make_config))
+        assert "takes up to 96.4 GB" in list(paths.judge_folder(self.folder(free_bytes=10**10), config))[1].text
 
     def test_folder_facts_describe_the_nearest_existing_ancestor(self, tmp_path: Path) -> None:
         facts = paths.folder_facts(tmp_path / "not" / "there")

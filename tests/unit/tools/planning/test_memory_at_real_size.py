@@ -6,6 +6,7 @@ from elastic_train.config import load_config
 from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.config.model.parameter_count import total
 from elastic_train.config.model.schema import shape_of
+from elastic_train.tools.planning.phases import as_diloco
 from tests.support.fake_step import counted_bytes, peak_of_a_step
 from tests.support.paths import ROOT
 
@@ -27,4 +28,5 @@ def test_a_step_on_fake_tensors_takes_a_little_less_than_the_estimate(simulated,
     peak = simulated(trace=True, rocm="_mi3" in name).call(peak_of_a_step, config)
 
     # The estimate is of a model that is not compiled, which keeps more for the backward pass.
-    assert 0.75 < peak / counted_bytes(config) <= 1
+    # The step runs without an engine, so it has no mean of the gradients.
+    assert 0.75 < peak / counted_bytes(as_diloco(config)) <= 1

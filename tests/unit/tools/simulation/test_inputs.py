@@ -1,10 +1,11 @@
+import json
 import random
 
 import pytest
 
 from elastic_train.config import ConfigError, EnvironmentProblem, load_config
 from elastic_train.tools.simulation.flags import MEANING
-from elastic_train.tools.simulation.inputs import Duration, Inputs, assumed, given
+from elastic_train.tools.simulation.inputs import Duration, Inputs, assumed, given, inputs_of
 from elastic_train.tools.simulation.measured import measured
 from tests.support import walkthrough
 from tests.support.paths import CONFIGS
@@ -29,6 +30,37 @@ def test_durations_are_measured_from_a_run_log(tmp_path):
     }
     assert seen["detect_s"].source == "measured once"
     assert seen["sync_s"].source == "measured 4 times"
+
+
+def test_a_run_with_averaged_gradients_measures_the_exchange_of_one_undisturbed_step(tmp_path):
+    def commit(after, step, outer_step, reduce_s, members=(0, 1)):
+        fields = {"inner_step": step, "outer_step": outer_step, "participants": list(members), "reduce_s": reduce_s}
+        return walkthrough.sync(after, 0, 0, [], 0.0) | fields
+
+    events = [
+        walkthrough.event(0, "run_started", replicas=2, procs_per_replica=1, steps=100),
+        commit(10, 10, 10, 2.0),
+        commit(22, 20, 20, 2.0),
+        commit(44, 30, 30, 2.0, members=[0]),
+        commit(62, 40, 40, 2.0),
+        commit(66.8, 44, 44, 0.8),
+        commit(79.8, 54, 45, 3.0),
+    ]
+    (tmp_path / "events.jsonl").write_text("".join(f"{json.dumps(event)}\n" for event in events))
+    (tmp_path / "config.toml").write_text('[diloco]\naveraging = "gradients"\ngradient_steps = 44\n')
+
+    seen = measured(tmp_path)
+
+    assert seen["step_s"].values == pytest.approx((1, 1, 1))
+    assert seen["exchange_s"].values == pytest.approx((0.2, 0.2))
+    assert seen["sync_s"].values == (3,)
+
+
+def test_the_exchange_of_gradients_follows_a_known_step_and_sync():
+    config = load_config(CONFIGS / "llama3_8b.toml", {"diloco.fragments": "4"}, {}).config
+    # Gradients have the bytes of four fragments, and two thirds of a step hide them.
+    assert inputs_of(config, 400, given({"step_s": "3", "sync_s": "10"})).exchange_s.mean == pytest.approx(40 - 2)
+    assert inputs_of(config, 400, given({"sync_s": "10", "exchange_s": "1"})).exchange_s.mean == 1
 
 
 def test_a_folder_without_a_run_has_measured_nothing(tmp_path):
@@ -72,7 +104,7 @@ def test_slow_link_lengthens_sync_and_transfer_but_not_steps():
     fast, slow = assumed(config, 400), assumed(config, 40)
     assert slow.sync_s.mean == pytest.approx(10 * fast.sync_s.mean)
     assert slow.transfer_s.mean == pytest.approx(10 * fast.transfer_s.mean)
-    assert slow.exchange_s.mean > fast.exchange_s.mean > assumed(config, 4000).exchange_s.mean == 0
+    assert slow.exchange_s.mean > fast.exchange_s.mean > assumed(config, 4000).exchange_s.mean > 0
     assert slow.step_s == fast.step_s
 
 

@@ -1,4 +1,4 @@
-"""The command as a whole: sizes, the three ways, and how they are told."""
+"""The command as a whole: sizes, the ways to train, and how they are told."""
 
 import json
 from functools import partial
@@ -20,14 +20,14 @@ def simulate(tmp_path, call):
     return partial(call, "simulate", file)
 
 
-def test_each_cluster_size_is_simulated_with_all_three_methods(simulate):
+def test_each_cluster_size_is_simulated_with_all_methods(simulate):
     code, out, _ = simulate("--hosts", "4,1000", "--step_s", 1, "--hours", 1, "--mtbf_hours", 500, "--json")
     assert code == 0
     result = json.loads(out)
     assert result["inputs"]["step_s"] == {"mean_s": 1.0, "least_s": 1.0, "most_s": 1.0, "source": "given"}
     assert [size["replicas"] for size in result["sizes"]] == [4, 1000]
     ways = result["sizes"][1]["ways"]
-    assert set(ways) == {"this program", "per-step elastic", "checkpoint and restart"}
+    assert set(ways) == {"this program", "with averaged gradients", "per-step elastic", "checkpoint and restart"}
     for method in ways.values():
         assert sum(method["shares"].values()) == pytest.approx(1)
         assert method["failures"] > 0
@@ -41,6 +41,46 @@ def test_without_hours_the_run_is_simulated_to_its_end(simulate):
     assert ways["this program"]["seconds"] == pytest.approx(110, abs=1)
 
 
+@pytest.mark.parametrize(
+    ("flags", "others"),
+    [
+        ((), {"with averaged gradients"}),
+        (("--diloco.averaging", "gradients"), {"with DiLoCo"}),
+        (
+            ("--diloco.averaging", "gradients", "--diloco.gradient_steps", 40),
+            {"with DiLoCo", "with averaged gradients"},
+        ),
+    ],
+)
+@pytest.mark.parametrize(("exchange_s", "averaging"), [(0.35, "gradients"), (0.4, "updates")])
+def test_the_choice_is_the_same_whichever_way_the_config_has(simulate, flags, others, exchange_s, averaging):
+    _, out, _ = simulate("--step_s", 1, "--sync_s", 2, "--exchange_s", exchange_s, "--mtbf_hours", 0, "--json", *flags)
+    (size,) = json.loads(out)["sizes"]
+    assert {way for way in size["ways"] if way.startswith("with")} == others
+    assert size["ways"]["this program"]["steps"] == 100
+    assert size["choice"]["speed"] == pytest.approx((1 + 2 / 20) / (1 + exchange_s))
+    assert size["choice"]["averaging"] == averaging
+
+
+def test_long_outages_decide_against_a_constant_batch(simulate):
+    # Of 16 replicas some are always down, which doubles the time of a step.
+    flags = ("--hosts", 16, "--hours", 1, "--faults.every_s", 100, "--restart_s", 300, "--cold_restart_s", 300)
+    _, out, err = simulate(*flags)
+    assert ('take diloco.averaging = "updates"' in out, "--diloco.constant_batch false" in err) == (True, True)
+    _, out, err = simulate(*flags, "--diloco.averaging", "gradients", "--diloco.constant_batch", "false")
+    assert ('take diloco.averaging = "gradients"' in out, "constant_batch" in err) == (True, False)
+
+
+def test_the_choice_names_the_inputs_that_were_only_assumed(simulate):
+    assert "rests on assumed sync_s, exchange_s:" in simulate("--step_s", 1)[1]
+    assert "rests on" not in simulate("--step_s", 1, "--sync_s", 1, "--exchange_s", 1)[1]
+
+
+def test_a_time_without_a_commit_gives_no_choice(simulate):
+    code, out, _ = simulate("--hours", 0.001, "--json")
+    assert (code, json.loads(out)["sizes"][0]["choice"]["averaging"]) == (0, None)
+
+
 def test_text_output_has_the_inputs_and_a_table(simulate):
     code, out, _ = simulate("--restart_s", "60:1800", "--cost_per_hour", 2, "--hours", 1)
     assert code == 0
@@ -50,7 +90,8 @@ def test_text_output_has_the_inputs_and_a_table(simulate):
 
 
 def test_out_flag_writes_a_png_and_json(simulate, tmp_path):
-    code, _, _ = simulate("--hosts", "2,4", "--hours", 1, "--out", tmp_path / "made")
+    both = ("--diloco.averaging", "gradients", "--diloco.gradient_steps", 40)
+    code, _, _ = simulate("--hosts", "2,4", "--hours", 1, "--out", tmp_path / "made", *both)
     assert code == 0
     assert (tmp_path / "made/simulation.png").read_bytes().startswith(b"\x89PNG")
     assert len(json.loads((tmp_path / "made/simulation.json").read_text())["sizes"]) == 2

@@ -99,6 +99,12 @@ def test_the_recommended_config_names_the_outer_optimizer_only_if_the_user_did(c
     assert bool(recommended.left_open) == is_open
 
 
+def test_recommended_config_with_averaged_gradients_names_no_outer_optimizer(config):
+    point = make_grid(config, {"diloco.averaging": "updates,gradients"}, {}).points[1]
+    text = config_text(point.to_use, "why", point.left_open)
+    assert ('averaging = "gradients"' in text, "outer_" in text) == (True, False)
+
+
 def test_recommended_config_drops_the_trials_length_seed_and_faults(config):
     flags = {
         "diloco.sync_every": "5,10",

@@ -47,6 +47,22 @@ def test_trial_config_keeps_each_examples_layout_and_fills_the_accelerators(name
     assert tried.orchestrator.replicas * tried.orchestrator.procs_per_replica == 8
 
 
+def test_trial_of_a_run_that_changes_to_diloco_reaches_the_change() -> None:
+    diloco = model_config(loaded("llama3_8b_slurm_h100_gradients", diloco__gradient_steps="1000"), 8).diloco
+    assert (diloco.gradient_steps, diloco.sync_every) == (2, 2)
+
+
+def test_sync_figures_of_averaged_gradients_are_those_of_one_step() -> None:
+    commits = [
+        {"replica": replica, "outer_step": step, "wait_s": 0.0, "reduce_s": 0.5}
+        for step in (2, 4)
+        for replica in (0, 1)
+    ]
+    run: Any = SimpleNamespace(commits=commits)
+    assert runs._WatchedRun.sync_figures(run, sums_steps=True)["sync_s"] == 0.25
+    assert runs._WatchedRun.sync_figures(run)["sync_s"] == 0.5
+
+
 def test_trial_config_has_none_of_the_users_paths_or_services() -> None:
     config = loaded(
         "llama3_8b_slurm_h100",
@@ -117,7 +133,7 @@ def test_peak_memory_of_a_single_replica_is_judged_with_an_assumed_exchange(monk
                     "accelerator_memory_limit_bytes": limit_bytes,
                 }
 
-    run = SimpleNamespace(steps=steps, commits=[{}], wait_for=wait_for, sync_figures=lambda: {"sync_s": 1})
+    run = SimpleNamespace(steps=steps, commits=[{}], wait_for=wait_for, sync_figures=lambda **_: {"sync_s": 1})
     trial: Any = SimpleNamespace(figures={})
     monkeypatch.setattr(runs, "_start_run", lambda *_: nullcontext(run))
     monkeypatch.setattr(runs, "usable_memory", lambda: SimpleNamespace(total=10**15))

@@ -1,0 +1,38 @@
+"""A config as it would be with only one way of averaging, so that each way can be estimated for any config."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from elastic_train.config import RunConfig
+
+
+def as_diloco(config: RunConfig) -> RunConfig:
+    """Return the config with DiLoCo from its first step."""
+    if config.diloco.averaging == "updates":
+        return config
+    return replace(config, diloco=replace(config.diloco, averaging="updates", gradient_steps=None))
+
+
+def as_gradients(config: RunConfig) -> RunConfig:
+    """Return the config with averaged gradients in all steps, and without the settings that only DiLoCo has."""
+    diloco = replace(
+        config.diloco,
+        engine="elastic",
+        averaging="gradients",
+        gradient_steps=None,
+        compression="none" if config.diloco.gradient_compression == "none" else "bf16",
+        fragments=1,
+        overlap_steps=0,
+        # No anchor travels between host and accelerator.
+        anchor_device="device",
+    )
+    return replace(config, diloco=diloco)
+
+
+def phases_of(config: RunConfig) -> list[RunConfig]:
+    """Return a config for each way of averaging that the run uses, in their order."""
+    steps = config.training.steps
+    gradient_steps = config.diloco.gradient_steps_of(steps)
+    first = [as_gradients(config)] if gradient_steps else []
+    return first if first and gradient_steps == steps else [*first, as_diloco(config)]

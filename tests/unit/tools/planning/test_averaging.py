@@ -1,0 +1,135 @@
+"""The dry run with averaged gradients, and its choice between them and DiLoCo, against figures worked out by hand."""
+
+import pytest
+
+from elastic_train.config import RunConfig, load_config
+from elastic_train.tools.planning.averaging import advice, diloco_cost, failure_text, gradient_cost, least_link_gbit_s
+from elastic_train.tools.planning.memory import Item, memory_of
+from elastic_train.tools.planning.plan import plan_lines, plan_of
+from tests.support.paths import CONFIGS
+
+EXAMPLE = CONFIGS / "llama3_8b_slurm_h100_gradients.toml"
+PARAMETERS = 8_030_261_248
+SHARD = PARAMETERS // 8
+EMBEDDINGS = 128_256 * 4096
+BUCKET = 32 << 20
+
+
+def config(**keys: object) -> RunConfig:
+    """8 replicas of 8 ranks and 4 micro-batches, with averaged gradients over NCCL."""
+    return load_config(EXAMPLE, {key.replace("__", "."): str(value) for key, value in keys.items()}, {}).config
+
+
+def sizes(items: tuple[Item, ...]) -> dict[str, int]:
+    return {item.name: item.size for item in items}
+
+
+def shown(config: RunConfig) -> str:
+    return "\n".join(plan_lines(config, plan_of(config), ()))
+
+
+def test_the_example_loads_without_notes_and_fits_its_accelerators():
+    assert load_config(EXAMPLE, {}, {}).notes == ()
+    assert memory_of(config()).on_device < 0.85 * 80 * 2**30
+
+
+@pytest.mark.parametrize(("dtype", "mean", "state"), [("float32", 4, 12), ("bfloat16", 6, 6)])
+def test_a_rank_keeps_a_mean_and_nothing_of_diloco(dtype, mean, state):
+    of_diloco = {"diloco__compression": "int8", "diloco__overlap_steps": 1, "diloco__anchor_device": "device"}
+    memory = memory_of(config(training__dtype=dtype, **of_diloco))
+
+    assert sizes(memory.device)["mean of the gradients"] == mean * SHARD + BUCKET
+    assert sizes(memory.host)["copy for a checkpoint"] == state * SHARD
+    names = " ".join(sizes(memory.device) | sizes(memory.host))
+    assert not any(word in names for word in ("anchor", "candidate", "snapshot", "feedback", "pseudo"))
+
+
+def test_the_mean_lies_beside_offloaded_parameters():
+    memory = memory_of(config(training__enable_cpu_offload="true"))
+    assert "mean of the gradients" in sizes(memory.host).keys() - sizes(memory.device).keys()
+
+
+def test_a_donor_holds_two_pieces_or_two_small_shards():
+    assert memory_of(config()).spare == 2 * 3 * 2**30
+    small = config(model__flavor="tiny", orchestrator__procs_per_replica=1)
+    assert memory_of(small).spare == 2 * 12 * plan_of(small).parameters
+
+
+def test_a_run_that_changes_to_diloco_needs_the_larger_phase_in_each_place():
+    gradients, diloco, both = config(), config(diloco__averaging="updates"), config(diloco__gradient_steps=100)
+
+    assert memory_of(both).device == memory_of(gradients).device
+    assert (memory_of(both).host, memory_of(both).spare) == (memory_of(diloco).host, 8 * SHARD)
+    assert memory_of(both, accelerated=False) == memory_of(diloco, accelerated=False)
+    assert memory_of(config(diloco__gradient_steps=10_000)) == memory_of(gradients)
+
+
+@pytest.mark.parametrize(("compression", "encoded"), [("none", 4), ("bf16", 2), ("int4", 2)])
+def test_every_step_sends_all_gradients_and_a_joiner_takes_no_outer_state(compression, encoded):
+    plan = plan_of(config(diloco__compression=compression, diloco__fragments=4))
+    assert plan.traffic.sync_rank == 2 * encoded * SHARD * 7 // 8
+    assert plan.traffic.state_replica == 12 * PARAMETERS
+    assert plan.tokens.sync == 8 * 32 * 8192
+
+
+@pytest.mark.parametrize("averaging", ["updates", "gradients"])
+def test_both_ways_are_estimated_for_either_config(averaging):
+    of = config(diloco__averaging=averaging)
+    # 7 bytes a parameter leave a host. A step of 6 s has a last backward pass of 1 s.
+    at_100_s = 7 * PARAMETERS * 8 / 100e9
+    assert diloco_cost(of).step_s(100, 6.0) == pytest.approx(6 + at_100_s / 20)
+    assert gradient_cost(of).step_s(100, 6.0) == pytest.approx(6 + at_100_s - 1)
+    # However fast the link is, the gradients of the embeddings come too late to be hidden.
+    assert gradient_cost(of).step_s(1000, 6.0) == pytest.approx(6 + 7 * EMBEDDINGS * 8 / 1000e9, abs=1e-5)
+
+
+def test_gloo_limits_a_fast_link():
+    # 1.53 ns for every 4 of 7 bytes, over 4 connections.
+    assert gradient_cost(config(diloco__backend="gloo")).whole_s(3200) == pytest.approx(SHARD * 1.53e-9 * 7 / 4 / 4)
+
+
+def test_the_deciding_link_is_where_gradients_keep_four_fifths_of_the_speed():
+    # A step computes for c = 3.947 s, and an exchange takes x. c + x / 20 = 0.8 (c + x - c / 6) gives x = 4 c / 9,
+    # which is 1.754 s for 449.7 Gbit.
+    assert least_link_gbit_s(config()) == 257
+    assert (
+        advice(config())
+        == 'take diloco.averaging = "gradients" if a host\'s link has 257 Gbit/s or more, else "updates"'
+    )
+
+
+def test_no_link_helps_if_gloo_outlasts_short_steps():
+    short = config(diloco__backend="gloo", training__seq_len=256)
+    assert advice(short).startswith('take diloco.averaging = "updates": ')
+
+
+@pytest.mark.parametrize(
+    ("keys", "text"),
+    [
+        ({}, "1.25 times as long: 5 micro-batches for 4"),
+        ({"training__global_batch_size": -1}, "2.00 times as long: 2 micro-batches for 1"),
+        ({"orchestrator__replicas": 2}, "2.00 times as long: 8 micro-batches for 4"),
+        ({"diloco__constant_batch": "false"}, "shrinks by 1/8"),
+    ],
+)
+def test_the_cost_of_a_missing_replica_is_stated(keys, text):
+    assert failure_text(config(**keys)).endswith(text)
+
+
+def test_the_plan_describes_the_phases_that_the_run_has():
+    pure, both = shown(config()), shown(config(diloco__gradient_steps=1000))
+
+    assert "a step with averaged gradients sends 7.0 GB from a rank, 56.2 GB from a replica" in pure
+    assert "takes 96.4 GB from its peers" in pure
+    assert "it trains after 4 steps at the earliest" in pure
+    assert "an outer sync" not in pure
+    assert "up to step 1,000, then change to DiLoCo\n  an outer sync every 20 steps: 41,943,040 tokens; 450 in" in both
+    assert both.index("a step with averaged gradients sends") < both.index("an outer sync sends")
+
+
+def test_the_plan_compares_both_ways_unless_there_is_nothing_to_compare():
+    rows = [" ".join(line.split()) for line in shown(config(diloco__averaging="updates")).splitlines()]
+    # 3.95 s, and 18.0, 4.50 and 1.12 s of which 0.66 s are hidden.
+    assert "averaged gradients 21.3 s 23% 7.79 s 54% 4.41 s 91%" in rows
+    assert any(row.startswith("the rule: take averaged gradients if they keep at least 80%") for row in rows)
+    assert "the rule" not in shown(config(orchestrator__replicas=1, lighthouse__min_replicas=1))
