@@ -72,6 +72,7 @@ _LATER = (
     "diloco.averaging",
     "diloco.gradient_steps",
     "diloco.constant_batch",
+    "diloco.overlap_backward",
 )
 
 

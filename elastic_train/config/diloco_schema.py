@@ -27,6 +27,10 @@ class DilocoConfig:
     """While a replica is down, the others train its micro-batches too, so the loss is that of a run without failures.
     false: the batch shrinks instead, steps keep their speed, and that replica's data waits for it."""
 
+    overlap_backward: bool = True
+    """Exchange gradients while the backward pass runs. With diloco.backend = "nccl" the library then needs a process of
+    its own, and copies through host memory; on CUDA with a fast fabric, false may be faster."""
+
     sync_every: PositiveInt = 20
     """The averaging interval, H in DiLoCo. Inner steps from one outer sync to the next. With averaged gradients: steps
     between two comparisons of the replicas' hashes, and between two logged commits."""
@@ -112,6 +116,12 @@ class DilocoConfig:
     def traits(self) -> EngineTraits:
         """What the chosen engine can do."""
         return traits_of(self.engine, self.averaging, self.gradient_steps)
+
+    @property
+    def overlaps(self) -> bool:
+        """Whether an exchange between replicas may run beside FSDP's collectives."""
+        traits = self.traits
+        return (traits.averages_gradients and self.overlap_backward) or bool(traits.outer_state and self.overlap_steps)
 
     @property
     def gradient_compression(self) -> str:

@@ -255,6 +255,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "diloco.grace_s": KeyRule(when=_REGISTERS & _OWN_LIGHTHOUSE, is_error=True),
         "diloco.gradient_steps": KeyRule(when=_GRADIENTS),
         "diloco.constant_batch": KeyRule(when=_GRADIENTS),
+        "diloco.overlap_backward": KeyRule(when=_GRADIENTS),
         **{f"diloco.{key}": KeyRule(when=_UPDATES) for key in _OF_DILOCO},
         "diloco.outer_warmup": KeyRule(when=above("diloco.outer_momentum", 0) & _UPDATES),
         "diloco.merge_alpha": KeyRule(when=above("diloco.overlap_steps", 0), is_error=True),

@@ -12,6 +12,7 @@ What every engine uses:
 One sync of the elastic engine, in its order:
 
 - ``elastic``: the engine: the phases of a sync, and when to retry, catch up or heal
+- ``connections``: a rank's membership, groups, server and vote
 - ``settings``: the engine's identity, and its settings for reaching peers
 - ``contribution``: a replica's input to a sync
 - ``quorum``: requests a quorum and waits for it
@@ -46,4 +47,8 @@ A recovery, from the donor to the joiner:
 - ``prefetch``: keeps that state current while the joiner builds its model
 - ``healing``: loads a peer's state, to heal or to catch up
 - ``fencing``: what a replica does when its own state is bad
+
+Instead of DiLoCo, or before it:
+
+- ``gradients``: averages the gradients at every step
 """

@@ -45,6 +45,8 @@ class AttemptResult:
     quorum: Quorum | None = None
     reports: list[MemberReport] = field(default_factory=list)
     statuses: list[MemberStatus] = field(default_factory=list)
+    commits_since: int = 0
+    """Commits since the reports. With averaged gradients, one quorum makes many."""
     progress: torch.Tensor | None = None
     """The sum of the participants' ``Contribution.progress``."""
     candidate_hash: int = 0
@@ -92,10 +94,49 @@ class AttemptResult:
     @property
     def outer_step(self) -> int:
         """The participants' outer step."""
-        return max(report.outer_step for report in self.reports)
+        return max(report.outer_step for report in self.reports) + self.commits_since
 
     def _with_status(self, *wanted: MemberStatus) -> list[MemberReport]:
         return [report for report, status in zip(self.reports, self.statuses, strict=True) if status in wanted]
+
+
+def exchange_reports(
+    attempt: AttemptResult,
+    report: MemberReport,
+    peer_group: PeerGroup,
+    numbering: QuorumNumbering,
+    classify: Callable[[Sequence[MemberReport]], list[MemberStatus]] = classify,
+) -> int:
+    """Fill in the reports and statuses of an attempt that has its quorum. Return the quorum's display number.
+
+    Raises:
+        IncompatibleReplica: this replica is foreign.
+        RuntimeError: another member is, or the exchange failed.
+    """
+    assert attempt.quorum is not None
+    peer_group.set_members(attempt.quorum.rank, len(attempt.quorum.replica_ids))
+    numbering.record(attempt.quorum)
+    report = replace(report, id_base=numbering.base)
+    attempt.reports = [MemberReport.from_ints(ints) for ints in peer_group.gather_ints(report.to_ints())]
+    # Include the incarnation, because torchft's replica id survives a restart.
+    peer_group.names = tuple(f"{report.slot}.{report.incarnation}" for report in attempt.reports)
+    number = numbering.agree([report.id_base for report in attempt.reports])
+    attempt.statuses = classify(attempt.reports)
+    foreign = [
+        report.slot
+        for report, status in zip(attempt.reports, attempt.statuses, strict=True)
+        if status is MemberStatus.FOREIGN
+    ]
+    if report.slot in foreign:
+        peers = sorted({peer.slot for peer in attempt.reports} - set(foreign))
+        raise IncompatibleReplica(
+            f"replica {report.slot} has another config or other parameter shapes than most of its peers "
+            f"({peers}), or its device rounds otherwise "
+            "or has another NCCL (compare `arithmetic` in the ranks' logs): start all replicas from one config"
+        )
+    if foreign:
+        raise RuntimeError(f"replicas {foreign} run another config or model and are kept out")
+    return number
 
 
 class AttemptRunner:
@@ -138,8 +179,9 @@ class AttemptRunner:
         attempt = AttemptResult()
         try:
             attempt.quorum = self._request.take()
-            self._peer_group.set_members(attempt.quorum.rank, len(attempt.quorum.replica_ids))
-            self._exchange_metadata(contribution, attempt)
+            number = exchange_reports(attempt, contribution.report, self._peer_group, self._numbering)
+            self._guard(attempt.reports)
+            self._on_quorum(number, attempt.reports)
             self._reduce(contribution, feedback, attempt)
             attempt.complete = True
         except IncompatibleReplica:
@@ -150,32 +192,6 @@ class AttemptRunner:
             # Closing the connections releases the peers that wait for this rank.
             self._peer_group.abort()
         return attempt
-
-    def _exchange_metadata(self, contribution: Contribution, attempt: AttemptResult) -> None:
-        assert attempt.quorum is not None
-        self._numbering.record(attempt.quorum)
-        report = replace(contribution.report, id_base=self._numbering.base)
-        attempt.reports = [MemberReport.from_ints(ints) for ints in self._peer_group.gather_ints(report.to_ints())]
-        # Include the incarnation, because torchft's replica id survives a restart.
-        self._peer_group.names = tuple(f"{report.slot}.{report.incarnation}" for report in attempt.reports)
-        number = self._numbering.agree([report.id_base for report in attempt.reports])
-        attempt.statuses = classify(attempt.reports)
-        foreign = [
-            report.slot
-            for report, status in zip(attempt.reports, attempt.statuses, strict=True)
-            if status is MemberStatus.FOREIGN
-        ]
-        if report.slot in foreign:
-            peers = sorted({peer.slot for peer in attempt.reports} - set(foreign))
-            raise IncompatibleReplica(
-                f"replica {report.slot} has another config or other parameter shapes than most of its peers "
-                f"({peers}), or its device rounds otherwise "
-                "or has another NCCL (compare `arithmetic` in the ranks' logs): start all replicas from one config"
-            )
-        if foreign:
-            raise RuntimeError(f"replicas {foreign} run another config or model and are kept out")
-        self._guard(attempt.reports)
-        self._on_quorum(number, attempt.reports)
 
     def _reduce(self, contribution: Contribution, feedback: ErrorFeedback | None, attempt: AttemptResult) -> None:
         # A member that is behind is due for another fragment. It sends zeros for the participants' fragment.

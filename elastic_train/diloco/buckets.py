@@ -23,7 +23,7 @@ from elastic_train.diloco.reduce import Bucket, ErrorFeedback, Reducer
 
 T = TypeVar("T")
 
-_BUFFERS = 3
+BUFFERS = 3
 """Buckets on their way at a time. Bucket n + 3 is filled after the outer step of bucket n."""
 
 
@@ -56,7 +56,7 @@ class Averager:
         Raises:
             ExchangeError: a peer failed.
         """
-        device, size = working_device(self._reducer.peer_group.device, fragment), self._bucket_numel
+        device, size = working_device(self._reducer.peer_group.device, *fragment.devices), self._bucket_numel
         writer = CandidateWriter(fragment, device, self._scratch, stored)
 
         def exchange(bucket: Bucket) -> None:
@@ -71,7 +71,7 @@ class Averager:
         ):
             buckets = [
                 reducer.bucket(
-                    slice(at, min(at + size, stop)), weights, feedback=feedback, buffer_index=number % _BUFFERS
+                    slice(at, min(at + size, stop)), weights, feedback=feedback, buffer_index=number % BUFFERS
                 )
                 for number, at in enumerate(range(start, stop, size))
             ]
@@ -84,10 +84,9 @@ class Averager:
         return writer
 
 
-def working_device(group_device: torch.device, fragment: FlatFragment) -> torch.device:
-    """Return the device that computes a fragment's sync: an accelerator, if it holds any of the numbers."""
-    devices = (group_device, fragment.committed.anchor.device, fragment.parameter_device)
-    return next((device for device in devices if device.type != "cpu"), group_device)
+def working_device(group_device: torch.device, *devices: torch.device) -> torch.device:
+    """Return the device that computes a sync: an accelerator, if it holds any of the numbers."""
+    return next((device for device in (group_device, *devices) if device.type != "cpu"), group_device)
 
 
 def run_stages(
@@ -116,13 +115,13 @@ def run_stages(
             run(stage, 0)
         return
     with ThreadPoolExecutor(1, "sync_fill") as filler, ThreadPoolExecutor(1, "sync_step") as stepper:
-        filled = [filler.submit(run, 0, number) for number in range(min(_BUFFERS, len(buckets)))]
+        filled = [filler.submit(run, 0, number) for number in range(min(BUFFERS, len(buckets)))]
         stepped = []
         for number in range(len(buckets)):
             run(1, number, filled[number])
             stepped.append(stepper.submit(run, 2, number))
-            if number + _BUFFERS < len(buckets):
-                filled.append(filler.submit(run, 0, number + _BUFFERS, stepped[number]))
+            if number + BUFFERS < len(buckets):
+                filled.append(filler.submit(run, 0, number + BUFFERS, stepped[number]))
         for future in stepped:
             future.result()
 

@@ -22,16 +22,20 @@ class CommittedState:
     """One rank's outer state, its hashes (signed 64-bit integers), and the members that committed it."""
 
     def __init__(
-        self, fragments: Sequence[FlatFragment], replica_group: ReplicaGroup, *, quorums_before: int = 0
+        self,
+        fragments: Sequence[FlatFragment],
+        replica_group: ReplicaGroup,
+        *,
+        numbering: QuorumNumbering | None = None,
     ) -> None:
         """All ranks of a replica must construct it together.
 
         Args:
             fragments: of this rank's parameters, in the order in which they sync.
-            quorums_before: the highest quorum number displayed so far.
+            numbering: of the quorums so far; None: there were none.
         """
         self.fragments = fragments
-        self.numbering = QuorumNumbering(quorums_before)
+        self.numbering = numbering or QuorumNumbering()
         self.members: list[Member] = []
         """Slot and incarnation of each participant of the last commit."""
         self.history: dict[int, int] = {}

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 import torch
-import xxhash
 
 from elastic_train.device import side_stream
 from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.engine import TrainerHooks
 from elastic_train.diloco.int_record import IntRecord, float_bits, float_of
 from elastic_train.diloco.interval import Interval
+from elastic_train.diloco.model_tensors import layout_digest
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_collectives import PeerGroup
 from elastic_train.diloco.peers import Peers
@@ -70,7 +70,8 @@ class ContributionBuilder:
         self._replica_group = replica_group
         self._peers = peers
         self._hooks = hooks
-        self._layout_digest = combine(replica_group.gather_int(_layout_digest(committed_state.fragments)))
+        layouts = (fragment.layout for fragment in committed_state.fragments)
+        self._layout_digest = combine(replica_group.gather_int(layout_digest(layouts)))
         # Pipeline stages may have matrices of different sizes.
         self._largest_step = max(map(float_of, replica_group.gather_int(float_bits(settings.largest_step))))
         self.repeated_outer_step: int | None = None
@@ -101,7 +102,6 @@ class ContributionBuilder:
             step_us=round(interval.pace_s * 1e6),
             config_digest=self._settings.config_digest,
             layout_digest=self._layout_digest,
-            id_base=0,
             loss=_finite_mean(rank.loss for rank in ranks),
             grad_norm=_finite_mean(rank.grad_norm for rank in ranks),
             inner_steps=interval.done,
@@ -181,12 +181,6 @@ class StoredGradient:
     def finish(self) -> None:
         if self._computing is not None:
             self._computing.result()
-
-
-def _layout_digest(fragments: Sequence[FlatFragment]) -> int:
-    """Return a signed 64-bit hash of the names, shapes and order of the tensors that a rank exchanges."""
-    text = repr([fragment.layout for fragment in fragments])
-    return int.from_bytes(xxhash.xxh3_64(text.encode()).digest(), "big", signed=True)
 
 
 def _or_nan(value: float | None) -> float:

@@ -19,32 +19,27 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from elastic_train.config import DilocoConfig
 from elastic_train.diloco.attempt import AttemptResult, AttemptRunner, BackgroundAttempt
 from elastic_train.diloco.buckets import working_device
-from elastic_train.diloco.commit import CommitOutcome, CommitProtocol, CommitResult, YesVote
+from elastic_train.diloco.commit import CommitOutcome, CommitResult, YesVote
 from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.compress import make_codec
+from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.contribution import Contribution, ContributionBuilder, StoredGradient
-from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind, SyncListener, TrainerHooks
+from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind, TrainerHooks
 from elastic_train.diloco.fencing import Fencing
-from elastic_train.diloco.group_planner import GroupPlanner
 from elastic_train.diloco.healing import Healer
-from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.interval_length import EmptyInterval, GraceTiming, JoinerTiming, steps_until_sync
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
-from elastic_train.diloco.peer_collectives import PeerGroup
-from elastic_train.diloco.peer_endpoint import PeerEndpoint
-from elastic_train.diloco.peers import DonorOffer, Peers, PeerState
+from elastic_train.diloco.peers import DonorOffer, PeerState
 from elastic_train.diloco.quorum import FAST_POLL_S, SLOW_POLL_S, QuorumRequest, QuorumWaiter
 from elastic_train.diloco.quorum_guard import LiveMemberMissing, MajorityGuard, MemberGuard
 from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.diloco.reduce import ErrorFeedback, Reducer
-from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
+from elastic_train.diloco.replica_group import ReplicaBroken
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.diloco.settings import EngineSettings
 from elastic_train.diloco.snapshot_publisher import SnapshotPublisher
 from elastic_train.diloco.sync_alerts import SyncAlerts
 from elastic_train.diloco.votes_and_weights import (
@@ -53,16 +48,9 @@ from elastic_train.diloco.votes_and_weights import (
     MemberStatus,
     weighted_mean,
 )
-from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.lighthouse.members import JoinStage, Member
-from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shards import hash_text
-from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Loan
-
-_DEATH_DETECTION_S = 15.0
-"""The longest time from the death of a process until its peers detect it."""
 
 
 class ElasticEngine(OuterSync):
@@ -70,62 +58,33 @@ class ElasticEngine(OuterSync):
 
     def __init__(
         self,
-        settings: EngineSettings,
+        connections: Connections,
         *,
-        config: DilocoConfig,
         schedule: OuterSchedule,
         fragments: Sequence[FlatFragment],
-        replica_group: ReplicaGroup,
-        group: Group,
-        make_quorum_request: Callable[[], QuorumRequest],
         hooks: TrainerHooks,
-        sync_events: SyncListener,
-        memory: SharedMemory | None = None,
         recent: RecentSyncs | None = None,
-        registry: RegistryClient | None = None,
-        group_planner: GroupPlanner | None = None,
     ) -> None:
         """
         Args:
             fragments: of this rank's parameters, in the order in which they sync.
-            group: the reconfigurable group that ``make_quorum_request``'s manager configures.
-            make_quorum_request: creates the manager. From then on the replica sends heartbeats, and peers wait for it.
-            memory: holds ``fragments`` and the snapshots for the next incarnation. None: use ordinary memory.
             recent: the syncs before the checkpoint that it starts from.
-            registry: this rank's client of ``settings.registry``; None: make one.
-            group_planner: prepares ``group``'s next set-ups, for a joiner since before its state; None: make one.
         """
-        self._settings = settings
-        self._config = config
-        self._replica_group = replica_group
-        self._group = group
-        self._make_quorum_request = make_quorum_request
+        self._connections = connections
+        self._settings = settings = connections.settings
+        self._config = config = connections.config
+        self._replica_group = replica_group = connections.replica_group
+        self._sync_events = sync_events = connections.sync_events
+        self._group_planner = connections.group_planner
+        self._peers = connections.peers
+        self._peer_endpoint = connections.endpoint
+        self._peer_group = connections.peer_group
         self._hooks = hooks
-        self._sync_events = sync_events
         self._interval = Interval(schedule)
-        self._committed_state = CommittedState(fragments, replica_group, quorums_before=settings.quorums_before)
+        self._committed_state = CommittedState(fragments, replica_group, numbering=connections.numbering)
         if recent is not None:
             self._committed_state.recent = recent
-        registry = registry or RegistryClient(settings.registry, settings.token, tls=settings.tls)
-        self._group_planner = group_planner or GroupPlanner(
-            group.prepared,
-            registry,
-            member=Member(settings.slot, settings.incarnation),
-            rank=replica_group.rank,
-            host=settings.host,
-            is_enabled=config.prepare_groups,
-        )
-        attempt_log = AttemptLog()
-        self._peers = Peers(
-            settings.slot,
-            replica_group.rank,
-            registry,
-            PeerClient(settings.token, channel_device=settings.channel_device, tls=settings.tls),
-            transfers=settings.transfers,
-            incarnation=settings.incarnation,
-            host=settings.host,
-        )
-        self._peer_endpoint = PeerEndpoint(settings, replica_group, registry, attempt_log, sync_events, memory)
+        memory = connections.memory
         self._publisher = SnapshotPublisher(
             self._peer_endpoint.server,
             fragments,
@@ -155,19 +114,8 @@ class ElasticEngine(OuterSync):
             )
         guard_class = MajorityGuard if self._grace_timing else MemberGuard
         self._guard = guard_class(self._committed_state, self._peers, replica_group.rank)
-        self._alerts = SyncAlerts(settings.slot, replica_group.rank, self._interval, hooks, sync_events)
-        self._peer_group = PeerGroup(group, pin_memory=fragments[0].pin_memory, on_operation=hooks.on_alive)
+        self._alerts = SyncAlerts(settings.slot, replica_group.rank, schedule, hooks, sync_events)
         self._feedback = [ErrorFeedback() if config.compression != "none" else None for _ in fragments]
-        self._protocol = CommitProtocol(
-            slot=settings.slot,
-            replica_group=replica_group,
-            peer_group=self._peer_group,
-            attempt_log=attempt_log,
-            peers=self._peers,
-            on_fault_point=hooks.on_fault_point,
-            on_alive=hooks.on_alive,
-            doubt_timeout_s=max(2 * config.timeout_s, settings.watchdog_s + _DEATH_DETECTION_S),
-        )
         self._contribution_builder = ContributionBuilder(
             settings,
             interval=self._interval,
@@ -189,7 +137,6 @@ class ElasticEngine(OuterSync):
         )
 
         # The membership.
-        self._quorum_request: QuorumRequest | None = None
         self._runner: AttemptRunner | None = None
         self._is_voter = False
         """As ``MemberReport.is_voter``."""
@@ -235,10 +182,9 @@ class ElasticEngine(OuterSync):
         return self._interval.tokens
 
     def open_membership(self) -> None:
-        self._quorum_request = self._make_quorum_request()
-        self._group_planner.enter(JoinStage.ANNOUNCED)
+        self._connections.open_membership()
         self._runner = AttemptRunner(
-            request=self._quorum_request,
+            request=self._request,
             numbering=self._committed_state.numbering,
             peer_group=self._peer_group,
             reducer=Reducer(self._peer_group, make_codec(self._config.compression)),
@@ -252,19 +198,18 @@ class ElasticEngine(OuterSync):
         )
 
     def enter(self) -> None:
-        self._peer_endpoint.register_within(self._config.quorum_timeout_s, self._hooks.on_alive)
+        self._connections.register()
         self.settled()
 
     def join(self) -> Sync:
         # A replica that was late at the cold start is a member already. Its peers must not wait for its transfer.
-        self._close_membership(JoinStage.BUILDING)
-        self._peer_endpoint.register_within(self._config.quorum_timeout_s, self._hooks.on_alive)
+        self._connections.close_membership(JoinStage.BUILDING)
+        self._connections.register()
         healed = self._heal(0, None)
         if healed is None:
             raise NoPeerState(f"no donor delivered a state within {self._settings.transfers.timeout_s:g} s")
         if self.outer_step < self._interval.schedule.outer_steps:
-            # A quorum that included this replica now would set up its group inside the sync.
-            self._group_planner.await_group(self._replica_group, self._config.timeout_s, self._hooks.on_alive)
+            self._connections.await_group()
             self._joins_after_step = (
                 self._grace_timing is None
                 and not self._interval.full
@@ -311,7 +256,7 @@ class ElasticEngine(OuterSync):
     def settled(self) -> None:
         if self.outer_step == self._interval.schedule.outer_steps:
             # A peer that retries the last sync must not wait for this replica. It fetches the state instead.
-            self._close_membership()
+            self._connections.close_membership()
         self._publish_next_sync()
         self._publisher.publish(self._committed_state.header(self.outer_step))
         self._peer_endpoint.set_state(self.outer_step, self._committed_state.state_hash)
@@ -349,14 +294,11 @@ class ElasticEngine(OuterSync):
 
     def leave(self) -> None:
         self._waiter.stop()
-        self._close_membership()
-        self._peer_endpoint.leave()
+        self._connections.leave()
 
     def close(self) -> None:
         self._waiter.stop()
-        self._peer_endpoint.close()
-        self._close_membership()
-        self._group_planner.close()
+        self._connections.close()
 
     # -- one sync --------------------------------------------------------------------------------------------------
 
@@ -419,12 +361,7 @@ class ElasticEngine(OuterSync):
         if self._contribution is None:
             self._contribution = self._contribution_builder.capture(is_voter=self._is_voter)
         if self._background is None:
-            self._request_quorum()
-
-    def _request_quorum(self) -> None:
-        self._group_planner.on_sync_started()
-        self._request.send(self.outer_step)
-        self._peer_endpoint.set_at_sync(True)
+            self._connections.request_quorum(self.outer_step)
 
     def _wait_for_quorum(self, sync_began: float, *, is_retry: bool) -> Sync | None:
         """Return None once the quorum is ready, or a ``Sync`` after catching up with a peer that got ahead."""
@@ -491,7 +428,7 @@ class ElasticEngine(OuterSync):
         contribution = self._contribution
         assert contribution is not None
         rank_hash = self._committed_state.rank_hash_with(contribution.fragment, attempt.candidate_hash)
-        commit_result = self._protocol.run(attempt, rank_hash)
+        commit_result = self._connections.protocol.run(attempt, rank_hash)
         if commit_result.doubt is not None:
             self._sync_events.on_doubt_resolved(self.outer_step + 1, commit_result.doubt, commit_result.doubt_s)
         if commit_result.voted:
@@ -507,7 +444,7 @@ class ElasticEngine(OuterSync):
             commit_result.group_is_intact
             and is_committed
             and has_all
-            and not self._replica_group.any(self._group.is_worn)
+            and not self._replica_group.any(self._connections.group.is_worn)
         )
         self._request.rebuild_group(broken=not is_intact)
         if is_committed:
@@ -532,7 +469,8 @@ class ElasticEngine(OuterSync):
             members=[Member(report.slot, report.incarnation) for report in participants],
         )
         self._alerts.record(outer_step, attempt, self._committed_state.recent)
-        retired = self._retire(min(report.retired for report in participants))
+        retired_before, common_count = self._committed_state.retired, min(report.retired for report in participants)
+        self._committed_state.retired = self._connections.extend_retired(retired_before, common_count)
         merge_alpha = self._config.merge_alpha if contribution.stored is not None else 0.0
         self._committed_state.fragments[contribution.fragment].write_parameters(merge_alpha)
         if (feedback := self._feedback[contribution.fragment]) is not None:
@@ -545,7 +483,7 @@ class ElasticEngine(OuterSync):
             outer_step=outer_step,
             participants=tuple(sorted(report.slot for report in participants)),
             progress=attempt.progress,
-            retired=retired,
+            retired=self._committed_state.retired[len(retired_before) :],
             tokens=contribution.report.tokens,
             all_tokens=sum(report.tokens for report in participants),
             wait_s=attempt.wait_s,
@@ -554,14 +492,6 @@ class ElasticEngine(OuterSync):
             loss=weighted_mean([report.loss for report in participants], labels),
             grad_norm=weighted_mean([report.grad_norm for report in participants], labels),
         )
-
-    def _retire(self, common_count: int) -> tuple[int, ...]:
-        """Return the slots that retire with this commit. Every member has the first ``common_count`` retired slots."""
-        new = range(len(self._committed_state.retired), common_count)
-        is_root = self._replica_group.rank == 0
-        slots = [self._replica_group.broadcast_int(self._peers.retired[i] if is_root else 0) for i in new]
-        self._committed_state.retired += tuple(slots)
-        return tuple(slots)
 
     def _begin_interval(self, outer_step: int, participants: Sequence[MemberReport]) -> None:
         """Begin the interval after a commit, with this replica's quota of inner steps."""
@@ -596,11 +526,12 @@ class ElasticEngine(OuterSync):
             return
         stored = self._stored_gradient.begin(self._committed_state.fragments[self._interval.fragment])
         contribution = self._contribution = self._contribution_builder.capture(is_voter=self._is_voter, stored=stored)
-        self._request_quorum()
+        self._connections.request_quorum(self.outer_step)
         self._background = self._make_background_attempt(contribution)
 
     def _make_background_attempt(self, contribution: Contribution) -> BackgroundAttempt:
-        device = working_device(self._peer_group.device, self._committed_state.fragments[contribution.fragment])
+        fragment = self._committed_state.fragments[contribution.fragment]
+        device = working_device(self._peer_group.device, *fragment.devices)
         return BackgroundAttempt(self._request, self._peer_group, lambda: self._run_attempt(contribution), device)
 
     def _cancel_attempt(self) -> bool:
@@ -741,7 +672,7 @@ class ElasticEngine(OuterSync):
             self._set_voters(0)
             self._grace_timing.on_state_loaded(has_requested=self._request.pending)
             return
-        self._request_quorum()
+        self._connections.request_quorum(self.outer_step)
         self._has_early_request = True
         self._waiter.start(SLOW_POLL_S)
 
@@ -749,16 +680,7 @@ class ElasticEngine(OuterSync):
 
     @property
     def _request(self) -> QuorumRequest:
-        assert self._quorum_request is not None, "the engine is a member from open_membership on"
-        return self._quorum_request
-
-    def _close_membership(self, stage: JoinStage = JoinStage.ABSENT) -> None:
-        self._group_planner.enter(stage)
-        if self._quorum_request is not None:
-            if self._quorum_request.pending:
-                self._quorum_request.abandon(self._group.abort)
-            self._quorum_request.shutdown()
-            self._quorum_request = None
+        return self._connections.request
 
     def _set_voters(self, voters: int) -> None:
         """Count this replica as one of the last commit's ``voters``; 0: as none. Only a grace window needs it."""

@@ -1,6 +1,6 @@
 """The contract between a trainer and an engine of the outer sync.
 
-The trainer calls ``OuterSync``. The elastic engine calls back through ``TrainerHooks`` and reports to ``SyncListener``.
+The trainer calls ``OuterSync``. The elastic engine calls back through hooks, and reports to ``SyncListener``.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class SyncKind(Enum):
     HEALED = "healed"
     """This replica replaced its invalid state with a peer's or its last commit, and lost its local updates."""
     POSTPONED = "postponed"
-    """Only with a grace window: no participant had trained, so this replica trains the interval first."""
+    """This replica trains first: no participant had within a grace window, or a quorum has dealt the micro-batches."""
     FAILED = "failed"
     """Only with the torchft engine: the interval is lost."""
 
@@ -99,6 +99,8 @@ class Sync:
     """Whether a commit is hashed and logged. An engine that commits at every step may log a few, with the tokens of all
     since. It must log those that are saved or evaluated, and the last, at the latest in ``leave``: the controller
     knows only logged commits."""
+    may_leave: bool = True
+    """False if the peers count on this replica's next step, so that a drain should wait for that."""
 
     @property
     def committed(self) -> bool:
@@ -130,16 +132,13 @@ class OuterSync(ABC):
 
     @property
     def is_deserted(self) -> bool:
-        """With a grace window, whether no other member of the last commit trains on. Ranks may differ."""
+        """Whether a drain has no sync to wait for, as when no member of the last commit trains on. Ranks may differ."""
         return False
 
     @property
-    def has_committed_step(self) -> bool:
-        """Whether the sync that is due only returns a commit that the last inner step has made. The same on all ranks.
-
-        A step on averaged gradients cannot be undone, so a drain makes that sync before :meth:`rewind`.
-        """
-        return False
+    def successor(self) -> OuterSync:
+        """The engine that goes on after the last ``sync`` or ``join``: this one, unless the run changes to DiLoCo."""
+        return self
 
     @abstractmethod
     def open_membership(self) -> None:
@@ -164,13 +163,12 @@ class OuterSync(ABC):
             NoPeerState: no peer has a state, or its transfer failed.
         """
 
-    def on_gradients_ready(self, label_count: torch.Tensor) -> None:
-        """Read or replace the gradients of an inner step, after its last backward pass and before they are clipped.
+    def run_step(self, train_step: Callable[[], None]) -> None:
+        """Run an inner step by ``train_step``: forward and backward passes, clipping, optimizer and metrics.
 
-        Args:
-            label_count: the labels in the replica's loss, by which the gradients are divided; a scalar on the device.
+        An engine that averages gradients runs the passes itself instead, and the rest in :meth:`sync`.
         """
-        return
+        train_step()
 
     def before_optimizer(self) -> None:
         """Wait until the inner optimizer may change its moments and the parameters."""
@@ -248,8 +246,8 @@ class StateSource(StrEnum):
     """The snapshot that this rank's previous incarnation left on the same host."""
 
 
-class TrainerHooks(Protocol):
-    """The elastic engine's calls into the trainer of one rank."""
+class LoopHooks(Protocol):
+    """The elastic engine's calls into the trainer of one rank, whatever it averages."""
 
     def on_fault_point(self, point: str) -> None:
         """Mark a point of the sync (quorum, reduce, vote, commit, snapshot). An injected fault may end the process."""
@@ -260,6 +258,22 @@ class TrainerHooks(Protocol):
     def on_quorum_wait(self) -> None:
         """Record that the trainer's thread waits for a quorum. It raises if the replica must leave instead."""
 
+    def counters(self) -> dict[str, Any]:
+        """Return the state other than tensors as JSON values: step, LR, tokens, RNG, data positions."""
+
+    def checkpoint_until(self, outer_step: int) -> str | None:
+        """Return the path of the newest resumable checkpoint that is not later than ``outer_step``, if any.
+
+        Only rank 0 calls it, from another thread. It may block, or raise an OSError.
+        """
+
+    def spare_checkpoint(self, path: str, loss: float) -> None:
+        """Keep the checkpoint from before a spike, with the loss of then. It is called as ``checkpoint_until`` is."""
+
+
+class TrainerHooks(LoopHooks, Protocol):
+    """DiLoCo's calls into the trainer of one rank."""
+
     def progress(self) -> torch.Tensor:
         """Return the data that the replica read since the last commit (``PositionTable.delta``).
 
@@ -268,9 +282,6 @@ class TrainerHooks(Protocol):
 
     def moments(self) -> Mapping[str, torch.Tensor]:
         """Return this rank's live shards of the inner optimizer by name. The next inner step changes them."""
-
-    def counters(self) -> dict[str, Any]:
-        """Return the rest of a joiner's state as JSON values: step, LR, tokens, RNG, data positions."""
 
     def load_state(self, snapshot: Snapshot) -> None:
         """Load a peer's moments, counters and data positions. Reassign the data of the header's retired slots.
@@ -286,15 +297,6 @@ class TrainerHooks(Protocol):
             included: whether the positions include this replica's reads since its last commit. If not, those stay
                 pending.
         """
-
-    def checkpoint_until(self, outer_step: int) -> str | None:
-        """Return the path of the newest resumable checkpoint that is not later than ``outer_step``, if any.
-
-        Only rank 0 calls it, from another thread. It may block, or raise an OSError.
-        """
-
-    def spare_checkpoint(self, path: str, loss: float) -> None:
-        """Keep the checkpoint from before a spike, with the loss of then. It is called as ``checkpoint_until`` is."""
 
 
 class SyncListener(Protocol):

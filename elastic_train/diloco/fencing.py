@@ -17,11 +17,49 @@ from elastic_train.diloco.votes_and_weights import Excess, MemberStatus
 _MAX_HEALS = 2
 """Heals in place before the replica restarts."""
 _FORGIVEN_AFTER = 100
-"""Outer steps after which a fence no longer counts towards ``_MAX_HEALS``, if the replica has committed since."""
+"""Intervals after which a fence no longer counts towards ``_MAX_HEALS``, if the replica has committed since."""
+
+
+class HealsInPlace:
+    """Logs and counts the fences of one incarnation."""
+
+    def __init__(self, sync_events: SyncListener, interval: int = 1) -> None:
+        """``interval`` is in outer steps."""
+        self._sync_events = sync_events
+        self._interval = interval
+        self._fenced_steps: list[int] = []
+        """The outer steps of the fences that still count."""
+
+    def on_commit(self, outer_step: int) -> None:
+        oldest = outer_step - _FORGIVEN_AFTER * self._interval
+        self._fenced_steps = [step for step in self._fenced_steps if step > oldest]
+
+    def run(
+        self,
+        cause: str,
+        error: type[Exception],
+        outer_step: int,
+        heal: Callable[[], Sync | None],
+        excess: Excess | None = None,
+    ) -> Sync:
+        """Fence the replica and ``heal`` it. Raise ``error`` if that returns None, or was needed too often."""
+        self._sync_events.on_fenced(cause, outer_step, excess)
+        self._fenced_steps.append(outer_step)
+        if len(self._fenced_steps) > _MAX_HEALS:
+            times = f"{len(self._fenced_steps)} times since outer step {self._fenced_steps[0]}"
+            self.give_up(cause, error, f"this replica was fenced {times}: check its host's memory")
+        healed = heal()
+        if healed is None:
+            self.give_up(cause, error, f"this replica is fenced ({cause}) and no peer's state healed it")
+        return healed
+
+    def give_up(self, cause: str, error: type[Exception], text: str) -> NoReturn:
+        self._sync_events.on_heal_failed(cause, text)
+        raise error(text)
 
 
 class Fencing:
-    """The fences of one rank. All ranks of a replica call each method together."""
+    """DiLoCo's fences of one rank. All ranks of a replica call each method together."""
 
     def __init__(
         self,
@@ -43,13 +81,12 @@ class Fencing:
         self._contribution_builder = contribution_builder
         self._sync_events = sync_events
         self._heal = heal
-        self._fenced_steps: list[int] = []
-        """The outer steps of this incarnation's fences that still count."""
+        self._heals = HealsInPlace(sync_events)
         self._mismatches = 0
 
     def on_commit(self) -> None:
         self._mismatches = 0
-        self._fenced_steps = [step for step in self._fenced_steps if self._interval.outer_step - step < _FORGIVEN_AFTER]
+        self._heals.on_commit(self._interval.outer_step)
 
     def handle_left_out(self, attempt: AttemptResult, donors: Sequence[int]) -> Sync:
         """Heal from ``donors``, after the members have found this replica's state or update invalid."""
@@ -77,7 +114,7 @@ class Fencing:
         outer_step = self._interval.outer_step
         self._sync_events.on_fenced("outlier", outer_step, excess)
         if self._contribution_builder.repeated_outer_step == outer_step:
-            self._give_up(
+            self._heals.give_up(
                 "outlier",
                 Outlier,
                 f"this replica's update is {excess.ratio:.3g} times the usual size although it trained the interval "
@@ -116,16 +153,4 @@ class Fencing:
         excess: Excess | None = None,
     ) -> Sync:
         """Replace this replica's invalid state with a peer's, without a restart."""
-        self._sync_events.on_fenced(cause, self._interval.outer_step, excess)
-        self._fenced_steps.append(self._interval.outer_step)
-        if len(self._fenced_steps) > _MAX_HEALS:
-            times = f"{len(self._fenced_steps)} times since outer step {self._fenced_steps[0]}"
-            self._give_up(cause, error, f"this replica was fenced {times}: check its host's memory")
-        healed = self._heal(at_least, among)
-        if healed is None:
-            self._give_up(cause, error, f"this replica is fenced ({cause}) and no peer's state healed it")
-        return healed
-
-    def _give_up(self, cause: str, error: type[Exception], text: str) -> NoReturn:
-        self._sync_events.on_heal_failed(cause, text)
-        raise error(text)
+        return self._heals.run(cause, error, self._interval.outer_step, lambda: self._heal(at_least, among), excess)

@@ -45,10 +45,10 @@ class Interval:
 
     def __init__(self, schedule: OuterSchedule) -> None:
         self.schedule = schedule
-        self.outer_step = schedule.first
+        self.outer_step = schedule.diloco_from
         self.done = 0
         """Inner steps since the last outer step."""
-        self.quota = schedule.quota(schedule.first)
+        self.quota = schedule.quota(self.outer_step)
         """Inner steps after which this interval ends at the latest."""
         self.is_shortened = False
         """Whether the quota is what fits before the peers' sync. Then no inner step overlaps with that sync."""

@@ -6,10 +6,17 @@ buffers are left out: each rank computes its RoPE cache, and every optimizer ste
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import torch
+import xxhash
 from torch import nn
 
+from elastic_train.peer_ckpt.shards import local
+
 NamedTensors = list[tuple[str, torch.Tensor]]
+TensorLayout = tuple[tuple[str, tuple[int, ...], str], ...]
+"""Names, local shapes and types, in order: the same on the same rank of every replica."""
 
 
 def persistent_buffers(module: nn.Module, *, recurse: bool = True) -> NamedTensors:
@@ -35,3 +42,14 @@ def persistent_buffers(module: nn.Module, *, recurse: bool = True) -> NamedTenso
 def synced_tensors(module: nn.Module) -> NamedTensors:
     """Return the parameters, then the persistent buffers. A tied tensor comes once, under its first name."""
     return [*module.named_parameters(), *persistent_buffers(module)]
+
+
+def layout_of(module: nn.Module) -> TensorLayout:
+    return tuple(
+        (name, tuple(local(tensor.detach()).shape), str(tensor.dtype)) for name, tensor in synced_tensors(module)
+    )
+
+
+def layout_digest(layouts: Iterable[TensorLayout]) -> int:
+    """Return a signed 64-bit hash of the layouts of a rank's fragments."""
+    return int.from_bytes(xxhash.xxh3_64(repr(list(layouts)).encode()).digest(), "big", signed=True)

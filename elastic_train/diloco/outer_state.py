@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from elastic_train import host_kernels
-from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
+from elastic_train.diloco.model_tensors import layout_of, persistent_buffers, synced_tensors
 from elastic_train.diloco.votes_and_weights import UpdateSize
 from elastic_train.host_kernels import BLOCK, Floats, in_parallel
 from elastic_train.peer_ckpt.client import Allocate
@@ -166,10 +166,7 @@ class FlatFragment:
         """
         named = synced_tensors(module)
         self._views = [local(parameter.detach()) for _, parameter in named]
-        self.layout = tuple(
-            (name, tuple(view.shape), str(view.dtype)) for (name, _), view in zip(named, self._views, strict=True)
-        )
-        """Names, local shapes and types, in order: the same on the same rank of every replica."""
+        self.layout = layout_of(module)
         self._starts = [0, *accumulate(view.numel() for view in self._views)]
         self.buffers_start = self._starts[len(list(module.parameters()))]
         """Offset of the first buffer; ``numel`` if there is none."""
@@ -190,6 +187,11 @@ class FlatFragment:
         if not blank:
             self.read_parameters(self.committed.anchor)
             self.committed.momentum.zero_()
+
+    @property
+    def devices(self) -> tuple[torch.device, ...]:
+        """The devices that hold its numbers."""
+        return self.committed.anchor.device, self.parameter_device
 
     def new_state(self) -> OuterState:
         """Allocate an outer state for this fragment, with undefined contents."""

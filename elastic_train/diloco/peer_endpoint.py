@@ -119,10 +119,15 @@ class PeerEndpoint:
                 raise RegistryUnreachable("the registry did not answer within diloco.quorum_timeout_s")
             pause.wait(_RETRY_S)
 
-    def set_state(self, outer_step: int, state_hash: int) -> None:
-        """Set the state that status responses report. Before the first call they report none."""
+    def set_state(self, outer_step: int, state_hash: int, *, tells_registry: bool = True) -> None:
+        """Set the state that status responses report. Before the first call they report none.
+
+        Args:
+            tells_registry: False: it learns of the state with the next report. It pushes each to every replica.
+        """
         self._state_id = _StateId(outer_step, state_hash)
-        self._report_progress()
+        if tells_registry:
+            self._report_progress()
 
     def set_at_sync(self, at_sync: bool) -> None:
         """Set whether the replica has requested a quorum since its last commit."""

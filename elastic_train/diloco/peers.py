@@ -191,6 +191,13 @@ class Peers:
         """Return whether a replica has reported outer step ``at_least`` or a later one; sends no request."""
         return any(progress.outer_step >= at_least for progress in self._registry.state.progress.values())
 
+    def awaits_quorum_outside(self, members: Collection[Member]) -> bool:
+        """Return whether a replica other than ``members`` has reported a request for a quorum; sends no request."""
+        return any(
+            progress.at_sync and not progress.left and Member(slot, progress.incarnation) not in members
+            for slot, progress in self._registry.state.progress.items()
+        )
+
     def have_deserted(self, members: Collection[Member]) -> bool:
         """Return whether the last commit had other ``members``, of which none trains on; sends no request."""
         if all(slot == self.slot for slot, _ in members):

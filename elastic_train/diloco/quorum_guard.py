@@ -7,8 +7,8 @@ commit. ``docs/diloco.md`` argues why two models cannot arise.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Protocol
 
-from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.peers import Peers
 from elastic_train.diloco.votes_and_weights import (
     MemberReport,
@@ -22,11 +22,18 @@ class LiveMemberMissing(RuntimeError):
     """The quorum lacks a live member of the last commit. A commit would split the run in two."""
 
 
+class LastCommit(Protocol):
+    """What the guard needs of an engine's state."""
+
+    members: list[Member]
+    """The participants of the last commit; none before the first."""
+
+
 class MemberGuard:
     """Prevents a commit without a live member of the last one, which would split the run in two."""
 
-    def __init__(self, committed_state: CommittedState, peers: Peers, rank: int) -> None:
-        self._committed_state = committed_state
+    def __init__(self, last_commit: LastCommit, peers: Peers, rank: int) -> None:
+        self._last_commit = last_commit
         self._peers = peers
         self._rank = rank
 
@@ -62,7 +69,7 @@ class MemberGuard:
     def _absent(self, reports: Sequence[MemberReport]) -> list[Member]:
         """Return the last commit's members that sent no report. Before the first commit, consider all replicas."""
         present = {report.slot for report in reports}
-        members = self._committed_state.members or self._peers.fetch_registered()
+        members = self._last_commit.members or self._peers.fetch_registered()
         return [Member(slot, incarnation) for slot, incarnation in members if slot not in present]
 
 
@@ -71,7 +78,7 @@ class MajorityGuard(MemberGuard):
 
     def check(self, reports: list[MemberReport], outer_step: int) -> None:
         """Raise ``LiveMemberMissing`` on rank 0 if it has neither."""
-        members = self._committed_state.members
+        members = self._last_commit.members
         # A member that is behind does not know the last commit, and has no vote.
         if (
             self._rank != 0

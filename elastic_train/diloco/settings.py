@@ -22,6 +22,8 @@ class TransferSettings:
     """Donors used in parallel."""
     streams: int = 2
     """Connections per donor."""
+    piece_bytes: int = 1 << 30
+    """With averaged gradients: the most of a rank's parameters that a joiner asks for at once."""
 
     @classmethod
     def of(cls, config: PeerCkptConfig) -> TransferSettings:

@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from elastic_train.diloco.attempt import AttemptResult
-from elastic_train.diloco.engine import SyncListener, TrainerHooks
-from elastic_train.diloco.interval import Interval
+from elastic_train.diloco.engine import LoopHooks, SyncListener
 from elastic_train.diloco.recent_syncs import LossSpike, RecentSyncs
+from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.votes_and_weights import OUTLIER_RATIO, excess, is_excused
 from elastic_train.storage.store_path import StoreRefused
 
@@ -21,11 +21,11 @@ class SyncAlerts:
     """Compares each commit of one rank with the recent syncs."""
 
     def __init__(
-        self, slot: int, rank: int, interval: Interval, hooks: TrainerHooks, sync_events: SyncListener
+        self, slot: int, rank: int, schedule: OuterSchedule, hooks: LoopHooks, sync_events: SyncListener
     ) -> None:
         self._slot = slot
         self._rank = rank
-        self._interval = interval
+        self._schedule = schedule
         self._hooks = hooks
         self._sync_events = sync_events
 
@@ -33,15 +33,13 @@ class SyncAlerts:
         """Add a commit to the recent syncs. One participant reports what went wrong on all of them."""
         participants, own_excess = attempt.participants, attempt.excess
         logger.info("outer step %d: this replica's update is %.2f times the usual size", outer_step, own_excess.ratio)
-        has_history = recent.knows(self._interval.fragment)
+        has_history = recent.knows((outer_step - 1) % self._schedule.fragments)
         spike = recent.add(outer_step, participants)
         if min(report.slot for report in participants) != self._slot:
             return
-        step = self._interval.schedule.start(outer_step)
+        step = self._schedule.start(outer_step)
         if spike is not None:
-            # The state after the last usual interval is not proven, but the best if no earlier one is left.
-            good_outer_steps = (spike.good_outer_step, spike.good_outer_step + 1)
-            self._report(good_outer_steps, partial(self._report_spike, outer_step, step, spike))
+            self.report_spike(outer_step, spike)
             return
         # Damage at the end of an interval shows in the loss only in the next one, if there is one.
         least_ratio = min((excess(report, ()).ratio for report in participants if report.lr_sum), default=0.0)
@@ -56,7 +54,13 @@ class SyncAlerts:
             )
             self._report([outer_step - 1], partial(self._note_large_updates, text))
 
-    def _report_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
+    def report_spike(self, outer_step: int, spike: LossSpike, interval: int = 1) -> None:
+        """Log a spike with its last good checkpoint. Each of the losses covers ``interval`` outer steps."""
+        # The state after the last usual interval is not proven, but the best if no earlier one is left.
+        good_outer_steps = (spike.good_outer_step, spike.good_outer_step + interval)
+        self._report(good_outer_steps, partial(self._log_spike, outer_step, self._schedule.start(outer_step), spike))
+
+    def _log_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
         # First, since the disk may be slow.
         self._sync_events.on_loss_spike(outer_step, step, spike, checkpoint)
         if checkpoint is None:

@@ -29,11 +29,11 @@ class MemberReport(IntRecord):
 
     outer_step: int
     """Committed syncs in its anchor."""
-    tokens: int
+    tokens: int = 0
     """Tokens trained in this interval, for the log."""
-    labels: int
+    labels: int = 0
     """Those of them that count in the loss. They weight the means of loss and gradient norm."""
-    weight_tokens: int
+    weight_tokens: int = 0
     """Labels trained on since this fragment's last sync. They determine the replica's weight."""
     finite: bool
     """No NaN and no infinity in its pseudo-gradient, on all ranks."""
@@ -41,18 +41,18 @@ class MemberReport(IntRecord):
     """Hash of its anchor and momentum, over all ranks."""
     slot: int
     incarnation: int
-    step_us: int
+    step_us: int = 0
     """Microseconds per inner step; 0 if not measured."""
     config_digest: int
     layout_digest: int
     """Hash of the names, shapes and order of the exchanged tensors."""
-    id_base: int
+    id_base: int = 0
     """The highest quorum id seen before the Lighthouse's last restart."""
-    loss: float
+    loss: float = math.nan
     """Mean of the interval; NaN if there is none."""
-    grad_norm: float
+    grad_norm: float = math.nan
     """Mean of the interval; NaN if there is none."""
-    inner_steps: int
+    inner_steps: int = 0
     """Inner steps trained in this interval."""
     retired: int
     """Length of its list of retired slots. All replicas receive that list in the same order."""

@@ -30,6 +30,7 @@ _CAUSES: Mapping[str, str] = {
     "start_timeout": "not started in time",
     "heal_failed": "no donor available",
     "diverged": "parameters differ from the others'",
+    "behind": "it has missed a step",
     "non_finite": "values are not finite",
     "outlier": "its update is far larger than usual",
     "data_error": "the data cannot be read",

@@ -35,6 +35,9 @@ Status = Callable[[str, frozenset[int]], Mapping[str, Any]]
 Served = Callable[[Mapping[str, Any], str], None]
 """Called with a snapshot's header and a joiner ("<slot>.<incarnation>") that has loaded it."""
 
+MakeSnapshot = Callable[[int, str, str, float], Snapshot | None]
+"""Returns the snapshot of an outer step that has a section, for a joiner, within some seconds; None if it cannot."""
+
 _WAIT_S = 60.0
 """The longest that a peer may wait here for a state which is not published yet."""
 _NUMBER = re.compile(r"[0-9]{1,18}")
@@ -99,6 +102,8 @@ class PeerServer:
         """
         if keep < 1 or part_bytes < 1:
             raise ValueError(f"{keep} snapshots in chunks of {part_bytes} bytes cannot be served")
+        self.make_snapshot: MakeSnapshot | None = None
+        """If set, it answers for the published snapshots. A request must then name one section."""
         self._status = status
         self._on_served = on_served
         self._keep = keep
@@ -182,7 +187,7 @@ class PeerServer:
         sections = [section for section in request.arguments.get("sections", "").split(",") if section]
         if len(set(sections)) < len(sections):
             raise BadRequest("a section is listed twice")
-        snapshots = self._wait_for_snapshots(request)
+        snapshots = self._wait_for_snapshots(request, ",".join(sections))
         if snapshots is None:
             return
         if (outer_step := _number(request, "outer_step", max(snapshots))) not in snapshots:
@@ -208,7 +213,7 @@ class PeerServer:
         joiner = _joiner(request)
         section = request.arguments.get("section", "")
         chunk = Chunk(section=section, start=_number(request, "start"), stop=_number(request, "stop"))
-        snapshots = self._wait_for_snapshots(request)
+        snapshots = self._wait_for_snapshots(request, section)
         if snapshots is None:
             return
         if (outer_step := _number(request, "outer_step", max(snapshots))) not in snapshots:
@@ -282,10 +287,14 @@ class PeerServer:
         self._on_served(header, joiner)
         request.answer({})
 
-    def _wait_for_snapshots(self, request: HttpRequest) -> dict[int, Snapshot] | None:
+    def _wait_for_snapshots(self, request: HttpRequest, section: str) -> dict[int, Snapshot] | None:
         """Wait for the requested outer step and return all published snapshots; else refuse and return None."""
         outer_step = _number(request, "outer_step", 0)
         wait_s = min(_number(request, "wait_ms", 0) / 1000, _WAIT_S)
+        if (make_snapshot := self.make_snapshot) is not None:
+            if (made := make_snapshot(outer_step, section, _joiner(request), wait_s)) is None:
+                request.refuse(HTTPStatus.GONE, f"there is no such section of outer step {outer_step} now")
+            return None if made is None else {outer_step: made}
         with self._changed:
             self._changed.wait_for(lambda: self._closed or self._newest() >= outer_step, wait_s)
             snapshots = {_outer_step(snapshot): snapshot for snapshot in self._published}

@@ -6,7 +6,7 @@ Exports are clones on the host, so training may keep mutating its tensors.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -71,8 +71,8 @@ def export_optimizer(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
 
 
 @torch.no_grad()
-def load_optimizer(optimizer: torch.optim.Optimizer, source: list[dict[str, Any]]) -> None:
-    """Load the result of a peer's :func:`export_optimizer`.
+def load_optimizer(optimizer: torch.optim.Optimizer, source: Sequence[dict[str, Any] | None]) -> None:
+    """Load the result of a peer's :func:`export_optimizer`. A parameter whose entry is None keeps its state.
 
     State tensors of a parameter's shape become tensors of its kind (device, sharding); others, such as a step
     counter, are cloned as they are. Moments that the optimizer has already are overwritten in place.
@@ -83,9 +83,11 @@ def load_optimizer(optimizer: torch.optim.Optimizer, source: list[dict[str, Any]
     parameters = [(group, parameter) for group in optimizer.param_groups for parameter in group["params"]]
     if len(parameters) != len(source):
         raise StateMismatch(f"the optimizer has {len(parameters)} parameters, the peer's {len(source)}")
-    states: list[dict[str, Any]] = []
+    states: list[tuple[torch.Tensor, dict[str, Any]]] = []
     copies: list[tuple[torch.Tensor, torch.Tensor]] = []
     for (group, parameter), entries in zip(parameters, source, strict=True):
+        if entries is None:
+            continue
         counters_on_device = group.get("fused") or group.get("capturable")
         state: dict[str, Any] = {}
         shape = local(parameter.detach()).shape
@@ -104,10 +106,10 @@ def load_optimizer(optimizer: torch.optim.Optimizer, source: list[dict[str, Any]
                 copies.append((local(state[key]), value))
             else:
                 raise StateMismatch(f"optimizer state {key} has shape {tuple(value.shape)}, not {tuple(shape)}")
-        states.append(state)
+        states.append((parameter, state))
     for target, value in copies:
         target.copy_(value)
-    for (_, parameter), state in zip(parameters, states, strict=True):
+    for parameter, state in states:
         if state:
             optimizer.state[parameter] = state
         else:

@@ -45,6 +45,10 @@ def _required_by(config: RunConfig, environ: Mapping[str, str]) -> str:
 def rounding_of(config: DilocoConfig, device: Device, compute_device: torch.device) -> str:
     """Describe what quorum members must share: the arithmetic of ``compute_device``, which computes the outer step."""
     arithmetic = f"arithmetic {hash_text(probe(compute_device))}"
+    if config.traits.averages_gradients:
+        # Each replica clips and steps the optimizer itself, with kernels whose sums depend on these.
+        threads = f"{torch.backends.cpu.get_cpu_capability()} with {torch.get_num_threads()} threads"
+        arithmetic += f" on {threads if device.kind == 'cpu' else torch.cuda.get_device_name()}"
     if config.backend != "nccl":
         return arithmetic
     # NCCL and RCCL connect neither to each other nor to another version.

@@ -86,7 +86,7 @@ class FaultPlan:
 
         def flip_bit() -> None:
             first = next(tensor for tensor in anchor().values() if tensor.numel())
-            local(first).view(-1)[:1].view(torch.int32).bitwise_xor_(1 << 20)
+            local(first).view(-1).view(torch.uint8)[2:3].bitwise_xor_(1 << 4)
 
         def slow_down() -> None:
             self.slowness = 1.0

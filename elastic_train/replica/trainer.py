@@ -12,7 +12,6 @@ import time
 import traceback
 from collections.abc import Iterator
 from datetime import timedelta
-from itertools import islice
 from typing import Any
 
 from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
@@ -22,7 +21,7 @@ from torchtitan.components.dataloader import DataloaderExhaustedError
 from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.trainer import Trainer
 
-from elastic_train.data.loader import Batch
+from elastic_train.config.derived import tokens_of_step
 from elastic_train.data.sample_log import SampleLog
 from elastic_train.data.sources import DataError
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
@@ -51,8 +50,9 @@ from elastic_train.replica.startup import rank_parent
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import defer_traces_folder
 from elastic_train.replica.titan.garbage import GarbageCollector
-from elastic_train.replica.titan.lr_schedule import lr_step, set_lr_step
+from elastic_train.replica.titan.lr_schedule import move_lr_to
 from elastic_train.replica.titan.step_metrics import logging_rank
+from elastic_train.replica.titan.step_parts import StepParts
 from elastic_train.replica.titan.throw_away_step import builds_slowly, throw_away_step
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.training_state import StepCounters, TrainingState, largest_lr
@@ -124,12 +124,6 @@ class ElasticTrainer(Trainer):
             counters=self._counters,
             is_loaded=not incarnation.joining,
         )
-        self.callbacks = LoopCallbacks(
-            on_fault_point=self.on_fault_point,
-            data_progress=self.data_progress,
-            check_drain=self.check_drain,
-            add_gradients=self.add_gradients,
-        )
         self.metrics_processor.note = lambda text: events.emit("note", text=text)
         self.metrics_processor.gather_texts = replica_group.gather_texts
         if replica_group.rank == logging_rank(self.parallel_dims, self.config.parallelism.pipeline_parallel_schedule):
@@ -155,8 +149,6 @@ class ElasticTrainer(Trainer):
         self._tokens_before_step = 0
         self._has_trained = False
         self._losses: list[torch.Tensor] = []
-        self._passes_left = 0
-        """Forward and backward passes of the running inner step. The throw-away step has none to count."""
         self._grad_norm: float | None = None
         self.step_s = 0.0
         """Mean duration of an inner step in the last interval."""
@@ -194,6 +186,16 @@ class ElasticTrainer(Trainer):
             self._data_events.log_progress(schedule.first)
         self._store = open_replica_store(self.context)
         self._data_gate = DataGate.of(incarnation, self._store, heartbeat)
+        self.callbacks = LoopCallbacks(
+            on_fault_point=self.on_fault_point,
+            data_progress=self.data_progress,
+            check_drain=self.check_drain,
+            is_draining=lambda: drain_request.is_requested,
+            log_commit=self._log_commit,
+            step_parts=StepParts(self, self._data_ranks),
+            gate=self._data_gate.batches,
+            counts_data=self._counts_data,
+        )
         self._group = self._engine_builder.make_group(self.context)
         self._engine: OuterSync | None = None
         for optimizer in self.optimizers:
@@ -310,7 +312,13 @@ class ElasticTrainer(Trainer):
     def _load_first_state(self) -> OuterContent | None:
         """Load the checkpoint or the initial weights that the run starts from. Return a checkpoint's outer state."""
         if self.context.incarnation.resume is not None:
-            return load_checkpoint(self.context.incarnation.resume, self.state, self.context.config.diloco)
+            schedule = self.context.schedule
+            return load_checkpoint(
+                self.context.incarnation.resume,
+                self.state,
+                self.context.config.diloco,
+                averages_gradients=schedule.diloco_from > schedule.first,
+            )
         settings, spec = self.context.config.checkpoint, self.config.model_spec
         if settings.initial_load_path is not None:
             adapter = spec.state_dict_adapter(self.model_config, None) if settings.initial_load_in_hf else None
@@ -353,7 +361,7 @@ class ElasticTrainer(Trainer):
             pass
         except (SyncFailed, ReplicaBroken) as error:
             # An orphan may be left in doubt, as its peers end too.
-            may_give_up = isinstance(error, SyncFailed) or self.is_orphan
+            may_give_up = self.has_state and (isinstance(error, SyncFailed) or self.is_orphan)
             if not (may_give_up and self.context.config.diloco.traits.retries_syncs):
                 raise
             logger.exception("this replica gives up")
@@ -370,17 +378,13 @@ class ElasticTrainer(Trainer):
         Raises:
             DrainNow: a drain request leaves no time for the sync.
         """
-        try:
-            self._run_inner_steps(batches, profiler)
-            self.check_drain()
-        except DrainNow:
-            if self.engine.due and self.engine.has_committed_step:
-                self.apply_sync(self.engine.sync())
-            raise
+        self._run_inner_steps(batches, profiler)
+        self.check_drain()
         sync = self.engine.sync()
         self.apply_sync(sync)
         # Stay for one more sync if work was carried over, so that it is not lost.
-        return sync.carried > 0 or not self.context.replica_group.broadcast_bool(self.drain_request.is_requested)
+        stays = sync.carried > 0 or not sync.may_leave
+        return stays or not self.context.replica_group.broadcast_bool(self.drain_request.is_requested)
 
     def _run_inner_steps(self, batches: Iterator[Any], profiler: Any) -> None:
         """Train until a sync is due, or raise ``DrainNow``."""
@@ -426,7 +430,7 @@ class ElasticTrainer(Trainer):
         context = self.context
         began = time.monotonic()
         self.step = self.engine.next_step
-        self._move_lr_to(self.step - 1)
+        move_lr_to(self.lr_schedulers, self.step - 1)
         self.dataloader.set_step(self.step)
         context.heartbeat.record_progress(Phase.STEP if self._has_trained else Phase.FIRST_STEP, self.step)
         context.faults.fire_due("step", self.step)
@@ -436,18 +440,20 @@ class ElasticTrainer(Trainer):
         self._losses.clear()
         self._grad_norm = None
         labels_before = self.dataloader.labels
-        self._passes_left = self.gradient_accumulation_steps
         try:
-            self.train_step(batches)
+            self.engine.run_step(lambda: self.train_step(batches))
         except DataloaderExhaustedError as error:
             raise DataError(
                 f"the dataset ended at step {self.step} of {context.schedule.steps}: lower training.steps or add data"
             ) from error
         tokens = self._step_tokens
         self._tokens_trained += tokens
-        time.sleep(max(0.0, context.config.debug.min_step_s - (time.monotonic() - began)))
+        self._tokens_before_step = self.ntokens_seen
+        # A replica that trains the batches of others too takes longer.
+        min_step_s = context.config.debug.min_step_s * tokens / tokens_of_step(context.config)
+        time.sleep(max(0.0, min_step_s - (time.monotonic() - began)))
         time.sleep(context.faults.slowness * (time.monotonic() - began))
-        if not self._has_trained:
+        if tokens and not self._has_trained:
             self._has_trained = True
             set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
             if titan_fixes.DEVICE.kind != "cpu":
@@ -472,28 +478,7 @@ class ElasticTrainer(Trainer):
         loss = super().forward_backward_step(**batch)
         if not self.parallel_dims.pp_enabled or self.pp_has_last_stage:
             self._losses.append(loss.detach().clone())
-        self._passes_left -= 1
-        if self._passes_left == 0:
-            self.engine.on_gradients_ready(batch["global_valid_tokens"])
         return loss
-
-    def add_gradients(self, batches: Iterator[Batch], label_count: torch.Tensor) -> torch.Tensor:
-        """Run one more forward and backward pass, as ``LoopCallbacks.add_gradients`` describes."""
-        gated_batches = self.batch_generator(self._data_gate.batches(batches))
-        microbatches = list(islice(gated_batches, self.num_pipeline_parallel_microbatches))
-        inputs = [{name: tensor.to(self.device) for name, tensor in tensors.items()} for tensors, _ in microbatches]
-        labels = [tensor.to(self.device) for _, tensor in microbatches]
-        is_pipelined = self.parallel_dims.pp_enabled
-        return super().forward_backward_step(
-            input_dict=inputs if is_pipelined else inputs[0],
-            labels=labels if is_pipelined else labels[0],
-            global_valid_tokens=label_count,
-        )
-
-    def _move_lr_to(self, steps: int) -> None:
-        """Move the LR schedule to the nominal step, which a commit can change."""
-        if lr_step(self.lr_schedulers) != steps:
-            set_lr_step(self.lr_schedulers, steps)
 
     def _write_metrics(self, record: dict[str, Any], metrics: LineFile) -> None:
         """Append a logged step to metrics.jsonl. ``train_step`` logs before its tokens are counted."""
@@ -532,9 +517,10 @@ class ElasticTrainer(Trainer):
 
     def apply_sync(self, sync: Sync) -> None:
         """Update step, LR and data positions after a sync. Save and evaluate if due."""
-        context = self.context
+        context, predecessor = self.context, self.engine
+        self.engine = predecessor.successor
         self.step = context.schedule.start(sync.outer_step)
-        self._move_lr_to(self.step)
+        move_lr_to(self.lr_schedulers, self.step)
         match sync.kind:
             case SyncKind.COMMITTED:
                 assert sync.progress is not None
@@ -545,6 +531,9 @@ class ElasticTrainer(Trainer):
             case SyncKind.FAILED:
                 context.sync_events.on_failed(sync)
                 self.dataloader.restore(self.dataloader.committed)
+        if self.engine is not predecessor:
+            # Another replica may have trained this one's last batch.
+            self.dataloader.restore(self.dataloader.committed)
         self.engine.settled()
         context.heartbeat.record_progress(Phase.STEP, self.step)
         if sync.committed:
@@ -554,6 +543,7 @@ class ElasticTrainer(Trainer):
 
     def _log_commit(self, sync: Sync) -> None:
         anchor_hash = self.engine.anchor_hash(self.context.replica_group.gather_int)
-        self.context.sync_events.on_committed(sync, step=self.step, anchor_hash=anchor_hash)
+        step = self.context.schedule.start(sync.outer_step)
+        self.context.sync_events.on_committed(sync, step=step, anchor_hash=anchor_hash)
         if self.context.incarnation.slot == min(sync.participants):
             self._data_events.log_progress(sync.outer_step)

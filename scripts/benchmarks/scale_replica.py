@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch import nn
 
 from elastic_train.clock import SystemClock
+from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.outer_state import flatten
@@ -137,7 +138,7 @@ def _make_engine(scale: Scale, rank_spec: RankSpec, hooks: ScaleHooks, memory_pa
     replica_group, group = ReplicaGroup(_TIMEOUT_S), Group(connect_s=_TIMEOUT_S, timeout_s=_TIMEOUT_S)
     memory = SharedMemory(memory_path)
     events = EventWriter(scale.folder / LOG, SystemClock(), replica=rank_spec.slot, incarnation=rank_spec.incarnation)
-    return ElasticEngine(
+    connections = Connections(
         EngineSettings(
             largest_step=1.0,
             slot=rank_spec.slot,
@@ -150,14 +151,6 @@ def _make_engine(scale: Scale, rank_spec: RankSpec, hooks: ScaleHooks, memory_pa
             snapshots=1,
         ),
         config=scale.spec.diloco,
-        schedule=scale.spec.schedule,
-        fragments=flatten(
-            [hooks.model],
-            device=torch.device("cpu"),
-            pin_memory=False,
-            allocate=memory.allocate,
-            blank=rank_spec.joining,
-        ),
         replica_group=replica_group,
         group=group,
         make_quorum_request=partial(make_quorum_request, scale.spec, rank_spec, store, group),
@@ -165,3 +158,7 @@ def _make_engine(scale: Scale, rank_spec: RankSpec, hooks: ScaleHooks, memory_pa
         sync_events=SyncEvents(events, replica_group),
         memory=memory,
     )
+    fragments = flatten(
+        [hooks.model], device=torch.device("cpu"), pin_memory=False, allocate=memory.allocate, blank=rank_spec.joining
+    )
+    return ElasticEngine(connections, schedule=scale.spec.schedule, fragments=fragments, hooks=hooks)

@@ -59,6 +59,10 @@ def _names_of_sections(nodes: list[ast.AST]) -> Names:
     by_schema = {section.schema.__name__: section.path for section in sections().values()}
     names: dict[str, set[str]] = {}
     for node in nodes:
+        if isinstance(node, ast.ClassDef) and node.name == "DilocoConfig":
+            names["self"] = {"diloco"}
+        if isinstance(node, ast.alias) and node.name == "Connections":
+            names["config"] = {"diloco"}
         if isinstance(node, ast.arg) and node.annotation is not None:
             for part in ast.walk(node.annotation):
                 if isinstance(part, ast.Name) and part.id in by_schema:

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 from elastic_train.config import DilocoConfig
+from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.interval import Trained
@@ -148,7 +149,7 @@ class Replica:
         self.registry_client = RegistryClient(registry, TOKEN)
         hooks: Any = self
         sync_events: Any = self.sync_events
-        self.engine = ElasticEngine(
+        connections = Connections(
             EngineSettings(
                 slot=slot,
                 incarnation=0,
@@ -161,14 +162,18 @@ class Replica:
                 largest_step=self.largest_step,
             ),
             config=config,
-            schedule=OuterSchedule(steps=steps, sync_every=config.sync_every, fragments=config.fragments),
-            fragments=flatten(modules, device=CPU, pin_memory=False),
             replica_group=Alone(),
             group=self.group,
             make_quorum_request=lambda: self.quorum_request,
             hooks=hooks,
             sync_events=sync_events,
             registry=self.registry_client,
+        )
+        self.engine = ElasticEngine(
+            connections,
+            schedule=OuterSchedule(steps=steps, sync_every=config.sync_every, fragments=config.fragments),
+            fragments=flatten(modules, device=CPU, pin_memory=False),
+            hooks=hooks,
         )
 
     # What the engine asks of a trainer.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import torch
@@ -11,13 +11,14 @@ import torch.distributed as dist
 
 from elastic_train import titan_fixes
 from elastic_train.data.loader import Batch
-from elastic_train.diloco.engine import FaultHook, OuterSync
+from elastic_train.diloco.engine import FaultHook, OuterSync, Sync
 from elastic_train.events import EventWriter
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.replica.checkpoint.content import OuterContent
 from elastic_train.replica.engines.manager import make_group
 from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.rank_context import RankContext
+from elastic_train.replica.titan.step_parts import StepParts
 from elastic_train.replica.training_state import TrainingState
 
 
@@ -30,10 +31,14 @@ class LoopCallbacks:
     """Returns the data that the replica has read since the last commit. All ranks must call it."""
     check_drain: Callable[[], None]
     """Raises ``DrainNow`` if the replica must not wait any longer. All ranks must call it."""
-    add_gradients: Callable[[Iterator[Batch], torch.Tensor], torch.Tensor]
-    """Runs one more pass on these batches, and adds its gradients, divided by this count of labels. Returns the rank's
-    share of its loss. Metrics and ``Trained`` count the pass's tokens, but not its loss and labels. All ranks must call
-    it, in ``on_gradients_ready``."""
+    is_draining: Callable[[], bool]
+    log_commit: Callable[[Sync], None]
+    """Logs the last commit, if the engine has returned it as not logged. All ranks must call it."""
+    step_parts: StepParts
+    gate: Callable[[Iterable[Batch]], Iterable[Batch]]
+    """Holds each batch back until all ranks have theirs (``DataGate``)."""
+    counts_data: bool
+    """False on all but one of the ranks that read the same batches."""
 
 
 class EngineBuilder(ABC):

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from elastic_train.config import DilocoConfig
-from elastic_train.config.engines import ELASTIC, TORCHFT, EngineTraits
+from elastic_train.config.engines import ELASTIC, GRADIENTS, GRADIENTS_FIRST, TORCHFT, EngineTraits
 from elastic_train.replica.engines.builder import EngineBuilder
 from elastic_train.replica.engines.elastic.builder import ElasticBuilder
 from elastic_train.replica.engines.torchft.builder import TorchftBuilder
 
-BUILDERS: dict[EngineTraits, type[EngineBuilder]] = {ELASTIC: ElasticBuilder, TORCHFT: TorchftBuilder}
+BUILDERS: dict[EngineTraits, type[EngineBuilder]] = {
+    **dict.fromkeys((ELASTIC, GRADIENTS, GRADIENTS_FIRST), ElasticBuilder),
+    TORCHFT: TorchftBuilder,
+}
 
 
 def make_engine_builder(config: DilocoConfig) -> EngineBuilder:

@@ -74,7 +74,7 @@ def make_group(config: DilocoConfig, device: Device, torch_device: torch.device,
     group = partial(Group, connect_s=connect_s, timeout_s=config.timeout_s, ended=ended)
     if config.backend != "nccl":
         return group()
-    library = accelerator_library(device.kind, torch_device, overlaps=config.overlap_steps > 0)
+    library = accelerator_library(device.kind, torch_device, overlaps=config.overlaps)
     return group(library=library, device=torch_device, spare=True)
 
 

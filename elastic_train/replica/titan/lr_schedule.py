@@ -45,6 +45,12 @@ def set_lr_step(schedulers: LRSchedulersContainer, step: int) -> None:
             group["lr"] = rate
 
 
+def move_lr_to(schedulers: LRSchedulersContainer, step: int) -> None:
+    """As ``set_lr_step``, but quick if the schedules are there already."""
+    if lr_step(schedulers) != step:
+        set_lr_step(schedulers, step)
+
+
 def lr_step(schedulers: LRSchedulersContainer) -> int:
     """Return the number of finished inner steps in the LR schedule."""
     return int(schedulers.state_dict()["last_epoch"])

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.observe import messages
-from elastic_train.tools.planning.memory import share_of
+from elastic_train.tools.planning.memory import has_library_processes, share_of
 from elastic_train.tools.planning.phases import as_diloco, as_gradients
 from elastic_train.tools.planning.traffic import (
     ACCELERATOR_TFLOPS,
@@ -35,6 +35,8 @@ _BACKWARD = 2 / 3
 """The backward pass, as a fraction of a micro-batch's time."""
 _CORES = 8
 """Assumed for each rank: enough for all of gloo's connections."""
+_STAGED_COPIES, _STAGED_BYTES_S = 4, 20e9
+"""A library in a process of its own takes messages and returns results through the host. The rate is assumed."""
 _FASTEST_GBIT_S = 3200
 """Eight adapters of 400 Gbit/s."""
 
@@ -78,7 +80,12 @@ def gradient_cost(config: RunConfig) -> ExchangeCost:
     share = share_of(config)
     # That pass ends with a whole unit of FSDP, the embeddings, which are usually the largest.
     tail = share.largest_unit / share.gathered
-    return _cost(as_gradients(config), every=1, beside=_BACKWARD / passes_of(config), tail=tail)
+    beside = _BACKWARD / passes_of(config) if config.diloco.overlap_backward else 0.0
+    cost = _cost(as_gradients(config), every=1, beside=beside, tail=tail)
+    if config.diloco.backend != "nccl" or not has_library_processes(as_gradients(config)) or not cost.host_bytes:
+        return cost
+    message_bytes = share.numel * (4 if config.diloco.compression == "none" else 2)
+    return replace(cost, work_s=cost.work_s + _STAGED_COPIES * message_bytes / _STAGED_BYTES_S)
 
 
 def _cost(config: RunConfig, *, every: int, beside: float, tail: float = 0.0) -> ExchangeCost:

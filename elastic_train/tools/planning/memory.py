@@ -369,7 +369,7 @@ def _bucket(config: RunConfig, share: Share) -> int:
 
 def has_library_processes(config: RunConfig) -> bool:
     """Return whether NCCL or RCCL would run in processes of its own, with this environment's torch."""
-    return config.diloco.overlap_steps > 0 or "rocm" in version("torch")
+    return config.diloco.overlaps or "rocm" in version("torch")
 
 
 def beside_the_rank(config: RunConfig, location: str) -> Iterator[Item]:

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY, Manager
 
+from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import IncompatibleReplica, Sync, SyncKind
 from elastic_train.diloco.interval import Trained
@@ -113,7 +114,7 @@ class WorldRank:
         hooks.faults.abort_groups = self._group.abort
         hooks.faults.poison, hooks.faults.corrupt = hooks.poison, hooks.corrupt
         hooks.faults.flip_bit = lambda: hooks.flip_bit_of(self._fragments[0])
-        self._engine = ElasticEngine(
+        connections = Connections(
             EngineSettings(
                 largest_step=1.0,
                 slot=rank_spec.slot,
@@ -127,14 +128,13 @@ class WorldRank:
                 watchdog_s=15.0,
             ),
             config=spec.diloco,
-            schedule=spec.schedule,
-            fragments=self._fragments,
             replica_group=replica_group,
             group=self._group,
             make_quorum_request=lambda: make_quorum_request(spec, rank_spec, self._store, self._group),
             hooks=hooks,
             sync_events=WorldListener(replica_log, hooks),
         )
+        self._engine = ElasticEngine(connections, schedule=spec.schedule, fragments=self._fragments, hooks=hooks)
 
     def run(self, folder: Path) -> None:
         """Train to the end of the run or of a drain, and serve the others until the world ends."""

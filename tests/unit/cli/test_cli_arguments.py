@@ -102,7 +102,7 @@ def test_help_shows_every_key_with_meaning_and_default(call):
     assert code == 0
     for key in keys().values():
         assert f"--{key.path} VALUE" in text
-    assert "Inner steps from one outer sync to the next. An integer of at least 1. [default: 20]" in text
+    assert "and between two logged commits. An integer of at least 1. [default: 20]" in text
 
 
 def test_help_is_grouped_by_section(call):

@@ -20,8 +20,8 @@ from elastic_train.replica.training_state import TrainingState, load_moments, mo
 from elastic_train.storage.store_path import location
 
 
-class ElasticAdapter:
-    """Implements ``diloco.engine.TrainerHooks`` for one rank."""
+class LoopAdapter:
+    """Implements ``diloco.engine.LoopHooks`` for one rank."""
 
     def __init__(self, context: RankContext, state: TrainingState, callbacks: LoopCallbacks) -> None:
         self._context = context
@@ -40,14 +40,30 @@ class ElasticAdapter:
         self._context.heartbeat.record_progress(Phase.QUORUM)
         self._callbacks.check_drain()
 
+    def counters(self) -> dict[str, Any]:
+        return self._state.export_counters()
+
+    def checkpoint_until(self, outer_step: int) -> str | None:
+        incarnation, last_step = self._context.incarnation, self._context.schedule.start(outer_step)
+        own = checkpoints_in(self._context.checkpoint_folder)
+        # The losses that a checkpoint stores reach back before it, and so may a rise.
+        checkpoints = [*own, *incarnation.earlier_checkpoints]
+        return next((str(path) for step, path in checkpoints if step <= last_step and is_resumable(path)), None)
+
+    def spare_checkpoint(self, path: str, loss: float) -> None:
+        run_dir, folder = self._context.incarnation.run_dir, self._context.config.checkpoint.folder
+        earlier = earlier_checkpoint_folders(run_dir, run_files(run_dir, folder))
+        spare(self._context.checkpoint_folder, location(path), loss, earlier=earlier)
+
+
+class ElasticAdapter(LoopAdapter):
+    """Implements ``diloco.engine.TrainerHooks`` for one rank."""
+
     def progress(self) -> torch.Tensor:
         return self._callbacks.data_progress()
 
     def moments(self) -> Mapping[str, torch.Tensor]:
         return moments(self._state.optimizers)
-
-    def counters(self) -> dict[str, Any]:
-        return self._state.export_counters()
 
     def load_state(self, snapshot: Snapshot) -> None:
         load_moments(self._state.optimizers, snapshot.sections["inner"])
@@ -63,15 +79,3 @@ class ElasticAdapter:
             # A joiner has the counters of its moments, and its predecessor may have counted in a later commit.
             self._state.load_counters(snapshot.header["extra"])
         dataloader.retire(snapshot.header["retired"])
-
-    def checkpoint_until(self, outer_step: int) -> str | None:
-        incarnation, last_step = self._context.incarnation, self._context.schedule.start(outer_step)
-        own = checkpoints_in(self._context.checkpoint_folder)
-        # The losses that a checkpoint stores reach back before it, and so may a rise.
-        checkpoints = [*own, *incarnation.earlier_checkpoints]
-        return next((str(path) for step, path in checkpoints if step <= last_step and is_resumable(path)), None)
-
-    def spare_checkpoint(self, path: str, loss: float) -> None:
-        run_dir, folder = self._context.incarnation.run_dir, self._context.config.checkpoint.folder
-        earlier = earlier_checkpoint_folders(run_dir, run_files(run_dir, folder))
-        spare(self._context.checkpoint_folder, location(path), loss, earlier=earlier)

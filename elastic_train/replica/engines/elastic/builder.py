@@ -16,8 +16,13 @@ from elastic_train.config import digest
 from elastic_train.config.optimizer_checks import rounds_stochastically
 from elastic_train.device import numa_node_of
 from elastic_train.diloco.buckets import working_device
+from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.elastic import ElasticEngine
+from elastic_train.diloco.engine import LoopHooks, OuterSync
+from elastic_train.diloco.gradients.engine import GradientEngine
+from elastic_train.diloco.gradients.model_state import ModelState
 from elastic_train.diloco.group_planner import GroupPlanner
+from elastic_train.diloco.model_tensors import layout_digest, layout_of
 from elastic_train.diloco.outer_state import flatten, split
 from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.settings import EngineSettings, TransferSettings
@@ -28,11 +33,13 @@ from elastic_train.lighthouse.members import JoinStage, Member
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.outage import OutageLogger
 from elastic_train.net.tls import tls_of
+from elastic_train.peer_ckpt.shards import local
 from elastic_train.peer_ckpt.shared_memory import open_memory
 from elastic_train.replica.accelerator_checks import rounding_of
 from elastic_train.replica.checkpoint.content import OuterContent, fill_fragments
 from elastic_train.replica.engines.builder import EngineBuilder, LoopCallbacks
 from elastic_train.replica.engines.elastic.adapter import ElasticAdapter
+from elastic_train.replica.engines.elastic.gradient_adapter import GradientAdapter
 from elastic_train.replica.engines.elastic.prefetch_process import PrefetchProcess, start_prefetch
 from elastic_train.replica.engines.manager import (
     ManagerAddress,
@@ -88,37 +95,44 @@ class ElasticBuilder(EngineBuilder):
         group: Group,
         store: dist.TCPStore,
         restored: OuterContent | None,
-    ) -> ElasticEngine:
+    ) -> OuterSync:
         """Build the elastic engine. The replica becomes a member later, in ``open_membership``."""
         incarnation, config = context.incarnation, context.config
         if self._prefetch is not None:
             self._prefetch.finish(
                 config.peer_ckpt.idle_timeout_s, partial(context.heartbeat.record_progress, Phase.BUILD)
             )
-        anchor_device = context.device if config.diloco.anchor_device == "device" else torch.device("cpu")
+        hooks = ElasticAdapter(context, state, callbacks)
+        connections = self._connect(context, state, hooks, group, store)
+
+        schedule = context.schedule
+        if schedule.diloco_from == schedule.first:
+            return _build_diloco(context, state, hooks, connections, restored, incarnation.joining)
+        step_hooks = GradientAdapter(context, state, callbacks)
+        build_diloco = partial(_build_diloco, context, state, hooks, connections, None)
+        return GradientEngine(
+            connections,
+            schedule=schedule,
+            state=ModelState(state.model_parts, state.optimizers),
+            shape=step_hooks.shape,
+            hooks=step_hooks,
+            layout_digest=layout_digest(map(layout_of, split(state.model_parts, schedule.fragments))),
+            losses=() if restored is None else restored.recent.losses(),
+            build_diloco=build_diloco if schedule.diloco_from < schedule.outer_steps else None,
+        )
+
+    def _connect(
+        self, context: RankContext, state: TrainingState, hooks: LoopHooks, group: Group, store: dist.TCPStore
+    ) -> Connections:
+        incarnation, config = context.incarnation, context.config
         local_rank = context.rank - incarnation.ranks.start
         memory_file = incarnation.resources.state_files[local_rank] if incarnation.resources.state_files else ""
-        memory = open_memory(memory_file, pin=titan_fixes.DEVICE.pins_memory, node=numa_node_of(context.device))
-        fragments = flatten(
-            split(state.model_parts, config.diloco.fragments),
-            device=anchor_device,
-            pin_memory=titan_fixes.DEVICE.pins_memory,
-            allocate=memory.allocate if memory is not None else None,
-            blank=incarnation.joining,
-            received=memory.previous_snapshot.sections.get(OUTER)
-            if memory is not None and memory.previous_snapshot is not None
-            else None,
-            from_rounded=rounds_stochastically(config),
-        )
-        if restored is not None:
-            fill_fragments(fragments, state.model_parts, restored)
-        compute_device = working_device(group.device, fragments[0])
+        parameter_device = local(next(state.model_parts[0].parameters()).detach()).device
+        compute_device = working_device(group.device, _anchor_device(context), parameter_device)
         rounding = rounding_of(config.diloco, titan_fixes.DEVICE, compute_device)
         logger.info("this rank computes the outer step on %s; all replicas must have %s", compute_device, rounding)
         muons = [optimizer for optimizer in state.optimizers if isinstance(optimizer, Muon)]
-        hooks = ElasticAdapter(context, state, callbacks)
-
-        return ElasticEngine(
+        return Connections(
             EngineSettings(
                 slot=incarnation.slot,
                 incarnation=incarnation.number,
@@ -135,22 +149,50 @@ class ElasticBuilder(EngineBuilder):
                 largest_step=max([1.0, *(muon.largest_step() for muon in muons)]),
             ),
             config=config.diloco,
-            schedule=context.schedule,
-            fragments=fragments,
             replica_group=context.replica_group,
             group=group,
             make_quorum_request=partial(_make_quorum_request, context, hooks, self._registry, group, store),
             hooks=hooks,
             sync_events=context.sync_events,
-            memory=memory,
-            recent=None if restored is None else restored.recent,
+            pin_memory=titan_fixes.DEVICE.pins_memory,
+            memory=open_memory(memory_file, pin=titan_fixes.DEVICE.pins_memory, node=numa_node_of(context.device)),
             registry=self._registry,
             group_planner=self._group_planner,
         )
 
 
+def _anchor_device(context: RankContext) -> torch.device:
+    return context.device if context.config.diloco.anchor_device == "device" else torch.device("cpu")
+
+
+def _build_diloco(
+    context: RankContext,
+    state: TrainingState,
+    hooks: ElasticAdapter,
+    connections: Connections,
+    restored: OuterContent | None,
+    blank: bool,
+) -> ElasticEngine:
+    """``blank``: a peer's outer state will replace this one."""
+    memory = connections.memory
+    previous_snapshot = None if memory is None else memory.previous_snapshot
+    fragments = flatten(
+        split(state.model_parts, context.config.diloco.fragments),
+        device=_anchor_device(context),
+        pin_memory=titan_fixes.DEVICE.pins_memory,
+        allocate=None if memory is None else memory.allocate,
+        blank=blank,
+        received=None if previous_snapshot is None else previous_snapshot.sections.get(OUTER),
+        from_rounded=rounds_stochastically(context.config),
+    )
+    if restored is not None:
+        fill_fragments(fragments, state.model_parts, restored)
+    recent = None if restored is None else restored.recent
+    return ElasticEngine(connections, schedule=context.schedule, fragments=fragments, hooks=hooks, recent=recent)
+
+
 def _make_quorum_request(
-    context: RankContext, hooks: ElasticAdapter, registry: RegistryClient, group: Group, store: dist.TCPStore
+    context: RankContext, hooks: LoopHooks, registry: RegistryClient, group: Group, store: dist.TCPStore
 ) -> QuorumRequest:
     """Make the replica a member: from here on it sends heartbeats, and its peers wait for it."""
     incarnation, config = context.incarnation, context.config
@@ -184,7 +226,7 @@ def _make_quorum_request(
     )
 
 
-def _await_lighthouse(context: RankContext, hooks: ElasticAdapter, address: ManagerAddress) -> None:
+def _await_lighthouse(context: RankContext, hooks: LoopHooks, address: ManagerAddress) -> None:
     """Retry a heartbeat until the Lighthouse answers. No Manager can be built while the Lighthouse is down."""
     diloco = context.config.diloco
     deadline, outage = time.monotonic() + diloco.quorum_timeout_s, OutageLogger("the Lighthouse", logger)

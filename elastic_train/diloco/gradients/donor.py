@@ -1,0 +1,101 @@
+"""Copies a piece of a rank's state to the host when a joiner asks for it, and never otherwise.
+
+The state of an outer step stays as it is until the next commit. So the server's thread copies beside the passes, and
+only the optimizer may have to wait for it.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from elastic_train.device import side_stream
+from elastic_train.diloco.engine import FaultHook
+from elastic_train.diloco.gradients.model_state import ModelState, Piece
+from elastic_train.diloco.gradients.standing_quorum import NO_STATE
+from elastic_train.peer_ckpt.shards import export_tensors, hash_tensors, local
+from elastic_train.peer_ckpt.snapshot import Snapshot
+
+
+@dataclass
+class _Delivery:
+    snapshot: Snapshot
+    asked_at: float
+
+
+class PieceDonor:
+    """The pieces that one rank serves: one for each joiner, until that asks for another or falls silent."""
+
+    def __init__(
+        self, state: ModelState, make_header: Callable[[], Mapping[str, Any]], idle_s: float, on_fault_point: FaultHook
+    ) -> None:
+        """``make_header`` returns the rest of the offered state as JSON values, in a thread of the server."""
+        self._state = state
+        self._make_header = make_header
+        self._idle_s = idle_s
+        self._on_fault_point = on_fault_point
+        self._changed = threading.Condition()
+        self._outer_step = NO_STATE
+        self._is_offered = False
+        self._copying = threading.Lock()
+        self._deliveries: dict[str, _Delivery] = {}
+
+    def offer(self, outer_step: int) -> None:
+        """Declare that the state is that of ``outer_step``, until ``withdraw``."""
+        with self._changed:
+            self._outer_step, self._is_offered = outer_step, True
+            self._changed.notify_all()
+            oldest = time.monotonic() - self._idle_s
+            self._deliveries = {
+                joiner: delivery
+                for joiner, delivery in self._deliveries.items()
+                if delivery.asked_at > oldest or delivery.snapshot.is_being_read
+            }
+
+    def withdraw(self) -> None:
+        """Wait until the state may change."""
+        with self._changed:
+            self._is_offered = False
+        with self._copying:
+            return
+
+    def close(self) -> None:
+        self.withdraw()
+        with self._changed:
+            self._deliveries = {}
+
+    def make_snapshot(self, outer_step: int, section: str, joiner: str, wait_s: float) -> Snapshot | None:
+        """As ``peer_ckpt.server.MakeSnapshot``."""
+        if (piece := Piece.of_section(section)) is None:
+            return None
+        with self._changed:
+            self._changed.wait_for(lambda: self._outer_step >= outer_step, wait_s)
+        if (snapshot := self._find(outer_step, section, joiner)) is not None:
+            return snapshot
+        with self._copying:
+            if (snapshot := self._find(outer_step, section, joiner)) is not None:
+                return snapshot
+            with self._changed:
+                if not self._is_offered or self._outer_step != outer_step:
+                    return None
+                self._deliveries.pop(joiner, None)
+            self._on_fault_point("snapshot")
+            with side_stream(local(self._state.parameters[0].detach()).device):
+                tensors = export_tensors(self._state.tensors(piece).items())
+            header = {**self._make_header(), "outer_step": outer_step}
+        snapshot = Snapshot({**header, "whole_hash": hash_tensors(tensors)}, {section: tensors})
+        with self._changed:
+            self._deliveries[joiner] = _Delivery(snapshot, time.monotonic())
+        return snapshot
+
+    def _find(self, outer_step: int, section: str, joiner: str) -> Snapshot | None:
+        with self._changed:
+            for delivery in self._deliveries.values():
+                snapshot = delivery.snapshot
+                if snapshot.header["outer_step"] == outer_step and section in snapshot.sections:
+                    self._deliveries[joiner] = _Delivery(snapshot, time.monotonic())
+                    return snapshot
+        return None

@@ -1,0 +1,463 @@
+"""The engine for averaged gradients: every step is an outer step, and every replica makes the same optimizer step.
+
+The trainer's inner step only runs the passes (``run_step``). The sync that follows gets the sum, votes, and steps the
+optimizer (``step``). That repeats in one group for as long as nothing changes. Otherwise the next sync meets a quorum
+(``standing_quorum``), and the replica trains whatever it lacks of its new share. ``docs/gradients.md`` has the design.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from elastic_train.diloco.connections import Connections
+from elastic_train.diloco.engine import Diverged, NonFinite, NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
+from elastic_train.diloco.fencing import HealsInPlace
+from elastic_train.diloco.gradients.commit_log import CommitLog
+from elastic_train.diloco.gradients.donor import PieceDonor
+from elastic_train.diloco.gradients.hooks import StepHooks
+from elastic_train.diloco.gradients.model_state import ModelState
+from elastic_train.diloco.gradients.piecewise_heal import PiecewiseHeal
+from elastic_train.diloco.gradients.shares import BatchShape
+from elastic_train.diloco.gradients.standing_quorum import NO_STATE, QuorumOpener, StandingQuorum
+from elastic_train.diloco.gradients.step import AveragedStep, Objection, StepOutcome, StepRunner
+from elastic_train.diloco.int_record import float_bits, float_of
+from elastic_train.diloco.interval import Trained
+from elastic_train.diloco.peers import PeerState
+from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus
+from elastic_train.lighthouse.members import JoinStage, Member
+from elastic_train.peer_ckpt.shards import combine, hash_tensors, hash_text
+
+_POLL_S = 0.01
+_RETRY_S = 0.2
+_ADVICE = "lower optimizer.lr or lengthen lr_scheduler.warmup_steps"
+
+
+class GradientEngine(OuterSync):
+    """Data parallel training of one rank with the same rank of the other replicas."""
+
+    def __init__(
+        self,
+        connections: Connections,
+        *,
+        schedule: OuterSchedule,
+        state: ModelState,
+        shape: BatchShape,
+        hooks: StepHooks,
+        layout_digest: int,
+        losses: Sequence[float] = (),
+        build_diloco: Callable[[bool], OuterSync] | None = None,
+    ) -> None:
+        """
+        Args:
+            layout_digest: of this rank's tensors, as DiLoCo's members report it. A joiner may meet those.
+            losses: the ``recent_losses`` of the checkpoint that it starts from.
+            build_diloco: builds the engine for the steps after ``schedule.gradient_steps``, from the parameters, or
+                with True for a peer's state. None: there are no such steps.
+        """
+        self._connections = connections
+        self._replica_group = connections.replica_group
+        self._sync_events = connections.sync_events
+        self._slot = connections.settings.slot
+        self._schedule = schedule
+        self._state = state
+        self._shape = shape
+        self._hooks = hooks
+        self._layout_digest = combine(self._replica_group.gather_int(layout_digest))
+        self._build_diloco = build_diloco
+        self._successor: OuterSync = self
+        self._opener = QuorumOpener(connections, hooks, shape, schedule.diloco_from)
+        self._runner = StepRunner(connections, state, hooks, shape)
+        self._commit_log = CommitLog(connections, hooks, schedule, losses)
+        self._heals = HealsInPlace(connections.sync_events, schedule.sync_every)
+        self._donor = PieceDonor(state, self._make_header, connections.settings.transfers.idle_s, hooks.on_fault_point)
+        connections.endpoint.server.make_snapshot = self._donor.make_snapshot
+
+        self._outer_step = schedule.first
+        self._retired: tuple[int, ...] = ()
+        self._quorum: StandingQuorum | None = None
+        self._is_due = False
+        """The first step trains before its quorum, so that no collective waits for a replica that compiles."""
+        self._join_is_due = False
+        self._tells_registry = True
+        self._wait_s = 0.0
+        """For quorums since the last commit."""
+        self._retrained_step = NO_STATE
+        """The outer step after which this replica last dropped gradients that were not finite."""
+
+    # -- the trainer's interface -----------------------------------------------------------------------------------
+
+    @property
+    def outer_step(self) -> int:
+        return self._outer_step
+
+    @property
+    def next_step(self) -> int:
+        return self._schedule.start(self._outer_step) + 1
+
+    @property
+    def due(self) -> bool:
+        return self._is_due
+
+    @property
+    def steps_to_sync(self) -> int:
+        return 1
+
+    @property
+    def is_deserted(self) -> bool:
+        # No peer counts on this replica, and a new quorum would only give it the shares of those that have left.
+        return self._quorum is None
+
+    @property
+    def successor(self) -> OuterSync:
+        return self._successor
+
+    def open_membership(self) -> None:
+        self._connections.open_membership()
+
+    def enter(self) -> None:
+        self._connections.register()
+        self.settled()
+
+    def join(self) -> Sync:
+        # A replica that was late at the cold start is a member already.
+        self._connections.close_membership(JoinStage.BUILDING)
+        self._connections.register()
+        if (healed := self._heal()) is None:
+            raise NoPeerState(f"no donor delivered a state within {self._connections.settings.transfers.timeout_s:g} s")
+        return healed
+
+    def run_step(self, train_step: Callable[[], None]) -> None:
+        quorum = self._quorum
+        self._runner.train(self._shape.of_slots([self._slot]) if quorum is None else quorum.shares[self._slot], quorum)
+
+    def step_ended(self, trained: Trained) -> None:
+        self._is_due = True
+
+    def leave_out(self, steps: int) -> None:
+        """Do nothing: no step can be left out, so the peers wait."""
+
+    def sync(self) -> Sync:
+        try:
+            return self._meet_quorum() if self._quorum is None else self._finish_step(self._quorum)
+        finally:
+            self._sync_events.on_wait_ended()
+
+    def settled(self) -> None:
+        self._donor.offer(self._outer_step)
+        self._connections.endpoint.set_state(self._outer_step, 0, tells_registry=self._tells_registry)
+        if self._outer_step == self._schedule.outer_steps:
+            # A peer that has missed the last commit must not wait for this replica. It fetches the state instead.
+            self._connections.leave()
+
+    def anchor_hash(self, gather: Callable[[int], list[int]]) -> str:
+        return hash_text(combine(gather(hash_tensors(self._state.weights()))))
+
+    def anchor(self) -> Mapping[str, torch.Tensor]:
+        return self._state.weights()
+
+    def momentum(self) -> Mapping[str, torch.Tensor]:
+        return {}
+
+    def recent_losses(self) -> list[float]:
+        return self._commit_log.losses()
+
+    def write_anchor(self) -> None:
+        """Do nothing: the parameters are the anchor."""
+
+    def rewind(self) -> None:
+        self._end_quorum(is_intact=False)
+        self._runner.abandon()
+        self._hooks.rewind(self._outer_step)
+
+    def leave(self) -> None:
+        if self._quorum is not None:
+            self._end_quorum(is_intact=False)
+        self._log_last_commit()
+        self._connections.leave()
+
+    def close(self) -> None:
+        self._connections.close()
+
+    # -- a quorum ----------------------------------------------------------------------------------------------------
+
+    def _meet_quorum(self) -> Sync:
+        """Get this replica's share of the next step from a new quorum, or heal if that finds its state invalid."""
+        began = time.monotonic()
+        largest = max(map(float_of, self._replica_group.gather_int(float_bits(self._state.largest_weight()))))
+        if math.isfinite(largest):
+            self._drop_non_finite_gradients()
+        met = self._opener.open(self._outer_step, lambda: self._make_report(largest), self._runner.held)
+        self._wait_s += time.monotonic() - began
+        if self._join_is_due:
+            self._join_is_due = False
+            self._sync_events.on_joined(self._outer_step, self.next_step - 1)
+        if isinstance(met, PeerState):
+            return self._fence("behind")
+        self._quorum = met
+        match met.opening.status:
+            case MemberStatus.OK:
+                pass
+            case MemberStatus.BEHIND:
+                return self._fence("behind")
+            case MemberStatus.DIVERGED:
+                return self._fence("diverged" if math.isfinite(largest) else "non_finite")
+            case _:
+                raise NonFinite(
+                    f"no replica's parameters are finite at step {self.next_step - 1}: the training has diverged; "
+                    f"{_ADVICE}"
+                )
+        self._log_last_commit()
+        if not self._runner.held <= met.shares[self._slot]:
+            self._runner.discard()
+        self._is_due = False
+        return Sync(kind=SyncKind.POSTPONED, outer_step=self._outer_step, may_leave=False)
+
+    def _drop_non_finite_gradients(self) -> None:
+        """Train the step again if sound parameters gave such gradients. The hardware may have slipped."""
+        if self._replica_group.all(self._state.has_finite_gradients()):
+            return
+        if self._retrained_step == self._outer_step:
+            raise NonFinite(
+                f"this replica's gradients of step {self.next_step} were not finite twice: if its peers fail alike, "
+                f"the training has diverged; {_ADVICE}"
+            )
+        self._sync_events.note(f"the gradients of step {self.next_step} were not finite, and are computed again")
+        self._retrained_step = self._outer_step
+        self._runner.discard()
+
+    def _make_report(self, largest: float | None = None) -> MemberReport:
+        """Return the report for a quorum, given the largest weight. Without it, that of a joiner."""
+        settings = self._connections.settings
+        report = MemberReport(
+            outer_step=NO_STATE if largest is None else self._outer_step,
+            state_hash=0 if largest is None else combine(self._replica_group.gather_int(self._state.hash())),
+            finite=largest is None or math.isfinite(largest),
+            largest=largest or 0.0,
+            slot=settings.slot,
+            incarnation=settings.incarnation,
+            config_digest=settings.config_digest,
+            layout_digest=self._layout_digest,
+            retired=len(self._connections.peers.retired),
+        )
+        return MemberReport.from_ints(self._replica_group.broadcast(report.to_ints()).wait())
+
+    def _end_quorum(self, *, is_intact: bool) -> None:
+        """Leave the standing quorum. Unless all members do so now, abort its group, so that they notice."""
+        connections, self._quorum, self._is_due = self._connections, None, True
+        if not is_intact:
+            connections.peer_group.abort()
+        if connections.is_member:
+            connections.request.rebuild_group(
+                broken=not is_intact or self._replica_group.any(connections.group.is_worn)
+            )
+
+    def _wants_quorum(self, quorum: StandingQuorum) -> bool:
+        """Return whether this rank knows of a reason for a new quorum."""
+        connections = self._connections
+        if connections.group.is_worn:
+            return True
+        has_retired = not connections.config.constant_batch and len(connections.peers.retired) > _common_retired(quorum)
+        return self._replica_group.rank == 0 and (
+            has_retired or connections.peers.awaits_quorum_outside(quorum.members)
+        )
+
+    # -- a step --------------------------------------------------------------------------------------------------------
+
+    def _finish_step(self, quorum: StandingQuorum) -> Sync:
+        began, schedule, outer_step = time.monotonic(), self._schedule, self._outer_step + 1
+        # The peers wait for a replica that saves or evaluates. In a quorum that wait has no timeout.
+        pauses = self._hooks.interrupts_at(outer_step) or outer_step == schedule.diloco_from
+        is_checked = pauses or schedule.passes(outer_step, schedule.sync_every)
+        outcome = self._runner.finish(
+            quorum,
+            compares_states=is_checked and quorum.commits > 0,
+            wants_quorum=pauses or self._hooks.is_draining() or self._wants_quorum(quorum),
+        )
+        if outcome.step is None:
+            return self._prepare_retry(outcome, time.monotonic() - began)
+        step, share = outcome.step, quorum.shares[self._slot]
+        sync = Sync(
+            kind=SyncKind.COMMITTED,
+            outer_step=outer_step,
+            participants=tuple(quorum.shares),
+            progress=step.progress,
+            retired=self._retire(quorum),
+            tokens=len(share) * self._shape.pass_tokens,
+            all_tokens=sum(map(len, quorum.shares.values())) * self._shape.pass_tokens,
+            wait_s=self._wait_s,
+            reduce_s=time.monotonic() - began,
+            is_logged=False,
+            may_leave=step.ends_quorum or not outcome.commit_result.group_is_intact,
+        )
+        self._commit_log.add(sync, step, self._optimize(step), quorum)
+        self._outer_step, self._wait_s, self._is_due = outer_step, 0.0, False
+        self._heals.on_commit(outer_step)
+        self._tells_registry = is_checked or not quorum.commits
+        if self._tells_registry:
+            sync = self._commit_log.take() or sync
+        self._count_commit(quorum, outcome)
+        if self._changes_to_diloco(outer_step):
+            self._hand_over(blank=False).open_membership()
+        return sync
+
+    def _optimize(self, step: AveragedStep) -> torch.Tensor:
+        """Step the optimizer with the mean. Return the gradient's norm."""
+        grad_norm = self._runner.install(step)
+        self._donor.withdraw()
+        self._hooks.optimize(step.outer_step, step.expert_counts)
+        self._runner.discard()
+        self._hooks.log_step(step.loss, step.max_loss, grad_norm)
+        return grad_norm
+
+    def _retire(self, quorum: StandingQuorum) -> tuple[int, ...]:
+        """Return the slots whose data has other readers from this commit on. A constant batch leaves each its own."""
+        if not (self._connections.config.constant_batch or quorum.commits):
+            self._retired = self._connections.extend_retired(self._retired, _common_retired(quorum))
+        return self._retired
+
+    def _count_commit(self, quorum: StandingQuorum, outcome: StepOutcome) -> None:
+        assert outcome.step is not None
+        is_intact = outcome.commit_result.group_is_intact
+        if not quorum.commits or outcome.step.ends_quorum or not is_intact:
+            self._connections.group_planner.on_commit(quorum.members, is_intact=is_intact)
+        quorum.count_commit()
+        self._opener.members, self._opener.failures = quorum.participants, 0
+        if outcome.step.ends_quorum or not is_intact:
+            self._end_quorum(is_intact=is_intact)
+
+    def _prepare_retry(self, outcome: StepOutcome, duration_s: float) -> Sync:
+        attempt = outcome.attempt
+        is_objection = self._replica_group.all(isinstance(attempt.error, Objection))
+        self._quorum, self._is_due = None, True
+        if not is_objection:
+            self._connections.peer_group.abort()
+        self._connections.request.rebuild_group(broken=True)
+        cause = None if is_objection else str(attempt.error or outcome.commit_result.reason)
+        self._opener.count_failure(attempt, self._outer_step, cause, duration_s)
+        return self._meet_quorum()
+
+    def _log_last_commit(self) -> None:
+        """Log it before the participants change. The controller then knows its holders."""
+        if (sync := self._commit_log.take()) is not None:
+            self._hooks.log_commit(sync)
+
+    # -- a state from peers --------------------------------------------------------------------------------------------
+
+    def _fence(self, cause: str) -> Sync:
+        """Give up this replica's state, and heal in place."""
+        if cause != "behind":
+            return self._heals.run(cause, Diverged if cause == "diverged" else NonFinite, self._outer_step, self._heal)
+        # That is no fault of its host, so it does not count.
+        self._sync_events.on_fenced(cause, self._outer_step)
+        if (healed := self._heal()) is None:
+            self._heals.give_up("heal_failed", NoPeerState, "this replica has missed a step, and no peer healed it")
+        return healed
+
+    def _heal(self) -> Sync | None:
+        """Follow the peers until this replica has their state. Return None if no piece came in time."""
+        self._donor.withdraw()
+        self._hooks.set_loaded(False)
+        self._connections.endpoint.set_state(NO_STATE, 0)
+        self._runner.discard()
+        heal, report = PiecewiseHeal(self._connections, self._state, self._hooks), self._make_report()
+        try:
+            while not heal.is_complete and not self._changes_to_diloco(heal.outer_step):
+                if self._replica_group.any(time.monotonic() > heal.deadline):
+                    return None
+                met = self._quorum or self._opener.open_as_joiner(heal.outer_step, report, heal.deadline)
+                if isinstance(met, StandingQuorum):
+                    self._follow_step(heal, met)
+                elif self._changes_to_diloco(met.outer_step):
+                    heal.outer_step = met.outer_step
+                else:
+                    self._fetch_from_stopped(heal, met)
+        except SyncFailed:
+            return None
+        finally:
+            heal.cancel()
+        if self._changes_to_diloco(heal.outer_step):
+            healed = self._hand_over(blank=True).join()
+        else:
+            healed = self._adopt(heal.outer_step, heal.finish())
+        self._hooks.set_loaded(True)
+        return healed
+
+    def _follow_step(self, heal: PiecewiseHeal, quorum: StandingQuorum) -> None:
+        """Take part in one attempt with zeros, and apply its mean to the pieces that have arrived."""
+        if not quorum.participants:
+            self._end_quorum(is_intact=False)
+            return
+        self._quorum = quorum
+        heal.follow(quorum.outer_step, quorum.participants)
+        heal.await_copy()
+        heal.poll(0.0)
+        self._runner.train(frozenset(), quorum)
+        # The optimizer may run collectives inside the replica.
+        overlaps = self._connections.config.overlap_backward
+        while overlaps and heal.is_fetching and not self._replica_group.all(self._runner.mean.wait(0.0)):
+            self._hooks.on_alive()
+            heal.poll(_POLL_S)
+        wants_quorum = heal.is_complete or self._wants_quorum(quorum)
+        outcome = self._runner.finish(quorum, compares_states=False, wants_quorum=wants_quorum)
+        if outcome.step is None:
+            self._end_quorum(is_intact=False)
+            return
+        self._runner.install(outcome.step)
+        heal.apply(outcome.step, self._retire(quorum))
+        self._count_commit(quorum, outcome)
+
+    def _fetch_from_stopped(self, heal: PiecewiseHeal, peer: PeerState) -> None:
+        deadline = heal.deadline
+        heal.follow(peer.outer_step, [peer.member])
+        while heal.is_fetching:
+            self._hooks.on_alive()
+            heal.poll(_RETRY_S)
+        self._opener.members = []
+        if self._replica_group.any(heal.deadline == deadline):
+            threading.Event().wait(_RETRY_S)
+
+    def _adopt(self, outer_step: int, header: Mapping[str, Any]) -> Sync:
+        self._outer_step, self._is_due, self._join_is_due, self._tells_registry = outer_step, True, True, True
+        self._retired = max(self._retired, tuple(header["retired"]), key=len)
+        self._opener.members = self._opener.members or [Member(*member) for member in header["members"]]
+        self._commit_log.restart(outer_step, header["losses"])
+        self._connections.peer_group.take_bytes()
+        self._hooks.rewind(outer_step)
+        return Sync(kind=SyncKind.HEALED, outer_step=outer_step)
+
+    def _make_header(self) -> Mapping[str, Any]:
+        return {
+            "members": self._opener.members,
+            "retired": self._retired,
+            "losses": self._commit_log.losses(),
+            "extra": self._hooks.counters(),
+        }
+
+    # -- the change to DiLoCo ------------------------------------------------------------------------------------------
+
+    def _changes_to_diloco(self, outer_step: int) -> bool:
+        return self._build_diloco is not None and outer_step >= self._schedule.diloco_from
+
+    def _hand_over(self, *, blank: bool) -> OuterSync:
+        """Free this engine's memory, and build its successor on the same connections."""
+        assert self._build_diloco is not None
+        self._end_quorum(is_intact=True)
+        if self._connections.is_member:
+            self._connections.request.rebuild_group(broken=True)
+        self._donor.close()
+        self._connections.endpoint.server.make_snapshot = None
+        self._runner.mean.close()
+        self._successor = self._build_diloco(blank)
+        return self._successor
+
+
+def _common_retired(quorum: StandingQuorum) -> int:
+    """Return how many retired slots every member knew of."""
+    return min(report.retired for report in quorum.opening.reports)

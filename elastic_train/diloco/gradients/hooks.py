@@ -1,0 +1,69 @@
+"""The calls of the engine for averaged gradients into the trainer of one rank."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple, Protocol
+
+import torch
+
+from elastic_train.diloco.engine import LoopHooks, Sync
+from elastic_train.diloco.gradients.shares import MicroBatch
+
+
+class PassResult(NamedTuple):
+    """One rank's share of a forward and backward pass. The shares of a replica's ranks add up."""
+
+    loss: torch.Tensor | None
+    """The sum over the labels, divided by ``BatchShape.tokens``. None on a pipeline stage without the loss."""
+    labels: int
+
+
+class StepHooks(LoopHooks, Protocol):
+    """All ranks of a replica make the same calls in the same order, but a server's thread reads the counters."""
+
+    def train(self, micro_batch: MicroBatch) -> PassResult:
+        """Run a pass on a micro-batch of the next step, and add its gradients, divided by ``BatchShape.tokens``."""
+
+    def progress(self, slots: Collection[int]) -> torch.Tensor:
+        """Return this rank's share of the data that the next step takes from these slots (``PositionTable.delta``).
+
+        The replica has trained a micro-batch of each.
+        """
+
+    def take_expert_counts(self) -> torch.Tensor:
+        """Return the tokens that each expert got on this rank since the last call, as int64 ``[n]`` on any device."""
+
+    def clip(self) -> torch.Tensor:
+        """Clip the gradients, and return their norm before that."""
+
+    def optimize(self, outer_step: int, expert_counts: torch.Tensor | None) -> None:
+        """Make the optimizer's step that leads to ``outer_step``, on the parameters that have a gradient.
+
+        Args:
+            expert_counts: of this rank in all replicas. None: leave the experts' bias alone.
+        """
+
+    def log_step(self, loss: float, max_loss: float, grad_norm: torch.Tensor) -> None:
+        """Log the metrics of the step that was just made, if they are due."""
+
+    def log_commit(self, sync: Sync) -> None:
+        """Log the last commit, which was returned as not logged."""
+
+    def interrupts_at(self, outer_step: int) -> bool:
+        """Return whether one replica saves or evaluates after this commit."""
+
+    def is_draining(self) -> bool:
+        """Return whether this rank has been asked to leave."""
+
+    def rewind(self, outer_step: int) -> None:
+        """Return to the counters and data positions of the last commit."""
+
+    def load_counters(self, counters: Mapping[str, Any], retired: Collection[int]) -> None:
+        """Load a peer's ``counters``, and reassign the data of the ``retired`` slots."""
+
+    def advance_data(self, progress: torch.Tensor, retired: Collection[int]) -> None:
+        """Move a joiner's data positions past a step that its peers have committed."""
+
+    def set_loaded(self, is_loaded: bool) -> None:
+        """Record whether the parameters are those of the run."""

@@ -1,0 +1,213 @@
+"""A joiner fetches the state piece by piece while its peers train, and keeps each piece current.
+
+The joiner is a member that sends zeros, so it gets the mean of every step. It applies that to the pieces that it has.
+For the piece on its way it keeps the means, and applies them when the piece arrives. So memory is needed for one piece
+only, and the heal ends however many steps the transfer takes.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from concurrent.futures import wait
+from typing import Any, NamedTuple
+
+import torch
+
+from elastic_train.diloco.connections import Connections
+from elastic_train.diloco.gradients.hooks import StepHooks
+from elastic_train.diloco.gradients.model_state import PARTS, ModelState, Piece
+from elastic_train.diloco.gradients.standing_quorum import NO_STATE
+from elastic_train.diloco.gradients.step import AveragedStep
+from elastic_train.diloco.peers import DonorOffer, Peers, Progress, by_slot
+from elastic_train.futures import in_daemon_thread
+from elastic_train.lighthouse.members import Member
+from elastic_train.peer_ckpt.client import Fetched, TransferFailed
+from elastic_train.peer_ckpt.shards import hash_tensors
+
+logger = logging.getLogger(__name__)
+
+_FIRST_SHARE = 16
+"""The first piece is this many times smaller than the largest."""
+_GROWTH = 4
+"""A piece is this many times as large as what arrived in each step of the one before."""
+_BACKLOG_PIECES = 8
+"""A piece is given up for a smaller one once its means take the memory of this many of the largest."""
+_BEGIN_S = 1.0
+"""How long a joiner holds up a step until a donor has copied the piece."""
+
+
+class _MissedStep(NamedTuple):
+    step: AveragedStep
+    retired: tuple[int, ...]
+    gradients: Mapping[int, torch.Tensor]
+
+
+class _PieceFetch:
+    """A piece on its way to one rank, and the steps that were committed since it was copied."""
+
+    def __init__(self, piece: Piece, offer: DonorOffer, peers: Peers, on_progress: Progress) -> None:
+        self.piece = piece
+        self.outer_step = offer.outer_step
+        self.backlog: list[_MissedStep] = []
+        self.has_begun = threading.Event()
+        """Set once a donor has copied the piece, or the fetch has ended."""
+        self.is_cancelled = False
+        self.future = in_daemon_thread(self._fetch, offer, peers, on_progress)
+
+    def _fetch(self, offer: DonorOffer, peers: Peers, on_progress: Progress) -> Fetched | None:
+        def check_wanted() -> None:
+            if self.is_cancelled:
+                raise TransferFailed("it was given up")
+
+        def report(received: int, total: int, donors: Mapping[int, int]) -> None:
+            if total:
+                self.has_begun.set()
+                on_progress(received, total, donors)
+
+        sections = [self.piece.section]
+        try:
+            fetched = peers.fetch(offer, sections, sections, alive=check_wanted, on_progress=report)
+            if hash_tensors(fetched.snapshot.sections[self.piece.section]) != fetched.snapshot.header["whole_hash"]:
+                raise TransferFailed("the donors' copies differ")
+        except (TransferFailed, KeyError, RuntimeError, ValueError, OSError) as error:
+            logger.info("%s of outer step %d could not be fetched: %s", sections[0], offer.outer_step, error)
+            return None
+        finally:
+            self.has_begun.set()
+        return fetched
+
+
+class PiecewiseHeal:
+    """One heal of one rank. All ranks of a replica call each method together."""
+
+    def __init__(self, connections: Connections, state: ModelState, hooks: StepHooks) -> None:
+        self._connections = connections
+        self._replica_group = connections.replica_group
+        self._state = state
+        self._hooks = hooks
+        self._transfers = connections.settings.transfers
+        parameter_bytes = max(1, *self._replica_group.gather_int(state.parameter_bytes))
+        self._largest = max(1, self._transfers.piece_bytes * PARTS // parameter_bytes)
+        self._size = self._first_size = max(1, self._largest // _FIRST_SHARE)
+        """Of the next piece, in ``PARTS``."""
+        self.outer_step = NO_STATE
+        """Of the pieces that it has, and of the peers that it follows."""
+        self.deadline = time.monotonic() + self._transfers.timeout_s
+        """For the next piece, on the monotonic clock."""
+        self._loaded = 0
+        self._fetch: _PieceFetch | None = None
+        self._last: Fetched | None = None
+        self._failures = 0
+        self._donor_bytes = Counter[int]()
+        self._began: float | None = None
+
+    @property
+    def is_complete(self) -> bool:
+        return self._loaded == PARTS
+
+    @property
+    def is_fetching(self) -> bool:
+        return self._fetch is not None
+
+    def follow(self, outer_step: int, holders: Sequence[Member]) -> None:
+        """Follow the replicas that have this outer step, and ask them for the next piece unless one is on its way."""
+        if outer_step != self.outer_step:
+            # The pieces lack a mean.
+            self.cancel()
+            self.outer_step, self._loaded = outer_step, 0
+        if self._fetch is not None or self.is_complete:
+            return
+        offer = DonorOffer(outer_step=outer_step, state_hash=0, donors=self._choose_donors(holders))
+        if self._began is None:
+            self._began = time.monotonic()
+            self._connections.sync_events.on_heal_started(offer.slots, outer_step)
+            self._connections.sync_events.on_transfer_started()
+        piece = Piece(self._loaded, self._next_start(self._loaded + self._size))
+        earlier_bytes = Counter(self._donor_bytes)
+
+        def report(received: int, total: int, donors: Mapping[int, int]) -> None:
+            before = earlier_bytes.total()
+            expected = before + total + total * (PARTS - piece.stop) // (piece.stop - piece.start)
+            self._connections.sync_events.on_transfer_progress(
+                before + received, expected, earlier_bytes + Counter(donors)
+            )
+
+        self._fetch = _PieceFetch(piece, offer, self._connections.peers, report)
+
+    def await_copy(self) -> None:
+        """Wait briefly until a donor has copied the piece. After the next commit none could."""
+        if self._fetch is not None and not self._fetch.backlog:
+            self._fetch.has_begun.wait(_BEGIN_S)
+
+    def poll(self, timeout_s: float) -> None:
+        """Wait up to ``timeout_s`` for the piece. Once it has arrived on all ranks, load it and make it current."""
+        fetch = self._fetch
+        if fetch is None or not self._replica_group.all(bool(wait([fetch.future], timeout_s).done)):
+            return
+        self._fetch, fetched = None, fetch.future.result()
+        if not self._replica_group.all(fetched is not None):
+            self._failures += 1
+            return
+        assert fetched is not None
+        piece, header = fetch.piece, fetched.snapshot.header
+        self._state.load(piece, fetched.snapshot.sections[piece.section])
+        if piece.start == 0:
+            self._hooks.load_counters(header["extra"], header["retired"])
+        for step, retired, gradients in fetch.backlog:
+            self._state.load_gradients(gradients)
+            self._optimize(step, retired, is_first_piece=piece.start == 0)
+        self._donor_bytes.update(by_slot(fetched.donors))
+        self._loaded, self._last = piece.stop, fetched
+        fitting = self._size * _GROWTH // (1 + len(fetch.backlog))
+        self._size = min(self._largest, max(fitting, min(self._size, self._first_size)))
+        self.deadline = time.monotonic() + self._transfers.timeout_s
+
+    def apply(self, step: AveragedStep, retired: tuple[int, ...]) -> None:
+        """Apply a commit, whose clipped mean the parameters have as their gradients."""
+        self.outer_step = step.outer_step
+        if (fetch := self._fetch) is not None:
+            fetch.backlog.append(_MissedStep(step, retired, self._state.copy_gradients(fetch.piece)))
+            if self._size > 1 and len(fetch.backlog) * min(self._size, PARTS) > _BACKLOG_PIECES * self._largest:
+                self._size = max(1, min(self._size, PARTS) // _GROWTH)
+                self.cancel()
+        if self._loaded:
+            self._state.drop_gradients(Piece(self._loaded, PARTS))
+            self._optimize(step, retired, is_first_piece=True)
+        self._state.drop_gradients()
+
+    def cancel(self) -> None:
+        if self._fetch is not None:
+            self._fetch.is_cancelled = True
+            self._fetch = None
+
+    def finish(self) -> Mapping[str, Any]:
+        """Tell the donor and the log that the state is complete. Return the header of the last piece."""
+        assert self._last is not None
+        assert self._began is not None
+        primary, header = self._last.primary, self._last.snapshot.header
+        self._connections.peers.notify_loaded(primary, header["outer_step"])
+        self._connections.sync_events.on_heal_finished(
+            primary.slot, self._donor_bytes, self.outer_step, time.monotonic() - self._began, header["whole_hash"]
+        )
+        return header
+
+    def _optimize(self, step: AveragedStep, retired: tuple[int, ...], *, is_first_piece: bool) -> None:
+        """Step the parameters that have gradients. Buffers and data positions belong to the first piece."""
+        self._hooks.optimize(step.outer_step, step.expert_counts if is_first_piece else None)
+        if is_first_piece:
+            self._hooks.advance_data(step.progress, retired)
+        self._state.drop_gradients()
+
+    def _next_start(self, start: int) -> int:
+        """Return where the next parameter of any rank begins, so that no piece is empty."""
+        return min(self._replica_group.gather_int(self._state.next_start(min(start, PARTS))))
+
+    def _choose_donors(self, holders: Sequence[Member]) -> tuple[Member, ...]:
+        """The slots after this one come first, which spreads joiners. After a failure each is tried by itself."""
+        slot = self._connections.settings.slot
+        ordered = sorted(holders, key=lambda holder: (holder.slot < slot, holder.slot))
+        return (ordered[self._failures % len(ordered)],) if self._failures else tuple(ordered[: self._transfers.donors])

@@ -1,0 +1,90 @@
+"""Deals the micro-batches of a step among the participants. Every member computes the same deal.
+
+A micro-batch belongs to a slot, whichever replica trains it. So a step has the same samples with any participants.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import NamedTuple
+
+_BITS = 63
+"""Of an integer that a collective carries."""
+
+
+class MicroBatch(NamedTuple):
+    """The data of one forward and backward pass."""
+
+    slot: int
+    """The replica that trains it in a run without failures."""
+    number: int
+    """Counts that replica's passes in the step."""
+
+
+Share = frozenset[MicroBatch]
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchShape:
+    """The batch of one step, over all replicas."""
+
+    replicas: int
+    passes: int
+    """Micro-batches of each replica."""
+    pass_tokens: int
+    """Tokens of one micro-batch."""
+
+    @property
+    def tokens(self) -> int:
+        return self.replicas * self.passes * self.pass_tokens
+
+    def of_slots(self, slots: Iterable[int]) -> Share:
+        return frozenset(MicroBatch(slot, number) for slot in slots for number in range(self.passes))
+
+    def to_ints(self, share: Share) -> list[int]:
+        """Encode micro-batches as one bit each."""
+        bits = sum(1 << (slot * self.passes + number) for slot, number in share)
+        return [bits >> start & (1 << _BITS) - 1 for start in range(0, self.replicas * self.passes, _BITS)]
+
+    def from_ints(self, values: Sequence[int]) -> Share:
+        """Invert ``to_ints``."""
+        return frozenset(
+            MicroBatch(*divmod(index * _BITS + bit, self.passes))
+            for index, value in enumerate(values)
+            for bit in range(value.bit_length())
+            if value >> bit & 1
+        )
+
+
+def deal(wanted: Share, participants: Collection[int], held: Mapping[int, Share]) -> dict[int, Share]:
+    """Return each participant's share, so that each wanted micro-batch is in exactly one.
+
+    A participant keeps what it holds, and gets the rest of its own. The others go to those that have the fewest.
+
+    Args:
+        held: the micro-batches whose gradients each participant has. They are summed, so none can be taken out. Of two
+            that hold the same micro-batch, the one that holds fewer starts again.
+    """
+    shares: dict[int, set[MicroBatch]] = {slot: set() for slot in sorted(participants)}
+    missing = set(wanted)
+    for slot in sorted(shares, key=lambda slot: -len(held.get(slot, ()))):
+        if held.get(slot, frozenset()) <= missing:
+            shares[slot].update(held.get(slot, ()))
+            missing -= shares[slot]
+    orphaned = []
+    for micro_batch in sorted(missing):
+        if micro_batch.slot in shares:
+            shares[micro_batch.slot].add(micro_batch)
+        else:
+            orphaned.append(micro_batch)
+    loads = sorted((len(share), slot) for slot, share in shares.items())
+    for _ in orphaned:
+        heapq.heapreplace(loads, (loads[0][0] + 1, loads[0][1]))
+    # Consecutive ones, since a replica reads all micro-batches of each slot that it stands in for.
+    in_order = iter(orphaned)
+    for load, slot in sorted(loads, key=lambda entry: entry[1]):
+        shares[slot].update(islice(in_order, load - len(shares[slot])))
+    return {slot: frozenset(share) for slot, share in shares.items()}

@@ -1,0 +1,248 @@
+"""A quorum that stands for as many steps as its members stay the same, and how they come to one.
+
+Only here do replicas ask the Lighthouse, compare their reports and deal the micro-batches. A step that fails, a joiner
+and a drain all end the standing quorum, and lead back here.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+from elastic_train.diloco.attempt import AttemptResult, exchange_reports
+from elastic_train.diloco.connections import Connections
+from elastic_train.diloco.engine import IncompatibleReplica, LoopHooks, SyncFailed
+from elastic_train.diloco.gradients.shares import BatchShape, Share, deal
+from elastic_train.diloco.peers import NO_PEER, PeerState
+from elastic_train.diloco.quorum import FAST_POLL_S, QuorumWaiter
+from elastic_train.diloco.quorum_guard import LiveMemberMissing, MemberGuard
+from elastic_train.diloco.replica_group import ReplicaBroken
+from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
+from elastic_train.lighthouse.members import Member
+
+logger = logging.getLogger(__name__)
+
+NO_STATE = -1
+"""The outer step in the report of a joiner."""
+
+_PAUSE_S = 0.05
+
+
+def classify_states(reports: Sequence[MemberReport]) -> list[MemberStatus]:
+    """As ``classify``, for reports whose ``largest`` is that of the weights.
+
+    No earlier hash can show which of two states is damaged, since every step changes them. So a state that is not
+    finite never wins, and the smaller weights win a tie.
+    """
+    newest = max(report.outer_step for report in reports)
+    if newest == NO_STATE:
+        return [MemberStatus.BEHIND] * len(reports)
+    holders = [report for report in reports if report.outer_step == newest]
+    counts = Counter(report.state_hash for report in holders)
+    best = min(holders, key=lambda r: (not r.finite, -counts[r.state_hash], r.largest, r.slot))
+    return classify([replace(report, is_voter=report.state_hash == best.state_hash) for report in reports])
+
+
+@dataclass(kw_only=True)
+class StandingQuorum:
+    """The members that share a group, and their parts in its next step."""
+
+    opening: AttemptResult
+    """Has the quorum, and the reports and statuses with which it began."""
+    shares: dict[int, Share]
+    """By the slots of the participants."""
+    commits: int = 0
+
+    def __post_init__(self) -> None:
+        self.members = [Member(report.slot, report.incarnation) for report in self.opening.reports]
+        self.participants = [member for member in self.members if member.slot in self.shares]
+
+    @property
+    def outer_step(self) -> int:
+        """Of the participants."""
+        return self.opening.outer_step + self.commits
+
+    @property
+    def weights(self) -> list[float]:
+        return [float(bool(self.shares.get(member.slot))) for member in self.members]
+
+    def new_attempt(self) -> AttemptResult:
+        return replace(self.opening, commits_since=self.commits)
+
+    def count_commit(self) -> None:
+        if not self.commits:
+            # The first deal followed what each member held from an earlier attempt.
+            self.shares = deal(frozenset().union(*self.shares.values()), self.shares, {})
+        self.commits += 1
+
+
+class QuorumOpener:
+    """Brings one rank into a quorum. All ranks of a replica call each method together."""
+
+    def __init__(self, connections: Connections, hooks: LoopHooks, shape: BatchShape, last_outer_step: int) -> None:
+        """
+        Args:
+            last_outer_step: replicas that have reached it have finished, or changed to DiLoCo.
+        """
+        self._connections = connections
+        self._replica_group = connections.replica_group
+        self._hooks = hooks
+        self._shape = shape
+        self._last_outer_step = last_outer_step
+        self.members: list[Member] = []
+        """The participants of the last commit, for the guard."""
+        self.failures = 0
+        """Attempts that have failed since the last commit."""
+        self._guard = MemberGuard(self, connections.peers, connections.replica_group.rank)
+
+    def open(self, outer_step: int, make_report: Callable[[], MemberReport], held: Share) -> StandingQuorum | PeerState:
+        """Return a quorum for a replica with a state, or a peer that is ahead and will be in no further one.
+
+        Raises:
+            SyncFailed: no quorum came within ``diloco.quorum_timeout_s``, or too many attempts failed.
+        """
+        deadline = time.monotonic() + self._connections.config.quorum_timeout_s
+        return self._open(outer_step, make_report, held, deadline, has_state=True)
+
+    def open_as_joiner(self, followed_step: int, report: MemberReport, deadline: float) -> StandingQuorum | PeerState:
+        """As ``open``. The quorum has a participant, and ``SyncFailed`` means that the deadline has passed."""
+        return self._open(followed_step, lambda: report, frozenset(), deadline, has_state=False)
+
+    def count_failure(self, attempt: AttemptResult, outer_step: int, cause: str | None, duration_s: float) -> None:
+        """Count a failed attempt, and log it if it has a ``cause``. Raise SyncFailed if it was the last allowed."""
+        self.failures += 1
+        if cause is not None:
+            self._connections.sync_events.on_retry(outer_step + 1, self.failures, cause, duration_s)
+        # Attempts fail on all replicas at once. They give up in turn, so that one keeps the run's state.
+        quorum_rank = attempt.quorum.rank if attempt.quorum is not None else 0
+        if self._replica_group.any(self.failures > self._connections.config.max_retries + quorum_rank):
+            raise SyncFailed(
+                f"{self.failures} attempts at outer step {outer_step + 1} failed, the last: {attempt.error}"
+            )
+        # The next quorum may come without a wait. An orphan would spoil each attempt, until its peers give up.
+        self._hooks.on_quorum_wait()
+
+    def _open(
+        self, outer_step: int, make_report: Callable[[], MemberReport], held: Share, deadline: float, *, has_state: bool
+    ) -> StandingQuorum | PeerState:
+        connections, known_step = self._connections, outer_step if has_state else NO_STATE
+        on_wait = self._on_wait if has_state else self._hooks.on_alive
+        waiter = QuorumWaiter(self._replica_group, lambda: self._find_stopped(known_step + 1), on_wait)
+        report, rounds, stops = None, 0, 0
+        while True:
+            if (rounds or not has_state) and (stopped := self._agree_on_stopped(known_step + 1)) is not None:
+                return stopped
+            rounds += 1
+            if not connections.is_member:
+                connections.await_group()
+                connections.open_membership()
+            connections.request_quorum(outer_step)
+            report = report or make_report()
+            self._hooks.on_fault_point("quorum")
+            waiter.start(FAST_POLL_S)
+            try:
+                if (stopped := waiter.wait(connections.request, known_step, deadline)) is not None:
+                    return stopped
+            finally:
+                waiter.stop()
+            self._hooks.on_alive()
+            began, attempt = time.monotonic(), AttemptResult()
+            if (met := self._meet(attempt, report, held)) is not None:
+                return met
+            if self._replica_group.any(time.monotonic() > deadline):
+                raise SyncFailed("a member of the last commit did not reach a quorum within diloco.quorum_timeout_s")
+            if not has_state:
+                threading.Event().wait(_PAUSE_S)
+            elif self._replica_group.broadcast_bool(isinstance(attempt.error, LiveMemberMissing)):
+                stops += 1
+                self._wait_for_absent(waiter, attempt, time.monotonic() - began, holds_back=stops > 1)
+            else:
+                cause = str(attempt.error or "another rank of this replica lacks its group")
+                self.count_failure(attempt, outer_step, cause, time.monotonic() - began)
+
+    def _meet(self, attempt: AttemptResult, report: MemberReport, held: Share) -> StandingQuorum | PeerState | None:
+        """Take the quorum that rank 0 has, and exchange the reports. Return None if that fails on any rank."""
+        connections, peer_group = self._connections, self._connections.peer_group
+        if not connections.request.wait(connections.config.timeout_s):
+            raise ReplicaBroken("rank 0 of this replica received a quorum, but this rank did not")
+        number, all_held, ahead = 0, [], NO_PEER
+        try:
+            attempt.quorum = connections.request.take()
+            number = exchange_reports(attempt, report, peer_group, connections.numbering, classify_states)
+            if attempt.outer_step >= self._last_outer_step:
+                ahead = _state_of(max(attempt.reports, key=lambda other: other.outer_step))
+            elif attempt.outer_step > NO_STATE:
+                if attempt.is_participant:
+                    self._guard.check(attempt.reports, report.outer_step)
+                all_held = peer_group.gather_ints(self._shape.to_ints(held))
+        except IncompatibleReplica:
+            raise
+        except Exception as error:
+            logger.info("no quorum for outer step %d: %s", report.outer_step + 1, error)
+            attempt.error = error
+        if not all_held:
+            # Closing the connections releases the peers that wait for this rank.
+            peer_group.abort()
+        if not self._replica_group.all(bool(all_held)):
+            peer_group.abort()
+            connections.request.rebuild_group(broken=True)
+            return self._agree_on(ahead)
+        connections.endpoint.set_at_sync(False)
+        connections.sync_events.on_wait_ended()
+        connections.sync_events.on_quorum(number, [other.slot for other in attempt.reports])
+        slots = [other.slot for other in attempt.participants]
+        wanted = self._shape.of_slots(range(self._shape.replicas) if connections.config.constant_batch else slots)
+        held_by = {
+            other.slot: self._shape.from_ints(ints) for other, ints in zip(attempt.reports, all_held, strict=True)
+        }
+        return StandingQuorum(opening=attempt, shares=deal(wanted, slots, held_by) if slots else {})
+
+    def _wait_for_absent(
+        self, waiter: QuorumWaiter, attempt: AttemptResult, attempt_s: float, holds_back: bool
+    ) -> None:
+        """Pause after the guard has stopped an attempt. The absent member comes only to a request that it sees."""
+        self._on_wait()
+        slot = self._connections.settings.slot
+        if holds_back and self._replica_group.any(self._guard.should_hold_back(attempt.reports, slot)):
+            waiter.hold_back(min(attempt_s, self._connections.config.connect_timeout_s))
+        else:
+            threading.Event().wait(FAST_POLL_S)
+
+    def _on_wait(self) -> None:
+        self._connections.sync_events.on_wait("the quorum", self._guard.wait_reason)
+        self._hooks.on_quorum_wait()
+
+    def _agree_on_stopped(self, at_least: int) -> PeerState | None:
+        return self._agree_on((self._find_stopped(at_least) if self._replica_group.rank == 0 else None) or NO_PEER)
+
+    def _agree_on(self, peer: PeerState) -> PeerState | None:
+        """Return rank 0's peer."""
+        peer = PeerState.from_ints(self._replica_group.broadcast(peer.to_ints()).wait())
+        return None if peer == NO_PEER else peer
+
+    def _find_stopped(self, at_least: int) -> PeerState | None:
+        """Return a peer from that outer step on that averages no more gradients, unless one that does has its state."""
+        peers = self._connections.peers
+        others = {slot: progress for slot, progress in peers.fetch_progress().items() if slot != peers.slot}
+        training = [progress for progress in others.values() if not progress.left and progress.outer_step > NO_STATE]
+        # A replica in a standing quorum is further than its last report.
+        reached = max(
+            (progress.outer_step if progress.at_sync else math.inf for progress in training), default=NO_STATE
+        )
+        stopped = [
+            slot
+            for slot, progress in others.items()
+            if progress.outer_step >= self._last_outer_step or (progress.left and progress.outer_step > reached)
+        ]
+        return peers.find_newest(at_least, stopped) if stopped else None
+
+
+def _state_of(report: MemberReport) -> PeerState:
+    return PeerState(
+        slot=report.slot, incarnation=report.incarnation, outer_step=report.outer_step, state_hash=report.state_hash
+    )

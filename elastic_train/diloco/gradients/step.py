@@ -1,0 +1,246 @@
+"""One attempt at a step on one rank: its passes, the sum of the gradients, the totals, and the vote.
+
+Until the vote passes, nothing changes but the rank's own gradients, and those outlast a failed attempt.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, fields, replace
+
+import torch
+
+from elastic_train.diloco.attempt import AttemptResult
+from elastic_train.diloco.commit import CommitOutcome, CommitResult
+from elastic_train.diloco.compress import make_codec
+from elastic_train.diloco.connections import Connections
+from elastic_train.diloco.gradients.hooks import PassResult, StepHooks
+from elastic_train.diloco.gradients.mean import GradientMean
+from elastic_train.diloco.gradients.model_state import ModelState
+from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch, Share
+from elastic_train.diloco.gradients.standing_quorum import StandingQuorum
+from elastic_train.diloco.int_record import IntRecord, float_bits
+from elastic_train.diloco.recent_syncs import WINDOW
+from elastic_train.diloco.reduce import Reducer
+from elastic_train.diloco.votes_and_weights import OUTLIER_RATIO
+from elastic_train.exchange.communicator import ExchangeError
+from elastic_train.peer_ckpt.shards import combine
+
+logger = logging.getLogger(__name__)
+
+_POLL_S = 0.05
+
+
+class Objection(RuntimeError):
+    """The members got a sum that they must not apply before a quorum has compared their states."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Totals(IntRecord):
+    """What a rank, or a whole replica, adds to a step beside its gradients."""
+
+    is_complete: bool
+    squares: float
+    """Of the summed gradients."""
+    labels: int
+    loss: float
+    state_hash: int
+    """0 in a step that compares no states."""
+    is_suspect: bool = False
+    wants_quorum: bool
+
+    @classmethod
+    def of_replica(cls, ranks: Sequence[_Totals]) -> _Totals:
+        return cls(
+            is_complete=all(rank.is_complete for rank in ranks),
+            squares=sum(rank.squares for rank in ranks),
+            labels=sum(rank.labels for rank in ranks),
+            loss=sum(rank.loss for rank in ranks),
+            state_hash=combine(rank.state_hash for rank in ranks),
+            wants_quorum=any(rank.wants_quorum for rank in ranks),
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class AveragedStep:
+    """A step over all participants, the same on every member."""
+
+    outer_step: int
+    """That it leads to."""
+    labels: int
+    loss: float
+    max_loss: float
+    """Of the participant with the highest."""
+    norm: float
+    """Of the summed gradients, with each rank's copy of a replicated tensor counted."""
+    progress: torch.Tensor
+    expert_counts: torch.Tensor
+    ends_quorum: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepOutcome:
+    """How an attempt ended, the same on all ranks."""
+
+    attempt: AttemptResult
+    commit_result: CommitResult
+    step: AveragedStep | None
+    """None unless this replica knows that it has committed."""
+
+
+class StepRunner:
+    """Makes the attempts of one rank. All ranks of a replica call each method together."""
+
+    def __init__(self, connections: Connections, state: ModelState, hooks: StepHooks, shape: BatchShape) -> None:
+        self._connections = connections
+        self._state = state
+        self._hooks = hooks
+        self._shape = shape
+        config = connections.config
+        reducer = Reducer(connections.peer_group, make_codec(config.gradient_compression))
+        self.mean = GradientMean(state.parameters, reducer, config.bucket_mb << 20)
+        self._passes: dict[MicroBatch, PassResult] = {}
+        self._expert_counts = hooks.take_expert_counts().zero_()
+        self._recent_norms: deque[float] = deque(maxlen=WINDOW)
+
+    @property
+    def held(self) -> Share:
+        """The micro-batches whose gradients the parameters have."""
+        return frozenset(self._passes)
+
+    def discard(self) -> None:
+        """Drop the gradients."""
+        self._state.drop_gradients()
+        self._passes.clear()
+        self._expert_counts.zero_()
+
+    def train(self, share: Share, quorum: StandingQuorum | None) -> None:
+        """Train what this replica does not hold of its share. With a quorum, start the sum in the last pass."""
+        missing = sorted(share - self.held)
+        if missing and not self._passes:
+            # A joiner's throw-away step has left some.
+            self._state.drop_gradients()
+        # An evaluation counts tokens too.
+        self._hooks.take_expert_counts()
+        for micro_batch in missing[:-1]:
+            self._passes[micro_batch] = self._hooks.train(micro_batch)
+        if quorum is not None:
+            self.mean.start(quorum.weights, lambda: self._hooks.on_fault_point("reduce"))
+        if missing:
+            with self.mean.last_pass(overlaps=self._connections.config.overlap_backward):
+                self._passes[missing[-1]] = self._hooks.train(missing[-1])
+            self._expert_counts += self._hooks.take_expert_counts()
+        else:
+            self.mean.release()
+
+    def finish(self, quorum: StandingQuorum, *, compares_states: bool, wants_quorum: bool) -> StepOutcome:
+        """Wait for the sum, exchange the totals, and vote.
+
+        Args:
+            compares_states: the same on all participants.
+            wants_quorum: on any rank of any member, it makes this step the quorum's last.
+        """
+        connections, attempt = self._connections, quorum.new_attempt()
+        state_hash = self._state.hash() if compares_states else 0
+        squares = self._wait_for_sum(attempt)
+        losses = [result.loss for result in self._passes.values() if result.loss is not None]
+        rank_totals = _Totals(
+            is_complete=attempt.error is None,
+            squares=squares,
+            labels=sum(result.labels for result in self._passes.values()),
+            loss=sum(map(float, losses)),
+            state_hash=state_hash,
+            wants_quorum=wants_quorum,
+        )
+        totals = _Totals.of_replica(connections.replica_group.gather_records(rank_totals))
+        step = None
+        if totals.is_complete:
+            try:
+                step = self._exchange_totals(quorum, totals)
+            except (ExchangeError, Objection) as error:
+                attempt.error = error
+        if step is None and not isinstance(attempt.error, Objection):
+            connections.peer_group.abort()
+        if attempt.error is not None:
+            logger.info("the attempt at outer step %d failed: %s", quorum.outer_step + 1, attempt.error)
+        attempt.complete = step is not None
+        # Equal sums have equal norms. A pass over the sum for a hash would cost every step.
+        commit_result = connections.protocol.run(attempt, float_bits(squares))
+        if commit_result.doubt is not None:
+            connections.sync_events.on_doubt_resolved(quorum.outer_step + 1, commit_result.doubt, commit_result.doubt_s)
+        # A joiner abstains, and learns of a commit only from an intact vote.
+        has_passed = commit_result.outcome is CommitOutcome.COMMITTED or commit_result.group_is_intact
+        return StepOutcome(attempt=attempt, commit_result=commit_result, step=step if has_passed else None)
+
+    def install(self, step: AveragedStep) -> torch.Tensor:
+        """Make the clipped mean of a committed step the gradients. Return its norm before clipping."""
+        self._recent_norms.append(step.norm)
+        self.mean.install(self._per_label(step.labels))
+        return self._hooks.clip()
+
+    def abandon(self) -> None:
+        """End a running sum, and drop the gradients. The caller has aborted the group."""
+        self.mean.wait()
+        self.discard()
+
+    def _per_label(self, labels: int) -> float:
+        """Return the factor from a mean over the full batch's tokens to one over ``labels``."""
+        return self._shape.tokens / labels if labels else 1.0
+
+    def _wait_for_sum(self, attempt: AttemptResult) -> float:
+        peer_group, seen = self._connections.peer_group, -1
+        while not self.mean.wait(_POLL_S):
+            if peer_group.operations != seen:
+                seen = peer_group.operations
+                self._hooks.on_alive()
+        try:
+            return self.mean.result()
+        except Exception as error:
+            attempt.error = error
+            return 0.0
+
+    def _exchange_totals(self, quorum: StandingQuorum, totals: _Totals) -> AveragedStep:
+        """Sum data positions and expert counts, and gather the members' totals, in one operation.
+
+        Raises:
+            Objection: on every member that gets the result.
+        """
+        connections, peer_group = self._connections, self._connections.peer_group
+        # Each slot's data counts once, whichever replicas share its micro-batches.
+        slots = [slot for slot, number in self._passes if number == 0]
+        progress = connections.replica_group.sum(self._hooks.progress(slots))
+        # Before the first step of a quorum, the states have just been compared.
+        is_suspect = bool(quorum.commits and self._recent_norms) and (
+            math.sqrt(totals.squares) > OUTLIER_RATIO * max(self._recent_norms)
+        )
+        rows = torch.zeros(peer_group.world, len(fields(_Totals)), dtype=torch.int64)
+        rows[peer_group.rank] = torch.tensor(replace(totals, is_suspect=is_suspect).to_ints())
+        parts = (rows, progress, self._expert_counts.cpu())
+        message = torch.cat([part.view(-1) for part in parts])
+        peer_group.all_reduce(message, metadata=True)
+        rows, progress, expert_counts = (
+            flat.view_as(part)
+            for flat, part in zip(message.split_with_sizes([p.numel() for p in parts]), parts, strict=True)
+        )
+        members = [_Totals.from_ints(row) for row in rows.tolist()]
+        participants = [t for t, member in zip(members, quorum.members, strict=True) if member.slot in quorum.shares]
+        if not all(math.isfinite(member.squares) for member in members):
+            raise Objection("the mean of the gradients is not finite")
+        if len({participant.state_hash for participant in participants}) > 1:
+            raise Objection("the replicas' states differ")
+        if any(participant.is_suspect for participant in participants):
+            raise Objection(f"the mean of the gradients is over {OUTLIER_RATIO:g} times the usual size")
+        labels = sum(participant.labels for participant in participants)
+        return AveragedStep(
+            outer_step=quorum.outer_step + 1,
+            labels=labels,
+            loss=math.fsum(participant.loss for participant in participants) * self._per_label(labels),
+            max_loss=max(participant.loss * self._per_label(participant.labels) for participant in participants),
+            norm=math.sqrt(totals.squares),
+            progress=progress,
+            expert_counts=expert_counts,
+            ends_quorum=any(member.wants_quorum for member in members),
+        )

@@ -1,0 +1,134 @@
+"""Answers the calls of the engine for averaged gradients: reads any slot's micro-batches, trains, and steps."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import torch
+from torchtitan.components.loss import IGNORE_INDEX
+from torchtitan.models.common.moe import MoE
+
+from elastic_train.config.derived import tokens_of_step
+from elastic_train.data.loader import Batch, ElasticDataLoader
+from elastic_train.diloco.engine import Sync
+from elastic_train.diloco.gradients.hooks import PassResult
+from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch
+from elastic_train.peer_ckpt.shards import local
+from elastic_train.replica.engines.builder import LoopCallbacks
+from elastic_train.replica.engines.elastic.adapter import LoopAdapter
+from elastic_train.replica.evaluation.turns import is_due
+from elastic_train.replica.rank_context import RankContext
+from elastic_train.replica.titan.lr_schedule import move_lr_to
+from elastic_train.replica.training_state import TrainingState
+
+
+class GradientAdapter(LoopAdapter):
+    """Implements ``diloco.gradients.hooks.StepHooks`` for one rank."""
+
+    def __init__(self, context: RankContext, state: TrainingState, callbacks: LoopCallbacks) -> None:
+        super().__init__(context, state, callbacks)
+        self._parts = callbacks.step_parts
+        self.shape = BatchShape(
+            replicas=context.config.orchestrator.replicas,
+            passes=self._parts.passes,
+            pass_tokens=tokens_of_step(context.config) // self._parts.passes,
+        )
+        self._divisor = torch.tensor(self.shape.tokens, device=context.device)
+        self._experts = [module for part in state.model_parts for module in part.modules() if isinstance(module, MoE)]
+        self._loaders = {context.incarnation.slot: state.dataloader}
+        self._read: dict[int, list[list[Batch]]] = {}
+        """By slot: the batches of the next step, for each pass."""
+        self._rates: dict[str, float] = {}
+
+    def train(self, micro_batch: MicroBatch) -> PassResult:
+        slot, number = micro_batch
+        if slot not in self._read:
+            self._read[slot] = self._parts.read(self._callbacks.gate(self._seek(slot)))
+        batches = self._read[slot][number]
+        labels = sum(int((tensor != IGNORE_INDEX).sum()) for _, tensor in batches) if self._callbacks.counts_data else 0
+        loss = self._parts.run_pass(batches, self._divisor)
+        self._context.heartbeat.record_progress(self._context.heartbeat.sample().phase)
+        return PassResult(loss, labels)
+
+    def progress(self, slots: Collection[int]) -> torch.Tensor:
+        committed = self._state.dataloader.committed
+        total = torch.zeros_like(committed.rows)
+        for slot in slots if self._callbacks.counts_data else ():
+            total += self._loaders[slot].positions().delta(committed)
+        return total
+
+    def take_expert_counts(self) -> torch.Tensor:
+        counts = self._expert_counts()
+        taken = torch.cat(counts).long() if counts else torch.zeros(0, dtype=torch.int64)
+        for tensor in counts:
+            tensor.zero_()
+        return taken
+
+    def clip(self) -> torch.Tensor:
+        return self._parts.clip()
+
+    def optimize(self, outer_step: int, expert_counts: torch.Tensor | None) -> None:
+        state, counts = self._state, self._expert_counts()
+        # torchtitan's hook on the optimizers moves the bias by these, and zeroes them. Zeros leave it as it is.
+        if expert_counts is not None and counts:
+            for tensor, total in zip(counts, expert_counts.split_with_sizes([t.numel() for t in counts]), strict=True):
+                tensor.copy_(total)
+        move_lr_to(state.lr_schedulers, self._context.schedule.start(outer_step) - 1)
+        self._rates = state.lr_schedulers.get_metrics()
+        state.optimizers.step()
+        state.lr_schedulers.step()
+        self._forget_step(keeps_stand_ins=outer_step < self._context.schedule.diloco_from)
+
+    def log_step(self, loss: float, max_loss: float, grad_norm: torch.Tensor) -> None:
+        self._parts.log(loss, max_loss, grad_norm, self._rates)
+
+    def log_commit(self, sync: Sync) -> None:
+        self._callbacks.log_commit(sync)
+
+    def interrupts_at(self, outer_step: int) -> bool:
+        config, schedule = self._context.config, self._context.schedule
+        saves = config.checkpoint.enable and schedule.passes(outer_step, config.checkpoint.interval)
+        return saves or (config.validation.enable and is_due(schedule, outer_step, config.validation.freq))
+
+    def is_draining(self) -> bool:
+        return self._callbacks.is_draining()
+
+    def rewind(self, outer_step: int) -> None:
+        state = self._state
+        state.counters.step = self._context.schedule.start(outer_step)
+        move_lr_to(state.lr_schedulers, state.counters.step)
+        state.dataloader.restore(state.dataloader.committed)
+        self._forget_step(keeps_stand_ins=False)
+
+    def load_counters(self, counters: Mapping[str, Any], retired: Collection[int]) -> None:
+        self._state.load_counters(counters)
+        self._state.dataloader.retire(retired)
+
+    def advance_data(self, progress: torch.Tensor, retired: Collection[int]) -> None:
+        self._state.load_positions(self._state.dataloader.committed.plus(progress))
+        self._state.dataloader.retire(retired)
+
+    def set_loaded(self, is_loaded: bool) -> None:
+        self._state.is_loaded = is_loaded
+
+    def _seek(self, slot: int) -> ElasticDataLoader:
+        """Return the loader of a slot at its committed positions. Another replica may have read its last step."""
+        own = self._state.dataloader
+        if slot not in self._loaders:
+            self._loaders[slot] = own.open_stand_in(slot)
+        loader = self._loaders[slot]
+        loader.commit(own.committed)
+        loader.restore(own.committed)
+        loader.set_step(self._state.counters.step)
+        return loader
+
+    def _forget_step(self, *, keeps_stand_ins: bool) -> None:
+        """Drop the step's batches. A stand-in stays open, and reads ahead, for as long as each step uses it."""
+        for slot, loader in list(self._loaders.items()):
+            if loader is not self._state.dataloader and not (keeps_stand_ins and slot in self._read):
+                self._loaders.pop(slot).close()
+        self._read.clear()
+
+    def _expert_counts(self) -> list[torch.Tensor]:
+        return [local(module.tokens_per_expert_E.detach()) for module in self._experts]
