@@ -185,7 +185,8 @@ _SYNC = {
         {"quorum_id": "", "participants": "slots"},
     ),
     "sync_committed": EventType(
-        "it took an outer step",
+        "it took an outer step. With [averaged gradients](gradients.md#in-the-log) only some are logged, each with the "
+        "sums of all since the last",
         {
             "outer_step": "",
             "inner_step": "",
@@ -199,6 +200,7 @@ _SYNC = {
             "loss": "",
             "grad_norm": "",
             "anchor_hash": "of anchor and momentum over all its ranks: the same for all participants",
+            "commits": "that this event stands for, if more than one",
         },
     ),
     "sync_retried": EventType(
@@ -213,7 +215,8 @@ _SYNC = {
         "it is excluded from the average and takes a peer's state in place, and the events of a joiner follow; "
         "alone, it trains the interval again",
         {
-            "cause": "`non_finite`, `diverged`, or `outlier`: its update was far larger than is usual",
+            "cause": "`non_finite`, `diverged`, `outlier`: its update was far larger than is usual, or `behind`: its "
+            "peers have averaged gradients without it",
             "outer_step": "its own",
             "norm": "of an outlier's update: the Euclidean norm or the largest element, whichever was further out",
             "usual_norm": "what `norm` was compared with",

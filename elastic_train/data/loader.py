@@ -13,6 +13,7 @@ from elastic_train import titan_fixes  # isort: skip  (must come before the rest
 import heapq
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, count, islice, pairwise
@@ -187,6 +188,7 @@ class ElasticDataLoader(BaseDataLoader):
         )
         self._plan: Iterator[_ReadyBatch] | None = None
         self._log: SampleLog | None = None
+        self._deferred: list[Callable[[], None]] | None = None
         self.labels = 0
         """Labels that count in the loss, in all batches that it has handed out."""
         self._repeating: set[int] = set()
@@ -300,6 +302,15 @@ class ElasticDataLoader(BaseDataLoader):
         """Log every sample that is drawn from now on."""
         self._log = log
 
+    @contextmanager
+    def defer_log(self) -> Iterator[list[Callable[[], None]]]:
+        """Log no sample in the block. The list gets a call that does so for each, as not all may be trained here."""
+        self._deferred = []
+        try:
+            yield self._deferred
+        finally:
+            self._deferred = None
+
     def state_dict(self) -> dict[str, Any]:
         return self.positions().tensors()
 
@@ -337,7 +348,9 @@ class ElasticDataLoader(BaseDataLoader):
     def _hand_out(self, draw: _Draw) -> None:
         """Move the position of a sample's shard."""
         before = self._positions[draw.shard]
-        if self._log is not None:
+        if self._log is not None and self._deferred is not None:
+            self._deferred.append(partial(self._log.add, draw.shard, before.samples, draw.sample))
+        elif self._log is not None:
             self._log.add(draw.shard, before.samples, draw.sample)
         self._shards[draw.shard].ahead.pop(before, None)
         self._positions[draw.shard] = draw.after

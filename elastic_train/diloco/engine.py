@@ -99,6 +99,8 @@ class Sync:
     """Whether a commit is hashed and logged. An engine that commits at every step may log a few, with the tokens of all
     since. It must log those that are saved or evaluated, and the last, at the latest in ``leave``: the controller
     knows only logged commits."""
+    commits: int = 1
+    """Those that a logged commit stands for, itself included."""
     may_leave: bool = True
     """False if the peers count on this replica's next step, so that a drain should wait for that."""
 

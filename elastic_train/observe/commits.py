@@ -38,6 +38,8 @@ class Commit(NamedTuple):
     """The longest that one of them took from the quorum to the candidate."""
     loss: float | None
     """The interval's mean loss over the participants, weighted by tokens."""
+    commits: int = 1
+    """With averaged gradients, those since the last that was logged. Tokens, bytes and times are their sums."""
 
 
 class Durations(NamedTuple):
@@ -48,8 +50,12 @@ class Durations(NamedTuple):
     """How many were no longer than each bound."""
 
     @classmethod
-    def of(cls, durations: Sequence[float], bounds: Sequence[float] = SYNC_BOUNDS_S) -> Self:
-        return cls(sum(durations), tuple(sum(seconds <= bound for seconds in durations) for bound in bounds))
+    def of(
+        cls, durations: Sequence[float], bounds: Sequence[float] = SYNC_BOUNDS_S, counts: Sequence[int] = ()
+    ) -> Self:
+        """With ``counts``, each duration is the sum of so many, which count as equal."""
+        sums = list(zip(durations, counts or [1] * len(durations), strict=True))
+        return cls(sum(durations), tuple(sum(n for seconds, n in sums if seconds / n <= bound) for bound in bounds))
 
     def plus(self, other: Durations) -> Durations:
         return Durations(self.seconds + other.seconds, tuple(map(sum, zip(self.within, other.within, strict=True))))
@@ -66,12 +72,13 @@ class CommitTotals(NamedTuple):
 
     @classmethod
     def of(cls, commits: Sequence[Commit]) -> Self:
+        counts = [commit.commits for commit in commits]
         return cls(
-            len(commits),
-            sum(len(commit.participants) for commit in commits),
+            sum(counts),
+            sum(len(commit.participants) * commit.commits for commit in commits),
             sum(commit.bytes for commit in commits),
-            Durations.of([commit.wait_s for commit in commits]),
-            Durations.of([commit.reduce_s for commit in commits]),
+            Durations.of([commit.wait_s for commit in commits], counts=counts),
+            Durations.of([commit.reduce_s for commit in commits], counts=counts),
         )
 
     def plus(self, others: Iterable[CommitTotals]) -> CommitTotals:

@@ -146,6 +146,7 @@ class RunHistory:
                 wait_s=event.get("wait_s", 0.0),
                 reduce_s=event.get("reduce_s", 0.0),
                 loss=event.get("loss"),
+                commits=event.get("commits", 1),
             )
         )
         if self._thins and is_new:

@@ -96,6 +96,7 @@ class SyncEvents:
             loss=sync.loss,
             grad_norm=sync.grad_norm,
             anchor_hash=anchor_hash,
+            **({"commits": sync.commits} if sync.commits > 1 else {}),
         )
 
     def on_failed(self, sync: Sync) -> None:

@@ -111,6 +111,17 @@ CASES = {
         {"rocm": True},
         TWO_RANKS | {"diloco.backend": "nccl", "training.enable_cpu_offload": True, "faults.at": ["1.0@4/reduce:kill"]},
     ),
+    "CUDA, gloo, averaged gradients, experts": (
+        {},
+        TWO_RANKS
+        | {
+            "model.name": "deepseek_v3",
+            "parallelism.expert_parallel_degree": 2,
+            "diloco.averaging": "gradients",
+            "training.steps": 12,
+            "faults.at": ["1.0@4/reduce:kill"],
+        },
+    ),
     "CUDA, torchft's engine": ({}, {"diloco.engine": "torchft", "faults.at": ["1.0@3:kill"]}),
 }
 

@@ -63,6 +63,7 @@ class CommitLog:
             if before is None
             else replace(
                 sync,
+                commits=before.commits + 1,
                 tokens=before.tokens + sync.tokens,
                 all_tokens=(before.all_tokens or 0) + (sync.all_tokens or 0),
                 wait_s=before.wait_s + sync.wait_s,

@@ -74,6 +74,8 @@ def next_quorum(history: RunHistory, config: RunConfig | None, now: float | None
         text = "Not ready: no replica trains." if run_state.outer_step else "Training has not begun."
     elif coming < min_replicas:
         text = f"Not ready: {_are(coming)} there, and lighthouse.min_replicas requires {min_replicas}."
+    elif training and not missed and _averages_gradients(history, config):
+        text = f"None is needed: {_named(training, 'averages', 'average')} gradients at every step, in the last quorum."
     elif ready:
         text = f"Ready: {_named(arrived or joining, 'is', 'are')} there."
     elif training:
@@ -87,8 +89,14 @@ def next_quorum(history: RunHistory, config: RunConfig | None, now: float | None
     return NextQuorum(ready=ready, text=text, at_step=at_step, replicas=statuses)
 
 
+def _averages_gradients(history: RunHistory, config: RunConfig | None) -> bool:
+    return config is not None and history.run_state.committed_step < config.diloco.gradient_steps_of(
+        config.training.steps
+    )
+
+
 def _next_sync(history: RunHistory, config: RunConfig | None) -> int | None:
-    if config is None:
+    if config is None or _averages_gradients(history, config):
         return None
     interval = max(1, config.diloco.sync_every // config.diloco.fragments)
     return min(history.run_state.committed_step + interval, config.training.steps)

@@ -24,7 +24,7 @@ from elastic_train.run_state.timeline import EVALUATE
 _RECOVERY_S = (1.0, 2.5, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 _WITHOUT_RANKS = (ReplicaState.PENDING, ReplicaState.BACKOFF)
 
-_FENCE_CAUSES = frozenset({"diverged", "non_finite", "outlier"})
+_FENCE_CAUSES = frozenset({"behind", "diverged", "non_finite", "outlier"})
 
 _HELD_OUT = {
     "loss": "Held-out loss of the shared model at its latest evaluation, also from before a resume",

@@ -121,7 +121,12 @@ def setup(run: Run) -> str:
     processes = f"{run_state.procs_per_replica} {'process' if run_state.procs_per_replica == 1 else 'processes'}"
     parts = [f"{messages.replica_count(len(run_state.replicas))} of {processes}"]
     if "diloco" in settings:
-        parts.append(f"a sync every {settings['diloco'].get('sync_every')} steps")
+        diloco = settings["diloco"]
+        averaging = f"a sync every {diloco.get('sync_every')} steps"
+        if diloco.get("averaging") == "gradients":
+            last = diloco.get("gradient_steps")
+            averaging = "gradients averaged " + (f"up to step {last}, then {averaging}" if last else "at every step")
+        parts.append(averaging)
     return ", ".join(parts)
 
 

@@ -162,8 +162,10 @@ def _of_replica(file: str | None, slot: int) -> str | None:
 
 
 def _optimizer(config: RunConfig, slot: int) -> InnerOptimizers.Config:
-    # Each replica rounds in its own way, so that their average has less noise.
-    seed = (config.debug.seed or 0) * config.orchestrator.replicas + slot
+    # Under DiLoCo each replica rounds in its own way, so that their average has less noise.
+    seed = config.debug.seed or 0
+    if not config.diloco.traits.averages_gradients:
+        seed = seed * config.orchestrator.replicas + slot
     settings = dataclasses.replace(config.optimizer, stochastic_rounding=rounds_stochastically(config))
     return InnerOptimizers.Config(settings=settings, rounding_seed=seed)
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.config import load_config, to_toml
+from elastic_train.config import ConfigError, load_config, to_toml
 from elastic_train.config.keys import value_of
 from elastic_train.config.outer_settings import OPEN_KEYS
 
@@ -134,3 +134,32 @@ def test_a_resumed_run_keeps_its_holdout(empty, tmp_path, then, now):
 
     assert (loaded.config.validation.holdout, loaded.config.validation.enable) == (then, then > 0)
     assert any("as in the resumed run" in note for note in loaded.notes)
+
+
+GRADIENTS = {"diloco.averaging": "gradients"}
+
+
+def test_averaged_gradients_keep_the_optimizer_of_ordinary_training(empty):
+    loaded = load_config(empty, run() | GRADIENTS, {})
+    assert (loaded.config.optimizer.beta2, loaded.outer_note, loaded.notes) == (0.95, "", ())
+
+
+def test_a_run_that_changes_to_diloco_counts_the_syncs_after_the_change(empty):
+    changing = load_config(empty, run(steps=3000) | GRADIENTS | {"diloco.gradient_steps": "2400"}, {})
+    assert settings(changing) == settings(load_config(empty, run(steps=600), {}))
+
+
+def test_diloco_after_a_run_of_gradients_gets_chosen_settings_and_keeps_beta2(empty, tmp_path):
+    first = load_config(empty, run() | GRADIENTS, {})
+
+    resumed = load_config(empty, run(), {}, resumed=stored(first, tmp_path))
+
+    assert settings(resumed) == (*settings(load_config(empty, run(), {}))[:3], 0.95)
+
+
+def test_keys_of_diloco_are_noted_and_torchfts_engine_is_refused_with_gradients(empty):
+    of_diloco = {"diloco.fragments": "2", "diloco.grace_s": "1", "diloco.compression": "int8"}
+    notes = " ".join(load_config(empty, run() | GRADIENTS | of_diloco, {}).notes)
+    assert all(key in notes for key in of_diloco)
+    with pytest.raises(ConfigError, match="runs DiLoCo only"):
+        load_config(empty, GRADIENTS | {"diloco.engine": "torchft"}, {})

@@ -132,3 +132,17 @@ def test_a_replica_with_its_own_quota_skips_or_repeats_nominal_steps(quota: int,
 
 def test_a_quota_of_zero_maps_to_the_last_step_of_the_interval() -> None:
     assert OuterSchedule(steps=10, sync_every=4).number(1, 1, 0) == 8
+
+
+@given(schedules(), st.data())
+def test_each_step_of_gradients_is_an_outer_step_and_diloco_counts_from_the_change(plain, data) -> None:
+    gradient_steps, first_step = data.draw(st.integers(0, plain.steps)), data.draw(st.integers(0, plain.steps - 1))
+    schedule = dataclasses.replace(plain, gradient_steps=gradient_steps).resumed_at(7, first_step)
+
+    quotas = [schedule.quota(outer_step) for outer_step in range(7, schedule.outer_steps)]
+
+    whole, rest = divmod(plain.steps - max(gradient_steps, first_step), plain.interval)
+    of_diloco = [plain.interval] * whole + [rest] * (rest > 0)
+    last_fragments = [0] * (plain.fragments - 1) if of_diloco else []
+    assert quotas == [1] * (gradient_steps - first_step) + of_diloco + last_fragments
+    assert schedule.start(7) == first_step

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from elastic_train.observe.commits import SYNC_BOUNDS_S
 from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.logged_steps import LoggedStep, LoggedSteps
 from tests.support import walkthrough
@@ -83,3 +84,13 @@ def test_a_record_that_cannot_be_understood_hides_no_other(run_dir: Path) -> Non
     strange = ('{"a": 1}', '{"t": 1000, "event": "sync_committed"}', '{"t": "soon", "event": "note"}')
     (run_dir / "events.jsonl").write_text("\n".join([first, *strange, *others, ""]))
     assert RunHistory.of(run_dir).event_messages == undamaged
+
+
+def test_an_event_that_stands_for_many_commits_counts_as_that_many(history: RunHistory) -> None:
+    before = history.outer_steps.totals()
+
+    history.apply(sync(16.0, 1, 23, [1, 2], 0.0) | {"commits": 20, "reduce_s": 20 * SYNC_BOUNDS_S[0] / 2})
+
+    after = history.outer_steps.totals()
+    assert (after.commits - before.commits, after.participants - before.participants) == (20, 40)
+    assert after.reductions.within[0] - before.reductions.within[0] == 20

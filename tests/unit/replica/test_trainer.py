@@ -21,7 +21,7 @@ def make_trainer(sync: Sync, *, drains: bool, is_deserted: bool = False) -> Any:
     drain_request = DrainRequest()
     if drains:
         drain_request.request(60.0)
-    engine = SimpleNamespace(due=True, sync=lambda: sync, is_deserted=is_deserted, has_committed_step=False)
+    engine = SimpleNamespace(due=True, sync=lambda: sync, is_deserted=is_deserted)
     trainer = SimpleNamespace(
         engine=engine,
         apply_sync=lambda sync: None,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from typing import Any
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, NamedTuple
 
 import torch
 from torchtitan.components.loss import IGNORE_INDEX
@@ -23,6 +23,14 @@ from elastic_train.replica.titan.lr_schedule import move_lr_to
 from elastic_train.replica.training_state import TrainingState
 
 
+class _SlotStep(NamedTuple):
+    """A slot's data of the next step."""
+
+    by_pass: list[list[Batch]]
+    log_calls: list[Callable[[], None]]
+    """For each sample; none if samples are not logged."""
+
+
 class GradientAdapter(LoopAdapter):
     """Implements ``diloco.gradients.hooks.StepHooks`` for one rank."""
 
@@ -37,15 +45,19 @@ class GradientAdapter(LoopAdapter):
         self._divisor = torch.tensor(self.shape.tokens, device=context.device)
         self._experts = [module for part in state.model_parts for module in part.modules() if isinstance(module, MoE)]
         self._loaders = {context.incarnation.slot: state.dataloader}
-        self._read: dict[int, list[list[Batch]]] = {}
-        """By slot: the batches of the next step, for each pass."""
+        self._read: dict[int, _SlotStep] = {}
         self._rates: dict[str, float] = {}
 
     def train(self, micro_batch: MicroBatch) -> PassResult:
         slot, number = micro_batch
         if slot not in self._read:
-            self._read[slot] = self._parts.read(self._callbacks.gate(self._seek(slot)))
-        batches = self._read[slot][number]
+            loader = self._seek(slot)
+            with loader.defer_log() as log_calls:
+                self._read[slot] = _SlotStep(self._parts.read(self._callbacks.gate(loader)), log_calls)
+        batches, log_calls = self._read[slot].by_pass[number], self._read[slot].log_calls
+        samples = len(log_calls) // self.shape.passes
+        for log_sample in log_calls[number * samples : (number + 1) * samples]:
+            log_sample()
         labels = sum(int((tensor != IGNORE_INDEX).sum()) for _, tensor in batches) if self._callbacks.counts_data else 0
         loss = self._parts.run_pass(batches, self._divisor)
         self._context.heartbeat.record_progress(self._context.heartbeat.sample().phase)

@@ -68,3 +68,14 @@ def test_replica_status_has_its_activity_and_start_time(run_dir: Path) -> None:
     away, waits, _ = at(run_dir, 11.2, at_the_end=(1,)).replicas
     assert (away.part, away.text) == ("away", "is fetching state")
     assert (waits.part, waits.since) == ("there", START + 11.2)
+
+
+@pytest.mark.parametrize(
+    ("gradient_steps", "text"), [(None, "None is needed: replicas 0 1 2 average"), (20, "Not yet")]
+)
+def test_no_quorum_is_awaited_while_gradients_are_averaged(
+    run_dir: Path, gradient_steps: int | None, text: str
+) -> None:
+    diloco = dataclasses.replace(CONFIG.diloco, averaging="gradients", gradient_steps=gradient_steps)
+    history = RunHistory.of(walkthrough.write(run_dir, upto=7.5))
+    assert next_quorum(history, dataclasses.replace(CONFIG, diloco=diloco), START + 7.5).text.startswith(text)

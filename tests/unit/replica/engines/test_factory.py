@@ -2,6 +2,7 @@
 
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
@@ -9,16 +10,15 @@ import torch
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import load_config
-from elastic_train.config.engines import ELASTIC, ENGINES, OuterStateKind
+from elastic_train.config.engines import ELASTIC, ENGINES, OuterStateKind, traits_of
 from elastic_train.config.keys import keys
 from elastic_train.diloco.engine import OuterSync, Sync, SyncKind
 from elastic_train.events import EventWriter, read_all
-from elastic_train.orchestrator.resume import newest_checkpoint
+from elastic_train.orchestrator.resume import newest_checkpoint, resume_notes
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.content import copy_full_state, load_checkpoint
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import training_identity
-from elastic_train.replica.data_gate import DataGate
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.engines.builder import EngineBuilder
 from elastic_train.replica.engines.factory import BUILDERS
@@ -46,63 +46,35 @@ FLAGS = {
     "checkpoint.interval": "2",
     "debug.seed": "7",
 }
-TWO_REPLICAS = {"orchestrator.replicas": "2"}
-PASSES = 2
-TRAITS = replace(ELASTIC, name="survivor", outer_state=None, uses_registry=False, serves_snapshots=False)
+GRADIENTS = {"diloco.averaging": "gradients"}
+TRAITS = replace(ELASTIC, name="lone", outer_state=None, uses_registry=False, serves_snapshots=False)
 
 
-class SurvivorEngine(OuterSync):
-    """Averages gradients as the only living replica, which trains the batches of the others too."""
+class LoneEngine(OuterSync):
+    """Commits every step of a replica without peers, and logs every second."""
 
-    outer_step, due, has_committed_step = 0, False, True
+    outer_step, due = 0, False
 
-    def __init__(self, context, state, callbacks):
+    def __init__(self, context, callbacks):
         self.outer_step = context.schedule.first
-        self._state, self._callbacks, self._sync_events = state, callbacks, context.sync_events
-        self._dead_slots = range(1, context.config.orchestrator.replicas)
+        self._callbacks = callbacks
 
     @property
     def next_step(self):
         return self.outer_step + 1
-
-    def on_gradients_ready(self, label_count):
-        # A real engine would wait for its quorum here.
-        self._callbacks.check_drain()
-        self._progress, all_labels = self._callbacks.data_progress(), label_count.clone()
-        for slot in self._dead_slots:
-            with closing(self._state.dataloader.open_stand_in(slot)) as loader:
-                for _ in range(PASSES):
-                    self._callbacks.add_gradients(iter(loader), label_count)
-                self._progress += loader.positions().delta(loader.committed)
-                all_labels += loader.labels
-        for parameter in self._state.model_parts[0].parameters():
-            local(parameter.grad).mul_(label_count / all_labels)
 
     def step_ended(self, trained):
         self.due = True
 
     def sync(self):
         self.outer_step, self.due = self.outer_step + 1, False
-        self._last_sync = Sync(
+        return Sync(
             kind=SyncKind.COMMITTED,
             outer_step=self.outer_step,
             participants=(0,),
-            progress=self._progress,
+            progress=self._callbacks.data_progress(),
             is_logged=self.outer_step % 2 == 0,
         )
-        return self._last_sync
-
-    def settled(self):
-        self._committed_counters = self._state.export_counters()
-
-    enter = settled
-
-    def rewind(self):
-        self._state.load_counters(self._committed_counters)
-
-    def leave(self):
-        if not self._last_sync.is_logged:
-            self._sync_events.on_committed(self._last_sync, step=self.outer_step, anchor_hash="00ff")
 
     def anchor_hash(self, gather):
         return "00ff"
@@ -110,19 +82,19 @@ class SurvivorEngine(OuterSync):
     def do_nothing(self, *arguments):
         pass
 
-    open_membership = join = leave_out = anchor = momentum = write_anchor = close = do_nothing
+    open_membership = enter = settled = join = leave_out = anchor = momentum = write_anchor = close = do_nothing
 
 
-class SurvivorBuilder(EngineBuilder):
+class LoneBuilder(EngineBuilder):
     def build(self, context, state, callbacks, **unused):
-        return SurvivorEngine(context, state, callbacks)
+        return LoneEngine(context, callbacks)
 
 
 @pytest.fixture
 def new_config(monkeypatch):
     """Adds the engine, and makes configs that choose it."""
     monkeypatch.setitem(ENGINES, TRAITS.name, TRAITS)
-    monkeypatch.setitem(BUILDERS, TRAITS, SurvivorBuilder)
+    monkeypatch.setitem(BUILDERS, TRAITS, LoneBuilder)
 
     def load(flags):
         config = load_config(TINY, FLAGS | flags, {}).config
@@ -161,54 +133,18 @@ def checkpoint_for(config, run_dir, step=2):
 
 
 def test_every_engine_of_the_config_has_traits_and_a_builder():
-    assert BUILDERS.keys() == set(ENGINES.values())
+    choices = product(ENGINES, ("updates", "gradients"), (None, 5))
+    assert BUILDERS.keys() == {traits_of(*choice) for choice in choices}
     assert keys()["diloco.engine"].wanted.split('"')[1::2] == list(ENGINES)
 
 
-def test_new_engine_takes_over_a_peers_batches_and_resumes_exactly(new_config, tmp_path):
-    config, first, whole = new_config(TWO_REPLICAS), tmp_path / "first", tmp_path / "whole"
+def test_new_engine_trains_logs_and_resumes_exactly(new_config, tmp_path):
+    config, first = new_config({}), tmp_path / "first"
 
     norms = train(config, first)
 
-    assert norms == pytest.approx(train(new_config({"training.global_batch_size": "4"}), whole), rel=1e-4)
-    assert [step["tokens"] / config.training.seq_len for step in read_all(first / "metrics.jsonl")] == [4, 8, 12, 16]
     assert [commit["outer_step"] for commit in named(first, "sync_committed")] == [2, 4]
     assert train(config, tmp_path / "second", checkpoint_for(config, first)) == norms[2:]
-
-
-@pytest.mark.parametrize(("hook", "step"), [("step_ended", 1), ("on_gradients_ready", 2)])
-def test_a_new_engine_resumes_exactly_after_a_drain_without_time(new_config, tmp_path, hook, step):
-    config, drained = new_config(TWO_REPLICAS | {"checkpoint.enable": "false"}), tmp_path / "drained"
-    norms = train(config, tmp_path / "whole")
-    with open_trainer(config, drained) as trainer:
-        method = getattr(trainer.engine, hook)
-
-        def drain_and_call(*arguments):
-            if trainer.step == step:
-                trainer.drain_request.request(0.0)
-            method(*arguments)
-
-        setattr(trainer.engine, hook, drain_and_call)
-        assert trainer.run() is TrainResult.LEFT
-        trainer.save(full=True)
-
-    assert [commit["outer_step"] for commit in named(drained, "sync_committed")] == [1]
-    assert train(config, tmp_path / "resumed", checkpoint_for(config, drained, step=1)) == norms[1:]
-
-
-def test_a_peers_batches_pass_the_data_gate_too(new_config, tmp_path, monkeypatch):
-    gates = []
-
-    def count(gate, batches):
-        for batch in batches:
-            gates.append(gate)
-            yield batch
-
-    monkeypatch.setattr(DataGate, "batches", count)
-
-    steps = len(train(new_config(TWO_REPLICAS), tmp_path))
-
-    assert (len(gates), len(set(gates))) == (steps * 2 * PASSES, 1)
 
 
 def test_an_engine_cannot_resume_with_an_outer_state_that_checkpoints_omit():
@@ -216,35 +152,43 @@ def test_an_engine_cannot_resume_with_an_outer_state_that_checkpoints_omit():
         replace(ELASTIC, outer_state=OuterStateKind.LIKE_PARAMETERS)
 
 
-def test_diloco_resumes_a_new_engines_checkpoint_with_another_interval_and_no_momentum(
-    new_config, tmp_path, monkeypatch
+def write_checkpoint(trainer, config, engine, run_dir):
+    info = CheckpointInfo(step=2, outer_step=1, state_hash="", full=True, origin=training_identity(config))
+    writer = Writer(run_dir / "checkpoint")
+    writer.start(copy_full_state(trainer.state, engine, config.diloco), info)
+    writer.wait()
+
+
+@pytest.mark.parametrize("phases", [{}, {"diloco.gradient_steps": "3"}], ids=["only gradients", "before the change"])
+def test_diloco_resumes_averaged_gradients_with_another_interval_and_no_momentum(
+    new_config, tmp_path, monkeypatch, phases
 ):
-    # New memory is often zero by chance.
-    monkeypatch.setattr(torch, "empty_like", torch.ones_like)
+    gradients = load_config(TINY, FLAGS | GRADIENTS | phases, {}).config
     elastic = load_config(TINY, FLAGS | {"diloco.sync_every": "2"}, {}).config
     with open_trainer(new_config({}), tmp_path) as trainer:
-        trainer.run()
-        trainer.finish_write()
+        write_checkpoint(trainer, gradients, SimpleNamespace(momentum=dict), tmp_path)
+        # New memory is often zero by chance.
+        monkeypatch.setattr(torch, "empty_like", torch.ones_like)
+        checkpoint = checkpoint_for(elastic, tmp_path)
 
-        outer = load_checkpoint(checkpoint_for(elastic, tmp_path), trainer.state, elastic.diloco)
+        outer = load_checkpoint(checkpoint, trainer.state, elastic.diloco)
 
         assert (trainer.step, outer.anchor) == (2, None)
         assert {bool(local(tensor).any()) for tensor in outer.momentum.values()} == {False}
+        assert "an outer momentum of 0" in " ".join(resume_notes(elastic, tmp_path, checkpoint, ()))
 
 
-def test_new_engine_resumes_from_the_anchor_of_a_diloco_checkpoint(new_config, tmp_path):
-    config = new_config({})
+@pytest.mark.parametrize("phases", [{}, {"diloco.gradient_steps": "3"}], ids=["only gradients", "before the change"])
+def test_averaged_gradients_resume_from_the_anchor_of_a_diloco_checkpoint(new_config, tmp_path, phases):
+    gradients = load_config(TINY, FLAGS | GRADIENTS | phases, {}).config
     elastic = load_config(TINY, FLAGS | {"diloco.sync_every": "2", "diloco.overlap_steps": "1"}, {}).config
-    with open_trainer(config, tmp_path) as trainer:
+    with open_trainer(new_config({}), tmp_path) as trainer:
         parameters = [local(parameter.detach()) for parameter in trainer.model_parts[0].parameters()]
         outer_state = {"0": torch.full((sum(map(torch.numel, parameters)),), 0.5)}
         engine = SimpleNamespace(anchor=lambda: outer_state, momentum=lambda: outer_state)
-        info = CheckpointInfo(step=2, outer_step=1, state_hash="", full=True, origin=training_identity(elastic))
-        writer = Writer(tmp_path / "checkpoint")
-        writer.start(copy_full_state(trainer.state, engine, elastic.diloco), info)
-        writer.wait()
+        write_checkpoint(trainer, elastic, engine, tmp_path)
 
-        load_checkpoint(checkpoint_for(config, tmp_path), trainer.state, config.diloco)
+        load_checkpoint(checkpoint_for(gradients, tmp_path), trainer.state, gradients.diloco, averages_gradients=True)
 
         assert all((parameter == 0.5).all() for parameter in parameters)
 

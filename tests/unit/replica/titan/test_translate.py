@@ -18,6 +18,7 @@ from elastic_train.config import (
     ConfigError,
     DataLoaderConfig,
     DebugConfig,
+    DilocoConfig,
     JobConfig,
     LRSchedulerConfig,
     MetricsConfig,
@@ -379,3 +380,9 @@ def test_the_embedded_tokenizer_is_used_when_none_is_named() -> None:
 
     assert translated.hf_assets_path == str(ensure_corpus().tokenizer)
     assert titan().hf_assets_path == "/assets"
+
+
+@pytest.mark.parametrize(("averaging", "seeds"), [("updates", 2), ("gradients", 1)])
+def test_replicas_that_average_gradients_round_alike(averaging, seeds):
+    config = RunConfig(diloco=DilocoConfig(averaging=averaging))
+    assert len({translate(config, slot=slot, run_dir=RUN_DIR).optimizer.rounding_seed for slot in (0, 1)}) == seeds

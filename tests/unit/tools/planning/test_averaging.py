@@ -80,7 +80,15 @@ def test_both_ways_are_estimated_for_either_config(averaging):
     assert diloco_cost(of).step_s(100, 6.0) == pytest.approx(6 + at_100_s / 20)
     assert gradient_cost(of).step_s(100, 6.0) == pytest.approx(6 + at_100_s - 1)
     # However fast the link is, the gradients of the embeddings come too late to be hidden.
-    assert gradient_cost(of).step_s(1000, 6.0) == pytest.approx(6 + 7 * EMBEDDINGS * 8 / 1000e9, abs=1e-5)
+    # NCCL's process copies each of a rank's 4 bytes a parameter four times, which takes longer than this link.
+    whole_s = gradient_cost(of).whole_s(1000)
+    assert whole_s == pytest.approx(4 * 4 * SHARD / 20e9, rel=0.2)
+    assert gradient_cost(of).step_s(1000, 6.0) == pytest.approx(6 + whole_s * EMBEDDINGS / PARAMETERS, abs=1e-5)
+
+
+def test_without_overlap_the_whole_exchange_adds_to_a_step():
+    cost = gradient_cost(config(diloco__overlap_backward="false"))
+    assert cost.step_s(1000, 6.0) == pytest.approx(6 + 7 * PARAMETERS * 8 / 1000e9)
 
 
 def test_gloo_limits_a_fast_link():

@@ -1,0 +1,176 @@
+"""Whole runs that average gradients, against one process that trains the whole batch with torchtitan's own step."""
+
+import json
+import shutil
+import signal
+
+import pytest
+
+from elastic_train.data.host_cache.corpus import ensure_corpus
+from scripts.check_samples import faults, read_run
+from tests.support.event_logs import check_invariants, named
+from tests.support.loaders import write_records
+from tests.support.whole_runs import as_flags
+
+END_S = 240
+CONFIG = "llama3_tiny.toml"
+TEMPLATE = (
+    "{% for m in messages %}{{ m.role }}:\n{% if m.role == 'assistant' %}{% generation %}{{ m.content }}{{ eos_token }}"
+    "{% endgeneration %}{% else %}{{ m.content }}{% endif %}{% endfor %}"
+)
+GRADIENTS = {"diloco.averaging": "gradients"}
+
+pytestmark = pytest.mark.timeout(2 * END_S)
+
+
+def batch_of(sequences, steps):
+    """Each step takes one sequence of each shard, so it has the same ones with any number of readers."""
+    return {
+        "training.steps": steps,
+        "training.local_batch_size": 1,
+        "training.dataloader.virtual_shards": sequences,
+        "validation.steps": 2,
+        "debug.seed": 7,
+        "debug.min_step_s": 0,
+    }
+
+
+def start(launch, settings, *flags, name="run"):
+    words = {key: value if isinstance(value, str) else json.dumps(value) for key, value in settings.items()}
+    return launch(CONFIG, *as_flags(words), *flags, name=name)
+
+
+def start_alone(launch, settings):
+    """One replica whose only sync comes after its last step."""
+    whole = {
+        "orchestrator.replicas": 1,
+        "training.global_batch_size": settings["training.dataloader.virtual_shards"],
+        "diloco.sync_every": settings["training.steps"],
+        "diloco.outer_lr": 1.0,
+        "diloco.outer_momentum": 0.0,
+    }
+    return start(launch, settings | whole, name="alone")
+
+
+def curve(*runs, figure="loss"):
+    """Return a figure by step. All replicas must have logged the same."""
+    by_step = {}
+    for record in (record for run in runs for record in run.metrics()):
+        assert by_step.setdefault(record["step"], record[figure]) == record[figure], record
+    return by_step
+
+
+def check_success(run):
+    assert run.wait(END_S) == 0, run.tail()
+    check_invariants(run)
+
+
+def check_curves(run, alone, rel):
+    check_success(alone)
+    check_success(run)
+    for figure in ("loss", "grad_norm", "lr"):
+        assert curve(run, figure=figure) == pytest.approx(curve(alone, figure=figure), rel=rel), figure
+
+
+def test_four_replicas_lose_one_get_it_back_and_train_as_one_process(launch):
+    common = batch_of(8, steps=60) | {"training.max_norm": 0.6, "validation.holdout": 0.01, "validation.freq": 30}
+    replicas = GRADIENTS | {
+        "orchestrator.replicas": 4,
+        "training.global_batch_size": 2,
+        "training.dataloader.log_samples": True,
+        "checkpoint.last_save_model_only": False,
+        "debug.min_step_s": 0.15,
+        "faults.at": ["0.0@5/reduce:kill"],
+    }
+    run, alone = start(launch, common | replicas), start_alone(launch, common)
+
+    check_curves(run, alone, rel=1e-4)
+    events = run.events()
+    assert named(events, "validated")[-1]["loss"] == pytest.approx(named(alone, "validated")[-1]["loss"], rel=1e-5)
+
+    # Only the killed replica restarts, and it returns with the state of its peers.
+    assert [(failure["replica"], failure["signal"]) for failure in named(events, "failure_detected")] == [
+        (0, "SIGKILL")
+    ]
+    states = [event["to"] for event in named(events, "replica_state", replica=0)]
+    assert states[-7:] == ["BACKOFF", "STARTING", "JOINING", "HEALING", "JOINING", "RUNNING", "SUCCEEDED"]
+    (heal,) = named(events, "heal_finished")
+    assert set(heal["donors"]) <= {1, 2, 3}
+    assert [served["state_hash"] for served in named(events, "state_served")] == heal["rank_hashes"]
+    assert named(events, "first_step", incarnation=1)[0]["inner_step"] == heal["outer_step"] + 1
+
+    # The batch stays, the survivors train nothing twice, and a calm step has no event.
+    commits = {commit["outer_step"]: commit for commit in named(events, "sync_committed", replica=1)}
+    participants = [commit["participants"] for commit in commits.values()]
+    assert participants[0] == participants[-1] == [0, 1, 2, 3]
+    assert commits[5]["participants"] == [1, 2, 3]
+    assert sum(commit["all_tokens"] for commit in commits.values()) == 60 * 8 * 64
+    assert {20, 40, 60} <= commits.keys()
+    assert len(commits) <= 12
+    assert faults(read_run(run.run_dir)) == []
+
+
+@pytest.mark.slow
+def test_shards_experts_and_masked_labels_train_as_one_process(launch, tmp_path):
+    tokenizer = shutil.copytree(ensure_corpus().tokenizer, tmp_path / "tokenizer")
+    (tokenizer / "chat_template.jinja").write_text(TEMPLATE)
+    chats = [
+        [{"role": "user", "content": f"count to {n}"}, {"role": "assistant", "content": "one more, " * (1 + n % 13)}]
+        for n in range(400)
+    ]
+    common = batch_of(4, steps=16) | {
+        "model.name": "gpt_oss",
+        "model.hf_assets_path": str(tokenizer),
+        "training.dataset": str(write_records(tmp_path / "chats.jsonl", chats, "messages")),
+        "validation.holdout": 0,
+    }
+    replicas = GRADIENTS | {
+        "orchestrator.replicas": 2,
+        "orchestrator.procs_per_replica": 2,
+        # So the survivor waits for the return.
+        "lighthouse.min_replicas": 2,
+        "diloco.bucket_mb": 1,
+        "faults.at": ["1.1@4/vote:kill"],
+    }
+    run, alone = start(launch, common | replicas), start_alone(launch, common)
+
+    check_curves(run, alone, rel=1e-4)
+    assert named(run, "sync_committed")[-1]["participants"] == [0, 1]
+    assert not named(run, "fenced")
+
+
+@pytest.mark.slow
+def test_a_drained_run_with_muon_resumes_with_other_replicas_changes_to_diloco_and_back(launch):
+    common = batch_of(6, steps=1000) | {"validation.holdout": 0, "diloco.sync_every": 5, "optimizer.name": "Muon"}
+    first = start(launch, common | GRADIENTS | {"training.global_batch_size": 2, "debug.min_step_s": 0.3}, name="first")
+    first.wait_for_event("sync_committed", END_S, lambda commit: commit["outer_step"] >= 5)
+    first.process.send_signal(signal.SIGTERM)
+    assert first.wait(END_S) == 130, first.tail()
+    check_invariants(first)
+    assert not named(first, "sync_retried")
+    drained = named(first, "checkpoint_saved")[-1]["inner_step"]
+    assert drained == max(curve(first))
+
+    change, end = drained + 5, drained + 15
+    common |= {"lr_scheduler.total_steps": 1000, "checkpoint.last_save_model_only": False}
+    two = common | {"orchestrator.replicas": 2, "lighthouse.min_replicas": 2, "training.global_batch_size": 3}
+    changing = GRADIENTS | {
+        "training.steps": end,
+        "diloco.gradient_steps": change,
+        "faults.at": [f"1.0@{change}/commit:kill"],
+    }
+    second = start(launch, two | changing, "--resume", str(first.run_dir), name="second")
+    alone = start_alone(launch, common | {"training.steps": change})
+    check_success(alone)
+    check_success(second)
+    losses = {record["step"]: record["loss"] for record in second.metrics() if record["step"] <= change}
+    assert curve(first) | losses == pytest.approx(curve(alone), rel=1e-4)
+    commits = [(c["outer_step"], c["inner_step"]) for c in named(second, "sync_committed", replica=0)]
+    assert commits[-3:] == [(change, change), (change + 1, change + 5), (change + 2, end)]
+    assert named(second, "sync_committed")[-1]["participants"] == [0, 1]
+
+    third = start(launch, two | GRADIENTS | {"training.steps": end + 3}, "--resume", str(second.run_dir), name="third")
+    check_success(third)
+    assert list(curve(third)) == [end + 1, end + 2, end + 3]
+    assert curve(third)[end + 1] < curve(first)[1] - 0.5
+    assert any("drops the outer momentum" in note["text"] for note in named(third, "note"))
