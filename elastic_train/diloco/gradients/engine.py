@@ -366,12 +366,12 @@ class GradientEngine(OuterSync):
         self._hooks.set_loaded(False)
         self._connections.endpoint.set_state(NO_STATE, 0)
         self._runner.discard()
-        heal, report = PiecewiseHeal(self._connections, self._state, self._hooks), self._make_report()
+        heal = PiecewiseHeal(self._connections, self._state, self._hooks)
         try:
             while not heal.is_complete and not self._changes_to_diloco(heal.outer_step):
                 if self._replica_group.any(time.monotonic() > heal.deadline):
                     return None
-                met = self._quorum or self._opener.open_as_joiner(heal.outer_step, report, heal.deadline)
+                met = self._quorum or self._opener.open_as_joiner(heal.outer_step, self._make_report, heal.deadline)
                 if isinstance(met, StandingQuorum):
                     self._follow_step(heal, met)
                 elif self._changes_to_diloco(met.outer_step):

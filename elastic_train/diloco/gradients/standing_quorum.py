@@ -109,9 +109,11 @@ class QuorumOpener:
         deadline = time.monotonic() + self._connections.config.quorum_timeout_s
         return self._open(outer_step, make_report, held, deadline, has_state=True)
 
-    def open_as_joiner(self, followed_step: int, report: MemberReport, deadline: float) -> StandingQuorum | PeerState:
+    def open_as_joiner(
+        self, followed_step: int, make_report: Callable[[], MemberReport], deadline: float
+    ) -> StandingQuorum | PeerState:
         """As ``open``. The quorum has a participant, and ``SyncFailed`` means that the deadline has passed."""
-        return self._open(followed_step, lambda: report, frozenset(), deadline, has_state=False)
+        return self._open(followed_step, make_report, frozenset(), deadline, has_state=False)
 
     def count_failure(self, attempt: AttemptResult, outer_step: int, cause: str | None, duration_s: float) -> None:
         """Count a failed attempt, and log it if it has a ``cause``. Raise SyncFailed if it was the last allowed."""
