@@ -22,7 +22,7 @@ from scripts.faults.fault_plan import draw_plan
 from scripts.faults.faulted_run import Target, make_target, run_under, stall_steps
 from scripts.faults.outages import OUTAGES, left_out
 from scripts.faults.results import OtherSettings, Result, Results, summarize
-from scripts.faults.sync.families import FAMILIES
+from scripts.faults.sync.families import FAMILIES, GRADIENT_FAMILIES
 from scripts.faults.transfer.scenario import TRANSFER_FAULTS
 from scripts.faults.trials import Trial, repeat, sum_up
 from scripts.testbed.command_line import (
@@ -41,6 +41,8 @@ from scripts.testbed.command_line import (
 RESULTS = "results.jsonl"
 ALL = "all"
 """Selects every fault."""
+GRADIENTS = "gradients"
+"""Selects every family of worlds that averages gradients."""
 # A hang is detected after this timeout. All replicas wait until then.
 _SOON_SILENT = ("--recovery.silence_timeout_s", "5")
 
@@ -125,12 +127,13 @@ class NameList(click.ParamType[tuple[str, ...]]):
 @click.option("--keep", is_flag=True, help="Keep the folders of all runs, not only of those that failed.")
 @click.option(
     "--worlds",
-    type=NameList("worlds", FAMILIES),
+    type=NameList("worlds", (*FAMILIES, GRADIENTS)),
     default=(),
     metavar="FAMILY,...",
     help="Test only the outer sync instead of runs: plain, fsdp (2 ranks a replica), fragments "
     "(overlapped), joiner (another replica comes in beside the fault). With a grace window and a late replica: slow, "
-    "hung, partition, start, lighthouse, deserted, shrinking, preempted, stopped.",
+    "hung, partition, start, lighthouse, deserted, shrinking, preempted, stopped. "
+    f"With averaged gradients: {', '.join(GRADIENT_FAMILIES)}; or {GRADIENTS} for all of these.",
 )
 @click.option("--nccl_like", is_flag=True, help="With --worlds: over a group that fails as NCCL does, instead of gloo.")
 @click.option(
@@ -199,8 +202,9 @@ def stress(
     With --worlds nothing is launched: replicas with a tiny model carry out the outer sync in real processes over
     real groups, and one of them takes one fault (kill, stop or comms) at a point, rank and outer step that are drawn
     from the seed. A world passes if all replicas finish with the state that a computation in float64 expects, and no
-    survivor has lost a token. Only --first_seed, --repeat, --out, --keep and --json apply; results are written to
-    OUT/worlds.jsonl, or with --nccl_like OUT/worlds_nccl_like.jsonl.
+    survivor has lost a token. With averaged gradients that computation is one process with the whole batch; no survivor
+    may train a micro-batch twice, and no calm step may have a quorum. Only --first_seed, --repeat, --out, --keep and
+    --json apply; results are written to OUT/worlds.jsonl, or with --nccl_like OUT/worlds_nccl_like.jsonl.
 
     With --transfers one to three joiners fetch a state from one to three donors at the same time, all in real
     processes, and one fault comes after a number of bytes that is drawn from the seed. A trial passes if every
@@ -224,8 +228,9 @@ def stress(
     if nccl_like and not worlds:
         raise click.UsageError("--nccl_like needs --worlds")
     if worlds:
+        families = [family for name in worlds for family in (GRADIENT_FAMILIES if name == GRADIENTS else (name,))]
         return _stress_worlds(
-            worlds, range(first_seed, first_seed + repeats), folder, keep=keep, nccl_like=nccl_like, as_json=as_json
+            families, range(first_seed, first_seed + repeats), folder, keep=keep, nccl_like=nccl_like, as_json=as_json
         )
     if transfers:
         troubles = tuple(TRANSFER_FAULTS) if ALL in transfers else transfers

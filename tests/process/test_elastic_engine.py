@@ -11,7 +11,7 @@ import pytest
 from elastic_train.config import FaultSpec
 from elastic_train.events import Record
 from scripts.faults.sync.checks import violations_of
-from scripts.faults.sync.families import FAMILIES, GRACE, partition, slowed
+from scripts.faults.sync.families import FAMILIES, GRACE, gradient_world, partition, sharded, slowed
 from scripts.faults.sync.spec import Outage, WorldSpec, fast_config
 from scripts.faults.sync.world import World, WorldResult
 from tests.process.conftest import slow_after_first
@@ -222,3 +222,24 @@ def test_a_replica_that_was_left_out_commits_nothing_while_its_peers_are_silent(
     account = run_world(replace(GRACE, steps=150, outages=partition(0, GRACE.replicas)), run_dir)
     assert logged(account, "caught_up", slot=0)
     assert [0] not in [e["participants"] for e in logged(account, "sync_committed")]
+
+
+def test_averaged_gradients_with_a_death_and_a_return_equal_one_process_without_faults(run_dir: Path) -> None:
+    account = run_world(replace(gradient_world(passes=2), faults=faults("1.0@5/reduce:kill")), run_dir)
+    assert [0, 2] in [e["participants"] for e in logged(account, "step_committed")]
+    assert len(logged(account, "heal_finished", slot=1)) == 1
+
+
+@pytest.mark.slow
+def test_sharded_replicas_heal_a_nan_in_pieces_and_then_change_to_diloco(run_dir: Path) -> None:
+    spec = replace(sharded(gradient_world(2, gradient_steps=12)), steps=32, faults=faults("1.1@2:nan"))
+    account = run_world(spec, run_dir)
+    [started], [finished] = logged(account, "heal_started"), logged(account, "heal_finished")
+    assert started["outer_step"] < finished["outer_step"]
+
+
+@pytest.mark.slow
+def test_a_shrinking_batch_retires_a_replica_while_another_heals(run_dir: Path) -> None:
+    spec = replace(gradient_world(4, constant_batch=False), late={3: 2}, transfer_s=0.3)
+    account = run_world(replace(spec, outages_at=6, outages=(Outage(retired=frozenset({1})),)), run_dir)
+    assert logged(account, "step_committed", slot=0)[-1]["retired"] == [1]

@@ -23,6 +23,7 @@ from scripts.testbed.command_line import CONTEXT, FAILED, PASSED, main
 @click.option("--overlap_steps", default=0, show_default=True, type=click.IntRange(min=0), metavar="N")
 @click.option("--merge_alpha", default=0.0, show_default=True, type=float, metavar="A")
 @click.option("--compression", default="none", show_default=True, metavar="NAME")
+@click.option("--gradient_steps", type=click.IntRange(min=1), metavar="N", help="The steps that average gradients.")
 @click.option("--fault", "faults", multiple=True, metavar="SLOT.RANK@OUTER_STEP/POINT:KIND")
 @click.option("--lag_s", default=0.0, show_default=True, type=float, metavar="S", help="Delay of a kill.")
 @click.option("--late", multiple=True, metavar="SLOT@OUTER_STEP", help="A slot that joins at this outer step.")
@@ -36,6 +37,7 @@ def world(
     overlap_steps: int,
     merge_alpha: float,
     compression: str,
+    gradient_steps: int | None,
     faults: tuple[str, ...],
     lag_s: float,
     late: tuple[str, ...],
@@ -49,7 +51,12 @@ def world(
             ranks=ranks,
             steps=steps,
             diloco=fast_config(
-                fragments=fragments, overlap_steps=overlap_steps, merge_alpha=merge_alpha, compression=compression
+                averaging="gradients" if gradient_steps else "updates",
+                gradient_steps=gradient_steps,
+                fragments=fragments,
+                overlap_steps=overlap_steps,
+                merge_alpha=merge_alpha,
+                compression=compression,
             ),
             tokens=tuple(100 * (slot + 1) for slot in range(replicas)),
             step_s=(0.004,) * replicas,

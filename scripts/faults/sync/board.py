@@ -67,6 +67,10 @@ class Board:
         while not self._cells[_RELEASED]:
             time.sleep(_PAUSE_S)
 
+    def wait_for_outer_step(self, outer_step: int) -> None:
+        while self.outer_step < outer_step:
+            time.sleep(_PAUSE_S)
+
     def wait_for_the_end(self) -> None:
         while not self._cells[_OVER]:
             time.sleep(_PAUSE_S)

@@ -8,13 +8,11 @@ import numpy as np
 
 from elastic_train.config import FaultSpec
 from elastic_train.events import Record
+from scripts.faults.sync.gradient_checks import Expectation, step_violations
 from scripts.faults.sync.oracle import Inconsistent, Oracle
 from scripts.faults.sync.positions import read_by
 from scripts.faults.sync.spec import WorldSpec
 from scripts.faults.sync.world import WorldResult
-
-_EXACT = 1e-5
-_COMPRESSED = {"none": _EXACT, "bf16": 2e-2, "int8": 5e-2, "int4": 0.5}
 
 
 def violations_of(spec: WorldSpec, result: WorldResult) -> list[str]:
@@ -22,10 +20,12 @@ def violations_of(spec: WorldSpec, result: WorldResult) -> list[str]:
     violations = [result.unfinished] if result.unfinished else []
     violations += [f"left behind: {process}" for process in result.left]
     violations += _no_other_deaths(result)
-    violations += _same_anchors(result.events)
+    violations += _same_anchors(_without_damaged(spec, result.events))
     violations += _same_groups(result.events)
     violations += _nothing_lost(result.events)
     violations += _no_idle_commits(spec, result.events)
+    if spec.averages_gradients:
+        violations += step_violations(spec, result.events)
     last_events = {"replica_finished", "replica_left"} if spec.stops else {"replica_finished"}
     finished = {
         slot: record for slot, records in result.events.items() for record in records if record["event"] in last_events
@@ -55,6 +55,20 @@ def _no_other_deaths(result: WorldResult) -> Iterator[str]:
 
 def _kills(fault: str) -> bool:
     return FaultSpec.parse(fault).kind in ("kill", "stop")
+
+
+def _without_damaged(spec: WorldSpec, events: dict[int, list[Record]]) -> dict[int, list[Record]]:
+    """Leave out what a replica logs between finite damage and its fence. Averaged gradients find that late."""
+    if not spec.has_finite_damage:
+        return events
+    sound: dict[int, list[Record]] = {slot: [] for slot in events}
+    for slot, records in events.items():
+        is_damaged = False
+        for record in records:
+            is_damaged = record["event"] == "fault_injected" or (is_damaged and record["event"] != "fenced")
+            if not is_damaged:
+                sound[slot].append(record)
+    return sound
 
 
 def _same_anchors(events: dict[int, list[Record]]) -> Iterator[str]:
@@ -122,27 +136,30 @@ def _commits(events: dict[int, list[Record]]) -> Iterator[Record]:
 
 def _same_as_oracle(spec: WorldSpec, result: WorldResult, finished: dict[int, Record]) -> Iterator[str]:
     try:
-        oracle = Oracle(spec, result.events)
+        oracle = Expectation(spec, result.events) if spec.averages_gradients else Oracle(spec, result.events)
     except Inconsistent as error:
         yield str(error)
         return
-    last = len(oracle.anchors) - 1
+    if isinstance(oracle, Expectation):
+        yield from oracle.metrics_violations()
+    last = oracle.outer_step
     if not spec.stops and last != spec.schedule.outer_steps:
         yield f"{last} outer steps were committed, not {spec.schedule.outer_steps}"
     finished = {slot: record for slot, record in finished.items() if record["outer_step"] == last}
     if not finished:
         yield f"no replica has ended with outer step {last}"
-    allowed = _COMPRESSED[spec.diloco.compression] * oracle.movement
     bits: dict[tuple[int, str], tuple[int, bytes]] = {}
     for (slot, rank), arrays in sorted(result.states.items()):
         if slot not in finished:
             continue
-        expected = oracle.expected(rank)
-        for name, array in arrays.items():
+        for name, expected in oracle.expected(rank).items():
+            if (array := arrays.get(name)) is None:
+                yield f"rank {rank} of replica {slot} lacks {name}"
+                continue
             other, same = bits.setdefault((rank, name), (slot, array.tobytes()))
             if same != array.tobytes():
                 yield f"{name} of rank {rank} is not the same on replicas {other} and {slot}"
-            off = float(np.abs(array - expected[name]).max())
+            off, allowed = float(np.abs(array - expected).max()), oracle.allowed(name)
             if not off <= allowed:
                 yield f"{name} of rank {rank} of replica {slot} is off by {off:.2e}; {allowed:.2e} is allowed"
     tables = {slot: record["positions"] for slot, record in finished.items()}

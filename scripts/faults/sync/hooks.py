@@ -11,7 +11,6 @@ import torch
 
 from elastic_train.config import FaultSpec
 from elastic_train.diloco.engine import StateSource
-from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import INNER
@@ -96,6 +95,8 @@ class WorldHooks:
         self.outer_step = 0
         self.participants: Sequence[int] = ()
         """Of the last quorum."""
+        self.quorums = 0
+        """Since the last step that averaged gradients."""
         self.check_drain: Callable[[], None] = lambda: None
         """Raises ``DrainNow`` if the replica must leave at once."""
         self.included = False
@@ -105,7 +106,7 @@ class WorldHooks:
             rank_spec.faults,
             replica=rank_spec.slot,
             rank=rank_spec.rank,
-            announce=lambda fault: replica_log.emit_for_rank("fault_injected", fault=str(fault)),
+            announce=self._announce,
             supervisor_pid=0,
         )
 
@@ -127,14 +128,20 @@ class WorldHooks:
 
     # -- faults
 
+    def _announce(self, fault: FaultSpec) -> None:
+        self._replica_log.emit_for_rank("fault_injected", fault=str(fault), at=self.outer_step)
+        if fault.kind == "stop":
+            # The supervisor does not watch a rank that waits for its peers.
+            self.on_alive()
+
     def poison(self) -> None:
         next(iter(self._parameters.values())).view(-1)[0] = float("nan")
 
     def corrupt(self) -> None:
         next(iter(self._parameters.values())).view(-1)[0] = GARBAGE
 
-    def flip_bit_of(self, fragment: FlatFragment) -> None:
-        fragment.committed.anchor.view(torch.int32)[0].bitwise_xor_(_FLIPPED_BIT)
+    def flip_bit_of(self, anchor: Mapping[str, torch.Tensor]) -> None:
+        next(iter(anchor.values())).view(-1).view(torch.int32)[0].bitwise_xor_(_FLIPPED_BIT)
 
     def is_cut_from(self, slot: int) -> bool:
         apart = self._spec.outage(self._board.outage).apart
@@ -199,6 +206,7 @@ class WorldListener:
 
     def on_quorum(self, number: int, participants: Sequence[int]) -> None:
         self._hooks.participants = participants
+        self._hooks.quorums += 1
         self._replica_log.emit("quorum", number=number, participants=sorted(participants))
 
     def on_wait(self, subject: str, explain: Callable[[], str]) -> None:
@@ -219,7 +227,7 @@ class WorldListener:
         self._replica_log.emit("fenced", cause=cause, outer_step=outer_step)
 
     def on_loss_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
-        """Do nothing: a world has no loss."""
+        """Do nothing: a world has no checkpoint to name."""
 
     def on_heal_started(self, donors: Sequence[int], outer_step: int) -> None:
         self._replica_log.emit("heal_started", donors=list(donors), outer_step=outer_step)

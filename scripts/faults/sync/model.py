@@ -14,6 +14,8 @@ from elastic_train.diloco.outer_state import split
 
 Arrays = dict[str, np.ndarray]
 
+EXPERTS = 4
+
 _LAYERS = 4
 _MOVE = 0.01
 
@@ -21,8 +23,11 @@ _MOVE = 0.01
 class Model(nn.Module):
     """As torchtitan's are built: ``layers``, and something around them."""
 
-    def __init__(self, width: int) -> None:
+    def __init__(self, width: int, *, has_experts: bool = False) -> None:
+        """``has_experts``: it has a persistent buffer that shifts its output, as the bias that balances experts."""
         super().__init__()
+        self.expert_bias: torch.Tensor | None
+        self.register_buffer("expert_bias", torch.zeros(EXPERTS) if has_experts else None)
         self.embedding = nn.Linear(width, width, bias=False)
         self.layers = nn.ModuleDict({str(number): nn.Linear(width, width) for number in range(_LAYERS)})
         self.norm = nn.LayerNorm(width)
@@ -33,13 +38,13 @@ class Model(nn.Module):
         for layer in self.layers.values():
             hidden = hidden + torch.tanh(layer(hidden))
         output: torch.Tensor = self.output(self.norm(hidden))
-        return output
+        return output if self.expert_bias is None else output + self.expert_bias.repeat(output.shape[1] // EXPERTS)
 
 
-def build(width: int, ranks: int) -> Model:
+def build(width: int, ranks: int, *, has_experts: bool = False) -> Model:
     """The same parameters in every process; from two ranks on sharded over them."""
     torch.manual_seed(0)
-    model = Model(width)
+    model = Model(width, has_experts=has_experts)
     if ranks > 1:
         mesh = init_device_mesh("cpu", (ranks,))
         for layer in model.layers.values():
@@ -51,6 +56,18 @@ def build(width: int, ranks: int) -> Model:
 def parameters(width: int) -> Arrays:
     """All parameters at the start, float32, by name."""
     return {name: p.detach().numpy() for name, p in build(width, 1).named_parameters()}
+
+
+def state_by_name(
+    named_parameters: Mapping[str, nn.Parameter], model: Model, optimizer: torch.optim.Optimizer
+) -> dict[str, torch.Tensor]:
+    """Return the parameters, the buffer, and the moments as ``<parameter>:<key>``."""
+    moments = {
+        f"{name}:{key}": moment
+        for name, parameter in named_parameters.items()
+        for key, moment in optimizer.state.get(parameter, {}).items()
+    }
+    return {**named_parameters, **dict(model.named_buffers()), **moments}
 
 
 def fragment_names(width: int, fragments: int) -> list[list[str]]:

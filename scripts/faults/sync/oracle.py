@@ -15,6 +15,8 @@ from elastic_train.events import Record
 from scripts.faults.sync.model import Arrays, fragment_names, move, parameters, shard
 from scripts.faults.sync.spec import WorldSpec
 
+_TOLERANCES = {"none": 1e-5, "bf16": 2e-2, "int8": 5e-2, "int4": 0.5}
+
 
 class Inconsistent(ValueError):
     """The log contradicts itself."""
@@ -37,7 +39,12 @@ class IncarnationReplay:
         self._oracle = oracle
         self.slot = slot
         self.incarnation = incarnation
-        self._events = [record for record in events if record["event"] in _APPLIED]
+        self._events = [
+            record
+            for record in events
+            if record["event"] in _APPLIED
+            and not (record["event"] == "sync_committed" and record["outer_step"] <= oracle.first)
+        ]
         self._next = 0
         self._theta: Arrays = {name: array.copy() for name, array in oracle.anchors[0].items()}
         self._outer_step = 0
@@ -135,8 +142,11 @@ _APPLIED = ("captured", "sync_committed", "caught_up", "heal_finished")
 class Oracle:
     """Anchor, momentum and data of a world after each outer step."""
 
-    def __init__(self, spec: WorldSpec, events: Mapping[int, list[Record]]) -> None:
+    def __init__(self, spec: WorldSpec, events: Mapping[int, list[Record]], start: Arrays | None = None) -> None:
         """
+        Args:
+            start: the parameters after the steps that average gradients, if there are any.
+
         Raises:
             Inconsistent: the log contradicts itself.
         """
@@ -145,9 +155,12 @@ class Oracle:
         self.merge_alpha = spec.diloco.merge_alpha
         self.outer_steps = spec.schedule.outer_steps
         self.names = fragment_names(spec.width, spec.diloco.fragments)
-        start = parameters(spec.width)
+        self.first = spec.schedule.diloco_from
+        """The outer step that has the parameters of the start. The anchors before it repeat them."""
+        start = start or parameters(spec.width)
         self.shapes = {name: array.shape for name, array in start.items()}
         self.anchors: list[Arrays] = [{name: array.astype(np.float64) for name, array in start.items()}]
+        self.anchors *= self.first + 1
         self._momentum = {name: np.zeros_like(array) for name, array in self.anchors[0].items()}
         self.read = {slot: [0, 0] for slot in range(spec.replicas)}
         """By slot: tokens and samples that are in the model."""
@@ -162,7 +175,7 @@ class Oracle:
             for e in records
             if e["event"] == "sync_committed"
         }
-        for outer_step in range(1, max(participants, default=0) + 1):
+        for outer_step in range(self.first + 1, max(participants, default=0) + 1):
             if outer_step not in participants:
                 raise Inconsistent(f"outer step {outer_step} has no commit, but a later one has")
             self._commit(outer_step, participants[outer_step])
@@ -175,6 +188,15 @@ class Oracle:
                 parts = [shard(arrays[name], rank, self._spec.ranks).ravel() for name in names]
                 flat[f"{number}.{kind}"] = np.concatenate(parts)
         return flat
+
+    def allowed(self, name: str) -> float:
+        """Return how far one of ``expected`` may be off."""
+        return _TOLERANCES[self._spec.diloco.compression] * self.movement
+
+    @property
+    def outer_step(self) -> int:
+        """The last that was committed."""
+        return len(self.anchors) - 1
 
     @property
     def movement(self) -> float:

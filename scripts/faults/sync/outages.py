@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import time
 from collections.abc import Callable
 from typing import Any
 from urllib.parse import urlsplit
@@ -45,6 +46,18 @@ class Cable:
                 while self._is_cut():
                     await asyncio.sleep(_PAUSE_S)
                 target.writer.write(chunk)
+
+
+def slow_fetches(seconds: float) -> None:
+    """Make each fetch of this process end that much later."""
+    fetch = PeerClient.fetch
+
+    def slow_fetch(*args: Any, **settings: Any) -> Any:
+        fetched = fetch(*args, **settings)
+        time.sleep(seconds)
+        return fetched
+
+    PeerClient.fetch = slow_fetch  # type: ignore[method-assign]
 
 
 def cut_requests(is_cut_from: Callable[[int], bool]) -> None:

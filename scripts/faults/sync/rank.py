@@ -17,8 +17,11 @@ from torchft.manager import REPLICA_ID_KEY, Manager
 
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.elastic import ElasticEngine
-from elastic_train.diloco.engine import IncompatibleReplica, Sync, SyncKind
+from elastic_train.diloco.engine import IncompatibleReplica, OuterSync, Sync, SyncKind
+from elastic_train.diloco.gradients.engine import GradientEngine
+from elastic_train.diloco.gradients.model_state import ModelState
 from elastic_train.diloco.interval import Trained
+from elastic_train.diloco.model_tensors import layout_digest, layout_of
 from elastic_train.diloco.outer_state import flatten, split
 from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.replica_group import ReplicaGroup
@@ -35,8 +38,9 @@ from elastic_train.storage.line_file import LineFile
 from scripts.faults.sync.board import Board, Stage
 from scripts.faults.sync.hooks import ReplicaLog, WorldHooks, WorldListener
 from scripts.faults.sync.model import build
-from scripts.faults.sync.outages import cut_requests
+from scripts.faults.sync.outages import cut_requests, slow_fetches
 from scripts.faults.sync.spec import HOST, RankSpec, WorldSpec
+from scripts.faults.sync.step_hooks import WorldStepHooks, limit_buckets
 from scripts.testbed import nccl_like
 from scripts.testbed.slow_setup import slow_down
 
@@ -56,7 +60,7 @@ def events_of(folder: Path, slot: int) -> Path:
 
 
 def state_of(folder: Path, slot: int, rank: int) -> Path:
-    """Where a rank writes its outer state at the end: ``<fragment>.anchor`` and ``<fragment>.momentum``."""
+    """Where a rank writes its state at the end, as ``WorldResult.states`` has it."""
     return folder / f"replica_{slot}.{rank}.npz"
 
 
@@ -97,7 +101,7 @@ class WorldRank:
             timeout=timedelta(seconds=_LOCAL_TIMEOUT_S),
         )
         self._replica_group = replica_group = ReplicaGroup(_LOCAL_TIMEOUT_S)
-        model = build(spec.width, spec.ranks)
+        self._model = model = build(spec.width, spec.ranks, has_experts=spec.averages_gradients)
         self._group = Group(
             connect_s=spec.diloco.timeout_s,
             timeout_s=spec.diloco.timeout_s,
@@ -107,14 +111,15 @@ class WorldRank:
         slow_down(NcclCommunicator if spec.nccl_like else GlooCommunicator, spec.setup_s)
         self._log_setups()
         self._hooks = hooks = WorldHooks(spec, rank_spec, model, replica_group, board, replica_log)
-        self._fragments = flatten(split([model], spec.diloco.fragments), device=_CPU, pin_memory=False)
+        if spec.transfer_s:
+            slow_fetches(spec.transfer_s)
         if any(outage.apart for outage in spec.outages):
             cut_requests(hooks.is_cut_from)
         hooks.check_drain = self._check_deserted
         hooks.faults.abort_groups = self._group.abort
         hooks.faults.poison, hooks.faults.corrupt = hooks.poison, hooks.corrupt
-        hooks.faults.flip_bit = lambda: hooks.flip_bit_of(self._fragments[0])
-        connections = Connections(
+        hooks.faults.flip_bit = lambda: hooks.flip_bit_of(self._engine.anchor())
+        self._connections = Connections(
             EngineSettings(
                 largest_step=1.0,
                 slot=rank_spec.slot,
@@ -123,7 +128,7 @@ class WorldRank:
                 registry=rank_spec.registry,
                 token=rank_spec.token,
                 config_digest=int(rank_spec.slot in spec.foreign),
-                transfers=TransferSettings(timeout_s=_TRANSFER_TIMEOUT_S),
+                transfers=TransferSettings(timeout_s=_TRANSFER_TIMEOUT_S, piece_bytes=_part_bytes(spec, 2)),
                 channel_device=_CPU if spec.channels else None,
                 watchdog_s=15.0,
             ),
@@ -134,25 +139,60 @@ class WorldRank:
             hooks=hooks,
             sync_events=WorldListener(replica_log, hooks),
         )
-        self._engine = ElasticEngine(connections, schedule=spec.schedule, fragments=self._fragments, hooks=hooks)
+        self._step_hooks: WorldStepHooks | None = None
+        self._engine = self._build_gradient_engine() if spec.averages_gradients else self._build_diloco()
+
+    def _build_diloco(self, blank: bool = False) -> OuterSync:
+        parts = split([self._model], self._spec.diloco.fragments)
+        self._fragments = flatten(parts, device=_CPU, pin_memory=False, blank=blank)
+        return ElasticEngine(
+            self._connections, schedule=self._spec.schedule, fragments=self._fragments, hooks=self._hooks
+        )
+
+    def _build_gradient_engine(self) -> OuterSync:
+        spec, model = self._spec, self._model
+        limit_buckets(_part_bytes(spec, 3))
+        self._step_hooks = step_hooks = WorldStepHooks(
+            spec,
+            model,
+            self._replica_group,
+            self._hooks,
+            self._replica_log,
+            log_commit=self._log_commit,
+            is_draining=partial(self._board.drains, self._rank_spec.slot),
+        )
+        return GradientEngine(
+            self._connections,
+            schedule=spec.schedule,
+            state=ModelState([model], [step_hooks.optimizer]),
+            shape=step_hooks.shape,
+            hooks=step_hooks,
+            layout_digest=layout_digest(map(layout_of, split([model], spec.diloco.fragments))),
+            build_diloco=self._build_diloco if spec.changes_to_diloco else None,
+        )
 
     def run(self, folder: Path) -> None:
         """Train to the end of the run or of a drain, and serve the others until the world ends."""
-        spec, rank_spec, board, engine = self._spec, self._rank_spec, self._board, self._engine
+        spec, rank_spec, board = self._spec, self._rank_spec, self._board
         slot_and_rank = rank_spec.slot, rank_spec.rank
         if rank_spec.joining:
-            self._apply_sync(engine.join())
+            if rank_spec.incarnation == 0 and rank_spec.slot in spec.first_slots:
+                board.enter(*slot_and_rank, Stage.READY)
+                board.wait_for_release()
+                board.wait_for_outer_step(spec.late[rank_spec.slot])
+            self._apply_sync(self._engine.join())
         else:
-            engine.open_membership()
+            self._engine.open_membership()
             board.enter(*slot_and_rank, Stage.READY)
             board.wait_for_release()
-            engine.enter()
+            self._engine.enter()
         board.enter(*slot_and_rank, Stage.TRAINING)
         try:
-            while engine.outer_step < spec.schedule.outer_steps and self._train_interval():
+            while self._engine.outer_step < spec.schedule.outer_steps and self._train_interval():
                 continue
         except DrainNow:
-            engine.rewind()
+            self._engine.rewind()
+        engine = self._engine
         if has_left := engine.outer_step < spec.schedule.outer_steps:
             engine.leave()
         board.wait_for_peers(*slot_and_rank)
@@ -160,7 +200,7 @@ class WorldRank:
         self._replica_log.emit(
             "replica_left" if has_left else "replica_finished",
             outer_step=engine.outer_step,
-            tokens=engine.tokens,
+            tokens=self._gradient_tokens + (engine.tokens if isinstance(engine, ElasticEngine) else 0),
             positions=self._hooks.positions.committed.tolist(),
         )
         board.enter(*slot_and_rank, Stage.LEFT if has_left else Stage.FINISHED)
@@ -175,49 +215,82 @@ class WorldRank:
         self._check_deserted()
         sync = self._engine.sync()
         self._apply_sync(sync)
-        return sync.carried > 0 or not self._replica_group.any(self._board.drains(self._rank_spec.slot))
+        stays = sync.carried > 0 or not sync.may_leave
+        return stays or not self._replica_group.any(self._board.drains(self._rank_spec.slot))
 
     def _check_deserted(self) -> None:
         if self._replica_group.any(self._board.drains(self._rank_spec.slot) and self._engine.is_deserted):
             raise DrainNow
+
+    @property
+    def _gradient_tokens(self) -> int:
+        return 0 if self._step_hooks is None else self._step_hooks.tokens
 
     def _step(self) -> None:
         spec, slot = self._spec, self._rank_spec.slot
         began = time.monotonic()
         self._hooks.on_alive()
         self._hooks.on_fault_point("step")
-        self._hooks.compute()
-        self._engine.before_optimizer()
-        self._hooks.optimize()
+        self._engine.run_step(self._move_parameters)
         time.sleep(max(0.0, spec.step_s[slot] - (time.monotonic() - began)))
         self._engine.step_ended(Trained(tokens=spec.tokens[slot], seconds=time.monotonic() - began))
 
+    def _move_parameters(self) -> None:
+        self._hooks.compute()
+        self._engine.before_optimizer()
+        self._hooks.optimize()
+
     def _apply_sync(self, sync: Sync) -> None:
-        hooks, engine = self._hooks, self._engine
+        hooks, predecessor = self._hooks, self._engine
+        self._engine = engine = predecessor.successor
         hooks.outer_step = sync.outer_step
-        anchor_hash = engine.anchor_hash(lambda value: [value])
         if sync.kind is SyncKind.COMMITTED:
             assert sync.progress is not None
             hooks.positions.commit(sync.progress)
-            self._replica_log.emit(
-                "sync_committed",
-                outer_step=sync.outer_step,
-                steps=hooks.steps,
-                participants=sync.participants,
-                tokens=sync.tokens,
-                all_tokens=sync.all_tokens,
-                anchor_hash=anchor_hash,
-                bytes=sync.bytes,
-                t=round(time.monotonic(), 4),
-                wait_s=round(sync.wait_s, 4),
-                reduce_s=round(sync.reduce_s, 4),
-            )
-        else:
+            if isinstance(predecessor, GradientEngine):
+                self._log_step(sync)
+            if sync.is_logged:
+                self._log_commit(sync)
+        elif sync.kind is not SyncKind.POSTPONED:
+            anchor_hash = engine.anchor_hash(self._replica_group.gather_int)
             self._replica_log.emit(
                 "state_taken", outer_step=sync.outer_step, kind=sync.kind.value, anchor_hash=anchor_hash
             )
+        if isinstance(predecessor, GradientEngine):
+            # Another replica may have trained this one's last batch.
+            hooks.positions.restore(hooks.positions.committed.tolist())
         engine.settled()
         self._board.set_outer_step(self._rank_spec.slot, self._rank_spec.rank, sync.outer_step)
+
+    def _log_step(self, sync: Sync) -> None:
+        """Log each step that has averaged gradients, which a trainer does not."""
+        assert self._step_hooks is not None
+        self._replica_log.emit(
+            "step_committed",
+            outer_step=sync.outer_step,
+            participants=sync.participants,
+            members=sorted(self._hooks.participants),
+            retired=sync.retired,
+            quorums=self._hooks.quorums,
+            t=round(time.monotonic(), 4),
+            **self._step_hooks.metrics,
+        )
+        self._hooks.quorums = 0
+
+    def _log_commit(self, sync: Sync) -> None:
+        self._replica_log.emit(
+            "sync_committed",
+            outer_step=sync.outer_step,
+            steps=self._hooks.steps,
+            participants=sync.participants,
+            tokens=sync.tokens,
+            all_tokens=sync.all_tokens,
+            anchor_hash=self._engine.anchor_hash(self._replica_group.gather_int),
+            bytes=sync.bytes,
+            t=round(time.monotonic(), 4),
+            wait_s=round(sync.wait_s, 4),
+            reduce_s=round(sync.reduce_s, 4),
+        )
 
     def _log_setups(self) -> None:
         """Log for each new group whether it was prepared."""
@@ -242,11 +315,16 @@ class WorldRank:
         )
 
     def _write_state(self, path: Path) -> None:
-        arrays = {}
-        for number, fragment in enumerate(self._fragments):
+        arrays = {} if self._step_hooks is None else self._step_hooks.state()
+        for number, fragment in enumerate(self._fragments if self._step_hooks is None else ()):
             arrays[f"{number}.anchor"] = fragment.committed.anchor.numpy()
             arrays[f"{number}.momentum"] = fragment.committed.momentum.numpy()
         np.savez(path, **arrays)  # type: ignore[arg-type]
+
+
+def _part_bytes(spec: WorldSpec, matrices: int) -> int:
+    """Return a rank's bytes of that many square matrices. The model is about as large as seven."""
+    return matrices * 4 * spec.width**2 // spec.ranks
 
 
 def make_quorum_request(spec: WorldSpec, rank_spec: RankSpec, store: dist.TCPStore, group: Group) -> QuorumRequest:

@@ -9,6 +9,8 @@ from elastic_train.config import DilocoConfig, FaultSpec
 from elastic_train.diloco.schedule import OuterSchedule
 
 HOST = "127.0.0.1"
+DAMAGE = ("nan", "garbage", "bitflip")
+"""The kinds of faults that change a replica's state."""
 
 
 def fast_config(**settings: object) -> DilocoConfig:
@@ -51,11 +53,17 @@ class WorldSpec:
     """Inner steps of the run."""
     diloco: DilocoConfig = field(default_factory=fast_config)
     tokens: tuple[int, ...] = (100, 200, 300)
-    """Trained in an inner step."""
+    """Trained in an inner step of DiLoCo."""
     step_s: tuple[float, ...] = (0.004, 0.004, 0.004)
     """Least seconds of an inner step."""
     width: int = 16
     """Of the model's layers; a multiple of ``ranks``."""
+    passes: int = 1
+    """With averaged gradients: micro-batches of each slot in a step."""
+    pause_every: int = 0
+    """With averaged gradients: steps after which the quorum ends, as for a checkpoint; 0: never."""
+    transfer_s: float = 0.0
+    """Seconds that are added to each fetch of a state, or of a piece of one."""
     faults: tuple[FaultSpec, ...] = ()
     """``step`` is an outer step here: a fault strikes at the first passage of its point at or after it."""
     outages: tuple[Outage, ...] = ()
@@ -64,7 +72,8 @@ class WorldSpec:
     lag_s: float = 0.0
     """Seconds from its point to a kill."""
     late: Mapping[int, int] = field(default_factory=dict)
-    """Slots that start when the others have reached an outer step, and join."""
+    """Slots that start when the others have reached an outer step, and join. With averaged gradients they are built
+    before, since that takes many steps."""
     foreign: frozenset[int] = frozenset()
     """Slots that run another config."""
     lighthouse_ends_at: int | None = None
@@ -91,8 +100,39 @@ class WorldSpec:
         return any(len(outage.draining) == self.replicas for outage in self.outages)
 
     @property
+    def first_slots(self) -> list[int]:
+        """The slots whose processes start with the world."""
+        return [slot for slot in range(self.replicas) if slot not in self.late or self.averages_gradients]
+
+    def pauses_at(self, outer_step: int) -> bool:
+        return self.pause_every > 0 and outer_step % self.pause_every == 0
+
+    @property
+    def averages_gradients(self) -> bool:
+        """Whether it does so in its first steps, or in all."""
+        return self.diloco.averaging == "gradients"
+
+    @property
+    def changes_to_diloco(self) -> bool:
+        return 0 < self.schedule.diloco_from < self.schedule.outer_steps
+
+    @property
+    def damage(self) -> list[FaultSpec]:
+        return [fault for fault in self.faults if fault.kind in DAMAGE]
+
+    @property
+    def has_finite_damage(self) -> bool:
+        """Whether gradients of a damaged state may be averaged, until the replicas compare their hashes."""
+        return self.averages_gradients and any(fault.kind != "nan" for fault in self.damage)
+
+    @property
     def schedule(self) -> OuterSchedule:
-        return OuterSchedule(steps=self.steps, sync_every=self.diloco.sync_every, fragments=self.diloco.fragments)
+        return OuterSchedule(
+            steps=self.steps,
+            sync_every=self.diloco.sync_every,
+            fragments=self.diloco.fragments,
+            gradient_steps=self.diloco.gradient_steps_of(self.steps),
+        )
 
 
 @dataclass(frozen=True, kw_only=True)

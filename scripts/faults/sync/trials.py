@@ -28,14 +28,14 @@ def make(family: str, seed: int, folder: Path, *, keep: bool, nccl_like: bool = 
     events = [record["event"] for records in result.events.values() for record in records]
     prepared = sum(record.get("prepared", False) for records in result.events.values() for record in records)
     reasons = violations_of(spec, result)
-    if "fault_injected" not in events:
-        reasons.append("the fault did not strike")
+    if events.count("fault_injected") < len(spec.faults):
+        reasons.append("a fault did not strike")
     if not reasons and not keep:
         shutil.rmtree(world_folder, ignore_errors=True)
     return Trial(
         kind=family,
         seed=seed,
-        fault=str(spec.faults[0]),
+        fault=" ".join(map(str, spec.faults)),
         wall_s=round(result.wall_s, 1),
         counts={"retries": events.count("sync_retried"), "doubts": events.count("doubt_settled"), "prepared": prepared},
         reasons=tuple(reasons),

@@ -56,7 +56,8 @@ class WorldResult:
     events: dict[int, list[Record]]
     """By slot, in the order in which they happened there."""
     states: dict[tuple[int, int], Arrays]
-    """By slot and rank: ``<fragment>.anchor`` and ``<fragment>.momentum`` at the end."""
+    """By slot and rank: ``<fragment>.anchor`` and ``<fragment>.momentum`` at the end; with averaged gradients, the
+    tensors of ``state_by_name``."""
     ends: tuple[RankExit, ...]
     """Of processes that ended before the world did."""
     wall_s: float
@@ -81,9 +82,9 @@ def context() -> Any:
     """Return a context that forks processes from a preloaded server."""
     fork_context = multiprocessing.get_context("forkserver")
     # The main module is run in each process once more, with what it imports.
-    fork_context.set_forkserver_preload(
-        ["__main__", "scripts.testbed.command_line", "scripts.faults.sync.rank", "scripts.faults.sync.lighthouse"]
-    )
+    modules = ["__main__", "scripts.testbed.command_line", "scripts.faults.sync.rank", "scripts.faults.sync.lighthouse"]
+    # The first optimizer of a process imports Dynamo, which would delay each joiner by a second.
+    fork_context.set_forkserver_preload([*modules, "torch._dynamo"])
     return fork_context
 
 
@@ -124,9 +125,8 @@ class World:
         began = time.monotonic()
         unfinished = ""
         try:
-            for slot in range(spec.replicas):
-                if slot not in spec.late:
-                    self._start(slot, joining=False)
+            for slot in spec.first_slots:
+                self._start(slot, joining=slot in spec.late)
             while not self._all_finished():
                 if time.monotonic() - began > spec.bound_s:
                     unfinished = f"it had not ended after {spec.bound_s:g} s, at outer step {self._board.outer_step}"
@@ -183,8 +183,7 @@ class World:
                 self._handle_death(slot)
             elif not replica.processes and board.outer_step >= spec.late.get(slot, 0):
                 self._start(slot, joining=True)
-        cold = [slot for slot in range(spec.replicas) if slot not in spec.late]
-        ranks = [(slot, rank) for slot in cold for rank in range(spec.ranks)]
+        ranks = [(slot, rank) for slot in spec.first_slots for rank in range(spec.ranks)]
         if not self._released and all(board.stage(*rank) is Stage.READY for rank in ranks):
             self._released = True
             board.release()

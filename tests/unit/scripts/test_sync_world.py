@@ -142,7 +142,7 @@ def test_a_seed_decides_the_fault() -> None:
     assert drawn == [draw("joiner", seed) for seed in range(20)]
     assert len({str(spec.faults[0]) for spec in drawn}) > 10
     assert all(spec.faults[0].replica not in spec.late for spec in drawn)
-    assert [family for family in FAMILIES if draw(family, 0).stops] == ["stopped"]
+    assert [family for family in FAMILIES if draw(family, 0).stops] == ["stopped", "gradients_stopped"]
 
 
 def test_recorded_trials_are_not_run_again(tmp_path: Path) -> None:
