@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import click
-import psutil
 from rich.table import Table
 
+from scripts.benchmarks.comparisons import pop_command, ratio
 from scripts.benchmarks.goodput_methods import (
     CHECKPOINT_STEPS,
     ELASTIC,
@@ -24,6 +24,8 @@ from scripts.benchmarks.goodput_methods import (
 )
 from scripts.benchmarks.goodput_methods import FLAGS as ARM_FLAGS
 from scripts.benchmarks.kill_schedule import Kill, schedule
+from scripts.benchmarks.step_time import step_time
+from scripts.benchmarks.time_to_loss import time_to_loss
 from scripts.faults.faulted_run import Target, make_target
 from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main, show_table
 
@@ -67,7 +69,7 @@ class Measured:
     @property
     def efficiency(self) -> float | None:
         """Goodput with faults divided by goodput without."""
-        return _ratio(self.tokens_a_minute, self.calm_tokens_a_minute)
+        return ratio(self.tokens_a_minute, self.calm_tokens_a_minute)
 
 
 @click.command(context_settings=CONTEXT)
@@ -135,6 +137,11 @@ def bench_goodput(
     With --json the last line has these figures, and: minutes, calm_minutes, kills (the schedule), config, flags, note,
     failed (why a figure cannot be trusted), run_dir.
 
+    \b
+    Two more comparisons are of diloco.averaging = "gradients", each with its own --help:
+    bench_goodput step          the time of a step without faults, against plain HSDP and torchft's
+    bench_goodput time_to_loss  the time to a held-out loss under kills, against torchft's HSDP and checkpoints
+
     Exit code 0: measured; 1: an arm failed; 2: wrong use; 130: interrupted.
     """
     chosen = tuple(dict.fromkeys(arms.split(",")))
@@ -178,17 +185,17 @@ def measure(training: Arm, spans: Spans, kills: Sequence[Kill]) -> Measured:
     """Run one arm through both periods, kill its processes on schedule, and stop it."""
     launched = time.time()
     with contextlib.suppress(TimeoutError):
-        training.process.wait_until(lambda: _has_ended(training) or training.first_step() is not None, _START_S)
+        training.process.wait_until(lambda: training.has_ended or training.first_step() is not None, _START_S)
     began = training.first_step()
     if began is None:
         return Measured(failed=(f"it did not come to its first step: {training.process.tail(1)}",))
     kill_times: list[float] = []
     for kill in kills:
         _wait(training, began + spans.struck + kill.after_s)
-        kill_times += _kill(training, kill, began + spans.end)
+        kill_times += training.kill(kill, began + spans.end)
     _wait(training, began + spans.end + _LATE_S)
     failed = []
-    if _has_ended(training):
+    if training.has_ended:
         failed.append(
             f"it ended by itself, {time.time() - began:.0f} s after its first step: {training.process.tail(1)}"
         )
@@ -219,7 +226,7 @@ def summarize(measured: Mapping[str, Measured]) -> dict[str, Any]:
         "calm": {arm: result.calm_tokens_a_minute for arm, result in measured.items()},
         "efficiency": {arm: result.efficiency for arm, result in measured.items()},
         "ratios": {
-            f"{ELASTIC}_to_{other}": _ratio(rates[ELASTIC], rates[other])
+            f"{ELASTIC}_to_{other}": ratio(rates[ELASTIC], rates[other])
             for other in (STOCK_TORCHFT, TORCHRUN_CHECKPOINT)
         },
         "arms": {arm: asdict(result) for arm, result in measured.items()},
@@ -238,32 +245,10 @@ def _target(config: str, arm: str, kills: int, seed: int, flags: Sequence[str]) 
     return make_target(config, [*flags, *fixed_flags, *ARM_FLAGS[arm]])
 
 
-def _kill(training: Arm, kill: Kill, until: float) -> list[float]:
-    """Kill the process and return the Unix time in a list, which is empty if no process appeared in time."""
-    while not _has_ended(training) and time.time() < until:
-        process = training.rank_process(kill.replica, kill.rank)
-        if process is not None:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                killed = time.time()
-                process.kill()
-                return [killed]
-        time.sleep(_POLL_S)
-    return []
-
-
 def _wait(training: Arm, until: float) -> None:
     """Wait until the deadline or the end of the training."""
-    while not _has_ended(training) and (left := until - time.time()) > 0:
+    while not training.has_ended and (left := until - time.time()) > 0:
         time.sleep(min(left, _POLL_S))
-
-
-def _has_ended(training: Arm) -> bool:
-    return training.process.process.poll() is not None
-
-
-def _ratio(dividend: float | None, divisor: float | None) -> float | None:
-    """Return the ratio, or None if the divisor is not positive."""
-    return round(dividend / divisor, 4) if dividend is not None and divisor is not None and divisor > 0 else None
 
 
 def _show(figures: Mapping[str, Any]) -> None:
@@ -275,13 +260,13 @@ def _show(figures: Mapping[str, Any]) -> None:
     for name in ("", "with faults", "without", "efficiency", "elastic does"):
         table.add_column(name, justify="right" if name else "left")
     for arm in figures["arms"]:
-        efficiency, ratio = figures["efficiency"][arm], figures["ratios"].get(f"{ELASTIC}_to_{arm}")
+        efficiency, times = figures["efficiency"][arm], figures["ratios"].get(f"{ELASTIC}_to_{arm}")
         table.add_row(
             arm,
             f"{figures[arm]:.0f}",
             f"{figures['calm'][arm]:.0f}",
             "-" if efficiency is None else f"{100 * efficiency:.1f} %",
-            "" if ratio is None else f"{ratio:.2f} times as much",
+            "" if times is None else f"{times:.2f} times as much",
         )
     show_table(table)
     for reason in figures["failed"]:
@@ -290,4 +275,4 @@ def _show(figures: Mapping[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    main(bench_goodput)
+    main(pop_command(bench_goodput, step_time, time_to_loss))

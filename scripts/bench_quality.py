@@ -14,6 +14,8 @@ import click
 from rich.table import Table
 
 from elastic_train.replica.startup.fork_supervisor import ForkSupervisor
+from scripts.benchmarks.comparisons import pop_command
+from scripts.benchmarks.loss_under_kills import loss_under_kills
 from scripts.benchmarks.quality_trials import (
     AVERAGING,
     DATA_PARALLEL,
@@ -98,6 +100,8 @@ def bench_quality(
     ours           the default engine, with the outer settings that it chooses
 
     All methods run at --rate. The search then doubles or halves each method's rate while the first seed's loss falls.
+
+    `bench_quality kills` compares diloco.averaging = "gradients" under kills with one process; it has its own --help.
 
     With --json the last line has rows: replicas, interval, steps, method, and for `common` and `best` the rate, the
     losses by seed, their mean loss, and its distance in percent to data_parallel and to averaging, over the seeds
@@ -232,4 +236,4 @@ def _texts(figures: dict[str, Any]) -> list[str]:
 
 
 if __name__ == "__main__":
-    main(bench_quality)
+    main(pop_command(bench_quality, loss_under_kills))

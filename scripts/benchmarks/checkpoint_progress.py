@@ -1,4 +1,4 @@
-"""The progress log of the checkpoint-and-restart baseline, and the tokens in its model."""
+"""The logs of the baselines, and the tokens in the model of the one that restarts from checkpoints."""
 
 from __future__ import annotations
 
@@ -14,6 +14,11 @@ is how many the model contains then, over all ranks; ``t`` is in unix seconds.""
 
 def progress_path(run_dir: Path) -> Path:
     return run_dir / "progress.jsonl"
+
+
+def evaluations_path(run_dir: Path) -> Path:
+    """Its lines have ``t``, ``inner_step``, ``loss`` and ``duration_s``, as the event ``validated``."""
+    return run_dir / "evaluations.jsonl"
 
 
 def tokens_contained(progress: Sequence[Record], kills: Sequence[float], until: float) -> int:

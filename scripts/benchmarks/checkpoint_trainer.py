@@ -1,4 +1,4 @@
-"""The baseline: torchtitan's synchronous data parallel trainer with periodic checkpoints.
+"""The baseline: torchtitan's synchronous data parallel trainer with periodic checkpoints, or without.
 
 torchrun starts this module, and restarts all ranks when one dies. Model, data, tokens per rank and step, and minimum
 step time match the run's config.
@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -26,8 +23,8 @@ from torchtitan.trainer import Trainer
 from elastic_train.config import RunConfig
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.replica.titan.translate import translate
-from elastic_train.storage.line_file import LineFile
-from scripts.benchmarks.checkpoint_progress import RESUMED, SAVED, TRAINED, progress_path
+from scripts.benchmarks.baseline_trainer import BaselineTrainer, in_order_of_run
+from scripts.benchmarks.checkpoint_progress import RESUMED, SAVED, TRAINED
 from scripts.faults.faulted_run import make_target
 from scripts.testbed.command_line import CONTEXT
 
@@ -50,18 +47,11 @@ class RankDataLoader(ElasticDataLoader):
         return f"reader_{self.reader}"
 
 
-class CheckpointTrainer(Trainer):  # type: ignore[misc]
+class CheckpointTrainer(BaselineTrainer):
     """One rank."""
 
-    def __init__(self, config: Trainer.Config, *, least_step_s: float, progress: LineFile | None) -> None:
-        """
-        Args:
-            least_step_s: a step sleeps until it has lasted so long.
-            progress: where the rank that reports it writes; see ``scripts.benchmarks.checkpoint_progress``.
-        """
-        super().__init__(config)
-        self._least_step_s = least_step_s
-        self._progress = progress
+    def __init__(self, config: Trainer.Config, run_config: RunConfig, *, run_dir: Path) -> None:
+        super().__init__(config, run_config, run_dir=run_dir, reports=os.environ["RANK"] == "0")
         training = config.training
         self._tokens_a_step = training.local_batch_size * training.seq_len * self.gradient_accumulation_steps
         if self.parallel_dims.dp_enabled:
@@ -75,19 +65,18 @@ class CheckpointTrainer(Trainer):  # type: ignore[misc]
         batches = self.batch_generator(self.dataloader)
         while self.should_continue_training():
             self.step += 1
-            with _lasting(self._least_step_s):
+            with self.lasting_a_step():
                 self.gc_handler.run(self.step)
                 self.train_step(batches)
             self._report(TRAINED)
             if self.checkpointer.save(self.step):
                 self._report(SAVED)
+            self.evaluate_if_due()
             if self.step == first:
                 set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
 
     def _report(self, kind: str) -> None:
-        if self._progress is not None:
-            tokens = self.step * self._tokens_a_step
-            self._progress.append({"t": round(time.time(), 6), "kind": kind, "step": self.step, "tokens": tokens})
+        self.write_progress(kind, self.step * self._tokens_a_step)
 
 
 def trainer_config(config: RunConfig, *, run_dir: Path, checkpoints: Path, interval: int) -> Trainer.Config:
@@ -95,7 +84,7 @@ def trainer_config(config: RunConfig, *, run_dir: Path, checkpoints: Path, inter
 
     Args:
         checkpoints: an absolute path.
-        interval: steps from one checkpoint to the next; each is waited for.
+        interval: steps from one checkpoint to the next; each is waited for. 0: there are none.
     """
     one_replica = translate(config, slot=0, run_dir=run_dir)
     replicas = config.orchestrator.replicas
@@ -112,30 +101,22 @@ def trainer_config(config: RunConfig, *, run_dir: Path, checkpoints: Path, inter
         ),
         dataloader=RankDataLoader.Config(**loader_fields | {"replicas": 1}),
         checkpoint=CheckpointManager.Config(
-            enable=True, folder=str(checkpoints), interval=interval, keep_latest_k=2, async_mode="disabled"
+            enable=interval > 0, folder=str(checkpoints), interval=interval or 1, keep_latest_k=2, async_mode="disabled"
         ),
     )
-
-
-@contextmanager
-def _lasting(seconds: float) -> Iterator[None]:
-    began = time.monotonic()
-    yield
-    time.sleep(max(0.0, seconds - (time.monotonic() - began)))
 
 
 @click.command(context_settings=CONTEXT)
 @click.argument("config")
 @click.option("--run_dir", required=True, type=click.Path(path_type=Path), help="Folder for progress and metrics.")
 @click.option("--checkpoints", required=True, type=click.Path(path_type=Path), help="Folder for checkpoints.")
-@click.option("--interval", required=True, type=click.IntRange(min=1), help="Steps from one checkpoint to the next.")
+@click.option("--interval", required=True, type=click.IntRange(min=0), help="Steps between checkpoints; 0: none.")
 @click.argument("flags", nargs=-1, type=click.UNPROCESSED)
 def checkpoint_trainer(config: str, run_dir: Path, checkpoints: Path, interval: int, flags: tuple[str, ...]) -> None:
     """Train CONFIG with FLAGS as one torchrun rank, from the last checkpoint until stopped."""
     resolved = make_target(config, flags).resolved
     titan_config = trainer_config(resolved, run_dir=run_dir, checkpoints=checkpoints.resolve(), interval=interval)
-    progress = LineFile(progress_path(run_dir)) if os.environ["RANK"] == "0" else None
-    CheckpointTrainer(titan_config, least_step_s=resolved.debug.min_step_s, progress=progress).run()
+    CheckpointTrainer(in_order_of_run(titan_config, resolved), resolved, run_dir=run_dir).run()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Start and observe the same training under three fault tolerance methods."""
+"""Start and observe the same training under each method of fault tolerance."""
 
 from __future__ import annotations
 
@@ -7,23 +7,26 @@ import shutil
 import signal
 import sys
 import tempfile
+import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
 
-from elastic_train.events import read_all
+from elastic_train.events import Record, read_all, read_records
 from elastic_train.machine_limits import usable_cores
 from elastic_train.orchestrator.monarch_env import trainer_environment
-from scripts.benchmarks.checkpoint_progress import RESUMED, TRAINED, progress_path, tokens_contained
+from scripts.benchmarks.checkpoint_progress import RESUMED, TRAINED, evaluations_path, progress_path, tokens_contained
 from scripts.benchmarks.goodput import goodput
+from scripts.benchmarks.kill_schedule import Kill
 from scripts.faults.faulted_run import Target
 from scripts.testbed.launched_run import LaunchedRun, config_path, process_of_rank
 from scripts.testbed.process_tree import MarkedProcess
 
 ELASTIC, STOCK_TORCHFT, TORCHRUN_CHECKPOINT = "elastic", "stock_torchft", "torchrun_checkpoint"
+PLAIN_HSDP, TORCHFT_HSDP = "plain_hsdp", "torchft_hsdp"
 
 FLAGS: Mapping[str, Sequence[str]] = {
     ELASTIC: (),
@@ -38,7 +41,12 @@ FLAGS: Mapping[str, Sequence[str]] = {
 """Each arm's flags for ``elastic-train run``."""
 
 CHECKPOINT_STEPS = 20
+HEARTBEAT_TIMEOUT_MS = 1000
+"""Ten of torchft's heartbeats. With its default of 5 s, the survivors would wait that long after each death."""
 
+_POLL_S = 0.02
+_SLOW_POLL_S = 0.5
+"""For reading logs while the arm is timed: it may need all cores."""
 _END_S = 60.0
 _SHARED_MEMORY = Path("/dev/shm")
 _SAME_PROCESS_S = 1.0
@@ -49,6 +57,52 @@ class Arm(ABC):
     """A training that runs until it is ended."""
 
     process: MarkedProcess
+
+    def __init__(self, process: MarkedProcess, run_dir: Path) -> None:
+        self.process = process
+        self._run_dir = run_dir
+        self._logged: dict[int, Record] = {}
+        self._metrics_offset = 0
+
+    @property
+    def has_ended(self) -> bool:
+        return self.process.process.poll() is not None
+
+    def wait_for(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        """Wait for the condition, the timeout or the end of the training. Return whether the condition holds."""
+        deadline = time.monotonic() + timeout_s
+        while not condition():
+            if self.has_ended or (left := deadline - time.monotonic()) <= 0:
+                return False
+            time.sleep(min(left, _SLOW_POLL_S))
+        return True
+
+    def kill(self, kill: Kill, until: float) -> list[float]:
+        """Kill the process and return the Unix time in a list, which is empty if no process appeared in time."""
+        while not self.has_ended and time.time() < until:
+            process = self.rank_process(kill.replica, kill.rank)
+            if process is not None:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    killed = time.time()
+                    process.kill()
+                    return [killed]
+            time.sleep(_POLL_S)
+        return []
+
+    def logged_steps(self) -> dict[int, Record]:
+        """The earliest line of each step in ``metrics.jsonl``."""
+        while True:
+            records, offset = read_records(self._run_dir / "metrics.jsonl", self._metrics_offset)
+            if offset == self._metrics_offset:
+                return self._logged
+            self._metrics_offset = offset
+            for record in records:
+                if record["t"] < self._logged.setdefault(record["step"], record)["t"]:
+                    self._logged[record["step"]] = record
+
+    @abstractmethod
+    def evaluations(self) -> list[Record]:
+        """Its held-out losses so far, each with ``t``, ``inner_step``, ``loss`` and ``duration_s``."""
 
     @abstractmethod
     def first_step(self) -> float | None:
@@ -82,7 +136,10 @@ class RunArm(Arm):
     process: LaunchedRun
 
     def __init__(self, process: LaunchedRun) -> None:
-        self.process = process
+        super().__init__(process, process.run_dir)
+
+    def evaluations(self) -> list[Record]:
+        return [event for event in self.process.events() if event["event"] == "validated"]
 
     def first_step(self) -> float | None:
         return next((event["t"] for event in self.process.events() if event["event"] == "first_step"), None)
@@ -112,30 +169,44 @@ class RunArm(Arm):
         return [*problems, *(f"left behind: {leak}" for leak in self.process.end())]
 
 
-class CheckpointArm(Arm):
-    """torchrun with a training that goes back to its last checkpoint."""
+class BaselineArm(Arm):
+    """A training under torchrun."""
 
-    def __init__(self, process: MarkedProcess, progress: Path, ranks: int) -> None:
+    def __init__(self, process: MarkedProcess, run_dir: Path, ranks: int) -> None:
         """
         Args:
-            progress: file, see ``scripts.benchmarks.checkpoint_progress``.
+            run_dir: has the files of ``scripts.benchmarks.checkpoint_progress``.
             ranks: ranks that correspond to one replica.
         """
-        self.process = process
-        self._progress = progress
+        super().__init__(process, run_dir)
+        self._progress = progress_path(run_dir)
         self._ranks = ranks
+
+    def evaluations(self) -> list[Record]:
+        return read_all(evaluations_path(self._run_dir))
 
     def first_step(self) -> float | None:
         return next((record["t"] for record in read_all(self._progress) if record["kind"] == TRAINED), None)
 
-    def rank_process(self, replica: int, rank: int) -> psutil.Process | None:
-        wanted = str(replica * self._ranks + rank)
+    def stop(self) -> list[str]:
+        self.process.end()
+        return []
+
+    def _descendant(self, **variables: int) -> psutil.Process | None:
+        """The first process below it that has these variables in its environment."""
         with contextlib.suppress(psutil.Error):
-            for child in psutil.Process(self.process.process.pid).children():
+            for child in psutil.Process(self.process.process.pid).children(recursive=True):
                 with contextlib.suppress(psutil.Error):
-                    if child.environ().get("RANK") == wanted:
+                    if all(child.environ().get(name) == str(value) for name, value in variables.items()):
                         return _living(child.pid)
         return None
+
+
+class CheckpointArm(BaselineArm):
+    """torchrun with a training that goes back to its last checkpoint."""
+
+    def rank_process(self, replica: int, rank: int) -> psutil.Process | None:
+        return self._descendant(RANK=replica * self._ranks + rank)
 
     def resumed(self) -> int:
         lives = [record for record in read_all(self._progress) if record["kind"] == RESUMED]
@@ -144,48 +215,84 @@ class CheckpointArm(Arm):
     def tokens(self, until: float, kills: Sequence[float]) -> int:
         return tokens_contained(read_all(self._progress), kills, until)
 
+
+class TorchftArm(BaselineArm):
+    """torchft's HSDP, with a torchrun for each replica."""
+
+    def rank_process(self, replica: int, rank: int) -> psutil.Process | None:
+        return self._descendant(REPLICA_GROUP_ID=replica, RANK=rank)
+
+    def resumed(self) -> int:
+        return sum(record["kind"] == RESUMED for record in read_all(self._progress))
+
+    def tokens(self, until: float, kills: Sequence[float]) -> int:
+        return max((record["tokens"] for record in read_all(self._progress) if record["t"] <= until), default=0)
+
     def stop(self) -> list[str]:
-        self.process.end()
-        return []
+        problems = super().stop()
+        # Its makers would have checkpoints for this case, so the time of a second beginning would be unfair.
+        if any(record["kind"] == RESUMED and record["step"] == 1 for record in read_all(self._progress)):
+            problems.append("its last replica was killed before another had healed, so it began anew: kill less often")
+        return problems
 
 
 @contextmanager
-def start_arm(name: str, target: Target, run_dir: Path, *, max_restarts: int) -> Iterator[Arm]:
+def start_arm(
+    name: str,
+    target: Target,
+    run_dir: Path,
+    *,
+    max_restarts: int,
+    checkpoint_steps: int = CHECKPOINT_STEPS,
+    heartbeat_timeout_ms: int = HEARTBEAT_TIMEOUT_MS,
+) -> Iterator[Arm]:
     """Start an arm. Only its folder remains after the context.
 
     Args:
         target: with the arm's flags.
         max_restarts: how often torchrun may restart.
+        checkpoint_steps: of ``TORCHRUN_CHECKPOINT``.
+        heartbeat_timeout_ms: of ``TORCHFT_HSDP``.
     """
-    if name != TORCHRUN_CHECKPOINT:
+    if name in (ELASTIC, STOCK_TORCHFT):
         with LaunchedRun(target.config, run_dir, target.flags) as run:
             yield RunArm(run)
         return
     # On a disk each checkpoint would be waited for longer.
-    checkpoints = Path(tempfile.mkdtemp(prefix="checkpoints-", dir=_SHARED_MEMORY if _SHARED_MEMORY.is_dir() else None))
+    scratch = Path(tempfile.mkdtemp(prefix="checkpoints-", dir=_SHARED_MEMORY if _SHARED_MEMORY.is_dir() else None))
     try:
-        ranks = target.replicas * target.ranks
-        command = [
-            *(sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"),
-            *("--nproc-per-node", str(ranks), "--max-restarts", str(max_restarts), "--monitor-interval", "0.1"),
-            *(
-                "-m",
-                "scripts.benchmarks.checkpoint_trainer",
-                str(config_path(target.config)),
-                "--run_dir",
-                str(run_dir),
-            ),
-            *("--checkpoints", str(checkpoints), "--interval", str(CHECKPOINT_STEPS), "--", *target.flags),
-        ]
+        training = (str(config_path(target.config)), "--run_dir", str(run_dir))
+        if name == TORCHFT_HSDP:
+            command = [
+                *(sys.executable, "-m", "scripts.benchmarks.torchft_job", "--replicas", str(target.replicas)),
+                *("--heartbeat_timeout_ms", str(heartbeat_timeout_ms), "--"),
+                *_torchrun("torchft_trainer", target.ranks, max_restarts),
+                *(*training, "--scratch", str(scratch)),
+            ]
+        else:
+            interval = 0 if name == PLAIN_HSDP else checkpoint_steps
+            command = [
+                *_torchrun("checkpoint_trainer", target.replicas * target.ranks, max_restarts),
+                *(*training, "--checkpoints", str(scratch), "--interval", str(interval)),
+            ]
         environment = trainer_environment(
             replicas=target.replicas, procs=target.ranks, cores=usable_cores(), interface="lo"
         )
         # The agent's own store keeps the addresses of dead ranks, at which a restart then fails and is repeated.
         environment["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
-        with MarkedProcess(command, run_dir.parent / f"{run_dir.name}.console", environment) as process:
-            yield CheckpointArm(process, progress_path(run_dir), target.ranks)
+        console = run_dir.parent / f"{run_dir.name}.console"
+        with MarkedProcess([*command, "--", *target.flags], console, environment) as process:
+            yield (TorchftArm if name == TORCHFT_HSDP else CheckpointArm)(process, run_dir, target.ranks)
     finally:
-        shutil.rmtree(checkpoints, ignore_errors=True)
+        shutil.rmtree(scratch, ignore_errors=True)
+
+
+def _torchrun(module: str, ranks: int, max_restarts: int) -> list[str]:
+    return [
+        *(sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"),
+        *("--nproc-per-node", str(ranks), "--max-restarts", str(max_restarts), "--monitor-interval", "0.1"),
+        *("-m", f"scripts.benchmarks.{module}"),
+    ]
 
 
 def _living(pid: int) -> psutil.Process | None:

@@ -29,7 +29,7 @@ METHODS: Mapping[str, Mapping[str, str]] = {
 }
 """The flags of each method."""
 
-_CONFIG = "llama3_tiny.toml"
+CONFIG = "llama3_tiny.toml"
 _SEQUENCES = 4
 """In one step of one replica."""
 _WHOLE = 1_000_000
@@ -104,7 +104,7 @@ class Results:
             TrialFailed: for any other reason. The message has the end of its console.
         """
         trial = trial.canonical()
-        config = load_config(config_path(_CONFIG), trial.flags(), {}).config
+        config = load_config(config_path(CONFIG), trial.flags(), {}).config
         key, outer = digest(config), config.diloco
         if run and key not in self._known:
             tokens = tokens_of_step(config) * config.orchestrator.replicas * trial.steps
@@ -141,7 +141,7 @@ def _train(trial: Trial, tokens: int) -> dict[str, Any]:
     flags = [word for key, text in trial.flags().items() for word in (f"--{key}", text)]
     with tempfile.TemporaryDirectory() as folder:
         flags += ["--job.dump_folder", folder]
-        with LaunchedRun(_CONFIG, Path(folder) / "run", flags) as run:
+        with LaunchedRun(CONFIG, Path(folder) / "run", flags) as run:
             code, events = run.wait(_RUN_S), run.events()
             state = RunState.of(events)
             last = [event for event in events if event["event"] == "validated" and event["inner_step"] == trial.steps]
