@@ -130,7 +130,8 @@ class GradientEngine(OuterSync):
         self._connections.close_membership(JoinStage.BUILDING)
         self._connections.register()
         if (healed := self._heal()) is None:
-            raise NoPeerState(f"no donor delivered a state within {self._connections.settings.transfers.timeout_s:g} s")
+            timeout_s = self._connections.settings.transfers.timeout_s
+            raise NoPeerState(f"no donor delivered a state within {timeout_s:g} s, or the steps with its peers failed")
         return healed
 
     def run_step(self, train_step: Callable[[], None]) -> None:
@@ -264,9 +265,7 @@ class GradientEngine(OuterSync):
         if connections.group.is_worn:
             return True
         has_retired = not connections.config.constant_batch and len(connections.peers.retired) > _common_retired(quorum)
-        return self._replica_group.rank == 0 and (
-            has_retired or connections.peers.awaits_quorum_outside(quorum.members)
-        )
+        return self._replica_group.rank == 0 and (has_retired or self._opener.is_awaited_outside(quorum))
 
     # -- a step --------------------------------------------------------------------------------------------------------
 
@@ -361,7 +360,7 @@ class GradientEngine(OuterSync):
         return healed
 
     def _heal(self) -> Sync | None:
-        """Follow the peers until this replica has their state. Return None if no piece came in time."""
+        """Follow the peers until this replica has their state. Return None if no piece came in time, or it gave up."""
         self._donor.withdraw()
         self._hooks.set_loaded(False)
         self._connections.endpoint.set_state(NO_STATE, 0)
@@ -408,6 +407,7 @@ class GradientEngine(OuterSync):
         outcome = self._runner.finish(quorum, compares_states=False, wants_quorum=wants_quorum)
         if outcome.step is None:
             self._end_quorum(is_intact=False)
+            self._opener.count_failure_as_joiner(outcome.attempt)
             return
         self._runner.install(outcome.step)
         heal.apply(outcome.step, self._retire(quorum))

@@ -98,6 +98,8 @@ class QuorumOpener:
         """The participants of the last commit, for the guard."""
         self.failures = 0
         """Attempts that have failed since the last commit."""
+        self._patience = 0
+        """Commits before a quorum ends for a replica outside it. One that hangs would end each after a step."""
         self._guard = MemberGuard(self, connections.peers, connections.replica_group.rank)
 
     def open(self, outer_step: int, make_report: Callable[[], MemberReport], held: Share) -> StandingQuorum | PeerState:
@@ -112,8 +114,20 @@ class QuorumOpener:
     def open_as_joiner(
         self, followed_step: int, make_report: Callable[[], MemberReport], deadline: float
     ) -> StandingQuorum | PeerState:
-        """As ``open``. The quorum has a participant, and ``SyncFailed`` means that the deadline has passed."""
+        """As ``open``. The quorum has a participant, and ``SyncFailed`` may also come from the deadline."""
         return self._open(followed_step, make_report, frozenset(), deadline, has_state=False)
+
+    def is_awaited_outside(self, quorum: StandingQuorum) -> bool:
+        """Return whether the quorum should end for another replica that has asked for one; sends no request."""
+        return quorum.commits >= self._patience and self._connections.peers.awaits_quorum_outside(quorum.members)
+
+    def count_failure_as_joiner(self, attempt: AttemptResult) -> None:
+        """Count a failed attempt. A joiner may be the cause, so it raises SyncFailed long before its peers would."""
+        self.failures += 1
+        if self.failures > self._connections.config.max_retries // 2:
+            text = f"{self.failures} attempts failed while this replica healed, the last: {attempt.error}"
+            self._connections.sync_events.note(text)
+            raise SyncFailed(text)
 
     def count_failure(self, attempt: AttemptResult, outer_step: int, cause: str | None, duration_s: float) -> None:
         """Count a failed attempt, and log it if it has a ``cause``. Raise SyncFailed if it was the last allowed."""
@@ -159,6 +173,9 @@ class QuorumOpener:
             if self._replica_group.any(time.monotonic() > deadline):
                 raise SyncFailed("a member of the last commit did not reach a quorum within diloco.quorum_timeout_s")
             if not has_state:
+                # After the reports, an attempt ends for a participant's guard, or for lack of participants.
+                if self._replica_group.any(not attempt.reports):
+                    self.count_failure_as_joiner(attempt)
                 threading.Event().wait(_PAUSE_S)
             elif self._replica_group.broadcast_bool(isinstance(attempt.error, LiveMemberMissing)):
                 stops += 1
@@ -202,7 +219,10 @@ class QuorumOpener:
         held_by = {
             other.slot: self._shape.from_ints(ints) for other, ints in zip(attempt.reports, all_held, strict=True)
         }
-        return StandingQuorum(opening=attempt, shares=deal(wanted, slots, held_by) if slots else {})
+        quorum = StandingQuorum(opening=attempt, shares=deal(wanted, slots, held_by) if slots else {})
+        has_missed = connections.peers.awaits_quorum_outside(quorum.members)
+        self._patience = min(2 * self._patience + 1, connections.config.sync_every) if has_missed else 0
+        return quorum
 
     def _wait_for_absent(
         self, waiter: QuorumWaiter, attempt: AttemptResult, attempt_s: float, holds_back: bool
