@@ -41,7 +41,7 @@ def sample(width: int, slot: int, position: int) -> Batch:
 
 def make_optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
     # With the usual epsilon, rounding would decide the direction of the smallest gradients.
-    return torch.optim.AdamW(parameters, betas=(0.9, 0.95), eps=1e-3, weight_decay=0.1, foreach=True)
+    return torch.optim.AdamW(parameters, betas=(0.9, 0.95), eps=1e-3, weight_decay=0.1, fused=True)
 
 
 def set_rate(optimizer: torch.optim.Optimizer, step: int) -> None:

@@ -187,7 +187,8 @@ def _draw_for_gradients(family: str, spec: WorldSpec, rng: random.Random) -> Wor
         case "lighthouse":
             spec = replace(spec, lighthouse_ends_at=beside + rng.choice((0, 5)))
         case "preempted":
-            draining = frozenset({other, (other + 1) % spec.replicas})
+            # A world has no storage. So one that is neither struck nor a joiner must stay.
+            draining = frozenset({other} if fault.point == "snapshot" else {other, (other + 1) % spec.replicas})
             spec = replace(spec, outages_at=beside, outages=(Outage(draining=draining),))
         case "stopped":
             fault = replace(fault, point=rng.choice(("step", "reduce", "vote", "commit")))

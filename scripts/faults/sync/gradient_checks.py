@@ -114,11 +114,14 @@ def _no_needless_quorum(spec: WorldSpec, events: Events) -> Iterator[str]:
     steps = _steps(events)
     disturbed = {record["outer_step"] for name in _DISTURBANCES for record in _all(events, name)}
     disturbed |= {record["at"] for record in _all(events, "fault_injected")}
+    # A replica that stops as it asks for a quorum makes the others offer some, at growing distances.
+    has_silent = any((fault.point, fault.kind) == ("quorum", "stop") for fault in spec.faults)
+    offers = spec.diloco.sync_every.bit_length() + len(steps) // spec.diloco.sync_every if has_silent else 0
     for before, step in ((steps[number - 1], steps[number]) for number in sorted(steps) if number - 1 in steps):
         number = step["outer_step"]
         is_same = all(before[key] == step[key] for key in ("members", "participants", "retired"))
         is_calm = disturbed.isdisjoint(range(number - 2, number + 1)) and not spec.pauses_at(number - 1)
-        if step["quorums"] and is_same and is_calm and not spec.has_finite_damage:
+        if step["quorums"] and is_same and is_calm and not spec.has_finite_damage and (offers := offers - 1) < 0:
             yield f"step {number} had a new quorum, though its members {step['members']} were those of the step before"
 
 

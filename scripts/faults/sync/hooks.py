@@ -147,6 +147,10 @@ class WorldHooks:
         apart = self._spec.outage(self._board.outage).apart
         return (slot in apart) != (self._rank_spec.slot in apart)
 
+    def suspend_watch(self) -> None:
+        """Suspend hang detection until the next heartbeat."""
+        self._board.wait_for_peers(self._rank_spec.slot, self._rank_spec.rank)
+
     def _is_hung(self) -> bool:
         return self._rank_spec.slot in self._spec.outage(self._board.outage).hung
 
@@ -155,19 +159,19 @@ class WorldHooks:
     def on_fault_point(self, point: str) -> None:
         self.faults.fire_due(point, self.outer_step)
         if point == "step" and self._is_hung():
-            self._board.wait_for_peers(self._rank_spec.slot, self._rank_spec.rank)
+            self.suspend_watch()
             while self._is_hung():
                 time.sleep(_PAUSE_S)
         if point == "reduce" and any(map(self.is_cut_from, self.participants)):
             self.faults.abort_groups()
         if point == "quorum":
-            self._board.wait_for_peers(self._rank_spec.slot, self._rank_spec.rank)
+            self.suspend_watch()
 
     def on_alive(self) -> None:
         self._board.beat(self._rank_spec.slot, self._rank_spec.rank)
 
     def on_quorum_wait(self) -> None:
-        self._board.wait_for_peers(self._rank_spec.slot, self._rank_spec.rank)
+        self.suspend_watch()
         self.check_drain()
 
     def progress(self) -> torch.Tensor:

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torchft.coordination import LighthouseClient
-from torchft.manager import REPLICA_ID_KEY, Manager
+from torchft.manager import MANAGER_ADDR_KEY, REPLICA_ID_KEY, Manager
 
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.elastic import ElasticEngine
@@ -135,7 +135,7 @@ class WorldRank:
             config=spec.diloco,
             replica_group=replica_group,
             group=self._group,
-            make_quorum_request=lambda: make_quorum_request(spec, rank_spec, self._store, self._group),
+            make_quorum_request=self._make_quorum_request,
             hooks=hooks,
             sync_events=WorldListener(replica_log, hooks),
         )
@@ -291,6 +291,11 @@ class WorldRank:
             wait_s=round(sync.wait_s, 4),
             reduce_s=round(sync.reduce_s, 4),
         )
+
+    def _make_quorum_request(self) -> QuorumRequest:
+        # A joiner that meets the change to DiLoCo had a Manager before, which its other ranks must not find.
+        self._replica_group.any(self._rank_spec.rank == 0 and self._store.delete_key(MANAGER_ADDR_KEY))
+        return make_quorum_request(self._spec, self._rank_spec, self._store, self._group)
 
     def _log_setups(self) -> None:
         """Log for each new group whether it was prepared."""

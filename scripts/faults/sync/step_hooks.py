@@ -98,6 +98,9 @@ class WorldStepHooks:
         return taken
 
     def clip(self) -> torch.Tensor:
+        if not self.optimizer.state:
+            # The first use of each sharded operation takes a hundred times as long.
+            self._hooks.suspend_watch()
         norm = nn.utils.clip_grad_norm_(self._parameters.values(), MAX_NORM, foreach=True)
         return norm.full_tensor() if isinstance(norm, DTensor) else norm
 
