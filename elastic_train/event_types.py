@@ -347,6 +347,8 @@ CAUSES = frozenset(
         "config_error",
     }
 )
+MAY_FOLLOW_THE_DATA = frozenset({"signal", "proc_exit", "exception", "hang", "data_error"})
+"""Only these causes may come from the data record that was being read."""
 
 
 def table(group: str) -> str:

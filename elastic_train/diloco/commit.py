@@ -242,4 +242,6 @@ class CommitProtocol:
 def _fingerprint(attempt: AttemptResult) -> int:
     """Return a checksum that differs between ranks with different quorums or reports."""
     key = attempt.quorum.key if attempt.quorum is not None else 0
-    return zlib.crc32(repr((key, [report.to_ints() for report in attempt.reports])).encode())
+    # The first commit of a standing quorum has compared its reports.
+    reports = [] if attempt.commits_since else [report.to_ints() for report in attempt.reports]
+    return zlib.crc32(repr((key, reports)).encode())

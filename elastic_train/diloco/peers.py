@@ -287,6 +287,10 @@ class Peers:
         """The permanently retired slots received so far, in the registry's order."""
         return self._registry.membership.retired
 
+    def fetch_suspects(self, among: Collection[int]) -> list[int]:
+        """Return those of these slots whose data may have caused their last end."""
+        return sorted(filter(self._registry.fetch_membership().is_suspect, among))
+
     def is_dead(self, slot: int, incarnation: int) -> bool:
         """Return whether all processes of that incarnation have certainly ended, by what was pushed so far."""
         return self._registry.membership.is_dead(slot, incarnation)

@@ -87,10 +87,10 @@ class Prefetcher:
         """The offer of the running transfer, until the log has said that the rank waits for it."""
         self._logged_outer_step = -1
 
-    def run(self) -> None:
-        """Follow the donors until the model is built, or until that has cost them too much."""
+    def run(self, at_least: int = 0) -> None:
+        """Follow the donors from that outer step on until the model is built, or until that has cost them too much."""
         self._keep(self._inherited())
-        at_least, misses, outer_states = 0, 0, 0
+        misses, outer_states = 0, 0
         while (
             misses < _MAX_MISSES
             and outer_states < _MAX_OUTER_STATES

@@ -71,7 +71,7 @@ class MemberReport(IntRecord):
     rereads: bool = False
     """It was fenced as an outlier on some of this data, which may have been the cause."""
     is_voter: bool = False
-    """With ``diloco.grace_s``: it committed its outer step itself, and has not abstained or loaded a state since."""
+    """It committed its outer step itself, and has not abstained or loaded a state since. DiLoCo needs ``grace_s``."""
 
 
 class MemberStatus(Enum):
@@ -99,8 +99,10 @@ def classify(reports: Sequence[MemberReport]) -> list[MemberStatus]:
     """
     if not reports:
         return []
-    digests = [(report.config_digest, report.layout_digest) for report in reports]
-    common_digests = majority(digests, [report.slot for report in reports])
+    # Joiners without a state must not outvote the replicas that have one.
+    holders = [report for report in reports if report.outer_step >= 0] or reports
+    digests = [(report.config_digest, report.layout_digest) for report in holders]
+    common_digests = majority(digests, [report.slot for report in holders])
     compatible = [report for report in reports if (report.config_digest, report.layout_digest) == common_digests]
     newest = max(report.outer_step for report in compatible)
     newest_rows = [report for report in compatible if report.outer_step == newest]

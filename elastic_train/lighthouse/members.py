@@ -57,6 +57,16 @@ class Membership:
     """By slot, the newest incarnation of which no process is left."""
     retired: tuple[_Slot, ...] = ()
     """Permanently retired slots, in the order reported. Append-only, so a length identifies a prefix."""
+    suspects: Mapping[_Slot, _Count] = field(default_factory=dict)
+    """By slot, the newest incarnation that its data may have killed."""
+
+    @classmethod
+    def of_end(cls, slot: int, incarnation: int, is_suspect: bool) -> Membership:
+        return cls(ended={slot: incarnation}, suspects={slot: incarnation} if is_suspect else {})
+
+    def is_suspect(self, slot: int) -> bool:
+        """Whether its data may have caused the slot's last end."""
+        return slot in self.suspects and self.suspects[slot] == self.ended.get(slot)
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
         """Whether no process of that incarnation is left: it was seen to end, or a newer one has replaced it."""
@@ -69,13 +79,13 @@ class Membership:
 
         The longer ``retired`` list wins. If neither extends the other, ours stays, because its order is already in use.
         """
-        ended = {**self.ended, **{slot: max(last, self.ended.get(slot, last)) for slot, last in other.ended.items()}}
+        ended, suspects = _newest(self.ended, other.ended), _newest(self.suspects, other.suspects)
         living = {slot: entry for slot, entry in other.peers.items() if not self.is_dead(slot, entry.incarnation)}
         peers = {**self.peers, **living}
         for slot in other.ended:
             if slot in peers and peers[slot].incarnation <= ended[slot]:
                 del peers[slot]
-        return Membership(peers=peers, ended=ended, retired=self._longer(other.retired))
+        return Membership(peers=peers, ended=ended, retired=self._longer(other.retired), suspects=suspects)
 
     def _longer(self, retired: tuple[int, ...]) -> tuple[int, ...]:
         shorter, longer = sorted((self.retired, retired), key=len)
@@ -195,6 +205,10 @@ class DonorList:
     def from_json(value: Any) -> DonorList:
         """Parse the output of ``to_json``. Raises ValueError."""
         return DonorList() if isinstance(value, dict) and value.get("donors") == [] else _parse(DonorList, value)
+
+
+def _newest(ours: Mapping[int, int], theirs: Mapping[int, int]) -> dict[int, int]:
+    return {**ours, **{slot: max(last, ours.get(slot, last)) for slot, last in theirs.items()}}
 
 
 def _parse(kind: type[_Message], value: Any) -> _Message:

@@ -73,6 +73,7 @@ class VersionedState:
                 peers={slot: current.peers[slot] for slot in slots if slot in current.peers},
                 ended={slot: current.ended[slot] for slot in slots if slot in current.ended},
                 retired=current.retired if self._retired_version > version else (),
+                suspects={slot: current.suspects[slot] for slot in slots if slot in current.suspects},
             )
             progress = {slot: self._progress[slot] for slot in _slots_changed_after(self._progress_versions, version)}
             readiness = {
@@ -86,6 +87,7 @@ class VersionedState:
             slot
             for slot in {**update.peers, **update.ended}
             if (before.peers.get(slot), before.ended.get(slot)) != (after.peers.get(slot), after.ended.get(slot))
+            or before.suspects.get(slot) != after.suspects.get(slot)
         ]
         for slot in slots:
             _stamp(self._member_versions, slot, version)

@@ -83,13 +83,18 @@ def spare_orphans_if_needed(
     expect_orphans(isolated_at if is_cut_off else None)
     run_attempt.leaving.add(holder.slot)
 
+    def is_safe() -> bool:
+        # With averaged gradients it may have made steps that it has not logged. Only its peers have those too.
+        is_further = run.config.diloco.traits.averages_gradients and not run_attempt.holders - run_attempt.leaving
+        return run_attempt.is_safe(outer_step + is_further)
+
     async def wait_until_safe() -> None:
-        while not run_attempt.is_safe(outer_step):
+        while not is_safe():
             await asyncio.sleep(_POLL_S)
 
     async def spare() -> None:
         await asyncio.sleep(_PEERS_S if is_cut_off else 0.0)
-        if not run_attempt.is_safe(outer_step):
+        if not is_safe():
             if orphan_surviving_ranks():
                 expect_orphans()
             await first_of(wait_until_safe(), wait_for_orphan_writes(run, run_attempt))

@@ -14,13 +14,12 @@ from itertools import takewhile
 from typing import ClassVar
 
 from elastic_train.config import RecoveryConfig
+from elastic_train.event_types import MAY_FOLLOW_THE_DATA
 
 # A process on the same host would fail again.
 _NEEDS_ANOTHER_HOST = frozenset({"host_lost", "device_error", "outlier"})
 # These do not depend on the program, so repeating them at one step proves no defect.
 _NOT_THE_PROGRAM = frozenset({"host_lost", "preempted"})
-# Only these may come from the data record that was being read.
-_MAY_FOLLOW_THE_DATA = frozenset({"signal", "proc_exit", "exception", "hang", "data_error"})
 _DEADLY = 2
 """Deaths at one data record, of any replicas, after which it is skipped."""
 # 2**64 times any initial delay exceeds every limit, and a larger exponent would overflow a float.
@@ -52,7 +51,7 @@ class Failure:
     @property
     def suspect(self) -> str:
         """The data record that may have caused it; empty: none."""
-        return self.record if self.cause in _MAY_FOLLOW_THE_DATA else ""
+        return self.record if self.cause in MAY_FOLLOW_THE_DATA else ""
 
 
 @dataclass(frozen=True)

@@ -24,10 +24,9 @@ from torchtitan.trainer import Trainer
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.data.sample_log import SampleLog
 from elastic_train.data.sources import DataError
-from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
+from elastic_train.diloco.engine import NonFinite, NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
-from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventWriter
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
 from elastic_train.replica.checkpoint.checkpointer import Checkpointer
@@ -44,7 +43,7 @@ from elastic_train.replica.health.error_text import one_line
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
 from elastic_train.replica.incarnation import GaveUp, Incarnation, TrainEnd, TrainResult
-from elastic_train.replica.rank_context import RankContext
+from elastic_train.replica.rank_context import RankContext, schedule_of
 from elastic_train.replica.rank_setup import check_vocabulary, device_notes, open_replica_store, set_environment
 from elastic_train.replica.startup import rank_parent
 from elastic_train.replica.sync_events import SyncEvents
@@ -103,9 +102,7 @@ class ElasticTrainer(Trainer):
             )
         )
         self.drain_request = drain_request
-        schedule = OuterSchedule.of(config)
-        if incarnation.resume:
-            schedule = schedule.resumed_at(incarnation.resume.info.outer_step, incarnation.resume.info.step)
+        schedule = schedule_of(incarnation)
         replica_group = ReplicaGroup(self.config.comm.init_timeout_seconds)
         self.context = RankContext(
             incarnation=incarnation,
@@ -366,7 +363,8 @@ class ElasticTrainer(Trainer):
                 raise
             logger.exception("this replica gives up")
             text, trace = one_line(error), traceback.format_exc()
-            gave_up = GaveUp(ReplicaFailure(cause="comm_error", rank=0, step=self.step, error=text, traceback=trace))
+            cause = "non_finite" if isinstance(error, NonFinite) else "comm_error"
+            gave_up = GaveUp(ReplicaFailure(cause=cause, rank=0, step=self.step, error=text, traceback=trace))
         else:
             return None
         self.engine.rewind()

@@ -182,6 +182,15 @@ class TrainerActor(Actor):
         if rank == incarnation.ranks.start and (reason := os.environ.get(NOT_FORKED_VARIABLE)):
             events.emit("note", text=f"replica {incarnation.slot} starts slowly, as its ranks are not forked: {reason}")
         heartbeat = Heartbeat(incarnation.heartbeat_file(rank))
+        monitor = RankMonitor(
+            heartbeat, events, SystemClock(), incarnation.skipped_records, incarnation.suspect_records
+        )
+        read_monitor.install(monitor)
+
+        def announce(spec: FaultSpec) -> None:
+            monitor.acquit_records()
+            events.emit("fault_injected", kind=spec.kind, point=spec.point, spec=str(spec))
+
         plan = fault_injection.FaultPlan(
             (
                 spec
@@ -190,13 +199,10 @@ class TrainerActor(Actor):
             ),
             replica=incarnation.slot,
             rank=rank,
-            announce=lambda spec: events.emit("fault_injected", kind=spec.kind, point=spec.point, spec=str(spec)),
+            announce=announce,
             supervisor_pid=incarnation.resources.supervisor_pid,
         )
         fault_injection.install(plan)
-        read_monitor.install(
-            RankMonitor(heartbeat, events, SystemClock(), incarnation.skipped_records, incarnation.suspect_records)
-        )
 
         from elastic_train.replica.compilation.cache import CompileCache, compiles
         from elastic_train.replica.compilation.compiler_fixes import adapt_compiler

@@ -62,8 +62,9 @@ def number_read_at(step: int, data: Path) -> int:
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * END_S)
+@pytest.mark.parametrize("averaging", ["updates", "gradients"])
 def test_a_record_that_kills_its_reader_twice_is_skipped(
-    launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, customize_python: CustomizePython
+    averaging: str, launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, customize_python: CustomizePython
 ) -> None:
     texts = [f"document {number} " + "counts its own words " * 6 for number in range(1, 401)]
     data = tmp_path / "texts.jsonl"
@@ -72,7 +73,8 @@ def test_a_record_that_kills_its_reader_twice_is_skipped(
     monkeypatch.setenv("DEADLY", f"document {deadly} ")
     customize_python(SITECUSTOMIZE)
 
-    run = launch("llama3_tiny.toml", *FLAGS, "--training.dataset", str(data), own_server=True)
+    flags = [*FLAGS, "--training.dataset", str(data), "--diloco.averaging", averaging]
+    run = launch("llama3_tiny.toml", *flags, own_server=True)
     assert run.wait(END_S) == 0, run.tail()
 
     record = f"{data}, record {deadly}"
@@ -80,6 +82,8 @@ def test_a_record_that_kills_its_reader_twice_is_skipped(
     assert [(event["signal"], event["record"], event["host"]) for event in failures] == [
         ("SIGKILL", record, "localhost")
     ] * 2
+    # The other replica holds the only state meanwhile, so it must not take that record over.
+    assert {event["replica"] for event in failures} == {0}
     notes = [event["text"] for event in named(run, "note") if record in event["text"]]
     assert notes == [
         f"{record} is skipped from now on: two incarnations died while they read it (killed by SIGKILL)",

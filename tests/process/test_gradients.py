@@ -140,13 +140,18 @@ def test_shards_experts_and_masked_labels_train_as_one_process(launch, tmp_path)
 
 
 @pytest.mark.slow
-def test_a_drained_run_with_muon_resumes_with_other_replicas_changes_to_diloco_and_back(launch):
+def test_a_fenced_and_drained_run_with_muon_resumes_with_other_replicas_changes_to_diloco_and_back(launch):
     common = batch_of(6, steps=1000) | {"validation.holdout": 0, "diloco.sync_every": 5, "optimizer.name": "Muon"}
-    first = start(launch, common | GRADIENTS | {"training.global_batch_size": 2, "debug.min_step_s": 0.3}, name="first")
-    first.wait_for_event("sync_committed", END_S, lambda commit: commit["outer_step"] >= 5)
+    three = {"training.global_batch_size": 2, "debug.min_step_s": 0.3, "faults.at": ["0.0@2/commit:nan"]}
+    first = start(launch, common | GRADIENTS | three, name="first")
+    healed = first.wait_for_event("heal_finished", END_S)["outer_step"]
+    first.wait_for_event("sync_committed", END_S, lambda commit: commit["outer_step"] > healed)
+    assert first.command("drain", "--replica", "1").returncode == 0
+    first.wait_for_event("replica_left", END_S)
     first.process.send_signal(signal.SIGTERM)
     assert first.wait(END_S) == 130, first.tail()
     check_invariants(first)
+    assert [(event["replica"], event["cause"]) for event in named(first, "fenced")] == [(0, "non_finite")]
     assert not named(first, "sync_retried")
     drained = named(first, "checkpoint_saved")[-1]["inner_step"]
     assert drained == max(curve(first))

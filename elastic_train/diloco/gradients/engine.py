@@ -39,6 +39,10 @@ _RETRY_S = 0.2
 _ADVICE = "lower optimizer.lr or lengthen lr_scheduler.warmup_steps"
 
 
+class NonFiniteGradients(SyncFailed, NonFinite):
+    """This replica gives up at a step, and still has the sound state of the one before."""
+
+
 class GradientEngine(OuterSync):
     """Data parallel training of one rank with the same rank of the other replicas."""
 
@@ -86,6 +90,8 @@ class GradientEngine(OuterSync):
         """The first step trains before its quorum, so that no collective waits for a replica that compiles."""
         self._join_is_due = False
         self._tells_registry = True
+        self._has_committed = False
+        """Whether its state is from a commit of its own."""
         self._wait_s = 0.0
         """For quorums since the last commit."""
         self._retrained_step = NO_STATE
@@ -225,7 +231,7 @@ class GradientEngine(OuterSync):
         if self._replica_group.all(self._state.has_finite_gradients()):
             return
         if self._retrained_step == self._outer_step:
-            raise NonFinite(
+            raise NonFiniteGradients(
                 f"this replica's gradients of step {self.next_step} were not finite twice: if its peers fail alike, "
                 f"the training has diverged; {_ADVICE}"
             )
@@ -246,6 +252,7 @@ class GradientEngine(OuterSync):
             config_digest=settings.config_digest,
             layout_digest=self._layout_digest,
             retired=len(self._connections.peers.retired),
+            is_voter=self._has_committed,
         )
         return MemberReport.from_ints(self._replica_group.broadcast(report.to_ints()).wait())
 
@@ -273,11 +280,13 @@ class GradientEngine(OuterSync):
         began, schedule, outer_step = time.monotonic(), self._schedule, self._outer_step + 1
         # The peers wait for a replica that saves or evaluates. In a quorum that wait has no timeout.
         pauses = self._hooks.interrupts_at(outer_step) or outer_step == schedule.diloco_from
-        is_checked = pauses or schedule.passes(outer_step, schedule.sync_every)
+        # A drained replica may write its state, so it stays until that was compared: in the next step, or just now.
+        releases = quorum.has_leaver or (not quorum.commits and self._hooks.is_draining())
+        is_checked = pauses or releases or schedule.passes(outer_step, schedule.sync_every)
         outcome = self._runner.finish(
             quorum,
             compares_states=is_checked and quorum.commits > 0,
-            wants_quorum=pauses or self._hooks.is_draining() or self._wants_quorum(quorum),
+            wants_quorum=pauses or releases or self._wants_quorum(quorum),
         )
         if outcome.step is None:
             return self._prepare_retry(outcome, time.monotonic() - began)
@@ -296,9 +305,9 @@ class GradientEngine(OuterSync):
             may_leave=step.ends_quorum or not outcome.commit_result.group_is_intact,
         )
         self._commit_log.add(sync, step, self._optimize(step), quorum)
-        self._outer_step, self._wait_s, self._is_due = outer_step, 0.0, False
+        self._outer_step, self._wait_s, self._is_due, self._has_committed = outer_step, 0.0, False, True
         self._heals.on_commit(outer_step)
-        self._tells_registry = is_checked or not quorum.commits
+        self._tells_registry = is_checked or not quorum.commits or sync.may_leave
         if self._tells_registry:
             sync = self._commit_log.take() or sync
         self._count_commit(quorum, outcome)
@@ -326,7 +335,7 @@ class GradientEngine(OuterSync):
         is_intact = outcome.commit_result.group_is_intact
         if not quorum.commits or outcome.step.ends_quorum or not is_intact:
             self._connections.group_planner.on_commit(quorum.members, is_intact=is_intact)
-        quorum.count_commit()
+        quorum.count_commit(outcome.step.has_leaver)
         self._opener.members, self._opener.failures = quorum.participants, 0
         if outcome.step.ends_quorum or not is_intact:
             self._end_quorum(is_intact=is_intact)
@@ -337,6 +346,8 @@ class GradientEngine(OuterSync):
         self._quorum, self._is_due = None, True
         if not is_objection:
             self._connections.peer_group.abort()
+            # The next quorum may be long in coming. After an objection, this state may be the damaged one.
+            self._log_last_commit()
         self._connections.request.rebuild_group(broken=True)
         cause = None if is_objection else str(attempt.error or outcome.commit_result.reason)
         self._opener.count_failure(attempt, self._outer_step, cause, duration_s)
@@ -363,6 +374,7 @@ class GradientEngine(OuterSync):
         """Follow the peers until this replica has their state. Return None if no piece came in time, or it gave up."""
         self._donor.withdraw()
         self._hooks.set_loaded(False)
+        self._has_committed = False
         self._connections.endpoint.set_state(NO_STATE, 0)
         self._runner.discard()
         heal = PiecewiseHeal(self._connections, self._state, self._hooks)
@@ -370,7 +382,9 @@ class GradientEngine(OuterSync):
             while not heal.is_complete and not self._changes_to_diloco(heal.outer_step):
                 if self._replica_group.any(time.monotonic() > heal.deadline):
                     return None
-                met = self._quorum or self._opener.open_as_joiner(heal.outer_step, self._make_report, heal.deadline)
+                began = time.monotonic()
+                met = self._quorum or self._opener.open_as_joiner(heal.outer_step, self._make_report)
+                heal.deadline += time.monotonic() - began
                 if isinstance(met, StandingQuorum):
                     self._follow_step(heal, met)
                 elif self._changes_to_diloco(met.outer_step):
@@ -414,13 +428,12 @@ class GradientEngine(OuterSync):
         self._count_commit(quorum, outcome)
 
     def _fetch_from_stopped(self, heal: PiecewiseHeal, peer: PeerState) -> None:
-        deadline = heal.deadline
         heal.follow(peer.outer_step, [peer.member])
         while heal.is_fetching:
             self._hooks.on_alive()
             heal.poll(_RETRY_S)
         self._opener.members = []
-        if self._replica_group.any(heal.deadline == deadline):
+        if heal.has_failed:
             threading.Event().wait(_RETRY_S)
 
     def _adopt(self, outer_step: int, header: Mapping[str, Any]) -> Sync:

@@ -25,17 +25,17 @@ from elastic_train.diloco.gradients.step import AveragedStep
 from elastic_train.diloco.peers import DonorOffer, Peers, Progress, by_slot
 from elastic_train.futures import in_daemon_thread
 from elastic_train.lighthouse.members import Member
-from elastic_train.peer_ckpt.client import Fetched, TransferFailed
+from elastic_train.peer_ckpt.client import Donor, Fetched, TransferFailed
 from elastic_train.peer_ckpt.shards import hash_tensors
 
 logger = logging.getLogger(__name__)
 
 _FIRST_SHARE = 16
 """The first piece is this many times smaller than the largest."""
-_GROWTH = 4
+_GROWTH = 3
 """A piece is this many times as large as what arrived in each step of the one before."""
-_BACKLOG_PIECES = 8
-"""A piece is given up for a smaller one once its means take the memory of this many of the largest."""
+_BACKLOG_PIECES = 3
+"""A piece is given up for a smaller one before its means take more memory than this many of the largest."""
 _BEGIN_S = 1.0
 """How long a joiner holds up a step until a donor has copied the piece."""
 
@@ -100,8 +100,10 @@ class PiecewiseHeal:
         """For the next piece, on the monotonic clock."""
         self._loaded = 0
         self._fetch: _PieceFetch | None = None
-        self._last: Fetched | None = None
+        self._last: tuple[Donor, Mapping[str, Any]] | None = None
+        """The primary donor and the header of the last piece."""
         self._failures = 0
+        """Since the last piece."""
         self._donor_bytes = Counter[int]()
         self._began: float | None = None
 
@@ -112,6 +114,11 @@ class PiecewiseHeal:
     @property
     def is_fetching(self) -> bool:
         return self._fetch is not None
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the last piece did not arrive."""
+        return self._failures > 0
 
     def follow(self, outer_step: int, holders: Sequence[Member]) -> None:
         """Follow the replicas that have this outer step, and ask them for the next piece unless one is on its way."""
@@ -161,7 +168,8 @@ class PiecewiseHeal:
             self._state.load_gradients(gradients)
             self._optimize(step, retired, is_first_piece=piece.start == 0)
         self._donor_bytes.update(by_slot(fetched.donors))
-        self._loaded, self._last = piece.stop, fetched
+        self._loaded, self._last = piece.stop, (fetched.primary, header)
+        self._failures = 0
         fitting = self._size * _GROWTH // (1 + len(fetch.backlog))
         self._size = min(self._largest, max(fitting, min(self._size, self._first_size)))
         self.deadline = time.monotonic() + self._transfers.timeout_s
@@ -170,10 +178,14 @@ class PiecewiseHeal:
         """Apply a commit, whose clipped mean the parameters have as their gradients."""
         self.outer_step = step.outer_step
         if (fetch := self._fetch) is not None:
-            fetch.backlog.append(_MissedStep(step, retired, self._state.copy_gradients(fetch.piece)))
-            if self._size > 1 and len(fetch.backlog) * min(self._size, PARTS) > _BACKLOG_PIECES * self._largest:
-                self._size = max(1, min(self._size, PARTS) // _GROWTH)
+            start, stop = fetch.piece
+            is_too_slow = (len(fetch.backlog) + 1) * (stop - start) > _BACKLOG_PIECES * self._largest
+            # A single parameter cannot be split.
+            if is_too_slow and self._next_start(start + 1) < stop:
+                self._size = max(1, min(self._size, stop - start) // _GROWTH)
                 self.cancel()
+            else:
+                fetch.backlog.append(_MissedStep(step, retired, self._state.copy_gradients(fetch.piece)))
         if self._loaded:
             self._state.drop_gradients(Piece(self._loaded, PARTS))
             self._optimize(step, retired, is_first_piece=True)
@@ -188,7 +200,7 @@ class PiecewiseHeal:
         """Tell the donor and the log that the state is complete. Return the header of the last piece."""
         assert self._last is not None
         assert self._began is not None
-        primary, header = self._last.primary, self._last.snapshot.header
+        primary, header = self._last
         self._connections.peers.notify_loaded(primary, header["outer_step"])
         self._connections.sync_events.on_heal_finished(
             primary.slot, self._donor_bytes, self.outer_step, time.monotonic() - self._began, header["whole_hash"]

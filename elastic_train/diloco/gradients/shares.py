@@ -59,7 +59,9 @@ class BatchShape:
         )
 
 
-def deal(wanted: Share, participants: Collection[int], held: Mapping[int, Share]) -> dict[int, Share]:
+def deal(
+    wanted: Share, participants: Collection[int], held: Mapping[int, Share], spared: int | None = None
+) -> dict[int, Share]:
     """Return each participant's share, so that each wanted micro-batch is in exactly one.
 
     A participant keeps what it holds, and gets the rest of its own. The others go to those that have the fewest.
@@ -67,6 +69,7 @@ def deal(wanted: Share, participants: Collection[int], held: Mapping[int, Share]
     Args:
         held: the micro-batches whose gradients each participant has. They are summed, so none can be taken out. Of two
             that hold the same micro-batch, the one that holds fewer starts again.
+        spared: a participant that gets no more of the others', since they may kill it. Not the only one.
     """
     shares: dict[int, set[MicroBatch]] = {slot: set() for slot in sorted(participants)}
     missing = set(wanted)
@@ -80,7 +83,7 @@ def deal(wanted: Share, participants: Collection[int], held: Mapping[int, Share]
             shares[micro_batch.slot].add(micro_batch)
         else:
             orphaned.append(micro_batch)
-    loads = sorted((len(share), slot) for slot, share in shares.items())
+    loads = sorted((len(share), slot) for slot, share in shares.items() if slot != spared)
     for _ in orphaned:
         heapq.heapreplace(loads, (loads[0][0] + 1, loads[0][1]))
     # Consecutive ones, since a replica reads all micro-batches of each slot that it stands in for.

@@ -11,7 +11,7 @@ import math
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from elastic_train.diloco.attempt import AttemptResult, exchange_reports
@@ -37,14 +37,14 @@ def classify_states(reports: Sequence[MemberReport]) -> list[MemberStatus]:
     """As ``classify``, for reports whose ``largest`` is that of the weights.
 
     No earlier hash can show which of two states is damaged, since every step changes them. So a state that is not
-    finite never wins, and the smaller weights win a tie.
+    finite never wins. In a tie the smaller weights win, and then a replica that has not just copied its state.
     """
     newest = max(report.outer_step for report in reports)
     if newest == NO_STATE:
         return [MemberStatus.BEHIND] * len(reports)
     holders = [report for report in reports if report.outer_step == newest]
     counts = Counter(report.state_hash for report in holders)
-    best = min(holders, key=lambda r: (not r.finite, -counts[r.state_hash], r.largest, r.slot))
+    best = min(holders, key=lambda r: (not r.finite, -counts[r.state_hash], r.largest, not r.is_voter, r.slot))
     return classify([replace(report, is_voter=report.state_hash == best.state_hash) for report in reports])
 
 
@@ -56,7 +56,11 @@ class StandingQuorum:
     """Has the quorum, and the reports and statuses with which it began."""
     shares: dict[int, Share]
     """By the slots of the participants."""
+    spared: int | None = None
+    """As for ``deal``."""
     commits: int = 0
+    has_leaver: bool = False
+    """Whether a member said in the last step that it is drained."""
 
     def __post_init__(self) -> None:
         self.members = [Member(report.slot, report.incarnation) for report in self.opening.reports]
@@ -74,11 +78,12 @@ class StandingQuorum:
     def new_attempt(self) -> AttemptResult:
         return replace(self.opening, commits_since=self.commits)
 
-    def count_commit(self) -> None:
+    def count_commit(self, has_leaver: bool) -> None:
         if not self.commits:
             # The first deal followed what each member held from an earlier attempt.
-            self.shares = deal(frozenset().union(*self.shares.values()), self.shares, {})
+            self.shares = deal(frozenset().union(*self.shares.values()), self.shares, {}, self.spared)
         self.commits += 1
+        self.has_leaver = has_leaver
 
 
 class QuorumOpener:
@@ -100,6 +105,7 @@ class QuorumOpener:
         """Attempts that have failed since the last commit."""
         self._patience = 0
         """Commits before a quorum ends for a replica outside it. One that hangs would end each after a step."""
+        self._was_unsafe = False
         self._guard = MemberGuard(self, connections.peers, connections.replica_group.rank)
 
     def open(self, outer_step: int, make_report: Callable[[], MemberReport], held: Share) -> StandingQuorum | PeerState:
@@ -108,14 +114,24 @@ class QuorumOpener:
         Raises:
             SyncFailed: no quorum came within ``diloco.quorum_timeout_s``, or too many attempts failed.
         """
-        deadline = time.monotonic() + self._connections.config.quorum_timeout_s
-        return self._open(outer_step, make_report, held, deadline, has_state=True)
+        return self._open(outer_step, make_report, held, self._on_wait, has_state=True)
 
-    def open_as_joiner(
-        self, followed_step: int, make_report: Callable[[], MemberReport], deadline: float
-    ) -> StandingQuorum | PeerState:
-        """As ``open``. The quorum has a participant, and ``SyncFailed`` may also come from the deadline."""
-        return self._open(followed_step, make_report, frozenset(), deadline, has_state=False)
+    def open_as_joiner(self, followed_step: int, make_report: Callable[[], MemberReport]) -> StandingQuorum | PeerState:
+        """As ``open``, but it gives up after ``peer_ckpt.timeout_s`` if no peer has a state. One is in the quorum."""
+        connections, group = self._connections, self._replica_group
+        timeout_s = connections.settings.transfers.timeout_s
+        asks_at = time.monotonic() + timeout_s
+
+        def on_wait() -> None:
+            nonlocal asks_at
+            self._hooks.on_alive()
+            if group.any(time.monotonic() > asks_at):
+                # Peers may take longer to save, to evaluate or to make a step.
+                if not group.any(group.rank == 0 and connections.peers.find_newest(0) is not None):
+                    raise SyncFailed("no peer has a state")
+                asks_at = time.monotonic() + timeout_s
+
+        return self._open(followed_step, make_report, frozenset(), on_wait, has_state=False)
 
     def is_awaited_outside(self, quorum: StandingQuorum) -> bool:
         """Return whether the quorum should end for another replica that has asked for one; sends no request."""
@@ -144,10 +160,16 @@ class QuorumOpener:
         self._hooks.on_quorum_wait()
 
     def _open(
-        self, outer_step: int, make_report: Callable[[], MemberReport], held: Share, deadline: float, *, has_state: bool
+        self,
+        outer_step: int,
+        make_report: Callable[[], MemberReport],
+        held: Share,
+        on_wait: Callable[[], None],
+        *,
+        has_state: bool,
     ) -> StandingQuorum | PeerState:
         connections, known_step = self._connections, outer_step if has_state else NO_STATE
-        on_wait = self._on_wait if has_state else self._hooks.on_alive
+        deadline = time.monotonic() + connections.config.quorum_timeout_s
         waiter = QuorumWaiter(self._replica_group, lambda: self._find_stopped(known_step + 1), on_wait)
         report, rounds, stops = None, 0, 0
         while True:
@@ -176,6 +198,7 @@ class QuorumOpener:
                 # After the reports, an attempt ends for a participant's guard, or for lack of participants.
                 if self._replica_group.any(not attempt.reports):
                     self.count_failure_as_joiner(attempt)
+                on_wait()
                 threading.Event().wait(_PAUSE_S)
             elif self._replica_group.broadcast_bool(isinstance(attempt.error, LiveMemberMissing)):
                 stops += 1
@@ -189,7 +212,7 @@ class QuorumOpener:
         connections, peer_group = self._connections, self._connections.peer_group
         if not connections.request.wait(connections.config.timeout_s):
             raise ReplicaBroken("rank 0 of this replica received a quorum, but this rank did not")
-        number, all_held, ahead = 0, [], NO_PEER
+        number, rows, ahead = 0, [], NO_PEER
         try:
             attempt.quorum = connections.request.take()
             number = exchange_reports(attempt, report, peer_group, connections.numbering, classify_states)
@@ -198,31 +221,51 @@ class QuorumOpener:
             elif attempt.outer_step > NO_STATE:
                 if attempt.is_participant:
                     self._guard.check(attempt.reports, report.outer_step)
-                all_held = peer_group.gather_ints(self._shape.to_ints(held))
+                rows = peer_group.gather_ints([self._count_suspects(attempt), *self._shape.to_ints(held)])
         except IncompatibleReplica:
             raise
         except Exception as error:
             logger.info("no quorum for outer step %d: %s", report.outer_step + 1, error)
             attempt.error = error
-        if not all_held:
+        if not rows:
             # Closing the connections releases the peers that wait for this rank.
             peer_group.abort()
-        if not self._replica_group.all(bool(all_held)):
+        if not self._replica_group.all(bool(rows)):
             peer_group.abort()
             connections.request.rebuild_group(broken=True)
             return self._agree_on(ahead)
         connections.endpoint.set_at_sync(False)
         connections.sync_events.on_wait_ended()
         connections.sync_events.on_quorum(number, [other.slot for other in attempt.reports])
-        slots = [other.slot for other in attempt.participants]
-        wanted = self._shape.of_slots(range(self._shape.replicas) if connections.config.constant_batch else slots)
-        held_by = {
-            other.slot: self._shape.from_ints(ints) for other, ints in zip(attempt.reports, all_held, strict=True)
-        }
-        quorum = StandingQuorum(opening=attempt, shares=deal(wanted, slots, held_by) if slots else {})
+        (suspects,) = self._replica_group.broadcast([max(row[0] for row in rows)]).wait()
+        held_by = {other.slot: self._shape.from_ints(row[1:]) for other, row in zip(attempt.reports, rows, strict=True)}
+        quorum = self._deal(attempt, held_by, suspects)
         has_missed = connections.peers.awaits_quorum_outside(quorum.members)
         self._patience = min(2 * self._patience + 1, connections.config.sync_every) if has_missed else 0
         return quorum
+
+    def _count_suspects(self, attempt: AttemptResult) -> int:
+        """Return on rank 0 how many of the replicas that take no part may have been killed by their data."""
+        absent = set(range(self._shape.replicas)) - {other.slot for other in attempt.participants}
+        asks = absent and self._connections.config.constant_batch and self._replica_group.rank == 0
+        return len(self._connections.peers.fetch_suspects(absent)) if asks else 0
+
+    def _deal(self, attempt: AttemptResult, held: Mapping[int, Share], suspects: int) -> StandingQuorum:
+        """Deal the micro-batches, so that data that kills each replica that trains it cannot reach them all."""
+        connections, slots = self._connections, [other.slot for other in attempt.participants]
+        if not slots:
+            return StandingQuorum(opening=attempt, shares={})
+        is_unsafe = suspects >= min(2, len(slots))
+        if is_unsafe and not self._was_unsafe and connections.settings.slot == min(slots):
+            connections.sync_events.note(
+                f"the batch shrinks from outer step {attempt.outer_step + 1} on, until the failed replicas are back: "
+                "their data may have killed them, and would then kill the replicas that take it over"
+            )
+        self._was_unsafe = is_unsafe
+        takes_over = connections.config.constant_batch and not is_unsafe
+        wanted = self._shape.of_slots(range(self._shape.replicas) if takes_over else slots)
+        spared = min(slots) if suspects and takes_over else None
+        return StandingQuorum(opening=attempt, shares=deal(wanted, slots, held, spared), spared=spared)
 
     def _wait_for_absent(
         self, waiter: QuorumWaiter, attempt: AttemptResult, attempt_s: float, holds_back: bool

@@ -49,8 +49,9 @@ class _Totals(IntRecord):
     loss: float
     state_hash: int
     """0 in a step that compares no states."""
-    is_suspect: bool = False
+    is_outlier: bool = False
     wants_quorum: bool
+    is_draining: bool
 
     @classmethod
     def of_replica(cls, ranks: Sequence[_Totals]) -> _Totals:
@@ -61,6 +62,7 @@ class _Totals(IntRecord):
             loss=sum(rank.loss for rank in ranks),
             state_hash=combine(rank.state_hash for rank in ranks),
             wants_quorum=any(rank.wants_quorum for rank in ranks),
+            is_draining=any(rank.is_draining for rank in ranks),
         )
 
 
@@ -79,6 +81,8 @@ class AveragedStep:
     progress: torch.Tensor
     expert_counts: torch.Tensor
     ends_quorum: bool
+    has_leaver: bool
+    """Whether a member is drained."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -154,6 +158,7 @@ class StepRunner:
             loss=sum(map(float, losses)),
             state_hash=state_hash,
             wants_quorum=wants_quorum,
+            is_draining=self._hooks.is_draining(),
         )
         totals = _Totals.of_replica(connections.replica_group.gather_records(rank_totals))
         step = None
@@ -213,11 +218,11 @@ class StepRunner:
         slots = [slot for slot, number in self._passes if number == 0]
         progress = connections.replica_group.sum(self._hooks.progress(slots))
         # Before the first step of a quorum, the states have just been compared.
-        is_suspect = bool(quorum.commits and self._recent_norms) and (
+        is_outlier = bool(quorum.commits and self._recent_norms) and (
             math.sqrt(totals.squares) > OUTLIER_RATIO * max(self._recent_norms)
         )
         rows = torch.zeros(peer_group.world, len(fields(_Totals)), dtype=torch.int64)
-        rows[peer_group.rank] = torch.tensor(replace(totals, is_suspect=is_suspect).to_ints())
+        rows[peer_group.rank] = torch.tensor(replace(totals, is_outlier=is_outlier).to_ints())
         parts = (rows, progress, self._expert_counts.cpu())
         message = torch.cat([part.view(-1) for part in parts])
         peer_group.all_reduce(message, metadata=True)
@@ -231,7 +236,7 @@ class StepRunner:
             raise Objection("the mean of the gradients is not finite")
         if len({participant.state_hash for participant in participants}) > 1:
             raise Objection("the replicas' states differ")
-        if any(participant.is_suspect for participant in participants):
+        if any(participant.is_outlier for participant in participants):
             raise Objection(f"the mean of the gradients is over {OUTLIER_RATIO:g} times the usual size")
         labels = sum(participant.labels for participant in participants)
         return AveragedStep(
@@ -243,4 +248,5 @@ class StepRunner:
             progress=progress,
             expert_counts=expert_counts,
             ends_quorum=any(member.wants_quorum for member in members),
+            has_leaver=any(member.is_draining for member in members),
         )

@@ -11,6 +11,8 @@ import signal
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from elastic_train.event_types import MAY_FOLLOW_THE_DATA
+
 PREEMPTED = "a process of it was told to end, by SIGTERM"
 """Prefix of the error of a replica with the cause ``preempted``."""
 
@@ -50,6 +52,11 @@ class ReplicaFailure:
     """Folder with the stack dumps of all ranks, in the run folder."""
     doubt: int = 0
     """Higher if this is more likely a consequence of another failure; 0: a root cause."""
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the replica's data may be the cause, so that a peer that trains it would fail too."""
+        return self.cause in ("exception", "data_error") or bool(self.record and self.cause in MAY_FOLLOW_THE_DATA)
 
     def fields(self) -> dict[str, Any]:
         """Return the fields of the event ``failure_detected``."""

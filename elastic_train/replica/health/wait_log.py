@@ -127,9 +127,15 @@ class RankMonitor(ReadMonitor):
         self._events = events
         self._waits = WaitLog(events, clock)
         self._logged_skips: set[str] = set()
+        self._blames_records = True
 
     def report_reading(self, record: str) -> None:
-        self._heartbeat.set_data_record(record)
+        self._heartbeat.set_data_record(record if self._blames_records else "")
+
+    def acquit_records(self) -> None:
+        """Blame no record from now on: a fault has been injected."""
+        self._blames_records = False
+        self._heartbeat.set_data_record("")
 
     def report_skipped(self, record: str) -> None:
         # Log it once, although each epoch skips it again.

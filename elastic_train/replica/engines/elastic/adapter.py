@@ -34,7 +34,10 @@ class LoopAdapter:
 
     def on_alive(self) -> None:
         if threading.current_thread() is self._thread:
-            self._context.heartbeat.record_progress(Phase.SYNC if self._state.is_loaded else Phase.BUILD)
+            self._context.heartbeat.record_progress(self._alive_phase())
+
+    def _alive_phase(self) -> Phase:
+        return Phase.SYNC if self._state.is_loaded else Phase.BUILD
 
     def on_quorum_wait(self) -> None:
         self._context.heartbeat.record_progress(Phase.QUORUM)

@@ -103,12 +103,12 @@ class ElasticBuilder(EngineBuilder):
                 config.peer_ckpt.idle_timeout_s, partial(context.heartbeat.record_progress, Phase.BUILD)
             )
         hooks = ElasticAdapter(context, state, callbacks)
-        connections = self._connect(context, state, hooks, group, store)
-
         schedule = context.schedule
         if schedule.diloco_from == schedule.first:
+            connections = self._connect(context, state, hooks, group, store)
             return _build_diloco(context, state, hooks, connections, restored, incarnation.joining)
         step_hooks = GradientAdapter(context, state, callbacks)
+        connections = self._connect(context, state, step_hooks, group, store)
         build_diloco = partial(_build_diloco, context, state, hooks, connections, None)
         return GradientEngine(
             connections,

@@ -18,6 +18,7 @@ from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.engines.builder import LoopCallbacks
 from elastic_train.replica.engines.elastic.adapter import LoopAdapter
 from elastic_train.replica.evaluation.turns import is_due
+from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.titan.lr_schedule import move_lr_to
 from elastic_train.replica.training_state import TrainingState
@@ -47,6 +48,10 @@ class GradientAdapter(LoopAdapter):
         self._loaders = {context.incarnation.slot: state.dataloader}
         self._read: dict[int, _SlotStep] = {}
         self._rates: dict[str, float] = {}
+
+    def _alive_phase(self) -> Phase:
+        # The peers wait for a joiner in every step, so it has no more time than they.
+        return Phase.SYNC
 
     def train(self, micro_batch: MicroBatch) -> PassResult:
         slot, number = micro_batch

@@ -38,6 +38,7 @@ from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.memory_files import keeps_memory
+from elastic_train.replica.rank_context import schedule_of
 from elastic_train.replica.startup.rank_proxy import end_with
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.throw_away_step import builds_slowly
@@ -167,4 +168,4 @@ def _prefetch(
         moment_lifetime=_MOMENT_INTERVALS * config.diloco.fragments,
         has_second_state=config.diloco.anchor_device != "device" or config.peer_ckpt.snapshots > 1,
         timeout_s=config.peer_ckpt.timeout_s,
-    ).run()
+    ).run(schedule_of(incarnation).diloco_from)

@@ -46,3 +46,11 @@ def test_a_replica_that_returns_in_a_step_leaves_its_batch_with_the_peer_that_ha
     shares = deal(shape.of_slots([0, 1]), [0, 1], {0: taken_over, 1: shape.of_slots([1])})
 
     assert shares == {0: taken_over, 1: {MicroBatch(1, 1)}}
+
+
+def test_a_spared_participant_trains_only_its_own():
+    shape = BatchShape(replicas=3, passes=2, pass_tokens=1)
+
+    shares = deal(shape.of_slots(range(3)), [0, 2], {}, spared=0)
+
+    assert shares == {0: shape.of_slots([0]), 2: shape.of_slots([1, 2])}

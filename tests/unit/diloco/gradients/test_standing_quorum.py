@@ -11,6 +11,18 @@ SOUND, FLIPPED, HUGE, NAN = (7, 1, 0.5), (7, 2, 0.5), (7, 3, 1e4), (7, 4, math.i
 JOINER, OLD = (NO_STATE, 0, 0.0), (6, 5, 0.1)
 
 
+def report(slot, state, **changes):
+    step, hashed, size = state
+    common = {"incarnation": 0, "config_digest": 0, "layout_digest": 0, "retired": 0} | changes
+    return MemberReport(
+        slot=slot, outer_step=step, state_hash=hashed, largest=size, finite=math.isfinite(size), **common
+    )
+
+
+def statuses(*reports):
+    return " ".join(status.value for status in classify_states(reports))
+
+
 @pytest.mark.parametrize(
     ("states", "expected"),
     [
@@ -24,9 +36,14 @@ JOINER, OLD = (NO_STATE, 0, 0.0), (6, 5, 0.1)
     ],
 )
 def test_the_finite_majority_wins_then_the_smaller_weights_then_the_lowest_slot(states, expected):
-    common = {"incarnation": 0, "config_digest": 0, "layout_digest": 0, "retired": 0}
-    reports = [
-        MemberReport(slot=slot, outer_step=step, state_hash=hashed, largest=size, finite=math.isfinite(size), **common)
-        for slot, (step, hashed, size) in enumerate(states)
-    ]
-    assert " ".join(status.value for status in classify_states(reports)) == expected
+    assert statuses(*(report(slot, state) for slot, state in enumerate(states))) == expected
+
+
+def test_a_replica_that_has_just_joined_loses_a_tie():
+    assert statuses(report(0, FLIPPED), report(1, SOUND, is_voter=True)) == "diverged ok"
+    assert statuses(report(0, SOUND), report(1, HUGE, is_voter=True)) == "ok diverged"
+
+
+def test_joiners_on_other_hardware_do_not_outvote_the_replica_with_the_state():
+    joiners = [report(slot, JOINER, config_digest=1) for slot in (0, 1)]
+    assert statuses(*joiners, report(2, SOUND)) == "foreign foreign ok"
