@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import astuple, dataclass, fields
+from dataclasses import dataclass, fields
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -62,6 +63,7 @@ class ShardPosition:
     """Completed pieces of the document (``packing.cut``)."""
 
 
+_as_row = attrgetter(*(field.name for field in fields(ShardPosition)))
 COLUMNS = len(fields(ShardPosition))
 _SAMPLES = [field.name for field in fields(ShardPosition)].index("samples")
 
@@ -143,8 +145,9 @@ class PositionTable:
     def replace(self, positions: Mapping[int, ShardPosition]) -> PositionTable:
         """Return a copy with new positions for the given shards."""
         rows = self.rows
-        for shard, position in positions.items():
-            rows[shard] = torch.tensor(astuple(position), dtype=torch.int64)
+        if positions:
+            # In one operation: averaged gradients need this at every step.
+            rows[list(positions)] = torch.tensor([_as_row(position) for position in positions.values()])
         return PositionTable(rows)
 
     def delta(self, since: PositionTable) -> torch.Tensor:

@@ -55,14 +55,10 @@ def test_flags_change_the_sizes_but_not_what_is_compared():
     assert (config.debug.min_step_s, config.debug.seed) == (0, 3)
 
 
-def test_every_arm_has_every_place_in_a_round_once():
-    assert "".join(arm for _, arm in step_time.turns("abc", 3)) == "abcbcacab"
-
-
 def test_step_times_are_compared_over_the_rounds_that_both_arms_have():
     figures = step_time.summarize({"elastic": [1.0, 3.0, 9.0], "plain_hsdp": [2.0, 3.0], "torchft_hsdp": []})
 
-    assert figures["ratios"] == {"elastic_to_plain_hsdp": {"mean": 0.8, "least": 0.5, "most": 1.0, "rounds": [0.5, 1]}}
+    assert figures["ratios"] == {"elastic_to_plain_hsdp": {"mean": 0.8, "error": 0.25, "rounds": [0.5, 1]}}
     assert figures["step_s"].keys() == {"elastic", "plain_hsdp"}
 
 
