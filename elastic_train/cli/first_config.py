@@ -275,6 +275,8 @@ def _averaging(answers: InitAnswers, interval: int) -> Iterator[_Entry]:
         comment = 'Data parallel training. "updates": DiLoCo, for slow links. A dry run compares them.'
         yield _Entry("diloco.averaging", answers.averaging, comment)
         yield _Entry("diloco.sync_every", interval, "Steps between two comparisons of the replicas' hashes.")
+        comment = "Survivors train the batch of a replica that is down, so steps take longer. false: the batch shrinks."
+        yield _Entry("diloco.constant_batch", True, comment)
         return
     yield _Entry("diloco.sync_every", interval, "Steps between two averagings. The run chooses the outer optimizer.")
     if answers.scheduler != "local" and answers.replicas >= _FEWEST_FOR_GRACE:

@@ -29,7 +29,7 @@ from elastic_train.config.mixture import SOURCES, source_notes
 from elastic_train.config.model.checks import unbuildable
 from elastic_train.config.model.files import sizes_from_weights, vocabulary_from_tokenizer
 from elastic_train.config.optimizer_checks import optimizer_notes
-from elastic_train.config.outer_settings import outer_settings
+from elastic_train.config.outer_settings import outer_settings, unused_defaults
 from elastic_train.config.path_keys import resolve_paths
 from elastic_train.config.scheduler import host_list
 from elastic_train.config.scheduler.slurm_checks import slurm_notes
@@ -117,6 +117,9 @@ def load_config(
     if resumed is not None and (resumed.exists() if isinstance(resumed, StorePath) else os.path.exists(resumed)):
         stored = {key: setting.value for key, setting in read_file(resumed).given.items()}
         file, holdout_notes = _with_holdout(file, flags, stored)
+        if path == resumed:
+            unused = unused_defaults(stored)
+            file = replace(file, given={key: setting for key, setting in file.given.items() if key not in unused})
     configured = file.given | flags.given
     given = configured | environment.given
     problems = [*file.problems, *flags.problems, *environment.problems]

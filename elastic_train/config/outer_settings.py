@@ -39,6 +39,8 @@ def outer_settings(config: RunConfig, chosen: Collection[str], resumed: Mapping[
     beta2 = {_BETA2: resumed[_BETA2]} if resumed is not None and _BETA2 in resumed and _BETA2 not in chosen else {}
     if diloco.traits.outer_state is None:
         return OuterSettings(beta2)
+    if diloco.gradient_steps_of(steps) == steps:
+        return OuterSettings(beta2, f"the run ends at step {steps}, so it never changes to DiLoCo")
     if resumed is not None and _had_outer_optimizer(resumed):
         return _inherited(chosen, resumed)
     syncs = max(1, -(-(steps - diloco.gradient_steps_of(steps)) // diloco.sync_every))
@@ -56,8 +58,16 @@ def outer_settings(config: RunConfig, chosen: Collection[str], resumed: Mapping[
     )
 
 
+def unused_defaults(stored: Mapping[str, Any]) -> set[str]:
+    """Return the outer optimizer's keys that a run's stored config has only because it lists every key."""
+    names = {_LR, _MOMENTUM, _WARMUP}
+    are_defaults = all(stored.get(key) == keys()[key].default for key in names)
+    return names if are_defaults and not _had_outer_optimizer(stored) else set()
+
+
 def _had_outer_optimizer(resumed: Mapping[str, Any]) -> bool:
-    return resumed.get("diloco.averaging") != "gradients" or resumed.get("diloco.gradient_steps") is not None
+    changes = resumed.get("diloco.gradient_steps", math.inf) < resumed.get("training.steps", math.inf)
+    return resumed.get("diloco.averaging") != "gradients" or bool(changes)
 
 
 def _gain(replicas: int) -> float:

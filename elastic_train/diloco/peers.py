@@ -288,8 +288,14 @@ class Peers:
         return self._registry.membership.retired
 
     def fetch_suspects(self, among: Collection[int]) -> list[int]:
-        """Return those of these slots whose data may have caused their last end."""
-        return sorted(filter(self._registry.fetch_membership().is_suspect, among))
+        """Return those of these slots whose data may have caused their last end, and that have no state again."""
+        membership = self._registry.fetch_membership()
+        back = {
+            slot
+            for slot, progress in self._registry.state.progress.items()
+            if progress.outer_step >= 0 and not membership.is_dead(slot, progress.incarnation)
+        }
+        return sorted(slot for slot in among if membership.is_suspect(slot) and slot not in back)
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
         """Return whether all processes of that incarnation have certainly ended, by what was pushed so far."""

@@ -361,8 +361,13 @@ def _heal_finished(event: Record, run_state: RunState) -> str:
 
 
 def _joined(event: Record, run_state: RunState) -> str:
-    after = _since_failure(event, run_state)
-    again = "has joined the averaging" if after is None else f"is averaging again, {after}"
+    after, recovery = (
+        _since_failure(event, run_state),
+        run_state.recovery(event["replica"], event.get("incarnation", 0)),
+    )
+    # A replica that has recovered joins again after a fence.
+    is_first = recovery is not None and (recovery.t_joined is None or recovery.t_joined >= event["t"])
+    again = f"is averaging again, {after}" if is_first else "has joined the averaging"
     return f"replica {event['replica']} {again}"
 
 

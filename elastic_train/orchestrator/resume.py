@@ -330,7 +330,7 @@ def _averaging_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]
     if did and not does:
         yield "the checkpoint is of averaged gradients: DiLoCo goes on from it with an outer momentum of 0"
     elif does and not did:
-        yield "the checkpoint is of DiLoCo: this run averages gradients from its anchor on, and drops the outer momentum"
+        yield "the checkpoint is of DiLoCo: this run averages gradients from its anchor, and drops the outer momentum"
     elif does and (folder := resumed_run(checkpoint.path)) is not None and (old_config := config_in(folder)):
         old_batch, batch = (
             run.orchestrator.replicas * tokens_of_step(run) // run.training.seq_len for run in (old_config, config)
@@ -338,7 +338,8 @@ def _averaging_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]
         if old_batch != batch:
             yield (
                 f"a step had {old_batch} sequences over all replicas, and now has {batch}: "
-                "training.global_batch_size counts those of one replica, so change it to keep the batch"
+                "training.global_batch_size counts those of one replica, so "
+                f"{old_batch / config.orchestrator.replicas:g} would keep the batch"
             )
 
 

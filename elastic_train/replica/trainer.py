@@ -174,6 +174,8 @@ class ElasticTrainer(Trainer):
         if logs_for_the_run:
             for note in device_notes(config):
                 self.context.sync_events.note(note)
+            if schedule.diloco_from > schedule.first:
+                self.context.sync_events.note("the replicas average their gradients at every step")
             self._checkpointer.warn_of_little_room()
         restored = None if incarnation.joining else self._load_first_state()
         self._data_events = DataEvents(self.context, self.dataloader, events, counts_data=self._counts_data)

@@ -90,8 +90,8 @@ class GradientEngine(OuterSync):
         """The first step trains before its quorum, so that no collective waits for a replica that compiles."""
         self._join_is_due = False
         self._tells_registry = True
-        self._has_committed = False
-        """Whether its state is from a commit of its own."""
+        self._commits = self._commits_before_heal = 0
+        """In which this incarnation was a participant."""
         self._wait_s = 0.0
         """For quorums since the last commit."""
         self._retrained_step = NO_STATE
@@ -252,7 +252,8 @@ class GradientEngine(OuterSync):
             config_digest=settings.config_digest,
             layout_digest=self._layout_digest,
             retired=len(self._connections.peers.retired),
-            is_voter=self._has_committed,
+            inner_steps=self._commits,
+            is_voter=self._commits > self._commits_before_heal,
         )
         return MemberReport.from_ints(self._replica_group.broadcast(report.to_ints()).wait())
 
@@ -305,13 +306,16 @@ class GradientEngine(OuterSync):
             may_leave=step.ends_quorum or not outcome.commit_result.group_is_intact,
         )
         self._commit_log.add(sync, step, self._optimize(step), quorum)
-        self._outer_step, self._wait_s, self._is_due, self._has_committed = outer_step, 0.0, False, True
+        self._outer_step, self._wait_s, self._is_due = outer_step, 0.0, False
+        self._commits += 1
         self._heals.on_commit(outer_step)
         self._tells_registry = is_checked or not quorum.commits or sync.may_leave
         if self._tells_registry:
             sync = self._commit_log.take() or sync
         self._count_commit(quorum, outcome)
         if self._changes_to_diloco(outer_step):
+            if self._slot == min(quorum.shares):
+                self._sync_events.note(f"the replicas change to DiLoCo after step {self.next_step - 1}")
             self._hand_over(blank=False).open_membership()
         return sync
 
@@ -374,7 +378,7 @@ class GradientEngine(OuterSync):
         """Follow the peers until this replica has their state. Return None if no piece came in time, or it gave up."""
         self._donor.withdraw()
         self._hooks.set_loaded(False)
-        self._has_committed = False
+        self._commits_before_heal = self._commits
         self._connections.endpoint.set_state(NO_STATE, 0)
         self._runner.discard()
         heal = PiecewiseHeal(self._connections, self._state, self._hooks)

@@ -246,7 +246,9 @@ class QuorumOpener:
 
     def _count_suspects(self, attempt: AttemptResult) -> int:
         """Return on rank 0 how many of the replicas that take no part may have been killed by their data."""
-        absent = set(range(self._shape.replicas)) - {other.slot for other in attempt.participants}
+        # A fenced replica has trained since its last end.
+        back = [*attempt.participants, *(other for other in attempt.reports if other.inner_steps)]
+        absent = set(range(self._shape.replicas)) - {other.slot for other in back}
         asks = absent and self._connections.config.constant_batch and self._replica_group.rank == 0
         return len(self._connections.peers.fetch_suspects(absent)) if asks else 0
 

@@ -14,7 +14,7 @@ from elastic_train.config.model.schema import model_title, shape_of
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.observe import messages
 from elastic_train.storage.store_path import is_url
-from elastic_train.tools.planning.averaging import choice_lines, passes_of
+from elastic_train.tools.planning.averaging import choice_lines, gradient_cost, passes_of
 from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, pieces_of, share_of
 from elastic_train.tools.planning.phases import phases_of
 from elastic_train.tools.planning.traffic import (
@@ -273,7 +273,10 @@ def _sync_times(config: RunConfig, share: Share) -> Iterator[str]:
         return ", ".join(f"{time} with {_count(cores, 'core')}" for cores, time in times.items())
 
     accelerated = by_cores(partial(accelerated_sync_seconds, numel, diloco, replicas=replicas))
-    yield f"  a rank with an accelerator works on it for {accelerated}, if it copies {BUS_GB_S} GB/s"
+    if diloco.traits.averages_gradients and diloco.backend == "nccl" and (work_s := gradient_cost(config).work_s):
+        yield f"  a rank copies it through the host to the library's process and back, in {messages.seconds(work_s)}"
+    else:
+        yield f"  a rank with an accelerator works on it for {accelerated}, if it copies {BUS_GB_S} GB/s"
     if not asks_for_accelerators(config):
         rates = MEASURED_GRADIENTS if diloco.traits.averages_gradients else MEASURED
         on_cpu = by_cores(partial(sync_seconds, numel, replicas=replicas, compression=diloco.compression, rates=rates))

@@ -97,7 +97,8 @@ def lines(
     yield ""
     yield f"the rule: {RULE}"
     if guessed := [name for name in _DECIDING if durations[name].source.startswith("assumed")]:
-        yield f"the choice rests on assumed {', '.join(guessed)}: give --link_gbit_s, your own times, or --from a run"
+        advice = "give --link_gbit_s, your own times, or --from a run that has them"
+        yield f"the choice rests on assumed {', '.join(guessed)}: {advice}"
     yield "efficiency: time in inner steps, of all replicas' time; counts: time whose steps are in the model at the end"
 
 

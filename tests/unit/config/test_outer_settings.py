@@ -163,3 +163,15 @@ def test_keys_of_diloco_are_noted_and_torchfts_engine_is_refused_with_gradients(
     assert all(key in notes for key in of_diloco)
     with pytest.raises(ConfigError, match="runs DiLoCo only"):
         load_config(empty, GRADIENTS | {"diloco.engine": "torchft"}, {})
+
+
+@pytest.mark.parametrize("never_changes", [{}, {"diloco.gradient_steps": "600"}])
+def test_the_stored_config_of_a_run_without_diloco_leaves_the_outer_optimizer_open(empty, tmp_path, never_changes):
+    first = load_config(empty, run() | {"diloco.averaging": "gradients"} | never_changes, {})
+    assert settings(first) == RELEASED
+    assert ("never changes to DiLoCo" in first.outer_note) == bool(never_changes)
+
+    file = stored(first, tmp_path)
+    resumed = load_config(file, {"diloco.averaging": "updates"}, {}, resumed=file)
+
+    assert settings(resumed) == (*settings(load_config(empty, run(), {}))[:3], RELEASED[3])
