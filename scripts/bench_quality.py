@@ -14,7 +14,7 @@ import click
 from rich.table import Table
 
 from elastic_train.replica.startup.fork_supervisor import ForkSupervisor
-from scripts.benchmarks.comparisons import pop_command
+from scripts.benchmarks.comparisons import OVERRIDES, pop_command
 from scripts.benchmarks.loss_under_kills import loss_under_kills
 from scripts.benchmarks.quality_trials import (
     AVERAGING,
@@ -64,14 +64,7 @@ def _methods(context: click.Context, option: click.Parameter, text: str) -> list
     help="Train on files of two kinds of text, one kind after the other or mixed. A seed then chooses the order too.",
 )
 @click.option("--known", is_flag=True, help="Train nothing, and print what --results has.")
-@click.option(
-    "--set",
-    "overrides",
-    type=(str, str),
-    multiple=True,
-    metavar="KEY VALUE",
-    help="A config key for all methods, such as --set optimizer.beta2 0.95.",
-)
+@OVERRIDES
 @JSON
 def bench_quality(
     replicas: list[int],

@@ -131,3 +131,7 @@ class DilocoConfig:
     def gradient_steps_of(self, steps: int) -> int:
         """Return how many of a run's first ``steps`` steps average gradients."""
         return min(self.gradient_steps or steps, steps) if self.averaging == "gradients" else 0
+
+    def averages_gradients_after(self, step: int) -> bool:
+        """Return whether the step after ``step`` averages gradients."""
+        return self.gradient_steps_of(step + 1) > step

@@ -110,6 +110,11 @@ class Connections:
         """Register the addresses of the replica's servers. Raises RegistryUnreachable."""
         self.endpoint.register_within(self.config.quorum_timeout_s, self._hooks.on_alive)
 
+    def begin_join(self) -> None:
+        """Register as a joiner. One that was late at the cold start stops being a member, so that no peer waits."""
+        self.close_membership(JoinStage.BUILDING)
+        self.register()
+
     def await_group(self) -> None:
         """Wait for a joiner's prepared group. A quorum that included it earlier would set one up inside the sync."""
         self.group_planner.await_group(self.replica_group, self.config.timeout_s, self._hooks.on_alive)

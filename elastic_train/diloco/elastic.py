@@ -202,9 +202,7 @@ class ElasticEngine(OuterSync):
         self.settled()
 
     def join(self) -> Sync:
-        # A replica that was late at the cold start is a member already. Its peers must not wait for its transfer.
-        self._connections.close_membership(JoinStage.BUILDING)
-        self._connections.register()
+        self._connections.begin_join()
         healed = self._heal(0, None)
         if healed is None:
             raise NoPeerState(f"no donor delivered a state within {self._settings.transfers.timeout_s:g} s")

@@ -252,9 +252,11 @@ def event_message(event: Record, run_state: RunState) -> str | None:
 
 
 def _since_failure(event: Record, run_state: RunState) -> str | None:
-    """Describe the time since the replica's failure; None if it never failed."""
+    """Describe the time since the replica's failure; None if it never failed, or had recovered before."""
     recovery = run_state.recovery(event["replica"], event.get("incarnation", 0))
-    return None if recovery is None else f"{seconds(event['t'] - recovery.t_origin)} after its failure"
+    if recovery is None or recovery.is_over_before(event["t"]):
+        return None
+    return f"{seconds(event['t'] - recovery.t_origin)} after its failure"
 
 
 def _failure_detected(event: Record, run_state: RunState) -> str:
@@ -361,13 +363,8 @@ def _heal_finished(event: Record, run_state: RunState) -> str:
 
 
 def _joined(event: Record, run_state: RunState) -> str:
-    after, recovery = (
-        _since_failure(event, run_state),
-        run_state.recovery(event["replica"], event.get("incarnation", 0)),
-    )
-    # A replica that has recovered joins again after a fence.
-    is_first = recovery is not None and (recovery.t_joined is None or recovery.t_joined >= event["t"])
-    again = f"is averaging again, {after}" if is_first else "has joined the averaging"
+    after = _since_failure(event, run_state)
+    again = "has joined the averaging" if after is None else f"is averaging again, {after}"
     return f"replica {event['replica']} {again}"
 
 

@@ -267,7 +267,8 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
     )
     old_interval, interval = _interval_of(checkpoint), config.diloco.sync_every // config.diloco.fragments
     # The outer momentum fits only updates of the same length.
-    if old_interval != interval and traits.outer_state is not None and not _averages_gradients(config, checkpoint):
+    keeps_momentum = traits.outer_state is not None and not config.diloco.averages_gradients_after(checkpoint.info.step)
+    if old_interval != interval and keeps_momentum:
         differing.append(f"diloco.sync_every / diloco.fragments was {old_interval:g} and is {interval}")
     if differing:
         raise ConfigError(
@@ -279,11 +280,6 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
             f"the checkpoint {checkpoint.path} is of step {checkpoint.info.step} and training.steps is "
             f"{config.training.steps}: raise training.steps, which counts from step 0"
         )
-
-
-def _averages_gradients(config: RunConfig, checkpoint: Checkpoint) -> bool:
-    """Return whether the step after the checkpoint averages gradients."""
-    return checkpoint.info.step < config.diloco.gradient_steps_of(config.training.steps)
 
 
 def _by_source(config: RunConfig) -> Iterator[RunConfig]:
@@ -326,7 +322,10 @@ def resume_notes(
 
 def _averaging_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
     traits = recorded_traits(checkpoint.info.origin, checkpoint.info.step)
-    did, does = traits is not None and traits.averages_gradients, _averages_gradients(config, checkpoint)
+    did, does = (
+        traits is not None and traits.averages_gradients,
+        config.diloco.averages_gradients_after(checkpoint.info.step),
+    )
     if did and not does:
         yield "the checkpoint is of averaged gradients: DiLoCo goes on from it with an outer momentum of 0"
     elif does and not did:

@@ -463,6 +463,10 @@ class Recovery:
         """The time of the failure: the injected fault, else the detector's estimate, else the detection."""
         return self.t_detected if self.t_fault is None else self.t_fault
 
+    def is_over_before(self, t: float) -> bool:
+        """Return whether the new incarnation had joined and trained before `t`. A later heal follows a fence."""
+        return self.t_joined is not None and self.t_first_step is not None and max(self.t_joined, self.t_first_step) < t
+
     def phases(self) -> dict[str, float]:
         """Return the seconds from the failure to each milestone that was reached, earliest first."""
         reached = {

@@ -406,11 +406,7 @@ class RunState:
         slot, is_current = self._enter_incarnation(event)
         if is_current:
             slot.view = replace(slot.view, outer_step=event["outer_step"])
-        if (recovery := self._recoveries.by_key.get(self._key(event))) and None not in (
-            recovery.t_joined,
-            recovery.t_first_step,
-        ):
-            # It heals in place, as after a fence.
+        if (recovery := self._recoveries.by_key.get(self._key(event))) and recovery.is_over_before(t):
             return
         self._recoveries.update(
             self._key(event),

@@ -18,6 +18,14 @@ from scripts.testbed.launched_run import merged_flags
 RUN_DIR = click.option(
     "--run_dir", type=click.Path(path_type=Path), help="Folder of the runs. [default: a new one in outputs/]"
 )
+OVERRIDES = click.option(
+    "--set",
+    "overrides",
+    type=(str, str),
+    multiple=True,
+    metavar="KEY VALUE",
+    help="A config key for all runs, such as --set optimizer.beta2 0.95.",
+)
 
 _SIZES = {
     "orchestrator.replicas": 2,

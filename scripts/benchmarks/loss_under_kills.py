@@ -13,7 +13,7 @@ from rich.table import Table
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.events import Record, read_all
-from scripts.benchmarks.comparisons import RUN_DIR, as_flags, new_folder, report
+from scripts.benchmarks.comparisons import OVERRIDES, RUN_DIR, as_flags, new_folder, report
 from scripts.benchmarks.quality_trials import CONFIG, DATA_PARALLEL, OURS, Trial
 from scripts.check_samples import sample_files
 from scripts.faults.faulted_run import Target, make_target
@@ -50,14 +50,7 @@ class Trained:
 @click.option("--seed", default=1, show_default=True, help="debug.seed.")
 @click.option("--flavor", default="tiny", show_default=True, help="The size of Llama 3, such as 20M.")
 @click.option("--rate", default=6e-3, show_default=True, help="The learning rate.")
-@click.option(
-    "--set",
-    "overrides",
-    type=(str, str),
-    multiple=True,
-    metavar="KEY VALUE",
-    help="A config key for all runs, such as --set optimizer.name Muon.",
-)
+@OVERRIDES
 @click.option(
     "--figure", type=click.Path(path_type=Path, dir_okay=False), help="The SVG to write. [default: in --run_dir]"
 )

@@ -17,6 +17,28 @@ from tests.support.waiting import wait_until
 Launch = Callable[..., LaunchedRun]
 CustomizePython = Callable[[str], None]
 
+_AFTER_IMPORT = """
+import sys
+from importlib.util import find_spec
+
+class Finder:
+    def find_spec(self, name, path=None, target=None):
+        if name != {module!r}:
+            return None
+        sys.meta_path.remove(self)
+        spec = find_spec(name)
+        execute = spec.loader.exec_module
+        spec.loader.exec_module = lambda module: (execute(module), exec({code!r}, vars(module)))
+        return spec
+
+sys.meta_path.insert(0, Finder())
+"""
+
+
+def after_import(module: str, code: str) -> str:
+    """Return code for ``customize_python`` that runs ``code`` as if it stood at the end of a module."""
+    return _AFTER_IMPORT.format(module=module, code=code)
+
 
 def slow_after_first(*cases: str) -> list[object]:
     """Return parameters of a test, of which `make test` runs only the first."""

@@ -10,7 +10,7 @@ from elastic_train.config import load_config
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.data.tokenization.tokenizer import load_tokenizer
 from scripts.testbed.launched_run import config_path
-from tests.process.conftest import CustomizePython, Launch
+from tests.process.conftest import CustomizePython, Launch, after_import
 from tests.support.event_logs import named
 from tests.support.loaders import inputs_of, loaders_of, take
 
@@ -21,34 +21,16 @@ FLAGS = [
     *("--training.steps", "40", "--diloco.sync_every", "5", "--training.dataloader.virtual_shards", "2"),
 ]
 
-# Python imports it at the start of each process. It gives the encoder what a lack of memory in a rank would do.
-SITECUSTOMIZE = """
-import os, signal, sys
-from importlib.util import find_spec
+# It gives the encoder what a lack of memory in a rank would do.
+DEADLY_ENCODER = """
+import os, signal
 
-class Finder:
-    def find_spec(self, name, path=None, target=None):
-        if name != "elastic_train.data.tokenization.encoder":
-            return None
-        sys.meta_path.remove(self)
-        spec = find_spec(name)
-        execute = spec.loader.exec_module
+def encode_or_die(self, text, *args, encode=Encoder.encode, **kwargs):
+    if text.startswith(os.environ["DEADLY"]) and "RANK" in os.environ:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return encode(self, text, *args, **kwargs)
 
-        def exec_module(module):
-            execute(module)
-            encode = module.Encoder.encode
-
-            def encode_or_die(self, text, *args, **kwargs):
-                if text.startswith(os.environ["DEADLY"]) and "RANK" in os.environ:
-                    os.kill(os.getpid(), signal.SIGKILL)
-                return encode(self, text, *args, **kwargs)
-
-            module.Encoder.encode = encode_or_die
-
-        spec.loader.exec_module = exec_module
-        return spec
-
-sys.meta_path.insert(0, Finder())
+Encoder.encode = encode_or_die
 """
 
 
@@ -71,7 +53,7 @@ def test_a_record_that_kills_its_reader_twice_is_skipped(
     data.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
     deadly = number_read_at(15, data)
     monkeypatch.setenv("DEADLY", f"document {deadly} ")
-    customize_python(SITECUSTOMIZE)
+    customize_python(after_import("elastic_train.data.tokenization.encoder", DEADLY_ENCODER))
 
     flags = [*FLAGS, "--training.dataset", str(data), "--diloco.averaging", averaging]
     run = launch("llama3_tiny.toml", *flags, own_server=True)

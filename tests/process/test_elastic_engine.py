@@ -239,6 +239,13 @@ def test_sharded_replicas_heal_a_nan_in_pieces_and_then_change_to_diloco(run_dir
 
 
 @pytest.mark.slow
+def test_a_joiner_follows_steps_that_take_longer_than_a_piece_may(run_dir: Path) -> None:
+    slow = replace(gradient_world(timeout_s=10.0), steps=9, step_s=(1.0,) * 3, stall_s=15.0)
+    account = run_world(replace(slow, late={2: 1}, transfer_timeout_s=0.8), run_dir)
+    assert [heal["incarnation"] for heal in logged(account, "heal_finished", slot=2)] == [0]
+
+
+@pytest.mark.slow
 def test_a_shrinking_batch_retires_a_replica_while_another_heals(run_dir: Path) -> None:
     spec = replace(gradient_world(4, constant_batch=False), late={3: 2}, transfer_s=0.3)
     account = run_world(replace(spec, outages_at=6, outages=(Outage(retired=frozenset({1})),)), run_dir)

@@ -8,6 +8,7 @@ import pytest
 
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from scripts.check_samples import faults, read_run
+from tests.process.conftest import after_import
 from tests.support.event_logs import check_invariants, named
 from tests.support.loaders import write_records
 from tests.support.whole_runs import as_flags
@@ -18,6 +19,17 @@ TEMPLATE = (
     "{% for m in messages %}{{ m.role }}:\n{% if m.role == 'assistant' %}{% generation %}{{ m.content }}{{ eos_token }}"
     "{% endgeneration %}{% else %}{{ m.content }}{% endif %}{% endfor %}"
 )
+# Replica 3 computes NaN once at step 2, and twice at step 6.
+SLIPS = """
+def train_or_slip(self, micro_batch, train=GradientAdapter.train, steps=[2, 6, 6]):
+    result, step = train(self, micro_batch), self._state.counters.step
+    if self._context.incarnation.slot == 3 and micro_batch == (3, 0) and step in steps:
+        steps.remove(step)
+        local(next(self._state.model_parts[0].parameters()).grad).fill_(float("nan"))
+    return result
+
+GradientAdapter.train = train_or_slip
+"""
 GRADIENTS = {"diloco.averaging": "gradients"}
 
 pytestmark = pytest.mark.timeout(2 * END_S)
@@ -35,9 +47,9 @@ def batch_of(sequences, steps):
     }
 
 
-def start(launch, settings, *flags, name="run"):
+def start(launch, settings, *flags, name="run", **options):
     words = {key: value if isinstance(value, str) else json.dumps(value) for key, value in settings.items()}
-    return launch(CONFIG, *as_flags(words), *flags, name=name)
+    return launch(CONFIG, *as_flags(words), *flags, name=name, **options)
 
 
 def start_alone(launch, settings):
@@ -108,6 +120,28 @@ def test_four_replicas_lose_one_get_it_back_and_train_as_one_process(launch):
     assert {20, 40, 60} <= commits.keys()
     assert len(commits) <= 12
     assert faults(read_run(run.run_dir)) == []
+
+
+@pytest.mark.slow
+def test_gradients_that_are_not_finite_and_an_exception_change_no_step(launch, customize_python):
+    customize_python(after_import("elastic_train.replica.engines.elastic.gradient_adapter", SLIPS))
+    common = batch_of(8, steps=8) | {"validation.holdout": 0}
+    replicas = GRADIENTS | {
+        "orchestrator.replicas": 4,
+        "training.global_batch_size": 2,
+        "recovery.restarts_in_place": 0,
+        "recovery.reallocations": 0,
+        "faults.at": ["2.0@4:exception"],
+    }
+    run, alone = start(launch, common | replicas, own_server=True), start_alone(launch, common)
+
+    check_curves(run, alone, rel=1e-4)
+    assert [(e["replica"], e["cause"]) for e in named(run, "failure_detected")] == [(2, "exception"), (3, "non_finite")]
+    assert [e["text"] for e in named(run, "note") if "not finite" in e["text"]] == [
+        f"the gradients of step {step} were not finite, and are computed again" for step in (2, 6)
+    ]
+    # The data of replica 2 may have caused its exception, so the lowest participant takes none of it over.
+    assert sum(commit["tokens"] for commit in named(run, "sync_committed", replica=0)) == 8 * 2 * 64
 
 
 @pytest.mark.slow

@@ -31,7 +31,7 @@ from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.peers import PeerState
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus
-from elastic_train.lighthouse.members import JoinStage, Member
+from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.shards import combine, hash_tensors, hash_text
 
 _POLL_S = 0.01
@@ -132,9 +132,7 @@ class GradientEngine(OuterSync):
         self.settled()
 
     def join(self) -> Sync:
-        # A replica that was late at the cold start is a member already.
-        self._connections.close_membership(JoinStage.BUILDING)
-        self._connections.register()
+        self._connections.begin_join()
         if (healed := self._heal()) is None:
             timeout_s = self._connections.settings.transfers.timeout_s
             raise NoPeerState(f"no donor delivered a state within {timeout_s:g} s, or the steps with its peers failed")
@@ -384,7 +382,7 @@ class GradientEngine(OuterSync):
         heal = PiecewiseHeal(self._connections, self._state, self._hooks)
         try:
             while not heal.is_complete and not self._changes_to_diloco(heal.outer_step):
-                if self._replica_group.any(time.monotonic() > heal.deadline):
+                if heal.check_overdue():
                     return None
                 began = time.monotonic()
                 met = self._quorum or self._opener.open_as_joiner(heal.outer_step, self._make_report)

@@ -8,6 +8,7 @@ only, and the heal ends however many steps the transfer takes.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections import Counter
@@ -97,7 +98,7 @@ class PiecewiseHeal:
         self.outer_step = NO_STATE
         """Of the pieces that it has, and of the peers that it follows."""
         self.deadline = time.monotonic() + self._transfers.timeout_s
-        """For the next piece, on the monotonic clock."""
+        """For the next piece, on the monotonic clock; infinite from the arrival of one until the next request."""
         self._loaded = 0
         self._fetch: _PieceFetch | None = None
         self._last: tuple[Donor, Mapping[str, Any]] | None = None
@@ -134,6 +135,7 @@ class PiecewiseHeal:
             self._connections.sync_events.on_heal_started(offer.slots, outer_step)
             self._connections.sync_events.on_transfer_started()
         piece = Piece(self._loaded, self._next_start(self._loaded + self._size))
+        self.deadline = min(self.deadline, time.monotonic() + self._transfers.timeout_s)
         earlier_bytes = Counter(self._donor_bytes)
 
         def report(received: int, total: int, donors: Mapping[int, int]) -> None:
@@ -172,7 +174,14 @@ class PiecewiseHeal:
         self._failures = 0
         fitting = self._size * _GROWTH // (1 + len(fetch.backlog))
         self._size = min(self._largest, max(fitting, min(self._size, self._first_size)))
-        self.deadline = time.monotonic() + self._transfers.timeout_s
+        self.deadline = math.inf
+
+    def check_overdue(self) -> bool:
+        """Return whether the deadline has passed. A piece that has arrived during a long step is in time."""
+        if not self._replica_group.any(time.monotonic() > self.deadline):
+            return False
+        self.poll(0.0)
+        return math.isfinite(self.deadline)
 
     def apply(self, step: AveragedStep, retired: tuple[int, ...]) -> None:
         """Apply a commit, whose clipped mean the parameters have as their gradients."""

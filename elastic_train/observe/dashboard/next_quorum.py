@@ -90,9 +90,7 @@ def next_quorum(history: RunHistory, config: RunConfig | None, now: float | None
 
 
 def _averages_gradients(history: RunHistory, config: RunConfig | None) -> bool:
-    return config is not None and history.run_state.committed_step < config.diloco.gradient_steps_of(
-        config.training.steps
-    )
+    return config is not None and config.diloco.averages_gradients_after(history.run_state.committed_step)
 
 
 def _next_sync(history: RunHistory, config: RunConfig | None) -> int | None:

@@ -47,7 +47,6 @@ from scripts.testbed.slow_setup import slow_down
 DONE, FAILED, REFUSED = 0, 1, 3
 
 _CPU = torch.device("cpu")
-_TRANSFER_TIMEOUT_S = 10.0
 _LOCAL_TIMEOUT_S = 30.0
 _FOREVER_S = 3600.0
 _RETRIES = 36000
@@ -128,7 +127,7 @@ class WorldRank:
                 registry=rank_spec.registry,
                 token=rank_spec.token,
                 config_digest=int(rank_spec.slot in spec.foreign),
-                transfers=TransferSettings(timeout_s=_TRANSFER_TIMEOUT_S, piece_bytes=_part_bytes(spec, 2)),
+                transfers=TransferSettings(timeout_s=spec.transfer_timeout_s, piece_bytes=_part_bytes(spec, 2)),
                 channel_device=_CPU if spec.channels else None,
                 watchdog_s=15.0,
             ),

@@ -64,6 +64,8 @@ class WorldSpec:
     """With averaged gradients: steps after which the quorum ends, as for a checkpoint; 0: never."""
     transfer_s: float = 0.0
     """Seconds that are added to each fetch of a state, or of a piece of one."""
+    transfer_timeout_s: float = 10.0
+    """As ``peer_ckpt.timeout_s``."""
     faults: tuple[FaultSpec, ...] = ()
     """``step`` is an outer step here: a fault strikes at the first passage of its point at or after it."""
     outages: tuple[Outage, ...] = ()

@@ -140,3 +140,21 @@ def test_every_shown_event_has_a_message() -> None:
 def test_a_drain_says_when_the_replica_leaves(within_s: float, when: str) -> None:
     started = event(1.0, "drain_started", 1, within_s=within_s)
     assert messages.event_message(started, RunState()) == f"replica 1 leaves {when}"
+
+
+def test_a_replica_that_joins_again_after_a_fence_has_not_failed_again() -> None:
+    run_state, at = RunState(), {"outer_step": 1, "inner_step": 1}
+    said = []
+    for record in (
+        event(1.0, "failure_detected", 1, 0, cause="signal"),
+        event(2.0, "heal_finished", 1, 1, donors=[0], **at),
+        event(3.0, "joined", 1, 1, **at),
+        event(4.0, "first_step", 1, 1, **at),
+        event(8.0, "heal_finished", 1, 1, donors=[2], **at),
+        event(9.0, "joined", 1, 1, **at),
+    ):
+        run_state.apply(record)
+        said.append(messages.event_message(record, run_state))
+    assert said[2] == "replica 1 is averaging again, 2.00 s after its failure"
+    assert said[-1] == "replica 1 has joined the averaging"
+    assert run_state.recovery(1, 1).donors == (0,)

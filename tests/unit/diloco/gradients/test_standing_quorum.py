@@ -1,10 +1,14 @@
-"""Which state counts when the replicas' hashes differ."""
+"""Which state counts when the replicas' hashes differ, and which replica gives up first."""
 
 import math
+from types import SimpleNamespace
 
 import pytest
 
-from elastic_train.diloco.gradients.standing_quorum import NO_STATE, classify_states
+from elastic_train.config import DilocoConfig
+from elastic_train.diloco.attempt import AttemptResult
+from elastic_train.diloco.engine import SyncFailed
+from elastic_train.diloco.gradients.standing_quorum import NO_STATE, QuorumOpener, classify_states
 from elastic_train.diloco.votes_and_weights import MemberReport
 
 SOUND, FLIPPED, HUGE, NAN = (7, 1, 0.5), (7, 2, 0.5), (7, 3, 1e4), (7, 4, math.inf)
@@ -47,3 +51,24 @@ def test_a_replica_that_has_just_joined_loses_a_tie():
 def test_joiners_on_other_hardware_do_not_outvote_the_replica_with_the_state():
     joiners = [report(slot, JOINER, config_digest=1) for slot in (0, 1)]
     assert statuses(*joiners, report(2, SOUND)) == "foreign foreign ok"
+
+
+def test_a_joiner_gives_up_before_the_replicas_with_the_state():
+    notes, attempt = [], AttemptResult(error=OSError("no route"))
+    connections = SimpleNamespace(
+        config=DilocoConfig(max_retries=4),
+        replica_group=SimpleNamespace(rank=0, any=bool),
+        peers=None,
+        sync_events=SimpleNamespace(note=notes.append),
+    )
+    joiner, holder = (QuorumOpener(connections, SimpleNamespace(on_quorum_wait=list), None, 100) for _ in range(2))
+    for _ in range(2):
+        joiner.count_failure_as_joiner(attempt)
+    with pytest.raises(SyncFailed):
+        joiner.count_failure_as_joiner(attempt)
+    assert notes == ["3 attempts failed while this replica healed, the last: no route"]
+
+    for _ in range(4):
+        holder.count_failure(attempt, 7, None, 0.0)
+    with pytest.raises(SyncFailed, match="5 attempts at outer step 8 failed"):
+        holder.count_failure(attempt, 7, None, 0.0)
