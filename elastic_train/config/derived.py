@@ -13,6 +13,13 @@ from elastic_train.config.model.parameter_count import total
 from elastic_train.config.model.schema import SIZE_KEYS, shape_of
 from elastic_train.config.schema import RunConfig
 
+PIECE_BYTES = 1 << 30
+"""With averaged gradients: the most of a rank's parameters that a joiner asks for at once."""
+FIRST_PIECE_SHARE = 16
+"""The first piece is this many times smaller than the largest."""
+PIECE_GROWTH = 3
+"""A piece is this many times as large as what arrived in each step of the one before."""
+
 _LONGEST_SAVE_S = 12 * 3600
 """SLURM signals a job at most 65,535 s before its time limit."""
 

@@ -83,10 +83,10 @@ class Registry:
             self._check_not_ended(slot, entry.incarnation)
             self._add(Membership(peers={slot: entry}))
 
-    def record_ended(self, slot: int, incarnation: int, is_suspect: bool = False) -> None:
+    def record_ended(self, slot: int, incarnation: int) -> None:
         """Record that no process of an incarnation is left, nor of one before it."""
         with self._lock:
-            self._add(Membership.of_end(slot, incarnation, is_suspect))
+            self._add(Membership(ended={slot: incarnation}))
 
     def record_heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
         """Count a replica as alive for ``valid_ms`` from now, unless its end is reported."""
@@ -275,7 +275,7 @@ class RegistryServer:
             case "/register":
                 self._register(body)
             case "/ended":
-                self._registry.record_ended(*_member(body), body.get("suspect") is True)
+                self._registry.record_ended(*_member(body))
             case "/retired":
                 self._registry.record_retired(_slot(body))
             case "/held":

@@ -96,18 +96,14 @@ class RegistryClient:
             return False
         return True
 
-    def report_ended(self, slot: int, incarnation: int, is_suspect: bool = False) -> bool:
+    def report_ended(self, slot: int, incarnation: int) -> bool:
         """Report that an incarnation and all earlier ones have ended. Return False if the request failed.
 
         The end is recorded locally in any case, and is resent on the next connection.
-
-        Args:
-            is_suspect: its data may have killed it.
         """
-        self.state.apply(Changes(membership=Membership.of_end(slot, incarnation, is_suspect)))
-        body = {"slot": slot, "incarnation": incarnation, "suspect": is_suspect}
+        self.state.apply(Changes(membership=Membership(ended={slot: incarnation})))
         try:
-            self._request("/ended", body, timeout_s=_REPORT_TIMEOUT_S)
+            self._request("/ended", {"slot": slot, "incarnation": incarnation}, timeout_s=_REPORT_TIMEOUT_S)
         except RequestFailed as error:
             logger.debug("cannot report the end of replica %d's incarnation %d: %s", slot, incarnation, error)
             return False
@@ -268,7 +264,7 @@ def _apply_changes(state: VersionedState, last_reports: Mapping[str, Any], value
         return []
     local, remote = state.membership, changes.membership
     calls = [
-        Call("/ended", {"slot": slot, "incarnation": incarnation, "suspect": local.is_suspect(slot)})
+        Call("/ended", {"slot": slot, "incarnation": incarnation})
         for slot, incarnation in local.ended.items()
         if remote.ended.get(slot, -1) < incarnation
     ]

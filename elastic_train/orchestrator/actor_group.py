@@ -46,14 +46,14 @@ class ReplicaActorGroup:
         *,
         ranks: int,
         emit: EmitEvent,
-        report_end: Callable[[int, bool], Awaitable[None]],
+        report_end: Callable[[int], Awaitable[None]],
         before_build: Callable[[], Awaitable[None]],
     ) -> None:
         """
         Args:
             ranks: of the whole replica.
             emit: logs an event of the whole replica.
-            report_end: reports that all incarnations up to a number are dead, and ``ReplicaFailure.is_suspect``.
+            report_end: reports that all incarnations up to a number are dead.
             before_build: awaited when the ranks of all hosts are prepared.
         """
         self._handles = list(handles)
@@ -292,11 +292,11 @@ class ReplicaActorGroup:
             # The next ``start`` checks these hosts again.
             logger.warning("a part of incarnation %d may not have ended: %s", self._incarnation_number, failures[0])
             return
-        await self._report_end_once(self._incarnation_number, failure.is_suspect)
+        await self._report_end_once(self._incarnation_number)
 
-    async def _report_end_once(self, number: int, is_suspect: bool = False) -> None:
+    async def _report_end_once(self, number: int) -> None:
         if number > self._reported_end:
-            await self._report_end(number, is_suspect)
+            await self._report_end(number)
             self._reported_end = number
 
     async def _close(self, handles: Sequence[ReplicaActorHandle], grace_s: float) -> None:

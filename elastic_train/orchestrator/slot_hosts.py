@@ -226,10 +226,10 @@ class SlotHosts:
         if self._processes_incarnation == number:
             await self._report_end(self._processes_incarnation)
 
-    async def _report_end(self, number: int, is_suspect: bool = False) -> None:
+    async def _report_end(self, number: int) -> None:
         """Report to the registry that all incarnations up to ``number`` are dead."""
         if self._run.registry and number >= 0:
-            await asyncio.to_thread(self._run.registry_client.report_ended, self.slot, number, is_suspect)
+            await asyncio.to_thread(self._run.registry_client.report_ended, self.slot, number)
 
     def retire(self) -> None:
         """Begin to report the slot's retirement, after ``release``."""

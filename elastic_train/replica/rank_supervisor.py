@@ -310,7 +310,7 @@ class RankSupervisor:
             # This host has killed them on request, as for a restore.
             return replace(failure, host=incarnation.host_name)
         # Killed ranks may take seconds to free their memory. The controller logs the failure meanwhile.
-        aborting = asyncio.ensure_future(self._abort(incarnation, failure))
+        aborting = asyncio.ensure_future(self._abort(incarnation))
         self._aborting.add(aborting)
         aborting.add_done_callback(self._aborting.discard)
         return _record_failure(incarnation, failure)
@@ -376,7 +376,7 @@ class RankSupervisor:
     async def _end_standbys(self) -> None:
         await asyncio.gather(*(standby.end() for standby in self._standbys.values()))
 
-    async def _abort(self, incarnation: Incarnation, failure: ReplicaFailure) -> None:
+    async def _abort(self, incarnation: Incarnation) -> None:
         """Kill the remaining ranks of a failed incarnation, without waiting for the controller's request."""
         async with self._ending:
             if incarnation is not self.incarnation:
@@ -389,9 +389,7 @@ class RankSupervisor:
                 return
         # Surviving replicas wait for this report. The controller sends it too, but only after all hosts have confirmed.
         if incarnation.is_single_host and self._mirror is not None:
-            await asyncio.to_thread(
-                self._mirror.client.report_ended, self._slot, incarnation.number, failure.is_suspect
-            )
+            await asyncio.to_thread(self._mirror.client.report_ended, self._slot, incarnation.number)
 
     async def _end_processes(self) -> None:
         """Kill the last incarnation's processes and wait for their end. Two incarnations must never share a slot."""

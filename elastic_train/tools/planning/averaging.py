@@ -120,7 +120,8 @@ def advice(config: RunConfig) -> str:
     """Say which way to take. A config does not know its links, so the answer names the one that decides."""
     link = least_link_gbit_s(config)
     if link is None:
-        return 'take diloco.averaging = "updates": averaged gradients would be too slow with any link'
+        kind = "float32" if config.diloco.compression == "none" else "bf16"
+        return f'take diloco.averaging = "updates": averaged gradients in {kind} would be too slow with any link'
     if config.scheduler.kind in ("local", "process"):
         return f'take diloco.averaging = "gradients" on this machine, and between hosts from {link} Gbit/s'
     return f'take diloco.averaging = "gradients" if a host\'s link has {link} Gbit/s or more, else "updates"'

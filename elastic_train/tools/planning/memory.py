@@ -17,7 +17,7 @@ from importlib.metadata import version
 from typing import NamedTuple
 
 from elastic_train.config import RunConfig
-from elastic_train.config.derived import loss_chunks
+from elastic_train.config.derived import FIRST_PIECE_SHARE, PIECE_BYTES, PIECE_GROWTH, loss_chunks
 from elastic_train.config.engines import OuterStateKind
 from elastic_train.config.model.flavors import Shape
 from elastic_train.config.model.parameter_count import Weight, units_of
@@ -45,8 +45,6 @@ _CODEC_BUCKETS = 5
 """The additional temporaries with compression."""
 _HASH_BYTES, _HASHED_AT_ONCE = 16, 1 << 22
 """Temporaries of the hash on an accelerator: bytes for each number, and how many numbers at most."""
-_PIECE_BYTES = 1 << 30
-"""With averaged gradients: the parameters of a rank that a joiner fetches at once, at most."""
 _HELD_PIECES = 2
 """A donor's host copies, each with its moments. A joiner holds less: one, and its gradients of a few steps."""
 _CHANNEL_BYTES = 2 * (16 << 20)
@@ -265,7 +263,10 @@ def state_bytes(config: RunConfig, share: Share) -> int:
 
 def pieces_of(config: RunConfig, share: Share) -> int:
     """Return in how many pieces it fetches them. Each takes a step at least."""
-    return -(-_BYTES[config.training.dtype] * share.numel // _PIECE_BYTES)
+    left, size, pieces = _BYTES[config.training.dtype] * share.numel, PIECE_BYTES // FIRST_PIECE_SHARE, 0
+    while left > 0:
+        left, size, pieces = left - size, min(PIECE_BYTES, size * PIECE_GROWTH), pieces + 1
+    return pieces
 
 
 def _gathered(config: RunConfig, share: Share) -> int:
@@ -395,7 +396,7 @@ def _ranks_on_host(config: RunConfig) -> int:
 def _spare(config: RunConfig, share: Share) -> int:
     """Return the extra bytes for a slow peer. An anchor on the accelerator needs none: it is published as a copy."""
     if config.diloco.traits.averages_gradients:
-        return _HELD_PIECES * min(3 * _PIECE_BYTES, state_bytes(config, share))
+        return _HELD_PIECES * min(3 * PIECE_BYTES, state_bytes(config, share))
     keeps = config.diloco.traits.outer_state is OuterStateKind.FLAT and config.peer_ckpt.snapshots > 1
     return 2 * _OUTER_BYTES * share.numel if keeps and config.diloco.anchor_device == "host" else 0
 

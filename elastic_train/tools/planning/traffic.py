@@ -19,7 +19,7 @@ _STATE_BYTES = 16
 
 LINKS_GBIT_S = (25, 100, 400)
 """Host link speeds for which times are shown."""
-ACCELERATOR_TFLOPS = 400
+ACCELERATOR_TFLOPS = 300
 """Assumed training throughput of one accelerator."""
 BUS_GB_S = 40
 """Assumed rate of page-locked copies to an accelerator, which copies back at the same time."""

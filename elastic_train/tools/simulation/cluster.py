@@ -250,7 +250,7 @@ class Cluster:
         yield from self._wait_for_quorum()
         yield from self._wait_for_joiners()
         if self._schedule.is_lockstep:
-            exchange_s = inputs.exchange_s.draw(self._rng)
+            exchange_s = inputs.baseline_exchange_s.draw(self._rng)
         else:
             beside_s = self._config.diloco.overlap_steps * self._step_s
             exchange_s = max(0.0, inputs.sync_s.draw(self._rng) - beside_s)

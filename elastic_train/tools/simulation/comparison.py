@@ -184,12 +184,12 @@ def stop_and_reload(
         kept_s += (checkpoints * every_s if checkpoints else 0.0) + (min(rest_s, every_s) if ended == most_s else 0.0)
     present_s = sum(ended - began for began, ended in stretches)
     step_s, wait_s = inputs.step_s.mean, inputs.wait_s.mean / config.diloco.sync_every + slowest_s
-    total_step_s = step_s + wait_s + inputs.exchange_s.mean
+    total_step_s = step_s + wait_s + inputs.baseline_exchange_s.mean
     steps = int(kept_s / total_step_s)
     spent = {
         "train": worked_s * step_s / total_step_s,
         "wait": worked_s * wait_s / total_step_s + present_s - worked_s,
-        "sync": worked_s * inputs.exchange_s.mean / total_step_s,
+        "sync": worked_s * inputs.baseline_exchange_s.mean / total_step_s,
         "heal": 0.0,
         "down": most_s - present_s,
     }

@@ -24,6 +24,7 @@ MEANING: Mapping[str, str] = MappingProxyType(
         "transfer_s": "State transfer, from built trainers until the replica trains.",
         "checkpoint_s": "Time that the baseline pauses to write a checkpoint, or to read one.",
         "exchange_s": "Time that per-step gradient averaging adds to a step.",
+        "baseline_exchange_s": "The same for the two baselines. [default: exchange_s, if that is given or measured]",
     }
 )
 """Help text of every input, in display order."""

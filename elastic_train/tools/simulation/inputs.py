@@ -15,15 +15,17 @@ from elastic_train.config import ConfigError, RunConfig
 from elastic_train.observe import messages
 from elastic_train.tools.planning.averaging import diloco_cost, gradient_cost
 from elastic_train.tools.planning.plan import plan_of
-from elastic_train.tools.planning.traffic import seconds
+from elastic_train.tools.planning.traffic import ACCELERATOR_TFLOPS, seconds
 
-_FLOPS = 3e14
-"""bfloat16 throughput of well-tuned training on one MI300X or H100."""
 _LEAST_STEP_S = 0.05
 """Step time of a model too small to keep an accelerator busy."""
 _STORAGE_BYTES_S = 10e9
 _SAVED_BYTES = 12
 """Checkpoint bytes per parameter: its value and both moments."""
+_BASELINE_BYTES = 8
+"""Sent for one parameter by an all-reduce of float32 gradients."""
+_BACKWARD = 2 / 3
+"""The fraction of a baseline's step that runs beside that."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,6 +92,7 @@ class Inputs:
     transfer_s: Duration
     checkpoint_s: Duration
     exchange_s: Duration
+    baseline_exchange_s: Duration
 
     def by_name(self) -> dict[str, Duration]:
         return {field.name: getattr(self, field.name) for field in fields(self)}
@@ -115,11 +118,28 @@ def given(flags: Mapping[str, str | None]) -> dict[str, Duration]:
 
 
 def inputs_of(config: RunConfig, link_gbit_s: float, known: Mapping[str, Duration]) -> Inputs:
-    """Return the ``known`` durations, and assume the others. ``exchange_s`` follows a known step and sync."""
+    """Return the ``known`` durations, and assume the others. An assumed exchange follows those that are known."""
     inputs = assumed(config, link_gbit_s).with_durations(known)
-    if "exchange_s" in known:
-        return inputs
-    return replace(inputs, exchange_s=_exchange(config, link_gbit_s, inputs.step_s.mean, known.get("sync_s")))
+    step_s, exchange = inputs.step_s.mean, known.get("exchange_s")
+    derived = {
+        "exchange_s": _exchange(config, link_gbit_s, step_s, known.get("sync_s")),
+        "baseline_exchange_s": exchange or _baseline_exchange(config, link_gbit_s, step_s),
+    }
+    if exchange is not None and exchange.values and (gradient_bytes := gradient_cost(config).host_bytes):
+        # The measured links are no faster for DiLoCo.
+        least_s = exchange.mean * diloco_cost(config).host_bytes / gradient_bytes
+        if least_s > inputs.sync_s.mean:
+            derived["sync_s"] = Duration.of(least_s, "assumed: the bytes a second of exchange_s")
+    return inputs.with_durations(derived | dict(known))
+
+
+def _baseline_exchange(config: RunConfig, link_gbit_s: float, step_s: float) -> Duration:
+    """The baselines have none of this program's copies, nor its settings."""
+    host_bytes = _BASELINE_BYTES * plan_of(config).parameters // config.orchestrator.hosts_per_replica
+    return Duration.of(
+        max(0.0, seconds(host_bytes, link_gbit_s) - _BACKWARD * step_s),
+        f"assumed: {link_gbit_s:g} Gbit/s for each host; the part that outlasts the backward pass",
+    )
 
 
 def _exchange(config: RunConfig, link_gbit_s: float, step_s: float, sync: Duration | None = None) -> Duration:
@@ -138,13 +158,13 @@ def assumed(config: RunConfig, link_gbit_s: float) -> Inputs:
     """Estimate all inputs from the config and a host's link speed."""
     plan = plan_of(config)
     flops = 6 * plan.parameters * plan.tokens.replica_step / config.orchestrator.procs_per_replica
-    step_s = max(flops / _FLOPS, _LEAST_STEP_S, config.debug.min_step_s)
+    step_s = max(flops / (ACCELERATOR_TFLOPS * 1e12), _LEAST_STEP_S, config.debug.min_step_s)
     link = f"assumed: {link_gbit_s:g} Gbit/s for each host, and nothing slower"
     hosts = config.orchestrator.hosts_per_replica
     return Inputs(
         step_s=Duration.of(
             step_s,
-            f"assumed: {_FLOPS / 1e12:.0f} TFLOP/s an accelerator, 6 for each parameter and token",
+            f"assumed: {ACCELERATOR_TFLOPS} TFLOP/s an accelerator, 6 for each parameter and token",
         ),
         wait_s=Duration.of(0.0, "assumed: all are equally fast"),
         sync_s=Duration.of(seconds(diloco_cost(config).host_bytes, link_gbit_s), link),
@@ -160,4 +180,5 @@ def assumed(config: RunConfig, link_gbit_s: float) -> Inputs:
             f"assumed: {_STORAGE_BYTES_S / 1e9:.0f} GB/s to and from storage",
         ),
         exchange_s=_exchange(config, link_gbit_s, step_s),
+        baseline_exchange_s=_baseline_exchange(config, link_gbit_s, step_s),
     )

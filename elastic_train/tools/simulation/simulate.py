@@ -86,7 +86,7 @@ def lines(
     widest = max(len(str(duration)) for duration in durations.values())
     yield "inputs, as --help explains them:"
     for name, duration in durations.items():
-        yield f"  {name:<14}  {duration!s:<{widest}}  {duration.source}"
+        yield f"  {name:<19}  {duration!s:<{widest}}  {duration.source}"
     if scenario.jitter:
         yield f"  a replica's steps differ by {scenario.jitter:.1%} from each other (standard deviation)"
     yield f"  {_rates_text(scenario)}"

@@ -293,19 +293,6 @@ def test_a_malformed_reply_counts_as_no_reply(world: World, nonsense: dict[str, 
     assert world.peers().ask(0, 0, "7f.5", frozenset()) is None
 
 
-def test_a_slot_is_no_suspect_once_it_has_a_state_again(world: World) -> None:
-    peers = world.peers()
-    for slot in (0, 1):
-        world.registry_client.report_ended(slot, 0, is_suspect=True)
-    assert peers.fetch_suspects([0, 1, 2]) == [0, 1]
-
-    world.add(0, incarnation=1)
-    assert peers.fetch_suspects([0, 1, 2]) == [0, 1]
-    world.registry_client.report_progress(0, ReplicaProgress(1, 4, False, False))
-
-    wait_until(lambda: peers.fetch_suspects([0, 1, 2]) == [1])
-
-
 def test_the_registry_decides_which_peers_are_dead(world: World) -> None:
     world.add(0, incarnation=1).server.close()
     peers = world.peers()

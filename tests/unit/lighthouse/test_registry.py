@@ -132,27 +132,15 @@ def test_clients_resend_the_membership_to_a_restarted_registry(
     port = int(server.url.rpartition(":")[2])
     server.close()
     assert not client.refresh()
-    assert not client.report_ended(1, 4, is_suspect=True)
+    assert not client.report_ended(1, 4)
     successor = RegistryServer("127.0.0.1", port, TOKEN)
     try:
         assert client.refresh()
         assert keep(RegistryClient(server.url, TOKEN)).fetch_membership() == Membership(
-            peers={0: entry(1)}, ended={1: 4}, retired=(3, 2), suspects={1: 4}
+            peers={0: entry(1)}, ended={1: 4}, retired=(3, 2)
         )
     finally:
         successor.close()
-
-
-def test_a_slot_is_suspect_until_it_ends_of_another_cause(keep, server: RegistryServer, client: RegistryClient) -> None:
-    peer = keep(RegistryClient(server.url, TOKEN))
-    # A ReplicaActor and the controller both report an end, in any order.
-    for is_suspect, expected in [(False, False), (True, True), (False, True)]:
-        client.report_ended(1, 0, is_suspect)
-        assert peer.fetch_membership().is_suspect(1) == expected
-    client.register(1, 1, RANKS)
-    assert peer.fetch_membership().is_suspect(1)
-    client.report_ended(1, 1)
-    assert not peer.fetch_membership().is_suspect(1)
 
 
 def test_an_end_is_kept_locally_if_its_report_fails(server: RegistryServer, client: RegistryClient) -> None:
@@ -200,7 +188,7 @@ def test_a_request_without_the_token_gets_401(server: RegistryServer, client: Re
     body = None if target == "/roll" else {"slot": 0, "incarnation": 0, "addresses": []}
     with pytest.raises(RequestFailed, match="401"):
         request_json(server.url, target, "another", timeout_s=TIMEOUT_S, body=body)
-    assert client.fetch_membership() == Membership()
+    assert client.fetch_membership().to_json() == {"peers": {}, "ended": {}, "retired": ()}
 
 
 @pytest.mark.parametrize(

@@ -120,7 +120,7 @@ class Replica:
         self.trace.append(name)
         self.events.append({"event": name, **fields})
 
-    async def _report_end(self, number: int, is_suspect: bool) -> None:
+    async def _report_end(self, number: int) -> None:
         self.trace.append(f"ended {number}")
 
 

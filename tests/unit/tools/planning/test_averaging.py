@@ -97,12 +97,12 @@ def test_gloo_limits_a_fast_link():
 
 
 def test_the_deciding_link_is_where_gradients_keep_four_fifths_of_the_speed():
-    # A step computes for c = 3.947 s, and an exchange takes x. c + x / 20 = 0.8 (c + x - c / 6) gives x = 4 c / 9,
-    # which is 1.754 s for 449.7 Gbit.
-    assert least_link_gbit_s(config()) == 257
+    # A step computes for c = 5.263 s, and an exchange takes x. c + x / 20 = 0.8 (c + x - c / 6) gives x = 4 c / 9,
+    # which is 2.339 s for 449.7 Gbit.
+    assert least_link_gbit_s(config()) == 193
     assert (
         advice(config())
-        == 'take diloco.averaging = "gradients" if a host\'s link has 257 Gbit/s or more, else "updates"'
+        == 'take diloco.averaging = "gradients" if a host\'s link has 193 Gbit/s or more, else "updates"'
     )
 
 
@@ -129,7 +129,7 @@ def test_the_plan_describes_the_phases_that_the_run_has():
 
     assert "a step with averaged gradients sends 7.0 GB from a rank, 56.2 GB from a replica" in pure
     assert "takes 96.4 GB from its peers" in pure
-    assert "it trains after 4 steps at the earliest" in pure
+    assert "it trains after 6 steps at the earliest" in pure
     assert "an outer sync" not in pure
     assert "up to step 1,000, then change to DiLoCo\n  an outer sync every 20 steps: 41,943,040 tokens; 450 in" in both
     assert both.index("a step with averaged gradients sends") < both.index("an outer sync sends")
@@ -137,7 +137,7 @@ def test_the_plan_describes_the_phases_that_the_run_has():
 
 def test_the_plan_compares_both_ways_unless_there_is_nothing_to_compare():
     rows = [" ".join(line.split()) for line in shown(config(diloco__averaging="updates")).splitlines()]
-    # 3.95 s, and 18.0, 4.50 and 1.12 s of which 0.66 s are hidden.
-    assert "averaged gradients 21.3 s 23% 7.79 s 54% 4.41 s 91%" in rows
+    # 5.26 s, and 18.0, 4.50 and 1.12 s of which 0.88 s are hidden.
+    assert "averaged gradients 22.4 s 28% 8.88 s 62% 5.51 s 97%" in rows
     assert any(row.startswith("the rule: take averaged gradients if they keep at least 80%") for row in rows)
     assert "the rule" not in shown(config(orchestrator__replicas=1, lighthouse__min_replicas=1))

@@ -155,5 +155,5 @@ def test_plan_warns_when_a_state_cannot_arrive_within_two_intervals():
     def plan(sync_every):
         return shown(config(**{"scheduler.kind": "slurm", "diloco.sync_every": str(sync_every)}))
 
-    assert "warning: below 26 Gbit/s the state takes longer than two intervals (each 19.7 s" in plan(20)
+    assert "warning: below 20 Gbit/s the state takes longer than two intervals (each 26.3 s" in plan(20)
     assert "warning" not in plan(100)

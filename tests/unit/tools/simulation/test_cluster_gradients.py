@@ -50,9 +50,9 @@ def test_a_shrinking_batch_keeps_the_time_of_a_step():
     assert run.tokens == (10 * 4 + 10 * 3) * 100
 
 
-@pytest.mark.parametrize(("flavor", "transfer_s", "steps"), [("tiny", 0.0, 1), ("tiny", 8.5, 9), ("1B", 0.0, 5)])
+@pytest.mark.parametrize(("flavor", "transfer_s", "steps"), [("tiny", 0.0, 1), ("tiny", 8.5, 9), ("1B", 0.0, 7)])
 def test_nobody_waits_for_a_joiner_which_needs_a_step_for_each_piece(flavor, transfer_s, steps):
-    # 1B has 4.9 GB of parameters: five pieces.
+    # 1B has 4.9 GB of parameters: three pieces that grow, and four of 1 GiB.
     of = passes(1, constant_batch=False, model=ModelConfig(flavor=flavor))
     run = simulated([kill(40.5)], of=of, schedule=GRADIENTS, steps=80, transfer_s=transfer_s)
     assert run.seconds == pytest.approx(10 + 80 + 0.8, abs=0.11)

@@ -63,6 +63,23 @@ def test_the_exchange_of_gradients_follows_a_known_step_and_sync():
     assert inputs_of(config, 400, given({"sync_s": "10", "exchange_s": "1"})).exchange_s.mean == 1
 
 
+def test_the_baselines_have_none_of_this_programs_copies_or_settings():
+    flags = {"diloco.compression": "int8", "diloco.averaging": "gradients", "diloco.overlap_backward": "false"}
+    plain, tuned = (load_config(CONFIGS / "llama3_8b.toml", keys, {}).config for keys in ({}, flags))
+    # An all-reduce sends twice the 32.1 GB of gradients, and two thirds of a step hide it.
+    for config in (plain, tuned):
+        inputs = inputs_of(config, 100, given({"step_s": "3"}))
+        assert inputs.baseline_exchange_s.mean == pytest.approx(2 * 32.1 * 8 / 100 - 2, abs=0.01)
+    assert inputs_of(plain, 100, given({"exchange_s": "1"})).baseline_exchange_s.mean == 1
+
+
+def test_a_sync_is_no_faster_than_the_measured_exchange_of_as_many_bytes():
+    config = load_config(CONFIGS / "llama3_8b.toml", {}, {}).config
+    slow = {"exchange_s": Duration(least=50.0, most=50.0, values=(50.0,), source="measured")}
+    assert inputs_of(config, 400, slow).sync_s.mean == pytest.approx(50)
+    assert inputs_of(config, 400, slow | given({"sync_s": "2"})).sync_s.mean == 2
+
+
 def test_a_folder_without_a_run_has_measured_nothing(tmp_path):
     with pytest.raises(EnvironmentProblem, match="no run"):
         measured(tmp_path)
