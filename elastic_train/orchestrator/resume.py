@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from itertools import count
@@ -330,16 +331,31 @@ def _averaging_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]
         yield "the checkpoint is of averaged gradients: DiLoCo goes on from it with an outer momentum of 0"
     elif does and not did:
         yield "the checkpoint is of DiLoCo: this run averages gradients from its anchor, and drops the outer momentum"
-    elif does and (folder := resumed_run(checkpoint.path)) is not None and (old_config := config_in(folder)):
-        old_batch, batch = (
-            run.orchestrator.replicas * tokens_of_step(run) // run.training.seq_len for run in (old_config, config)
+    elif not does and config.diloco.traits.averages_gradients:
+        yield (
+            f"diloco.gradient_steps = {config.diloco.gradient_steps} lies behind, so DiLoCo goes on: "
+            f"--diloco.gradient_steps {config.training.steps} would average gradients to the end"
         )
-        if old_batch != batch:
-            yield (
-                f"a step had {old_batch} sequences over all replicas, and now has {batch}: "
-                "training.global_batch_size counts those of one replica, so "
-                f"{old_batch / config.orchestrator.replicas:g} would keep the batch"
-            )
+    if does and (folder := resumed_run(checkpoint.path)) is not None and (old_config := config_in(folder)):
+        yield from _batch_notes(config, old_config)
+
+
+def _batch_notes(config: RunConfig, old_config: RunConfig) -> Iterator[str]:
+    old_batch, batch = (
+        run.orchestrator.replicas * tokens_of_step(run) // run.training.seq_len for run in (old_config, config)
+    )
+    if old_batch == batch:
+        return
+    replicas, ranks = config.orchestrator.replicas, config.data_parallel_degree
+    text = f"a step had {old_batch} sequences over all replicas, and now has {batch}"
+    if old_batch % (replicas * ranks):
+        yield f"{text}: {replicas * ranks} data-parallel ranks cannot share {old_batch} evenly"
+        return
+    flags = f"--training.global_batch_size {old_batch // replicas}"
+    local = math.gcd(old_batch // (replicas * ranks), config.training.local_batch_size)
+    if local != config.training.local_batch_size:
+        flags += f" --training.local_batch_size {local}"
+    yield f"{text}: {flags} would keep the batch"
 
 
 def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:

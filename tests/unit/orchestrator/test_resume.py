@@ -223,6 +223,27 @@ def test_a_longer_run_is_told_its_learning_rate(make_run, config):
     assert "may rise" in note
 
 
+@pytest.mark.parametrize(
+    ("replicas", "advice"),
+    [
+        (1, "now has 2: --training.global_batch_size 6 would keep the batch"),
+        (2, "now has 4: --training.global_batch_size 3 --training.local_batch_size 1 would keep the batch"),
+        (4, "now has 8: 4 data-parallel ranks cannot share 6 evenly"),
+    ],
+)
+def test_a_run_that_averages_gradients_is_told_how_to_keep_its_batch(make_run, config, replicas, advice):
+    before = changed(changed(config, "training", local_batch_size=2), "orchestrator", replicas=3, procs_per_replica=1)
+    after = changed(changed(before, "diloco", averaging="gradients"), "orchestrator", replicas=replicas)
+    notes = resumption(after, make_run("run", [50], config=before)).notes
+    assert f"a step had 6 sequences over all replicas, and {advice}" in notes
+
+
+def test_a_run_that_has_changed_to_diloco_is_told_how_to_go_back(make_run, config):
+    both = changed(config, "diloco", averaging="gradients", gradient_steps=20)
+    note = resumption(both, make_run("run", [50], config=both)).notes[1]
+    assert note.endswith("DiLoCo goes on: --diloco.gradient_steps 100 would average gradients to the end")
+
+
 def test_runs_with_one_absolute_folder_get_their_own_below_it(make_run, config, tmp_path):
     shared = changed(config, "checkpoint", folder=str(tmp_path / "scratch"))
     assert claim_checkpoint_folder(shared, tmp_path / "first", None) == (shared, [])
