@@ -287,15 +287,10 @@ class Peers:
         """The permanently retired slots received so far, in the registry's order."""
         return self._registry.membership.retired
 
-    def fetch_suspects(self, among: Collection[int]) -> list[int]:
-        """Return those of these slots whose data may have caused their last end, and that have no state again."""
+    def fetch_suspects(self) -> dict[int, int]:
+        """Return, by slot, the newest incarnation that its data may have killed. A retired slot's data must be read."""
         membership = self._registry.fetch_membership()
-        back = {
-            slot
-            for slot, progress in self._registry.state.progress.items()
-            if progress.outer_step >= 0 and not membership.is_dead(slot, progress.incarnation)
-        }
-        return sorted(slot for slot in among if membership.is_suspect(slot) and slot not in back)
+        return {slot: number for slot, number in membership.suspects.items() if slot not in membership.retired}
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
         """Return whether all processes of that incarnation have certainly ended, by what was pushed so far."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import torch
 
 from elastic_train.config import PeerCkptConfig
+from elastic_train.config.derived import PIECE_BYTES
 from elastic_train.net.tls import Tls
 
 
@@ -22,8 +23,7 @@ class TransferSettings:
     """Donors used in parallel."""
     streams: int = 2
     """Connections per donor."""
-    piece_bytes: int = 1 << 30
-    """With averaged gradients: the most of a rank's parameters that a joiner asks for at once."""
+    piece_bytes: int = PIECE_BYTES
 
     @classmethod
     def of(cls, config: PeerCkptConfig) -> TransferSettings:

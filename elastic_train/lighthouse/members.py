@@ -60,14 +60,6 @@ class Membership:
     suspects: Mapping[_Slot, _Count] = field(default_factory=dict)
     """By slot, the newest incarnation that its data may have killed."""
 
-    @classmethod
-    def of_end(cls, slot: int, incarnation: int, is_suspect: bool) -> Membership:
-        return cls(ended={slot: incarnation}, suspects={slot: incarnation} if is_suspect else {})
-
-    def is_suspect(self, slot: int) -> bool:
-        """Whether its data may have caused the slot's last end."""
-        return slot in self.suspects and self.suspects[slot] == self.ended.get(slot)
-
     def is_dead(self, slot: int, incarnation: int) -> bool:
         """Whether no process of that incarnation is left: it was seen to end, or a newer one has replaced it."""
         entry = self.peers.get(slot)

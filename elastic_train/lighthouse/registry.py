@@ -38,7 +38,10 @@ from elastic_train.net.tls import Tls
 
 _STATES_SERVED = 2
 """Outer steps that a replica serves at once."""
-_POSTS = ("/register", "/ended", "/retired", "/held", "/taken", "/heartbeat", "/progress", "/readiness", "/donors")
+_POSTS = (
+    "/register", "/suspect", "/ended", "/retired", "/held", "/taken", "/heartbeat", "/progress", "/readiness",
+    "/donors",
+)  # fmt: skip
 
 
 class IncarnationEnded(ValueError):
@@ -87,6 +90,11 @@ class Registry:
         """Record that no process of an incarnation is left, nor of one before it."""
         with self._lock:
             self._add(Membership(ended={slot: incarnation}))
+
+    def record_suspect(self, slot: int, incarnation: int) -> None:
+        """Record that an incarnation has failed, and that its data may be the cause."""
+        with self._lock:
+            self._add(Membership(suspects={slot: incarnation}))
 
     def record_heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
         """Count a replica as alive for ``valid_ms`` from now, unless its end is reported."""
@@ -196,8 +204,8 @@ class RegistryServer:
     """Serves a registry over HTTP, and over the links that ``GET /link`` opens (``registry_link``).
 
     ``GET /roll`` and ``POST /register``, ``/ended``, ``/retired``, ``/held`` and ``/taken`` return the membership.
-    ``POST /donors`` returns the chosen donors. ``POST /heartbeat``, ``/progress`` and ``/readiness`` return an empty
-    object.
+    ``POST /donors`` returns the chosen donors. ``POST /heartbeat``, ``/progress``, ``/readiness`` and ``/suspect``
+    return an empty object.
     """
 
     def __init__(
@@ -276,6 +284,9 @@ class RegistryServer:
                 self._register(body)
             case "/ended":
                 self._registry.record_ended(*_member(body))
+            case "/suspect":
+                self._registry.record_suspect(*_member(body))
+                return {}
             case "/retired":
                 self._registry.record_retired(_slot(body))
             case "/held":

@@ -96,6 +96,11 @@ class RegistryClient:
             return False
         return True
 
+    def report_suspect(self, slot: int, incarnation: int) -> None:
+        """Report that an incarnation's data may have killed it, without waiting. It is resent as an end is."""
+        self.state.apply(Changes(membership=Membership(suspects={slot: incarnation})))
+        self.send("/suspect", {"slot": slot, "incarnation": incarnation})
+
     def report_ended(self, slot: int, incarnation: int) -> bool:
         """Report that an incarnation and all earlier ones have ended. Return False if the request failed.
 
@@ -264,9 +269,13 @@ def _apply_changes(state: VersionedState, last_reports: Mapping[str, Any], value
         return []
     local, remote = state.membership, changes.membership
     calls = [
-        Call("/ended", {"slot": slot, "incarnation": incarnation})
-        for slot, incarnation in local.ended.items()
-        if remote.ended.get(slot, -1) < incarnation
+        Call(target, {"slot": slot, "incarnation": incarnation})
+        for target, ours, theirs in (
+            ("/suspect", local.suspects, remote.suspects),
+            ("/ended", local.ended, remote.ended),
+        )
+        for slot, incarnation in ours.items()
+        if theirs.get(slot, -1) < incarnation
     ]
     calls += [Call(target, last_reports[target]) for target in _RESENT_TARGETS if target in last_reports]
     if local.retired[: len(remote.retired)] == remote.retired:

@@ -85,7 +85,7 @@ class VersionedState:
         before, after = self.membership, self.membership.merged(update)
         slots = [
             slot
-            for slot in {**update.peers, **update.ended}
+            for slot in {**update.peers, **update.ended, **update.suspects}
             if (before.peers.get(slot), before.ended.get(slot)) != (after.peers.get(slot), after.ended.get(slot))
             or before.suspects.get(slot) != after.suspects.get(slot)
         ]

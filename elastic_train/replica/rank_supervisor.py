@@ -309,6 +309,9 @@ class RankSupervisor:
         if trainers is not self._trainers:
             # This host has killed them on request, as for a restore.
             return replace(failure, host=incarnation.host_name)
+        if failure.is_suspect and self._mirror is not None:
+            # The survivors may deal its data anew before its ranks are gone.
+            self._mirror.client.report_suspect(self._slot, incarnation.number)
         # Killed ranks may take seconds to free their memory. The controller logs the failure meanwhile.
         aborting = asyncio.ensure_future(self._abort(incarnation))
         self._aborting.add(aborting)

@@ -175,7 +175,8 @@ class ElasticTrainer(Trainer):
             for note in device_notes(config):
                 self.context.sync_events.note(note)
             if schedule.diloco_from > schedule.first:
-                self.context.sync_events.note("the replicas average their gradients at every step")
+                until = f", up to step {schedule.gradient_steps}" if schedule.gradient_steps < schedule.steps else ""
+                self.context.sync_events.note(f"the replicas average their gradients at every step{until}")
             self._checkpointer.warn_of_little_room()
         restored = None if incarnation.joining else self._load_first_state()
         self._data_events = DataEvents(self.context, self.dataloader, events, counts_data=self._counts_data)

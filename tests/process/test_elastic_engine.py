@@ -11,7 +11,7 @@ import pytest
 from elastic_train.config import FaultSpec
 from elastic_train.events import Record
 from scripts.faults.sync.checks import violations_of
-from scripts.faults.sync.families import FAMILIES, GRACE, gradient_world, partition, sharded, slowed
+from scripts.faults.sync.families import FAMILIES, GRACE, dying_twice, gradient_world, partition, sharded, slowed
 from scripts.faults.sync.spec import Outage, WorldSpec, fast_config
 from scripts.faults.sync.world import World, WorldResult
 from tests.process.conftest import slow_after_first
@@ -236,6 +236,13 @@ def test_sharded_replicas_heal_a_nan_in_pieces_and_then_change_to_diloco(run_dir
     account = run_world(spec, run_dir)
     [started], [finished] = logged(account, "heal_started"), logged(account, "heal_finished")
     assert started["outer_step"] < finished["outer_step"]
+
+
+@pytest.mark.slow
+def test_the_only_survivor_takes_no_suspect_data_also_after_a_joiner_has_died(run_dir: Path) -> None:
+    account = run_world(dying_twice(2, step=3, slot=0), run_dir)
+    assert len(account.ends) == 2
+    assert [heal["incarnation"] for heal in logged(account, "heal_finished")] == [2]
 
 
 @pytest.mark.slow

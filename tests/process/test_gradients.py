@@ -19,11 +19,11 @@ TEMPLATE = (
     "{% for m in messages %}{{ m.role }}:\n{% if m.role == 'assistant' %}{% generation %}{{ m.content }}{{ eos_token }}"
     "{% endgeneration %}{% else %}{{ m.content }}{% endif %}{% endfor %}"
 )
-# Replica 3 computes NaN once at step 2, and twice at step 6.
+# Replica 2 computes NaN once at step 2, and twice at step 4.
 SLIPS = """
-def train_or_slip(self, micro_batch, train=GradientAdapter.train, steps=[2, 6, 6]):
+def train_or_slip(self, micro_batch, train=GradientAdapter.train, steps=[2, 4, 4]):
     result, step = train(self, micro_batch), self._state.counters.step
-    if self._context.incarnation.slot == 3 and micro_batch == (3, 0) and step in steps:
+    if self._context.incarnation.slot == 2 and micro_batch == (2, 0) and step in steps:
         steps.remove(step)
         local(next(self._state.model_parts[0].parameters()).grad).fill_(float("nan"))
     return result
@@ -123,25 +123,32 @@ def test_four_replicas_lose_one_get_it_back_and_train_as_one_process(launch):
 
 
 @pytest.mark.slow
-def test_gradients_that_are_not_finite_and_an_exception_change_no_step(launch, customize_python):
+def test_bad_gradients_change_no_step_and_the_last_replica_trains_for_the_retired(launch, customize_python):
     customize_python(after_import("elastic_train.replica.engines.elastic.gradient_adapter", SLIPS))
-    common = batch_of(8, steps=8) | {"validation.holdout": 0}
+    common = batch_of(6, steps=7) | {"validation.holdout": 0, "lr_scheduler.total_steps": 100_000}
     replicas = GRADIENTS | {
-        "orchestrator.replicas": 4,
+        "training.steps": 100_000,
         "training.global_batch_size": 2,
+        "diloco.sync_every": 5,
         "recovery.restarts_in_place": 0,
         "recovery.reallocations": 0,
-        "faults.at": ["2.0@4:exception"],
+        "faults.at": ["1.0@8:exception"],
     }
     run, alone = start(launch, common | replicas, own_server=True), start_alone(launch, common)
 
-    check_curves(run, alone, rel=1e-4)
-    assert [(e["replica"], e["cause"]) for e in named(run, "failure_detected")] == [(2, "exception"), (3, "non_finite")]
+    # Its data may have caused the exception, so the batch may shrink until that replica is retired.
+    run.wait_for_event(
+        "sync_committed", END_S, lambda c: c["participants"] == [0] and c["all_tokens"] == c.get("commits", 1) * 6 * 64
+    )
+    run.process.send_signal(signal.SIGTERM)
+    assert run.wait(END_S) == 130, run.tail()
+    check_invariants(run)
+    check_success(alone)
+    assert {step: curve(run)[step] for step in range(1, 8)} == pytest.approx(curve(alone), rel=1e-4)
+    assert [(e["replica"], e["cause"]) for e in named(run, "failure_detected")] == [(2, "non_finite"), (1, "exception")]
     assert [e["text"] for e in named(run, "note") if "not finite" in e["text"]] == [
-        f"the gradients of step {step} were not finite, and are computed again" for step in (2, 6)
+        f"the gradients of step {step} were not finite, and are computed again" for step in (2, 4)
     ]
-    # The data of replica 2 may have caused its exception, so the lowest participant takes none of it over.
-    assert sum(commit["tokens"] for commit in named(run, "sync_committed", replica=0)) == 8 * 2 * 64
 
 
 @pytest.mark.slow

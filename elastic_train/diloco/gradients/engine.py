@@ -90,8 +90,8 @@ class GradientEngine(OuterSync):
         """The first step trains before its quorum, so that no collective waits for a replica that compiles."""
         self._join_is_due = False
         self._tells_registry = True
-        self._commits = self._commits_before_heal = 0
-        """In which this incarnation was a participant."""
+        self._has_committed = False
+        """As a participant, since the start or the last heal."""
         self._wait_s = 0.0
         """For quorums since the last commit."""
         self._retrained_step = NO_STATE
@@ -250,8 +250,7 @@ class GradientEngine(OuterSync):
             config_digest=settings.config_digest,
             layout_digest=self._layout_digest,
             retired=len(self._connections.peers.retired),
-            inner_steps=self._commits,
-            is_voter=self._commits > self._commits_before_heal,
+            is_voter=self._has_committed,
         )
         return MemberReport.from_ints(self._replica_group.broadcast(report.to_ints()).wait())
 
@@ -270,7 +269,7 @@ class GradientEngine(OuterSync):
         connections = self._connections
         if connections.group.is_worn:
             return True
-        has_retired = not connections.config.constant_batch and len(connections.peers.retired) > _common_retired(quorum)
+        has_retired = len(connections.peers.retired) > _common_retired(quorum)
         return self._replica_group.rank == 0 and (has_retired or self._opener.is_awaited_outside(quorum))
 
     # -- a step --------------------------------------------------------------------------------------------------------
@@ -290,6 +289,8 @@ class GradientEngine(OuterSync):
         if outcome.step is None:
             return self._prepare_retry(outcome, time.monotonic() - began)
         step, share = outcome.step, quorum.shares[self._slot]
+        is_compared = is_checked or not quorum.commits
+        is_last = step.ends_quorum or not outcome.commit_result.group_is_intact
         sync = Sync(
             kind=SyncKind.COMMITTED,
             outer_step=outer_step,
@@ -301,13 +302,13 @@ class GradientEngine(OuterSync):
             wait_s=self._wait_s,
             reduce_s=time.monotonic() - began,
             is_logged=False,
-            may_leave=step.ends_quorum or not outcome.commit_result.group_is_intact,
+            may_leave=is_last and is_compared,
         )
         self._commit_log.add(sync, step, self._optimize(step), quorum)
         self._outer_step, self._wait_s, self._is_due = outer_step, 0.0, False
-        self._commits += 1
+        self._has_committed = True
         self._heals.on_commit(outer_step)
-        self._tells_registry = is_checked or not quorum.commits or sync.may_leave
+        self._tells_registry = is_compared or is_last
         if self._tells_registry:
             sync = self._commit_log.take() or sync
         self._count_commit(quorum, outcome)
@@ -337,6 +338,8 @@ class GradientEngine(OuterSync):
         is_intact = outcome.commit_result.group_is_intact
         if not quorum.commits or outcome.step.ends_quorum or not is_intact:
             self._connections.group_planner.on_commit(quorum.members, is_intact=is_intact)
+        if not quorum.commits:
+            self._opener.add_trained(quorum.participants)
         quorum.count_commit(outcome.step.has_leaver)
         self._opener.members, self._opener.failures = quorum.participants, 0
         if outcome.step.ends_quorum or not is_intact:
@@ -376,7 +379,7 @@ class GradientEngine(OuterSync):
         """Follow the peers until this replica has their state. Return None if no piece came in time, or it gave up."""
         self._donor.withdraw()
         self._hooks.set_loaded(False)
-        self._commits_before_heal = self._commits
+        self._has_committed = False
         self._connections.endpoint.set_state(NO_STATE, 0)
         self._runner.discard()
         heal = PiecewiseHeal(self._connections, self._state, self._hooks)
@@ -442,6 +445,7 @@ class GradientEngine(OuterSync):
         self._outer_step, self._is_due, self._join_is_due, self._tells_registry = outer_step, True, True, True
         self._retired = max(self._retired, tuple(header["retired"]), key=len)
         self._opener.members = self._opener.members or [Member(*member) for member in header["members"]]
+        self._opener.add_trained(header["trained"])
         self._commit_log.restart(outer_step, header["losses"])
         self._connections.peer_group.take_bytes()
         self._hooks.rewind(outer_step)
@@ -450,6 +454,7 @@ class GradientEngine(OuterSync):
     def _make_header(self) -> Mapping[str, Any]:
         return {
             "members": self._opener.members,
+            "trained": list(self._opener.trained.items()),
             "retired": self._retired,
             "losses": self._commit_log.losses(),
             "extra": self._hooks.counters(),

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from elastic_train.config.derived import FIRST_PIECE_SHARE, PIECE_GROWTH
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.gradients.hooks import StepHooks
 from elastic_train.diloco.gradients.model_state import PARTS, ModelState, Piece
@@ -31,10 +32,6 @@ from elastic_train.peer_ckpt.shards import hash_tensors
 
 logger = logging.getLogger(__name__)
 
-_FIRST_SHARE = 16
-"""The first piece is this many times smaller than the largest."""
-_GROWTH = 3
-"""A piece is this many times as large as what arrived in each step of the one before."""
 _BACKLOG_PIECES = 3
 """A piece is given up for a smaller one before its means take more memory than this many of the largest."""
 _BEGIN_S = 1.0
@@ -93,7 +90,7 @@ class PiecewiseHeal:
         self._transfers = connections.settings.transfers
         parameter_bytes = max(1, *self._replica_group.gather_int(state.parameter_bytes))
         self._largest = max(1, self._transfers.piece_bytes * PARTS // parameter_bytes)
-        self._size = self._first_size = max(1, self._largest // _FIRST_SHARE)
+        self._size = self._first_size = max(1, self._largest // FIRST_PIECE_SHARE)
         """Of the next piece, in ``PARTS``."""
         self.outer_step = NO_STATE
         """Of the pieces that it has, and of the peers that it follows."""
@@ -172,7 +169,7 @@ class PiecewiseHeal:
         self._donor_bytes.update(by_slot(fetched.donors))
         self._loaded, self._last = piece.stop, (fetched.primary, header)
         self._failures = 0
-        fitting = self._size * _GROWTH // (1 + len(fetch.backlog))
+        fitting = self._size * PIECE_GROWTH // (1 + len(fetch.backlog))
         self._size = min(self._largest, max(fitting, min(self._size, self._first_size)))
         self.deadline = math.inf
 
@@ -191,7 +188,7 @@ class PiecewiseHeal:
             is_too_slow = (len(fetch.backlog) + 1) * (stop - start) > _BACKLOG_PIECES * self._largest
             # A single parameter cannot be split.
             if is_too_slow and self._next_start(start + 1) < stop:
-                self._size = max(1, min(self._size, stop - start) // _GROWTH)
+                self._size = max(1, min(self._size, stop - start) // PIECE_GROWTH)
                 self.cancel()
             else:
                 fetch.backlog.append(_MissedStep(step, retired, self._state.copy_gradients(fetch.piece)))

@@ -11,7 +11,7 @@ import math
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from elastic_train.diloco.attempt import AttemptResult, exchange_reports
@@ -101,6 +101,8 @@ class QuorumOpener:
         self._last_outer_step = last_outer_step
         self.members: list[Member] = []
         """The participants of the last commit, for the guard."""
+        self.trained: Mapping[int, int] = {}
+        """By slot, the newest incarnation that has taken part in a commit. It clears the suspects before it."""
         self.failures = 0
         """Attempts that have failed since the last commit."""
         self._patience = 0
@@ -136,6 +138,11 @@ class QuorumOpener:
     def is_awaited_outside(self, quorum: StandingQuorum) -> bool:
         """Return whether the quorum should end for another replica that has asked for one; sends no request."""
         return quorum.commits >= self._patience and self._connections.peers.awaits_quorum_outside(quorum.members)
+
+    def add_trained(self, members: Iterable[Sequence[int]]) -> None:
+        """Record slots with incarnations that have taken part in a commit."""
+        # A new mapping, since the server's thread reads it.
+        self.trained = dict(self.trained) | {slot: max(number, self.trained.get(slot, 0)) for slot, number in members}
 
     def count_failure_as_joiner(self, attempt: AttemptResult) -> None:
         """Count a failed attempt. A joiner may be the cause, so it raises SyncFailed long before its peers would."""
@@ -245,12 +252,11 @@ class QuorumOpener:
         return quorum
 
     def _count_suspects(self, attempt: AttemptResult) -> int:
-        """Return on rank 0 how many of the replicas that take no part may have been killed by their data."""
-        # A fenced replica has trained since its last end.
-        back = [*attempt.participants, *(other for other in attempt.reports if other.inner_steps)]
-        absent = set(range(self._shape.replicas)) - {other.slot for other in back}
-        asks = absent and self._connections.config.constant_batch and self._replica_group.rank == 0
-        return len(self._connections.peers.fetch_suspects(absent)) if asks else 0
+        """Return on a participant's rank 0 how many of the other replicas may have been killed by their data."""
+        absent = set(range(self._shape.replicas)) - {other.slot for other in attempt.participants}
+        takes_over = absent and self._connections.config.constant_batch and attempt.is_participant
+        suspects = self._connections.peers.fetch_suspects() if takes_over and self._replica_group.rank == 0 else {}
+        return sum(slot in absent and number >= self.trained.get(slot, 0) for slot, number in suspects.items())
 
     def _deal(self, attempt: AttemptResult, held: Mapping[int, Share], suspects: int) -> StandingQuorum:
         """Deal the micro-batches, so that data that kills each replica that trains it cannot reach them all."""
@@ -260,8 +266,8 @@ class QuorumOpener:
         is_unsafe = suspects >= min(2, len(slots))
         if is_unsafe and not self._was_unsafe and connections.settings.slot == min(slots):
             connections.sync_events.note(
-                f"the batch shrinks from outer step {attempt.outer_step + 1} on, until the failed replicas are back: "
-                "their data may have killed them, and would then kill the replicas that take it over"
+                f"the batch shrinks from outer step {attempt.outer_step + 1} on, until the failed replicas are back or "
+                "retired: their data may have killed them, and would then kill the replicas that take it over"
             )
         self._was_unsafe = is_unsafe
         takes_over = connections.config.constant_batch and not is_unsafe

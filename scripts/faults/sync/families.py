@@ -38,6 +38,14 @@ def sharded(spec: WorldSpec) -> WorldSpec:
     return replace(spec, ranks=2, steps=min(spec.steps, 16), diloco=replace(spec.diloco, timeout_s=5.0), stall_s=8.0)
 
 
+def dying_twice(replicas: int, step: int, slot: int) -> WorldSpec:
+    """Return a ``gradient_world`` in which a replica's data may have killed it, and its successor dies as a joiner."""
+    death = FaultSpec(replica=slot, rank=0, step=step, kind="kill")
+    # A joiner passes no step, and knows its outer step only from its first piece on.
+    faults = (death, replace(death, step=step + 1, point="vote"))
+    return replace(gradient_world(replicas, passes=2), steps=90, blames_data=True, transfer_s=0.05, faults=faults)
+
+
 GRADIENT_FAMILIES: Mapping[str, WorldSpec] = {
     "gradients_plain": gradient_world(),
     "gradients_fsdp": sharded(gradient_world()),
@@ -46,6 +54,7 @@ GRADIENT_FAMILIES: Mapping[str, WorldSpec] = {
     "gradients_healing": gradient_world(passes=2),
     "gradients_slow_transfer": replace(gradient_world(), steps=45),
     "gradients_shrinking": gradient_world(4, passes=2, constant_batch=False),
+    "gradients_suspect": dying_twice(3, _FIRST_OUTER_STEP, slot=0),
     "gradients_bf16": gradient_world(compression="bf16"),
     "gradients_fences": gradient_world(),
     "gradients_lighthouse": gradient_world(),
@@ -57,8 +66,9 @@ GRADIENT_FAMILIES: Mapping[str, WorldSpec] = {
     "gradients_change": replace(gradient_world(gradient_steps=12), steps=52),
 }
 """Worlds that average gradients. In "accumulation" two replicas die, in "healing" a donor or its joiner is struck in
-mid-heal, and in "fences" a state is damaged. "shrinking" has no constant batch, and a replica retires. Faults and
-joiners of "end" come in the last steps, and those of "change" where the run changes to DiLoCo."""
+mid-heal, and in "fences" a state is damaged. "shrinking" has no constant batch, and a replica retires. In
+"suspect" a replica's data may have killed it, and its successor dies while it heals. Faults and joiners of "end"
+come in the last steps, and those of "change" where the run changes to DiLoCo."""
 
 FAMILIES: Mapping[str, WorldSpec] = {
     "plain": WorldSpec(steps=300),
@@ -182,6 +192,9 @@ def _draw_for_gradients(family: str, spec: WorldSpec, rng: random.Random) -> Wor
         case "shrinking":
             retirement = Outage(retired=frozenset({other}))
             spec = replace(spec, outages_at=beside + rng.choice((0, 3, 10)), outages=(retirement,), transfer_s=0.05)
+        case "suspect":
+            spec = dying_twice(rng.choice((2, 3)), fault.step, slot=fault.replica % 2)
+            fault, *more = spec.faults
         case "fences":
             fault = replace(fault, point="step", kind=rng.choice(DAMAGE))
         case "lighthouse":

@@ -31,6 +31,7 @@ def step_violations(spec: WorldSpec, events: Events) -> Iterator[str]:
                 yield f"{_name(record)} and {_name(other)} differ in the {key} of step {record['outer_step']}"
     yield from _logged_tokens_add_up(spec, events)
     yield from _nothing_trained_twice(events)
+    yield from _one_is_spared(spec, events)
     yield from _no_needless_quorum(spec, events)
     yield from _damage_is_fenced(spec, events)
 
@@ -49,7 +50,7 @@ class Expectation:
         numbers = range(1, self.outer_step + 1)
         if missing := [number for number in numbers if number not in steps]:
             raise Inconsistent(f"no replica has committed the steps {missing}")
-        everyone, is_constant = range(spec.replicas), spec.diloco.constant_batch
+        everyone, is_constant = range(spec.replicas), spec.keeps_batch
         oracle = GradientOracle(spec, (everyone if is_constant else steps[n]["participants"] for n in numbers))
         self._metrics, self._state, self._start = oracle.metrics, oracle.state, parameters(spec.width)
         self._tolerance = math.inf if spec.has_finite_damage else _TOLERANCES[spec.diloco.compression]
@@ -93,7 +94,7 @@ def _logged_tokens_add_up(spec: WorldSpec, events: Events) -> Iterator[str]:
         yield f"no replica has logged the last step, {max(steps)}"
     for before, number in pairwise(logged):
         between = [steps[n]["participants"] for n in range(before + 1, number + 1) if n in steps]
-        slots = sum(spec.replicas if spec.diloco.constant_batch else len(participants) for participants in between)
+        slots = sum(spec.replicas if spec.keeps_batch else len(participants) for participants in between)
         tokens = slots * spec.passes * PASS_TOKENS
         for commit in commits:
             if commit["outer_step"] == number and commit["all_tokens"] != tokens:
@@ -107,6 +108,15 @@ def _nothing_trained_twice(events: Events) -> Iterator[str]:
     for (name, number, micro_batch), count in passes.items():
         if count > 1 and name not in fenced:
             yield f"{name} has trained the micro-batch {micro_batch} of step {number} {count} times"
+
+
+def _one_is_spared(spec: WorldSpec, events: Events) -> Iterator[str]:
+    """Check that the lowest survivor trains no data that may be deadly, however often that replica dies."""
+    for slot in {fault.replica for fault in spec.faults if spec.blames_data}:
+        spared = min(set(range(spec.replicas)) - {slot})
+        for record in _all(events, "trained"):
+            if record["replica"] == spared and record["micro_batch"][0] == slot:
+                yield f"{_name(record)} has trained the data of replica {slot} in step {record['outer_step']}"
 
 
 def _no_needless_quorum(spec: WorldSpec, events: Events) -> Iterator[str]:

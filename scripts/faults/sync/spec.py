@@ -68,6 +68,8 @@ class WorldSpec:
     """As ``peer_ckpt.timeout_s``."""
     faults: tuple[FaultSpec, ...] = ()
     """``step`` is an outer step here: a fault strikes at the first passage of its point at or after it."""
+    blames_data: bool = False
+    """Whether the data of each slot's first incarnation counts as the cause of its death."""
     outages: tuple[Outage, ...] = ()
     """They follow one another from the outer step ``outages_at`` on."""
     outages_at: int = 3
@@ -113,6 +115,11 @@ class WorldSpec:
     def averages_gradients(self) -> bool:
         """Whether it does so in its first steps, or in all."""
         return self.diloco.averaging == "gradients"
+
+    @property
+    def keeps_batch(self) -> bool:
+        """Whether survivors train a dead replica's data. The only one does not, if that may be deadly."""
+        return self.diloco.constant_batch and not (self.blames_data and self.replicas == 2)
 
     @property
     def changes_to_diloco(self) -> bool:

@@ -228,6 +228,8 @@ class World:
     def _handle_death(self, slot: int, *, is_planned: bool = False) -> None:
         """Kill a replica's remaining ranks, report its end, and restart it."""
         replica = self._replicas[slot]
+        if self._spec.blames_data:
+            self._registry_client.report_suspect(slot, 0)
         # Only after all of them are killed is anything waited for.
         first = {rank: process.exitcode for rank, process in replica.processes.items()}
         for process in replica.processes.values():

@@ -132,12 +132,13 @@ def test_clients_resend_the_membership_to_a_restarted_registry(
     port = int(server.url.rpartition(":")[2])
     server.close()
     assert not client.refresh()
+    client.report_suspect(1, 3)
     assert not client.report_ended(1, 4)
     successor = RegistryServer("127.0.0.1", port, TOKEN)
     try:
         assert client.refresh()
         assert keep(RegistryClient(server.url, TOKEN)).fetch_membership() == Membership(
-            peers={0: entry(1)}, ended={1: 4}, retired=(3, 2)
+            peers={0: entry(1)}, ended={1: 4}, retired=(3, 2), suspects={1: 3}
         )
     finally:
         successor.close()
@@ -188,7 +189,7 @@ def test_a_request_without_the_token_gets_401(server: RegistryServer, client: Re
     body = None if target == "/roll" else {"slot": 0, "incarnation": 0, "addresses": []}
     with pytest.raises(RequestFailed, match="401"):
         request_json(server.url, target, "another", timeout_s=TIMEOUT_S, body=body)
-    assert client.fetch_membership().to_json() == {"peers": {}, "ended": {}, "retired": ()}
+    assert client.fetch_membership().to_json() == {"peers": {}, "ended": {}, "retired": (), "suspects": {}}
 
 
 @pytest.mark.parametrize(

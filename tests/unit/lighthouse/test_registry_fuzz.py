@@ -20,6 +20,7 @@ MEMBER = {"slot": 1, "incarnation": 2}
 PEER = MEMBER | {"addresses": ["http://127.0.0.1:1"]}
 REQUESTS = {
     "/register": PEER,
+    "/suspect": MEMBER,
     "/ended": MEMBER,
     "/retired": {"slot": 1},
     "/taken": MEMBER,
