@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import signal
 import statistics
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 import psutil
@@ -25,6 +26,12 @@ _WARM_UP_STEPS = 10
 _SAME_NORM = 0.01
 _SILENCE_S = 300
 """An arm that does not come to a step within so long has failed."""
+_KEEP_FREED_MEMORY = {
+    "MALLOC_TOP_PAD_": str(64 << 20),
+    "MALLOC_MMAP_THRESHOLD_": str(32 << 20),
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 30),
+}
+"""Otherwise glibc costs a rank between 400 and 13,000 page faults a step, by chance: more than the arms differ."""
 _DEFAULTS = {
     "metrics.log_freq": 1,
     # A suspended arm must not count as dead.
@@ -34,6 +41,13 @@ _DEFAULTS = {
     "recovery.host_timeout_s": 28,
     "recovery.isolation_timeout_s": 3 * _SILENCE_S,
 }
+
+
+class Usage(NamedTuple):
+    """The processor seconds of an arm's processes up to a step, by pid."""
+
+    step: int
+    cpu_s: Mapping[int, float]
 
 
 @click.command("step", context_settings=CONTEXT)
@@ -62,7 +76,8 @@ def step_time(
 
     A shared machine changes its speed within seconds, by more than the arms differ. So each turn has only --steps
     steps or a few more, after a warm-up of 10. They include the logging, the hash checks and all supervising processes.
-    All arms have the same weights, samples, optimizer and threads. The script checks that their gradient norms agree.
+    All arms have the same weights, samples, optimizer, threads and settings of malloc. The script checks that their
+    gradient norms agree.
 
     The default is 2 replicas of one process, each with 4 sequences of 128 tokens for Llama's debugmodel. FLAGS are
     flags of `elastic-train run` for all arms, such as `-- --training.local_batch_size 16`. With gradient accumulation,
@@ -73,6 +88,7 @@ def step_time(
     step_s   for each arm: mean, its standard error, and rounds (the figure of each turn)
     ratios   elastic_to_plain_hsdp, elastic_to_torchft_hsdp: the same, of the two turns of each round;
              above 1, elastic is slower
+    cpu_s    for each arm: processor seconds a step, of all its ranks and of its other processes
     and grad_norms, steps, config, flags, note, failed (why a figure cannot be trusted), run_dir.
 
     Exit code 0: measured; 1: an arm failed; 2: wrong use; 130: interrupted.
@@ -82,6 +98,7 @@ def step_time(
         raise click.UsageError("it needs the time of every step: leave --metrics.log_freq out")
     folder = new_folder(run_dir, "bench_goodput-step")
     seconds: dict[str, list[float]] = {arm: [] for arm in arms}
+    os.environ.update(_KEEP_FREED_MEMORY)
     with contextlib.ExitStack() as stack:
         trainings = {
             arm: stack.enter_context(
@@ -97,16 +114,20 @@ def step_time(
         for training in trainings.values():
             _signal(training, signal.SIGSTOP)
         norms = {} if failed else {arm: t.logged_steps()[_WARM_UP_STEPS]["grad_norm"] for arm, t in trainings.items()}
+        before = {} if failed else {arm: _read_usage(training) for arm, training in trainings.items()}
         for arm in arms * (0 if failed else rounds):
             if (step_s := _time_turn(trainings[arm], steps)) is None:
                 failed.append(f"{arm}: it stopped training: {trainings[arm].process.tail(1)}")
                 break
             seconds[arm].append(step_s)
+        ranks = target.resolved.orchestrator.replicas * target.resolved.orchestrator.procs_per_replica
+        cpu_s = {arm: cpu_of_step(usage, _read_usage(trainings[arm]), ranks) for arm, usage in before.items()}
         failed += [f"{arm}: a replica was restarted" for arm, training in trainings.items() if training.resumed()]
     if norms and max(norms.values()) > (1 + _SAME_NORM) * min(norms.values()):
         failed.append(f"the arms do not train alike: their gradient norms at step {_WARM_UP_STEPS} are {norms}")
     figures = {
         **summarize(seconds),
+        "cpu_s": cpu_s,
         "grad_norms": norms,
         "steps": steps,
         "config": Path(config).name,
@@ -126,6 +147,22 @@ def summarize(seconds: Mapping[str, Sequence[float]]) -> dict[str, Any]:
             mean = ratio(sum(ours for ours, _ in pairs), sum(theirs for _, theirs in pairs))
             ratios[f"{ELASTIC}_to_{other}"] = _mean([ours / theirs for ours, theirs in pairs]) | {"mean": mean}
     return {"step_s": {arm: _mean(rounds) for arm, rounds in seconds.items() if rounds}, "ratios": ratios}
+
+
+def cpu_of_step(before: Usage, after: Usage, ranks: int) -> dict[str, float]:
+    """Return the processor seconds of a step between two readings. The ranks are the busiest processes."""
+    spent = sorted((seconds - before.cpu_s.get(pid, 0.0) for pid, seconds in after.cpu_s.items()), reverse=True)
+    steps = max(1, after.step - before.step)
+    return {"ranks": round(sum(spent[:ranks]) / steps, 4), "others": round(sum(spent[ranks:]) / steps, 4)}
+
+
+def _read_usage(training: Arm) -> Usage:
+    cpu_s = {}
+    for process in training.process.processes():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            times = process.cpu_times()
+            cpu_s[process.pid] = times.user + times.system
+    return Usage(max(training.logged_steps()), cpu_s)
 
 
 def _mean(rounds: Sequence[float]) -> dict[str, Any]:
@@ -169,10 +206,11 @@ def _signal(training: Arm, number: signal.Signals) -> None:
 
 def _show(figures: Mapping[str, Any]) -> None:
     table = Table(title=f"A step without faults: mean and its standard error ({figures['note']})", box=None)
-    for name in ("", "seconds", "elastic takes"):
+    for name in ("", "seconds", "elastic takes", "CPU s: ranks", "others"):
         table.add_column(name)
     text = "{mean:.3f} ± {error:.3f}".format_map
     for arm, seconds in figures["step_s"].items():
         times = figures["ratios"].get(f"{ELASTIC}_to_{arm}")
-        table.add_row(arm, text(seconds), "" if times is None else f"{text(times)} times as long")
+        cpu_s = (f"{spent_s:.3f}" for spent_s in figures["cpu_s"][arm].values())
+        table.add_row(arm, text(seconds), "" if times is None else f"{text(times)} times as long", *cpu_s)
     show_table(table)

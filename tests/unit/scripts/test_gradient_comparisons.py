@@ -62,6 +62,12 @@ def test_step_times_are_compared_over_the_rounds_that_both_arms_have():
     assert figures["step_s"].keys() == {"elastic", "plain_hsdp"}
 
 
+def test_the_busiest_processes_count_as_ranks():
+    before = step_time.Usage(10, {1: 50.0, 2: 5.0, 3: 5.0})
+    after = step_time.Usage(20, {1: 50.4, 2: 10.0, 3: 9.0, 4: 0.1})
+    assert step_time.cpu_of_step(before, after, ranks=2) == {"ranks": 0.9, "others": 0.05}
+
+
 def test_the_step_of_a_loss_is_interpolated_and_later_costs_do_not_count():
     evaluations = [evaluation(-2, 0, 8.0), evaluation(10.5, 10, 6.0), evaluation(20.5, 20, 5.0)]
 
