@@ -25,8 +25,8 @@ class DilocoConfig:
 
     constant_batch: bool = True
     """While a replica is down, the others train its micro-batches too, so the loss is that of a run without failures.
-    The last survivor leaves out data that may have caused the failure. false: the batch shrinks instead, steps keep
-    their speed, and that replica's data waits for it."""
+    Data that may have caused the failure waits, if it could kill all survivors. false: the batch always shrinks, steps
+    keep their speed, and that replica's data waits for it."""
 
     overlap_backward: bool = True
     """Exchange gradients while the backward pass runs. With diloco.backend = "nccl" the library then needs a process of

@@ -287,10 +287,9 @@ class Peers:
         """The permanently retired slots received so far, in the registry's order."""
         return self._registry.membership.retired
 
-    def fetch_suspects(self) -> dict[int, int]:
-        """Return, by slot, the newest incarnation that its data may have killed. A retired slot's data must be read."""
-        membership = self._registry.fetch_membership()
-        return {slot: number for slot, number in membership.suspects.items() if slot not in membership.retired}
+    def fetch_suspects(self) -> Mapping[int, int]:
+        """Return, by slot, the newest incarnation that its data may have killed."""
+        return self._registry.fetch_membership().suspects
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
         """Return whether all processes of that incarnation have certainly ended, by what was pushed so far."""

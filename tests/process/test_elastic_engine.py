@@ -246,6 +246,13 @@ def test_the_only_survivor_takes_no_suspect_data_also_after_a_joiner_has_died(ru
 
 
 @pytest.mark.slow
+def test_a_suspect_that_has_trained_again_spares_no_survivor(run_dir: Path) -> None:
+    spec = replace(gradient_world(passes=2), steps=150, blames_data=True, faults=faults("0.0@3:kill", "0.0@140:kill"))
+    trained = logged(run_world(spec, run_dir), "trained", slot=1)
+    assert min(record["outer_step"] for record in trained if record["micro_batch"][0] == 0) >= 140
+
+
+@pytest.mark.slow
 def test_a_joiner_follows_steps_that_take_longer_than_a_piece_may(run_dir: Path) -> None:
     slow = replace(gradient_world(timeout_s=10.0), steps=9, step_s=(1.0,) * 3, stall_s=15.0)
     account = run_world(replace(slow, late={2: 1}, transfer_timeout_s=0.8), run_dir)

@@ -269,7 +269,10 @@ class GradientEngine(OuterSync):
         connections = self._connections
         if connections.group.is_worn:
             return True
-        has_retired = len(connections.peers.retired) > _common_retired(quorum)
+        own = next(report for report in quorum.opening.reports if report.slot == self._slot)
+        # A shrinking batch waits until all know of a retired slot. A constant one only deals anew.
+        known = own.retired if connections.config.constant_batch else _common_retired(quorum)
+        has_retired = len(connections.peers.retired) > known
         return self._replica_group.rank == 0 and (has_retired or self._opener.is_awaited_outside(quorum))
 
     # -- a step --------------------------------------------------------------------------------------------------------
@@ -289,8 +292,6 @@ class GradientEngine(OuterSync):
         if outcome.step is None:
             return self._prepare_retry(outcome, time.monotonic() - began)
         step, share = outcome.step, quorum.shares[self._slot]
-        is_compared = is_checked or not quorum.commits
-        is_last = step.ends_quorum or not outcome.commit_result.group_is_intact
         sync = Sync(
             kind=SyncKind.COMMITTED,
             outer_step=outer_step,
@@ -302,13 +303,13 @@ class GradientEngine(OuterSync):
             wait_s=self._wait_s,
             reduce_s=time.monotonic() - began,
             is_logged=False,
-            may_leave=is_last and is_compared,
+            may_leave=step.ends_quorum or not outcome.commit_result.group_is_intact,
         )
         self._commit_log.add(sync, step, self._optimize(step), quorum)
         self._outer_step, self._wait_s, self._is_due = outer_step, 0.0, False
         self._has_committed = True
         self._heals.on_commit(outer_step)
-        self._tells_registry = is_compared or is_last
+        self._tells_registry = is_checked or not quorum.commits or sync.may_leave
         if self._tells_registry:
             sync = self._commit_log.take() or sync
         self._count_commit(quorum, outcome)

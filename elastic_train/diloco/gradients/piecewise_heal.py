@@ -178,7 +178,9 @@ class PiecewiseHeal:
         if not self._replica_group.any(time.monotonic() > self.deadline):
             return False
         self.poll(0.0)
-        return math.isfinite(self.deadline)
+        # One such step may have left no time for another donor.
+        is_retry_due = self._fetch is None and self._failures == 1
+        return math.isfinite(self.deadline) and not is_retry_due
 
     def apply(self, step: AveragedStep, retired: tuple[int, ...]) -> None:
         """Apply a commit, whose clipped mean the parameters have as their gradients."""

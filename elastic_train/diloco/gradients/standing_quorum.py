@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from elastic_train.diloco.attempt import AttemptResult, exchange_reports
 from elastic_train.diloco.connections import Connections
@@ -46,6 +47,14 @@ def classify_states(reports: Sequence[MemberReport]) -> list[MemberStatus]:
     counts = Counter(report.state_hash for report in holders)
     best = min(holders, key=lambda r: (not r.finite, -counts[r.state_hash], r.largest, not r.is_voter, r.slot))
     return classify([replace(report, is_voter=report.state_hash == best.state_hash) for report in reports])
+
+
+class _Suspects(NamedTuple):
+    """Counts the replicas that take no part, and that their data may have killed."""
+
+    total: int
+    returning: int
+    """Those that are not retired."""
 
 
 @dataclass(kw_only=True)
@@ -228,7 +237,7 @@ class QuorumOpener:
             elif attempt.outer_step > NO_STATE:
                 if attempt.is_participant:
                     self._guard.check(attempt.reports, report.outer_step)
-                rows = peer_group.gather_ints([self._count_suspects(attempt), *self._shape.to_ints(held)])
+                rows = peer_group.gather_ints([*self._count_suspects(attempt), *self._shape.to_ints(held)])
         except IncompatibleReplica:
             raise
         except Exception as error:
@@ -244,26 +253,28 @@ class QuorumOpener:
         connections.endpoint.set_at_sync(False)
         connections.sync_events.on_wait_ended()
         connections.sync_events.on_quorum(number, [other.slot for other in attempt.reports])
-        (suspects,) = self._replica_group.broadcast([max(row[0] for row in rows)]).wait()
-        held_by = {other.slot: self._shape.from_ints(row[1:]) for other, row in zip(attempt.reports, rows, strict=True)}
+        suspects = _Suspects(*self._replica_group.broadcast([max(row[i] for row in rows) for i in (0, 1)]).wait())
+        held_by = {other.slot: self._shape.from_ints(row[2:]) for other, row in zip(attempt.reports, rows, strict=True)}
         quorum = self._deal(attempt, held_by, suspects)
         has_missed = connections.peers.awaits_quorum_outside(quorum.members)
         self._patience = min(2 * self._patience + 1, connections.config.sync_every) if has_missed else 0
         return quorum
 
-    def _count_suspects(self, attempt: AttemptResult) -> int:
+    def _count_suspects(self, attempt: AttemptResult) -> _Suspects:
         """Return on a participant's rank 0 how many of the other replicas may have been killed by their data."""
         absent = set(range(self._shape.replicas)) - {other.slot for other in attempt.participants}
         takes_over = absent and self._connections.config.constant_batch and attempt.is_participant
         suspects = self._connections.peers.fetch_suspects() if takes_over and self._replica_group.rank == 0 else {}
-        return sum(slot in absent and number >= self.trained.get(slot, 0) for slot, number in suspects.items())
+        slots = {slot for slot, number in suspects.items() if slot in absent and number >= self.trained.get(slot, 0)}
+        return _Suspects(len(slots), len(slots.difference(self._connections.peers.retired)))
 
-    def _deal(self, attempt: AttemptResult, held: Mapping[int, Share], suspects: int) -> StandingQuorum:
+    def _deal(self, attempt: AttemptResult, held: Mapping[int, Share], suspects: _Suspects) -> StandingQuorum:
         """Deal the micro-batches, so that data that kills each replica that trains it cannot reach them all."""
         connections, slots = self._connections, [other.slot for other in attempt.participants]
         if not slots:
             return StandingQuorum(opening=attempt, shares={})
-        is_unsafe = suspects >= min(2, len(slots))
+        # A retired replica never returns to read its data.
+        is_unsafe = suspects.returning >= min(2, len(slots))
         if is_unsafe and not self._was_unsafe and connections.settings.slot == min(slots):
             connections.sync_events.note(
                 f"the batch shrinks from outer step {attempt.outer_step + 1} on, until the failed replicas are back or "
@@ -272,7 +283,7 @@ class QuorumOpener:
         self._was_unsafe = is_unsafe
         takes_over = connections.config.constant_batch and not is_unsafe
         wanted = self._shape.of_slots(range(self._shape.replicas) if takes_over else slots)
-        spared = min(slots) if suspects and takes_over else None
+        spared = min(slots) if suspects.total and takes_over and len(slots) > 1 else None
         return StandingQuorum(opening=attempt, shares=deal(wanted, slots, held, spared), spared=spared)
 
     def _wait_for_absent(

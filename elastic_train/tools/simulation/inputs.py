@@ -23,9 +23,9 @@ _STORAGE_BYTES_S = 10e9
 _SAVED_BYTES = 12
 """Checkpoint bytes per parameter: its value and both moments."""
 _BASELINE_BYTES = 8
-"""Sent for one parameter by an all-reduce of float32 gradients."""
+"""Sent for one parameter by an all-reduce of float32 gradients among many replicas."""
 _BACKWARD = 2 / 3
-"""The fraction of a baseline's step that runs beside that."""
+"""The fraction of a baseline's last micro-batch that runs beside that."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -135,10 +135,11 @@ def inputs_of(config: RunConfig, link_gbit_s: float, known: Mapping[str, Duratio
 
 def _baseline_exchange(config: RunConfig, link_gbit_s: float, step_s: float) -> Duration:
     """The baselines have none of this program's copies, nor its settings."""
-    host_bytes = _BASELINE_BYTES * plan_of(config).parameters // config.orchestrator.hosts_per_replica
+    plan, replicas, hosts = plan_of(config), config.orchestrator.replicas, config.orchestrator.hosts_per_replica
+    host_bytes = _BASELINE_BYTES * plan.parameters * (replicas - 1) // replicas // hosts
     return Duration.of(
-        max(0.0, seconds(host_bytes, link_gbit_s) - _BACKWARD * step_s),
-        f"assumed: {link_gbit_s:g} Gbit/s for each host; the part that outlasts the backward pass",
+        max(0.0, seconds(host_bytes, link_gbit_s) - _BACKWARD * step_s / plan.tokens.passes),
+        f"assumed: {link_gbit_s:g} Gbit/s for each host; the part that outlasts the last backward pass",
     )
 
 

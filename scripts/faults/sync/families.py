@@ -43,7 +43,7 @@ def dying_twice(replicas: int, step: int, slot: int) -> WorldSpec:
     death = FaultSpec(replica=slot, rank=0, step=step, kind="kill")
     # A joiner passes no step, and knows its outer step only from its first piece on.
     faults = (death, replace(death, step=step + 1, point="vote"))
-    return replace(gradient_world(replicas, passes=2), steps=90, blames_data=True, transfer_s=0.05, faults=faults)
+    return replace(gradient_world(replicas, passes=2), steps=150, blames_data=True, transfer_s=0.05, faults=faults)
 
 
 GRADIENT_FAMILIES: Mapping[str, WorldSpec] = {

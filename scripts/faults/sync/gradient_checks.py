@@ -111,11 +111,13 @@ def _nothing_trained_twice(events: Events) -> Iterator[str]:
 
 
 def _one_is_spared(spec: WorldSpec, events: Events) -> Iterator[str]:
-    """Check that the lowest survivor trains no data that may be deadly, however often that replica dies."""
+    """Check that the lowest survivor trains no data that may be deadly, until that replica has trained again."""
     for slot in {fault.replica for fault in spec.faults if spec.blames_data}:
         spared = min(set(range(spec.replicas)) - {slot})
+        later = [r["outer_step"] for r in events[slot] if r["event"] == "step_committed" and r["incarnation"]]
         for record in _all(events, "trained"):
-            if record["replica"] == spared and record["micro_batch"][0] == slot:
+            is_back = record["outer_step"] > min(later, default=math.inf)
+            if record["replica"] == spared and record["micro_batch"][0] == slot and not is_back:
                 yield f"{_name(record)} has trained the data of replica {slot} in step {record['outer_step']}"
 
 

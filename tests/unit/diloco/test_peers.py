@@ -293,16 +293,15 @@ def test_a_malformed_reply_counts_as_no_reply(world: World, nonsense: dict[str, 
     assert world.peers().ask(0, 0, "7f.5", frozenset()) is None
 
 
-def test_a_suspect_is_known_before_its_end_and_after_a_later_one_until_it_retires(world: World) -> None:
+def test_a_suspect_is_known_before_its_end_and_after_a_later_one(world: World) -> None:
     peers = world.peers()
     for slot in (0, 1):
         world.registry_client.report_suspect(slot, 2)
     wait_until(lambda: peers.fetch_suspects() == {0: 2, 1: 2})
 
     world.registry_client.report_ended(0, 3)
-    world.registry_client.report_retired(1)
 
-    assert peers.fetch_suspects() == {0: 2}
+    assert peers.fetch_suspects() == {0: 2, 1: 2}
 
 
 def test_the_registry_decides_which_peers_are_dead(world: World) -> None:

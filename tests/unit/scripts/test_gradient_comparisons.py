@@ -140,5 +140,8 @@ def test_equal_losses_are_drawn_as_one_line():
 
     wide, thin = picture.findall("{*}polyline")
     assert wide.get("points") == thin.get("points")
+    # A picture's y grows downwards, as these losses fall.
+    for values in zip(*(map(float, point.split(",")) for point in thin.get("points").split()), strict=True):
+        assert list(values) == sorted(set(values))
     # The legend has one too.
     assert len(picture.findall("{*}path[@stroke-dasharray]")) == 3

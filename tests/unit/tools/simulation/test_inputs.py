@@ -66,10 +66,10 @@ def test_the_exchange_of_gradients_follows_a_known_step_and_sync():
 def test_the_baselines_have_none_of_this_programs_copies_or_settings():
     flags = {"diloco.compression": "int8", "diloco.averaging": "gradients", "diloco.overlap_backward": "false"}
     plain, tuned = (load_config(CONFIGS / "llama3_8b.toml", keys, {}).config for keys in ({}, flags))
-    # An all-reduce sends twice the 32.1 GB of gradients, and two thirds of a step hide it.
+    # An all-reduce among four sends 1.5 times the 32.1 GB of gradients, and two thirds of a step hide it.
     for config in (plain, tuned):
         inputs = inputs_of(config, 100, given({"step_s": "3"}))
-        assert inputs.baseline_exchange_s.mean == pytest.approx(2 * 32.1 * 8 / 100 - 2, abs=0.01)
+        assert inputs.baseline_exchange_s.mean == pytest.approx(1.5 * 32.1 * 8 / 100 - 2, abs=0.01)
     assert inputs_of(plain, 100, given({"exchange_s": "1"})).baseline_exchange_s.mean == 1
 
 
