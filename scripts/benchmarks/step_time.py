@@ -31,7 +31,6 @@ _KEEP_FREED_MEMORY = {
     "MALLOC_MMAP_THRESHOLD_": str(32 << 20),
     "MALLOC_TRIM_THRESHOLD_": str(1 << 30),
 }
-"""Otherwise glibc costs a rank between 400 and 13,000 page faults a step, by chance: more than the arms differ."""
 _DEFAULTS = {
     "metrics.log_freq": 1,
     # A suspended arm must not count as dead.
@@ -54,6 +53,11 @@ class Usage(NamedTuple):
 @CONFIG
 @click.option("--rounds", default=30, show_default=True, type=click.IntRange(min=1), help="Turns of each arm.")
 @click.option("--steps", default=4, show_default=True, type=click.IntRange(min=1), help="Measured steps of a turn.")
+@click.option(
+    "--keep_freed_memory",
+    is_flag=True,
+    help="Set glibc's malloc so in all arms. Otherwise a rank has between 400 and 13,000 page faults a step.",
+)
 @arms_option(ARMS)
 @RUN_DIR
 @JSON
@@ -62,6 +66,7 @@ def step_time(
     config: str,
     rounds: int,
     steps: int,
+    keep_freed_memory: bool,
     arms: tuple[str, ...],
     run_dir: Path | None,
     as_json: bool,
@@ -76,8 +81,7 @@ def step_time(
 
     A shared machine changes its speed within seconds, by more than the arms differ. So each turn has only --steps
     steps or a few more, after a warm-up of 10. They include the logging, the hash checks and all supervising processes.
-    All arms have the same weights, samples, optimizer, threads and settings of malloc. The script checks that their
-    gradient norms agree.
+    All arms have the same weights, samples, optimizer and threads. The script checks that their gradient norms agree.
 
     The default is 2 replicas of one process, each with 4 sequences of 128 tokens for Llama's debugmodel. FLAGS are
     flags of `elastic-train run` for all arms, such as `-- --training.local_batch_size 16`. With gradient accumulation,
@@ -89,7 +93,7 @@ def step_time(
     ratios   elastic_to_plain_hsdp, elastic_to_torchft_hsdp: the same, of the two turns of each round;
              above 1, elastic is slower
     cpu_s    for each arm: processor seconds a step, of all its ranks and of its other processes
-    and grad_norms, steps, config, flags, note, failed (why a figure cannot be trusted), run_dir.
+    and grad_norms, steps, keep_freed_memory, config, flags, note, failed (why a figure cannot be trusted), run_dir.
 
     Exit code 0: measured; 1: an arm failed; 2: wrong use; 130: interrupted.
     """
@@ -98,7 +102,8 @@ def step_time(
         raise click.UsageError("it needs the time of every step: leave --metrics.log_freq out")
     folder = new_folder(run_dir, "bench_goodput-step")
     seconds: dict[str, list[float]] = {arm: [] for arm in arms}
-    os.environ.update(_KEEP_FREED_MEMORY)
+    if keep_freed_memory:
+        os.environ.update(_KEEP_FREED_MEMORY)
     with contextlib.ExitStack() as stack:
         trainings = {
             arm: stack.enter_context(
@@ -130,6 +135,7 @@ def step_time(
         "cpu_s": cpu_s,
         "grad_norms": norms,
         "steps": steps,
+        "keep_freed_memory": keep_freed_memory,
         "config": Path(config).name,
         "flags": list(target.flags),
         "note": target.note,
