@@ -29,7 +29,7 @@ INSTALLED := $(VENV)/installed.stamp
 MAKEFLAGS += --no-builtin-rules
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help venv run test test-slow test-exchange test-clusters lint format types imports docs docs-check docs-site clean distclean
+.PHONY: help venv run test test-slow test-exchange test-clusters test-extended lint format types imports docs docs-check docs-site clean distclean
 
 help:
 	@echo "make venv       make $(VENV) and install elastic_train with its tools into it"
@@ -38,6 +38,7 @@ help:
 	@echo "make test-slow  the tests that are marked slow: most whole runs"
 	@echo "make test-exchange    the tests of the exchange between replicas alone, as for another torch"
 	@echo "make test-clusters    the tests on real SLURM, Kubernetes, SkyPilot, Prometheus and a public model; needs root and micromamba"
+	@echo "make test-extended    further cases of the slow and the cluster tests, for which CI has no time"
 	@echo "make lint | types | imports | docs-check    one of these checks"
 	@echo "make format     apply ruff's formatting and safe fixes"
 	@echo "make docs       write the references of config and events anew"
@@ -83,14 +84,17 @@ test: $(INSTALLED)
 
 # Tests are handed out one by one, so that the whole runs come first and the shorter unit tests fill the end.
 test-slow: $(INSTALLED)
-	$(BIN)/python -m pytest -n $(WORKERS) --dist load --maxschedchunk 1 -m slow $(PYTEST_ARGS)
+	$(BIN)/python -m pytest -n $(WORKERS) --dist load --maxschedchunk 1 -m 'slow and not extended' $(PYTEST_ARGS)
 
 test-exchange: $(INSTALLED)
 	$(BIN)/python -m pytest -n $(WORKERS) $(addprefix tests/unit/,exchange diloco/test_peer_collectives.py diloco/test_attempt.py peer_ckpt/test_channel.py) $(PYTEST_ARGS)
 
 # The first test may have to install the cluster's programs. The tests of a file share a cluster, and mostly wait.
 test-clusters: $(INSTALLED)
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --timeout 1200 tests/clusters $(PYTEST_ARGS)
+	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --timeout 1200 -m 'not extended' tests/clusters $(PYTEST_ARGS)
+
+test-extended: $(INSTALLED)
+	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --timeout 1200 -m extended tests/clusters tests/process tests/unit $(PYTEST_ARGS)
 
 lint: $(INSTALLED)
 	$(BIN)/ruff check .

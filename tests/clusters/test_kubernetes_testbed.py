@@ -39,6 +39,7 @@ def test_the_testbed_enforces_each_kind_of_network_policy(cluster, namespace):
 
 
 @pytest.mark.usefixtures("cluster")
+@pytest.mark.extended
 def test_a_second_cluster_loses_a_node_gets_it_back_and_leaves_nothing(tmp_path):
     def machine_state() -> tuple[object, ...]:
         mounts = Path("/proc/mounts").read_text(encoding="utf-8")

@@ -72,6 +72,7 @@ def test_skypilot_has_what_the_fake_has_and_understands_the_config_of_the_docs(
 
 
 @pytest.mark.timeout(3 * WAIT_S)
+@pytest.mark.extended
 def test_a_job_gets_a_fallback_and_its_files_and_an_impossible_one_is_refused(
     sky: SkypilotTestbed, tmp_path: Path
 ) -> None:

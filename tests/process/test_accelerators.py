@@ -176,6 +176,7 @@ LAYOUTS = {
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_combined_layouts_train_as_one_rank_does(simulated: Simulated) -> None:
     common = {"training.seq_len": "256", "training.local_batch_size": "4", "training.mixed_precision_param": "float32"}
 
@@ -199,6 +200,7 @@ def test_a_rank_with_half_of_the_estimate_runs_out_of_memory(launch: Launch, sim
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_the_simulated_device_reports_a_race_when_a_wait_is_removed(
     launch: Launch, simulated: Simulated, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -84,6 +84,7 @@ def test_a_model_that_does_not_fit_is_reported_with_its_log(tmp_path: Path, simu
     assert any("out of memory" in line for line in model["logs"]["run/logs/replica_0/rank_0.log"])
 
 
+@pytest.mark.extended
 def test_the_survivors_of_three_kills_keep_their_processes(tmp_path: Path, simulated) -> None:
     prefix = simulated(devices=2).prefix
 

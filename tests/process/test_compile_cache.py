@@ -58,6 +58,7 @@ def test_a_resumed_run_and_its_joiner_compile_nothing_anew(launch: Launch, monke
     assert [path.name for path in (second.run_dir / "compile_cache").iterdir()] == [cold["archive"]]
 
 
+@pytest.mark.extended
 def test_layouts_that_need_a_fix_of_the_compiler_train_as_one_rank_does_uncompiled() -> None:
     # Without their fixes, both fail with any backend that uses AOTAutograd.
     traced = {"compile.enable": "true", "compile.backend": "aot_eager", "training.local_batch_size": "4"}

@@ -61,6 +61,7 @@ def long_build(run: LaunchedRun, incarnation: int, fault: str = "") -> Iterator[
 
 
 @pytest.mark.timeout(3 * END_S)
+@pytest.mark.extended
 def test_a_joiner_follows_its_donor_while_it_builds_and_comes_back_without_that_too(
     launch: Launch, simulated: Callable[[], SimulatedMachine]
 ) -> None:

@@ -26,6 +26,7 @@ def steps_in(run: Path) -> list[int]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.extended
 def test_a_run_resumes_from_an_earlier_step_and_goes_on_as_a_requeued_job(
     launch: Launch, fork_server: psutil.Process, tmp_path: Path
 ) -> None:

@@ -68,7 +68,7 @@ def test_first_and_last_loss_cost_no_step_and_are_those_of_transformers(launch: 
     assert first["loss"] > last["loss"]
 
 
-@pytest.mark.parametrize("engine", ["elastic", "torchft"])
+@pytest.mark.parametrize("engine", ["elastic", pytest.param("torchft", marks=pytest.mark.extended)])
 def test_another_replica_makes_an_evaluation_that_is_lost(launch: Launch, engine: str) -> None:
     # The survivor waits for the other's return, so both have the last state.
     run = launch(

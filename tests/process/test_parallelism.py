@@ -41,6 +41,7 @@ def test_every_layout_trains_as_one_rank_does(family: str, flavor: str) -> None:
             assert logged.get(figure) == pytest.approx(values, rel=1e-4), f"{name}: {figure} {output}"
 
 
+@pytest.mark.extended
 def test_a_throw_away_step_loads_experts_evenly_and_compiles_what_the_next_steps_need(simulated) -> None:
     # The routing of Qwen 3 30B-A3B.
     routed = {"model.name": "qwen3", "model.flavor": "tiny_moe", "model.num_experts": "128", "model.top_k": "8"}

@@ -153,7 +153,7 @@ def run_in_pods(network: HostNetwork, folder: Path, *flags: str) -> Iterator[tup
 
 
 @pytest.mark.timeout(2 * END_S)
-@pytest.mark.parametrize("engine", ["elastic", "torchft"])
+@pytest.mark.parametrize("engine", ["elastic", pytest.param("torchft", marks=pytest.mark.extended)])
 def test_each_port_is_in_the_table_and_answers_a_stranger_as_it_says(
     network: HostNetwork, tmp_path: Path, engine: str
 ) -> None:

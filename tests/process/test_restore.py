@@ -88,7 +88,9 @@ TWO_HOSTS = (
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("hosts", [(), TWO_HOSTS], ids=["one_host", "two_hosts"])
+@pytest.mark.parametrize(
+    "hosts", [pytest.param((), marks=pytest.mark.extended), TWO_HOSTS], ids=["one_host", "two_hosts"]
+)
 def test_the_ranks_of_a_dead_replica_actor_write_the_last_commit(launch: Launch, hosts: tuple[str, ...]) -> None:
     fault = f'["0.0@{KILLED_AT}:replica_actor"]'
     run = launch(

@@ -21,6 +21,7 @@ if not is_fork_server and "preparation_process" not in " ".join(sys.orig_argv):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_an_interpreter_that_starts_40_s_late_is_waited_for(launch, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(LATE)
     python = tmp_path / "python"

@@ -28,6 +28,7 @@ assert not any(process.is_alive() for process in processes)
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_replicas_compute_the_same_and_end_when_one_is_lost() -> None:
     completed = run_program(_PROGRAM)
     assert completed.returncode == 0, completed.stderr

@@ -65,7 +65,11 @@ def test_a_slower_member_is_waited_for_quietly_beyond_the_join_timeout(
     assert len(named(run, "wait_ended")) == 2
 
 
-@pytest.mark.parametrize("flags", [("--orchestrator.procs_per_replica", "2"), TORCHFT], ids=["elastic", "torchft"])
+@pytest.mark.parametrize(
+    "flags",
+    [("--orchestrator.procs_per_replica", "2"), pytest.param(TORCHFT, marks=pytest.mark.extended)],
+    ids=["elastic", "torchft"],
+)
 def test_a_replica_that_is_late_at_the_start_goes_on_building_and_joins(
     launch: Launch, tmp_path: Path, customize_python: CustomizePython, flags: tuple[str, ...]
 ) -> None:

@@ -19,7 +19,10 @@ OFFLINE = {
 }
 
 
-@pytest.mark.parametrize("name", CONFIGS)
+# An H100 has the least memory.
+@pytest.mark.parametrize(
+    "name", [name if "h100" in name else pytest.param(name, marks=pytest.mark.extended) for name in CONFIGS]
+)
 @pytest.mark.slow
 def test_a_step_on_fake_tensors_takes_a_little_less_than_the_estimate(simulated, name):
     config = load_config(ROOT / "configs" / name, OFFLINE, {}).config
