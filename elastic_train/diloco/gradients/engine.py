@@ -269,11 +269,12 @@ class GradientEngine(OuterSync):
         connections = self._connections
         if connections.group.is_worn:
             return True
+        if self._replica_group.rank != 0:
+            return False
         own = next(report for report in quorum.opening.reports if report.slot == self._slot)
         # A shrinking batch waits until all know of a retired slot. A constant one only deals anew.
         known = own.retired if connections.config.constant_batch else _common_retired(quorum)
-        has_retired = len(connections.peers.retired) > known
-        return self._replica_group.rank == 0 and (has_retired or self._opener.is_awaited_outside(quorum))
+        return len(connections.peers.retired) > known or self._opener.is_awaited_outside(quorum)
 
     # -- a step --------------------------------------------------------------------------------------------------------
 

@@ -31,7 +31,7 @@ RULE = (
     "training, and DiLoCo ended about 5% above its loss in short runs of small models"
 )
 
-_BACKWARD = 2 / 3
+BACKWARD = 2 / 3
 """The backward pass, as a fraction of a micro-batch's time."""
 _CORES = 8
 """Assumed for each rank: enough for all of gloo's connections."""
@@ -80,7 +80,7 @@ def gradient_cost(config: RunConfig) -> ExchangeCost:
     share = share_of(config)
     # That pass ends with a whole unit of FSDP, the embeddings, which are usually the largest.
     tail = share.largest_unit / share.gathered
-    beside = _BACKWARD / passes_of(config) if config.diloco.overlap_backward else 0.0
+    beside = BACKWARD / passes_of(config) if config.diloco.overlap_backward else 0.0
     cost = _cost(as_gradients(config), every=1, beside=beside, tail=tail)
     if config.diloco.backend != "nccl" or not has_library_processes(as_gradients(config)) or not cost.host_bytes:
         return cost

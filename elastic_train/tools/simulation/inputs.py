@@ -13,7 +13,7 @@ from dataclasses import dataclass, fields, replace
 
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.observe import messages
-from elastic_train.tools.planning.averaging import diloco_cost, gradient_cost
+from elastic_train.tools.planning.averaging import BACKWARD, diloco_cost, gradient_cost
 from elastic_train.tools.planning.plan import plan_of
 from elastic_train.tools.planning.traffic import ACCELERATOR_TFLOPS, seconds
 
@@ -24,8 +24,6 @@ _SAVED_BYTES = 12
 """Checkpoint bytes per parameter: its value and both moments."""
 _BASELINE_BYTES = 8
 """Sent for one parameter by an all-reduce of float32 gradients among many replicas."""
-_BACKWARD = 2 / 3
-"""The fraction of a baseline's last micro-batch that runs beside that."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -138,7 +136,7 @@ def _baseline_exchange(config: RunConfig, link_gbit_s: float, step_s: float) -> 
     plan, replicas, hosts = plan_of(config), config.orchestrator.replicas, config.orchestrator.hosts_per_replica
     host_bytes = _BASELINE_BYTES * plan.parameters * (replicas - 1) // replicas // hosts
     return Duration.of(
-        max(0.0, seconds(host_bytes, link_gbit_s) - _BACKWARD * step_s / plan.tokens.passes),
+        max(0.0, seconds(host_bytes, link_gbit_s) - BACKWARD * step_s / plan.tokens.passes),
         f"assumed: {link_gbit_s:g} Gbit/s for each host; the part that outlasts the last backward pass",
     )
 
