@@ -12,9 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config import ConfigError
-from elastic_train.config.keys import sections, value_text
-from elastic_train.config.load import unknown
-from elastic_train.config.torchtitan_names import SECTIONS
+from elastic_train.config.keys import value_text
+from elastic_train.config.load import leaves, unknown
 
 PathName = str | os.PathLike[str]
 Settings = Mapping[str, Any]
@@ -71,20 +70,13 @@ def options(**values: PathName | int | None) -> list[str]:
 def _texts(settings: Settings) -> dict[str, str]:
     """Return the TOML text of each value, by its dotted key."""
     texts: dict[str, str] = {}
-    for key, value in _leaves(settings, ""):
+    for key, value in leaves(settings):
+        if value is None:
+            continue
         text = value_text(_plain(key, value))
         if texts.setdefault(key, text) != text:
             raise ConfigError(f"{key} is given twice, with different values: keep one of them")
     return texts
-
-
-def _leaves(table: Settings, prefix: str) -> Iterator[tuple[str, object]]:
-    for name, value in table.items():
-        key = f"{prefix}{name}"
-        if isinstance(value, Mapping) and (key in sections() or key in SECTIONS):
-            yield from _leaves(value, f"{key}.")
-        elif value is not None:
-            yield key, value
 
 
 def _plain(key: str, value: object) -> object:

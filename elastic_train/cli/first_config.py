@@ -19,11 +19,11 @@ from elastic_train.cli.first_data import (
     shared_flags,
 )
 from elastic_train.cli.first_weights import (
+    fetch_tokenizer,
+    fetch_weights,
     is_published,
     needs_transformers,
     splitting_notes,
-    tokenizer_folder,
-    weights_folder,
 )
 from elastic_train.config import (
     ConfigError,
@@ -46,7 +46,6 @@ from elastic_train.data.holdout import TooFewDocuments
 from elastic_train.data.input_checks import check_inputs, preview_holdout, source_warnings
 from elastic_train.data.run_data import describe_source
 from elastic_train.data.sources import STDLIB, Source, source_of
-from elastic_train.data.tokenization.encoder import Encoder, chat_template_of
 from elastic_train.data.tokenization.tokenizer import Tokenizer
 from elastic_train.machine_limits import usable_memory
 from elastic_train.observe.messages import size as size_text
@@ -176,7 +175,7 @@ def usual_size(answers: InitAnswers) -> str:
     if not answers.tokenizer:
         return "tiny"
     is_elsewhere = answers.is_elsewhere(answers.tokenizer)
-    if not is_elsewhere and Tokenizer.read(tokenizer_folder(answers.tokenizer)).size <= flavors["tiny"].vocabulary:
+    if not is_elsewhere and Tokenizer.read(fetch_tokenizer(answers.tokenizer)).size <= flavors["tiny"].vocabulary:
         return "tiny"
     if answers.scheduler == "local" or answers.gpus == 0:
         return "20M" if "20M" in flavors else "tiny"
@@ -196,8 +195,8 @@ def first_config(answers: InitAnswers) -> FirstConfig:
 
 
 def _config_for(answers: InitAnswers, model: _Model) -> FirstConfig:
-    entries = [*model.entries, *_training(answers, model), *_machines(answers, _gpus(answers, model))]
-    config, notes = _with_sizes(_load_entries(entries).config, model), [*model.notes]
+    entries = _entries(answers, model)
+    config, notes = _config_of(entries, model), [*model.notes]
     if names := variables_left_here(config):
         index = next(number for number, entry in enumerate(entries) if entry.key == "scheduler.python")
         comment = "The hosts get the controller's values of these, for the object store."
@@ -212,7 +211,7 @@ def _config_for(answers: InitAnswers, model: _Model) -> FirstConfig:
         (source for source in checkable_sources.values() if not _can_hold_out(config, source)), None
     ):
         entries = [entry for entry in entries if not entry.key.startswith("validation.")]
-        config = _with_sizes(_load_entries(entries).config, model)
+        config = _config_of(entries, model)
         parts, remedy = "documents", "divide the text into more files or records"
         if small_source.kind == "tokens":
             parts, remedy = "tokens", "add data"
@@ -236,11 +235,9 @@ def _config_for(answers: InitAnswers, model: _Model) -> FirstConfig:
 
 def _steps_without_overfitting(config: RunConfig, sources: list[Source]) -> int:
     """Return the steps in which the run reads its smallest source a few times, if all have equal weights."""
-    from elastic_train.data.size_estimate import estimated_tokens
+    from elastic_train.data.size_estimate import estimated_sizes
 
-    folder = Path(config.model.hf_assets_path)
-    encoder = Encoder.load(folder, chat_template_of(folder) if any(source.is_chat for source in sources) else "")
-    sizes = [size for source in sources if (size := estimated_tokens(source, encoder, config.training.seq_len))]
+    sizes = [*filter(None, estimated_sizes(sources, Path(config.model.hf_assets_path), config.training.seq_len))]
     of_source = tokens_of_step(config) * config.orchestrator.replicas / len(sources)
     return math.ceil(_MOST_EPOCHS * min(sizes) / of_source) if sizes else config.training.steps
 
@@ -248,8 +245,11 @@ def _steps_without_overfitting(config: RunConfig, sources: list[Source]) -> int:
 def averaging_advice(answers: InitAnswers) -> str:
     """Return the dry run's choice between DiLoCo and averaged gradients. Raises as `first_config` does."""
     model = _model_of(answers)
-    entries = [*model.entries, *_training(answers, model), *_machines(answers, _gpus(answers, model))]
-    return advice(_with_sizes(_load_entries(entries).config, model))
+    return advice(_config_of(_entries(answers, model), model))
+
+
+def _entries(answers: InitAnswers, model: _Model) -> list[_Entry]:
+    return [*model.entries, *_training(answers, model), *_machines(answers, _gpus(answers, model))]
 
 
 def _model_of(answers: InitAnswers) -> _Model:
@@ -265,7 +265,7 @@ def _model_of(answers: InitAnswers) -> _Model:
         _Entry("model.flavor", flavor, f"{summary}. Keys such as n_layers and dim change single sizes."),
         _Entry(
             "model.hf_assets_path",
-            tokenizer_folder(answers.tokenizer),
+            fetch_tokenizer(answers.tokenizer),
             "Folder of the tokenizer; empty: the embedded one.",
         ),
     ]
@@ -274,8 +274,8 @@ def _model_of(answers: InitAnswers) -> _Model:
 
 
 def _published_model(answers: InitAnswers) -> _Model:
-    folder = weights_folder(answers.weights, needs_tokenizer=not answers.tokenizer)
-    assets = tokenizer_folder(answers.tokenizer) if answers.tokenizer else str(folder)
+    folder = fetch_weights(answers.weights, needs_tokenizer=not answers.tokenizer)
+    assets = fetch_tokenizer(answers.tokenizer) if answers.tokenizer else str(folder)
     comment = "Folder of the tokenizer." if answers.tokenizer else f"Folder of the model. Its {CONFIG} gives the sizes."
     entries = [_Entry("model.hf_assets_path", assets, comment)]
     reason, notes = needs_transformers(folder), list[str]()
@@ -294,7 +294,8 @@ def _published_model(answers: InitAnswers) -> _Model:
     return _Model(entries, config.model, [summary, *notes, *loaded.notes, *remarks, *splitting_notes(Path(assets))])
 
 
-def _with_sizes(config: RunConfig, model: _Model) -> RunConfig:
+def _config_of(entries: list[_Entry], model: _Model) -> RunConfig:
+    config = _load_entries(entries).config
     return replace(config, model=model.settings) if is_wrapped(config.model) else config
 
 

@@ -12,16 +12,17 @@ from pathlib import Path
 from elastic_train.cli.first_data import absolute
 from elastic_train.config import EnvironmentProblem, ModelConfig
 from elastic_train.config.model.files import CONFIG, GENERATION_CONFIG
-from elastic_train.config.model.hf_config import USE_TRANSFORMERS, keys_of
+from elastic_train.config.model.hf_config import IncompatibleWeights, NeedsTransformers, keys_of, refuse_quantized
 from elastic_train.config.model.schema import shape_of
 from elastic_train.data.tokenization.tokenizer import PUBLISHED_FILES, Tokenizer, other_splitting
 from elastic_train.replica.weights.hf_folder import (
+    ADAPTER_CONFIG,
     INDEX,
     PICKLED,
     WEIGHTS,
-    IncompatibleWeights,
     check_folder,
     read_config,
+    refuse_adapter,
 )
 
 _HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
@@ -31,12 +32,12 @@ _FORMATS = (WEIGHTS, INDEX, *PICKLED)
 
 def is_published(tokenizer: str) -> bool:
     """Return whether ``--tokenizer`` names a whole model, with weights."""
-    folder = Path(tokenizer_folder(tokenizer))
+    folder = Path(fetch_tokenizer(tokenizer))
     has_weights = _is_on_hub(tokenizer) or any(os.path.isfile(folder / name) for name in _FORMATS)
     return bool(tokenizer) and has_weights and os.path.isfile(folder / CONFIG)
 
 
-def tokenizer_folder(name: str) -> str:
+def fetch_tokenizer(name: str) -> str:
     """Return the folder of ``--tokenizer``, which may name a model on the hub or a ``tokenizer.json``.
 
     Raises:
@@ -48,7 +49,7 @@ def tokenizer_folder(name: str) -> str:
     return os.path.dirname(path) if os.path.isfile(path) else path
 
 
-def weights_folder(name: str, *, needs_tokenizer: bool) -> Path:
+def fetch_weights(name: str, *, needs_tokenizer: bool) -> Path:
     """Return the folder of ``--weights``. Of a model on the hub, download the files that transformers would read.
 
     Raises:
@@ -56,18 +57,18 @@ def weights_folder(name: str, *, needs_tokenizer: bool) -> Path:
     """
     is_on_hub = _is_on_hub(name)
     if is_on_hub:
-        folder = _download("--weights", name, (CONFIG, GENERATION_CONFIG, *PUBLISHED_FILES))
+        folder = _download("--weights", name, (CONFIG, GENERATION_CONFIG, ADAPTER_CONFIG, *PUBLISHED_FILES))
     else:
         folder = Path(absolute(name))
         folder = folder.parent if folder.is_file() else folder
     try:
+        refuse_adapter(folder)
         if not (config := read_config(folder)):
             raise IncompatibleWeights(
                 f"{folder} has no {CONFIG}: name a model on the hub, or a folder as transformers or the command export "
                 "writes it"
             )
-        if config.get("quantization_config"):
-            raise IncompatibleWeights("the model is quantized: use its weights in float32, bfloat16 or float16")
+        refuse_quantized(config)
         if needs_tokenizer:
             _require_tokenizer(folder)
         for file in [str(config["transformers_weights"])] if config.get("transformers_weights") else _FORMATS:
@@ -105,8 +106,7 @@ def needs_transformers(folder: Path) -> str:
     try:
         check_folder(folder, shape_of(ModelConfig(**keys_of(read_config(folder)))))
     except ValueError as problem:
-        reason, found, _ = str(problem).partition(USE_TRANSFORMERS)
-        return re.split(r"; if |: for |: $", reason)[0] if found else ""
+        return problem.reason if isinstance(problem, NeedsTransformers) else ""
     return ""
 
 

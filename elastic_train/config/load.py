@@ -223,7 +223,7 @@ def read_file(path: Location) -> Layer:
     except ConfigError as error:
         raise _refusal([str(error)]) from None
     layer, origins = Layer(), {name: f"{path}:{line}" for name, line in lines.items()}
-    for key, value in _flatten(tables, ""):
+    for key, value in leaves(tables):
         where = origins.get(key, str(path))
         if key == SOURCES:
             layer.add(read_sources(Setting(value, key, where), origins))
@@ -265,12 +265,12 @@ def unknown(key: str, *, is_section: bool = False) -> str:
     return f"{key} is not a known key" + (f", did you mean {suggestion}?" if suggestion else "")
 
 
-def _flatten(table: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, Any]]:
-    """Yield the leaves of a file. A table that the schema lacks counts as a leaf."""
+def leaves(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the dotted keys of nested tables, with their values. A table that the schema lacks counts as a leaf."""
     for name, value in table.items():
         path = f"{prefix}{name}"
-        if isinstance(value, dict) and (path in sections() or path in SECTIONS):
-            yield from _flatten(value, f"{path}.")
+        if isinstance(value, Mapping) and (path in sections() or path in SECTIONS):
+            yield from leaves(value, f"{path}.")
         else:
             yield path, value
 

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from elastic_train.config.keys import keys, value_text
+from elastic_train.config.model.files import initial_path
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.section import is_function
 
@@ -49,7 +50,7 @@ def outer_settings(config: RunConfig, chosen: Collection[str], resumed: Mapping[
     syncs = max(1, -(-(steps - diloco.gradient_steps_of(steps)) // diloco.sync_every))
     run = f"{replicas} replica{'s' * (replicas > 1)} and {syncs} sync{'s' * (syncs > 1)}"
     if _LR not in chosen and _MOMENTUM not in chosen:
-        is_plain = _continues_a_model(config) and not _asks_for_momentum(config, chosen)
+        is_plain = bool(initial_path(config)) and not _asks_for_momentum(config, chosen)
         fitting = _fitting(replicas, syncs) | (_PLAIN_AVERAGING if is_plain else {})
         unused = [_BETA2] if is_function(config.optimizer.name) else []
         values = {key: value for key, value in fitting.items() if key not in (*chosen, *unused)} | beta2
@@ -76,10 +77,6 @@ def unused_defaults(stored: Mapping[str, Any]) -> set[str]:
 def _had_outer_optimizer(resumed: Mapping[str, Any]) -> bool:
     changes = resumed.get("diloco.gradient_steps", math.inf) < resumed.get("training.steps", math.inf)
     return resumed.get("diloco.averaging") != "gradients" or bool(changes)
-
-
-def _continues_a_model(config: RunConfig) -> bool:
-    return bool(config.checkpoint.initial_load_path) or config.checkpoint.initial_load_in_hf
 
 
 def _asks_for_momentum(config: RunConfig, chosen: Collection[str]) -> bool:

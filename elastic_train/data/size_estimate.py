@@ -18,7 +18,7 @@ from elastic_train.data.host_cache.stored_texts import open_parts
 from elastic_train.data.host_cache.token_counts import padded_length, windows
 from elastic_train.data.selection import TEXT_COLUMN
 from elastic_train.data.sources import Source, spread_files, texts_in
-from elastic_train.data.tokenization.encoder import Encoder
+from elastic_train.data.tokenization.encoder import Encoder, chat_template_of
 from elastic_train.storage.store_path import Location
 
 _FILES = 64
@@ -28,6 +28,13 @@ _TABLE_ROWS = 1 << 14
 _SAMPLES = 1024
 """Of all those files together."""
 _SAMPLE_CHARS = 1024
+
+
+def estimated_sizes(sources: Sequence[Source], tokenizer: Path, seq_len: int) -> list[int | None]:
+    """Return `estimated_tokens` of each source, by the tokenizer in a folder."""
+    chats = [source for source in sources if source.is_chat]
+    encoder = Encoder.load(tokenizer, (chats[0].chat_template or chat_template_of(tokenizer)) if chats else "")
+    return [estimated_tokens(source, encoder, seq_len) for source in sources]
 
 
 def estimated_tokens(source: Source, encoder: Encoder, seq_len: int) -> int | None:

@@ -212,8 +212,15 @@ def _rows_of_weights(config: RunConfig) -> int:
         return 0
 
 
+def initial_path(config: RunConfig) -> str:
+    """Return the folder of the initial weights as the config names it; empty if they are random."""
+    checkpoint = config.checkpoint
+    # As in torchtitan, the default is the tokenizer's folder.
+    return checkpoint.initial_load_path or (config.model.hf_assets_path if checkpoint.initial_load_in_hf else "")
+
+
 def _weights_config(config: RunConfig) -> Path | None:
-    folder = config.checkpoint.initial_load_path or config.model.hf_assets_path
+    folder = initial_path(config)
     file = Path(os.path.expanduser(folder), CONFIG)
     return file if config.checkpoint.initial_load_in_hf and folder and os.path.isfile(file) else None
 

@@ -16,6 +16,20 @@ from elastic_train.config.model.flavors import FLAVORS, Shape
 from elastic_train.config.model.schema import SIZE_KEYS, TRANSFORMERS, ModelConfig, shape_of
 
 
+class IncompatibleWeights(ValueError):
+    """A folder does not hold the required weights; the message has the reason."""
+
+
+class NeedsTransformers(IncompatibleWeights):
+    """No family is this model, but transformers' own code may train it."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(
+            f'{reason}: set model.name = "{TRANSFORMERS}", without model.flavor, to train it with that library\'s code'
+        )
+        self.reason = reason
+
+
 class _ModelType(NamedTuple):
     """What a ``model_type`` stands for, here and in transformers."""
 
@@ -124,7 +138,6 @@ _ROPE_ENTRIES = ("rope_parameters", "original_max_position_embeddings")
 FILE_ENTRIES = ("auto_map", "transformers_weights", "dtype", "torch_dtype", "transformers_version", "_name_or_path")
 """They describe a folder's files, and not the model."""
 
-USE_TRANSFORMERS = f'set model.name = "{TRANSFORMERS}", without model.flavor, to train it with that library\'s code'
 _LATENT_NORM_EPS = 1e-6
 _GROUP_TOP_K = {"deepseek_v2": 1, "deepseek_v3": 2}
 _MOST_LAYERS = 1 << 12
@@ -171,6 +184,14 @@ def config_of(shape: Shape) -> dict[str, Any]:
     return config
 
 
+def refuse_quantized(config_json: Mapping[str, Any]) -> None:
+    """Raise ``IncompatibleWeights`` for the ``config.json`` of a quantized model."""
+    if config_json.get("quantization_config"):
+        raise IncompatibleWeights(
+            "the model is quantized, as it has a quantization_config: use its weights in float32, bfloat16 or float16"
+        )
+
+
 def keys_of(config_json: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys of [model], with ``name``, that compute what transformers computes from a ``config.json``.
 
@@ -178,10 +199,9 @@ def keys_of(config_json: Mapping[str, Any]) -> dict[str, Any]:
         ValueError: there are none; the message has the entry and a way on.
     """
     kind = config_json.get("model_type")
-    if config_json.get("quantization_config"):
-        raise ValueError("the model is quantized: use its weights in float32, bfloat16 or float16")
+    refuse_quantized(config_json)
     if not isinstance(kind, str) or kind not in _TYPES:
-        raise ValueError(f"model_type is {kind!r}, and not one of {', '.join(_TYPES)}: {USE_TRANSFORMERS}")
+        raise NeedsTransformers(f"model_type is {kind!r}, and not one of {', '.join(_TYPES)}")
     config = _completed(config_json, kind)
     fields = {field: _checked(config, entry, field) for entry, field in _FIELDS[kind].items()}
     rope = config["rope_parameters"]
@@ -205,9 +225,9 @@ def keys_of(config_json: Mapping[str, Any]) -> dict[str, Any]:
     except ValidationError as error:
         field = SIZE_KEYS[str(error.errors()[0]["loc"][0])]
         entry = next((entry for entry, meant in _FIELDS[kind].items() if meant == field), field)
-        raise ValueError(f"{entry} is {fields[field]}, which no family has: {USE_TRANSFORMERS}") from None
+        raise NeedsTransformers(f"{entry} is {fields[field]}, which no family has") from None
     for difference in (*_lost_entries(config, shape), *inexpressible(shape)):
-        raise ValueError(f"{difference}: {USE_TRANSFORMERS}")
+        raise NeedsTransformers(difference)
     return keys
 
 

@@ -255,10 +255,16 @@ def _outline(model: ModelConfig) -> Shape:
     )
 
 
+def hf_entries(model: ModelConfig) -> dict[str, Any]:
+    """Return the entries of the ``config.json`` that the model came with; none if it came without."""
+    entries: dict[str, Any] = json.loads(model.hf_config or "{}")
+    return entries
+
+
 def model_title(model: ModelConfig) -> str:
     """Return the model's name for people, such as "Qwen 3 0.6B"."""
     if model.name == TRANSFORMERS:
-        return f"{json.loads(model.hf_config or '{}').get('model_type')} of transformers"
+        return f"{hf_entries(model).get('model_type')} of transformers"
     if is_wrapped(model):
         return model.name
     size = f"with {shape_of(model).summary}" if has_own_sizes(model) else model.flavor

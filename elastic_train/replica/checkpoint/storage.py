@@ -5,7 +5,6 @@ This module does not interpret the tensor files.
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -15,7 +14,15 @@ from typing import Any, NamedTuple
 from elastic_train.config import RunConfig
 from elastic_train.config.engines import ENGINE_KEYS
 from elastic_train.config.keys import value_of
-from elastic_train.config.model.schema import SIZE_KEYS, continuing, is_wrapped, model_identity, model_in, shape_of
+from elastic_train.config.model.schema import (
+    SIZE_KEYS,
+    continuing,
+    hf_entries,
+    is_wrapped,
+    model_identity,
+    model_in,
+    shape_of,
+)
 from elastic_train.config.optimizer_checks import optimizer_identity
 from elastic_train.config.path_keys import is_same_value
 from elastic_train.replica.checkpoint.manifest_file import (
@@ -216,7 +223,7 @@ def _model_differences(origin: Mapping[str, Any], config: RunConfig) -> list[str
     if is_wrapped(earlier) or is_wrapped(model):
         if names:
             return names
-        if json.loads(earlier.hf_config or "{}") != json.loads(model.hf_config or "{}"):
+        if hf_entries(earlier) != hf_entries(model):
             return ["model.hf_config had other entries"]
     if before == now:
         return []

@@ -20,7 +20,7 @@ from torch import nn
 from elastic_train.config import ConfigError, EnvironmentProblem, ModelConfig, RunConfig
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.config.keys import setting_text
-from elastic_train.config.model.files import CONFIG, round_vocabulary, tokenizer_size
+from elastic_train.config.model.files import CONFIG, initial_path, round_vocabulary, tokenizer_size
 from elastic_train.config.model.schema import MOST_POSITIONS, TRANSFORMERS, shape_of
 from elastic_train.config.section import is_function
 from elastic_train.data.host_cache.corpus import tokenizer_folder
@@ -91,15 +91,15 @@ def _try_transformers(config: RunConfig, resumes: bool) -> tuple[dict[str, Any],
     if tokens > text_config.vocab_size:
         model = replace(model, vocab_size=round_vocabulary(tokens))
         module = empty_module(model)
-    # A config with the count has passed before. check-device makes such a one, with another tokenizer.
-    if model.n_parameters is None:
+    # check-device gives a model that has passed before the embedded tokenizer, and exports nothing.
+    if model.hf_assets_path or model.n_parameters is None:
         _check_tokenizer(model, module.config)
     crossing = f"{text_config.model_type} cannot keep packed documents apart, so each sees those before it"
     notes = [] if from_transformers.separates_documents(module) else [crossing]
     positions = getattr(text_config, "max_position_embeddings", None)
     is_limited = isinstance(positions, int) and 0 < positions < MOST_POSITIONS
     sizes = _sizes(module, model) | ({"max_seq_len": positions} if is_limited else {})
-    folder = Path(config.checkpoint.initial_load_path or model.hf_assets_path).expanduser()
+    folder = Path(initial_path(config)).expanduser()
     # The start of the run refuses a folder that is missing. A plan may be made on another machine.
     if resumes or not config.checkpoint.initial_load_in_hf or not folder.is_dir():
         return sizes, notes

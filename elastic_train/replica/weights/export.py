@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
-import json
 import os
 import shutil
 import tempfile
@@ -28,9 +27,9 @@ from torch import nn
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torchtitan.config import TORCH_DTYPE_MAP
 
-from elastic_train.config import EnvironmentProblem
+from elastic_train.config import EnvironmentProblem, ModelConfig
 from elastic_train.config.model.hf_config import export_config, inexpressible, model_type_of
-from elastic_train.config.model.schema import TRANSFORMERS, is_wrapped, model_in, shape_of
+from elastic_train.config.model.schema import TRANSFORMERS, hf_entries, is_wrapped, model_in, shape_of
 from elastic_train.data.tokenization.tokenizer import FOLDER, export_tokenizer
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR, fill, has_section
@@ -81,7 +80,7 @@ def export(run_dir: Location, out: Path, *, step: int | None = None, dtype: str 
     settings = model_in(checkpoint.info.origin)
     write = _write_wrapped if is_wrapped(settings) else _write_family
     with _staged(out) as folder, _on_disk(run_dir / FOLDER) as tokenizer_files:
-        written = write(checkpoint, None if dtype is None else TORCH_DTYPE_MAP[dtype], folder)
+        written = write(checkpoint, settings, None if dtype is None else TORCH_DTYPE_MAP[dtype], folder)
         name = str(written.dtype).removeprefix("torch.")
         if written.config is None:
             export_tokenizer(tokenizer_files, folder)
@@ -106,19 +105,19 @@ class _Written(NamedTuple):
     inexact: tuple[str, ...] = ()
 
 
-def _write_family(checkpoint: Checkpoint, dtype: torch.dtype | None, folder: Path) -> _Written:
+def _write_family(checkpoint: Checkpoint, settings: ModelConfig, dtype: torch.dtype | None, folder: Path) -> _Written:
     model = CheckpointModel(checkpoint, dtype)
-    config = export_config(model.shape, json.loads(model_in(checkpoint.info.origin).hf_config or "{}"))
+    config = export_config(model.shape, hf_entries(settings))
     return _Written(_write_weights(model, folder), model.dtype, config, tuple(model.inexact()))
 
 
-def _write_wrapped(checkpoint: Checkpoint, dtype: torch.dtype | None, folder: Path) -> _Written:
-    model, reader = model_in(checkpoint.info.origin), tensor_reader(checkpoint.path)
+def _write_wrapped(checkpoint: Checkpoint, settings: ModelConfig, dtype: torch.dtype | None, folder: Path) -> _Written:
+    reader = tensor_reader(checkpoint.path)
     prefix = f"{OUTER_ANCHOR}.{PREFIX}" if has_section(checkpoint.path, OUTER_ANCHOR) else PREFIX
     stored: Mapping[str, Any] = reader.read_metadata().state_dict_metadata
     stored = {name.removeprefix(prefix): entry for name, entry in stored.items() if name.startswith(prefix)}
     dtype = dtype or max(stored.values(), key=lambda entry: entry.size.numel()).properties.dtype
-    module = empty_module(model) if model.name == TRANSFORMERS else None
+    module = empty_module(settings) if settings.name == TRANSFORMERS else None
     # The balance of experts is a buffer, and its steps are too small for 16 bits.
     buffers = {} if module is None else dict(module.named_buffers())
     tensors = {
@@ -130,7 +129,7 @@ def _write_wrapped(checkpoint: Checkpoint, dtype: torch.dtype | None, folder: Pa
     if module is None:
         save_file(tensors, folder / WEIGHTS, metadata={"format": "pt"})
         return _Written(size, dtype, None)
-    return _Written(size, dtype, from_transformers.save(module, tensors, folder, json.loads(model.hf_config or "{}")))
+    return _Written(size, dtype, from_transformers.save(module, tensors, folder, hf_entries(settings)))
 
 
 def find_model(run_dir: Location, step: int | None = None) -> tuple[Checkpoint, list[str]]:

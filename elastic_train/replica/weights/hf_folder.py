@@ -15,20 +15,17 @@ import xxhash
 
 from elastic_train.config.model.files import CONFIG, read_json
 from elastic_train.config.model.flavors import Shape
-from elastic_train.config.model.hf_config import USE_TRANSFORMERS, model_type_of
+from elastic_train.config.model.hf_config import IncompatibleWeights, NeedsTransformers, model_type_of
 
 WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 PICKLED = ("pytorch_model.bin", "pytorch_model.bin.index.json")
+ADAPTER_CONFIG = "adapter_config.json"
 EMBEDDING, HEAD = "model.embed_tokens.weight", "lm_head.weight"
 HF_BALANCE = "e_score_correction_bias"
 
 _TYPES = ("F32", "BF16", "F16")
 _PIECE = 16 << 20
-
-
-class IncompatibleWeights(ValueError):
-    """A folder does not hold the required weights; the message has the reason."""
 
 
 class TensorInFile(NamedTuple):
@@ -52,11 +49,11 @@ def check_folder(folder: Path, shape: Shape) -> list[str]:
     rows = tensors[EMBEDDING].shape[:1] if EMBEDDING in tensors else ()
     if rows and 0 < rows[0] < shape.vocabulary and rows[0] == read_config(folder).get("vocab_size", rows[0]):
         expected |= dict.fromkeys(expected.keys() & {EMBEDDING, HEAD}, (*rows, shape.dim))
-    refuse(
-        (name for name in expected.keys() - tensors.keys() if not name.endswith(HF_BALANCE)),
-        f"{folder} lacks weights of the run's model",
-        f"if it has them under other names, {USE_TRANSFORMERS}",
-    )
+    if missing := [name for name in expected.keys() - tensors.keys() if not name.endswith(HF_BALANCE)]:
+        reason = f"{folder} lacks weights of the run's model: {_first_of(missing)}"
+        if tensors.keys() - {*expected, HEAD}:
+            raise NeedsTransformers(f"{reason}; it may have them under other names")
+        raise IncompatibleWeights(f"{reason}; use the weights of a whole causal language model")
     used = {name: tensors[name] for name in expected.keys() & tensors.keys()}
     refuse(
         (f"{name} is {tensor.dtype}" for name, tensor in used.items() if tensor.dtype not in _TYPES),
@@ -104,9 +101,14 @@ def stored_tensors(folder: Path) -> dict[str, TensorInFile]:
     return tensors
 
 
+def refuse_adapter(folder: Path) -> None:
+    """Raise ``IncompatibleWeights`` for a folder from which transformers would load an adapter."""
+    if (folder / ADAPTER_CONFIG).exists():
+        raise IncompatibleWeights(f"{folder} has an {ADAPTER_CONFIG}: merge the adapter into its base model first")
+
+
 def _weight_files(folder: Path, config: Mapping[str, Any]) -> list[Path]:
-    if (folder / "adapter_config.json").exists():
-        raise IncompatibleWeights(f"{folder} has an adapter_config.json: merge the adapter into its base model first")
+    refuse_adapter(folder)
     names = [str(config["transformers_weights"])] if config.get("transformers_weights") else [WEIGHTS, INDEX]
     name = next((name for name in names if _has_file(folder, name)), None)
     if name is None:
@@ -116,8 +118,10 @@ def _weight_files(folder: Path, config: Mapping[str, Any]) -> list[Path]:
         found = [tensor.name for file in others for tensor in _tensors_in(file)]
         if found and len(found) == len({*found}) and not is_pickled and WEIGHTS in names:
             return others
-        remedy = f"for {PICKLED[0]}, {USE_TRANSFORMERS}" if is_pickled else "download the model's weights"
-        raise IncompatibleWeights(f"{folder} has no {' or '.join(names)}: {remedy}")
+        reason = f"{folder} has no {' or '.join(names)}"
+        if is_pickled:
+            raise NeedsTransformers(f"{reason}, but {PICKLED[0]}")
+        raise IncompatibleWeights(f"{reason}: download the model's weights")
     if not name.endswith(".json"):
         return [folder / name]
     weight_map = read_config(folder, name).get("weight_map")
@@ -146,9 +150,12 @@ def read_config(folder: Path, name: str = CONFIG) -> dict[str, Any]:
 
 def refuse(reasons: Iterable[str], summary: str, remedy: str = "") -> None:
     """Raise ``IncompatibleWeights`` with the first of ``reasons``, if there are any."""
-    if ordered := sorted(reasons):
-        more = f", and {len(ordered) - 1} more" if len(ordered) > 1 else ""
-        raise IncompatibleWeights(f"{summary}: {ordered[0]}{more}{remedy and f'; {remedy}'}")
+    if found := [*reasons]:
+        raise IncompatibleWeights(f"{summary}: {_first_of(found)}{remedy and f'; {remedy}'}")
+
+
+def _first_of(reasons: Sequence[str]) -> str:
+    return min(reasons) + f", and {len(reasons) - 1} more" * (len(reasons) > 1)
 
 
 def _tensors_in(file: Path) -> list[TensorInFile]:

@@ -6,7 +6,6 @@ that library, in ``own_code.inspection``.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -14,13 +13,14 @@ from pathlib import Path
 from elastic_train.config import ConfigError, EnvironmentProblem, ModelConfig, RunConfig
 from elastic_train.config.checks import check as check_config
 from elastic_train.config.keys import value_text
-from elastic_train.config.model.files import CONFIG, stored_configs
-from elastic_train.config.model.hf_config import inexpressible, keys_of, model_type_of
+from elastic_train.config.model.files import CONFIG, initial_path, stored_configs
+from elastic_train.config.model.hf_config import IncompatibleWeights, inexpressible, keys_of, model_type_of
 from elastic_train.config.model.schema import (
     MINOR_KEYS,
     SIZE_KEYS,
     continuing,
     has_own_sizes,
+    hf_entries,
     is_wrapped,
     model_in,
     shape_of,
@@ -29,7 +29,7 @@ from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.tokenization.tokenizer import cleaned_text
 from elastic_train.replica.checkpoint.manifest_file import MANIFEST, TORCH_INDEX, CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import check
-from elastic_train.replica.weights.hf_folder import IncompatibleWeights, check_folder, read_config, refuse
+from elastic_train.replica.weights.hf_folder import check_folder, read_config, refuse
 from elastic_train.storage.store_path import Location, StorePath, location
 
 _FREE_KEYS = ("max_seq_len", "rope_theta", "rope_factor")
@@ -39,10 +39,7 @@ _TOKENIZER = "tokenizer.json"
 
 def initial_folder(config: RunConfig) -> Location | None:
     """Return the folder of the initial weights; None if they are random."""
-    checkpoint = config.checkpoint
-    # As in torchtitan, the default is the tokenizer's folder.
-    path = checkpoint.initial_load_path or (config.model.hf_assets_path if checkpoint.initial_load_in_hf else "")
-    folder = location(path) if path else None
+    folder = location(path) if (path := initial_path(config)) else None
     # Resolve links now: outputs/latest will soon point to this run.
     return folder.expanduser().resolve() if isinstance(folder, Path) else folder
 
@@ -122,7 +119,7 @@ def _from_checkpoint(config: RunConfig, folder: Location) -> tuple[ModelConfig, 
         return continuing(config.model, titans, config.training.seq_len) if has_flavor else (config.model, [])
     earlier = model_in(check(folder).info.origin)
     model, notes = continuing(config.model, earlier, config.training.seq_len)
-    there, here = (json.loads(each.hf_config or "{}") for each in (earlier, model))
+    there, here = hf_entries(earlier), hf_entries(model)
     if is_wrapped(model) and (changed := sorted(key for key in there | here if there.get(key) != here.get(key))):
         notes.append(f"model.hf_config changes the model that those weights were trained as: {', '.join(changed)}")
     refuse(

@@ -16,6 +16,7 @@ from torchtitan.components.checkpoint import ModelWrapper
 from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
 
 from elastic_train.config import ConfigError
+from elastic_train.config.model.hf_config import IncompatibleWeights
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.content import (
     OUTER_ANCHOR,
@@ -31,7 +32,6 @@ from elastic_train.replica.weights.hf_folder import (
     EMBEDDING,
     HEAD,
     HF_BALANCE,
-    IncompatibleWeights,
     read_config,
     refuse,
     stored_tensors,

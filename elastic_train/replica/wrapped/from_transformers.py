@@ -17,7 +17,9 @@ from torch import nn
 
 from elastic_train.config import ConfigError, ModelConfig
 from elastic_train.config.model.files import CONFIG, GENERATION_CONFIG, read_json
-from elastic_train.config.model.hf_config import FILE_ENTRIES
+from elastic_train.config.model.hf_config import FILE_ENTRIES, IncompatibleWeights, refuse_quantized
+from elastic_train.config.model.schema import hf_entries
+from elastic_train.replica.weights.hf_folder import refuse_adapter
 
 _ATTENTION_LAYERS = {"full_attention", "sliding_attention", "chunked_attention"}
 _UNSEPARATED = {
@@ -68,9 +70,8 @@ def pretrained_model(model: ModelConfig, folder: Path, dtype: torch.dtype | str 
     """
     config = _config_of(model)
     problem = f"the run cannot begin from the weights in {folder}"
-    if (folder / "adapter_config.json").exists():
-        raise ConfigError(f"{problem}: it has an adapter_config.json: merge the adapter into its base model first")
     try:
+        refuse_adapter(folder)
         module, report = auto_class(config).from_pretrained(
             folder,
             config=config,
@@ -79,6 +80,8 @@ def pretrained_model(model: ModelConfig, folder: Path, dtype: torch.dtype | str 
             output_loading_info=True,
             trust_remote_code=False,
         )
+    except IncompatibleWeights as error:
+        raise ConfigError(str(error)) from error
     except Exception as error:  # Each format of files has its own.
         raise ConfigError(f"{problem}: transformers fails with {_summary(error)}") from error
     if wrong := sorted([*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])]):
@@ -180,10 +183,12 @@ def _config_of(model: ModelConfig) -> Any:
 
     disable_progress_bar()
     assert model.hf_config is not None, "a checked config has one"
-    entries = json.loads(model.hf_config)
+    entries = hf_entries(model)
     kind = entries.get("model_type")
-    if entries.get("quantization_config"):
-        raise ConfigError(f"its {CONFIG} has a quantization_config: use the model's weights in float32 or 16 bits")
+    try:
+        refuse_quantized(entries)
+    except IncompatibleWeights as error:
+        raise ConfigError(str(error)) from error
     if not isinstance(kind, str) or kind not in CONFIG_MAPPING:
         raise ConfigError(
             f"transformers {__version__} has no model_type {kind!r}, and code in a model's folder is not run: "

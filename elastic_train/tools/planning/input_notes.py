@@ -28,7 +28,6 @@ from elastic_train.data.sources import (
     check_source,
     source_of,
 )
-from elastic_train.data.tokenization.encoder import Encoder, chat_template_of
 from elastic_train.storage.store_path import is_url
 
 
@@ -77,7 +76,7 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
 
 def _epochs_notes(config: RunConfig, training: Sequence[Source], resumed: Resumed | None) -> list[str]:
     # The imports take a quarter of a second.
-    from elastic_train.data.size_estimate import estimated_tokens
+    from elastic_train.data.size_estimate import estimated_sizes
 
     sources = [
         replace(source, holdout=config.validation.holdout, weights=source_config.weights)
@@ -88,14 +87,12 @@ def _epochs_notes(config: RunConfig, training: Sequence[Source], resumed: Resume
     except EnvironmentProblem as problem:
         # The hosts may have a cache of their own.
         return [f"the epochs cannot be told: {problem}"]
-    chats = [source for source in sources if source.is_chat]
-    encoder = Encoder.load(folder, (chats[0].chat_template or chat_template_of(folder)) if chats else "")
     step, read = (resumed.step, resumed.tokens) if resumed else (0, {})
-    notes = list[str]()
-    for source, name, tokens in zip(sources, source_names(config), tokens_to_come(config, sources, step), strict=True):
-        size = estimated_tokens(source, encoder, config.training.seq_len)
-        notes.append(epochs_note(name, tokens, size, read.get(source.selection.section, 0)))
-    return notes
+    sizes, to_come = estimated_sizes(sources, folder, config.training.seq_len), tokens_to_come(config, sources, step)
+    return [
+        epochs_note(name, tokens, size, read.get(source.selection.section, 0))
+        for source, name, tokens, size in zip(sources, source_names(config), to_come, sizes, strict=True)
+    ]
 
 
 def _unless_present(path: str, problem: EnvironmentProblem) -> str:

@@ -10,9 +10,9 @@ import pytest
 
 from elastic_train.config import CheckpointConfig, EnvironmentProblem, RunConfig
 from elastic_train.config.model.flavors import FLAVORS
-from elastic_train.config.model.hf_config import config_of
+from elastic_train.config.model.hf_config import IncompatibleWeights, config_of
 from elastic_train.config.model.schema import ModelConfig
-from elastic_train.replica.weights.hf_folder import IncompatibleWeights, check_folder
+from elastic_train.replica.weights.hf_folder import check_folder
 from elastic_train.replica.weights.initial import find_initial_weights
 
 LLAMAS = FLAVORS["llama3"]
