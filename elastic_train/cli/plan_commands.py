@@ -130,11 +130,11 @@ def _manifests(
         name,
         resume=resume,
         left_open=() if resume is None else inherited_keys(loaded),
+        code=loaded.code,
         monitoring_namespace=monitoring_namespace,
         with_namespace=not existing_namespace,
     )
-    in_image = ["the controller's pod imports your modules itself: put them into the image, or on a volume"]
-    for note in (*loaded.notes, *manifest_notes(loaded.config), *in_image * bool(loaded.code)):
+    for note in (*loaded.notes, *manifest_notes(loaded.config, loaded.code)):
         click.echo(f"note: {note}", err=True)
     if out is None:
         click.echo(to_yaml(objects), nl=False)

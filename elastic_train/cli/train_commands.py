@@ -131,7 +131,8 @@ def _submit(
 @click.argument("config", type=CONFIG)
 @click.option("--run_dir", type=FOLDER, required=True)
 @click.option("--resume", type=FOLDER_OR_URL)
-def run_controller_job(config: Path, run_dir: Path, resume: Location | None) -> int:
+@click.option("--code", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+def run_controller_job(config: Path, run_dir: Path, resume: Location | None, code: Path | None) -> int:
     """Train inside the job of `submit` or `manifests`, again after each requeue or eviction."""
     # The first process of a container ignores signals for which it has no handler.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -156,14 +157,14 @@ def run_controller_job(config: Path, run_dir: Path, resume: Location | None) -> 
             click.echo("\n".join(_write_hf(finished)))
         return 0
     loaded = load_config(config, {}, os.environ, resumed=_inherited_from(job_run.resume)).with_outer_note()
-    loaded = inspected(loaded, resumes=job_run.resume is not None)
+    loaded = inspected(loaded, resumes=job_run.resume is not None, code=code.read_bytes() if code else b"")
     if job_run.resumes_own:
         # The step is one of the run that the user named, and the job has trained beyond it.
         loaded = replace(loaded, config=without_load_step(loaded.config))
-    code = _train(loaded, config.stem, job_run.run_dir, job_run.resume, job_run.job)
-    if code == INTERRUPTED and limit.is_over():
+    exit_code = _train(loaded, config.stem, job_run.run_dir, job_run.resume, job_run.job)
+    if exit_code == INTERRUPTED and limit.is_over():
         click.echo(requeue(loaded.config, job_run))
-    return code
+    return exit_code
 
 
 def _has_finished(run_dir: Location, config: RunConfig) -> bool:

@@ -15,6 +15,7 @@ from scripts.testbed.kubernetes import CHECKOUT, KubernetesTestbed
 from scripts.testbed.kubernetes_machine import wait_for
 from scripts.testbed.kubernetes_programs import ClusterFailed
 from scripts.testbed.launched_run import WITHOUT_HOLDOUT
+from tests.support import own_model
 from tests.support.controller_jobs import kill_controller, last_commit
 from tests.support.event_logs import check_invariants
 from tests.support.probe_pods import Port, reached, start_probes
@@ -217,3 +218,20 @@ def test_the_controller_resumes_after_a_drain_a_suspension_and_the_death_of_its_
     assert run.events("sync_committed", 4)[0]["inner_step"] == later + INTERVAL
     assert node() != dead
     assert not cluster.get("-n", "train", f"job/{RUN}")["status"].get("failed")
+
+
+@pytest.mark.extended
+def test_the_users_code_reaches_the_controller_and_the_workers(cluster, namespace, tmp_path, monkeypatch):
+    config, dump = own_model.enter_copy(tmp_path, monkeypatch), cluster.runs / namespace
+    flags = (*own_model.THROUGH_A_KILL, "--recovery.standby", "false", "--job.dump_folder", str(dump))
+    cluster.train(config, *flags, namespace=namespace, restricted=True)
+    own_model.spoil_module(config)
+
+    def outcome() -> set[str]:
+        status = cluster.get("-n", namespace, "job/elastic-train-recurrent")["status"]
+        return {entry["type"] for entry in status.get("conditions", ())} & {"Complete", "Failed"}
+
+    wait_for(outcome, "the run has not ended", 2 * TRAIN_S)
+    assert outcome() == {"Complete"}, cluster.kubectl("-n", namespace, "logs", "job/elastic-train-recurrent")
+    (log,) = dump.glob("recurrent-*/events.jsonl")
+    own_model.check_training(read_all(log))

@@ -29,6 +29,7 @@ from scripts.testbed import slurm_programs
 from scripts.testbed.kubernetes_programs import ClusterFailed
 from scripts.testbed.launched_run import LaunchedRun, config_path, merged_flags
 from scripts.testbed.slurm import NODES, SlurmTestbed, TestbedFailed
+from tests.support import own_model
 from tests.support.controller_jobs import kill_controller, last_commit
 from tests.support.event_logs import check_invariants, named
 from tests.support.paths import ROOT
@@ -370,3 +371,15 @@ def test_a_controller_whose_time_is_over_or_that_is_killed_is_queued_again_and_g
     assert not (tmp_path / "run-4").exists()
     for folder in (run_dir, second, third):
         check_invariants(folder)
+
+
+@pytest.mark.extended
+def test_the_users_code_reaches_the_nodes(slurm: SlurmTestbed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config, run_dir = own_model.enter_copy(tmp_path, monkeypatch), tmp_path / "run"
+    flags = merged_flags(*RUN, *own_model.THROUGH_A_KILL, "--run_dir", str(run_dir))
+    subprocess.run([sys.executable, "-P", "-m", "elastic_train", "submit", config, *flags], timeout=120, check=True)
+    wait_for_event(run_dir, "run_started")
+    own_model.spoil_module(config)
+
+    wait_for_event(run_dir, "run_finished")
+    own_model.check_training(read_all(run_dir / "events.jsonl"))

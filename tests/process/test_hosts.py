@@ -18,7 +18,7 @@ from elastic_train.replica.health.process_watch import is_alive, logged_processe
 from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.namespaces import HostNetwork, command_in
 from scripts.testbed.process_tree import MarkedProcess
-from tests.support import ssh
+from tests.support import own_model, ssh
 from tests.support.event_logs import check_invariants, named, newest_commit
 from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
@@ -74,13 +74,13 @@ def launch(network: HostNetwork, shells: list[MarkedProcess], tmp_path: Path) ->
     """Starts a run of two replicas; at the end it may have left no process on any host."""
     runs: list[LaunchedRun] = []
 
-    def start(*flags: str, shell: str = "", names: Sequence[str] = ()) -> LaunchedRun:
+    def start(*flags: str, shell: str = "", names: Sequence[str] = (), config: str = "llama3_tiny.toml") -> LaunchedRun:
         shell = shell or ssh.client_command(tmp_path)
         hosts = json.dumps(names or [host.host for host in network.hosts])
         scheduler = ("--scheduler.kind", "ssh", "--scheduler.hosts", hosts, "--scheduler.ssh_command", shell)
         replicas = ("--orchestrator.replicas", "2", "--training.steps", "100000", "--recovery.standby", "false")
         words = [*scheduler, *replicas, *LEISURELY, *flags]
-        run = LaunchedRun("llama3_tiny.toml", tmp_path / "run", words, prefix=command_in(network.middle.name))
+        run = LaunchedRun(config, tmp_path / "run", words, prefix=command_in(network.middle.name))
         runs.append(run)
         return run
 
@@ -211,3 +211,15 @@ def test_a_bad_link_costs_time_and_a_replica_that_is_cut_off_ends_itself_and_com
     run.process.send_signal(signal.SIGTERM)
     assert run.wait(END_S) == 130, run.tail()
     check_invariants(run)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(2 * END_S)
+def test_the_users_code_reaches_the_hosts(launch: OnHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config = own_model.enter_copy(tmp_path, monkeypatch)
+    run = launch(*own_model.THROUGH_A_KILL, config=str(config))
+    run.wait_for_event("run_started", END_S)
+    own_model.spoil_module(config)
+
+    assert run.wait(END_S) == 0, run.tail()
+    own_model.check_training(run.events())

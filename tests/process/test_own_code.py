@@ -1,7 +1,6 @@
 """The example with a model, a loss and an optimizer of its own."""
 
 import importlib.util
-import shutil
 from pathlib import Path
 
 import pytest
@@ -11,12 +10,32 @@ from safetensors.torch import load_model
 from elastic_train.cli import cli
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from tests.process.conftest import Launch
-from tests.support.event_logs import named
-from tests.support.paths import ROOT
+from tests.support.own_model import EXAMPLE, THROUGH_A_KILL, check_training, enter_copy, spoil_module
 from tests.support.published_models import write_held_out
 from tests.support.whole_runs import wait_for_losses
 
-EXAMPLE = ROOT / "examples" / "own_model"
+DRAWING = """
+import os
+import torch
+
+def record(kind):
+    with open(f"{folder}/{{kind}}-{{os.getpid()}}", "a") as file:
+        print(torch.randint(2**62, ()).item(), file=file)
+
+class Model(torch.nn.Embedding):
+    def __init__(self, vocab_size):
+        super().__init__(vocab_size, vocab_size)
+
+    def forward(self, tokens):
+        if self.training:
+            record("pass")
+        return super().forward(tokens)
+
+def optimizer(groups, lr):
+    sgd = torch.optim.SGD(groups, lr=lr)
+    sgd.register_step_post_hook(lambda *_: torch.distributed.is_initialized() and record("update"))
+    return sgd
+"""
 
 
 def test_the_example_is_short() -> None:
@@ -28,23 +47,21 @@ def test_the_example_is_short() -> None:
 def test_a_model_that_is_no_transformer_trains_through_a_kill(
     launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shutil.copytree(EXAMPLE, mine := tmp_path / "mine")
-    monkeypatch.chdir(mine)
+    config = enter_copy(tmp_path, monkeypatch)
+    mine = config.parent
     tokens = write_held_out(tmp_path / "held_out.jsonl", ensure_corpus().tokenizer, 32)
     run = launch(
-        str(mine / "recurrent.toml"), "--training.steps", "20", "--lighthouse.min_replicas", "2",
-        "--debug.min_step_s", "0", "--validation.dataset", str(tmp_path / "held_out.jsonl"),
+        str(config), *THROUGH_A_KILL, "--validation.dataset", str(tmp_path / "held_out.jsonl"),
         "--validation.holdout", "0", "--validation.enable", "true", "--scheduler.kind", "process",
     )  # fmt: skip
     run.wait_for_event("run_started", 120)
     # No rank needs this file, and nothing that reads the run may import it.
-    (mine / "recurrent.py").write_text("raise SystemExit('imported')")
+    spoil_module(config)
     monkeypatch.syspath_prepend(mine)
 
-    first, last = wait_for_losses(run, 200).values()
+    _, last = wait_for_losses(run, 200).values()
 
-    assert last < first - 0.3
-    assert [(event["replica"], event["incarnation"]) for event in named(run, "heal_finished")] == [(1, 1)]
+    check_training(run.events())
     for command, *flags in (["status"], ["report"], ["export", "--out", "model"]):
         assert not cli.main([command, str(run.run_dir), *flags], standalone_mode=False)
     spec = importlib.util.spec_from_file_location("example", EXAMPLE / "recurrent.py")
@@ -52,3 +69,34 @@ def test_a_model_that_is_no_transformer_trains_through_a_kill(
     load_model(model := example.Recurrent(2048), mine / "model" / "model.safetensors")
     loss = torch.nn.functional.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
     assert loss.item() == pytest.approx(last, abs=1e-4)
+
+
+@pytest.mark.slow
+def test_each_pass_has_its_own_random_numbers_and_all_optimizers_have_the_same(
+    launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("drawing.py").write_text(DRAWING.format(folder=tmp_path))
+    Path("run.toml").write_text(
+        """
+        model.name = "drawing:Model"
+        optimizer.name = "drawing:optimizer"
+        training = { steps = 3, seq_len = 8, local_batch_size = 1, global_batch_size = 4 }
+        activation_checkpoint.mode = "none"
+        diloco.averaging = "gradients"
+        lighthouse.min_replicas = 2
+        recovery.standby = false
+        orchestrator = { replicas = 2, procs_per_replica = 2 }
+        """
+    )
+
+    run = launch(str(tmp_path / "run.toml"))
+
+    assert run.wait(200) == 0, run.tail()
+    passes, updates = (
+        [file.read_text().split()[-count:] for file in tmp_path.glob(f"{kind}-*")]
+        for kind, count in (("pass", 6), ("update", 3))
+    )
+    assert len({number for rank in passes for number in rank}) == 4 * 6
+    assert updates == [updates[0]] * 4
+    assert len({*updates[0]}) == 3

@@ -30,11 +30,12 @@ class Findings(NamedTuple):
     notes: list[str]
 
 
-def inspected(loaded: Loaded, *, resumes: bool = False) -> Loaded:
+def inspected(loaded: Loaded, *, resumes: bool = False, code: bytes = b"") -> Loaded:
     """Return the config with its model's sizes and the user's code. This runs that code.
 
     Args:
         resumes: the run goes on from a checkpoint, so its initial weights do not matter.
+        code: an archive from an inspection on another machine, whose modules come before those here.
 
     Raises:
         ConfigError: a function is missing or breaks its contract, or the config does not fit the model.
@@ -43,7 +44,7 @@ def inspected(loaded: Loaded, *, resumes: bool = False) -> Loaded:
     is_known = not is_wrapped(config.model) or (resumes and config.model.n_parameters is not None)
     if is_known and not functions_of(config):
         return loaded
-    sizes, code, notes = _ask_process(config, resumes)
+    sizes, code, notes = _ask_process(config, resumes, code)
     return dataclasses.replace(loaded, config=with_sizes(config, sizes), code=code, notes=(*loaded.notes, *notes))
 
 
@@ -60,13 +61,13 @@ def with_sizes(config: RunConfig, sizes: dict[str, Any]) -> RunConfig:
     return config
 
 
-def _ask_process(config: RunConfig, resumes: bool) -> Findings:
+def _ask_process(config: RunConfig, resumes: bool, code: bytes) -> Findings:
     with tempfile.TemporaryDirectory(prefix="elastic-train-") as folder:
         answer = Path(folder, "answer")
         # The user's code may print, and must not occupy an accelerator.
         process = subprocess.run(
             [sys.executable, "-P", "-m", f"{__name__}_process", answer],
-            input=pickle.dumps((config, resumes, [os.getcwd(), *sys.path])),
+            input=pickle.dumps((config, resumes, [os.getcwd(), *sys.path], code)),
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             env={**os.environ, "CUDA_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""},

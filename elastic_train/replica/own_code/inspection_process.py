@@ -241,9 +241,13 @@ def _answer(find: Callable[[], Findings]) -> Findings | str:
 
 
 def main() -> None:
-    config, resumes, folders = pickle.load(sys.stdin.buffer)
-    find = _inspect_in_fork if functions_of(config) else inspect
-    Path(sys.argv[1]).write_bytes(pickle.dumps(_answer(lambda: find(config, resumes, folders))))
+    config, resumes, folders, code = pickle.load(sys.stdin.buffer)
+
+    def find() -> Findings:
+        archive.use(code)
+        return (_inspect_in_fork if functions_of(config) else inspect)(config, resumes, folders)
+
+    Path(sys.argv[1]).write_bytes(pickle.dumps(_answer(find)))
     # The user's code may have left threads behind.
     os._exit(0)
 

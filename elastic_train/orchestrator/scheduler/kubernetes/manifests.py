@@ -6,6 +6,7 @@ controller, and the next one resumes from the newest checkpoint.
 
 from __future__ import annotations
 
+import base64
 import dataclasses
 import hashlib
 import math
@@ -25,6 +26,7 @@ from elastic_train.orchestrator.resume import refuse_step_without_run, toml_with
 from elastic_train.orchestrator.scheduler.kubernetes import objects
 from elastic_train.orchestrator.scheduler.kubernetes.objects import to_yaml
 from elastic_train.orchestrator.scheduler.kubernetes.queue import POD_NAME_VARIABLE, POD_UID_VARIABLE
+from elastic_train.replica.own_code.archive import CODE_FILE
 from elastic_train.storage.store_path import is_url
 
 Object = dict[str, Any]
@@ -33,6 +35,8 @@ INSTANCE_LABEL = "app.kubernetes.io/instance"
 
 _MOUNT = "/etc/elastic-train"
 _FILE = "run.toml"
+_MOST_CODE = 128 << 10
+"""kubectl apply repeats an object in an annotation of at most 256 KiB, and base64 adds a third."""
 _CONTROLLER = "controller"
 _RBAC = "rbac.authorization.k8s.io"
 _END_S = 60
@@ -56,6 +60,7 @@ def manifests(
     *,
     resume: str | None = None,
     left_open: Collection[str] = (),
+    code: bytes = b"",
     monitoring_namespace: str = "monitoring",
     with_namespace: bool = True,
 ) -> list[Object]:
@@ -65,6 +70,7 @@ def manifests(
         name: of the run; the objects are named after it.
         resume: the run or checkpoint to resume, as the pods see it.
         left_open: keys to leave out, so that the controller inherits them from the run that it resumes.
+        code: the archive of the user's modules.
         monitoring_namespace: its pods may reach the dashboard's port.
         with_namespace: include the Namespace, which only an administrator of the cluster may apply.
 
@@ -92,11 +98,16 @@ def manifests(
     text = toml_without(config, left_open)
     # The digest is in the Job's pod template, which is immutable, so kubectl refuses another config. The ConfigMap and
     # the run's folder have it too: no controller reads another run's config, or continues its checkpoints.
-    digest = hashlib.blake2b(os.fsencode(f"{text}\0{resume or ''}"), digest_size=5).hexdigest()
+    code = code if len(code) <= _MOST_CODE else b""
+    digest = hashlib.blake2b(os.fsencode(f"{text}\0{resume or ''}") + code, digest_size=5).hexdigest()
     folder = PurePosixPath(config.job.dump_folder) / f"{object_name.removeprefix(f'{objects.APP}-')}-{digest}"
     # The run takes its name from the file. Kubernetes reserves names that start with two dots.
     file = f"{name if name.isprintable() and not name.startswith('.') else object_name}.toml"
     arguments = [f"{_MOUNT}/{file}", "--run_dir", str(folder), *(("--resume", resume) if resume else ())]
+    items = [{"key": _FILE, "path": file}]
+    if code:
+        arguments += ["--code", f"{_MOUNT}/{CODE_FILE}"]
+        items.append({"key": CODE_FILE, "path": CODE_FILE})
     config_map = f"{object_name}-{digest}"
     settings = config.scheduler.kubernetes
     labels = {objects.APP_LABEL: objects.APP, INSTANCE_LABEL: object_name}
@@ -120,14 +131,20 @@ def manifests(
             "metadata": in_namespace | {"name": config_map},
             "immutable": True,
             "data": {_FILE: text},
+            **({"binaryData": {CODE_FILE: base64.b64encode(code).decode()}} if code else {}),
         },
-        _job(config, in_namespace, arguments, {"name": config_map, "items": [{"key": _FILE, "path": file}]}),
+        _job(config, in_namespace, arguments, {"name": config_map, "items": items}),
     ]
 
 
-def manifest_notes(config: RunConfig) -> list[str]:
+def manifest_notes(config: RunConfig, code: bytes = b"") -> list[str]:
     """Return what the user may not expect of this config in a cluster."""
     notes = []
+    if len(code) > _MOST_CODE:
+        notes.append(
+            f"your modules have more than {_MOST_CODE >> 10} KiB as a zip file, which is too much for the ConfigMap: "
+            "install them in the image"
+        )
     restart_note = "a controller that is evicted starts again from step 0"
     is_on_volume, is_on_store = _is_on_volume(config, config.job.dump_folder), is_url(config.checkpoint.folder)
     if not is_on_volume:

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -21,7 +22,9 @@ from elastic_train.replica.own_code.inspection_process import inspect
 from elastic_train.replica.titan.loss import SummedLoss
 from elastic_train.replica.weights.export import export
 from elastic_train.replica.weights.initial import find_initial_weights
+from elastic_train.tools.doctor.device_check.trial_configs import model_config
 from scripts.check_architectures import compare, one_rank, sharded_model, write_run, write_small_model
+from tests.support.own_model import EXAMPLE
 from tests.support.published_models import SIZES, load_from, publish
 
 MISTRAL = {"model_type": "mistral", **SIZES}
@@ -156,6 +159,28 @@ def test_what_a_module_of_the_user_shares_stays_shared(tmp_path: Path):
     torch.testing.assert_close(ours(TOKENS, POSITIONS).logits, Sharing(2048)(TOKENS, POSITIONS))
     assert ours.module.head.kept is ours.module.embedding.kept
     assert [*ours.state_dict()] == ["module.embedding.weight", "module.embedding.kept"]
+
+
+def test_a_recurrent_layer_never_moves_its_weights_into_a_buffer_of_cudnn(tmp_path: Path, monkeypatch):
+    monkeypatch.syspath_prepend(EXAMPLE)
+    model = sharded_model(load_config(EXAMPLE / "recurrent.toml", {}, {}).config, tmp_path)
+    del sys.modules["recurrent"]
+    monkeypatch.setattr(torch.nn.RNNBase, "flatten_parameters", lambda _: pytest.fail("FSDP would lose its weights"))
+
+    model(TOKENS, POSITIONS).logits.sum().backward()
+
+    assert all(parameter.grad.to_local().any() for parameter in model.parameters())
+
+
+def test_check_device_may_replace_the_tokenizer_of_qwen_and_a_stored_config_may_not(tmp_path: Path):
+    publish(tmp_path, {**MISTRAL, "model_type": "qwen2"})
+    config = config_for(tmp_path)
+
+    assert inspect(model_config(config, 0), resumes=False).sizes["n_parameters"] == config.model.n_parameters
+
+    copy_tokenizer(ensure_corpus().tokenizer, tmp_path)
+    with pytest.raises(ConfigError, match="as Qwen2Tokenizer"):
+        inspect(config, resumes=False)
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """What `elastic-train manifests` writes, against the cluster's schemas and what the controller really asks."""
 
+import base64
 import re
 import tomllib
 from pathlib import Path
@@ -175,6 +176,23 @@ def test_only_the_same_config_shares_a_folder_and_a_config_map(file, tmp_path):
     described = identity(**{"job.description": "again"})
     runs = [identity(), identity("/runs/old"), described, with_runtime("a"), with_runtime("b")]
     assert [len(set(column)) for column in zip(*runs, strict=True)] == [len(runs)] * 2
+
+
+def test_the_users_code_is_in_the_config_map_unless_it_is_too_large(file):
+    config = load_config(file, FLAGS, {}).config
+    largest = bytes(range(256)) * 512
+
+    none, small, other, too_large = (
+        manifests(config, file.stem, code=code) for code in (b"", b"zip", largest, largest + b"!")
+    )
+
+    kubernetes_validate.validate(other[5], SCHEMA, strict=True)
+    assert base64.b64decode(other[5]["binaryData"]["code.zip"]) == largest
+    assert pod_of(other)["spec"]["containers"][0]["command"][-2:] == ["--code", "/etc/elastic-train/code.zip"]
+    assert len({documents[5]["metadata"]["name"] for documents in (none, small, other)}) == 3
+    assert too_large == none
+    assert manifest_notes(config, largest) == manifest_notes(config)
+    assert "install them in the image" in manifest_notes(config, largest + b"!")[0]
 
 
 def test_the_controller_is_queued_and_placed_like_the_workers(file):
