@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
 import json
 import tempfile
@@ -60,8 +60,8 @@ _LENGTH, _DOCUMENT = 16, 10
 def check_architectures(types: tuple[str, ...]) -> int:
     """Load, shard, train and export a small model of each of TYPES (all), in one process. Print JSON.
 
-    Logits, gradients and the export's logits must be those of transformers. A type is "untried" if shrinking its
-    default config gives no model that transformers itself can train, save and load.
+    Logits, gradients and the export's logits must be those of transformers, and a pass in bfloat16 must work. A type
+    is "untried" if shrinking its default config gives no model that transformers itself can train, save and load.
     """
     transformers.logging.set_verbosity(transformers.logging.CRITICAL)
     results: dict[str, dict[str, str]] = defaultdict(dict)
@@ -79,7 +79,9 @@ def check_architectures(types: tuple[str, ...]) -> int:
 @contextmanager
 def one_rank() -> Iterator[None]:
     """Be the only rank of a replica in the block."""
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    dist.init_process_group(
+        "gloo" if titan_fixes.DEVICE.kind == "cpu" else "nccl", store=dist.HashStore(), rank=0, world_size=1
+    )
     try:
         yield
     finally:
@@ -130,9 +132,11 @@ def _load(folder: Path, **options: Any) -> Any:
     return auto_class(AutoConfig.from_pretrained(folder)).from_pretrained(folder, dtype=torch.float32, **options)
 
 
-def sharded_model(config: RunConfig, run_dir: Path) -> Any:
-    """Build a wrapped model as torchtitan's trainer does."""
+def sharded_model(config: RunConfig, run_dir: Path, *, in_bfloat16: bool = False) -> Any:
+    """Build a wrapped model as torchtitan's trainer does. With ``in_bfloat16`` it computes as on an accelerator."""
     trainer = translate(config, slot=0, run_dir=run_dir)
+    if in_bfloat16:
+        trainer.training.mixed_precision_param = "bfloat16"
     with torch.device("meta"):
         model = trainer.model_spec.model.build()
     model = trainer.model_spec.parallelize_fn(
@@ -144,7 +148,7 @@ def sharded_model(config: RunConfig, run_dir: Path) -> Any:
         ac_config=trainer.activation_checkpoint,
         dump_folder=str(run_dir),
     )
-    model.to_empty(device="cpu")
+    model.to_empty(device=titan_fixes.DEVICE.type)
     model.init_weights()
     return model
 
@@ -169,8 +173,14 @@ def compare(source: Path, run_dir: Path, **flags: str) -> None:
         torch.manual_seed(0)
         torch.nn.functional.cross_entropy(logits_of().logits.flatten(0, 1), tokens.roll(-1).flatten()).backward()
         model.eval()
+    with torch.device("meta"):
+        # Loading weights makes some tables of sines trainable.
+        as_built = auto_class(theirs.config).from_config(theirs.config).parameters()
+    fixed = {name for (name, _), each in zip(ours.named_parameters(), as_built, strict=True) if not each.requires_grad}
     for (name, parameter), other in zip(ours.named_parameters(), theirs.parameters(), strict=True):
-        if parameter.grad is not None or (parameter.requires_grad and other.grad is not None):
+        assert parameter.requires_grad == (parameter.grad is not None), f"{name} trains without a gradient"
+        assert name in fixed or parameter.requires_grad == (other.grad is not None), f"{name} is frozen"
+        if parameter.requires_grad:
             torch.testing.assert_close(parameter.grad.full_tensor(), other.grad, atol=1e-4, rtol=1e-3, msg=name)
     with torch.no_grad():
         expected = theirs(tokens, use_cache=False).logits
@@ -186,6 +196,9 @@ def compare(source: Path, run_dir: Path, **flags: str) -> None:
         exported, report = _load(run_dir / "out", output_loading_info=True)
         assert not any(report.values()), report
         torch.testing.assert_close(exported(tokens, use_cache=False).logits, expected)
+    # The CPU's autocast leaves out the norms that this type needs it for. A test on the simulated device has it.
+    if theirs.config.model_type != "xglm":
+        sharded_model(config, run_dir, in_bfloat16=True)(tokens, positions).logits.sum().backward()
 
 
 def write_run(run_dir: Path, config: RunConfig, state: dict[str, Any]) -> Path:

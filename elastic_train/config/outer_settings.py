@@ -23,7 +23,7 @@ _WARMUP_MEMORIES = 6
 """Length of the warm-up, as a multiple of the syncs that the momentum remembers."""
 _OVERSHOOT = 1.5
 _PLAIN_AVERAGING = {_LR: 1.0, _MOMENTUM: 0.0, _WARMUP: 0}
-"""For a trained model, outer momentum acted as a higher inner rate does, and gained nothing at the best rate."""
+"""For a trained model, outer momentum acted as a higher inner rate does, and gained little at the best rate."""
 
 
 class OuterSettings(NamedTuple):

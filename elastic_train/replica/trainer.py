@@ -501,8 +501,8 @@ class ElasticTrainer(Trainer):
         if not (is_wrapped(config.model) or config.training.loss):
             yield
             return
-        place = (config.debug.seed or 0, self.context.incarnation.slot, self.context.rank, self.step, self.ntokens_seen)
-        # Afterwards all are alike again, as an optimizer needs them with averaged gradients.
+        place = (config.debug.seed or 0, self.context.incarnation.slot, self.context.rank, self.step, self._step_tokens)
+        # Afterwards all are alike again, for the optimizers of ranks that hold the same shard.
         with torch.random.fork_rng(devices=[] if on_cpu else [self.device]):
             torch.manual_seed(combine(place))
             yield

@@ -1,5 +1,6 @@
 """A public model goes through a real run. It is downloaded, so `make test` leaves this out."""
 
+import statistics
 from pathlib import Path
 from pydoc_data.topics import topics
 
@@ -13,6 +14,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from elastic_train.cli import cli
 from elastic_train.config import load_config
 from elastic_train.config.model.schema import shape_of
+from elastic_train.data.tokenization.tokenizer import load_tokenizer
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights.export import export
 from elastic_train.replica.weights.loading import load_weights
@@ -107,3 +109,20 @@ def test_the_config_of_init_improves_a_public_model_through_a_kill(name: str, pu
     before, after = (AutoTokenizer.from_pretrained(model) for model in (name, tmp_path / "out"))
     assert (after.special_tokens_map, after.chat_template) == (before.special_tokens_map, before.chat_template)
     assert after(unseen[-1]) == before(unseen[-1])
+
+
+@pytest.mark.extended
+@torch.no_grad()
+def test_the_public_model_knows_the_ids_of_its_file_better_than_those_of_transformers(public: Path) -> None:
+    """That is why a run follows the file where the two differ."""
+    ours, theirs = load_tokenizer(public), AutoTokenizer.from_pretrained(public)
+    model = AutoModelForCausalLM.from_pretrained(public, dtype=torch.float32)
+    passages = {text[start : start + 400] for text in topics.values() for start in range(0, len(text), 400)}
+    pairs = [(ours.encode(text).ids, theirs(text)["input_ids"]) for text in sorted(passages)]
+
+    def summed_loss(ids: list[int]) -> float:
+        tokens = torch.tensor([[theirs.eos_token_id, *ids]])
+        return model(tokens, labels=tokens).loss.item() * len(ids)
+
+    gains = [summed_loss(other) - summed_loss(own) for own, other in pairs if own != other]
+    assert statistics.fmean(gain > 0 for gain in gains) > 0.8

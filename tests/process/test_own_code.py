@@ -18,23 +18,15 @@ DRAWING = """
 import os
 import torch
 
-def record(kind):
-    with open(f"{folder}/{{kind}}-{{os.getpid()}}", "a") as file:
-        print(torch.randint(2**62, ()).item(), file=file)
-
 class Model(torch.nn.Embedding):
     def __init__(self, vocab_size):
         super().__init__(vocab_size, vocab_size)
 
     def forward(self, tokens):
         if self.training:
-            record("pass")
+            with open(f"{folder}/numbers-{{os.getpid()}}", "a") as file:
+                print(torch.randint(2**62, ()).item(), file=file)
         return super().forward(tokens)
-
-def optimizer(groups, lr):
-    sgd = torch.optim.SGD(groups, lr=lr)
-    sgd.register_step_post_hook(lambda *_: torch.distributed.is_initialized() and record("update"))
-    return sgd
 """
 
 
@@ -72,7 +64,7 @@ def test_a_model_that_is_no_transformer_trains_through_a_kill(
 
 
 @pytest.mark.slow
-def test_each_pass_has_its_own_random_numbers_and_all_optimizers_have_the_same(
+def test_each_pass_has_its_own_random_numbers_also_after_a_resume(
     launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -80,23 +72,31 @@ def test_each_pass_has_its_own_random_numbers_and_all_optimizers_have_the_same(
     Path("run.toml").write_text(
         """
         model.name = "drawing:Model"
-        optimizer.name = "drawing:optimizer"
+        debug.seed = 1
         training = { steps = 3, seq_len = 8, local_batch_size = 1, global_batch_size = 4 }
         activation_checkpoint.mode = "none"
-        diloco.averaging = "gradients"
+        diloco = { averaging = "gradients", sync_every = 1 }
+        checkpoint = { enable = true, interval = 1 }
         lighthouse.min_replicas = 2
         recovery.standby = false
         orchestrator = { replicas = 2, procs_per_replica = 2 }
         """
     )
 
+    def take_last(count: int) -> list[list[str]]:
+        files = [*tmp_path.glob("numbers-*")]
+        numbers = sorted(file.read_text().split()[-count:] for file in files)
+        for file in files:
+            file.unlink()
+        return numbers
+
     run = launch(str(tmp_path / "run.toml"))
 
     assert run.wait(200) == 0, run.tail()
-    passes, updates = (
-        [file.read_text().split()[-count:] for file in tmp_path.glob(f"{kind}-*")]
-        for kind, count in (("pass", 6), ("update", 3))
-    )
+    passes = take_last(6)
     assert len({number for rank in passes for number in rank}) == 4 * 6
-    assert updates == [updates[0]] * 4
-    assert len({*updates[0]}) == 3
+
+    resumed = launch(str(tmp_path / "run.toml"), "--resume", str(run.run_dir / "checkpoint" / "step-2"), name="second")
+
+    assert resumed.wait(200) == 0, resumed.tail()
+    assert take_last(2) == sorted(rank[-2:] for rank in passes)

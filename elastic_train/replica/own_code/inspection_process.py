@@ -35,6 +35,7 @@ from elastic_train.replica.wrapped.modules import empty_module, layer_list, new_
 
 _MOST_TRIED_PARAMETERS, _MOST_TRIED_WORK = 10**8, 5 * 10**10
 """The second is parameters times tokens: a few seconds on one core."""
+_MOST_TRIED_LOGITS = 1 << 24
 
 
 def inspect(config: RunConfig, resumes: bool, folders: Sequence[str] = ()) -> Findings:
@@ -48,7 +49,8 @@ def inspect(config: RunConfig, resumes: bool, folders: Sequence[str] = ()) -> Fi
     sys.path += [folder for folder in folders if folder not in sys.path]
     sizes = _try_functions(config, sizes)
     if is_function(config.model.name) and sizes["n_parameters"] <= _MOST_TRIED_PARAMETERS:
-        notes += _try_pass(config, min(config.training.seq_len, _MOST_TRIED_WORK // sizes["n_parameters"]))
+        most_tokens = min(_MOST_TRIED_WORK // sizes["n_parameters"], _MOST_TRIED_LOGITS // sizes["vocab_size"])
+        notes += _try_pass(config, min(config.training.seq_len, most_tokens))
     return Findings(sizes, archive.pack({name.partition(".")[0] for name in [*sys.modules]} - known), notes)
 
 
@@ -85,6 +87,8 @@ def _try_transformers(config: RunConfig, resumes: bool) -> tuple[dict[str, Any],
     model = config.model
     module: Any = empty_module(model)
     from_transformers.refuse_bidirectional(module)
+    if config.orchestrator.procs_per_replica > 1:
+        from_transformers.refuse_skipping_layers(module)
     text_config = module.config.get_text_config()
     tokens = tokenizer_size(model.hf_assets_path) or 0
     model = replace(model, vocab_size=text_config.vocab_size)
@@ -154,24 +158,27 @@ def _sizes(module: nn.Module, model: ModelConfig) -> dict[str, Any]:
 
 
 def _try_pass(config: RunConfig, length: int) -> list[str]:
-    """Give the user's model a sequence, again, and with another last token. Return a note if a CPU cannot do that."""
+    """Give the user's model a sequence, again, and with another second half. Return a note if a CPU cannot do that."""
     model = config.model
     assert model.vocab_size is not None, "it follows from the tokenizer"
     tokens = model.vocab_size - 1 - torch.arange(length)[None] % model.vocab_size
-    changed = torch.cat([tokens[:, :-1], (tokens[:, -1:] + 1) % model.vocab_size], dim=1)
+    half = (length + 1) // 2
+    changed = torch.cat([tokens[:, :half], (tokens[:, half:] + 1) % model.vocab_size], dim=1)
     try:
         with _blaming(config, "model.name"), torch.no_grad():
             module = new_module(model, seed=0).eval()
             first, again, other = (
-                own_logits(module, model, each, torch.arange(length)[None])[:, :-1]
+                own_logits(module, model, each, torch.arange(length)[None])[:, :half]
                 for each in (tokens, tokens, changed)
             )
     except ConfigError as error:
-        # Its kernels may need an accelerator.
-        if error.__cause__ is not None and (torch.version.cuda or torch.version.hip or asks_for_accelerators(config)):
-            return [f"on a CPU, {error}"]
+        # Its kernels may need an accelerator, and its layers the whole length.
+        is_for_accelerators = torch.version.cuda or torch.version.hip or asks_for_accelerators(config)
+        if error.__cause__ is not None and (is_for_accelerators or length < config.training.seq_len):
+            return [f"on a CPU and with {length} tokens, {error}"]
         raise
-    if torch.equal(first, again) and not torch.allclose(first, other, rtol=1e-4, atol=1e-5):
+    # A convolution by FFT spreads its rounding errors over all positions.
+    if torch.equal(first, again) and (first - other).abs().max() > 1e-4 * first.abs().max():
         raise ConfigError(
             f"the logits of {setting_text(config, 'model.name')} depend on later tokens, which they are to predict: "
             "give it a causal mask"
@@ -197,7 +204,10 @@ def _try_optimizer(function: Any, config: RunConfig) -> None:
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise ValueError(f"it returns {type(optimizer).__name__}, and no torch.optim.Optimizer")
     parameter.grad = torch.ones_like(parameter)
+    generator_state = torch.get_rng_state()
     optimizer.step()
+    if config.diloco.traits.averages_gradients and not torch.equal(generator_state, torch.get_rng_state()):
+        raise ValueError('it draws random numbers, so the replicas would drift apart: set diloco.averaging = "updates"')
     for key, value in optimizer.state[parameter].items():
         if not isinstance(value, torch.Tensor) or value.shape not in ((), parameter.shape):
             raise ValueError(

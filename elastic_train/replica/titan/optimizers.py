@@ -59,7 +59,7 @@ def _optimizers(config: InnerOptimizers.Config, part: nn.Module) -> Iterator[tor
         groups = [_group(decaying) | {"weight_decay": settings.weight_decay}, _group(exempt) | {"weight_decay": 0.0}]
         groups = [group for group in groups if group["params"]]
         if is_function(settings.name):
-            yield import_function("optimizer.name", settings.name)(groups, lr=settings.lr)
+            yield _own_optimizer(settings, groups)
         else:
             yield _adam(config, groups)
     if matrices:
@@ -70,6 +70,15 @@ def _optimizers(config: InnerOptimizers.Config, part: nn.Module) -> Iterator[tor
             fusions=dict(_fusions(part)),
             rounding_seed=config.rounding_seed if settings.stochastic_rounding else None,
         )
+
+
+def _own_optimizer(settings: OptimizerConfig, groups: list[dict[str, Any]]) -> torch.optim.Optimizer:
+    names = {id(p): name for group in groups for name, p in zip(group["param_names"], group["params"], strict=True)}
+    optimizer: torch.optim.Optimizer = import_function("optimizer.name", settings.name)(groups, lr=settings.lr)
+    # The function may make groups of its own, and checkpoints store the state by name.
+    for group in optimizer.param_groups:
+        group["param_names"] = [names[id(parameter)] for parameter in group["params"]]
+    return optimizer
 
 
 def _adam(config: InnerOptimizers.Config, groups: list[dict[str, Any]]) -> torch.optim.Optimizer:

@@ -6,7 +6,8 @@ that library, in ``own_code.inspection``.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import json
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,7 +21,6 @@ from elastic_train.config.model.schema import (
     SIZE_KEYS,
     continuing,
     has_own_sizes,
-    hf_entries,
     is_wrapped,
     model_in,
     shape_of,
@@ -34,6 +34,7 @@ from elastic_train.storage.store_path import Location, StorePath, location
 
 _FREE_KEYS = ("max_seq_len", "rope_theta", "rope_factor")
 """A run may change these of a checkpoint, to train its model on for longer sequences."""
+_FILE_KEYS = ("hf_config", "generation_config")
 _TOKENIZER = "tokenizer.json"
 
 
@@ -81,14 +82,16 @@ def find_initial_weights(config: RunConfig) -> tuple[RunConfig, list[str]]:
 def _from_hf(config: RunConfig, folder: Path) -> tuple[ModelConfig, list[str]]:
     """Return the model as transformers has it from a folder, but for the keys that the user has set."""
     model = config.model
-    if is_wrapped(model):
-        return model, []
     content = read_config(folder)
     try:
-        published = ModelConfig(**keys_of(content)) if content else model
-        published = replace(published, **stored_configs(folder), mask_documents=True)  # type: ignore[arg-type]
+        stored = stored_configs(folder)
+        published = ModelConfig(**keys_of(content)) if content and not is_wrapped(model) else model
     except ValueError as error:
         raise IncompatibleWeights(f"{folder / CONFIG}: {error}") from error
+    overrides = [*_overridden_entries(model, stored, f"the files in {folder}")]
+    if is_wrapped(model):
+        return model, overrides
+    published = replace(published, **stored, mask_documents=True)  # type: ignore[arg-type]
     if shape_of(published).experts:
         # Only one of transformers' models has a place for the bias, and a published router is balanced already.
         published = replace(published, load_balance_coeff=0.0)
@@ -102,7 +105,7 @@ def _from_hf(config: RunConfig, folder: Path) -> tuple[ModelConfig, list[str]]:
     )
     if changed := [text for key, text in differences.items() if key != "vocab_size"]:
         notes.append(f"the config changes the model that those weights were trained as: {'; '.join(changed)}")
-    return model, [*notes, *check_folder(folder, shape_of(model))]
+    return model, [*notes, *overrides, *check_folder(folder, shape_of(model))]
 
 
 def _from_checkpoint(config: RunConfig, folder: Location) -> tuple[ModelConfig, list[str]]:
@@ -119,14 +122,21 @@ def _from_checkpoint(config: RunConfig, folder: Location) -> tuple[ModelConfig, 
         return continuing(config.model, titans, config.training.seq_len) if has_flavor else (config.model, [])
     earlier = model_in(check(folder).info.origin)
     model, notes = continuing(config.model, earlier, config.training.seq_len)
-    there, here = hf_entries(earlier), hf_entries(model)
-    if is_wrapped(model) and (changed := sorted(key for key in there | here if there.get(key) != here.get(key))):
-        notes.append(f"model.hf_config changes the model that those weights were trained as: {', '.join(changed)}")
+    notes += _overridden_entries(model, {key: getattr(earlier, key) for key in _FILE_KEYS}, "that checkpoint")
     refuse(
         (text for key, text in _differences(earlier, model).items() if key not in _FREE_KEYS),
         f"{folder} is of another model than the run's",
     )
     return model, notes
+
+
+def _overridden_entries(model: ModelConfig, stored: Mapping[str, str | None], source: str) -> Iterator[str]:
+    """Name where the run's copies of two files are not those of the weights, as in a config taken from another run."""
+    for key in _FILE_KEYS:
+        if (own := getattr(model, key)) is not None:
+            there, here = json.loads(stored.get(key) or "{}"), json.loads(own)
+            if changed := sorted(entry for entry in there | here if there.get(entry) != here.get(entry)):
+                yield f"model.{key} overrides {source}, unless you leave it out: {', '.join(changed)}"
 
 
 def _differences(there: ModelConfig, here: ModelConfig) -> dict[str, str]:

@@ -28,6 +28,11 @@ _UNSEPARATED = {
     "xlm-roberta", "xlm-roberta-xl", "xmod",
 }  # fmt: skip
 """These take positions, but count them from elsewhere or mask nothing by them. ``check_architectures`` finds them."""
+_WITHOUT_GRADIENT = {
+    "indexer", "encoder_attn", "encoder_attn_layer_norm", "cross_attn", "cross_attn_layer_norm", "pooler",
+    "image_encoder", "visual_projection", "embed_tokens_extend",
+}  # fmt: skip
+"""Parts inside a language model that text gives no gradient. ``check_architectures`` finds them too."""
 _OWN_FUNCTION = 'build it in a function of your own, and set model.name = "module:function"'
 
 
@@ -51,11 +56,14 @@ def new_model(model: ModelConfig) -> nn.Module:
     if model.vocab_size is not None:
         config.get_text_config().vocab_size = model.vocab_size
     module: Any = auto_class(config).from_config(config, dtype=torch.float32, trust_remote_code=False)
+    # Text gives the parts for images and sound no gradient, and weight decay would wear them away.
     if module.config.get_text_config() is not module.config and (decoder := module.get_decoder()) is not module:
-        # Text gives the parts for images and sound no gradient, and weight decay would wear them away.
         module.requires_grad_(False)
         for part in filter(None, (decoder, module.get_output_embeddings())):
             part.requires_grad_(True)
+    for name, parameter in module.named_parameters():
+        if _WITHOUT_GRADIENT.intersection(name.split(".")):
+            parameter.requires_grad_(False)
     return module
 
 
@@ -117,6 +125,11 @@ def separates_documents(module: Any) -> bool:
     )
 
 
+def needs_autocast(module: Any) -> bool:
+    """Return whether the model expects its buffers in the type of its parameters."""
+    return module.config.model_type in ("minimax", "openai-gpt", "xglm")
+
+
 def balance_factor(module: Any) -> float:
     """Return the weight of the model's ``aux_loss`` in its training loss."""
     for holder in (module, module.config.get_text_config()):
@@ -143,6 +156,17 @@ def refuse_bidirectional(module: Any) -> None:
             f"with {entry} = {json.dumps(getattr(config, entry))} in its {CONFIG}, {config.model_type} sees the tokens "
             "that it is to predict: change that entry, or use a causal language model"
         )
+
+
+def refuse_skipping_layers(module: Any) -> None:
+    """Raise ConfigError for a model that skips layers at random. Its ranks would wait for different ones."""
+    config = module.config.get_text_config()
+    for entry in ("layerdrop", "decoder_layerdrop"):
+        if getattr(config, entry, 0):
+            raise ConfigError(
+                f"with {entry} = {getattr(config, entry)} in its {CONFIG}, each rank of a replica would skip other "
+                "layers: write 0 there, or set orchestrator.procs_per_replica = 1"
+            )
 
 
 def save(module: Any, tensors: Mapping[str, torch.Tensor], folder: Path, source: Mapping[str, Any]) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from elastic_train import titan_fixes  # isort: skip  (must come before the rest
 
 import math
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -30,7 +31,12 @@ from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.titan.loss import Prediction
 from elastic_train.replica.titan.models import shard_slices, sum_without_scaling
-from elastic_train.replica.wrapped.from_transformers import balance_factor, pretrained_model, separates_documents
+from elastic_train.replica.wrapped.from_transformers import (
+    balance_factor,
+    needs_autocast,
+    pretrained_model,
+    separates_documents,
+)
 from elastic_train.replica.wrapped.modules import empty_module, layer_list, new_module, own_logits, seeded_on_host
 
 PREFIX = "module."
@@ -85,6 +91,8 @@ class WrappedModel(BaseModel):
             for name, buffer in part.named_buffers(recurse=False, remove_duplicate=False)
         ]
         self._takes_positions = config.settings.name == TRANSFORMERS and separates_documents(self.module)
+        self.compute_dtype = torch.float32
+        self._autocasts = config.settings.name != TRANSFORMERS or needs_autocast(self.module)
         for part in self.module.modules():
             if isinstance(part, nn.RNNBase):
                 # It would move the weights into a buffer of cuDNN's, which FSDP does not gather into.
@@ -100,9 +108,12 @@ class WrappedModel(BaseModel):
 
     def forward(self, tokens: torch.Tensor, positions: torch.Tensor | None = None) -> Prediction:
         settings = self.config.settings
-        if settings.name == TRANSFORMERS:
-            return self._predict_by_transformers(tokens, positions)
-        return Prediction(own_logits(self.module, settings, tokens, positions), None)
+        # FSDP gives the parameters the type of the computation. Buffers keep theirs, as RoPE's frequencies must.
+        is_mixed = self._autocasts and self.compute_dtype != torch.float32
+        with torch.autocast(tokens.device.type, self.compute_dtype) if is_mixed else nullcontext():
+            if settings.name == TRANSFORMERS:
+                return self._predict_by_transformers(tokens, positions)
+            return Prediction(own_logits(self.module, settings, tokens, positions), None)
 
     def _predict_by_transformers(self, tokens: torch.Tensor, positions: torch.Tensor | None) -> Prediction:
         # Without a cache and a mask, transformers finds the borders of packed documents by their positions.
@@ -174,10 +185,11 @@ def _parallelize(
     if compile_config.enable and "model" in compile_config.components:
         for layer in layers or [model.module]:
             layer.compile(backend=compile_config.backend)
+    model.compute_dtype = TORCH_DTYPE_MAP[training.mixed_precision_param]
     options: dict[str, Any] = {
         "mesh": parallel_dims.get_mesh(["dp_replicate", "fsdp"] if parallel_dims.dp_replicate_enabled else ["fsdp"]),
         "mp_policy": MixedPrecisionPolicy(
-            param_dtype=TORCH_DTYPE_MAP[training.mixed_precision_param],
+            param_dtype=model.compute_dtype,
             reduce_dtype=TORCH_DTYPE_MAP[training.mixed_precision_reduce],
             cast_forward_inputs=False,
         ),

@@ -12,11 +12,21 @@ from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 
-from elastic_train.config import ConfigError, EnvironmentProblem, FaultsConfig, Loaded, RunConfig, load_config
+from elastic_train.config import (
+    ConfigError,
+    EnvironmentProblem,
+    FaultsConfig,
+    Loaded,
+    ModelConfig,
+    RunConfig,
+    load_config,
+)
 from elastic_train.config.keys import changed, value_text
+from elastic_train.config.model.schema import is_wrapped
 from elastic_train.data.holdout import TooFewDocuments
 from elastic_train.data.input_checks import preview_holdout
 from elastic_train.data.sources import find_training_sources
+from elastic_train.replica.own_code.inspection import inspected
 
 SEED = "debug.seed"
 # Compared runs must start alike, so they cannot each draw a seed.
@@ -87,10 +97,11 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
     points: list[Point] = []
     problems: dict[str, None] = {}
     notes: dict[str, None] = {}
+    sized_models: dict[ModelConfig, ModelConfig] = {}
     for values in product(*given.values()):
         chosen = dict(zip(given, values, strict=True))
         try:
-            loaded = _load(path, chosen, environ)
+            loaded = _with_sizes(_load(path, chosen, environ), sized_models)
             to_use = _to_use(path, chosen, environ)
         except ConfigError as error:
             problems |= dict.fromkeys(str(error).split("\n"))
@@ -160,6 +171,16 @@ def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> 
         f"--{_EVALUATE} false compares their training loss"
     )
     return replace(evaluated, notes=(*evaluated.notes, note))
+
+
+def _with_sizes(loaded: Loaded, sized_models: dict[ModelConfig, ModelConfig]) -> Loaded:
+    """Add a wrapped model's sizes, which decide how many runs fit. That takes seconds, so each model is tried once."""
+    model = loaded.config.model
+    if not is_wrapped(model):
+        return loaded
+    if model not in sized_models:
+        sized_models[model] = inspected(loaded).config.model
+    return replace(loaded, config=replace(loaded.config, model=sized_models[model]))
 
 
 def _can_hold_out(config: RunConfig) -> bool:

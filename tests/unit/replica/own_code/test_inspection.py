@@ -50,6 +50,19 @@ class Peeking(nn.Embedding):
     def __init__(self, vocab_size): super().__init__(vocab_size, vocab_size)
     def forward(self, tokens): return super().forward(tokens.roll(-1))
 
+class Rounding(nn.Embedding):
+    def __init__(self, vocab_size): super().__init__(vocab_size, vocab_size)
+    def forward(self, tokens): return torch.fft.irfft(torch.fft.rfft(100 * super().forward(tokens), dim=1), dim=1)
+
+class Fixed(nn.Embedding):
+    def __init__(self, vocab_size): super().__init__(vocab_size, 1)
+    def forward(self, tokens): return super().forward(tokens).expand(-1, 4096, self.num_embeddings)
+
+def noisy(groups, lr):
+    optimizer = torch.optim.SGD(groups, lr=lr)
+    optimizer.register_step_post_hook(lambda *_: torch.rand(1))
+    return optimizer
+
 def summed(logits, labels): return cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="sum")
 def mean(logits, labels): return cross_entropy(logits.flatten(0, 1), labels.flatten())
 def each(logits, labels): return cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="none")
@@ -115,6 +128,7 @@ def test_a_models_sizes_are_found_and_stored():
         ({"training__loss": "mine:mean"}, "it returns a mean over the tokens"),
         ({"training__loss": "mine:each"}, "it must return one number"),
         ({"training__loss": "mine:summed", "parallelism__tensor_parallel_degree": "2"}, "logits on one rank"),
+        ({"optimizer__name": "mine:noisy", "diloco__averaging": "gradients"}, "it draws random numbers"),
         ({"optimizer__name": "torch.optim:Adafactor"}, 'peers cannot send its state "row_var"'),
         *(
             ({"model__name": "mine:tied", f"parallelism__{kind}_parallel_degree": "2"}, "only FSDP splits")
@@ -125,6 +139,16 @@ def test_a_models_sizes_are_found_and_stored():
 def test_a_broken_contract_is_refused_with_its_cause(flags: dict[str, str], text: str):
     with pytest.raises(ConfigError, match=text):
         inspected_here(**flags)
+
+
+def test_rounding_errors_are_no_look_at_later_tokens():
+    assert inspected_here(model__name="mine:Rounding")[0].model.n_parameters == 2048**2
+
+
+def test_a_large_vocabulary_is_tried_on_fewer_tokens_and_a_failure_is_then_a_note():
+    config = load(model__name="mine:Fixed", model__vocab_size="65536", training__seq_len="4096").config
+    (note,) = inspect(config, False, [str(Path.cwd())]).notes
+    assert note.startswith("on a CPU and with 256 tokens")
 
 
 def write_package() -> None:

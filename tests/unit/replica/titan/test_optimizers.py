@@ -172,3 +172,17 @@ def test_replicas_round_bfloat16_each_in_its_own_way(dtype, rounding, differ):
         step(optimizers, model, torch.ones_like)
 
     assert torch.equal(models[0].weight, models[1].weight) != differ
+
+
+def regrouped(groups, lr):
+    return torch.optim.AdamW([parameter for group in groups for parameter in group["params"]][::-1], lr=lr)
+
+
+def test_the_state_of_an_optimizer_with_groups_of_its_own_is_stored_by_name():
+    model = build()
+    optimizers = optimizers_of(model, name=f"{__name__}:regrouped")
+    step(optimizers, model)
+
+    stored, (optimizer,) = optimizers.state_dict(), optimizers
+
+    assert torch.equal(stored["state.norm.weight.exp_avg"], optimizer.state[model.norm.weight]["exp_avg"])

@@ -4,6 +4,7 @@ import json
 import shutil
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -49,7 +50,9 @@ def loaded(folder: Path):
     return model
 
 
-@pytest.mark.parametrize("kind", ["gpt2", "mistral", "qwen2", "gemma3_text", "mixtral", "mamba", "opt", "roberta"])
+@pytest.mark.parametrize(
+    "kind", ["gpt2", "mistral", "qwen2", "gemma3_text", "mixtral", "mamba", "opt", "roberta", "deepseek_v32"]
+)
 def test_logits_gradients_and_export_are_those_of_transformers(kind: str, tmp_path: Path):
     write_small_model(kind, tmp_path / "in")
     compare(tmp_path / "in", tmp_path)
@@ -131,7 +134,73 @@ def test_a_checkpoint_as_initial_weights_brings_its_definition(tmp_path: Path):
     _, notes = find_initial_weights(config_for(tmp_path / "tokenizer", **keys, model__hf_config=json.dumps(MISTRAL)))
 
     assert (same.model.hf_config, same.model.generation_config) == (config.model.hf_config, '{"top_p":0.9}')
-    assert notes[1].endswith("trained as: sliding_window")
+    assert notes[1].endswith("that checkpoint, unless you leave it out: sliding_window")
+
+
+@pytest.mark.parametrize("kind", ["mistral", "llama"])
+def test_a_config_from_a_run_on_other_weights_gets_a_note(kind: str, tmp_path: Path):
+    publish(tmp_path, entries := {**MISTRAL, "model_type": kind, "initializer_range": 0.1})
+    keys = {"model__name": "transformers"} if kind == "mistral" else {}
+    stale = {
+        "model__hf_config": json.dumps(entries | {"initializer_range": 1}),
+        "model__generation_config": '{"top_p": 1}',
+    }
+
+    fresh_notes, stale_notes = (
+        find_initial_weights(load_from(tmp_path, **keys, **more).config)[1] for more in ({}, stale)
+    )
+
+    assert [note for note in stale_notes if note not in fresh_notes] == [
+        f"model.{key} overrides the files in {tmp_path}, unless you leave it out: {entry}"
+        for key, entry in (("hf_config", "initializer_range"), ("generation_config", "top_p"))
+    ]
+    assert not any("overrides" in note for note in fresh_notes)
+
+
+def test_skipping_layers_at_random_needs_replicas_of_one_rank(tmp_path: Path):
+    publish(tmp_path, {**MISTRAL, "model_type": "opt", "layerdrop": 0.1})
+    config_for(tmp_path, orchestrator__procs_per_replica=1)
+    with pytest.raises(ConfigError, match=r"layerdrop = 0\.1 .* would skip other layers"):
+        config_for(tmp_path, orchestrator__procs_per_replica=2)
+
+
+class Sines(torch.nn.Module):
+    """As in textbooks, it adds a buffer to the embedding."""
+
+    def __init__(self, vocab_size: int) -> None:
+        super().__init__()
+        self.embedding = torch.nn.Embedding(vocab_size, 4)
+        self.head = torch.nn.Sequential(torch.nn.LayerNorm(4), torch.nn.Linear(4, vocab_size))
+        self.register_buffer("sines", torch.arange(80.0).view(20, 4).sin())
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        return self.head(self.embedding(tokens) + self.sines)
+
+
+def errors_of_bfloat16(configs: list[RunConfig], run_dir: Path) -> list[float]:
+    errors = []
+    with one_rank():
+        for config in configs:
+            logits = []
+            for dtype in ("float32", "bfloat16"):
+                training = replace(config.training, mixed_precision_param=dtype)
+                model = sharded_model(replace(config, training=training), run_dir).eval()
+                logits.append(model(TOKENS.cuda(), POSITIONS.cuda()).logits.float())
+                logits[-1].sum().backward()
+            errors.append(((logits[0] - logits[1]).norm() / logits[0].norm()).item())
+    return errors
+
+
+@pytest.mark.slow
+def test_models_that_compute_with_their_buffers_train_in_bfloat16(tmp_path: Path, simulated):
+    configs = [load_config(Path("/dev/null"), {"model.name": f"{__name__}:Sines"}, {}).config]
+    for kind in ("xglm", "openai-gpt"):
+        write_small_model(kind, tmp_path / kind)
+        configs.append(config_for(tmp_path / kind))
+
+    errors = simulated(devices=1).call(errors_of_bfloat16, configs, tmp_path)
+
+    assert all(0 < error < 0.02 for error in errors), errors
 
 
 class Sharing(torch.nn.Module):

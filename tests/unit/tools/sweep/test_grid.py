@@ -3,6 +3,7 @@ import pytest
 from elastic_train.config import ConfigError, FaultsConfig, load_config, to_toml
 from elastic_train.tools.sweep.grid import label, make_grid, split_values
 from elastic_train.tools.sweep.recommendation import config_text
+from tests.support.own_model import EXAMPLE
 
 
 @pytest.fixture
@@ -162,3 +163,10 @@ def test_mixtures_can_be_swept_and_recommended(config, tmp_path):
 def test_labels_are_short_but_unambiguous():
     assert label({"diloco.sync_every": "5", "diloco.outer_lr": "0.7"}) == "sync_every 5, outer_lr 0.7"
     assert label({"optimizer.name": "Adam", "model.name": "x"}) == "optimizer.name Adam, model.name x"
+
+
+@pytest.mark.slow
+def test_the_points_know_the_size_of_a_wrapped_model(monkeypatch):
+    monkeypatch.chdir(EXAMPLE)
+    grid = make_grid(EXAMPLE / "recurrent.toml", {"optimizer.lr": "0.01,0.02"}, {})
+    assert [point.config.model.n_parameters for point in grid.points] == [2048 * 129 + 2 * (6 * 64 * 65 + 128)] * 2
