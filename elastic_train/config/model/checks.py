@@ -7,7 +7,7 @@ from functools import partial
 
 from elastic_train.config.keys import Problem, setting_text, value_text
 from elastic_train.config.model.flavors import FLAVORS, Shape
-from elastic_train.config.model.schema import MOST_POSITIONS, SIZE_KEYS, TRANSFORMERS, is_wrapped, shape_of
+from elastic_train.config.model.schema import MOST_POSITIONS, SIZE_KEYS, TRANSFORMERS, hf_entries, is_wrapped, shape_of
 from elastic_train.config.parallelism import expert_ranks
 from elastic_train.config.schema import RunConfig
 
@@ -60,6 +60,13 @@ def size_problems(config: RunConfig) -> Iterator[Problem]:
             f'model.name = "{TRANSFORMERS}" needs a config.json, and this machine has none in model.hf_assets_path or '
             "beside the initial weights: put it there, or set model.hf_config to its text",
         )
+    if model.name == TRANSFORMERS and config.orchestrator.procs_per_replica > 1:
+        for entry in filter(hf_entries(model).get, ("layerdrop", "decoder_layerdrop")):
+            yield Problem(
+                ("model.hf_config", "orchestrator.procs_per_replica"),
+                f"with {entry} above 0 in the model's config.json, each rank of a replica would skip other layers: "
+                "write 0 there, or set orchestrator.procs_per_replica = 1",
+            )
     misfits = [] if is_wrapped(model) else [*_attention(config, shape), *(_experts(shape) if shape.experts else ())]
     for names, text in misfits:
         values = {key: f"model.{key} = {value_text(getattr(shape, SIZE_KEYS[key]))}" for key in names}

@@ -36,6 +36,7 @@ from elastic_train.replica.wrapped.modules import empty_module, layer_list, new_
 _MOST_TRIED_PARAMETERS, _MOST_TRIED_WORK = 10**8, 5 * 10**10
 """The second is parameters times tokens: a few seconds on one core."""
 _MOST_TRIED_LOGITS = 1 << 24
+_ERRORS_OF_SHAPES = (RuntimeError, ValueError, AssertionError, IndexError)
 
 
 def inspect(config: RunConfig, resumes: bool, folders: Sequence[str] = ()) -> Findings:
@@ -50,7 +51,8 @@ def inspect(config: RunConfig, resumes: bool, folders: Sequence[str] = ()) -> Fi
     sizes = _try_functions(config, sizes)
     if is_function(config.model.name) and sizes["n_parameters"] <= _MOST_TRIED_PARAMETERS:
         most_tokens = min(_MOST_TRIED_WORK // sizes["n_parameters"], _MOST_TRIED_LOGITS // sizes["vocab_size"])
-        notes += _try_pass(config, min(config.training.seq_len, most_tokens))
+        # A power of two suits models that work in blocks.
+        notes += _try_pass(config, min(config.training.seq_len, 1 << max(0, most_tokens.bit_length() - 1)))
     return Findings(sizes, archive.pack({name.partition(".")[0] for name in [*sys.modules]} - known), notes)
 
 
@@ -87,8 +89,6 @@ def _try_transformers(config: RunConfig, resumes: bool) -> tuple[dict[str, Any],
     model = config.model
     module: Any = empty_module(model)
     from_transformers.refuse_bidirectional(module)
-    if config.orchestrator.procs_per_replica > 1:
-        from_transformers.refuse_skipping_layers(module)
     text_config = module.config.get_text_config()
     tokens = tokenizer_size(model.hf_assets_path) or 0
     model = replace(model, vocab_size=text_config.vocab_size)
@@ -162,7 +162,8 @@ def _try_pass(config: RunConfig, length: int) -> list[str]:
     model = config.model
     assert model.vocab_size is not None, "it follows from the tokenizer"
     tokens = model.vocab_size - 1 - torch.arange(length)[None] % model.vocab_size
-    half = (length + 1) // 2
+    # Odd, so that a leak inside a block of tokens shows too.
+    half = length // 2 | 1
     changed = torch.cat([tokens[:, :half], (tokens[:, half:] + 1) % model.vocab_size], dim=1)
     try:
         with _blaming(config, "model.name"), torch.no_grad():
@@ -174,11 +175,13 @@ def _try_pass(config: RunConfig, length: int) -> list[str]:
     except ConfigError as error:
         # Its kernels may need an accelerator, and its layers the whole length.
         is_for_accelerators = torch.version.cuda or torch.version.hip or asks_for_accelerators(config)
-        if error.__cause__ is not None and (is_for_accelerators or length < config.training.seq_len):
+        may_be_too_short = length < config.training.seq_len and isinstance(error.__cause__, _ERRORS_OF_SHAPES)
+        if may_be_too_short or (error.__cause__ is not None and is_for_accelerators):
             return [f"on a CPU and with {length} tokens, {error}"]
         raise
     # A convolution by FFT spreads its rounding errors over all positions.
-    if torch.equal(first, again) and (first - other).abs().max() > 1e-4 * first.abs().max():
+    tolerance = 1e-4 * first.nan_to_num(0, 0, 0).abs().median().item() + 1e-5
+    if torch.equal(first, again) and not torch.allclose(first, other, rtol=1e-4, atol=tolerance):
         raise ConfigError(
             f"the logits of {setting_text(config, 'model.name')} depend on later tokens, which they are to predict: "
             "give it a causal mask"
@@ -203,11 +206,18 @@ def _try_optimizer(function: Any, config: RunConfig) -> None:
     optimizer = function([group], lr=config.optimizer.lr)
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise ValueError(f"it returns {type(optimizer).__name__}, and no torch.optim.Optimizer")
+    if any(held is not parameter for each in optimizer.param_groups for held in each["params"]):
+        raise ValueError(
+            "its groups have other tensors than the parameters, which peers cannot send: keep copies as state"
+        )
     parameter.grad = torch.ones_like(parameter)
     generator_state = torch.get_rng_state()
     optimizer.step()
     if config.diloco.traits.averages_gradients and not torch.equal(generator_state, torch.get_rng_state()):
-        raise ValueError('it draws random numbers, so the replicas would drift apart: set diloco.averaging = "updates"')
+        raise ValueError(
+            "it draws random numbers, so replicas that average gradients would drift apart: set diloco.averaging = "
+            '"updates", without diloco.gradient_steps'
+        )
     for key, value in optimizer.state[parameter].items():
         if not isinstance(value, torch.Tensor) or value.shape not in ((), parameter.shape):
             raise ValueError(

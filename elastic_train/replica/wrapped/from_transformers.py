@@ -29,8 +29,8 @@ _UNSEPARATED = {
 }  # fmt: skip
 """These take positions, but count them from elsewhere or mask nothing by them. ``check_architectures`` finds them."""
 _WITHOUT_GRADIENT = {
-    "indexer", "encoder_attn", "encoder_attn_layer_norm", "cross_attn", "cross_attn_layer_norm", "pooler",
-    "image_encoder", "visual_projection", "embed_tokens_extend",
+    "indexer", "encoder_attn", "encoder_attn_layer_norm", "cross_attn", "cross_attn_layer_norm", "crossattention",
+    "ln_cross_attn", "pooler", "image_encoder", "visual_projection", "embed_tokens_extend",
 }  # fmt: skip
 """Parts inside a language model that text gives no gradient. ``check_architectures`` finds them too."""
 _OWN_FUNCTION = 'build it in a function of your own, and set model.name = "module:function"'
@@ -156,17 +156,6 @@ def refuse_bidirectional(module: Any) -> None:
             f"with {entry} = {json.dumps(getattr(config, entry))} in its {CONFIG}, {config.model_type} sees the tokens "
             "that it is to predict: change that entry, or use a causal language model"
         )
-
-
-def refuse_skipping_layers(module: Any) -> None:
-    """Raise ConfigError for a model that skips layers at random. Its ranks would wait for different ones."""
-    config = module.config.get_text_config()
-    for entry in ("layerdrop", "decoder_layerdrop"):
-        if getattr(config, entry, 0):
-            raise ConfigError(
-                f"with {entry} = {getattr(config, entry)} in its {CONFIG}, each rank of a replica would skip other "
-                "layers: write 0 there, or set orchestrator.procs_per_replica = 1"
-            )
 
 
 def save(module: Any, tensors: Mapping[str, torch.Tensor], folder: Path, source: Mapping[str, Any]) -> dict[str, Any]:

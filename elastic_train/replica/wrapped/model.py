@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
+from torch.utils._pytree import tree_map_only
 from torchtitan.components.checkpointer.utils import canonical_fqn
 from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.distributed.fsdp import disable_fsdp_gradient_division
@@ -95,8 +96,7 @@ class WrappedModel(BaseModel):
         self._autocasts = config.settings.name != TRANSFORMERS or needs_autocast(self.module)
         for part in self.module.modules():
             if isinstance(part, nn.RNNBase):
-                # It would move the weights into a buffer of cuDNN's, which FSDP does not gather into.
-                part.flatten_parameters = lambda: None  # type: ignore[method-assign]
+                _guard_against_cudnn(part)
 
     @property
     def layers(self) -> dict[str, nn.Module]:
@@ -166,6 +166,23 @@ class WrappedModel(BaseModel):
     def wrap_layers(self, policy: Any) -> None:
         """Apply one of torchtitan's policies of activation checkpointing, which look for a child ``layers``."""
         policy.apply(nn.ModuleDict({"layers": self._layer_list[0]}))
+
+
+def _guard_against_cudnn(rnn: nn.RNNBase) -> None:
+    # It would move the weights into a buffer of cuDNN's, which FSDP does not gather into.
+    rnn.flatten_parameters = lambda: None  # type: ignore[method-assign]
+    forward = rnn.forward
+
+    def without_autocast(*inputs: Any, **options: Any) -> Any:
+        # Autocast gives cuDNN float16 whatever its own type is, and nothing here scales the loss for that.
+        weight: Any = rnn.weight_ih_l0
+        inputs, options = tree_map_only(
+            torch.Tensor, lambda each: each.to(weight.dtype) if each.is_floating_point() else each, (inputs, options)
+        )
+        with torch.autocast(weight.device.type, enabled=False):
+            return forward(*inputs, **options)
+
+    rnn.forward = without_autocast
 
 
 def _parallelize(

@@ -26,7 +26,7 @@ from elastic_train.config.model.schema import is_wrapped
 from elastic_train.data.holdout import TooFewDocuments
 from elastic_train.data.input_checks import preview_holdout
 from elastic_train.data.sources import find_training_sources
-from elastic_train.replica.own_code.inspection import inspected
+from elastic_train.replica.own_code.inspection import inspected, with_sizes
 
 SEED = "debug.seed"
 # Compared runs must start alike, so they cannot each draw a seed.
@@ -180,7 +180,7 @@ def _with_sizes(loaded: Loaded, sized_models: dict[ModelConfig, ModelConfig]) ->
         return loaded
     if model not in sized_models:
         sized_models[model] = inspected(loaded).config.model
-    return replace(loaded, config=replace(loaded.config, model=sized_models[model]))
+    return replace(loaded, config=with_sizes(replace(loaded.config, model=sized_models[model]), {}))
 
 
 def _can_hold_out(config: RunConfig) -> bool:

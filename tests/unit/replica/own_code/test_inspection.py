@@ -50,6 +50,18 @@ class Peeking(nn.Embedding):
     def __init__(self, vocab_size): super().__init__(vocab_size, vocab_size)
     def forward(self, tokens): return super().forward(tokens.roll(-1))
 
+class InBlocks(Peeking):
+    def forward(self, tokens): return nn.Embedding.forward(self, tokens.view(1, -1, 16).flip(-1).flatten(1))
+
+class Masking(Peeking):
+    def forward(self, tokens): return super().forward(tokens).index_fill(-1, torch.tensor([0]), -1e9)
+
+class Misspelt(nn.Embedding):
+    def __init__(self, vocab_size): super().__init__(vocab_size, 1)
+    def forward(self, tokens): return self.haed
+
+def copying(groups, lr): return torch.optim.SGD([p.detach().clone() for p in groups[0]["params"]], lr=lr)
+
 class Rounding(nn.Embedding):
     def __init__(self, vocab_size): super().__init__(vocab_size, vocab_size)
     def forward(self, tokens): return torch.fft.irfft(torch.fft.rfft(100 * super().forward(tokens), dim=1), dim=1)
@@ -117,7 +129,9 @@ def test_a_models_sizes_are_found_and_stored():
         ({"model__name": "mine.py:tied"}, "leave out the .py"),
         ({"model__name": "mine:narrow"}, "fails with IndexError"),
         ({"model__name": "mine:short"}, r"returns \(1, 2048, 100\) for tokens of shape"),
-        ({"model__name": "mine:Peeking"}, "depend on later tokens"),
+        *(({"model__name": f"mine:{name}"}, "depend on later tokens") for name in ("Peeking", "InBlocks", "Masking")),
+        ({"model__name": "mine:Misspelt", "model__vocab_size": "49152"}, "no attribute 'haed'"),
+        ({"optimizer__name": "mine:copying"}, "other tensors than the parameters"),
         ({"model__name": "mine:masked"}, "infinite buffer mask: register it with persistent=False"),
         ({"training__loss": "__main__:loss"}, "put it into a module"),
         ({"model__name": "mine:derived"}, "twice is computed from parameters"),
@@ -146,7 +160,7 @@ def test_rounding_errors_are_no_look_at_later_tokens():
 
 
 def test_a_large_vocabulary_is_tried_on_fewer_tokens_and_a_failure_is_then_a_note():
-    config = load(model__name="mine:Fixed", model__vocab_size="65536", training__seq_len="4096").config
+    config = load(model__name="mine:Fixed", model__vocab_size="49152", training__seq_len="4096").config
     (note,) = inspect(config, False, [str(Path.cwd())]).notes
     assert note.startswith("on a CPU and with 256 tokens")
 

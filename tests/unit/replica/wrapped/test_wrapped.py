@@ -157,10 +157,20 @@ def test_a_config_from_a_run_on_other_weights_gets_a_note(kind: str, tmp_path: P
     assert not any("overrides" in note for note in fresh_notes)
 
 
+@pytest.mark.parametrize("kind", ["gpt2", "roberta"])
+def test_cross_attention_is_frozen(kind: str, tmp_path: Path):
+    publish(tmp_path, {**MISTRAL, "model_type": kind, "add_cross_attention": True, "is_decoder": True})
+    model = loaded(tmp_path)
+
+    model(TOKENS, POSITIONS).logits.sum().backward()
+
+    assert {(each.requires_grad, each.grad is None) for each in model.parameters()} == {(True, False), (False, True)}
+
+
 def test_skipping_layers_at_random_needs_replicas_of_one_rank(tmp_path: Path):
     publish(tmp_path, {**MISTRAL, "model_type": "opt", "layerdrop": 0.1})
     config_for(tmp_path, orchestrator__procs_per_replica=1)
-    with pytest.raises(ConfigError, match=r"layerdrop = 0\.1 .* would skip other layers"):
+    with pytest.raises(ConfigError, match=r"layerdrop above 0 .* would skip other layers"):
         config_for(tmp_path, orchestrator__procs_per_replica=2)
 
 
@@ -230,15 +240,23 @@ def test_what_a_module_of_the_user_shares_stays_shared(tmp_path: Path):
     assert [*ours.state_dict()] == ["module.embedding.weight", "module.embedding.kept"]
 
 
-def test_a_recurrent_layer_never_moves_its_weights_into_a_buffer_of_cudnn(tmp_path: Path, monkeypatch):
+def test_a_recurrent_layer_gets_neither_the_buffer_nor_the_float16_of_cudnn(tmp_path: Path, monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLE)
-    model = sharded_model(load_config(EXAMPLE / "recurrent.toml", {}, {}).config, tmp_path)
+    forward, calls = torch.nn.GRU.forward, []
+
+    def recording(gru, hidden):
+        calls.append((hidden.dtype, torch.is_autocast_enabled("cpu")))
+        return forward(gru, hidden)
+
+    monkeypatch.setattr(torch.nn.GRU, "forward", recording)
+    model = sharded_model(load_config(EXAMPLE / "recurrent.toml", {}, {}).config, tmp_path, in_bfloat16=True)
     del sys.modules["recurrent"]
     monkeypatch.setattr(torch.nn.RNNBase, "flatten_parameters", lambda _: pytest.fail("FSDP would lose its weights"))
 
     model(TOKENS, POSITIONS).logits.sum().backward()
 
     assert all(parameter.grad.to_local().any() for parameter in model.parameters())
+    assert calls == [(torch.bfloat16, False)] * 2
 
 
 def test_check_device_may_replace_the_tokenizer_of_qwen_and_a_stored_config_may_not(tmp_path: Path):

@@ -170,3 +170,5 @@ def test_the_points_know_the_size_of_a_wrapped_model(monkeypatch):
     monkeypatch.chdir(EXAMPLE)
     grid = make_grid(EXAMPLE / "recurrent.toml", {"optimizer.lr": "0.01,0.02"}, {})
     assert [point.config.model.n_parameters for point in grid.points] == [2048 * 129 + 2 * (6 * 64 * 65 + 128)] * 2
+    with pytest.raises(ConfigError, match="more than 2 layers"):
+        make_grid(EXAMPLE / "recurrent.toml", {"diloco.fragments": "1,5"}, {})
