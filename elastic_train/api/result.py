@@ -36,7 +36,7 @@ class Result:
     """An interrupted run was stopped. A killed one has lost its controller."""
     run_dir: Path
     step: int
-    """The inner step that it has reached."""
+    """The newest inner step that was logged or synced."""
     steps: int | None
     """The inner steps that it is to train."""
     tokens: int

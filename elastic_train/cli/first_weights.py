@@ -97,7 +97,8 @@ def splitting_notes(folder: Path) -> list[str]:
         return []
     return [
         f"transformers' {theirs} ignores some rules of this tokenizer.json. The run and its export follow that file, "
-        "so some texts get other tokens than from the original's AutoTokenizer"
+        "so some texts get other tokens than from the original's AutoTokenizer: to compare the two models, give both "
+        "the export's tokenizer"
     ] * bool(theirs)
 
 

@@ -38,6 +38,9 @@ def recovery_lines(recovery: Recovery, run_state: RunState) -> list[str]:
     lines = [f"{messages.failure_message(recovery)}{injected}"]
     if recovery.stacks:
         lines.append(f"  stack traces: {Path(vocabulary.run_folder(run_state)) / recovery.stacks}")
+    if recovery.cause == "exception" and recovery.rank is not None:
+        log = Path(vocabulary.run_folder(run_state), "logs", f"replica_{recovery.replica}", f"rank_{recovery.rank}.log")
+        lines.append(f"  traceback: {log}")
     if recovery.t_healed is not None:
         lines.append(f"  state from {messages.origin(recovery.source, recovery.donors)}{_transfer(recovery)}")
     reached = ", ".join(f"{PHASES[name]} {messages.seconds(after)}" for name, after in recovery.phases().items())

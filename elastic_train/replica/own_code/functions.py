@@ -35,7 +35,7 @@ def import_function(key: str, name: str) -> Callable[..., Any]:
         remedy = "start in the folder that has it, add that to PYTHONPATH, or install it" if is_own else "install it"
         remedy = "leave out the .py" if is_own and module.endswith(".py") else remedy
         raise ConfigError(
-            f'{key} = "{name}" needs the module {error.name}, which {socket.gethostname()} lacks: {remedy}'
+            f'{key} = "{name}" needs the module {error.name}, which the host {socket.gethostname()} lacks: {remedy}'
         ) from error
     place = getattr(function, "__file__", None) or module
     for part in attribute.split("."):

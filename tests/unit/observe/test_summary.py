@@ -1,9 +1,12 @@
 """The end of a run in sentences that a person understands."""
 
+from pathlib import Path
+
 import pytest
 
 from elastic_train.observe import messages
 from elastic_train.observe.summary import summary_lines
+from elastic_train.replica.incarnation import rank_log_path
 from elastic_train.run_state.state import RunState
 from tests.support.walkthrough import START, event, events, metrics_records, states, sync
 
@@ -51,6 +54,14 @@ def test_tokens_that_evaluations_cost_are_explained(evaluated, step_tokens, is_e
     assert ("a replica skips steps while it evaluates" in line) == is_explained
     fenced = event(0.5, "fenced", 0, cause="outlier", outer_step=0)
     assert "skips steps" not in "".join(summary_lines(RunState.of([log[0], fenced, *log[1:]])))
+
+
+def test_an_exception_names_the_log_with_its_traceback():
+    log = [
+        event(0.0, "run_started", replicas=2, run_dir="/run"),
+        event(1.0, "failure_detected", 1, rank=3, cause="exception", error="ValueError: mine", traceback="..."),
+    ]
+    assert f"    traceback: {rank_log_path(Path('/run'), 1, 3)}" in summary_lines(RunState.of(log))
 
 
 def test_only_the_checkpoint_that_is_sure_to_stay_gets_a_command():
