@@ -131,7 +131,7 @@ def _submit(
 @click.argument("config", type=CONFIG)
 @click.option("--run_dir", type=FOLDER, required=True)
 @click.option("--resume", type=FOLDER_OR_URL)
-@click.option("--code", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@click.option("--code", type=click.Path(path_type=Path, dir_okay=False))
 def run_controller_job(config: Path, run_dir: Path, resume: Location | None, code: Path | None) -> int:
     """Train inside the job of `submit` or `manifests`, again after each requeue or eviction."""
     # The first process of a container ignores signals for which it has no handler.
