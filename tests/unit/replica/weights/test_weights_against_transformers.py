@@ -244,7 +244,7 @@ def pickle_weights(folder: Path) -> None:
 
 UP = "model.layers.1.mlp.up_proj.weight"
 REFUSED: dict[str, tuple[Any, str]] = {
-    "pickled": (pickle_weights, f"for pytorch_model.bin, set {WAY_ON}"),
+    "pickled": (pickle_weights, f"but pytorch_model.bin: set {WAY_ON}"),
     "adapter": (lambda folder: (folder / "adapter_config.json").write_text("{}"), "merge the adapter"),
     "no-prefix": (lambda folder: edit_weights(folder, lambda all: {k[6:]: v for k, v in all.items()}), WAY_ON),
     "missing": (lambda folder: edit_weights(folder, lambda all: {k: all[k] for k in all.keys() - {UP}}), UP),
