@@ -86,7 +86,7 @@ def loss_on(texts: list[str], model: str | Path) -> float:
 @pytest.mark.extended
 @pytest.mark.parametrize("name", [MODEL, "openai-community/gpt2"])
 def test_the_config_of_init_improves_a_public_model_through_a_kill(name: str, public: Path, tmp_path: Path) -> None:
-    """It needs 20 GB of memory."""
+    """It needs 22 GB of memory."""
     unseen = [topics[topic] for topic in ("debugger", "formatstrings", "import", "execmodel")]
     (texts := tmp_path / "texts").mkdir()
     for topic in (topic for topic, text in topics.items() if not any(text in other for other in unseen)):
