@@ -30,6 +30,11 @@ _RELAY_TIMEOUT_S = 2.0
 """How long a block waits for its relay. The disk may be stalled, or a child may still have the pipe."""
 
 
+def rank_log_path(run_dir: Path, slot: int, rank: int) -> Path:
+    """Return the file for a rank's output, which all incarnations share."""
+    return run_dir / "logs" / f"replica_{slot}" / f"rank_{rank}.log"
+
+
 def redirect_output(path: Path) -> None:
     """Append stdout, stderr and logging of this process to ``path``, permanently.
 

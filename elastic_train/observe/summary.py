@@ -9,6 +9,7 @@ from pathlib import Path
 from elastic_train.observe import data_use, headline, messages, vocabulary
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES
+from elastic_train.process_setup import rank_log_path
 from elastic_train.run_state.learning import LearningHistory
 from elastic_train.run_state.records import Recovery
 from elastic_train.run_state.state import RunState
@@ -39,7 +40,7 @@ def recovery_lines(recovery: Recovery, run_state: RunState) -> list[str]:
     if recovery.stacks:
         lines.append(f"  stack traces: {Path(vocabulary.run_folder(run_state)) / recovery.stacks}")
     if recovery.cause == "exception" and recovery.rank is not None:
-        log = Path(vocabulary.run_folder(run_state), "logs", f"replica_{recovery.replica}", f"rank_{recovery.rank}.log")
+        log = rank_log_path(Path(vocabulary.run_folder(run_state)), recovery.replica, recovery.rank)
         lines.append(f"  traceback: {log}")
     if recovery.t_healed is not None:
         lines.append(f"  state from {messages.origin(recovery.source, recovery.donors)}{_transfer(recovery)}")

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
+from elastic_train.process_setup import rank_log_path
 from elastic_train.replica.checkpoint.storage import Checkpoint, StepFolder
 from elastic_train.replica.health.failure import ReplicaFailure
 
@@ -217,11 +218,6 @@ def stacks_folder(run_dir: Path, slot: int, number: int) -> Path:
 def supervisor_log_path(run_dir: Path, slot: int) -> Path:
     """Return the log of a slot's ReplicaActors."""
     return run_dir / "logs" / f"replica_{slot}" / "supervisor.log"
-
-
-def rank_log_path(run_dir: Path, slot: int, rank: int) -> Path:
-    """Return a rank's log, which all incarnations share."""
-    return run_dir / "logs" / f"replica_{slot}" / f"rank_{rank}.log"
 
 
 def _size(path: Path) -> int:

@@ -28,7 +28,7 @@ from elastic_train.config.keys import keys
 from elastic_train.config.load import VARIABLES
 from elastic_train.data import read_monitor
 from elastic_train.futures import Endpoint, P, T
-from elastic_train.process_setup import redirect_output
+from elastic_train.process_setup import rank_log_path, redirect_output
 from elastic_train.replica import drain_request, fault_injection
 from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.replica.evaluation.turns import MAKE_UP
@@ -40,7 +40,6 @@ from elastic_train.replica.health.wait_log import RankMonitor
 from elastic_train.replica.incarnation import (
     Incarnation,
     TrainEnd,
-    rank_log_path,
 )
 from elastic_train.replica.log_segments import SegmentEvents
 from elastic_train.replica.startup.rank_proxy import NOT_FORKED_VARIABLE

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import load_config
-from elastic_train.replica.incarnation import rank_log_path
+from elastic_train.process_setup import rank_log_path
 from scripts.testbed.launched_run import LaunchedRun, config_path
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.process.conftest import Launch, slow_after_first

@@ -21,7 +21,7 @@ def enter_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def spoil_module(config: Path) -> None:
-    """From now on, whoever imports the user's own file fails."""
+    """From now on, any process that imports the user's own file fails."""
     config.with_suffix(".py").write_text("raise SystemExit('imported')")
 
 

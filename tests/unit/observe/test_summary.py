@@ -6,7 +6,7 @@ import pytest
 
 from elastic_train.observe import messages
 from elastic_train.observe.summary import summary_lines
-from elastic_train.replica.incarnation import rank_log_path
+from elastic_train.process_setup import rank_log_path
 from elastic_train.run_state.state import RunState
 from tests.support.walkthrough import START, event, events, metrics_records, states, sync
 

@@ -96,9 +96,9 @@ def manifests(
     object_name = _object_name(name)
     config = _in_cluster(config, object_name)
     text = toml_without(config, left_open)
+    code = code if len(code) <= _MOST_CODE else b""
     # The digest is in the Job's pod template, which is immutable, so kubectl refuses another config. The ConfigMap and
     # the run's folder have it too: no controller reads another run's config, or continues its checkpoints.
-    code = code if len(code) <= _MOST_CODE else b""
     digest = hashlib.blake2b(os.fsencode(f"{text}\0{resume or ''}") + code, digest_size=5).hexdigest()
     folder = PurePosixPath(config.job.dump_folder) / f"{object_name.removeprefix(f'{objects.APP}-')}-{digest}"
     # The run takes its name from the file. Kubernetes reserves names that start with two dots.
