@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
@@ -22,6 +22,7 @@ from elastic_train.config import (
     load_config,
 )
 from elastic_train.config.keys import changed, value_text
+from elastic_train.config.model.files import initial_path
 from elastic_train.config.model.schema import is_wrapped
 from elastic_train.data.holdout import TooFewDocuments
 from elastic_train.data.input_checks import preview_holdout
@@ -97,7 +98,7 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
     points: list[Point] = []
     problems: dict[str, None] = {}
     notes: dict[str, None] = {}
-    sized_models: dict[ModelConfig, ModelConfig] = {}
+    sized_models: dict[Hashable, ModelConfig] = {}
     for values in product(*given.values()):
         chosen = dict(zip(given, values, strict=True))
         try:
@@ -173,14 +174,15 @@ def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> 
     return replace(evaluated, notes=(*evaluated.notes, note))
 
 
-def _with_sizes(loaded: Loaded, sized_models: dict[ModelConfig, ModelConfig]) -> Loaded:
+def _with_sizes(loaded: Loaded, sized_models: dict[Hashable, ModelConfig]) -> Loaded:
     """Add a wrapped model's sizes, which decide how many runs fit. That takes seconds, so each model is tried once."""
-    model = loaded.config.model
-    if not is_wrapped(model):
+    config = loaded.config
+    if not is_wrapped(config.model):
         return loaded
-    if model not in sized_models:
-        sized_models[model] = inspected(loaded).config.model
-    return replace(loaded, config=with_sizes(replace(loaded.config, model=sized_models[model]), {}))
+    tried = (config.model, initial_path(config), config.checkpoint.initial_load_in_hf)
+    if tried not in sized_models:
+        sized_models[tried] = inspected(loaded).config.model
+    return replace(loaded, config=with_sizes(replace(config, model=sized_models[tried]), {}))
 
 
 def _can_hold_out(config: RunConfig) -> bool:

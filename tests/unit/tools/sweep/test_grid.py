@@ -4,6 +4,7 @@ from elastic_train.config import ConfigError, FaultsConfig, load_config, to_toml
 from elastic_train.tools.sweep.grid import label, make_grid, split_values
 from elastic_train.tools.sweep.recommendation import config_text
 from tests.support.own_model import EXAMPLE
+from tests.support.published_models import SIZES, publish
 
 
 @pytest.fixture
@@ -172,3 +173,17 @@ def test_the_points_know_the_size_of_a_wrapped_model(monkeypatch):
     assert [point.config.model.n_parameters for point in grid.points] == [2048 * 129 + 2 * (6 * 64 * 65 + 128)] * 2
     with pytest.raises(ConfigError, match="more than 2 layers"):
         make_grid(EXAMPLE / "recurrent.toml", {"diloco.fragments": "1,5"}, {})
+
+
+@pytest.mark.slow
+def test_each_folder_of_weights_is_tried(tmp_path):
+    for name in ("whole", "empty"):
+        publish(tmp_path / name, {"model_type": "mistral", **SIZES})
+    (tmp_path / "empty" / "model.safetensors").unlink()
+    (file := tmp_path / "run.toml").write_text('model.name = "transformers"\ntraining.seq_len = 64\n')
+    flags = {
+        "checkpoint.initial_load_in_hf": "true",
+        "checkpoint.initial_load_path": f"{tmp_path}/whole,{tmp_path}/empty",
+    }
+    with pytest.raises(ConfigError, match=f"weights in {tmp_path}/empty"):
+        make_grid(file, flags, {})
