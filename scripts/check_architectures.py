@@ -32,7 +32,9 @@ from elastic_train.replica.own_code.inspection import with_sizes
 from elastic_train.replica.own_code.inspection_process import inspect
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.weights.export import export
-from elastic_train.replica.wrapped.from_transformers import auto_class, separates_documents
+from elastic_train.replica.weights.hf_folder import unused_tensors
+from elastic_train.replica.wrapped.from_transformers import auto_class, separates_documents, tensor_names
+from elastic_train.replica.wrapped.modules import empty_module
 from scripts.testbed.command_line import CONTEXT, FAILED, PASSED, main
 
 _SMALL = {
@@ -159,6 +161,7 @@ def compare(source: Path, run_dir: Path, **flags: str) -> None:
     config = load_config(Path("/dev/null"), {**flags, "checkpoint.initial_load_in_hf": "true"}, {}).config
     config = with_sizes(config, inspect(config, resumes=False).sizes)
     ours, theirs = sharded_model(config, run_dir), _load(source)
+    assert not unused_tensors(source, tensor_names(empty_module(config.model))), "an export would copy stale tensors"
     ours.load_pretrained(source)
     fragments = split([ours], config.model.n_layers or 1)
     assert sum(len([*fragment.parameters()]) for fragment in fragments) == len([*theirs.parameters()])

@@ -14,12 +14,13 @@ from typing import Any
 from elastic_train.config import ConfigError
 from elastic_train.config.keys import value_text
 from elastic_train.config.load import leaves, unknown
+from elastic_train.config.model.files import FILE_OF_KEY
 
 PathName = str | os.PathLike[str]
 Settings = Mapping[str, Any]
 """Config keys with their values: nested as in a file, or by their dotted names."""
 
-_JSON_KEYS = ("model.hf_config", "model.generation_config")
+_JSON_KEYS = tuple(f"model.{key}" for key in FILE_OF_KEY)
 _FILE = "python.toml"
 """A run is named after its config's file."""
 

@@ -46,6 +46,7 @@ _RULES: Mapping[str, _Rule] = {
     # With Kubernetes even the controller may be in a pod: `manifests` passes this config on.
     "job.dump_folder": _Rule("output", (*_SAME_PATHS, "skypilot"), resolves_links=True),
     "model.hf_assets_path": _DATA,
+    "model.unused_tensors_path": _DATA,
     "training.dataset": _DATA,
     "training.dataset_path": _DATA,
     "validation.dataset": _DATA,

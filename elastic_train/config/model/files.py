@@ -25,6 +25,8 @@ from elastic_train.storage.store_path import StoreRefused, location
 
 CONFIG = "config.json"
 GENERATION_CONFIG = "generation_config.json"
+FILE_OF_KEY = {"hf_config": CONFIG, "generation_config": GENERATION_CONFIG}
+"""The keys of [model] that hold a copy of a file."""
 
 _MULTIPLE = 128
 """Of a vocabulary: matrix kernels and tensor parallelism want round sizes."""
@@ -84,9 +86,9 @@ def sizes_from_weights(config: RunConfig, chosen: Collection[str], resumed: Mapp
 
 def _definition(config: RunConfig, resumed: Mapping[str, Any]) -> DerivedKeys:
     """Return the keys that define a model of transformers, so that no later step needs its folder."""
-    keys, earlier = ("model.hf_config", "model.generation_config"), resumed or _of_initial_checkpoint(config)
-    if keys[0] in earlier:
-        values = {key: earlier[key] for key in keys if key in earlier}
+    earlier = resumed or _of_initial_checkpoint(config)
+    if "model.hf_config" in earlier:
+        values = {key: text for key, text in earlier.items() if key.removeprefix("model.") in FILE_OF_KEY}
     else:
         folder = (_weights_config(config) or Path(os.path.expanduser(config.model.hf_assets_path), CONFIG)).parent
         try:
@@ -116,7 +118,7 @@ def stored_configs(folder: Path) -> dict[str, str]:
         ValueError: one cannot be read, or is too long for a config.
     """
     values = {}
-    for key, name in (("hf_config", CONFIG), ("generation_config", GENERATION_CONFIG)):
+    for key, name in FILE_OF_KEY.items():
         if os.path.isfile(folder / name):
             try:
                 values[key] = json.dumps(read_json(folder / name), separators=(",", ":"))

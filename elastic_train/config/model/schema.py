@@ -60,7 +60,7 @@ MINOR_KEYS = (
     "num_expert_groups", "num_limited_groups", "group_top_k",
 )  # fmt: skip
 """Those that change a model's results, but not the shapes of its weights."""
-CARRIED_KEYS = ("load_balance_coeff", "mask_documents", "hf_config", "generation_config")
+CARRIED_KEYS = ("load_balance_coeff", "mask_documents", "hf_config", "generation_config", "unused_tensors_path")
 """No sizes, but they too stay with a model from one run to the next."""
 TRANSFORMERS = "transformers"
 MOST_POSITIONS = 1 << 24
@@ -197,6 +197,10 @@ class ModelConfig:
 
     generation_config: JsonObject | None = None
     """The export's generation_config.json. Unset: the file beside that config.json."""
+
+    unused_tensors_path: str | None = None
+    """Folder from which an export copies the tensors that the model has no place for, such as a layer that predicts
+    further tokens; "": leave them out. Unset: that of the initial weights, if it has any."""
 
 
 def is_wrapped(model: ModelConfig) -> bool:

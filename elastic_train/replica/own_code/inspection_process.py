@@ -21,6 +21,7 @@ from elastic_train.config import ConfigError, EnvironmentProblem, ModelConfig, R
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.config.keys import setting_text
 from elastic_train.config.model.files import CONFIG, initial_path, round_vocabulary, tokenizer_size
+from elastic_train.config.model.hf_config import IncompatibleWeights
 from elastic_train.config.model.schema import MOST_POSITIONS, TRANSFORMERS, shape_of
 from elastic_train.config.section import is_function
 from elastic_train.data.host_cache.corpus import tokenizer_folder
@@ -29,7 +30,7 @@ from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.own_code import archive
 from elastic_train.replica.own_code.functions import functions_of, import_function
 from elastic_train.replica.own_code.inspection import Findings
-from elastic_train.replica.weights.hf_folder import weight_notes
+from elastic_train.replica.weights.hf_folder import first_of, growth_notes, keeping_unused, learned, unused_tensors
 from elastic_train.replica.wrapped import from_transformers
 from elastic_train.replica.wrapped.modules import empty_module, layer_list, new_module, own_logits
 
@@ -107,13 +108,29 @@ def _try_transformers(config: RunConfig, resumes: bool) -> tuple[dict[str, Any],
     # The start of the run refuses a folder that is missing. A plan may be made on another machine.
     if resumes or not config.checkpoint.initial_load_in_hf or not folder.is_dir():
         return sizes, notes
-    loaded, unused, rows = from_transformers.pretrained_model(model, folder, "auto")
+    loaded, reported, rows = from_transformers.pretrained_model(model, folder, "auto")
     if untied := dict(synced_tensors(loaded)).keys() - dict(synced_tensors(module)).keys():
         raise ConfigError(
             f"{folder} has its own {min(untied)}, which its {CONFIG} ties to another weight: write "
             '"tie_word_embeddings": false there'
         )
-    return sizes, [*notes, *weight_notes(unused, rows, sizes["vocab_size"])]
+    kept, unused_notes = keeping_unused(model, folder.resolve(), _unused(model, module, folder, reported))
+    notes += [*growth_notes(rows, sizes["vocab_size"]), *unused_notes]
+    return sizes | {"unused_tensors_path": kept.unused_tensors_path}, notes
+
+
+def _unused(model: ModelConfig, module: nn.Module, folder: Path, reported: list[str]) -> list[str]:
+    """Return the folder's tensors that are no part of the module. transformers reports only some of them."""
+    try:
+        return [*unused_tensors(folder, from_transformers.tensor_names(module))]
+    except IncompatibleWeights:
+        if (unused := learned(reported)) and model.unused_tensors_path != "":
+            raise ConfigError(
+                f"transformers' model has no place for some tensors in {folder} ({first_of(unused)}), and an export "
+                "cannot copy them from files that are pickled or have older names: set model.unused_tensors_path = "
+                '"" to do without them, or load the model and save it with save_pretrained'
+            ) from None
+        return unused
 
 
 def _check_tokenizer(model: ModelConfig, config: Any) -> None:

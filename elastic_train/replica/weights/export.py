@@ -21,14 +21,14 @@ from typing import Any, NamedTuple
 
 import torch
 from huggingface_hub import split_torch_state_dict_into_shards
-from safetensors import SafetensorError
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import nn
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torchtitan.config import TORCH_DTYPE_MAP
 
 from elastic_train.config import EnvironmentProblem, ModelConfig
-from elastic_train.config.model.hf_config import export_config, inexpressible, model_type_of
+from elastic_train.config.model.hf_config import IncompatibleWeights, export_config, inexpressible, model_type_of
 from elastic_train.config.model.schema import TRANSFORMERS, hf_entries, is_wrapped, model_in, shape_of
 from elastic_train.data.tokenization.tokenizer import FOLDER, export_tokenizer
 from elastic_train.diloco.model_tensors import synced_tensors
@@ -37,7 +37,15 @@ from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import Checkpoint, check, checkpoint_path, valid_checkpoints
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.titan.models import model_spec
-from elastic_train.replica.weights.hf_folder import HF_BALANCE, INDEX, WEIGHTS
+from elastic_train.replica.weights.hf_folder import (
+    HF_BALANCE,
+    INDEX,
+    WEIGHTS,
+    Names,
+    family_names,
+    stored_tensors,
+    unused_tensors,
+)
 from elastic_train.replica.weights.hf_settings import write_json, write_settings
 from elastic_train.replica.weights.translation import BALANCE, Translation
 from elastic_train.replica.wrapped import from_transformers
@@ -59,7 +67,7 @@ class Exported:
     skip_reasons: tuple[str, ...]
     """The reasons for skipping newer checkpoints."""
     inexact: tuple[str, ...] = ()
-    """The reasons why transformers will compute other logits than the run did."""
+    """What the export lacks, and why transformers will compute other logits than the run did."""
 
 
 def export(run_dir: Location, out: Path, *, step: int | None = None, dtype: str | None = None) -> Exported:
@@ -108,7 +116,8 @@ class _Written(NamedTuple):
 def _write_family(checkpoint: Checkpoint, settings: ModelConfig, dtype: torch.dtype | None, folder: Path) -> _Written:
     model = CheckpointModel(checkpoint, dtype)
     config = export_config(model.shape, hf_entries(settings))
-    return _Written(_write_weights(model, folder), model.dtype, config, tuple(model.inexact()))
+    written = _Written(_write_weights(model, folder), model.dtype, config, tuple(model.inexact()))
+    return _with_unused(written, settings, family_names(model.shape), folder)
 
 
 def _write_wrapped(checkpoint: Checkpoint, settings: ModelConfig, dtype: torch.dtype | None, folder: Path) -> _Written:
@@ -129,7 +138,35 @@ def _write_wrapped(checkpoint: Checkpoint, settings: ModelConfig, dtype: torch.d
     if module is None:
         save_file(tensors, folder / WEIGHTS, metadata={"format": "pt"})
         return _Written(size, dtype, None)
-    return _Written(size, dtype, from_transformers.save(module, tensors, folder, hf_entries(settings)))
+    names = from_transformers.tensor_names(module)
+    written = _Written(size, dtype, from_transformers.save(module, tensors, folder, hf_entries(settings)))
+    return _with_unused(written, settings, names, folder)
+
+
+def _with_unused(written: _Written, settings: ModelConfig, names: Names, folder: Path) -> _Written:
+    """Add the tensors of the initial weights that the model has no place for, unchanged, in files of their own."""
+    if not settings.unused_tensors_path:
+        return written
+    try:
+        unused = unused_tensors(Path(settings.unused_tensors_path).expanduser(), names)
+    except IncompatibleWeights as problem:
+        # transformers needs none of them, so the trained model must not be held back.
+        note = f"the export lacks the initial weights' tensors that the model has no place for, since {problem}"
+        return written._replace(inexact=(*written.inexact, note))
+    if not unused:
+        return written
+    files = {name: tensor.file.name for name, tensor in stored_tensors(folder).items() if name == tensor.name}
+    if (folder / WEIGHTS).exists():
+        # transformers would read this file alone, and not the index.
+        files = dict.fromkeys(files, (folder / WEIGHTS).rename(folder / "model-00001-of-00001.safetensors").name)
+    for number, source in enumerate(sorted({tensor.file for tensor in unused.values()}), 1):
+        with safe_open(source, framework="pt") as opened:
+            tensors = {name: opened.get_tensor(name) for name, tensor in unused.items() if tensor.file == source}
+        save_file(tensors, folder / (file := f"model-unused-{number:05}.safetensors"), metadata={"format": "pt"})
+        files |= dict.fromkeys(tensors, file)
+    size = written.size + sum(len(tensor.span) for tensor in unused.values())
+    write_json(folder / INDEX, {"metadata": {"total_size": size}, "weight_map": files})
+    return written._replace(size=size)
 
 
 def find_model(run_dir: Location, step: int | None = None) -> tuple[Checkpoint, list[str]]:

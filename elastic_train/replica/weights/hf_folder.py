@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,6 +17,7 @@ import xxhash
 from elastic_train.config.model.files import CONFIG, read_json
 from elastic_train.config.model.flavors import Shape
 from elastic_train.config.model.hf_config import IncompatibleWeights, NeedsTransformers, model_type_of
+from elastic_train.config.model.schema import ModelConfig
 
 WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
@@ -26,6 +28,8 @@ HF_BALANCE = "e_score_correction_bias"
 
 _TYPES = ("F32", "BF16", "F16")
 _PIECE = 16 << 20
+_CONSTANTS = (".inv_freq", ".position_ids", ".masked_bias", ".attn.bias", ".attention.bias")
+"""Older files have tables and causal masks under these names. transformers computes them."""
 
 
 class TensorInFile(NamedTuple):
@@ -39,6 +43,16 @@ class TensorInFile(NamedTuple):
     """Its bytes in the file."""
 
 
+class Names(NamedTuple):
+    """What the files of a model call its tensors."""
+
+    required: tuple[set[str], ...]
+    """One collection for each way of naming them."""
+    optional: set[str]
+    prefix: str = ""
+    """The files may leave it out of the names."""
+
+
 def check_folder(folder: Path, shape: Shape) -> list[str]:
     """Check that a folder has each weight of a model, unquantized. Return notes for the user.
 
@@ -50,7 +64,7 @@ def check_folder(folder: Path, shape: Shape) -> list[str]:
     if rows and 0 < rows[0] < shape.vocabulary and rows[0] == read_config(folder).get("vocab_size", rows[0]):
         expected |= dict.fromkeys(expected.keys() & {EMBEDDING, HEAD}, (*rows, shape.dim))
     if missing := [name for name in expected.keys() - tensors.keys() if not name.endswith(HF_BALANCE)]:
-        reason = f"{folder} lacks weights of the run's model: {_first_of(missing)}"
+        reason = f"{folder} lacks weights of the run's model: {first_of(missing)}"
         if tensors.keys() - {*expected, HEAD}:
             raise NeedsTransformers(f"{reason}; it may have them under other names")
         raise IncompatibleWeights(f"{reason}; use the weights of a whole causal language model")
@@ -72,19 +86,49 @@ def check_folder(folder: Path, shape: Shape) -> list[str]:
             f"{folder} has an {HEAD} that differs from the embedding, so transformers does not tie them: set "
             "model.tie_embeddings = false"
         )
-    unused = [name for name in tensors.keys() - {*expected, HEAD} if not name.endswith("rotary_emb.inv_freq")]
-    return weight_notes(sorted(unused), expected[EMBEDDING][0], shape.vocabulary)
+    return growth_notes(expected[EMBEDDING][0], shape.vocabulary)
 
 
-def weight_notes(unused: Sequence[str], stored_rows: int, vocabulary: int) -> list[str]:
-    """Return what the user should know of tensors that the model has no place for, and of added tokens."""
-    notes = []
-    if unused:
-        more = f" and {len(unused) - 1} more tensors" * (len(unused) > 1)
-        notes.append(f"transformers' model has no place for {unused[0]}{more}, so neither the run nor its export has")
-    if stored_rows < vocabulary:
-        notes.append(f"the embedding grows from {stored_rows} to {vocabulary} rows; new ones begin as the others' mean")
-    return notes
+def growth_notes(stored_rows: int, vocabulary: int) -> list[str]:
+    """Return a note if tokens were added."""
+    note = f"the embedding grows from {stored_rows} to {vocabulary} rows; new ones begin as the others' mean"
+    return [note] * (stored_rows < vocabulary)
+
+
+def family_names(shape: Shape) -> Names:
+    """Return the names of a family's tensors."""
+    names = {name for name, _ in _expected(shape)}
+    optional = {HEAD, *(name for name in names if name.endswith(HF_BALANCE))}
+    return Names((names - optional,), optional)
+
+
+def unused_tensors(folder: Path, names: Names) -> dict[str, TensorInFile]:
+    """Return the tensors of a folder that are no part of a model.
+
+    Raises:
+        IncompatibleWeights: it lacks one of the model's, so any of the others may be that one under another name.
+    """
+    stored = stored_tensors(folder)
+    found = {*stored, *(names.prefix + name for name in stored)}
+    missing = min((each - found for each in names.required), key=len)
+    refuse(missing, f"{folder} lacks weights of the run's model")
+    known = names.optional.union(*names.required)
+    return {name: stored[name] for name in learned(stored) if known.isdisjoint((name, names.prefix + name))}
+
+
+def learned(names: Iterable[str]) -> list[str]:
+    """Return the names of unused tensors without those that hold nothing of a training."""
+    return [name for name in names if not name.endswith(_CONSTANTS)]
+
+
+def keeping_unused(model: ModelConfig, folder: Path, unused: Collection[str]) -> tuple[ModelConfig, list[str]]:
+    """Return the model with the folder from which an export takes the ``unused`` tensors, and a note."""
+    if not unused:
+        return model, []
+    source = str(folder) if model.unused_tensors_path is None else model.unused_tensors_path
+    fate = f"an export copies them untrained from {source}, so keep that folder" if source else "an export lacks them"
+    note = f"transformers' model has no place for some tensors ({first_of([*unused])}): {fate}"
+    return replace(model, unused_tensors_path=source), [note]
 
 
 def stored_tensors(folder: Path) -> dict[str, TensorInFile]:
@@ -151,10 +195,11 @@ def read_config(folder: Path, name: str = CONFIG) -> dict[str, Any]:
 def refuse(reasons: Iterable[str], summary: str, remedy: str = "") -> None:
     """Raise ``IncompatibleWeights`` with the first of ``reasons``, if there are any."""
     if found := [*reasons]:
-        raise IncompatibleWeights(f"{summary}: {_first_of(found)}{remedy and f'; {remedy}'}")
+        raise IncompatibleWeights(f"{summary}: {first_of(found)}{remedy and f'; {remedy}'}")
 
 
-def _first_of(reasons: Sequence[str]) -> str:
+def first_of(reasons: Sequence[str]) -> str:
+    """Return one of the reasons, and how many more there are."""
     return min(reasons) + f", and {len(reasons) - 1} more" * (len(reasons) > 1)
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from elastic_train.config import ConfigError, EnvironmentProblem, ModelConfig, RunConfig
 from elastic_train.config.checks import check as check_config
 from elastic_train.config.keys import value_text
-from elastic_train.config.model.files import CONFIG, initial_path, stored_configs
+from elastic_train.config.model.files import CONFIG, FILE_OF_KEY, initial_path, stored_configs
 from elastic_train.config.model.hf_config import IncompatibleWeights, inexpressible, keys_of, model_type_of
 from elastic_train.config.model.schema import (
     MINOR_KEYS,
@@ -29,12 +29,11 @@ from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.tokenization.tokenizer import cleaned_text
 from elastic_train.replica.checkpoint.manifest_file import MANIFEST, TORCH_INDEX, CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import check
-from elastic_train.replica.weights.hf_folder import check_folder, read_config, refuse
+from elastic_train.replica.weights.hf_folder import check_folder, family_names, keeping_unused, refuse, unused_tensors
 from elastic_train.storage.store_path import Location, StorePath, location
 
 _FREE_KEYS = ("max_seq_len", "rope_theta", "rope_factor")
 """A run may change these of a checkpoint, to train its model on for longer sequences."""
-_FILE_KEYS = ("hf_config", "generation_config")
 _TOKENIZER = "tokenizer.json"
 
 
@@ -82,15 +81,17 @@ def find_initial_weights(config: RunConfig) -> tuple[RunConfig, list[str]]:
 def _from_hf(config: RunConfig, folder: Path) -> tuple[ModelConfig, list[str]]:
     """Return the model as transformers has it from a folder, but for the keys that the user has set."""
     model = config.model
-    content = read_config(folder)
     try:
         stored = stored_configs(folder)
-        published = ModelConfig(**keys_of(content)) if content and not is_wrapped(model) else model
     except ValueError as error:
-        raise IncompatibleWeights(f"{folder / CONFIG}: {error}") from error
+        raise IncompatibleWeights(str(error)) from error
     overrides = [*_overridden_entries(model, stored, f"the files in {folder}")]
     if is_wrapped(model):
         return model, overrides
+    try:
+        published = ModelConfig(**keys_of(entries)) if (entries := json.loads(stored.get("hf_config", "{}"))) else model
+    except ValueError as error:
+        raise IncompatibleWeights(f"{folder / CONFIG}: {error}") from error
     published = replace(published, **stored, mask_documents=True)  # type: ignore[arg-type]
     if shape_of(published).experts:
         # Only one of transformers' models has a place for the bias, and a published router is balanced already.
@@ -105,7 +106,9 @@ def _from_hf(config: RunConfig, folder: Path) -> tuple[ModelConfig, list[str]]:
     )
     if changed := [text for key, text in differences.items() if key != "vocab_size"]:
         notes.append(f"the config changes the model that those weights were trained as: {'; '.join(changed)}")
-    return model, [*notes, *overrides, *check_folder(folder, shape_of(model))]
+    notes += [*overrides, *check_folder(folder, shape_of(model))]
+    model, unused_notes = keeping_unused(model, folder, unused_tensors(folder, family_names(shape_of(model))))
+    return model, [*notes, *unused_notes]
 
 
 def _from_checkpoint(config: RunConfig, folder: Location) -> tuple[ModelConfig, list[str]]:
@@ -122,7 +125,7 @@ def _from_checkpoint(config: RunConfig, folder: Location) -> tuple[ModelConfig, 
         return continuing(config.model, titans, config.training.seq_len) if has_flavor else (config.model, [])
     earlier = model_in(check(folder).info.origin)
     model, notes = continuing(config.model, earlier, config.training.seq_len)
-    notes += _overridden_entries(model, {key: getattr(earlier, key) for key in _FILE_KEYS}, "that checkpoint")
+    notes += _overridden_entries(model, {key: getattr(earlier, key) for key in FILE_OF_KEY}, "that checkpoint")
     refuse(
         (text for key, text in _differences(earlier, model).items() if key not in _FREE_KEYS),
         f"{folder} is of another model than the run's",
@@ -132,7 +135,7 @@ def _from_checkpoint(config: RunConfig, folder: Location) -> tuple[ModelConfig, 
 
 def _overridden_entries(model: ModelConfig, stored: Mapping[str, str | None], source: str) -> Iterator[str]:
     """Name where the run's copies of two files are not those of the weights, as in a config taken from another run."""
-    for key in _FILE_KEYS:
+    for key in FILE_OF_KEY:
         if (own := getattr(model, key)) is not None:
             there, here = json.loads(stored.get(key) or "{}"), json.loads(own)
             if changed := sorted(entry for entry in there | here if there.get(entry) != here.get(entry)):

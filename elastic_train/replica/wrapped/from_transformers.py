@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import json
 import tempfile
+from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,7 +20,7 @@ from elastic_train.config import ConfigError, ModelConfig
 from elastic_train.config.model.files import CONFIG, GENERATION_CONFIG, read_json
 from elastic_train.config.model.hf_config import FILE_ENTRIES, IncompatibleWeights, refuse_quantized
 from elastic_train.config.model.schema import hf_entries
-from elastic_train.replica.weights.hf_folder import refuse_adapter
+from elastic_train.replica.weights.hf_folder import Names, refuse_adapter
 
 _ATTENTION_LAYERS = {"full_attention", "sliding_attention", "chunked_attention"}
 _UNSEPARATED = {
@@ -41,7 +42,7 @@ class Pretrained(NamedTuple):
 
     module: nn.Module
     unused: list[str]
-    """Tensors of the files that are no part of it."""
+    """The tensors of the files of which transformers warns that they are no part of it."""
     stored_rows: int
     """Of its embedding, before tokens were added."""
 
@@ -76,10 +77,9 @@ def pretrained_model(model: ModelConfig, folder: Path, dtype: torch.dtype | str 
     Raises:
         ConfigError: the folder lacks weights of this model.
     """
-    config = _config_of(model)
+    config = _config_of(model, folder)
     problem = f"the run cannot begin from the weights in {folder}"
     try:
-        refuse_adapter(folder)
         module, report = auto_class(config).from_pretrained(
             folder,
             config=config,
@@ -88,8 +88,6 @@ def pretrained_model(model: ModelConfig, folder: Path, dtype: torch.dtype | str 
             output_loading_info=True,
             trust_remote_code=False,
         )
-    except IncompatibleWeights as error:
-        raise ConfigError(str(error)) from error
     except Exception as error:  # Each format of files has its own.
         raise ConfigError(f"{problem}: transformers fails with {_summary(error)}") from error
     if wrong := sorted([*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])]):
@@ -112,6 +110,22 @@ def _grow(module: Any, rows: int, vocabulary: int) -> None:
     for part in filter(None, (module.get_input_embeddings(), module.get_output_embeddings())):
         for parameter in part.parameters(recurse=False):
             parameter[rows:] = parameter[:rows].mean(0, dtype=torch.float64)
+
+
+def tensor_names(module: Any) -> Names:
+    """Return the names of an empty module's tensors: its own, and those that ``save_pretrained`` gives them."""
+    from transformers.core_model_loading import revert_weight_conversion
+
+    parameters = dict(module.named_parameters(remove_duplicate=False))
+    uses = Counter(map(id, parameters.values()))
+    # Files have any of the names of a tied weight, and may lack buffers.
+    required = {name: value for name, value in parameters.items() if uses[id(value)] == 1}
+    optional = {name: value.to("meta") for name, value in module.state_dict().items() if name not in required}
+    return Names(
+        ({*required}, {*revert_weight_conversion(module, required)}),
+        {*optional, *revert_weight_conversion(module, optional)},
+        f"{module.base_model_prefix}.",
+    )
 
 
 def separates_documents(module: Any) -> bool:
@@ -190,7 +204,7 @@ def auto_class(config: Any) -> Any:
     return AutoModelForImageTextToText if sees_images else AutoModelForCausalLM
 
 
-def _config_of(model: ModelConfig) -> Any:
+def _config_of(model: ModelConfig, weights: Path | None = None) -> Any:
     from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, __version__
     from transformers.utils.logging import disable_progress_bar
 
@@ -200,6 +214,8 @@ def _config_of(model: ModelConfig) -> Any:
     kind = entries.get("model_type")
     try:
         refuse_quantized(entries)
+        if weights is not None:
+            refuse_adapter(weights)
     except IncompatibleWeights as error:
         raise ConfigError(str(error)) from error
     if not isinstance(kind, str) or kind not in CONFIG_MAPPING:

@@ -101,7 +101,9 @@ def _on_this_machine(config: RunConfig) -> RunConfig:
     computing = ("local_batch_size", "seq_len", "max_norm", "enable_cpu_offload", "dtype", "mixed_precision_param")
     return RunConfig(
         metrics=MetricsConfig(log_freq=1),
-        model=replace(config.model, vocab_size=vocabulary, hf_assets_path="", tokenizer_path=None),
+        model=replace(
+            config.model, vocab_size=vocabulary, hf_assets_path="", tokenizer_path=None, unused_tensors_path=None
+        ),
         optimizer=config.optimizer,
         training=TrainingConfig(
             **{key: getattr(training, key) for key in computing}, loss=training.loss, steps=_ENDLESS

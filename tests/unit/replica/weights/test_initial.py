@@ -120,11 +120,6 @@ def test_files_without_an_index_are_read_unless_they_overlap(folder: Path) -> No
         check_folder(folder, TINY)
 
 
-def test_tensors_that_transformers_ignores_are_named(folder: Path) -> None:
-    write_weights(folder / "model.safetensors", TENSORS | {"model.layers.2.eh_proj.weight": (4, 4)})
-    assert "has no place for model.layers.2.eh_proj.weight" in check_folder(folder, TINY)[0]
-
-
 @pytest.mark.parametrize(
     ("keys", "text"),
     [

@@ -1,0 +1,145 @@
+"""Tensors of the initial weights that transformers ignores come back in the export."""
+
+import json
+import shutil
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+
+from safetensors.torch import load_file, save_file
+from transformers import AutoModelForCausalLM
+
+from elastic_train.config import ConfigError, RunConfig
+from elastic_train.config.model.schema import continuing, model_identity, model_in, shape_of
+from elastic_train.replica.own_code.inspection import with_sizes
+from elastic_train.replica.own_code.inspection_process import inspect
+from elastic_train.replica.titan.models import model_spec
+from elastic_train.replica.weights.export import export
+from elastic_train.replica.weights.initial import find_initial_weights
+from scripts.check_architectures import one_rank, sharded_model, write_run
+from tests.support.published_models import SIZES, load_from, publish
+
+DEEPSEEK = {
+    "model_type": "deepseek_v3", **SIZES, "num_key_value_heads": 4, "moe_intermediate_size": 16, "n_routed_experts": 8,
+    "num_experts_per_tok": 2, "n_group": 4, "topk_group": 2, "first_k_dense_replace": 1, "q_lora_rank": 16,
+    "kv_lora_rank": 16, "qk_nope_head_dim": 8, "qk_rope_head_dim": 8, "v_head_dim": 8, "num_nextn_predict_layers": 1,
+}  # fmt: skip
+LLAMA = {"model_type": "llama", **SIZES, "tie_word_embeddings": True}
+WRAPPED = {"model__name": "transformers"}
+# transformers does not even warn of DeepSeek's layer 61.
+UNUSED = {
+    "model.layers.61.eh_proj.weight": torch.arange(8.0).bfloat16(),
+    "model.layers.61.mlp.experts.0.up_proj.weight": torch.ones(2, 2),
+}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def rank() -> Iterator[None]:
+    with one_rank():
+        yield
+
+
+def publish_with_unused(folder: Path, entries: dict[str, Any], edit: Any = dict) -> None:
+    publish(folder, entries)
+    save_file(edit(tensors_in(folder)) | UNUSED, folder / "model.safetensors", metadata={"format": "pt"})
+
+
+def tensors_in(folder: Path) -> dict[str, torch.Tensor]:
+    return {name: tensor for file in folder.glob("*.safetensors") for name, tensor in load_file(file).items()}
+
+
+def begin(folder: Path, **keys: Any) -> tuple[RunConfig, list[str]]:
+    config, notes = load_from(folder, **keys).config, []
+    if "model__name" in keys:
+        sizes, _, notes = inspect(config, resumes=False)
+        config = with_sizes(config, sizes)
+    config, more = find_initial_weights(config)
+    return config, [*notes, *more]
+
+
+def write_other_weights(run_dir: Path, config: RunConfig) -> None:
+    if config.model.name == "transformers":
+        model = sharded_model(config, run_dir)
+    else:
+        model = model_spec(shape_of(config.model)).model.build()
+        model.init_weights()
+    write_run(run_dir, config, model.state_dict())
+
+
+def with_head(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    return tensors | {"lm_head.weight": tensors["model.embed_tokens.weight"].clone()}
+
+
+def as_published(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """GPT-2's file has no prefix, and the causal masks."""
+    return {name.removeprefix("transformer."): each for name, each in tensors.items()} | {
+        "h.0.attn.bias": torch.ones(4)
+    }
+
+
+@pytest.mark.parametrize(
+    ("entries", "edit", "keys"),
+    [
+        pytest.param(DEEPSEEK, dict, {}, id="family"),
+        pytest.param(DEEPSEEK, dict, WRAPPED, id="wrapped"),
+        pytest.param(LLAMA, with_head, {}, id="family-tied"),
+        pytest.param(LLAMA, with_head, WRAPPED, id="wrapped-tied"),
+        pytest.param({"model_type": "gpt2", **SIZES}, as_published, WRAPPED, id="no-prefix"),
+    ],
+)
+def test_the_export_gets_them_unchanged_and_nothing_else(entries, edit, keys, tmp_path: Path):
+    publish_with_unused(folder := tmp_path / "in", entries, edit)
+    config, notes = begin(folder, **keys)
+    write_other_weights(tmp_path / "with", config)
+    without, _ = begin(folder, **keys, model__unused_tensors_path="")
+    write_other_weights(tmp_path / "without", without)
+
+    exported = export(tmp_path / "with", out := tmp_path / "out", dtype="float16")
+    export(tmp_path / "without", tmp_path / "plain")
+
+    assert any(f"({min(UNUSED)}, and 1 more): an export copies them untrained from {folder}" in note for note in notes)
+    tensors, plain = tensors_in(out), tensors_in(tmp_path / "plain")
+    torch.testing.assert_close({name: tensors[name] for name in tensors.keys() - plain.keys()}, UNUSED, atol=0, rtol=0)
+    index = json.loads((out / "model.safetensors.index.json").read_text())
+    assert index["weight_map"] == {name: file.name for file in out.glob("*.safetensors") for name in load_file(file)}
+    assert exported.size == index["metadata"]["total_size"] == sum(tensor.nbytes for tensor in tensors.values())
+    assert exported.inexact == ()
+    _, report = AutoModelForCausalLM.from_pretrained(out, output_loading_info=True)
+    assert not report["missing_keys"]
+    assert begin(out, **keys)[0].model.unused_tensors_path == str(out)
+
+
+@pytest.mark.parametrize("keys", [{}, WRAPPED], ids=["family", "wrapped"])
+def test_an_export_without_their_folder_says_so_and_a_resume_can_name_another(keys, tmp_path: Path):
+    publish_with_unused(folder := tmp_path / "in", LLAMA)
+    config, _ = begin(folder, **keys)
+    write_other_weights(tmp_path, config)
+    shutil.move(folder, tmp_path / "moved")
+
+    (note,) = export(tmp_path, tmp_path / "out").inexact
+
+    assert note.startswith("the export lacks the initial weights' tensors")
+    assert str(folder) in note
+    assert tensors_in(tmp_path / "out").keys().isdisjoint(UNUSED)
+    earlier = model_in(model_identity(config.model))
+    for given, expected in ((None, str(folder)), ("moved", "moved"), ("", "")):
+        resumed, _ = continuing(replace(config.model, unused_tensors_path=given), earlier, 64)
+        assert resumed.unused_tensors_path == expected
+
+
+def test_those_of_a_pickled_file_are_dropped_only_on_request(tmp_path: Path):
+    publish_with_unused(tmp_path, LLAMA)
+    torch.save(tensors_in(tmp_path), tmp_path / "pytorch_model.bin")
+    (tmp_path / "model.safetensors").unlink()
+
+    with pytest.raises(ConfigError, match=rf'{min(UNUSED)}.* set model.unused_tensors_path = ""'):
+        begin(tmp_path, **WRAPPED)
+    _, notes = begin(tmp_path, **WRAPPED, model__unused_tensors_path="")
+
+    assert notes[0].endswith("an export lacks them")
