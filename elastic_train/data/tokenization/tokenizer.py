@@ -191,7 +191,8 @@ def _missing(name: str, folder: Path) -> str:
     )
     return (
         f'{subject}: get one with "hf download {model} tokenizer.json tokenizer_config.json --local-dir '
-        f'{shlex.quote(name)}"{gated}, or set model.hf_assets_path = "" for the embedded tokenizer'
+        f'{shlex.quote(name)}"{gated}, or set model.hf_assets_path = "" for the embedded tokenizer; if the folder '
+        "has moved, set the key to its new place"
     )
 
 
