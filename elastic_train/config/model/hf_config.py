@@ -269,6 +269,13 @@ def export_config(shape: Shape, source: Mapping[str, Any]) -> dict[str, Any]:
     return {entry: value for entry, value in source.items() if entry not in outdated} | config_of(shape)
 
 
+def with_prediction_layers(config: Mapping[str, Any], source: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an export's ``config.json`` with the source's number of layers that predict further tokens."""
+    entry = "num_nextn_predict_layers"
+    count = source.get("num_mtp_layers", source.get(entry))
+    return {**config, entry: count} if entry in config and count is not None else {**config}
+
+
 def _fixed(kind: str, layers: int) -> dict[str, Any]:
     """Return the entries that have only one value in torchtitan's model."""
     fixed: dict[str, Any] = {"hidden_act": "silu", "attention_bias": kind == "gpt_oss"}

@@ -200,7 +200,7 @@ class ModelConfig:
 
     unused_tensors_path: str | None = None
     """Folder from which an export copies the tensors that the model has no place for, such as a layer that predicts
-    further tokens; "": leave them out. Unset: that of the initial weights, if it has any."""
+    further tokens; "": leave them out. A run from weights with such tensors sets it, and a resume may name another."""
 
 
 def is_wrapped(model: ModelConfig) -> bool:

@@ -20,12 +20,15 @@ from elastic_train.config.keys import setting_text
 from elastic_train.config.model.schema import is_wrapped
 from elastic_train.replica.own_code.functions import functions_of
 
+_REPLACED = ("n_parameters", "unused_tensors_path")
+"""These are found anew, whatever the config has."""
+
 
 class Findings(NamedTuple):
     """What the process reports."""
 
     sizes: dict[str, Any]
-    """Keys of [model], for a wrapped model."""
+    """Keys of [model], for a wrapped model: its sizes, and where its unused tensors are."""
     code: bytes
     notes: list[str]
 
@@ -53,7 +56,7 @@ def with_sizes(config: RunConfig, sizes: dict[str, Any]) -> RunConfig:
     problems = [
         f"{setting_text(config, f'model.{key}')}, but the model's own is {size}: leave it out, and change the model"
         for key, size in sizes.items()
-        if key != "n_parameters" and getattr(config.model, key) not in (None, size)
+        if key not in _REPLACED and getattr(config.model, key) not in (None, size)
     ]
     config = dataclasses.replace(config, model=dataclasses.replace(config.model, **sizes))
     if problems := problems or [problem.text for problem in check(config)]:

@@ -30,7 +30,7 @@ from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.own_code import archive
 from elastic_train.replica.own_code.functions import functions_of, import_function
 from elastic_train.replica.own_code.inspection import Findings
-from elastic_train.replica.weights.hf_folder import first_of, growth_notes, keeping_unused, learned, unused_tensors
+from elastic_train.replica.weights.hf_folder import first_of, growth_notes, unused_tensors, with_unused_path
 from elastic_train.replica.wrapped import from_transformers
 from elastic_train.replica.wrapped.modules import empty_module, layer_list, new_module, own_logits
 
@@ -114,23 +114,25 @@ def _try_transformers(config: RunConfig, resumes: bool) -> tuple[dict[str, Any],
             f"{folder} has its own {min(untied)}, which its {CONFIG} ties to another weight: write "
             '"tie_word_embeddings": false there'
         )
-    kept, unused_notes = keeping_unused(model, folder.resolve(), _unused(model, module, folder, reported))
+    kept, unused_notes = with_unused_path(model, folder.resolve(), _unused(model, module, folder, reported))
     notes += [*growth_notes(rows, sizes["vocab_size"]), *unused_notes]
     return sizes | {"unused_tensors_path": kept.unused_tensors_path}, notes
 
 
 def _unused(model: ModelConfig, module: nn.Module, folder: Path, reported: list[str]) -> list[str]:
     """Return the folder's tensors that are no part of the module. transformers reports only some of them."""
+    names = from_transformers.tensor_names(module)
     try:
-        return [*unused_tensors(folder, from_transformers.tensor_names(module))]
+        return [*unused_tensors(folder, names)]
     except IncompatibleWeights:
-        if (unused := learned(reported)) and model.unused_tensors_path != "":
-            raise ConfigError(
-                f"transformers' model has no place for some tensors in {folder} ({first_of(unused)}), and an export "
-                "cannot copy them from files that are pickled or have older names: set model.unused_tensors_path = "
-                '"" to do without them, or load the model and save it with save_pretrained'
-            ) from None
-        return unused
+        unused = names.unused({*reported, *from_transformers.skipped_in_silence(module, folder)})
+    if unused and model.unused_tensors_path != "":
+        raise ConfigError(
+            f"transformers' model has no place for some tensors in {folder} ({first_of(unused)}), and an export cannot "
+            "copy them from files that are pickled or have other names: to do without them, load the model and save it "
+            'with save_pretrained, or set model.unused_tensors_path = "" in a config'
+        )
+    return unused
 
 
 def _check_tokenizer(model: ModelConfig, config: Any) -> None:

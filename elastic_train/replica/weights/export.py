@@ -28,7 +28,13 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torchtitan.config import TORCH_DTYPE_MAP
 
 from elastic_train.config import EnvironmentProblem, ModelConfig
-from elastic_train.config.model.hf_config import IncompatibleWeights, export_config, inexpressible, model_type_of
+from elastic_train.config.model.hf_config import (
+    IncompatibleWeights,
+    export_config,
+    inexpressible,
+    model_type_of,
+    with_prediction_layers,
+)
 from elastic_train.config.model.schema import TRANSFORMERS, hf_entries, is_wrapped, model_in, shape_of
 from elastic_train.data.tokenization.tokenizer import FOLDER, export_tokenizer
 from elastic_train.diloco.model_tensors import synced_tensors
@@ -42,6 +48,7 @@ from elastic_train.replica.weights.hf_folder import (
     INDEX,
     WEIGHTS,
     Names,
+    TensorInFile,
     family_names,
     stored_tensors,
     unused_tensors,
@@ -145,17 +152,18 @@ def _write_wrapped(checkpoint: Checkpoint, settings: ModelConfig, dtype: torch.d
 
 def _with_unused(written: _Written, settings: ModelConfig, names: Names, folder: Path) -> _Written:
     """Add the tensors of the initial weights that the model has no place for, unchanged, in files of their own."""
-    if not settings.unused_tensors_path:
+    if not settings.unused_tensors_path or written.config is None:
         return written
     try:
-        unused = unused_tensors(Path(settings.unused_tensors_path).expanduser(), names)
+        unused = _require_unused(Path(settings.unused_tensors_path).expanduser(), names)
     except IncompatibleWeights as problem:
         # transformers needs none of them, so the trained model must not be held back.
-        note = f"the export lacks the initial weights' tensors that the model has no place for, since {problem}"
+        note = (
+            f"the export lacks the initial weights' tensors that the model has no place for ({problem}): for those, "
+            f"put the initial weights at {settings.unused_tensors_path}, or a link to them, and export again"
+        )
         return written._replace(inexact=(*written.inexact, note))
-    if not unused:
-        return written
-    files = {name: tensor.file.name for name, tensor in stored_tensors(folder).items() if name == tensor.name}
+    files = {tensor.name: tensor.file.name for tensor in stored_tensors(folder).values()}
     if (folder / WEIGHTS).exists():
         # transformers would read this file alone, and not the index.
         files = dict.fromkeys(files, (folder / WEIGHTS).rename(folder / "model-00001-of-00001.safetensors").name)
@@ -166,7 +174,15 @@ def _with_unused(written: _Written, settings: ModelConfig, names: Names, folder:
         files |= dict.fromkeys(tensors, file)
     size = written.size + sum(len(tensor.span) for tensor in unused.values())
     write_json(folder / INDEX, {"metadata": {"total_size": size}, "weight_map": files})
-    return written._replace(size=size)
+    return written._replace(size=size, config=with_prediction_layers(written.config, hf_entries(settings)))
+
+
+def _require_unused(initial: Path, names: Names) -> dict[str, TensorInFile]:
+    if not initial.is_dir():
+        raise IncompatibleWeights("their folder is gone")
+    if not (unused := unused_tensors(initial, names)):
+        raise IncompatibleWeights("the weights in their folder have none")
+    return unused
 
 
 def find_model(run_dir: Location, step: int | None = None) -> tuple[Checkpoint, list[str]]:

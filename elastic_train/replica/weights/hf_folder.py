@@ -28,7 +28,7 @@ HF_BALANCE = "e_score_correction_bias"
 
 _TYPES = ("F32", "BF16", "F16")
 _PIECE = 16 << 20
-_CONSTANTS = (".inv_freq", ".position_ids", ".masked_bias", ".attn.bias", ".attention.bias")
+_CONSTANTS = (".inv_freq", ".position_ids", ".masked_bias", ".attn.bias", ".attention.bias", ".causal_mask")
 """Older files have tables and causal masks under these names. transformers computes them."""
 
 
@@ -49,8 +49,18 @@ class Names(NamedTuple):
     required: tuple[set[str], ...]
     """One collection for each way of naming them."""
     optional: set[str]
-    prefix: str = ""
-    """The files may leave it out of the names."""
+    prefix: str
+    """transformers adds it to a name in the files, or removes it, to find the tensor's place."""
+
+    def unused(self, stored: Iterable[str]) -> list[str]:
+        """Return the stored names that are none of these, and no constants."""
+        known = self.optional.union(*self.required)
+        return [
+            name
+            for name in stored
+            if known.isdisjoint((name, self.prefix + name, name.removeprefix(self.prefix)))
+            and not name.endswith(_CONSTANTS)
+        ]
 
 
 def check_folder(folder: Path, shape: Shape) -> list[str]:
@@ -99,7 +109,7 @@ def family_names(shape: Shape) -> Names:
     """Return the names of a family's tensors."""
     names = {name for name, _ in _expected(shape)}
     optional = {HEAD, *(name for name in names if name.endswith(HF_BALANCE))}
-    return Names((names - optional,), optional)
+    return Names((names - optional,), optional, "model.")
 
 
 def unused_tensors(folder: Path, names: Names) -> dict[str, TensorInFile]:
@@ -112,23 +122,18 @@ def unused_tensors(folder: Path, names: Names) -> dict[str, TensorInFile]:
     found = {*stored, *(names.prefix + name for name in stored)}
     missing = min((each - found for each in names.required), key=len)
     refuse(missing, f"{folder} lacks weights of the run's model")
-    known = names.optional.union(*names.required)
-    return {name: stored[name] for name in learned(stored) if known.isdisjoint((name, names.prefix + name))}
+    return {name: stored[name] for name in names.unused(tensor.name for tensor in stored.values())}
 
 
-def learned(names: Iterable[str]) -> list[str]:
-    """Return the names of unused tensors without those that hold nothing of a training."""
-    return [name for name in names if not name.endswith(_CONSTANTS)]
-
-
-def keeping_unused(model: ModelConfig, folder: Path, unused: Collection[str]) -> tuple[ModelConfig, list[str]]:
+def with_unused_path(model: ModelConfig, folder: Path, unused: Collection[str]) -> tuple[ModelConfig, list[str]]:
     """Return the model with the folder from which an export takes the ``unused`` tensors, and a note."""
+    # Another path is that of other weights, in a config from another run.
+    source = "" if model.unused_tensors_path == "" else str(folder) if unused else None
+    model = replace(model, unused_tensors_path=source)
     if not unused:
         return model, []
-    source = str(folder) if model.unused_tensors_path is None else model.unused_tensors_path
     fate = f"an export copies them untrained from {source}, so keep that folder" if source else "an export lacks them"
-    note = f"transformers' model has no place for some tensors ({first_of([*unused])}): {fate}"
-    return replace(model, unused_tensors_path=source), [note]
+    return model, [f"transformers' model has no place for some tensors ({first_of([*unused])}): {fate}"]
 
 
 def stored_tensors(folder: Path) -> dict[str, TensorInFile]:

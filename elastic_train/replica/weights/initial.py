@@ -29,7 +29,7 @@ from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.tokenization.tokenizer import cleaned_text
 from elastic_train.replica.checkpoint.manifest_file import MANIFEST, TORCH_INDEX, CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import check
-from elastic_train.replica.weights.hf_folder import check_folder, family_names, keeping_unused, refuse, unused_tensors
+from elastic_train.replica.weights.hf_folder import check_folder, family_names, refuse, unused_tensors, with_unused_path
 from elastic_train.storage.store_path import Location, StorePath, location
 
 _FREE_KEYS = ("max_seq_len", "rope_theta", "rope_factor")
@@ -107,7 +107,7 @@ def _from_hf(config: RunConfig, folder: Path) -> tuple[ModelConfig, list[str]]:
     if changed := [text for key, text in differences.items() if key != "vocab_size"]:
         notes.append(f"the config changes the model that those weights were trained as: {'; '.join(changed)}")
     notes += [*overrides, *check_folder(folder, shape_of(model))]
-    model, unused_notes = keeping_unused(model, folder, unused_tensors(folder, family_names(shape_of(model))))
+    model, unused_notes = with_unused_path(model, folder, unused_tensors(folder, family_names(shape_of(model))))
     return model, [*notes, *unused_notes]
 
 

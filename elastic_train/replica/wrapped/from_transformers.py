@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import re
 import tempfile
 from collections import Counter
 from collections.abc import Mapping
@@ -20,7 +21,7 @@ from elastic_train.config import ConfigError, ModelConfig
 from elastic_train.config.model.files import CONFIG, GENERATION_CONFIG, read_json
 from elastic_train.config.model.hf_config import FILE_ENTRIES, IncompatibleWeights, refuse_quantized
 from elastic_train.config.model.schema import hf_entries
-from elastic_train.replica.weights.hf_folder import Names, refuse_adapter
+from elastic_train.replica.weights.hf_folder import PICKLED, Names, refuse_adapter, stored_tensors
 
 _ATTENTION_LAYERS = {"full_attention", "sliding_attention", "chunked_attention"}
 _UNSEPARATED = {
@@ -126,6 +127,20 @@ def tensor_names(module: Any) -> Names:
         {*optional, *revert_weight_conversion(module, optional)},
         f"{module.base_model_prefix}.",
     )
+
+
+def skipped_in_silence(module: Any, folder: Path) -> list[str]:
+    """Return the names in a folder's files of which transformers does not warn if they are no part of the module."""
+    try:
+        stored = [*stored_tensors(folder)]
+    except IncompatibleWeights:
+        file, index = (folder / name for name in PICKLED)
+        is_whole = file.is_file()
+        stored = [
+            *(torch.load(file, "meta", weights_only=True) if is_whole else read_json(index).get("weight_map", ()))
+        ]
+    patterns = module._keys_to_ignore_on_load_unexpected or ()
+    return [name for name in stored if any(re.search(pattern, name) for pattern in patterns)]
 
 
 def separates_documents(module: Any) -> bool:

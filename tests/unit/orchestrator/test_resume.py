@@ -428,6 +428,14 @@ def test_a_resume_keeps_what_the_run_took_from_its_initial_weights(make_run, con
         resumption(replace(config, model=replace(config.model, rope_theta=60.0)), run)
 
 
+@pytest.mark.parametrize(("given", "expected"), [(None, "/weights"), ("/moved", "/moved"), ("", "")])
+def test_a_resume_keeps_the_folder_of_unused_tensors_or_names_another(make_run, config, given, expected):
+    first, second = (
+        replace(config, model=replace(config.model, unused_tensors_path=path)) for path in ("/weights", given)
+    )
+    assert resumption(second, make_run("first", [50], config=first)).config.model.unused_tensors_path == expected
+
+
 def test_a_resume_must_name_the_loss_that_the_run_had(make_run, config):
     with_loss = replace(config, training=replace(config.training, loss="mine:loss"))
     run = make_run("first", [50], config=with_loss)

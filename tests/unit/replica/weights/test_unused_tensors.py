@@ -3,7 +3,6 @@
 import json
 import shutil
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
 from elastic_train.config import ConfigError, RunConfig
-from elastic_train.config.model.schema import continuing, model_identity, model_in, shape_of
+from elastic_train.config.model.schema import shape_of
 from elastic_train.replica.own_code.inspection import with_sizes
 from elastic_train.replica.own_code.inspection_process import inspect
 from elastic_train.replica.titan.models import model_spec
@@ -31,6 +30,7 @@ DEEPSEEK = {
     "kv_lora_rank": 16, "qk_nope_head_dim": 8, "qk_rope_head_dim": 8, "v_head_dim": 8, "num_nextn_predict_layers": 1,
 }  # fmt: skip
 LLAMA = {"model_type": "llama", **SIZES, "tie_word_embeddings": True}
+GPT2 = {"model_type": "gpt2", **SIZES, "tie_word_embeddings": True}
 WRAPPED = {"model__name": "transformers"}
 # transformers does not even warn of DeepSeek's layer 61.
 UNUSED = {
@@ -67,13 +67,15 @@ def write_other_weights(run_dir: Path, config: RunConfig) -> None:
     if config.model.name == "transformers":
         model = sharded_model(config, run_dir)
     else:
+        torch.manual_seed(1)
         model = model_spec(shape_of(config.model)).model.build()
         model.init_weights()
     write_run(run_dir, config, model.state_dict())
 
 
-def with_head(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    return tensors | {"lm_head.weight": tensors["model.embed_tokens.weight"].clone()}
+def with_copy(name: str, source: str = "model.embed_tokens.weight") -> Any:
+    """transformers would load such a copy over the trained weights."""
+    return lambda tensors: tensors | {name: tensors[source].clone()}
 
 
 def as_published(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
@@ -88,9 +90,12 @@ def as_published(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     [
         pytest.param(DEEPSEEK, dict, {}, id="family"),
         pytest.param(DEEPSEEK, dict, WRAPPED, id="wrapped"),
-        pytest.param(LLAMA, with_head, {}, id="family-tied"),
-        pytest.param(LLAMA, with_head, WRAPPED, id="wrapped-tied"),
-        pytest.param({"model_type": "gpt2", **SIZES}, as_published, WRAPPED, id="no-prefix"),
+        pytest.param(LLAMA, with_copy("lm_head.weight"), {}, id="family-tied"),
+        pytest.param(LLAMA, with_copy("model.lm_head.weight"), {}, id="family-more-prefix"),
+        pytest.param(LLAMA, with_copy("embed_tokens.weight"), {}, id="family-less-prefix"),
+        pytest.param(LLAMA, with_copy("model.lm_head.weight"), WRAPPED, id="wrapped-more-prefix"),
+        pytest.param(GPT2, with_copy("lm_head.weight", "transformer.wte.weight"), WRAPPED, id="wrapped-tied"),
+        pytest.param(GPT2, as_published, WRAPPED, id="no-prefix"),
     ],
 )
 def test_the_export_gets_them_unchanged_and_nothing_else(entries, edit, keys, tmp_path: Path):
@@ -101,7 +106,7 @@ def test_the_export_gets_them_unchanged_and_nothing_else(entries, edit, keys, tm
     write_other_weights(tmp_path / "without", without)
 
     exported = export(tmp_path / "with", out := tmp_path / "out", dtype="float16")
-    export(tmp_path / "without", tmp_path / "plain")
+    export(tmp_path / "without", tmp_path / "plain", dtype="float16")
 
     assert any(f"({min(UNUSED)}, and 1 more): an export copies them untrained from {folder}" in note for note in notes)
     tensors, plain = tensors_in(out), tensors_in(tmp_path / "plain")
@@ -110,36 +115,52 @@ def test_the_export_gets_them_unchanged_and_nothing_else(entries, edit, keys, tm
     assert index["weight_map"] == {name: file.name for file in out.glob("*.safetensors") for name in load_file(file)}
     assert exported.size == index["metadata"]["total_size"] == sum(tensor.nbytes for tensor in tensors.values())
     assert exported.inexact == ()
-    _, report = AutoModelForCausalLM.from_pretrained(out, output_loading_info=True)
-    assert not report["missing_keys"]
+    entry = "num_nextn_predict_layers"
+    assert json.loads((out / "config.json").read_text()).get(entry) == entries.get(entry)
+    loaded = (AutoModelForCausalLM.from_pretrained(each).state_dict() for each in (out, tmp_path / "plain"))
+    torch.testing.assert_close(*loaded, atol=0, rtol=0)
     assert begin(out, **keys)[0].model.unused_tensors_path == str(out)
 
 
-@pytest.mark.parametrize("keys", [{}, WRAPPED], ids=["family", "wrapped"])
-def test_an_export_without_their_folder_says_so_and_a_resume_can_name_another(keys, tmp_path: Path):
+each_kind = pytest.mark.parametrize("keys", [{}, WRAPPED], ids=["family", "wrapped"])
+
+
+@each_kind
+def test_an_export_without_their_folder_says_so_and_a_link_brings_them_back(keys, tmp_path: Path):
     publish_with_unused(folder := tmp_path / "in", LLAMA)
-    config, _ = begin(folder, **keys)
-    write_other_weights(tmp_path, config)
+    write_other_weights(tmp_path, begin(folder, **keys)[0])
     shutil.move(folder, tmp_path / "moved")
 
     (note,) = export(tmp_path, tmp_path / "out").inexact
+    publish(folder, LLAMA)
+    (replaced,) = export(tmp_path, tmp_path / "other").inexact
+    shutil.rmtree(folder)
+    folder.symlink_to(tmp_path / "moved")
+    export(tmp_path, tmp_path / "again")
 
-    assert note.startswith("the export lacks the initial weights' tensors")
-    assert str(folder) in note
-    assert tensors_in(tmp_path / "out").keys().isdisjoint(UNUSED)
-    earlier = model_in(model_identity(config.model))
-    for given, expected in ((None, str(folder)), ("moved", "moved"), ("", "")):
-        resumed, _ = continuing(replace(config.model, unused_tensors_path=given), earlier, 64)
-        assert resumed.unused_tensors_path == expected
+    assert "(their folder is gone)" in note
+    assert "(the weights in their folder have none)" in replaced
+    assert note.endswith(f"put the initial weights at {folder}, or a link to them, and export again")
+    assert tensors_in(tmp_path / "again").keys() - tensors_in(tmp_path / "out").keys() == UNUSED.keys()
 
 
-def test_those_of_a_pickled_file_are_dropped_only_on_request(tmp_path: Path):
-    publish_with_unused(tmp_path, LLAMA)
+@each_kind
+def test_a_config_from_a_run_on_other_weights_copies_none_of_theirs(keys, tmp_path: Path):
+    publish_with_unused(tmp_path / "with", LLAMA)
+    publish(tmp_path / "without", LLAMA)
+    for name, expected in (("with", str(tmp_path / "with")), ("without", None)):
+        config, _ = begin(tmp_path / name, **keys, model__unused_tensors_path="/other/weights")
+        assert config.model.unused_tensors_path == expected
+
+
+@pytest.mark.parametrize("entries", [GPT2, DEEPSEEK], ids=["warned-of", "silent"])
+def test_those_of_a_pickled_file_are_dropped_only_on_request(entries, tmp_path: Path):
+    publish_with_unused(tmp_path, entries)
     torch.save(tensors_in(tmp_path), tmp_path / "pytorch_model.bin")
     (tmp_path / "model.safetensors").unlink()
 
-    with pytest.raises(ConfigError, match=rf'{min(UNUSED)}.* set model.unused_tensors_path = ""'):
+    with pytest.raises(ConfigError, match=rf'{min(UNUSED)}, and 1 more.* set model.unused_tensors_path = ""'):
         begin(tmp_path, **WRAPPED)
     _, notes = begin(tmp_path, **WRAPPED, model__unused_tensors_path="")
 
-    assert notes[0].endswith("an export lacks them")
+    assert any(note.endswith("an export lacks them") for note in notes)
