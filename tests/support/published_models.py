@@ -33,7 +33,7 @@ def publish(folder: Path, entries: dict[str, Any], **saving: Any) -> Any:
     (folder / "config.json").write_text(json.dumps(entries))
     (folder / "generation_config.json").unlink()
     copy_tokenizer(ensure_corpus().tokenizer, folder)
-    if entries["model_type"] == "qwen2":
+    if entries["model_type"] in ("qwen2", "qwen3_5_text"):
         # transformers has its own rules for every tokenizer of this type.
         AutoTokenizer.from_pretrained(folder).save_pretrained(folder)
     return model

@@ -269,11 +269,16 @@ def export_config(shape: Shape, source: Mapping[str, Any]) -> dict[str, Any]:
     return {entry: value for entry, value in source.items() if entry not in outdated} | config_of(shape)
 
 
-def with_prediction_layers(config: Mapping[str, Any], source: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an export's ``config.json`` with the source's number of layers that predict further tokens."""
-    entry = "num_nextn_predict_layers"
-    count = source.get("num_mtp_layers", source.get(entry))
-    return {**config, entry: count} if entry in config and count is not None else {**config}
+def with_prediction_layers(config: Mapping[str, Any], source: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return an export's ``config.json`` with the number of its layers that predict further tokens.
+
+    Args:
+        source: the ``config.json`` of the folder whose unused tensors the export has; None: it has none.
+    """
+    entries = ("num_mtp_layers", "num_nextn_predict_layers")
+    default = int(config.get("model_type") == "deepseek_v3")
+    count = 0 if source is None else next((source[entry] for entry in entries if entry in source), default)
+    return {entry: count if entry in entries else value for entry, value in config.items()}
 
 
 def _fixed(kind: str, layers: int) -> dict[str, Any]:

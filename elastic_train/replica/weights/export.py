@@ -152,17 +152,21 @@ def _write_wrapped(checkpoint: Checkpoint, settings: ModelConfig, dtype: torch.d
 
 def _with_unused(written: _Written, settings: ModelConfig, names: Names, folder: Path) -> _Written:
     """Add the tensors of the initial weights that the model has no place for, unchanged, in files of their own."""
-    if not settings.unused_tensors_path or written.config is None:
+    assert written.config is not None, "only a model of the user's own has none"
+    if settings.unused_tensors_path is None:
         return written
+    lacking = written._replace(config=with_prediction_layers(written.config, None))
+    if not settings.unused_tensors_path:
+        return lacking
     try:
         unused = _require_unused(Path(settings.unused_tensors_path).expanduser(), names)
     except IncompatibleWeights as problem:
-        # transformers needs none of them, so the trained model must not be held back.
+        # transformers loads the model without them, so the trained model must not be held back.
         note = (
             f"the export lacks the initial weights' tensors that the model has no place for ({problem}): for those, "
             f"put the initial weights at {settings.unused_tensors_path}, or a link to them, and export again"
         )
-        return written._replace(inexact=(*written.inexact, note))
+        return lacking._replace(inexact=(*written.inexact, note))
     files = {tensor.name: tensor.file.name for tensor in stored_tensors(folder).values()}
     if (folder / WEIGHTS).exists():
         # transformers would read this file alone, and not the index.

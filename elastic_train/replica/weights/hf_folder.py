@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -28,7 +28,10 @@ HF_BALANCE = "e_score_correction_bias"
 
 _TYPES = ("F32", "BF16", "F16")
 _PIECE = 16 << 20
-_CONSTANTS = (".inv_freq", ".position_ids", ".masked_bias", ".attn.bias", ".attention.bias", ".causal_mask")
+_CONSTANTS = (
+    ".inv_freq", ".cos_cached", ".sin_cached", ".position_ids", ".embed_positions.weights", ".masked_bias",
+    ".attn.bias", ".attention.bias", ".causal_mask", ".version",
+)  # fmt: skip
 """Older files have tables and causal masks under these names. transformers computes them."""
 
 
@@ -51,15 +54,20 @@ class Names(NamedTuple):
     optional: set[str]
     prefix: str
     """transformers adds it to a name in the files, or removes it, to find the tensor's place."""
+    renamed: Callable[[str], str] = str
+    """What else it makes of such a name."""
 
     def unused(self, stored: Iterable[str]) -> list[str]:
         """Return the stored names that are none of these, and no constants."""
         known = self.optional.union(*self.required)
+
+        def has_place(name: str) -> bool:
+            return not known.isdisjoint((name, self.prefix + name, name.removeprefix(self.prefix)))
+
         return [
             name
             for name in stored
-            if known.isdisjoint((name, self.prefix + name, name.removeprefix(self.prefix)))
-            and not name.endswith(_CONSTANTS)
+            if not (name.endswith(_CONSTANTS) or has_place(name) or has_place(self.renamed(name)))
         ]
 
 
@@ -109,6 +117,9 @@ def family_names(shape: Shape) -> Names:
     """Return the names of a family's tensors."""
     names = {name for name, _ in _expected(shape)}
     optional = {HEAD, *(name for name in names if name.endswith(HF_BALANCE))}
+    # transformers also loads the experts of a layer from one tensor.
+    layers = {name.partition(".experts.0.")[0] for name in names if ".experts.0." in name}
+    optional |= {f"{layer}.experts.{name}_proj" for layer in layers for name in ("gate_up", "down")}
     return Names((names - optional,), optional, "model.")
 
 

@@ -115,8 +115,17 @@ def _grow(module: Any, rows: int, vocabulary: int) -> None:
 
 def tensor_names(module: Any) -> Names:
     """Return the names of an empty module's tensors: its own, and those that ``save_pretrained`` gives them."""
-    from transformers.core_model_loading import revert_weight_conversion
+    from transformers.conversion_mapping import get_model_conversion_mapping
+    from transformers.core_model_loading import (
+        WeightConverter,
+        WeightRenaming,
+        rename_source_key,
+        revert_weight_conversion,
+    )
 
+    conversions = get_model_conversion_mapping(module)
+    renamings = [each for each in conversions if isinstance(each, WeightRenaming)]
+    converters = [each for each in conversions if isinstance(each, WeightConverter)]
     parameters = dict(module.named_parameters(remove_duplicate=False))
     uses = Counter(map(id, parameters.values()))
     # Files have any of the names of a tied weight, and may lack buffers.
@@ -126,6 +135,7 @@ def tensor_names(module: Any) -> Names:
         ({*required}, {*revert_weight_conversion(module, required)}),
         {*optional, *revert_weight_conversion(module, optional)},
         f"{module.base_model_prefix}.",
+        lambda name: rename_source_key(name, renamings, converters)[0],
     )
 
 

@@ -3,6 +3,7 @@
 import json
 import shutil
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from elastic_train.config.model.schema import shape_of
 from elastic_train.replica.own_code.inspection import with_sizes
 from elastic_train.replica.own_code.inspection_process import inspect
 from elastic_train.replica.titan.models import model_spec
+from elastic_train.replica.weights import export as exporting
 from elastic_train.replica.weights.export import export
 from elastic_train.replica.weights.initial import find_initial_weights
 from scripts.check_architectures import one_rank, sharded_model, write_run
@@ -31,6 +33,7 @@ DEEPSEEK = {
 }  # fmt: skip
 LLAMA = {"model_type": "llama", **SIZES, "tie_word_embeddings": True}
 GPT2 = {"model_type": "gpt2", **SIZES, "tie_word_embeddings": True}
+QWEN = {"model_type": "qwen3_5_text", **SIZES, "head_dim": 8, "layer_types": ["full_attention"] * 2}
 WRAPPED = {"model__name": "transformers"}
 # transformers does not even warn of DeepSeek's layer 61.
 UNUSED = {
@@ -78,6 +81,10 @@ def with_copy(name: str, source: str = "model.embed_tokens.weight") -> Any:
     return lambda tensors: tensors | {name: tensors[source].clone()}
 
 
+def with_fused_experts(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    return tensors | {"model.layers.1.mlp.experts.down_proj": torch.ones(8, 32, 16)}
+
+
 def as_published(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     """GPT-2's file has no prefix, and the causal masks."""
     return {name.removeprefix("transformer."): each for name, each in tensors.items()} | {
@@ -95,6 +102,8 @@ def as_published(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         pytest.param(LLAMA, with_copy("embed_tokens.weight"), {}, id="family-less-prefix"),
         pytest.param(LLAMA, with_copy("model.lm_head.weight"), WRAPPED, id="wrapped-more-prefix"),
         pytest.param(GPT2, with_copy("lm_head.weight", "transformer.wte.weight"), WRAPPED, id="wrapped-tied"),
+        pytest.param(QWEN, with_copy("model.language_model.norm.weight", "model.norm.weight"), WRAPPED, id="renamed"),
+        pytest.param(DEEPSEEK, with_fused_experts, {}, id="family-fused"),
         pytest.param(GPT2, as_published, WRAPPED, id="no-prefix"),
     ],
 )
@@ -116,7 +125,8 @@ def test_the_export_gets_them_unchanged_and_nothing_else(entries, edit, keys, tm
     assert exported.size == index["metadata"]["total_size"] == sum(tensor.nbytes for tensor in tensors.values())
     assert exported.inexact == ()
     entry = "num_nextn_predict_layers"
-    assert json.loads((out / "config.json").read_text()).get(entry) == entries.get(entry)
+    counts = [json.loads((each / "config.json").read_text()).get(entry) for each in (out, tmp_path / "plain")]
+    assert counts == ([1, 0] if entry in entries else [None, None])
     loaded = (AutoModelForCausalLM.from_pretrained(each).state_dict() for each in (out, tmp_path / "plain"))
     torch.testing.assert_close(*loaded, atol=0, rtol=0)
     assert begin(out, **keys)[0].model.unused_tensors_path == str(out)
@@ -144,6 +154,24 @@ def test_an_export_without_their_folder_says_so_and_a_link_brings_them_back(keys
     assert tensors_in(tmp_path / "again").keys() - tensors_in(tmp_path / "out").keys() == UNUSED.keys()
 
 
+def test_they_come_from_several_files_into_an_export_of_several(tmp_path: Path, monkeypatch):
+    entries = {entry: value for entry, value in DEEPSEEK.items() if entry != "num_nextn_predict_layers"}
+    publish(folder := tmp_path / "in", entries, max_shard_size="100KB")
+    for file, (name, tensor) in zip(sorted(folder.glob("*.safetensors")), UNUSED.items(), strict=False):
+        save_file(load_file(file) | {name: tensor}, file)
+    write_other_weights(tmp_path, begin(folder)[0])
+    split = partial(exporting.split_torch_state_dict_into_shards, max_shard_size="100KB")
+    monkeypatch.setattr(exporting, "split_torch_state_dict_into_shards", split)
+
+    export(tmp_path, out := tmp_path / "out")
+
+    files = json.loads((out / "model.safetensors.index.json").read_text())["weight_map"]
+    assert files == {name: file.name for file in out.glob("*.safetensors") for name in load_file(file)}
+    assert files.keys() == tensors_in(folder).keys()
+    assert len({*files.values()}) > len({files[name] for name in UNUSED}) + 1 == 3
+    assert json.loads((out / "config.json").read_text())["num_nextn_predict_layers"] == 1
+
+
 @each_kind
 def test_a_config_from_a_run_on_other_weights_copies_none_of_theirs(keys, tmp_path: Path):
     publish_with_unused(tmp_path / "with", LLAMA)
@@ -153,10 +181,18 @@ def test_a_config_from_a_run_on_other_weights_copies_none_of_theirs(keys, tmp_pa
         assert config.model.unused_tensors_path == expected
 
 
-@pytest.mark.parametrize("entries", [GPT2, DEEPSEEK], ids=["warned-of", "silent"])
-def test_those_of_a_pickled_file_are_dropped_only_on_request(entries, tmp_path: Path):
+@pytest.mark.parametrize(
+    ("entries", "file"),
+    [(GPT2, "pytorch_model.bin"), (DEEPSEEK, "pytorch_model.bin"), (DEEPSEEK, "part.bin")],
+    ids=["warned-of", "silent", "indexed"],
+)
+def test_those_of_a_pickled_file_are_dropped_only_on_request(entries, file, tmp_path: Path):
     publish_with_unused(tmp_path, entries)
-    torch.save(tensors_in(tmp_path), tmp_path / "pytorch_model.bin")
+    tensors = tensors_in(tmp_path) | {"decoder.version": torch.ones(1)}
+    torch.save(tensors, tmp_path / file)
+    if file != "pytorch_model.bin":
+        index = {"metadata": {}, "weight_map": dict.fromkeys(tensors, file)}
+        (tmp_path / "pytorch_model.bin.index.json").write_text(json.dumps(index))
     (tmp_path / "model.safetensors").unlink()
 
     with pytest.raises(ConfigError, match=rf'{min(UNUSED)}, and 1 more.* set model.unused_tensors_path = ""'):
