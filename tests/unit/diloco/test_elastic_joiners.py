@@ -131,7 +131,9 @@ def test_a_joiner_too_late_for_one_sync_contributes_to_the_next(overlap_steps: i
 def test_a_joiner_is_no_member_before_its_group_is_connected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("elastic_train.diloco.group_planner._UNPLANNED_S", TIMEOUT_S)
     with world(1) as run:
-        run.interval()
+        # With its peer's sync less than a step away, the joiner would train first, and request no quorum yet.
+        run.replicas[0].train(1.0, seconds=1e3)
+        run.each(Replica.sync)
         joiner, states = run.add(), []
         wait_until(lambda: planner_of(joiner.registry_client.state.readiness) == 0)
         monkeypatch.setattr(
