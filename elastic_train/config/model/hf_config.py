@@ -276,8 +276,10 @@ def with_prediction_layers(config: Mapping[str, Any], source: Mapping[str, Any] 
         source: the ``config.json`` of the folder whose unused tensors the export has; None: it has none.
     """
     entries = ("num_mtp_layers", "num_nextn_predict_layers")
-    default = int(config.get("model_type") == "deepseek_v3")
-    count = 0 if source is None else next((source[entry] for entry in entries if entry in source), default)
+    # A family's config has 0, and not transformers' default.
+    default = {entries[0]: 1} if config.get("model_type") == "deepseek_v3" else config
+    counts = (each[entry] for each in (source or {}, default) for entry in entries if entry in each)
+    count = 0 if source is None else next(counts, 0)
     return {entry: count if entry in entries else value for entry, value in config.items()}
 
 

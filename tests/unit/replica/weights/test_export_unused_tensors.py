@@ -16,6 +16,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
 from elastic_train.config import ConfigError, RunConfig
+from elastic_train.config.model.hf_config import with_prediction_layers
 from elastic_train.config.model.schema import shape_of
 from elastic_train.replica.own_code.inspection import with_sizes
 from elastic_train.replica.own_code.inspection_process import inspect
@@ -29,7 +30,7 @@ from tests.support.published_models import SIZES, load_from, publish
 DEEPSEEK = {
     "model_type": "deepseek_v3", **SIZES, "num_key_value_heads": 4, "moe_intermediate_size": 16, "n_routed_experts": 8,
     "num_experts_per_tok": 2, "n_group": 4, "topk_group": 2, "first_k_dense_replace": 1, "q_lora_rank": 16,
-    "kv_lora_rank": 16, "qk_nope_head_dim": 8, "qk_rope_head_dim": 8, "v_head_dim": 8, "num_nextn_predict_layers": 1,
+    "kv_lora_rank": 16, "qk_nope_head_dim": 8, "qk_rope_head_dim": 8, "v_head_dim": 8, "num_nextn_predict_layers": 2,
 }  # fmt: skip
 LLAMA = {"model_type": "llama", **SIZES, "tie_word_embeddings": True}
 GPT2 = {"model_type": "gpt2", **SIZES, "tie_word_embeddings": True}
@@ -126,7 +127,7 @@ def test_the_export_gets_them_unchanged_and_nothing_else(entries, edit, keys, tm
     assert exported.inexact == ()
     entry = "num_nextn_predict_layers"
     counts = [json.loads((each / "config.json").read_text()).get(entry) for each in (out, tmp_path / "plain")]
-    assert counts == ([1, 0] if entry in entries else [None, None])
+    assert counts == ([2, 0] if entry in entries else [None, None])
     loaded = (AutoModelForCausalLM.from_pretrained(each).state_dict() for each in (out, tmp_path / "plain"))
     torch.testing.assert_close(*loaded, atol=0, rtol=0)
     assert begin(out, **keys)[0].model.unused_tensors_path == str(out)
@@ -137,18 +138,19 @@ each_kind = pytest.mark.parametrize("keys", [{}, WRAPPED], ids=["family", "wrapp
 
 @each_kind
 def test_an_export_without_their_folder_says_so_and_a_link_brings_them_back(keys, tmp_path: Path):
-    publish_with_unused(folder := tmp_path / "in", LLAMA)
+    publish_with_unused(folder := tmp_path / "in", DEEPSEEK)
     write_other_weights(tmp_path, begin(folder, **keys)[0])
     shutil.move(folder, tmp_path / "moved")
 
     (note,) = export(tmp_path, tmp_path / "out").inexact
-    publish(folder, LLAMA)
+    publish(folder, DEEPSEEK)
     (replaced,) = export(tmp_path, tmp_path / "other").inexact
     shutil.rmtree(folder)
     folder.symlink_to(tmp_path / "moved")
     export(tmp_path, tmp_path / "again")
 
     assert "(their folder is gone)" in note
+    assert json.loads((tmp_path / "out" / "config.json").read_text())["num_nextn_predict_layers"] == 0
     assert "(the weights in their folder have none)" in replaced
     assert note.endswith(f"put the initial weights at {folder}, or a link to them, and export again")
     assert tensors_in(tmp_path / "again").keys() - tensors_in(tmp_path / "out").keys() == UNUSED.keys()
@@ -170,6 +172,11 @@ def test_they_come_from_several_files_into_an_export_of_several(tmp_path: Path, 
     assert files.keys() == tensors_in(folder).keys()
     assert len({*files.values()}) > len({files[name] for name in UNUSED}) + 1 == 3
     assert json.loads((out / "config.json").read_text())["num_nextn_predict_layers"] == 1
+
+
+def test_a_count_of_prediction_layers_that_is_the_default_of_transformers_stays():
+    saved = {"model_type": "glm4_moe", "num_nextn_predict_layers": 1}
+    assert with_prediction_layers(saved, {"model_type": "glm4_moe"}) == saved
 
 
 @each_kind
