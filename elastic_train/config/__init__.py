@@ -31,6 +31,15 @@ This package does not import torch, so that config errors appear at once.
 - ``fault_spec``: parses an injected fault
 - ``derived``: a config's digest, tokens per step and learning rate
 - ``reference``: generates the reference of keys and events
+
+To add a key:
+
+1. Add the field with its docstring to its section. Flag, reference and messages follow from the schema.
+2. Add checks against other keys to ``checks``, or to the section's own. List a path in ``path_keys``.
+3. State when it applies in ``key_conditions``. A test fails for a key with no effect and no row there.
+4. If it changes the training's result or the data between replicas, add it to the digest in ``derived``. A config that
+   does not set it must keep its digest.
+5. Run ``make docs``.
 """
 
 from elastic_train.config.derived import digest

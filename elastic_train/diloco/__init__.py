@@ -51,4 +51,11 @@ A recovery, from the donor to the joiner:
 Instead of DiLoCo, or before it:
 
 - ``gradients``: averages the gradients at every step
+
+Rules for a change:
+
+* Never write anchor or momentum between the quorum and the commit.
+* Keep decisions apart from communication. Those in ``votes_and_weights`` and ``in_doubt`` are tested with random
+  inputs, so a new rule belongs there.
+* A number on which all members must agree goes into ``MemberReport``.
 """

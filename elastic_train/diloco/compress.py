@@ -5,6 +5,9 @@ found no loss at 4 bits per number, with sums in float32. :class:`elastic_train.
 rounding error to the next sync.
 
 In host memory ``arithmetic`` encodes with compiled copies (``host_kernels``), which must give the same bits.
+
+To add a codec, implement ``Codec``, and add its name to ``make_codec`` and to the type of ``DilocoConfig.compression``.
+It must decode to the same bits on every device (``arithmetic``). A kernel is optional.
 """
 
 from __future__ import annotations

@@ -9,7 +9,10 @@ A sync has five phases. They run collectives, so all ranks of a replica pass the
 5. If the vote passes, the candidate becomes the anchor (``committed_state``).
 
 A failure before the commit changes no state. The replica then retries from phase 2 with the same contribution, catches
-up with a peer (``healing``), or heals (``fencing``). ``docs/diloco.md`` describes the algorithm and every failure.
+up with a peer (``healing``), or heals (``fencing``). ``docs/design.md`` describes the algorithm and its failures.
+
+With ``diloco.overlap_steps`` only the first attempt runs beside training; retries do not. A run's last interval does
+not overlap, so that all replicas end with the same parameters.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ goes. Closing the store ends a set-up that still waits, and leaves no key behind
 
 Nothing here decides which group a sync uses. Its members do that (``quorum.await_members``), so a wrong prediction, a
 stale report or two planners at once can cost time, but cannot split a quorum.
+
+The set-up stays inside the sync for the first sync, for a retry, after a death just before the sync, and for a quorum
+that lacks a replica which is late or silent.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Loads a peer's state: the full state to heal, or only the outer state to catch up.
 
 A joiner first looks in its host's memory (``state_in_memory``), and fetches only what it lacks.
+
+The full state is anchor, outer momentum, inner moments, nominal step, learning rate, token count, the CPU's random
+generator and the committed data positions. Anchor and momentum come from all donors, the rest from the primary one.
 """
 
 from __future__ import annotations

@@ -1,7 +1,27 @@
 """The guard: stops an attempt whose quorum lacks a replica that could commit elsewhere, which would split the run.
 
 The Lighthouse forms a quorum without a replica that is late. Only the members can decide whether that quorum may
-commit. ``docs/diloco.md`` argues why two models cannot arise.
+commit. ``MemberGuard`` waits for every absent member of the last commit that answers and is not behind.
+
+With ``diloco.grace_s``, safety depends on no clock and no report. The *voters* of outer step k committed it themselves,
+and have since neither abstained nor loaded a state. ``MajorityGuard`` lets a quorum commit k + 1 in two cases:
+
+1. Its participants include voters that are more than half of the members of commit k.
+2. It has every registered replica, except those that are known dead, or that answer that they have no state or have
+   left without a later one. It does not pass over a silent replica.
+
+Take two attempts at k + 1. If both are of case 1, they share a voter. A replica makes one attempt at a time, and the
+first needs its yes. It goes on to the second only if it knows that no survivor has committed the first: the vote was
+refused, or its doubt was resolved as an abort (``in_doubt``). A majority never resolves a doubt. A member that abstains
+learns no such thing, which is why it stops being a voter.
+
+If the later attempt is of case 2, it includes every living holder of the earlier commit, so the others are behind and
+do not count. If only the earlier one is, it included all voters of the later one, and each has committed or abstained.
+The majority is always one of the last commit, so members may retire or be left out one after the other. Neither case
+uses the Lighthouse's memory, and a registry that has restarted never calls a living replica dead.
+
+If all members of a commit die, a late replica goes on by case 2, and their outer steps are committed again. Where two
+states of one outer step meet, that of the voters wins.
 """
 
 from __future__ import annotations

@@ -1,6 +1,14 @@
 """The pure decisions of a sync: the participants, the outliers, the vote's result and the averaging weights.
 
 Every member receives the same reports and votes in the same order. So each decides locally, with the same result.
+
+An update has two sizes: its norm, and its largest element. It is an outlier if either exceeds ``OUTLIER_RATIO`` times
+the usual size, which is the largest of three:
+
+- the lower median of the other members' updates;
+- the largest update that the fragment's last syncs have averaged (``recent_syncs``);
+- what the inner optimizer may do with the update's learning rates. This decides between two replicas without a
+  history, and keeps a replica that hardly moves from getting a sound one fenced.
 """
 
 from __future__ import annotations
@@ -17,10 +25,15 @@ from elastic_train.diloco.int_record import IntRecord
 _Value = TypeVar("_Value", bound=Hashable)
 
 OUTLIER_RATIO = 5.0
-"""An update is an outlier if it is more than this many times the usual size."""
+"""An update is an outlier if it is more than this many times the usual size.
+
+Sound updates of the tiny models reached 1.13, under joins, warm-up, Muon, bfloat16, int4 and unequal speeds. Three
+matrices of noise with a standard deviation of 0.05 reached 14. Larger models were not measured.
+"""
 _REREAD_RATIO = 6 * OUTLIER_RATIO
 """The limit on data that has had an outlier. No gradients make Adam exceed it, with betas of 0.9 and 0.999."""
 _LENIENT_RATIO = 100 * OUTLIER_RATIO
+"""The limit of a lone replica without a history, or in its second try: a large update that repeats is no accident."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,4 +1,8 @@
-"""The actor that runs torchft's Lighthouse, its gate, the registry, and the heartbeat relay."""
+"""The actor that runs torchft's Lighthouse, its gate, the registry, and the heartbeat relay.
+
+Both services are restarted together, at the same addresses (``orchestrator/lighthouse_supervisor.py``). Replicas wait
+at their sync meanwhile, and retry their requests.
+"""
 
 from __future__ import annotations
 

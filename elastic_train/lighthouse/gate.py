@@ -4,6 +4,9 @@ torchft's Lighthouse admits every client to the quorum, and lets it end replicas
 
 Any client may view the page, but ending a replica there needs the page's token. Of a request to the page, only a
 checked path reaches the Lighthouse, so no client can upgrade to gRPC.
+
+There is no gate on one machine, without TLS, or with an external Lighthouse. A stranger can then enter a quorum, which
+fails the elastic engine's attempt (``diloco/quorum.py``).
 """
 
 from __future__ import annotations

@@ -10,4 +10,11 @@
 - ``shards``: exports, loads and hashes a rank's tensors
 - ``tensor_hash``: a hash that every device computes alike
 - ``shared_memory``: keeps a snapshot in memory across a restart
+
+To change only how the bytes move, implement a ``Channel``. A connection requests one from its donor, and later chunks
+arrive over it. Requests, refusals, checksums and failover stay the same.
+
+A whole new transport replaces ``PeerServer`` (made in ``diloco/peer_endpoint.py``) and ``PeerClient`` (made in
+``diloco/connections.py``). It must carry each rank's ``Snapshot``, and stop when a section is retired. Add its name to
+the type of ``PeerCkptConfig.transport``. The torchft engine has its own (``replica/engines/torchft/transport.py``).
 """

@@ -2,6 +2,9 @@
 
 torchtitan does the inner step (forward and backward under FSDP, clipping, optimizer, LR schedule, metrics). This
 module does the rest: joining, outer syncs, the step number, and leaving on a drain request.
+
+Engines, checkpoints and evaluation never get the trainer. They get what they need of its ``RankContext`` (what stays
+the same), its ``TrainingState`` (what training changes) and its ``OuterSync`` (the outer state).
 """
 
 from __future__ import annotations

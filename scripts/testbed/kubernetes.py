@@ -3,10 +3,15 @@
     python -m scripts.testbed.kubernetes DIR up --nodes 2
     python -m scripts.testbed.kubernetes DIR train configs/llama3_tiny.toml --orchestrator.replicas 2
     python -m scripts.testbed.kubernetes DIR kubectl -n train logs -f job/elastic-train-llama3-tiny
+    python -m scripts.testbed.kubernetes DIR off n2    # a loss of power; `on n2` ends it
     python -m scripts.testbed.kubernetes DIR down
 
 DIR holds a cluster's logs and runs; each cluster has its own. Nothing is added to the machine's own network. Pods
 run this checkout with this interpreter. There is no DNS, no kube-proxy and no device plugin.
+
+It needs Debian, cgroups v1, iproute2, openssl and micromamba. The first start unpacks its programs into
+``~/.cache/elastic_train_testbed``. The cluster has RBAC and the admission plugin OwnerReferencesPermissionEnforcement,
+and ``kubernetes_policies`` enforces NetworkPolicies. Tests use the fixtures ``cluster`` and ``namespace``.
 """
 
 from __future__ import annotations

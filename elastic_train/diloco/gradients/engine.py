@@ -2,7 +2,12 @@
 
 The trainer's inner step only runs the passes (``run_step``). The sync that follows gets the sum, votes, and steps the
 optimizer (``step``). That repeats in one group for as long as nothing changes. Otherwise the next sync meets a quorum
-(``standing_quorum``), and the replica trains whatever it lacks of its new share. ``docs/gradients.md`` has the design.
+(``standing_quorum``), and the replica trains whatever it lacks of its new share. ``docs/design.md`` has the design.
+
+Members compare the hashes of their states every ``diloco.sync_every`` steps, at each quorum, and before a periodic
+checkpoint, an evaluation or a drain. A mean that is not finite or far above the last ones leads to a quorum first. If
+the states are equal there, a large mean is applied, as in ordinary training. A replica whose sound weights give
+gradients that are not finite computes them again, and fails the second time.
 """
 
 from __future__ import annotations

@@ -5,4 +5,18 @@
 - ``manager``: membership at the Lighthouse through torchft's Manager, for all engines
 - ``elastic``: the default engine's connection to a rank; its algorithm is ``diloco/``
 - ``torchft``: torchft's own DiLoCo, the baseline of the benchmarks
+
+To add an engine (``tests/unit/replica/engines/test_factory.py`` adds a small one):
+
+1. Implement ``diloco.engine.OuterSync`` in a new folder. Its docstrings define call order, shapes and errors. For fault
+   injection, call the hooks at the points quorum, reduce, vote, commit and snapshot.
+2. Implement ``EngineBuilder``, and add it to ``factory.BUILDERS``.
+3. State its ``EngineTraits`` in ``config/engines.py``, and add its name to the type of ``DilocoConfig.engine``. Resume,
+   restore, drain, timeouts, the keys in force and the memory estimate follow from the traits.
+4. List the folder in import-linter's contract on engines (``pyproject.toml``).
+
+``ElasticTrainer.apply_sync`` updates step, learning rate and data by the ``SyncKind`` that the engine returns. An
+engine may run the passes of a step itself (``LoopCallbacks.step_parts``), log only some commits (``Sync.is_logged``),
+and hand the run over to another (``successor``). ``diloco/gradients/`` does all three. Estimates of an engine's speed
+belong in ``tools/planning/`` and ``tools/simulation/``.
 """

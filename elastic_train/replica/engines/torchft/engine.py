@@ -3,8 +3,15 @@
 ``torchft.local_sgd.DiLoCo`` hooks into ``optimizer.step()``. This engine instead drives its fragments after the LR
 schedule has stepped. So a donor's state is always that of a whole inner step, and the last interval can be short.
 
-It has two costs (``docs/recovery.md``). A failed sync discards every survivor's interval, and a joiner repeats its
-donor's pseudo-gradient once.
+It exists for comparison, and differs from the elastic engine in these ways:
+
+- Survivors wait for a dead replica for ``lighthouse.heartbeat_timeout_ms``, and for a joiner's transfer.
+- A failed sync discards the interval. Survivors reset parameters, data positions and learning rate, but not their inner
+  moments. With several fragments they reset only the one that syncs, and still repeat the data.
+- A joiner repeats its donor's pseudo-gradient once. All participants weigh the same, also one without labels.
+- It has no fences and no vote between replicas. A death in the reduction can leave only some survivors committed.
+- It needs equal hardware, and does not check that.
+- It knows quorums by number alone. After a restart of the Lighthouse, syncs can fail until the number is new.
 """
 
 from __future__ import annotations
