@@ -2,6 +2,9 @@
 
 Once the start barrier has opened, no replica initializes new parameters. Without a checkpoint or a restore budget, the
 run fails with the reason.
+
+Joiners restart too, as they would wait for a donor in vain. No old state can leak in: all old processes end before new
+ones start, the registry marks them ended, and their snapshots are discarded.
 """
 
 from __future__ import annotations

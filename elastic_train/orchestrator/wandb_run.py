@@ -2,6 +2,9 @@
 
 The controller sees the metrics of all replicas and hands them to ``wandb_sender``, a process of its own. So no replica
 depends on the service, and the controller never imports wandb.
+
+Each replica's figures are under ``replica_<r>/``. torchtitan's own names have those of the first replica that reaches a
+step. After a return to an earlier checkpoint, the curves have the repeated steps twice.
 """
 
 from __future__ import annotations

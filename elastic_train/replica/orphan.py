@@ -2,6 +2,9 @@
 
 The replicas can no longer agree on a writer, as the Lighthouse is gone too, or the network. So each looks at the
 checkpoint folder, and writes unless its commit or a later one is there or being written. Higher slots look later.
+
+A host cannot tell its own broken link from a dead controller. So it may write a checkpoint that the run does not need,
+even after a restore. ``checkpoint.retention.remove_abandoned`` removes such a checkpoint.
 """
 
 from __future__ import annotations

@@ -1,6 +1,21 @@
 """The data of the page, computed from the log: the full state for a new browser, then only the changes.
 
 The log is read once, however many browsers are connected.
+
+``/api/history`` returns the full state. ``/api/live`` sends it as the event ``whole``, and the changes as ``news``.
+Times are seconds from ``start``, which is in unix seconds. A message has these fields:
+
+- ``run``, ``failures``, ``next_quorum``, ``sentences``, ``start``, ``wall_s``, ``lives``: the present, in every message
+- ``clock_shifts``: [unix time, seconds] wherever the clock was set back
+- ``recoveries``, ``faults``, ``validations``, ``fences``, ``spikes``: the latest ``SHOWN``, whenever one has changed
+- ``learning``: ``held_out`` and ``training``, as points of [inner step, tokens, loss] over all resumes
+- ``happenings``: new events, as sentences
+- ``lanes``: by replica, ``pieces`` of [index in ``BUCKETS``, end]; ``evaluating`` has the indexes of evaluations
+- ``loss``, ``tps``, ``grad_norm``, ``lr``, ``memory_bytes``: ``rows`` of [time, replica 0, replica 1, ...]
+- ``syncs``: ``rows`` of the time and ``COMMIT_COLUMNS``
+- ``active``: ``rows`` of the time and the number of replicas that take part from then on
+
+Pieces and rows replace all earlier ones from their ``since`` on.
 """
 
 from __future__ import annotations

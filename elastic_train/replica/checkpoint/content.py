@@ -7,7 +7,8 @@ parameters. Tensors are sharded as in memory, and resharded on reading.
 In memory the outer state is one flat tensor per fragment and rank (``diloco.outer_state``). A checkpoint stores it by
 parameter, so that it can be read with any number of ranks and fragments.
 
-Persistent buffers count as parameters here. They are in the same sections, under their own names.
+Persistent buffers count as parameters here. They are in the same sections, under their own names. Tied weights have
+both names at the top level, and the first one in the outer state. Random generators are not saved.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-// The run's data from the server: the full state first, then the changes. docs/dashboard.md describes the messages.
+// The run's data from the server: the full state first, then the changes. page_state.py describes the messages.
 
 export const BUCKETS = ["train", "wait", "sync", "heal", "down", "evaluate"];
 const EVALUATE = BUCKETS.indexOf("evaluate");
