@@ -47,11 +47,15 @@ def start(
 ) -> RunHandle:
     """Start a run, and return its handle once its config is checked and its data prepared.
 
-    The run goes on in the background. It stops gracefully when this process ends.
+    The run goes on in the background, even if the handle is dropped. It stops gracefully when this process ends.
+    Progress is printed only during ``start``, ``wait`` and ``stop``. A run that is refused leaves no folder.
+
+    The run has this process's current folder and environment. Its controller also searches this ``sys.path``, last.
 
     Args:
         config: a TOML file, the name of an example, or a dictionary: nested, or with dotted keys. None: the config of
-            the resumed run, or else the example llama3_tiny.
+            the resumed run, or else the example llama3_tiny. A dictionary holds strings, paths, numbers, booleans,
+            lists and dictionaries. A string is never read as a number, and None leaves a key out.
         overrides: such a dictionary, which overrides the config as flags do.
         run_dir: the run's folder; None: a new one below ``job.dump_folder``.
         resume: the run or checkpoint to go on from, as a folder or URL.

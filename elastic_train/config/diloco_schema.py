@@ -21,7 +21,8 @@ class DilocoConfig:
     every step, which is ordinary data parallel training and needs fast links."""
 
     gradient_steps: PositiveInt | None = None
-    """The steps that average gradients, counted from step 0. The run then changes to DiLoCo. Unset: all of them."""
+    """The steps that average gradients, counted from step 0; unset: all of them. The run then changes to DiLoCo, whose
+    chosen optimizer.beta2 holds from the first step."""
 
     constant_batch: bool = True
     """While a replica is down, the others train its micro-batches too, so the loss is that of a run without failures.

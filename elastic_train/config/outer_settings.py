@@ -1,4 +1,8 @@
-"""Chooses the outer optimizer's settings for a config that leaves them open (docs/tuning.md explains the rule)."""
+"""Chooses the outer optimizer's settings for a config that leaves them open (docs/tuning.md has the rule).
+
+The rule was fitted on small models, trained from random weights with AdamW and a decaying rate. Radial-directional
+averaging (arXiv 2604.21428), outer rates above 1 and a momentum that falls at the end each ended at a higher loss.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,8 @@ _PUBLISHED_LR, _PUBLISHED_MOMENTUM, _PUBLISHED_BETA2 = 0.7, 0.9, 0.99
 """Known to train large models (arXiv 2311.08105, 2503.09799). Long runs of many replicas approach these."""
 _FEW_SYNCS, _MANY_SYNCS = 30, 200
 _WARMUP_MEMORIES = 6
-"""Length of the warm-up, as a multiple of the syncs that the momentum remembers."""
+"""Length of the warm-up, as a multiple of the syncs that the momentum remembers. The first updates are large, and
+full momentum would carry them on."""
 _OVERSHOOT = 1.5
 _PLAIN_AVERAGING = {_LR: 1.0, _MOMENTUM: 0.0, _WARMUP: 0}
 """For a trained model, outer momentum acted as a higher inner rate does, and gained little at the best rate."""

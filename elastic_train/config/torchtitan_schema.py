@@ -184,7 +184,8 @@ class ParallelismConfig:
     """Ranks over which the layers are split into stages."""
 
     module_fqns_per_model_part: StringLists | None = None
-    """Modules of each pipeline stage by their full names; not set: split by the number of layers."""
+    """Modules of each pipeline stage, in the order tok_embeddings, layers.0 and so on, norm, lm_head; not set: split by
+    the number of layers."""
 
     pipeline_parallel_first_stage_less_layers: Count = 1
     """Layers taken off the first stage, because it also holds the embedding."""
@@ -196,10 +197,11 @@ class ParallelismConfig:
     """Layers in each stage; not set: derived from the schedule and the number of stages."""
 
     pipeline_parallel_schedule: Name = "1F1B"
-    """Name of one of torch's pipeline schedules."""
+    """One of torch's schedules. One stage on each rank: 1F1B, GPipe. Two: ZBVZeroBubble, DualPipeV. Two or more:
+    Interleaved1F1B, InterleavedZeroBubble, LoopedBFS. From a file: PipelineScheduleSingle, PipelineScheduleMulti."""
 
     pipeline_parallel_schedule_csv: str = ""
-    """CSV file with a custom schedule; empty: none."""
+    """CSV file with a custom schedule in torch's format, which every host must see; empty: none."""
 
     pipeline_parallel_microbatch_size: PositiveInt = 1
     """Sequences in one micro-batch of the pipeline."""

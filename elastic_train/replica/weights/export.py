@@ -3,6 +3,9 @@
 torchtitan's adapter maps the names and reorders the rows of queries and keys. The export needs no process group or
 accelerator, however many ranks wrote the checkpoint. It holds one layer and one output file in memory, or all of a
 wrapped model. The user's code is never imported.
+
+The bias that balances the experts cannot be folded into a router's weights: it changes the choice of experts, but not
+their shares. So it is left out where transformers has no place for it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Compare DiLoCo with averaged gradients by the time of a step, and choose between them.
 
 Averaged gradients learn more from a token, and DiLoCo trains more tokens over a slow link. The rule that weighs the two
-is one number, ``LEAST_SPEED``. The dry run, ``simulate`` and ``init`` share it (docs/simulation.md).
+is one number, ``LEAST_SPEED``. The dry run, ``simulate`` and ``init`` share it (docs/tuning.md).
 """
 
 from __future__ import annotations

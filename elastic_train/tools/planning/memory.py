@@ -6,7 +6,7 @@ of tensor parallelism, and FSDP splits them over the ranks that are left.
 
 Parameters, gradients and optimizer states are exact. Activations kept for the backward pass are counted per tensor, as
 in "Reducing Activation Recomputation in Large Transformer Models" (arXiv 2205.05198, section 4). Attention is assumed
-never to materialize its matrix. See docs/diloco.md for the outer sync's memory.
+never to materialize its matrix. See docs/tuning.md for the outer sync's memory.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ _PROCESS_BYTES = 2_000_000_000
 _CPU_PROCESS_BYTES = 800_000_000
 """The same on a machine without accelerators, whose libraries are smaller."""
 _STANDBY_BYTES = 640_000_000
-"""Measured, for each rank of a standby at worst: on a host where ranks cannot be forked (docs/architecture.md)."""
+"""Measured, for each rank of a standby at worst: on a host where ranks cannot be forked."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -159,7 +159,7 @@ def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
 
     Args:
         accelerated: whether it has an accelerator. One without has both on its host; it trains in float32, with its
-            logits in one piece (docs/architecture.md).
+            logits in one piece.
     """
     phases = [_memory_of_phase(phase, accelerated) for phase in phases_of(config)]
     if not accelerated:

@@ -44,8 +44,7 @@ class Traffic:
 def traffic_of(config: RunConfig) -> Traffic:
     """Return the traffic with all replicas present; of a run that changes to DiLoCo, that after the change.
 
-    An optimal all-reduce sends each element twice, except the rank's own part. So does the compressed exchange
-    (docs/diloco.md).
+    An optimal all-reduce sends each element twice, except the rank's own part. So does the compressed exchange.
     """
     config = phases_of(config)[-1]
     share, procs = share_of(config), config.orchestrator.procs_per_replica

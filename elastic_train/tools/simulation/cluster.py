@@ -1,6 +1,13 @@
 """Simulate replicas that train, fail and recover, on simpy's clock.
 
 Training replicas move in step, so an interval is one event for all of them. Only a failed replica has its own events.
+
+Simplifications:
+
+- An exchange takes as long among many replicas as among few, and a repeated one is hidden as well as the first.
+- Evaluations and the copy for a checkpoint take no time, unless a measured input includes them.
+- No donor is too busy, only a death fails a sync, and the Lighthouse and the controller live.
+- Failures are independent, and there is no grace window.
 """
 
 from __future__ import annotations

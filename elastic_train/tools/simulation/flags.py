@@ -69,6 +69,7 @@ FLAGS: tuple[click.Option, ...] = (
     click.Option(
         ["--mtbf_hours"],
         type=FiniteFloat(min=0),
+        # Meta's Llama 3 405B had 419 unexpected interruptions in 54 days on 2,048 hosts (arXiv 2407.21783).
         default=6300.0,
         show_default=True,
         help="Mean hours between failures of ONE host; 0: never. Random faults from [faults] are added.",

@@ -1,6 +1,7 @@
 """Read a simulation's inputs from a run folder.
 
-The effect of failures on other replicas is excluded, because the simulation computes it.
+The effect of failures on other replicas is excluded, because the simulation computes it. What did not occur in the run,
+such as a lost host, keeps its default. Durations hold only under the load with which they were measured.
 """
 
 from __future__ import annotations

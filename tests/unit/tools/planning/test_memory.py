@@ -1,4 +1,4 @@
-"""Memory by formula: activations against what autograd keeps of torchtitan's layers, the rest by docs/diloco.md."""
+"""Memory by formula: activations against what autograd keeps of torchtitan's layers, the rest by docs/tuning.md."""
 
 import dataclasses
 from typing import Any
