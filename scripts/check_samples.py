@@ -1,4 +1,7 @@
-"""Check from a run's folder that it trained on every sample exactly once."""
+"""Check from a run's folder that it trained on every sample exactly once.
+
+A resumed run is checked from the checkpoint that it began with, which must still be in place.
+"""
 
 from __future__ import annotations
 

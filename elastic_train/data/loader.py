@@ -4,6 +4,10 @@ Each source has a fixed number of virtual shards, and the table of positions has
 reader (a data-parallel rank of a replica) owns the same shards in every incarnation, plus a share of those of retired
 replicas. The positions alone determine the next sample. So only they must survive a failure, and a peer can take them
 over. A position moves when its sample is handed out, however far the loader has read ahead.
+
+Each sync adds up how far the replicas have advanced their shards, and the commit adds that to the committed table. All
+replicas hold this table, and joiners fetch it. The shards of a replica that died, was fenced or was retired are read
+again from there. A failed attempt at a sync, or a catch-up with a peer, moves no position of the elastic engine.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A mixture's sources: which gives a reader's next sample, and how many tokens and epochs each gets in a run."""
+"""A mixture's sources: which gives a reader's next sample, and how many tokens and epochs each gets in a run.
+
+Each sample is of one source. Over any 3,000 samples of the living replicas, each share holds within one percentage
+point. With hundreds of readers it may be two, after a retirement or a resume with other readers.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ replica.
 
 Every reader computes the same owners on its own; nothing is negotiated or stored. Readers may learn of a retirement at
 different times, and still never own the same shard.
+
+Checkpoints store the table as ``dataloader.positions`` and ``dataloader.more_positions``, with the sources in the order
+of ``data.json``.
 """
 
 from __future__ import annotations

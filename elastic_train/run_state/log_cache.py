@@ -4,6 +4,8 @@ It is only a cache. A file that is missing, damaged, of another version or of an
 
 A state is stored as JSON. Unlike pickle, reading calls nothing that the file names: it fills the attributes of
 known classes. A value that is no scalar becomes a list that begins with the name of its type.
+
+A log is recognized only by its first bytes and by those before the offsets, so an edit between them goes unnoticed.
 """
 
 from __future__ import annotations

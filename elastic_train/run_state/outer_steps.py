@@ -1,4 +1,8 @@
-"""Tokens, time and loss of the outer steps in a log, and which points of a long curve of losses are kept."""
+"""Tokens, time and loss of the outer steps in a log, and which points of a long curve of losses are kept.
+
+Old outer steps keep only their tokens. So after a restore to one of them, the counts of syncs and bytes may include a
+few that were undone.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The conventions are those of the Hugging Face hub. ``datasets`` has them too, but takes seconds to import and drops
 files without a word. Here every file that is left out has a reason.
+
+A subset is one of the ``configs`` in the header of ``README.md``, or else a subfolder. A folder with only one split is
+read whole. Of several formats, the one with the most bytes is read.
 """
 
 from __future__ import annotations

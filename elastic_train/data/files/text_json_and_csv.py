@@ -280,7 +280,7 @@ def read_csv(path: Location, selection: Selection = EVERYTHING) -> Iterator[Reco
 
 
 def _header(path: Location, head: list[str], selection: Selection) -> tuple[int, str, list[str]]:
-    """Find the first line that names the column. Return its number, its delimiter and its names."""
+    """Find the first line that names the column, in any case. Return its number, its delimiter and its names."""
     declared = _DECLARED.fullmatch(head[0])
     usual = "\t" if format_suffix(path.name) == ".tsv" else ","
     delimiters = declared[1] if declared else usual + _DELIMITERS

@@ -3,6 +3,9 @@
 Each dataset has a folder in the cache, named by its content. The folder appears by a rename once it is complete. An
 interrupted preparation keeps its finished parts, and the next one resumes from them. Files on an object
 store are converted as they are read, without a copy.
+
+The name also depends on the files' times, but not on their paths. So files that were moved with their times are not
+converted again, and edited ones are.
 """
 
 from __future__ import annotations

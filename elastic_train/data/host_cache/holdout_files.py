@@ -2,6 +2,10 @@
 
 Finding one held-out document means reading many others. So a host searches once, before its replicas start, and an
 evaluation then reads a small local file, also of a stream.
+
+The search has a budget (``holdout.sample``): what it does not reach is held out without being evaluated. A host
+searches again when the files or the hub's revision change. Data with neither, such as ``c4_test``, keeps its record
+until the user deletes ``holdout/`` in the cache.
 """
 
 from __future__ import annotations

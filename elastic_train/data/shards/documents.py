@@ -1,6 +1,9 @@
 """Cuts a dataset into virtual shards by documents or files. Each shard can be read from any document on.
 
 That serves streams, held-out data, and the runs of earlier releases. Other training data has ``balanced``.
+
+A shard returns to a position in a stream without opening its completed files. Earlier rows of the current file are
+parsed, but not decoded or tokenized.
 """
 
 from __future__ import annotations

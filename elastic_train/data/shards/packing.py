@@ -5,6 +5,8 @@ position without buffers: resuming tokenizes the current piece of the document a
 pieces, so that this takes little time and memory.
 
 A conversation that does not fit the rest of a sample begins the next one, so that each answer has its question.
+
+Byte-level tokenizers give the pieces the same tokens as the whole text, unless it has no place to cut between words.
 """
 
 from __future__ import annotations
