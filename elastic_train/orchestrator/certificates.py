@@ -2,6 +2,8 @@
 
 Each host draws its own key and sends only the public half. No key is ever written to a disk: libraries that need a path
 get one to a file in memory, which only its owner can open and which goes with its process.
+
+A site's own certificate always serves the registry and the states, which check no names. For the rest, see ``adopt``.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 The controller fetches an archive when a rank announces a better one, and sends it to each host that needs it before
 the ranks build. It serves them from memory, and copies them to the run folder whenever that disk allows.
-Archives are code, so they travel only through Monarch and that folder.
+Archives are code, so they travel only through Monarch and that folder: no peer serves them, and no checkpoint holds
+them. Their checksum finds damage, not forgery, so a resumed run ignores archives that another user owns.
 """
 
 from __future__ import annotations

@@ -1,6 +1,14 @@
 """Schedulers allocate the hosts of replicas.
 
-To add a batch system, implement ``BatchQueue``, add its ``scheduler.kind`` to the config, and extend ``make_queue``.
+To add a scheduler, implement ``BatchQueue`` for a batch system, ``WorkerScheduler`` for hosts that a program reaches,
+or else ``Scheduler``. Then:
+
+1. Add its name to the type of ``SchedulerConfig.kind``. Give its keys and checks their files in ``config/scheduler/``.
+2. State when its keys apply (``config/key_conditions.py``), and on which machine paths are (``config/path_keys.py``).
+3. Add a case to ``make_queue`` or ``make_scheduler``, and any prerequisite to ``check_scheduler``.
+4. Extend ``tools/doctor/batch_system.py``, ``cli/init_command.py`` and ``cli/first_config.py``.
+
+The modules:
 
 - ``interface``: ``Scheduler``, ``Allocation`` and ``Host``
 - ``local``: all replicas on this machine

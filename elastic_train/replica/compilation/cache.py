@@ -2,6 +2,8 @@
 
 Each incarnation compiles into a new folder. torch's C++ compiler writes in place, so a folder in which a rank was
 killed may hold half a library, which torch would load for ever. An archive has only files that were complete.
+
+A rank unpacks only before it builds its model. So each replica of a cold start compiles its own first evaluation.
 """
 
 from __future__ import annotations

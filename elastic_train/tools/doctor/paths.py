@@ -207,7 +207,7 @@ def judge_folder(folder: FolderFacts, config: RunConfig) -> Iterator[Finding]:
         yield warning(
             f"{folder.wanted} is on {folder.filesystem or 'a file system'}, which other hosts do not see",
             "put job.dump_folder on a shared file system, or checkpoint.folder on an object store: checkpoints are "
-            "written by a replica, and read by all (docs/hosts.md)",
+            "written by a replica, and read by all (docs/cluster.md)",
         )
     kept = 1 + (checkpoint.keep_latest_k if checkpoint.enable else 0)
     per_parameter = _INNER_BYTES + (0 if config.diloco.traits.outer_state is None else _OUTER_BYTES)

@@ -1,5 +1,8 @@
 """Kubernetes as a batch system: a job is a Secret with its variables, plus pods or a MonarchMesh.
 
+The Secret owns the job's pods, and the controller's pod owns the Secret. With a controller outside the cluster, the
+Secret is deleted with its last pod. Nodes are never read, because that needs a right for the whole cluster.
+
 Monarch's own job class for a MonarchMesh is not used. It overrides the process's transport and the client's global
 configuration. It also takes over an object of the same name, and sets no owner on its objects.
 """

@@ -1,4 +1,7 @@
-"""SkyPilot as a batch system: a job is a cluster of its own, which runs one command on each of its machines."""
+"""SkyPilot as a batch system: a job is a cluster of its own, which runs one command on each of its machines.
+
+SkyPilot tries ``accelerators`` in ``infra`` and each fallback place, and then each fallback accelerator likewise.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""SLURM as a batch system: submits, polls and cancels one job per allocation."""
+"""SLURM as a batch system: submits, polls and cancels one job per allocation.
+
+Monarch's own job class for SLURM is not used. It drops a living job after one empty answer of squeue, and cannot read
+the answers of SLURM 22.05. It needs a port that is free on all nodes, and its workers outlive a killed controller.
+"""
 
 from __future__ import annotations
 
