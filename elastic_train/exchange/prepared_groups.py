@@ -1,6 +1,9 @@
 """Groups that connect in advance, beside the present one. A sync uses one only if all its members offer it complete.
 
 Until then it carries no data and shares nothing with another group, so losing it costs only the usual set-up.
+
+NCCL forbids parallel operations from two threads on one device. So in the rank's own process a prepared group only
+creates its communicator. In a library process it also runs a first all-reduce.
 """
 
 from __future__ import annotations
