@@ -1,7 +1,11 @@
 """The events of the log with their fields, and the causes of failures.
 
 Programs that read logs rely on these names and fields. New ones may be added; none is renamed or changes its meaning.
-``python -m elastic_train.config.reference`` generates the tables of docs/events.md from this module.
+``python -m scripts.reference`` generates docs/events.md from this module, so its texts are Markdown.
+
+To add an event, list it here and write it with ``emit``. Give a new field its check in ``FIELD_CHECKS``
+(``events.py``). Handle it in ``run_state/state.py`` if it affects the run's state. If the console should show it, add a
+message to ``observe/messages.py``, and words of that message here. Then run ``make docs``.
 """
 
 from __future__ import annotations
@@ -24,6 +28,21 @@ class EventType:
     """When it is written."""
     fields: Mapping[str, str] = field(default_factory=dict)
     """Its fields, described where the name is not enough. An event omits a field whose value is unknown."""
+    console: tuple[str, ...] = ()
+    """Words of its line in the console, by which an operator finds it in the reference."""
+    remedy: str = ""
+    """What an operator does about it; empty: nothing."""
+
+
+@dataclass(frozen=True)
+class CauseType:
+    """One cause of failures."""
+
+    meaning: str
+    response: str = ""
+    """What the replica does after a single failure with this cause."""
+    remedy: str = ""
+    """What an operator does about it."""
 
 
 _RUN = {
@@ -46,40 +65,60 @@ _RUN = {
             "held_out_data": "if the run evaluates",
             "held_out_key": "the same for runs that evaluate on the same data",
         },
+        console=("run started", "run resumed"),
     ),
     "run_resumed": EventType(
-        "right after `run_started`, with `--resume`; it [sums up](run-folder.md#a-resumed-run) the runs that led to "
-        "the checkpoint",
+        "the run starts with `--resume`; it follows `run_started`, and [sums up](run-folder.md#a-resumed-run) the runs "
+        "that led to the checkpoint",
         {
             "outer_step": "",
             "inner_step": "",
             "path": "",
-            "evaluations": "the held-out loss up to there, as about 200 points at most",
-            "intervals": "the training loss likewise",
+            "evaluations": "the held-out loss up to there, as about 200 points at most of `outer_step`, `inner_step`, "
+            "`loss`, `tokens` in the model, `held_out_tokens` and `held_out_key`; for a mixture also its digest "
+            "`mixture`, and `sources` in the last point and in each source's first",
+            "intervals": "the training loss, with the first four of these",
             "failures": "of replicas in those runs",
             "fences": "their `fenced` events",
             "spikes": "their spikes of the loss",
         },
+        console=("before the resume",),
     ),
-    "note": EventType("the run has a message for the user", {"text": ""}),
+    "note": EventType(
+        "the run has a message for the user",
+        {"text": ""},
+        remedy="The console shows its text, which includes any remedy.",
+    ),
     "lighthouse_started": EventType(
         "the process of the Lighthouse and the registry listens, at first and after each loss",
         {"address": "with `lighthouse.address` that of the registry alone", "pid": "", "restarts": "0 at first"},
+        console=("the Lighthouse has restarted",),
     ),
     "lighthouse_lost": EventType(
         "the process of the Lighthouse and the registry is gone, was killed because it did not answer (cause `hang`), "
         "or could not be started again",
         {"cause": "", "signal": "", "error": ""},
+        console=("Lighthouse lost",),
+        remedy="The replicas keep training, and wait at the next sync. Do nothing if it is back within seconds.",
     ),
-    "run_degraded": EventType("a replica was given up", {"live": "how many have not ended"}),
+    "run_degraded": EventType(
+        "a replica was given up",
+        {"live": "how many have not ended"},
+        console=("continuing with",),
+        remedy="Decide whether the rest are enough: each outer step learns from fewer tokens.",
+    ),
     "run_restored": EventType(
         "replicas start from a checkpoint, with `--resume` or because none held the state any more; "
         "later events supersede commits above its outer step",
         {"outer_step": "", "inner_step": "", "path": "", "replicas": "the slots that begin together"},
+        console=("all replicas restore the checkpoint",),
+        remedy="If [no replica was left](recovery.md#when-no-replica-is-left), read the failures before it. A "
+        "shorter `checkpoint.interval` loses less.",
     ),
     "control": EventType(
         "the controller received a request, such as `elastic-train inject`",
         {"request": "", "replica": "", "rank": "", "kind": ""},
+        console=("control request",),
     ),
     "run_finished": EventType(
         "the run ends; it is the last event",
@@ -90,6 +129,8 @@ _RUN = {
             "outer_step": "",
             "loss": "",
         },
+        console=("run succeeded", "run failed", "run interrupted"),
+        remedy="See [when a run has ended](operations.md#when-a-run-has-ended).",
     ),
 }
 
@@ -97,10 +138,13 @@ _REPLICA = {
     "allocation_requested": EventType("hosts are requested"),
     "allocation_granted": EventType("hosts were granted", {"hosts": ""}),
     "allocation_lost": EventType(
-        "the hosts were taken away, and are released", {"hosts": "", "cause": "`preempted` or `host_lost`"}
+        "the hosts were taken away, and are released",
+        {"hosts": "", "cause": "`preempted` or `host_lost`"},
+        console=("lost its hosts",),
+        remedy="Look up its [cause](#causes).",
     ),
     "replica_state": EventType(
-        "its [state](architecture.md#states-of-a-replica) has changed",
+        "its [state](design.md#states-of-a-replica) has changed",
         {"from": "", "to": ""},
     ),
     "procs_started": EventType(
@@ -111,14 +155,16 @@ _REPLICA = {
             "standby": "whether they were those of its warm standby",
             "first_rank": "of those on this host, if the replica has several",
         },
+        console=("is starting", "has processes again", "switches to its standby"),
     ),
     "standby_started": EventType(
-        "the processes of a [standby](architecture.md#standbys) run; `incarnation` is the one that "
-        "is running meanwhile",
+        "the processes of a [standby](design.md#standbys) run; `incarnation` is the one that is running meanwhile",
         {"pids": "", "created": ""},
     ),
     "standby_ready": EventType(
-        "the standby has finished its imports and waits for a failure", {"duration_s": "from the request to here"}
+        "the standby has finished its imports and waits for a failure",
+        {"duration_s": "from the request to here"},
+        console=("has a standby",),
     ),
     "replica_ready": EventType("its trainers are built"),
     "compiled": EventType(
@@ -129,9 +175,13 @@ _REPLICA = {
             "archive": "name of its archive; missing if the run carries none",
             "serial": "of two archives of one name, the one with the higher number is kept",
         },
+        console=("has compiled",),
+        remedy="A restart without [the cache](accelerators.md#the-compile-cache) is slow.",
     ),
     "first_step": EventType(
-        "an incarnation has done its first inner step", {"inner_step": "", "device": "`cpu`, `cuda` or `rocm`"}
+        "an incarnation has done its first inner step",
+        {"inner_step": "", "device": "`cpu`, `cuda` or `rocm`"},
+        console=("trains again",),
     ),
     "failure_detected": EventType(
         "an incarnation failed; it comes before the decision about a restart",
@@ -147,6 +197,8 @@ _REPLICA = {
             "host": "name of the host on which it failed, as in `allocation_granted`",
             "record": "file and number of the data record that the rank was reading; empty: none",
         },
+        console=("failed",),
+        remedy="Look up its [cause](#causes).",
     ),
     "wait_started": EventType(
         "a rank, or its replica before it has ranks, has waited for some seconds for something outside the replica, "
@@ -156,26 +208,46 @@ _REPLICA = {
             "reason": "the last error, or the progress; empty: neither is known",
             "waited_s": "so far",
         },
+        console=("waits for", "PyTorch is still being imported"),
+        remedy="Do nothing if a data hub is rate-limited or briefly down: only after `recovery.data_hang_timeout_s` "
+        "does the replica restart. In a wait for the quorum, look for [a slow "
+        "replica](recovery.md#slow-and-hung-replicas).",
     ),
-    "wait_ended": EventType("that wait is over", {"what": "", "duration_s": ""}),
+    "wait_ended": EventType("that wait is over", {"what": "", "duration_s": ""}, console=("no longer waits for",)),
     "restart_scheduled": EventType(
         "it will be started again; `incarnation` is the one to come",
         {
             "level": "`restart_in_place`, `reallocate`, or `restore`: with all others, from a checkpoint",
             "delay_s": "",
         },
+        console=("restarts in place", "gets another allocation", "restarts with all others"),
+        remedy="Another allocation means that the restarts in place are [used up](recovery.md#escalation), or that "
+        "the host is suspected.",
     ),
-    "replica_retired": EventType("it was given up", {"cause": ""}),
+    "replica_retired": EventType(
+        "it was given up",
+        {"cause": ""},
+        console=("is given up",),
+        remedy="Read its last failures. To have it back, stop the run, fix the cause, and resume.",
+    ),
     "data_repeats": EventType(
-        "a rank is about to train on a second pass over a source; several may write it", {"source": "its name"}
+        "a rank is about to train on a second pass over a source; several may write it",
+        {"source": "its name"},
+        console=("begins its second epoch",),
+        remedy="Unless you planned that, add data, or lower the source's weight or `training.steps`.",
     ),
     "drain_started": EventType(
         "it will leave at its next sync, or after `within_s`; with cause and rank, if a process was signalled to end",
         {"within_s": "", "cause": ""},
+        console=("at its next sync",),
     ),
-    "replica_left": EventType("it has left, with the state of that commit", {"inner_step": "", "outer_step": ""}),
+    "replica_left": EventType(
+        "it has left, with the state of that commit", {"inner_step": "", "outer_step": ""}, console=("has left",)
+    ),
     "replica_finished": EventType(
-        "it trained to the end", {"inner_step": "", "outer_step": "", "tokens": "all that the incarnation trained"}
+        "it trained to the end",
+        {"inner_step": "", "outer_step": "", "tokens": "all that the incarnation trained"},
+        console=("trained to the end",),
     ),
 }
 
@@ -183,22 +255,26 @@ _SYNC = {
     "quorum_changed": EventType(
         "the members of the quorum have changed; each member writes the event",
         {"quorum_id": "", "participants": "slots"},
+        console=("replicas take part",),
+        remedy="Do nothing if a failure or a return explains it. A replica that trains and is left out has missed "
+        "the [grace window](recovery.md#slow-and-hung-replicas).",
     ),
     "sync_committed": EventType(
-        "it took an outer step. With [averaged gradients](gradients.md#in-the-log) only some are logged, each with the "
-        "sums of all since the last",
+        "it took an outer step. With [averaged gradients](design.md#averaged-gradients) only some are logged, "
+        "each with the sums and the mean loss of all since the last; `reduce_s` then counts from the end of the passes "
+        "to the commit, and `anchor_hash` is of the weights",
         {
             "outer_step": "",
             "inner_step": "",
             "participants": "the slots that counted in the average",
-            "tokens": "that it trained and that no earlier commit included",
+            "tokens": "that it trained and that no earlier commit or catch-up included",
             "all_tokens": "the same of all participants, also of one that died before it could write this event; "
             'unknown with `diloco.engine = "torchft"`',
             "wait_s": "from the end of the interval to the quorum; 0 if it requested the quorum in mid-interval",
-            "reduce_s": "from the quorum to the candidate",
+            "reduce_s": "from the quorum to the candidate, also where that overlaps with inner steps",
             "bytes": "that all its ranks sent to peers, failed attempts and metadata included",
-            "loss": "",
-            "grad_norm": "",
+            "loss": "over the interval, the participants' mean by tokens",
+            "grad_norm": "the same mean of the norms that were last logged",
             "anchor_hash": "of anchor and momentum over all its ranks: the same for all participants",
             "commits": "that this event stands for, if more than one",
         },
@@ -206,10 +282,13 @@ _SYNC = {
     "sync_retried": EventType(
         "an attempt at that outer step failed; nothing has changed, and the sync is retried",
         {"outer_step": "", "attempt": "", "cause": "`comm_error`", "error": "one line", "duration_s": ""},
+        console=("tries outer step",),
+        remedy="One after a failure is normal. For many without a failure, see [`comm_error`](#causes).",
     ),
     "doubt_settled": EventType(
         "it had voted for that outer step, did not see the vote pass, and learned the outcome from its peers",
         {"outer_step": "", "outcome": "`commit` or `abort`", "duration_s": ""},
+        console=("saw no vote on outer step",),
     ),
     "fenced": EventType(
         "it is excluded from the average and takes a peer's state in place, and the events of a joiner follow; "
@@ -221,6 +300,8 @@ _SYNC = {
             "norm": "of an outlier's update: the Euclidean norm or the largest element, whichever was further out",
             "usual_norm": "what `norm` was compared with",
         },
+        console=("was excluded from the average", "times the usual size"),
+        remedy="Look up its [cause](#causes); `behind` needs nothing.",
     ),
     "loss_spiked": EventType(
         "the training loss of all replicas rose sharply together, so that none could be fenced",
@@ -231,10 +312,15 @@ _SYNC = {
             "usual_loss": "before the spike",
             "checkpoint": "path of the last good one, if there is any",
         },
+        console=("the loss of all replicas spiked",),
+        remedy="If the loss does not return within a few syncs, stop the run, and [resume](recovery.md#resuming) "
+        "from the checkpoint that the line names, with a lower `optimizer.lr`.",
     ),
     "caught_up": EventType(
         "a peer was ahead; it took the peer's outer state and kept what it had trained",
         {"outer_step": "", "tokens": "of its own that were already in the peer's state", "donor": "slot"},
+        console=("caught up to outer step",),
+        remedy='If that is often the same replica, it is slower than the others: set `diloco.interval = "time"`.',
     ),
     "checkpoint_saved": EventType(
         "a checkpoint is complete on disk",
@@ -245,6 +331,7 @@ _SYNC = {
             "resumable": "false if it holds only the weights",
             "duration_s": "",
         },
+        console=("saved to",),
     ),
     "data_read": EventType(
         "the run starts, or an outer step was committed; one replica writes it for all",
@@ -264,6 +351,8 @@ _SYNC = {
             "duration_s": "",
             "sources": "of a mixture: `name`, `loss` and `tokens` of each",
         },
+        console=("held-out loss",),
+        remedy="If this loss rises while the training loss falls, the model overfits.",
     ),
 }
 
@@ -271,16 +360,20 @@ _JOINER = {
     "prefetch_started": EventType(
         "the joiner begins to fetch while it builds its model; again for each newer state",
         {"donors": "slots", "outer_step": ""},
+        console=("while it builds its model",),
     ),
     "donor_selected": EventType(
         "the joiner is built, and fetches what it still lacks; again if it switches to another state, "
         "and after a transfer of its prefetch that has outlasted the build",
         {"donors": "slots", "outer_step": ""},
+        console=("gets the state",),
     ),
-    "heal_started": EventType("together with `donor_selected`"),
+    "heal_started": EventType("it is written together with `donor_selected`"),
     "transfer_progress": EventType(
-        "every second, if it takes longer; of rank 0",
+        "a second of a transfer has passed; the figures are of rank 0",
         {"bytes": "", "total_bytes": "", "donor_bytes": "by slot"},
+        console=("% of",),
+        remedy="If it crawls, the link is slow or shared; a higher `peer_ckpt.donors` fetches from more peers at once.",
     ),
     "state_served": EventType(
         "a rank of the primary donor is notified that the joiner has its state", {"outer_step": "", "state_hash": ""}
@@ -298,6 +391,7 @@ _JOINER = {
             "state_hash": "",
             "rank_hashes": "each equals the `state_hash` of the primary's same rank; from memory no donor writes one",
         },
+        console=("has its state from",),
     ),
     "heal_failed": EventType(
         "it got no state, and fails",
@@ -305,16 +399,21 @@ _JOINER = {
             "cause": "`heal_failed` for a joiner, that of `fenced` for one that was excluded from the average",
             "error": "one line",
         },
+        console=("got no state",),
+        remedy="Look up its [cause](#causes).",
     ),
     "joined": EventType(
         "it is in its first quorum since it took the state, before the vote; never at the cold start",
         {"outer_step": "", "inner_step": ""},
+        console=("is averaging again", "has joined the averaging"),
     ),
 }
 
 _FAULTS = {
     "fault_injected": EventType(
-        "an injected fault is about to fire", {"kind": "", "point": "", "spec": "as the config writes it"}
+        "an injected fault is about to fire",
+        {"kind": "", "point": "", "spec": "as the config writes it"},
+        console=("fault injected",),
     ),
 }
 
@@ -327,35 +426,99 @@ EVENTS: Mapping[str, EventType] = MappingProxyType(
     {name: kind for group in GROUPS.values() for name, kind in group.items()}
 )
 
-CAUSES = frozenset(
+CAUSE_TYPES: Mapping[str, CauseType] = MappingProxyType(
     {
-        "proc_exit",
-        "signal",
-        "exception",
-        "device_error",
-        "comm_error",
-        "hang",
-        "heartbeat_lost",
-        "host_lost",
-        "preempted",
-        "start_timeout",
-        "heal_failed",
-        "diverged",
-        "non_finite",
-        "outlier",
-        "data_error",
-        "config_error",
+        "signal": CauseType(
+            "something killed a process",
+            "restarts in place",
+            "If the console says `(out of memory)`, give the job more memory, put fewer replicas on the host, or "
+            "set `peer_ckpt.snapshots = 1` or `peer_ckpt.shared_memory = false`. SIGSEGV and SIGABRT come from "
+            "libraries: read the rank's log.",
+        ),
+        "proc_exit": CauseType(
+            "a process left before it had trained to the end",
+            "restarts in place",
+            "Read the end of the rank's log: some library called exit.",
+        ),
+        "exception": CauseType(
+            "Python code raised",
+            "restarts in place",
+            "Read `traceback` in the event. The same error at the same step [escalates](recovery.md#escalation) "
+            "after `recovery.same_error_limit` times.",
+        ),
+        "device_error": CauseType(
+            "CUDA or HIP reported an error, or memory that cannot be corrected",
+            "gets another host",
+            "Take the accelerator or the host out of service, and read the driver's log (`dmesg`, `nvidia-smi "
+            "-q`, `rocm-smi`).",
+        ),
+        "comm_error": CauseType(
+            "a collective failed although no process was found dead, or syncs failed beyond `diloco.max_retries`",
+            "restarts in place",
+            "If it repeats, check the network, `NCCL_SOCKET_IFNAME`, and whether `diloco.timeout_s` leaves time "
+            "for one bucket on the slowest link.",
+        ),
+        "hang": CauseType(
+            "a rank made no progress within the timeout of its phase, or was stopped",
+            "saves its stack traces, and restarts in place",
+            "Read the stack traces. If it was working, raise the [timeout](recovery.md#detection) of the phase "
+            "that `error` names.",
+        ),
+        "heartbeat_lost": CauseType("the name is reserved, and nothing reports it"),
+        "host_lost": CauseType(
+            "the host's connection ended, or it answered nothing for `recovery.host_timeout_s`",
+            "gets another host, once nothing can still run on the old one",
+            "Check the host. With no host in reserve the replica waits, and a note says so.",
+        ),
+        "preempted": CauseType(
+            "the scheduler takes the host away, or the replica was drained",
+            "leaves at its next sync, and gets another host",
+            "If `error` says that it was killed on its way out, set `recovery.preemption_grace_s` below the "
+            "scheduler's grace period.",
+        ),
+        "start_timeout": CauseType(
+            "its processes did not start within `recovery.start_hang_timeout_s`",
+            "restarts in place",
+            "Check the file system that has the libraries. If this ends the run, fewer than "
+            "`lighthouse.min_replicas` were ready within `orchestrator.start_timeout_s`.",
+        ),
+        "heal_failed": CauseType(
+            "a joiner got no state from any donor within `peer_ckpt.timeout_s`",
+            "restarts in place, and asks again",
+            "Check that its host reaches the others, and that the state fits through the link within two intervals.",
+        ),
+        "diverged": CauseType(
+            "its state or its config is not the others', or a bit flipped",
+            "takes a peer's state in place, and restarts if that does not help",
+            "Note the host, as its memory may be failing. If it repeats, check whether the replicas have [unlike "
+            "hardware or libraries](design.md#unlike-hardware).",
+        ),
+        "non_finite": CauseType(
+            "its parameters or its loss have NaN or infinity",
+            "takes a peer's state in place, and restarts if that does not help",
+            "If all replicas have it, the training diverges: lower `optimizer.lr` or `diloco.outer_lr`, and "
+            "resume from an earlier checkpoint.",
+        ),
+        "outlier": CauseType(
+            "its parameters are finite, but moved [far more](recovery.md#bad-updates) than its peers' and than in "
+            "the last syncs",
+            "takes a peer's state in place, and gets another host the third time",
+            "Note the host. If it repeats, test that host's memory and accelerators.",
+        ),
+        "data_error": CauseType(
+            "a file or the hub could not be read",
+            "restarts in place",
+            "Check the mount or the file that `error` names. A record that fails twice is "
+            "[skipped](recovery.md#bad-updates).",
+        ),
+        "config_error": CauseType(
+            "the config cannot work on that machine",
+            "ends, and the run with it",
+            "Do what the message says.",
+        ),
     }
 )
+
+CAUSES = frozenset(CAUSE_TYPES)
 MAY_FOLLOW_THE_DATA = frozenset({"signal", "proc_exit", "exception", "hang", "data_error"})
 """Only these causes may come from the data record that was being read."""
-
-
-def table(group: str) -> str:
-    """Return the events of a group as a Markdown table."""
-    rows = [f"| `{name}` | {event_type.when} | {_fields(event_type)} |" for name, event_type in GROUPS[group].items()]
-    return "\n".join(["| event | written when | fields |", "|---|---|---|", *rows])
-
-
-def _fields(event_type: EventType) -> str:
-    return ", ".join(f"`{name}` ({meaning})" if meaning else f"`{name}`" for name, meaning in event_type.fields.items())

@@ -51,13 +51,14 @@ _CONTEXT: dict[str, Any] = {
     "token_normalize_func": lambda name: name.replace("-", "_"),
     "max_content_width": 110,
 }
-_GROUPS = {
+SECTIONS = {
     "Train": ("init", "run", "submit", "sweep"),
     "Look at runs": ("list", "status", "watch", "dashboard", "report"),
     "Act on a live run": ("stop", "drain", "hosts", "inject"),
     "Plan": ("doctor", "check-device", "simulate", "manifests"),
     "Use the model": ("export", "generate"),
 }
+"""The commands that --help and the reference list, by title."""
 
 
 class _GroupedCommands(click.Group):
@@ -71,8 +72,8 @@ class _GroupedCommands(click.Group):
         return name, command, rest
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        width = max(len(name) for names in _GROUPS.values() for name in names)
-        for title, names in _GROUPS.items():
+        width = max(len(name) for names in SECTIONS.values() for name in names)
+        for title, names in SECTIONS.items():
             with formatter.section(title):
                 formatter.write_dl([(name.ljust(width), self.commands[name].get_short_help_str(80)) for name in names])
 
@@ -117,7 +118,7 @@ def _invoke(arguments: Sequence[str] | None) -> int | None:
         click.echo(error.format_message())
         code = WRONG_CONFIG
     except click.NoSuchCommand as error:
-        code = _refuse(unknown_command(error.command_name, [name for names in _GROUPS.values() for name in names]))
+        code = _refuse(unknown_command(error.command_name, [name for names in SECTIONS.values() for name in names]))
     except click.NoSuchOption as error:
         code = _refuse(unknown_flag(error.option_name, error.ctx or click.Context(cli, info_name=PROGRAM)))
     except click.ClickException as error:

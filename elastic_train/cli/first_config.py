@@ -385,7 +385,7 @@ def _training(answers: InitAnswers, model: _Model) -> Iterator[_Entry]:
         "checkpoint.enable", True, f"For --resume, also after the end, and in case all replicas fail together.{shared}"
     )
     if answers.store:
-        yield _Entry("checkpoint.folder", answers.store, "Every host needs credentials for it (docs/object-stores.md).")
+        yield _Entry("checkpoint.folder", answers.store, "Every host needs credentials for it (docs/recovery.md).")
     yield _Entry("checkpoint.interval", every)
     yield _Entry("checkpoint.last_save_model_only", False)
 

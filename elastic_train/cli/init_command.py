@@ -70,13 +70,14 @@ class _Family(click.Choice[str]):
 @click.option(
     "--model",
     type=_Family([*FLAVORS, TRANSFORMERS]),
-    help="Family of a new model [default: llama3]. transformers: train --weights with that library's code.",
+    help="Family of a new model; transformers: train --weights with that library's code. [default: llama3]",
 )
 @click.option(
     "--size",
     type=click.Choice(get_args(Flavor), case_sensitive=False),
     metavar="FLAVOR",
-    help=f"A flavor of the family; of llama3: {', '.join(FLAVORS['llama3'])}. [default: by tokenizer and machines]",
+    help=f"A flavor of the family; of llama3: {', '.join(FLAVORS['llama3'])}. "
+    "[default: tiny; with a large tokenizer, of llama3 20M on this machine and 1B on a cluster]",
 )
 @click.option("--scheduler", type=click.Choice(_SCHEDULERS), help="Where to train. [default: local, this machine]")
 @click.option("--replicas", type=click.IntRange(min=1), metavar="N", help="Copies of the model. [default: 2]")
@@ -94,7 +95,9 @@ class _Family(click.Choice[str]):
 @click.option("--image", help="kubernetes, skypilot: container image with elastic_train.")
 @click.option("--volume", metavar="CLAIM:/PATH", help="kubernetes: shared volume for run folders and checkpoints.")
 @click.option("--store", metavar="URL", help="s3:// or gs:// URL for the checkpoints. [default: the run's folder]")
-@click.option("--gpu_type", help="kubernetes: resource name [nvidia.com/gpu]; skypilot: accelerator [H100].")
+@click.option(
+    "--gpu_type", help="kubernetes: the resource name; skypilot: the accelerator. [default: nvidia.com/gpu; H100]"
+)
 @click.option("--python", metavar="PATH", help="Any cluster: the hosts' interpreter. [default: the same path as here]")
 @click.option("--force", is_flag=True, help="Overwrite FILE.")
 def init(file: str, force: bool, **flags: Any) -> int:
@@ -102,7 +105,10 @@ def init(file: str, force: bool, **flags: Any) -> int:
 
     On a terminal and without flags, it asks questions.
 
-    With several --data, give --column, --subset, --split or --files once for all, or once for each in the same order.
+    With several --data, give --column, --subset, --split or --files once for all, or once for each in the same order;
+    "" stands for the default.
+
+    Learning rate, batch size and interval are starting values: tune them for a long run.
     """
     from elastic_train.cli.first_config import InitAnswers, first_config
     from elastic_train.observe.terminal import printable

@@ -77,7 +77,11 @@ def _check_device(
     model        CONFIG's model trains in its layout; its peak memory is compared with the dry run's estimate
     survival     one of three small replicas is killed three times, and the others train on
 
-    A check that fails, crashes or hangs stops no other. Exit code 1: one has failed.
+    Run it on an idle host of the kind that will train. It trains on the embedded corpus, and touches neither your data
+    nor your scheduler. A check that fails, crashes or hangs stops no other. Exit code 1: one has failed.
+
+    The report has versions, the machine, each check's figures, and the last log lines of a failed check. Credentials
+    are hidden in it, but host names and paths are not: read it before you send it.
     """
     loaded = _optional_config(config, flags)
 
@@ -149,7 +153,7 @@ def _simulate(config: Path, **flags: Any) -> int:
 
     States, escalation and quorums follow the rules of a real run. Durations are measured in a run (--from), given by a
     flag, or assumed; the result lists them. DiLoCo, averaged gradients and two baselines get the same failures, and the
-    result says which diloco.averaging to take. See docs/simulation.md.
+    result says which diloco.averaging to take. See docs/tuning.md.
 
     S is a number of seconds, or a uniform range such as 60:1800.
     """
@@ -171,7 +175,7 @@ def _sweep(
     run. Commas inside quotes, brackets and braces do not separate values. Sweep debug.seed as well, to see how much of
     a difference is noise.
 
-    Repeat the command to resume an interrupted sweep and retry its failed runs.
+    Repeat the command to resume an interrupted sweep and retry its failed runs. Exit code 1: a run has failed.
     """
     from elastic_train.tools.sweep.grid import make_grid
 
@@ -191,7 +195,11 @@ COMMANDS = (
         short_help="Check that this machine can run a config.",
         params=[
             click.Argument(["config"], type=CONFIG, required=False),
-            click.Option(["--json", "as_json"], is_flag=True, help="Print one JSON object."),
+            click.Option(
+                ["--json", "as_json"],
+                is_flag=True,
+                help="Print one JSON object: config, errors, warnings and findings (check, level, text, remedy).",
+            ),
         ],
     ),
     ConfigCommand(
@@ -214,7 +222,7 @@ COMMANDS = (
                 type=click.Choice(("machine", *CHECKS)),
                 multiple=True,
                 metavar="CHECK",
-                help="Run only this check; repeatable. [default: all]",
+                help="A check to run; name as many as you want. [default: all]",
             ),
             click.Option(
                 ["--mib"],

@@ -16,7 +16,13 @@ from elastic_train.config.fault_spec import DEFAULT_POINT, KINDS, POINTS
 
 @click.command("list", short_help="List the runs in a folder.")
 @click.argument("folder", type=FOLDER, default=OUTPUTS)
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+@click.option(
+    "--json",
+    "as_json",
+    is_flag=True,
+    help="Print one JSON object. Its runs have run_dir, name, status, inner_step, steps, held_out, loss, started (Unix "
+    "time) and wall_s.",
+)
 def list_runs(folder: Path, as_json: bool) -> int:
     """List the runs in FOLDER (outputs), those of sweeps too, the newest last."""
     if not folder.is_dir() and folder != resolve_path(OUTPUTS):
@@ -115,7 +121,11 @@ def report(run_dirs: tuple[Path, ...], as_json: bool) -> int:
     help="Phase in which the fault fires.",
 )
 def inject(run_dir: Path, replica: int, rank: int, kind: str, point: str) -> int:
-    """Inject a fault into the live run in RUN_DIR (outputs/latest)."""
+    """Inject a fault into the live run in RUN_DIR (outputs/latest).
+
+    It fires when the rank next passes the point; replica_actor fires at once. Exit code 1: it was refused, as when the
+    replica is restarting.
+    """
     return _send(run_dir, {"op": "inject", "replica": replica, "rank": rank, "kind": kind, "point": point})
 
 
@@ -125,7 +135,7 @@ def inject(run_dir: Path, replica: int, rank: int, kind: str, point: str) -> int
 def drain(run_dir: Path, replica: int) -> int:
     """Drain a replica of the live run in RUN_DIR (outputs/latest): it leaves at its next sync.
 
-    No step is lost. The replica restarts, on another host if the scheduler has one.
+    No step is lost. The replica restarts, on another host if the scheduler has one. Exit code 1: it was refused.
     """
     return _send(run_dir, {"op": "drain", "replica": replica})
 
@@ -134,12 +144,19 @@ def drain(run_dir: Path, replica: int) -> int:
 @click.argument("run_dir", type=FOLDER, default=LATEST)
 @click.option("--add", metavar="HOST", multiple=True, help="Hosts to add, written as in scheduler.hosts.")
 @click.option("--remove", metavar="HOST", multiple=True, help="Hosts to take away. Their replicas leave at a sync.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+@click.option(
+    "--json",
+    "as_json",
+    is_flag=True,
+    help="Print one JSON object: ok, text and, unless refused, hosts and waiting (the replicas without hosts).",
+)
 def hosts(run_dir: Path, add: tuple[str, ...], remove: tuple[str, ...], as_json: bool) -> int:
     """List the hosts of the live run in RUN_DIR (outputs/latest), with their replicas.
 
-    --add and --remove need scheduler.kind = "ssh", and may be repeated. A removed host is listed as "leaving" until it
-    is empty. Exit code 1: the change was refused, and nothing has changed.
+    A host is "used", "free", "failed" (within scheduler.cool_down_s), or "leaving" from its removal until it is empty.
+
+    --add and --remove need scheduler.kind = "ssh", and may be repeated. Exit code 1: the change was refused, as when
+    the remaining hosts could not hold one replica, and nothing has changed.
     """
     reply = _ask(run_dir, {"op": "hosts", "add": list(add), "remove": list(remove)})
     if as_json:

@@ -30,7 +30,7 @@ This package does not import torch, so that config errors appear at once.
 - ``mixture``: the sources of the training data, their names and checks
 - ``fault_spec``: parses an injected fault
 - ``derived``: a config's digest, tokens per step and learning rate
-- ``reference``: generates the reference of keys and events
+- ``reference``: generates configs/reference.toml
 
 To add a key:
 

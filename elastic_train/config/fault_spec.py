@@ -8,25 +8,38 @@ from dataclasses import dataclass
 from elastic_train.config.errors import ConfigError, nearest
 
 DEFAULT_POINT = "step"
-POINTS: tuple[str, ...] = (DEFAULT_POINT, "quorum", "reduce", "vote", "commit", "snapshot", "evaluate")
-KINDS: tuple[str, ...] = (
-    "kill",
-    "exit",
-    "segfault",
-    "exception",
-    "comms",
-    "hang",
-    "stop",
-    "nan",
-    "garbage",
-    "bitflip",
-    "slow",
-    "replica_actor",
-    "lighthouse",
-    "host",
-)
+POINT_PLACES = {
+    DEFAULT_POINT: "before each inner step",
+    "quorum": "when the replica has asked for a quorum and has no answer yet",
+    "reduce": "after the first bucket of a sync",
+    "vote": "when the result of a sync is ready, before the replica votes",
+    "commit": "when the vote has passed, before the anchor moves",
+    "snapshot": "before the state for joiners is copied, after each outer step",
+    "evaluate": "when that replica begins an evaluation; step 0 is that of the starting weights",
+}
+"""Where a rank passes each point."""
+KIND_EFFECTS = {
+    "kill": "the rank gets SIGKILL",
+    "exit": "the rank exits with an error code",
+    "segfault": "the rank gets SIGSEGV",
+    "exception": "the rank raises a Python exception",
+    "comms": "all the rank's process groups break, as when NCCL or RCCL fails",
+    "hang": "the rank holds Python's GIL and does nothing",
+    "stop": "the rank gets SIGSTOP",
+    "nan": "one of the rank's parameters becomes NaN",
+    "garbage": "one of the rank's parameters becomes huge but finite, so that its update is an outlier",
+    "bitflip": "one bit of the rank's anchor flips, as in failing memory",
+    "slow": "each further inner step of the rank takes twice as long",
+    "replica_actor": "the replica's ReplicaActor gets SIGKILL",
+    "lighthouse": "the controller kills the process of the Lighthouse and the registry, a moment after the point",
+    "host": "the controller likewise kills all that the replica has on its host; not with the local scheduler",
+}
+"""What happens when a fault of each kind fires."""
+POINTS = tuple(POINT_PLACES)
+KINDS = tuple(KIND_EFFECTS)
 
-_NUMBER = r"\d{1,18}"
+MAX_DIGITS = 18
+_NUMBER = rf"\d{{1,{MAX_DIGITS}}}"
 _FORM = re.compile(
     rf"(?P<replica>{_NUMBER})\.(?P<rank>{_NUMBER})@(?P<step>{_NUMBER})(?:/(?P<point>\w+))?:(?P<kind>\w+)", re.ASCII
 )

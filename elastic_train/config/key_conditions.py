@@ -379,7 +379,9 @@ def remark(name: str) -> str:
     if rule.off is not ANY:
         off = "unset" if rule.off is None else value_text(rule.off)
         return f"Must stay {off}{f' while {when.text}' if when.text else ''}: {rule.reason}."
-    return f"Never in force: {rule.reason}." if when is NEVER else f"Only with {when.text}."
+    if when is NEVER:
+        return f"Never in force: {rule.reason}."
+    return "" if when is ALWAYS else f"Only with {when.text}."
 
 
 def _rule_of(key: str) -> KeyRule:

@@ -87,13 +87,13 @@ ORDER: tuple[TimeoutOrder, ...] = (
     ),
 )
 
-_WITH_VALIDATION = TimeoutOrder(
+WITH_VALIDATION = TimeoutOrder(
     "recovery.evaluate_hang_timeout_s",
     "lighthouse.join_timeout_ms",
     "a replica that hangs in an evaluation but still sends heartbeats must be ended while a quorum waits for it",
 )
 
-_LONGEST_HOST_TIMEOUT_S = 28.0
+LONGEST_HOST_TIMEOUT_S = 28.0
 
 _OF_THE_LONGER = 0.9
 """Ratio of the shorter to the longer timeout after an adjustment."""
@@ -140,8 +140,8 @@ def timeout_problems(config: RunConfig) -> Iterator[Problem]:
                 f"{setting(shorter)} must be shorter than {setting(longer)}: {reason}",
             )
     host, isolation = "recovery.host_timeout_s", "recovery.isolation_timeout_s"
-    if _seconds(config, host) > _LONGEST_HOST_TIMEOUT_S:
-        yield Problem((host,), f"{setting(host)} is more than {_LONGEST_HOST_TIMEOUT_S:g}: Monarch gives up by then")
+    if _seconds(config, host) > LONGEST_HOST_TIMEOUT_S:
+        yield Problem((host,), f"{setting(host)} is more than {LONGEST_HOST_TIMEOUT_S:g}: Monarch gives up by then")
     if 2 * _seconds(config, host) + 1 > _seconds(config, isolation):
         yield Problem(
             (host, isolation),
@@ -163,7 +163,7 @@ def timeout_problems(config: RunConfig) -> Iterator[Problem]:
 
 
 def _order(config: RunConfig) -> tuple[TimeoutOrder, ...]:
-    return (*ORDER, _WITH_VALIDATION) if config.validation.enable or config.validation.holdout else ORDER
+    return (*ORDER, WITH_VALIDATION) if config.validation.enable or config.validation.holdout else ORDER
 
 
 def _seconds(config: RunConfig, key: str) -> float:

@@ -75,7 +75,7 @@ def registry_of(page_state: PageState) -> CollectorRegistry:
 
 
 class RunCollector(Collector):
-    """Collects the elastic_train_* metrics, which docs/dashboard.md lists."""
+    """Collects the elastic_train_* metrics, from which docs/metrics.md is generated."""
 
     def __init__(self, page_state: PageState) -> None:
         self._page_state = page_state
@@ -119,7 +119,7 @@ class RunCollector(Collector):
         yield _gauge("steps", "Planned inner steps", run_state.steps)
         yield _gauge("inner_step", "Nominal inner step that the run has reached", run_state.inner_step)
         yield _gauge("outer_step", "Committed outer steps", run_state.outer_step)
-        yield _gauge("tokens", "Tokens in committed outer steps", run_state.tokens_committed)
+        yield _gauge("tokens", "Tokens in this run folder's committed outer steps", run_state.tokens_committed)
         yield _gauge("model_tokens", "Tokens in the model, also from before a resume", run_state.tokens_in_model)
         yield _gauge("planned_tokens", "Tokens of all steps if no replica fails", run_state.tokens_planned)
         due = run_state.tokens_planned_until(run_state.committed_step)
@@ -131,9 +131,11 @@ class RunCollector(Collector):
             "Share of the replicas' time that went into inner steps, since training began",
             run_state.shares(now).get("train"),
         )
-        yield _gauge("loss", "Mean over the replicas at the last logged step", run_state.last_loss)
+        yield _gauge("loss", "Mean loss of the replicas at the last logged step", run_state.last_loss)
         yield _gauge(
-            "efficiency_ratio", "Share of the replicas' time that went into inner steps", run_state.efficiency(now)
+            "efficiency_ratio",
+            "Share of the replicas' time that went into inner steps, the start included",
+            run_state.efficiency(now),
         )
         members = None if run_state.quorum is None else len(run_state.quorum.participants)
         yield _gauge("quorum_members", "Replicas in the last quorum", members)
@@ -162,7 +164,9 @@ class RunCollector(Collector):
         if config is not None and config.checkpoint.enable:
             # Only an outer step can be saved.
             interval = max(config.checkpoint.interval, config.diloco.sync_every)
-        yield _gauge("checkpoint_interval_steps", "Planned inner steps between two checkpoints", interval)
+        yield _gauge(
+            "checkpoint_interval_steps", "Planned inner steps between two checkpoints, with checkpoint.enable", interval
+        )
 
     def _replicas(self) -> Iterator[Metric]:
         run_state, now = self._page_state.history.run_state, self._page_state.now
@@ -175,7 +179,9 @@ class RunCollector(Collector):
         evaluating = GaugeMetricFamily(
             "elastic_train_replica_evaluating_seconds", "The evaluations' part of the bucket wait", labels=["replica"]
         )
-        retired = GaugeMetricFamily("elastic_train_replica_retired", "1 if it was given up", labels=["replica"])
+        retired = GaugeMetricFamily(
+            "elastic_train_replica_retired", "1 if the replica was given up", labels=["replica"]
+        )
         families = {
             name: GaugeMetricFamily(f"elastic_train_replica_{name}", text, labels=["replica"])
             for name, (text, _) in _FIGURES.items()
@@ -195,7 +201,9 @@ class RunCollector(Collector):
 
     def _hosts(self) -> Iterator[Metric]:
         labels = ["replica", "host"]
-        hosts = GaugeMetricFamily("elastic_train_replica_host", "1 for each host of its last allocation", labels=labels)
+        hosts = GaugeMetricFamily(
+            "elastic_train_replica_host", "1 for each host of the replica's last allocation", labels=labels
+        )
         families = {
             name: GaugeMetricFamily(f"elastic_train_replica_{name}", text, labels=labels)
             for name, text in _RESOURCES.items()

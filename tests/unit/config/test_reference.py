@@ -1,4 +1,3 @@
-import shutil
 import subprocess
 import sys
 
@@ -6,7 +5,6 @@ import pytest
 
 from elastic_train.config import RunConfig, load_config, reference
 from elastic_train.config.keys import keys
-from elastic_train.event_types import EVENTS, GROUPS
 from tests.support.paths import CONFIGS, ROOT
 
 
@@ -27,46 +25,30 @@ def test_the_reference_file_is_the_default_config():
     assert loaded.notes == ()
 
 
-def test_reference_file_and_page_show_every_key():
-    file, page = reference.toml_reference(), reference.page()
+def test_the_reference_file_shows_every_key():
+    text = reference.toml_reference()
     for key in keys().values():
-        assert f"\n{key.field} = " in file or f"\n#{key.field} =" in file
-        assert f"| `{key.field}` |" in page
+        assert f"\n{key.field} = " in text or f"\n#{key.field} =" in text
+
+
+def test_a_key_that_turns_itself_on_has_no_empty_condition():
+    assert "Only with ." not in " ".join(reference.toml_reference().replace("#", "").split())
 
 
 @pytest.fixture
-def root(tmp_path, monkeypatch):
-    monkeypatch.setattr(reference, "ROOT", tmp_path)
-    (tmp_path / "docs").mkdir()
-    shutil.copy(ROOT / "docs" / "events.md", tmp_path / "docs")
-    return tmp_path
+def file(tmp_path, monkeypatch):
+    monkeypatch.setattr(reference, "FILE", tmp_path / "configs" / "reference.toml")
+    return reference.FILE
 
 
-def test_writing_makes_the_check_pass(root):
+def test_the_check_passes_only_for_the_written_file(file):
+    assert reference.main(["--check"]) is not None
     assert reference.main([]) is None
     assert reference.main(["--check"]) is None
+    file.write_text("old")
+    assert f"{file} is out of date" in reference.main(["--check"])
 
 
-def test_stale_files_are_named(root):
-    reference.main([])
-    (root / "docs" / "configuration.md").write_text("old")
-    (root / "configs" / "reference.toml").unlink()
-    problem = reference.main(["--check"])
-    assert problem is not None
-    assert "configs/reference.toml, docs/configuration.md" in problem
-
-
-def test_other_arguments_are_refused(root):
+def test_other_arguments_are_refused(file):
     assert reference.main(["--chekc"]) is not None
-    assert not (root / "configs").exists()
-
-
-def test_the_tables_of_the_events_stand_between_their_marks():
-    marks = "".join(f"{group}:\n<!-- events: {group} -->\nSTALE\n<!-- end -->\n" for group in GROUPS)
-    page = reference.with_event_tables(marks)
-    assert "STALE" not in page
-    assert reference.with_event_tables(page) == page
-    for name in EVENTS:
-        assert f"\n| `{name}` | " in page
-    with pytest.raises(ValueError, match="no place"):
-        reference.with_event_tables("no marks")
+    assert not file.exists()

@@ -306,11 +306,11 @@ def test_lane_shows_the_activity_that_the_last_event_began(run_dir: Path) -> Non
     assert BUCKETS[pieces[-1][0]] == "wait"
 
 
-def test_grafana_panels_and_docs_match_the_served_metrics(run_dir: Path) -> None:
+def test_grafana_panels_and_reference_match_the_served_metrics(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.0)
     panels = json.loads((CONFIGS / "grafana.json").read_text())["panels"]
     asked = " ".join(target["expr"] for panel in panels for target in panel.get("targets", []))
-    documented = (ROOT / "docs" / "dashboard.md").read_text()
+    documented = (ROOT / "docs" / "metrics.md").read_text()
 
     async def look(client: TestClient) -> None:
         text = await (await client.get("/metrics")).text()
@@ -319,7 +319,11 @@ def test_grafana_panels_and_docs_match_the_served_metrics(run_dir: Path) -> None
         for name in re.findall(r"elastic_train_\w+", asked):
             assert name in names
         for family in text_string_to_metric_families(text):
-            assert f"`{family.name.removeprefix('elastic_train_')}" in documented, family.name
+            name = family.name.removeprefix("elastic_train_") + "_total" * (family.type == "counter")
+            labels = [label for sample in family.samples[:1] for label in sample.labels if label != "le"]
+            row = re.search(rf"^\| `{name}(?:{{(.*)}})?` \| {family.type} \|", documented, re.MULTILINE)
+            assert row, name
+            assert set(labels) <= set((row[1] or "").split(",")), name
 
     visit(run_dir, look)
 

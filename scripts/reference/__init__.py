@@ -1,0 +1,1 @@
+"""Generates the reference pages from the code. Each page has a module of its name, with a function ``page``."""
