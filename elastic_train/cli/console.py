@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
+VERBOSE_HELP = "Also print each logged step and each stage of a recovery. [default: a step every 10 s, and failures]"
+
 _ESCAPE = "elastic_train.escape"
 _OUTPUTS = ("stdout", "stderr")
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from elastic_train.cli.console import ignore_write_errors
+from elastic_train.cli.console import VERBOSE_HELP, ignore_write_errors
 from elastic_train.cli.path_arguments import FOLDER, LATEST, OUTPUTS, resolve_path
 from elastic_train.cli.suggestions import PROGRAM
 from elastic_train.config.fault_spec import DEFAULT_POINT, KINDS, POINTS
@@ -56,7 +56,8 @@ def status(run_dir: Path, as_json: bool) -> int:
 
 @click.command(short_help="Follow a run's progress in the terminal.")
 @click.argument("run_dir", type=FOLDER, default=LATEST)
-def watch(run_dir: Path) -> int:
+@click.option("--verbose", is_flag=True, help=VERBOSE_HELP)
+def watch(run_dir: Path, verbose: bool) -> int:
     """Follow the run in RUN_DIR (outputs/latest) until it ends, with the same display as `run`.
 
     Exit code 1: its controller was killed.
@@ -65,7 +66,7 @@ def watch(run_dir: Path) -> int:
 
     from elastic_train.observe.live import watch
 
-    return 0 if watch(run_dir) else 1
+    return 0 if watch(run_dir, verbose=verbose) else 1
 
 
 @click.command(short_help="Serve a web dashboard for a live or finished run.")
@@ -180,7 +181,10 @@ def _host_table(reply: dict[str, Any]) -> list[str]:
 def stop(run_dir: Path) -> int:
     """Stop the run in RUN_DIR (outputs/latest) as SIGTERM does, and wait for its end.
 
-    The replicas train to their next sync, and one writes a checkpoint. Exit code 1: the run failed while it stopped.
+    The replicas train to their next sync, and one writes a checkpoint. Call it on the controller's host, as the run's
+    user. In a sweep it stops the current run, and the sweep goes on.
+
+    Exit code 1: the run failed while it stopped.
     """
     _require_run(run_dir)
     ignore_write_errors()

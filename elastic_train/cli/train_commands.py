@@ -13,7 +13,7 @@ import click
 
 from elastic_train.cli import caller
 from elastic_train.cli.config_flags import ConfigCommand, load
-from elastic_train.cli.console import ignore_write_errors
+from elastic_train.cli.console import VERBOSE_HELP, ignore_write_errors
 from elastic_train.cli.model_commands import write_weights
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, examples
 from elastic_train.cli.suggestions import PROGRAM, command_line
@@ -30,13 +30,25 @@ INTERRUPTED = 130
 _EXAMPLE = "llama3_tiny"
 
 
-def _run(config: Path | None, run_dir: Path | None, resume: Location | None, dry_run: bool, **flags: str | None) -> int:
+def _run(
+    config: Path | None,
+    run_dir: Path | None,
+    resume: Location | None,
+    dry_run: bool,
+    verbose: bool,
+    **flags: str | None,
+) -> int:
     """Train a model from CONFIG: a TOML file, or the name of an example such as llama3_debug.
 
     Without CONFIG, train the example llama3_tiny; with --resume, continue with that run's own config.
 
     Each config key is also a flag that overrides the file. Its value is TOML, or a bare word for a string. A boolean
     without a value is true.
+
+    Ctrl-C, SIGTERM or a closed terminal stops the run at its next sync; under nohup it trains on. A second Ctrl-C or
+    SIGTERM ends it at once.
+
+    OMP_NUM_THREADS holds for each rank. Without it, the ranks of a host share its cores.
     """
     if not dry_run:
         ignore_write_errors()
@@ -46,7 +58,7 @@ def _run(config: Path | None, run_dir: Path | None, resume: Location | None, dry
         loaded, name = load(examples()[_EXAMPLE], flags, is_users=False), _EXAMPLE
         note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
         loaded = replace(loaded, notes=(note, *loaded.notes))
-    return _show_plan(loaded, run_dir, resume) if dry_run else _train(loaded, name, run_dir, resume)
+    return _show_plan(loaded, run_dir, resume) if dry_run else _train(loaded, name, run_dir, resume, verbose=verbose)
 
 
 def load_named(config: Path | None, resume: Location | None, flags: Mapping[str, str | None]) -> tuple[Loaded, str]:
@@ -161,7 +173,8 @@ def run_controller_job(config: Path, run_dir: Path, resume: Location | None, cod
     if job_run.resumes_own:
         # The step is one of the run that the user named, and the job has trained beyond it.
         loaded = replace(loaded, config=without_load_step(loaded.config))
-    exit_code = _train(loaded, config.stem, job_run.run_dir, job_run.resume, job_run.job)
+    # A job's log is read after the fact, and may be all that is left of its machine.
+    exit_code = _train(loaded, config.stem, job_run.run_dir, job_run.resume, job_run.job, verbose=True)
     if exit_code == INTERRUPTED and limit.is_over():
         click.echo(requeue(loaded.config, job_run))
     return exit_code
@@ -186,13 +199,19 @@ def _has_finished(run_dir: Location, config: RunConfig) -> bool:
 
 
 def _train(
-    loaded: Loaded, name: str, run_dir: Path | None, resume: Location | None, job: JobRecord | None = None
+    loaded: Loaded,
+    name: str,
+    run_dir: Path | None,
+    resume: Location | None,
+    job: JobRecord | None = None,
+    *,
+    verbose: bool,
 ) -> int:
     from elastic_train.observe.summary import summary_lines
     from elastic_train.observe.terminal import printable
     from elastic_train.orchestrator.run import run
 
-    view = _view(loaded.config)
+    view = _view(loaded.config, verbose=verbose)
     view.subscribers.append(caller.on_event)
     end = run(
         loaded.config, loaded.notes, name=name, run_dir=run_dir, resume=resume, view=view, job=job, code=loaded.code
@@ -222,15 +241,15 @@ def _write_hf(folder: Path) -> list[str]:
         return []
 
 
-def _view(config: RunConfig) -> LiveView:
+def _view(config: RunConfig, *, verbose: bool) -> LiveView:
     if config.dashboard.enable:
         from elastic_train.observe.dashboard.child_process import WithDashboard
 
-        return WithDashboard(host=config.dashboard.host, port=config.dashboard.port)
+        return WithDashboard(host=config.dashboard.host, port=config.dashboard.port, verbose=verbose)
 
     from elastic_train.observe.cache_keeper import CacheKeepingView
 
-    return CacheKeepingView()
+    return CacheKeepingView(verbose=verbose)
 
 
 def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None) -> int:
@@ -316,6 +335,7 @@ COMMANDS = (
                 is_flag=True,
                 help="Start nothing: show hosts, ranks, memory and traffic, and the requests to the scheduler.",
             ),
+            click.Option(["--verbose"], is_flag=True, help=VERBOSE_HELP),
         ],
     ),
     ConfigCommand(

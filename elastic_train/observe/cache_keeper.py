@@ -30,8 +30,8 @@ _NICE = 10
 class CacheKeepingView(LiveView):
     """The console of a run, which also has its saved states renewed."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, *, verbose: bool = False) -> None:
+        super().__init__(verbose=verbose)
         self._unsaved = 0
         self._renewal: threading.Thread | None = None
 

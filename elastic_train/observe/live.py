@@ -6,6 +6,7 @@ The view is read-only. Its own errors are logged once and never reach the run.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -37,7 +38,9 @@ _REFRESHES_PER_S = 4
 _MESSAGES_SHOWN = 8
 _SOURCES_SHOWN = 4
 _PROGRESS_S = 5.0
-"""Seconds between two plain lines of progress."""
+"""Seconds between two plain lines about the preparations."""
+_STEP_LINE_S = 10.0
+"""Seconds between two plain lines about steps, unless the view is verbose."""
 _ONE_LINE_BACK = Control((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
 # Lines of the view besides the replica rows: heading, bar, figures, table header, blank lines.
 _OTHER_LINES = _MESSAGES_SHOWN + 11
@@ -49,9 +52,18 @@ class LiveView:
     """Shows a run from its events and metrics records, which may come from any thread."""
 
     def __init__(
-        self, *, notes: Sequence[str] = (), console: Console | None = None, clock: Clock | None = None
+        self,
+        *,
+        notes: Sequence[str] = (),
+        verbose: bool = False,
+        console: Console | None = None,
+        clock: Clock | None = None,
     ) -> None:
-        """`notes` are the config loader's messages. They are shown first, one per line."""
+        """
+        Args:
+            notes: the config loader's messages. They are shown first, one per line.
+            verbose: also show each logged step, and each stage of a recovery.
+        """
         self.console = console or Console()
         self.run_state = RunState()
         self.is_abandoned = False
@@ -61,6 +73,7 @@ class LiveView:
         self._output = Output.install(self.console)
         self._time = SteadyTime()
         self._notes = tuple(notes)
+        self._verbose = verbose
         self._clock = clock or SystemClock()
         self._lock = threading.Lock()
         self._event_messages: deque[str] = deque(maxlen=_MESSAGES_SHOWN)
@@ -68,6 +81,7 @@ class LiveView:
         self._progress = ""
         self._progress_t: float | None = None
         self._shown_step = 0
+        self._step_line_t = -math.inf
         self._error_logged = False
 
     @property
@@ -157,10 +171,10 @@ class LiveView:
             if event["event"] == "run_started":
                 self._progress = ""
             elif event["event"] == "run_restored":
-                self._shown_step = 0
+                self._shown_step, self._step_line_t = 0, -math.inf
             event = self._time.shift(event, "events")
             self.run_state.apply(event)
-            if self.run_state.is_echo:
+            if self.run_state.is_echo or (not self._verbose and messages.is_detail(event, self.run_state)):
                 return
             text = messages.event_message(event, self.run_state)
             line = None if text is None else self._time_of(event) + text
@@ -177,6 +191,10 @@ class LiveView:
             if self.console.is_interactive or record["step"] <= self._shown_step:
                 return
             self._shown_step = record["step"]
+            is_due = record["t"] - self._step_line_t >= _STEP_LINE_S or record["step"] == self.run_state.steps
+            if not (is_due or self._verbose):
+                return
+            self._step_line_t = record["t"]
             line = self._time_of(record) + printable(step_line(record, self.run_state))
         self._print_line(line)
 
@@ -248,13 +266,13 @@ def step_line(record: Record, run_state: RunState) -> str:
     return "  ".join(figures)
 
 
-def watch(run_dir: Path, *, console: Console | None = None, clock: Clock | None = None) -> bool:
+def watch(run_dir: Path, *, verbose: bool = False, console: Console | None = None, clock: Clock | None = None) -> bool:
     """Show the run in `run_dir` until it ends, then its summary. Return False if its controller was killed.
 
     For a folder of runs, use its `latest`. Raise EnvironmentProblem if there is no run.
     """
     folder = find_run(run_dir)
-    view = LiveView(console=console, clock=clock)
+    view = LiveView(verbose=verbose, console=console, clock=clock)
     view.run_state, bookmark = load_state_before_tail(folder, RunState)
     view.run_state.read_from = str(folder)
     log = RunLog(folder, on_event=view.on_event, on_metrics=view.on_metrics, after=bookmark)

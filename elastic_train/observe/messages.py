@@ -40,6 +40,17 @@ _CAUSES: Mapping[str, str] = {
 _NAMED = 8
 """Above this number, replicas are counted instead of listed."""
 
+_DETAILS = frozenset(
+    {
+        "standby_ready",
+        "prefetch_started",
+        "donor_selected",
+        "doubt_settled",
+        "caught_up",
+        "replica_finished",
+    }
+)
+
 _LEVELS: Mapping[str, str] = {
     "restart_in_place": "restarts in place",
     "reallocate": "gets another allocation",
@@ -251,6 +262,21 @@ def event_message(event: Record, run_state: RunState) -> str | None:
     return None if text is None else printable(text)
 
 
+def is_detail(event: Record, run_state: RunState) -> bool:
+    """Return whether only a verbose console shows an event: it is neither progress, nor a failure, nor a result."""
+    match event["event"]:
+        case "procs_started":
+            return _since_failure(event, run_state) is not None
+        case "restart_scheduled":
+            return event["level"] == "restart_in_place" and not event.get("delay_s")
+        case "quorum_changed":
+            return set(event["participants"]) >= run_state.replicas.keys()
+        case "sync_retried":
+            # Every survivor of a failure retries once.
+            return bool(event["attempt"] == 1)
+    return event["event"] in _DETAILS
+
+
 def _since_failure(event: Record, run_state: RunState) -> str | None:
     """Describe the time since the replica's failure; None if it never failed, or had recovered before."""
     recovery = run_state.recovery(event["replica"], event.get("incarnation", 0))
@@ -322,9 +348,7 @@ def _procs_started(event: Record, run_state: RunState) -> str | None:
     if (after := _since_failure(event, run_state)) is None:
         view = run_state.replicas[event["replica"]]
         where = f" on {vocabulary.listed(view.hosts)}" if view.hosts else ""
-        imports = "" if IMPORT_WAIT in run_state.waited else "imports PyTorch and "
-        doing = "" if event.get("standby") else f": it {imports}builds the model"
-        return f"replica {view.slot} is starting{where}, pid {vocabulary.listed(view.pids)}{doing}"
+        return f"replica {view.slot} is starting{where}, pid {vocabulary.listed(view.pids)}"
     how = "switches to its standby" if event.get("standby") else "has processes again"
     return f"replica {event['replica']} {how}, {after}"
 

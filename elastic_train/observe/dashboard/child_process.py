@@ -16,8 +16,8 @@ _END_S = 5.0
 class WithDashboard(CacheKeepingView):
     """A console that also starts the dashboard and prints its address."""
 
-    def __init__(self, *, host: str, port: int) -> None:
-        super().__init__()
+    def __init__(self, *, host: str, port: int, verbose: bool = False) -> None:
+        super().__init__(verbose=verbose)
         self._address_flags = ("--host", host, "--port", str(port))
         self._server: subprocess.Popen[str] | None = None
 

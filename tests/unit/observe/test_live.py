@@ -49,9 +49,56 @@ def walk_through(view: LiveView, upto: float = 99.0) -> None:
             (view.on_metrics if is_metrics else view.on_event)(record)
 
 
-def test_without_a_terminal_there_are_plain_lines() -> None:
-    console = plain_console()
-    with LiveView(notes=["sync_steps is read as diloco.sync_every"], console=console, clock=ManualClock(START)) as view:
+def plain_lines(view: LiveView) -> list[str]:
+    """What the view has printed, without the times."""
+    return [line.partition(" s  ")[2] for line in output(view.console).splitlines()]
+
+
+def test_by_default_only_progress_and_failures_are_printed() -> None:
+    with LiveView(console=plain_console(), clock=ManualClock(START)) as view:
+        walk_through(view)
+    assert [line.partition("  ")[0] for line in plain_lines(view) if " is starting " not in line] == [
+        "run started with 3 replicas",
+        "step 1/60",
+        "fault injected: kill in replica 0 rank 0 at point step",
+        "replica 0 rank 0 failed at step 25: killed by SIGKILL, noticed after 0.20 s",
+        "2 of 3 replicas take part, without replica 0",
+        "replica 0 has its state from replica 1: 12.3 MB in 0.50 s",
+        "replica 0 trains again at step 41, 3.80 s after its failure",
+        "replica 0 is averaging again, 4.90 s after its failure",
+        "step 60/60",
+        "outer step 3 saved to last",
+        "run succeeded",
+    ]
+
+
+def test_by_default_a_step_is_printed_every_ten_seconds_and_at_the_end() -> None:
+    view = LiveView(console=plain_console())
+    view.on_event(event(0.0, "run_started", replicas=1, procs_per_replica=1, steps=25))
+    for step in range(1, 26):
+        view.on_metrics({"t": START + step, "replica": 0, "step": step, "loss": 2.5})
+    assert [line.split()[1] for line in plain_lines(view)[1:]] == ["1/25", "11/25", "21/25", "25/25"]
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "is_printed"),
+    [
+        ("restart_scheduled", {"level": "restart_in_place", "delay_s": 0.0}, False),
+        ("restart_scheduled", {"level": "restart_in_place", "delay_s": 30.0}, True),
+        ("restart_scheduled", {"level": "reallocate", "delay_s": 0.0}, True),
+        ("sync_retried", {"outer_step": 1, "attempt": 1, "cause": "comm_error"}, False),
+        ("sync_retried", {"outer_step": 1, "attempt": 2, "cause": "comm_error"}, True),
+    ],
+)
+def test_a_recovery_that_does_not_go_smoothly_is_printed_by_default(name, fields, is_printed) -> None:
+    view = LiveView(console=plain_console())
+    view.on_event(event(1.0, name, replica=0, **fields))
+    assert bool(output(view.console)) == is_printed
+
+
+def test_without_a_terminal_a_verbose_view_has_a_plain_line_for_everything() -> None:
+    console, notes = plain_console(), ["sync_steps is read as diloco.sync_every"]
+    with LiveView(notes=notes, verbose=True, console=console, clock=ManualClock(START)) as view:
         walk_through(view)
     text = output(console)
     assert "\x1b" not in text
@@ -63,7 +110,7 @@ def test_without_a_terminal_there_are_plain_lines() -> None:
         "    0.0 s  run started with 3 replicas",
     ]
     for line in [
-        "    0.5 s  replica 1 is starting on node-1, pid 101: it imports PyTorch and builds the model",
+        "    0.5 s  replica 1 is starting on node-1, pid 101",
         "    5.2 s  step 1/60  replica 0  loss:  8.00000  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234",
         "    6.7 s  replica 0 has a standby, made in 1.50 s",
         "    8.0 s  fault injected: kill in replica 0 rank 0 at point step",
