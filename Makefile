@@ -24,16 +24,20 @@ PYTEST_ARGS   ?=
 
 BIN       := $(VENV)/bin
 TORCH_PIN := $(VENV)/torch-pin.txt
+RUNNABLE  := $(VENV)/runnable.stamp
 INSTALLED := $(VENV)/installed.stamp
+# pip would compile on one core, and the libraries' own tests too.
+PIP       := $(BIN)/python -m pip install --quiet --no-compile
 
 MAKEFLAGS += --no-builtin-rules
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help venv run test test-slow test-exchange test-clusters test-extended lint format types imports docs docs-check docs-site clean distclean
+.PHONY: help install venv run test test-slow test-exchange test-clusters test-extended lint format types imports docs docs-check docs-site clean distclean
 
 help:
-	@echo "make venv       make $(VENV) and install elastic_train with its tools into it"
-	@echo "make run        train $(CONFIG)"
+	@echo "make install    make $(VENV) and install elastic_train into it"
+	@echo "make run        the same, then train $(CONFIG)"
+	@echo "make venv       also install the tools for development; all targets below do that"
 	@echo "make test       lint, types, import layers, docs, then the tests that are not marked slow"
 	@echo "make test-slow  the tests that are marked slow: most whole runs"
 	@echo "make test-exchange    the tests of the exchange between replicas alone, as for another torch"
@@ -41,9 +45,11 @@ help:
 	@echo "make test-extended    further cases of the slow and the cluster tests, for which CI has no time"
 	@echo "make lint | types | imports | docs-check    one of these checks"
 	@echo "make format     apply ruff's formatting and safe fixes"
-	@echo "make docs       write the references of config and events anew"
+	@echo "make docs       write the generated pages of docs/ anew"
 	@echo "make docs-site  build the documentation as a site, into build/site"
 	@echo "make clean      remove caches and builds; make distclean: $(VENV) too"
+
+install: $(RUNNABLE)
 
 venv: $(INSTALLED)
 
@@ -52,28 +58,33 @@ $(TORCH_PIN):
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	  echo "elastic_train needs Python 3.11 or newer, but PYTHON=$(PYTHON) is: $$($(PYTHON) --version 2>&1)." >&2; \
 	  echo "Name a newer one: make venv PYTHON=/path/to/python3.11" >&2; exit 1; }
-ifeq ($(ELASTIC_TORCH),system)
-	$(PYTHON) -m venv --system-site-packages $(VENV)
-else
-	$(PYTHON) -m venv $(VENV)
-	@echo "installing torch first, so that nothing else chooses its build: $(ELASTIC_TORCH)"
-	@echo "the whole install takes about 5 minutes and 3 GB; a CUDA build of torch adds several GB"
-	$(BIN)/python -m pip install --quiet $(ELASTIC_TORCH)
+	@$(PYTHON) -m venv $(if $(filter system,$(ELASTIC_TORCH)),--system-site-packages) $(VENV)
+	@# The pip that comes with Python 3.11 resolves much more slowly.
+	@$(PIP) 'pip>=26'
+ifneq ($(ELASTIC_TORCH),system)
+	@echo "installing torch into $(VENV) first, so that nothing else chooses its build"
+	$(PIP) $(ELASTIC_TORCH)
 endif
 	@$(BIN)/python -c 'from importlib.metadata import version; print("torch==" + version("torch"))' > $@ || { \
 	  echo "There is no torch in $(VENV): ELASTIC_TORCH='$(ELASTIC_TORCH)' gives none." >&2; exit 1; }
 
-$(INSTALLED): pyproject.toml constraints.txt | $(TORCH_PIN)
-	@echo "installing elastic_train beside $$(cat $(TORCH_PIN)); this takes a minute or two"
+$(RUNNABLE): PACKAGE := .
+$(INSTALLED): PACKAGE := .[dev]
+$(RUNNABLE) $(INSTALLED): pyproject.toml constraints.txt | $(TORCH_PIN)
+	@echo "installing $(PACKAGE) beside $$(cat $(TORCH_PIN)); this takes a minute or two"
 	@# Another version of torch brings its own triton.
 	@if grep -qxF "$$(cut -d+ -f1 $(TORCH_PIN))" constraints.txt; then cat constraints.txt; \
 	  else grep -vE '^(torch|triton)==' constraints.txt; fi > $(VENV)/constraints.txt
-	$(BIN)/python -m pip install --quiet -c $(VENV)/constraints.txt -c $(TORCH_PIN) -e '.[dev]'
-	@# pip compiles no editable package, and images often forbid Python to keep what it compiles.
-	@$(BIN)/python -m compileall -q elastic_train scripts
-	@touch $@
+	@$(PIP) -c $(VENV)/constraints.txt -c $(TORCH_PIN) -e '$(PACKAGE)'
+ifneq ($(PIP_COMPILE),false)
+	@# Images often forbid Python to keep what it compiles. As with pip, a library's file that does not compile is no error.
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/site-packages/.*/tests/' $(VENV)/lib elastic_train scripts || true
+	@# This import compiles the outer sync's kernels, which the first run would otherwise wait for.
+	@$(BIN)/python -c 'import elastic_train.host_kernels'
+endif
+	@touch $(RUNNABLE) $@
 
-run: $(INSTALLED)
+run: $(RUNNABLE)
 	$(BIN)/elastic-train run $(CONFIG) $(ARGS)
 
 # pytest comes last: its closing line is the verdict.
@@ -111,10 +122,10 @@ imports: $(INSTALLED)
 	$(BIN)/lint-imports
 
 docs: $(INSTALLED)
-	$(BIN)/python -m elastic_train.config.reference
+	$(BIN)/python -m scripts.reference
 
 docs-check: $(INSTALLED)
-	$(BIN)/python -m elastic_train.config.reference --check
+	$(BIN)/python -m scripts.reference --check
 	$(BIN)/python -m scripts.docs_site --check
 
 docs-site: $(INSTALLED)
