@@ -58,9 +58,8 @@ _COUNTS = {"show_default": True, "callback": _list_of(_COUNT), "metavar": "N,...
 @click.command(context_settings=CONTEXT)
 @click.option(
     "--data",
-    required=True,
     type=click.Path(path_type=Path, exists=True, file_okay=False),
-    help="A folder of text files: the new text.",
+    help="A folder of text files: the new text. [default: Python's language reference]",
 )
 @click.option("--model", default=_TINY, show_default=True, help="Or a folder, or a name on the Hugging Face hub.")
 @click.option("--replicas", default="2,4", **_COUNTS)
@@ -96,7 +95,7 @@ _COUNTS = {"show_default": True, "callback": _list_of(_COUNT), "metavar": "N,...
 @OVERRIDES
 @JSON
 def bench_continuing(
-    data: Path,
+    data: Path | None,
     model: str,
     replicas: list[int],
     intervals: list[int],
@@ -113,7 +112,7 @@ def bench_continuing(
 ) -> int:
     """Continue a model on --data for each combination of steps, replicas, interval, method, rate and seed. Print its
     loss on held-out documents of that text (new) and of the embedded corpus (old). The model `tiny` is first trained
-    on the embedded corpus. The defaults take about 15 minutes on one core.
+    on the embedded corpus.
 
     This starts no run: the replicas take turns in one process, with transformers' model and the package's outer
     optimizer. They use AdamW, a warm-up of a tenth of the steps, and a linear decay. A seed chooses the sequences.
@@ -180,13 +179,13 @@ def config_of(flags: Mapping[str, Any]) -> RunConfig:
 class Bench:
     """A trained model, the two texts, and a file of results. It loads nothing while the file has the answers."""
 
-    def __init__(self, model: str, data: Path, seq_len: int, held_out: int, results: Path) -> None:
+    def __init__(self, model: str, data: Path | None, seq_len: int, held_out: int, results: Path) -> None:
         self._model, self._data, self._seq_len, self._held_out, self._results = model, data, seq_len, held_out, results
         self._known = read_all(results) if results.exists() else []
 
     def losses(self, flags: Mapping[str, str] | None) -> dict[str, float | None]:
         """Return the held-out losses after the run with these config keys; for None, before any run."""
-        setup = {"model": self._model, "data": self._data.absolute().name, "seq_len": self._seq_len}
+        setup = {"model": self._model, "data": self._data and self._data.absolute().name, "seq_len": self._seq_len}
         run = setup | {"held_out": self._held_out, "flags": flags}
         if known := next((record for record in self._known if record["run"] == run), None):
             return known["losses"]

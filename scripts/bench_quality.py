@@ -24,7 +24,6 @@ from scripts.benchmarks.quality_trials import (
     Trial,
     TrialDiverged,
     TrialFailed,
-    write_files,
 )
 from scripts.testbed.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
 
@@ -58,11 +57,6 @@ def _methods(context: click.Context, option: click.Parameter, text: str) -> list
     type=click.Path(path_type=Path, dir_okay=False),
     help="Keeps each run's result, so that an interrupted benchmark goes on. Remove it after a change of the code.",
 )
-@click.option(
-    "--files",
-    type=click.Choice(["sorted", "shuffled"]),
-    help="Train on files of two kinds of text, one kind after the other or mixed. A seed then chooses the order too.",
-)
 @click.option("--known", is_flag=True, help="Train nothing, and print what --results has.")
 @OVERRIDES
 @JSON
@@ -76,7 +70,6 @@ def bench_quality(
     rate: float,
     search: bool,
     results: Path,
-    files: str | None,
     known: bool,
     overrides: tuple[tuple[str, str], ...],
     as_json: bool,
@@ -104,12 +97,7 @@ def bench_quality(
     results.parent.mkdir(parents=True, exist_ok=True)
     stored = Results(results)
 
-    dataset = write_files(results.parent / f"bench_quality_{files}", is_sorted=files == "sorted") if files else None
-
     def loss(trial: Trial) -> float | None:
-        if dataset is not None:
-            data = (("training.dataset", str(dataset)), ("training.shuffle_seed", str(trial.seed)))
-            trial = replace(trial, overrides=(*trial.overrides, *data))
         final_loss = stored.loss(trial, run=not known)
         if not known:
             click.echo(f"{trial}: {final_loss}", err=True)

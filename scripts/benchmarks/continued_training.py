@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
+from pydoc_data.topics import topics
 from typing import Any, NamedTuple
 
 import torch
@@ -43,10 +44,12 @@ def embedded_documents() -> list[str]:
     return open_parts([ensure_corpus().documents])["text"].to_pylist()
 
 
-def documents_in(folder: Path) -> list[str]:
-    """Return the text of all files below ``folder``, with long files cut into several documents."""
-    files = sorted(file for file in folder.rglob("*") if file.is_file())
-    texts = (file.read_text("utf-8", errors="replace") for file in files)
+def documents_in(folder: Path | None) -> list[str]:
+    """Return the files below ``folder``, or else Python's language reference. Long texts become several documents."""
+    if folder is None:
+        texts = list(topics.values())
+    else:
+        texts = [file.read_text("utf-8", errors="replace") for file in sorted(folder.rglob("*")) if file.is_file()]
     return [part for text in texts for part in cut(text.splitlines(keepends=True), _DOCUMENT_CHARS)]
 
 

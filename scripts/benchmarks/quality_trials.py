@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import random
 import tempfile
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
@@ -12,8 +11,6 @@ from typing import Any
 
 from elastic_train.config import digest, load_config
 from elastic_train.config.derived import tokens_of_step
-from elastic_train.data.host_cache.corpus import ensure_corpus
-from elastic_train.data.host_cache.stored_texts import open_parts
 from elastic_train.events import read_all
 from elastic_train.run_state.state import RunState
 from scripts.testbed.launched_run import LaunchedRun, config_path
@@ -122,19 +119,6 @@ class Results:
         if (loss := self._known[key]["loss"]) is None:
             raise TrialDiverged(f"{trial} diverged")
         return float(loss)
-
-
-def write_files(folder: Path, *, is_sorted: bool) -> Path:
-    """Write the embedded corpus into two files, half of its documents in upper case. Sorted, each file has one kind."""
-    texts = open_parts([ensure_corpus().documents])["text"].to_pylist()
-    half = len(texts) // 2
-    texts[half:] = [text.upper() for text in texts[half:]]
-    if not is_sorted:
-        random.Random(0).shuffle(texts)
-    folder.mkdir(exist_ok=True)
-    for name, part in (("a.jsonl", texts[:half]), ("b.jsonl", texts[half:])):
-        (folder / name).write_text("".join(json.dumps({"text": text}) + "\n" for text in part), encoding="utf-8")
-    return folder.absolute()
 
 
 def _train(trial: Trial, tokens: int) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """Emulate separate hosts on one machine: network namespaces joined by rate-limited links.
 
-Linux only, by the commands ``ip`` and ``tc``, which need root. A namespace goes when its star ends; what a script that
+Linux only, by the commands ``ip`` and ``tc``, which need root. A namespace goes when its context ends; what a script that
 was killed has left shows in ``ip netns list``, with :data:`PREFIX` before its name.
 """
 
@@ -42,37 +42,6 @@ class Node:
     name: str
     host: str
     """Address at which the one in the middle reaches it."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Star:
-    """A namespace in the middle, and one at the end of each link. The ends do not reach each other."""
-
-    middle: str
-    """Its name."""
-    ends: tuple[Node, ...]
-
-
-@contextmanager
-def star(links: int, mbit: int) -> Iterator[Star]:
-    """Namespaces around one in the middle, until the end of the context. Processes in them must have ended by then.
-
-    Args:
-        links: their number, at most 200.
-        mbit: what each end may send, in 10^6 bits a second. What the middle sends is not bounded.
-
-    Raises:
-        NoNamespaces: they cannot be made; nothing of them is left.
-    """
-    if os.geteuid() != 0:
-        raise NoNamespaces("only root can make network namespaces")
-    run = _new_name()
-    middle = f"{run}-middle"
-    ends = tuple(Node(name=f"{run}-{index}", host=f"10.77.{index}.2") for index in range(links))
-    with _namespaces(middle, *(end.name for end in ends)):
-        for index, end in enumerate(ends):
-            _connect(middle, f"10.77.{index}.1", end, _device(index), mbit)
-        yield Star(middle=middle, ends=ends)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -145,7 +114,7 @@ def host_network(hosts: int) -> Iterator[HostNetwork]:
 
 @contextmanager
 def loopback(mbit: int) -> Iterator[str]:
-    """A namespace that has only a loopback, of a given speed, until the end of the context. As in :func:`star`.
+    """A namespace that has only a loopback, of a given speed, until the end of the context.
 
     Args:
         mbit: what all processes in it send each other together, in 10^6 bits a second.
@@ -202,11 +171,6 @@ def command_in(name: str) -> tuple[str, ...]:
 
 def _device(index: int) -> str:
     return f"link{index}"
-
-
-def _connect(middle: str, host: str, end: Node, device: str, mbit: int) -> None:
-    _join(middle, host, end, device)
-    _shape(end.name, device, mbit)
 
 
 def _join(middle: str, host: str, end: Node, device: str) -> None:

@@ -38,7 +38,6 @@ from elastic_train.replica.checkpoint.content import OUTER_MOMENTUM, error_summa
 from elastic_train.replica.checkpoint.manifest_file import MANIFEST, CheckpointInfo
 from elastic_train.replica.checkpoint.storage import Checkpoint, NotWritten, training_identity
 from elastic_train.replica.checkpoint.writer import CheckpointWriter
-from scripts.benchmarks.transfer_peers import PeerFailed, answer_of, child_setup, peer_context
 from scripts.faults.checkpoint.scenario import (
     INTERVAL,
     RANKS,
@@ -53,6 +52,7 @@ from scripts.faults.checkpoint.scenario import (
     judge,
 )
 from scripts.faults.checkpoint.write_phases import Watch
+from scripts.faults.peer_processes import PeerFailed, answer_of, child_setup, peer_context
 from scripts.faults.trials import Trial
 from scripts.testbed import children
 
@@ -272,7 +272,7 @@ def _run_rank(connection: Connection, run_dir: Path, keep: int, life: Life, rank
     beside, folder = run_dir / _BESIDE / f"{life.slot}.{life.incarnation}", run_dir / _CHECKPOINT
     redirect_output(beside.with_name(f"{beside.name}.{rank}.log"))
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    with child_setup(connection, "", str(life)):
+    with child_setup(connection, str(life)):
         store = dist.FileStore(str(beside.with_name(f"{beside.name}.store")), RANKS)
         dist.init_process_group("gloo", store=store, rank=rank, world_size=RANKS)
         dies = life.death is not None and life.death.rank == rank

@@ -24,7 +24,7 @@ from elastic_train.peer_ckpt.client import Donor, PeerClient, TransferFailed
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import hash_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from scripts.benchmarks.transfer_peers import PeerFailed, answer_of, child_setup, peer_context
+from scripts.faults.peer_processes import PeerFailed, answer_of, child_setup, peer_context
 from scripts.faults.transfer.scenario import INNER, MIB, OUTER, OUTER_STEP, DonorState, JoinerResult, Plan, draw, judge
 from scripts.faults.trials import Trial
 from scripts.testbed.fault_proxy import FaultProxy, NetworkFault
@@ -260,7 +260,7 @@ def _filled(state: Sections, value: int) -> Sections:
 
 
 def _run_donor(connection: Connection, token: str, plan: Plan, slot: int) -> None:
-    with child_setup(connection, "", f"donor {slot}"):
+    with child_setup(connection, f"donor {slot}"):
         donor = _Donor(token, plan, slot)
         connection.send(donor.state)
         while True:
@@ -271,7 +271,7 @@ def _run_donor(connection: Connection, token: str, plan: Plan, slot: int) -> Non
 def _run_joiner(
     connection: Connection, token: str, number: int, first: Sequence[Donor], donors: Sequence[Donor]
 ) -> None:
-    with child_setup(connection, "", f"joiner {number}"):
+    with child_setup(connection, f"joiner {number}"):
         connection.send(_fetch(token, f"{100 + number}.0", first, donors))
 
 
@@ -316,7 +316,7 @@ def _threads() -> tuple[str, ...]:
 
 
 def _run_crowd(connection: Connection, addresses: Sequence[str]) -> None:
-    with child_setup(connection, "", "the crowd"):
+    with child_setup(connection, "the crowd"):
         strangers = _connect_strangers(addresses)
         while True:
             for _ in range(connection.recv()):

@@ -34,10 +34,10 @@ from elastic_train.run_state import learning, log_cache, outer_steps, run_log
 from elastic_train.run_state.log_cache import to_json
 from elastic_train.run_state.run_log import RunLog, read_events_state
 from elastic_train.run_state.state import RunState
-from scripts.testbed.long_log import INTERVAL_S, SYNC_EVERY, LongLog
 from tests.support import walkthrough
 from tests.support.clocks import ManualClock
 from tests.support.event_logs import named
+from tests.support.long_log import INTERVAL_S, SYNC_EVERY, LongLog
 
 START = 1.7e9
 CLOCK = ManualClock(START)

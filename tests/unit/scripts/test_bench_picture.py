@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.observe.report.reported_run import Run
-from scripts.reproduce import RunRecord, _draw, _figures
+from scripts.bench_picture import RunRecord, _draw, _figures
 from tests.support import walkthrough
 from tests.support.clocks import ManualClock
 from tests.support.walkthrough import START

@@ -1,4 +1,4 @@
-"""Reproduce the published figure at small scale: a run with failing collectives against a run without."""
+"""Draw the replicas and the loss of a run with failures, against a run without."""
 
 from __future__ import annotations
 
@@ -46,8 +46,9 @@ class RunRecord:
     default=20.0,
     show_default=True,
     type=click.FloatRange(min=0.1),
-    help="Seconds from one failing collective to the next, on average.",
+    help="Seconds from one fault to the next, on average.",
 )
+@click.option("--kind", default="kill", show_default=True, help="The kind of fault; comms is a failing collective.")
 @click.option("--seed", default=0, show_default=True, help="Decides when and where they fail.")
 @CONFIG
 @click.option(
@@ -59,14 +60,15 @@ class RunRecord:
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Folder for both runs, which must not exist. [default: a new one, outputs/reproduce-<time>]",
+    help="Folder for both runs, which must not exist. [default: a new one, outputs/bench_picture-<time>]",
 )
 @JSON
 @FLAGS
-def reproduce(
+def bench_picture(
     replicas: int,
     steps: int,
     every_s: float,
+    kind: str,
     seed: int,
     config: str,
     drawing: Path | None,
@@ -74,13 +76,8 @@ def reproduce(
     as_json: bool,
     flags: tuple[str, ...],
 ) -> int:
-    """Train twice with the same data: once under failing collectives (the fault `comms`) at a steady rate, once
-    without, and draw the plots published for 16 nodes with 8 accelerators each: active replicas over time, and both
-    losses.
-
-    \b
-    Scaled down here: the model, the replicas (one process each, on one machine), and all times with them.
-    debug.min_step_s stands for the accelerators' work.
+    """Train twice with the same data: once under faults at a steady rate, once without. Draw the active replicas over
+    time, and both losses. debug.min_step_s stands for the accelerators' work.
 
     \b
     active_mean, active_least   replicas that trained, over the time of the run, and the fewest at any time
@@ -90,24 +87,25 @@ def reproduce(
 
     Exit code 0: both runs trained to the end; 1: not so; 2: wrong use; 130: interrupted.
     """
-    folder = out or Path("outputs") / time.strftime("reproduce-%Y%m%d-%H%M%S")
+    folder = out or Path("outputs") / time.strftime("bench_picture-%Y%m%d-%H%M%S")
     if folder.exists():
         raise click.UsageError(f"{folder} exists already: choose another --out")
     fixed_flags = ("--orchestrator.replicas", str(replicas), "--training.steps", str(steps), "--debug.seed", str(seed))
     calm_target = make_target(config, [*fixed_flags, *flags])
-    faults = ("--faults.every_s", str(every_s), "--faults.kinds", '["comms"]', "--faults.seed", str(seed))
-    calm = _run(calm_target, folder / "calm")
-    struck = _run(make_target(config, [*fixed_flags, *faults, *flags]), folder / "struck")
+    faults = ("--faults.every_s", str(every_s), "--faults.kinds", json.dumps([kind]), "--faults.seed", str(seed))
+    calm = _run(calm_target, folder / "without_faults")
+    struck = _run(make_target(config, [*fixed_flags, *faults, *flags]), folder / "with_faults")
     figures = _figures(calm, struck) | {
         "replicas": replicas,
         "steps": steps,
         "every_s": every_s,
+        "kind": kind,
         "seed": seed,
         "config": Path(config).name,
         "flags": list(flags),
         "note": calm_target.note,
         "folder": str(folder),
-        "picture": str(drawing or folder / "reproduce.png"),
+        "picture": str(drawing or folder / "picture.png"),
     }
     _draw(calm.run, struck.run, Path(figures["picture"]))
     click.echo(json.dumps(figures, indent=None if as_json else 2))
@@ -169,8 +167,8 @@ def _draw(calm: Run, struck: Run, path: Path) -> None:
         draw_losses(below, None, runs)
 
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_bytes(render_picture(6.0, paint).png)
+    path.write_bytes(render_picture(4.6, paint).png)
 
 
 if __name__ == "__main__":
-    main(reproduce)
+    main(bench_picture)

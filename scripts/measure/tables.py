@@ -1,0 +1,2 @@
+def with_figures(text, results):
+    return text
