@@ -1,6 +1,11 @@
 """Take screenshots of a run's dashboard and report for the docs: laptop and phone, light and dark.
 
-python -m scripts.screenshot RUN_DIR --out docs/images
+The manual shows dashboard.png and report-page.png of these commands:
+
+    elastic-train run llama3_tiny --run_dir outputs/faults --training.steps 400 --debug.seed 1 --validation.freq 80 \\
+      --faults.every_s 10 --faults.seed 1 --recovery.forgive_after_s 5 --checkpoint.enable --checkpoint.interval 100
+    elastic-train report outputs/faults
+    python -m scripts.screenshot outputs/faults
 """
 
 from __future__ import annotations

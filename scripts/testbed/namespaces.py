@@ -1,6 +1,6 @@
 """Emulate separate hosts on one machine: network namespaces joined by rate-limited links.
 
-Linux only, by the commands ``ip`` and ``tc``, which need root. A namespace goes when its context ends; what a script that
+Linux only, by the commands ``ip`` and ``tc``, which need root. A namespace ends with its context; what a script that
 was killed has left shows in ``ip netns list``, with :data:`PREFIX` before its name.
 """
 
