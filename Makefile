@@ -126,6 +126,7 @@ docs: $(INSTALLED)
 
 docs-check: $(INSTALLED)
 	$(BIN)/python -m scripts.reference --check
+	$(BIN)/python -m scripts.measure --check
 	$(BIN)/python -m scripts.docs_site --check
 
 docs-site: $(INSTALLED)

@@ -1,4 +1,8 @@
-"""How numba compiles and caches ``host_kernels``, and the operations on whole cache lines that it lacks."""
+"""How numba compiles and caches ``host_kernels``, and the operations on whole cache lines that it lacks.
+
+numba caches beside the package, else in the user's cache or in ``NUMBA_CACHE_DIR``. A host that can write to none of
+these compiles at every start.
+"""
 
 from __future__ import annotations
 

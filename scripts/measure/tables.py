@@ -1,2 +1,233 @@
-def with_figures(text, results):
-    return text
+"""The stored results as the blocks of Markdown that the pages quote. A block has no number that was not measured."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from elastic_train.observe.vocabulary import PHASES
+from scripts.measure.benchmarks import Result
+
+Figures = Mapping[str, Any]
+"""The figures of each benchmark, by its name."""
+
+_BLOCK = re.compile(r"<!-- measured: (\w+) -->\n.*?<!-- end -->", re.DOTALL)
+_LEARNERS = {
+    "data_parallel": "data parallel, in one process",
+    "ours": "elastic_train",
+    "averaging": "plain averaging",
+    "torchft": "torchft's DiLoCo",
+}
+_CONTINUERS = {
+    "data_parallel": "data parallel",
+    "averaging": "plain averaging, the default here",
+    "from_random": "the settings for random weights",
+    "published": "outer rate 0.7, momentum 0.9",
+}
+_ARMS = {
+    "elastic": "elastic_train",
+    "stock_torchft": "torchft's DiLoCo",
+    "torchft_hsdp": "torchft's HSDP",
+    "torchrun_checkpoint": "torchrun with checkpoints",
+}
+
+
+def with_figures(page: str, results: Mapping[str, Result]) -> str:
+    """Return a page with the present text between each ``<!-- measured: NAME -->`` and its ``<!-- end -->``."""
+    figures = {name: result["figures"] for name, result in results.items()}
+
+    def block(match: re.Match[str]) -> str:
+        text = _conditions(results.values()) if match[1] == "conditions" else _BLOCKS[match[1]](figures)
+        return f"<!-- measured: {match[1]} -->\n\n{text}\n\n<!-- end -->"
+
+    return _BLOCK.sub(block, page)
+
+
+def _table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    first, *rest = ("| " + " | ".join(map(str, row)) + " |" for row in (head, *rows))
+    return "\n".join([first, "|---" * len(head) + "|", *rest])
+
+
+def _items(*sentences: str) -> str:
+    return "\n".join(f"- {sentence}" for sentence in sentences)
+
+
+def _conditions(results: Iterable[Result]) -> str:
+    listed = list(results)
+    machines = "; ".join(sorted({f"{result['hardware']}, {result['software']}" for result in listed}))
+    dates = ", ".join(sorted({result["date"] for result in listed}))
+    return f"Measured on {dates}, in {sum(result['minutes'] for result in listed):.0f} minutes: {machines}."
+
+
+def _best(benchmark: Figures, method: str, replicas: int) -> Figures:
+    best: Figures = next(r["best"] for r in benchmark["rows"] if (r["method"], r["replicas"]) == (method, replicas))
+    return best
+
+
+def _loss(cell: Figures) -> str:
+    losses, gap = cell["losses"].values(), cell["above_data_parallel_pct"]
+    return f"{cell['loss']:.3f} ± {(max(losses) - min(losses)) / 2:.3f}" + (f", {gap:+.1f} %" if gap else "")
+
+
+def _learning(figures: Figures) -> str:
+    rows = figures["learning"]["rows"]
+    return _table(
+        ("", f"inner rate {rows[0]['common']['rate']:g}", "best inner rate", "which is"),
+        ((_LEARNERS[row["method"]], _loss(row["common"]), _loss(row["best"]), row["best"]["rate"]) for row in rows),
+    )
+
+
+def _variations(figures: Figures) -> str:
+    few, many = (_best(figures["replica_counts"], "ours", count)["above_data_parallel_pct"] for count in (2, 8))
+    (int8,), (int4,) = (figures[name]["rows"] for name in ("int8", "int4"))
+    losses = figures["gradients"]["held_out_loss"]
+    return _items(
+        f"**Replicas** (`replica_counts`, two seeds). At the best rates the gap is {few:.1f} % with two replicas, and "
+        f"{many:.1f} % with eight.",
+        f"**Compression** (`int8`, `int4`). At the rate {int8['common']['rate']:g}, the loss is {_loss(int8['common'])} "
+        f"with int8, and {_loss(int4['common'])} with int4.",
+        f"**Averaged gradients** (`gradients`). With {len(figures['gradients']['kills'])} kills the loss is "
+        f"{losses['with_kills']:.5f}. One process without kills ends at {losses['one_process']:.5f}.",
+    )
+
+
+def _continuing(figures: Figures) -> str:
+    before, rows = figures["continuing"]["before"], figures["continuing"]["rows"]
+    cells = {(row["method"], row["rate"]): f"{row['new']:.2f} ({row['old']:.2f})" for row in rows}
+    rates = sorted({rate for _, rate in cells})
+    return _table(
+        (f"from {before['new']:.2f} ({before['old']:.2f}), at the inner rate", *map(str, rates)),
+        ((name, *(cells[method, rate] for rate in rates)) for method, name in _CONTINUERS.items()),
+    )
+
+
+def _recovery(figures: Figures) -> str:
+    recovery = figures["recovery"]
+    rows = [(PHASES[name], phase["median_s"], phase["worst_s"]) for name, phase in recovery["phases"].items()]
+    table = _table(
+        ("seconds after the SIGKILL", "median", "worst"),
+        ((name, f"{median_s:.2f}", f"{worst_s:.2f}") for name, median_s, worst_s in rows),
+    )
+    wait_s = max(recovery["survivor_wait_worst_s"], recovery["survivor_outage_wait_worst_s"] or 0)
+    return f"{table}\n\nThe other replicas waited at most {wait_s:.2f} s at a sync."
+
+
+def _goodput(figures: Figures) -> str:
+    goodput = figures["goodput"]
+    return _table(
+        ("tokens a minute that reach the model", "with kills", "without", "ratio"),
+        (
+            (_ARMS[arm], f"{goodput[arm]:,.0f}", f"{calm:,.0f}", f"{goodput['efficiency'][arm]:.2f}")
+            for arm, calm in goodput["calm"].items()
+        ),
+    )
+
+
+def _time_to_loss(figures: Figures) -> str:
+    return _table(
+        ("", "seconds", "steps", "kills"),
+        (
+            (_ARMS[arm], f"{run['seconds']:.0f}", f"{run['step']:.0f}", run["kills"])
+            for arm, run in figures["time_to_loss"]["arms"].items()
+        ),
+    )
+
+
+def _faults(figures: Figures) -> str:
+    soak, straggler, picture = figures["soak"], figures["straggler"], figures["picture"]
+    speed = {name: case["speed"] for name, case in straggler.items() if name.endswith("grace")}
+    return _items(
+        f"**The README's picture** (`picture`). With {picture['faults']} kills among {picture['replicas']} replicas, "
+        f"the last training losses are {picture['loss_ratio']:.3f} times those without.",
+        f"**Faults of all kinds** (`soak`). In {soak['minutes']:g} minutes a run met {sum(soak['faults'].values())} "
+        "faults: deaths, hangs, lost services, a killed controller and a stalled disk. It lost "
+        f"{soak['commits_lost']} commits, and kept {soak['efficiency']:.0%} of its throughput.",
+        "**A slow replica** (`straggler`). Beside one that is five times slower, three others keep "
+        f"{speed['slow_with_grace']:.0%} of their speed with a grace window, and {speed['slow_without_grace']:.0%} "
+        f"without. Beside one that hangs for {straggler['hang_s']:g} s, they keep {speed['hung_with_grace']:.0%} and "
+        f"{speed['hung_without_grace']:.0%}.",
+    )
+
+
+def _overhead(figures: Figures) -> str:
+    overhead = figures["overhead"]
+    plain, torchft = (
+        "{mean:.2f} ± {error:.2f}".format_map(figures["step"]["ratios"][f"elastic_to_{arm}"])
+        for arm in ("plain_hsdp", "torchft_hsdp")
+    )
+    return _items(
+        f"**DiLoCo** (`overhead`). The work of a sync is {overhead['sync_pct']:.1f} % of an interval of "
+        f"{overhead['sync_every']} steps. With torchft's DiLoCo it is {overhead['stock_sync_pct']:.1f} %.",
+        f"**Averaged gradients** (`step`). A step takes {plain} times as long as with plain HSDP, and {torchft} times "
+        "as long as with torchft's.",
+    )
+
+
+def _sync(figures: Figures) -> str:
+    (case,) = figures["sync"]["cases"]
+    rows = [
+        (f"compression `{name}`", f"{method['seconds']:.2f}", f"{method['bytes'] / 1e6:.0f}")
+        for name, method in case["methods"].items()
+    ]
+    baselines = (("torchft's DiLoCo", case["torchft_s"]), ("plain sockets, for the bytes alone", case["plain_s"]))
+    return _table(("", "seconds", "MB sent by a rank"), [*rows, *((name, f"{s:.2f}", "") for name, s in baselines)])
+
+
+def _scale(figures: Figures) -> str:
+    state, (few, many) = figures["large_state"], figures["many_replicas"]["runs"]
+    crowd, data = figures["many_replicas"]["stand_ins"], {part["what"]: part for part in figures["data"]}
+    to_torchtitan = [part["ratios"]["to_torchtitan"] for part in data.values() if "to_torchtitan" in part["ratios"]]
+    converted = data["bytes in a JSON array"]["large"]
+    return _items(
+        f"**A large state** (`large_state`). A rank fetches and verifies {state['bytes'] / 1e9:.0f} GB in "
+        f"{state['heal_s']:.1f} s, {state['heal_ratio']:.1f} times as long as plain sockets take. An overlapped sync "
+        f"of that model holds up training for {state['blocked_s']:.1f} s.",
+        f"**Many replicas** (`many_replicas`). A sync costs {few['cpu_ms']:.0f} ms of processor time for each of "
+        f"{few['replicas']} real replicas, and {many['cpu_ms']:.0f} ms for each of {many['replicas']}. With "
+        f"{crowd['stand_ins']:,} stand-ins for replicas, the Lighthouse and the registry use {crowd['cores']:.2f} cores.",
+        f"**Data** (`data`). A rank reads text {min(to_torchtitan):.1f} to {max(to_torchtitan):.1f} times as fast as "
+        f"torchtitan's loader. One JSON file is converted at {converted['size'] / converted['convert_s'] / 1e6:.0f} MB/s.",
+    )
+
+
+def _start(figures: Figures) -> str:
+    start = figures["start"]
+    return (
+        f"In a fresh clone `make run` takes {start['make_run_s']:.0f} s (`start`). Of that, {start['install_s']:.0f} s "
+        f"install {start['installed_gb']} GB, with torch's CPU build and without waiting for downloads. PyPI's default "
+        "build adds several GB of CUDA libraries.\n\n"
+        f"From then on, the example's first step ends {start['start_s']:.1f} s after the command, at the median of "
+        f"{len(start['starts_s'])} starts. After a plain `pip install`, the first start also compiles the sync's kernels."
+    )
+
+
+def _headline(figures: Figures) -> str:
+    efficiency, seconds = figures["goodput"]["efficiency"], figures["time_to_loss"]["arms"]
+    gap = {name: _best(figures["learning"], name, 4)["above_data_parallel_pct"] for name in ("ours", "torchft")}
+    arms = ("elastic", "torchft_hsdp", "torchrun_checkpoint")
+    table = _table(
+        ("", "elastic_train", "torchft", "torchrun with checkpoints"),
+        [
+            ("DiLoCo, a kill every 30 s: throughput kept", *(f"{share:.0%}" for share in efficiency.values())),
+            ("DiLoCo, four replicas: loss above data parallel", *(f"{pct:.0f}%" for pct in gap.values()), "none"),
+            ("gradients, a kill every 20 s: time to a loss", *(f"{seconds[arm]['seconds']:.0f} s" for arm in arms)),
+        ],
+    )
+    return f"{table}\n\nA killed replica trains again after {figures['recovery']['median_s']:.1f} s at the median."
+
+
+_BLOCKS: Mapping[str, Callable[[Figures], str]] = {
+    "headline": _headline,
+    "learning": _learning,
+    "variations": _variations,
+    "continuing": _continuing,
+    "recovery": _recovery,
+    "goodput": _goodput,
+    "time_to_loss": _time_to_loss,
+    "faults": _faults,
+    "overhead": _overhead,
+    "sync": _sync,
+    "scale": _scale,
+    "start": _start,
+}

@@ -1,6 +1,8 @@
 """Keeps this host's fork server running, from which ranks are forked (``replica/startup/fork_server.py``).
 
-It belongs to the process below which the ranks run: the controller, or on another host its worker.
+It belongs to the process below which the ranks run: the controller, or on another host each allocation's worker. It
+starts first, so that its imports overlap the data's preparation and the Lighthouse's start. ReplicaActors wait for it
+up to ``recovery.start_hang_timeout_s``. Without it a rank does its own imports, and a note gives the reason.
 """
 
 from __future__ import annotations
