@@ -25,11 +25,11 @@ Result = dict[str, Any]
 
 # The default engine chooses this beta2 for that interval, and the other methods gain from it too.
 _QUALITY = "bench_quality --intervals 20 --steps 600 --set optimizer.beta2 0.987"
-_COMPRESSED = f"{_QUALITY} --replicas 4 --methods ours --rate 1.2e-2 --no_search --set diloco.compression"
+_COMPRESSED = f"{_QUALITY} --replicas 4 --methods ours --no_search --set diloco.compression"
 
 COMMANDS: Mapping[str, str] = {
     "learning": f"{_QUALITY} --replicas 4 --methods data_parallel,ours,averaging,torchft",
-    "replica_counts": f"{_QUALITY} --replicas 2,8 --methods data_parallel,ours --rate 1.2e-2 --seeds 1,2",
+    "replica_counts": f"{_QUALITY} --replicas 2,8 --methods data_parallel,ours --no_search --seeds 1,2",
     "int8": f"{_COMPRESSED} int8",
     "int4": f"{_COMPRESSED} int4",
     "gradients": "bench_quality kills",

@@ -60,11 +60,6 @@ def _conditions(results: Iterable[Result]) -> str:
     return f"Measured on {dates}, in {sum(result['minutes'] for result in listed):.0f} minutes: {machines}."
 
 
-def _best(benchmark: Figures, method: str, replicas: int) -> Figures:
-    best: Figures = next(r["best"] for r in benchmark["rows"] if (r["method"], r["replicas"]) == (method, replicas))
-    return best
-
-
 def _loss(cell: Figures) -> str:
     losses, gap = cell["losses"].values(), cell["above_data_parallel_pct"]
     return f"{cell['loss']:.3f} ± {(max(losses) - min(losses)) / 2:.3f}" + (f", {gap:+.1f} %" if gap else "")
@@ -79,14 +74,15 @@ def _learning(figures: Figures) -> str:
 
 
 def _variations(figures: Figures) -> str:
-    few, many = (_best(figures["replica_counts"], "ours", count)["above_data_parallel_pct"] for count in (2, 8))
+    few, many = (row["common"] for row in figures["replica_counts"]["rows"] if row["method"] == "ours")
     (int8,), (int4,) = (figures[name]["rows"] for name in ("int8", "int4"))
     losses = figures["gradients"]["held_out_loss"]
     return _items(
-        f"**Replicas** (`replica_counts`, two seeds). At the best rates the gap is {few:.1f} % with two replicas, and "
-        f"{many:.1f} % with eight.",
-        f"**Compression** (`int8`, `int4`). At the rate {int8['common']['rate']:g}, the loss is {_loss(int8['common'])} "
-        f"with int8, and {_loss(int4['common'])} with int4.",
+        f"**Replicas** (`replica_counts`, two seeds). At the rate {few['rate']:g}, the gap is "
+        f"{few['above_data_parallel_pct']:.1f} % with two replicas, and {many['above_data_parallel_pct']:.1f} % with "
+        "eight.",
+        f"**Compression** (`int8`, `int4`). At the rate {int8['common']['rate']:g}, the loss is "
+        f"{_loss(int8['common'])} with int8, and {_loss(int4['common'])} with int4.",
         f"**Averaged gradients** (`gradients`). With {len(figures['gradients']['kills'])} kills the loss is "
         f"{losses['with_kills']:.5f}. One process without kills ends at {losses['one_process']:.5f}.",
     )
@@ -185,9 +181,11 @@ def _scale(figures: Figures) -> str:
         f"of that model holds up training for {state['blocked_s']:.1f} s.",
         f"**Many replicas** (`many_replicas`). A sync costs {few['cpu_ms']:.0f} ms of processor time for each of "
         f"{few['replicas']} real replicas, and {many['cpu_ms']:.0f} ms for each of {many['replicas']}. With "
-        f"{crowd['stand_ins']:,} stand-ins for replicas, the Lighthouse and the registry use {crowd['cores']:.2f} cores.",
+        f"{crowd['stand_ins']:,} stand-ins for replicas, the Lighthouse and the registry use "
+        f"{crowd['cores']:.2f} cores.",
         f"**Data** (`data`). A rank reads text {min(to_torchtitan):.1f} to {max(to_torchtitan):.1f} times as fast as "
-        f"torchtitan's loader. One JSON file is converted at {converted['size'] / converted['convert_s'] / 1e6:.0f} MB/s.",
+        "torchtitan's loader. One JSON file is converted at "
+        f"{converted['size'] / converted['convert_s'] / 1e6:.0f} MB/s.",
     )
 
 
@@ -198,19 +196,20 @@ def _start(figures: Figures) -> str:
         f"install {start['installed_gb']} GB, with torch's CPU build and without waiting for downloads. PyPI's default "
         "build adds several GB of CUDA libraries.\n\n"
         f"From then on, the example's first step ends {start['start_s']:.1f} s after the command, at the median of "
-        f"{len(start['starts_s'])} starts. After a plain `pip install`, the first start also compiles the sync's kernels."
+        f"{len(start['starts_s'])} starts. After a plain `pip install`, the first start also compiles the sync's "
+        "kernels."
     )
 
 
 def _headline(figures: Figures) -> str:
     efficiency, seconds = figures["goodput"]["efficiency"], figures["time_to_loss"]["arms"]
-    gap = {name: _best(figures["learning"], name, 4)["above_data_parallel_pct"] for name in ("ours", "torchft")}
+    gap = {row["method"]: row["best"]["above_data_parallel_pct"] for row in figures["learning"]["rows"]}
     arms = ("elastic", "torchft_hsdp", "torchrun_checkpoint")
     table = _table(
         ("", "elastic_train", "torchft", "torchrun with checkpoints"),
         [
             ("DiLoCo, a kill every 30 s: throughput kept", *(f"{share:.0%}" for share in efficiency.values())),
-            ("DiLoCo, four replicas: loss above data parallel", *(f"{pct:.0f}%" for pct in gap.values()), "none"),
+            ("DiLoCo, four replicas: loss above data parallel", f"{gap['ours']:.0f}%", f"{gap['torchft']:.0f}%", "0%"),
             ("gradients, a kill every 20 s: time to a loss", *(f"{seconds[arm]['seconds']:.0f} s" for arm in arms)),
         ],
     )
