@@ -30,7 +30,12 @@ class FailureRecord:
 
 @dataclass(frozen=True, kw_only=True)
 class Result:
-    """What a run has reached: at its end, or so far."""
+    """What a run has reached: at its end, or so far.
+
+    ``step`` of ``steps`` is its progress, and ``loss`` the mean training loss of the latest interval. ``tokens`` and
+    the held-out losses cover all resumes. ``checkpoint`` is the path or URL of the newest one. ``failures`` lists those
+    of the replicas. If the run itself has failed, ``cause`` and ``reason`` say why.
+    """
 
     status: Status
     """An interrupted run was stopped. A killed one has lost its controller."""

@@ -4,7 +4,8 @@ The conventions are those of the Hugging Face hub. ``datasets`` has them too, bu
 files without a word. Here every file that is left out has a reason.
 
 A subset is one of the ``configs`` in the header of ``README.md``, or else a subfolder. A folder with only one split is
-read whole. Of several formats, the one with the most bytes is read.
+read whole. Of several formats, the one with the most bytes is read, but the folder is refused if that leaves out much.
+A word such as "test" marks a split only where it is meant as one: ``wiki.test.raw``, but not ``dev-guide.txt``.
 """
 
 from __future__ import annotations

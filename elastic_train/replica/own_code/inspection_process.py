@@ -1,4 +1,8 @@
-"""The process of ``inspection``. It reads a config from stdin, and writes its findings or a refusal to a file."""
+"""The process of ``inspection``. It reads a config from stdin, and writes its findings or a refusal to a file.
+
+It builds the model without memory, and tries loss and optimizer on a few numbers. A small model of the user's own also
+gets one sequence on the CPU, which shows wrong shapes and logits that depend on later tokens. A larger one does not.
+"""
 
 from __future__ import annotations
 
