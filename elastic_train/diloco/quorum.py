@@ -111,6 +111,7 @@ class UniqueQuorumClient:
 
     So a member stamps its request unless all members committed its last attempt in an intact group. The stamp is a
     random number above the bits of the outer step. Every member receives the greatest step, and with it the stamp.
+    The Lighthouse's page therefore shows such steps as very large numbers.
 
     Without a stamp, a member rebuilds its group if it was in another group or is behind. Then all members do: only a
     commit moves a member without a stamp, and that commit left the others behind.

@@ -16,7 +16,11 @@ from elastic_train.orchestrator.slot import ReplicaSlot
 
 _POLL_S = 0.1
 _HEALING_S = 10.0
-"""How long a joiner may take to report a complete state after its donor is gone."""
+"""How long a joiner may take to report a complete state after its donor is gone.
+
+It does not grow with the state. If the last holder has died and this time passes, the run loses its commits since the
+last checkpoint.
+"""
 
 
 class Drain:

@@ -161,7 +161,10 @@ class StorePath:
         return self.read_bytes() == content
 
     def upload(self, fill: Callable[[IO[bytes]], T]) -> T:
-        """Write a large object, which appears only when it is complete. After an outage ``fill`` begins anew."""
+        """Write a large object, which appears only when it is complete. After an outage ``fill`` begins anew.
+
+        s3fs sends parts of 50 MiB, and S3 takes 10,000 of them. So an object there may have about 500 GB.
+        """
 
         attempts = count()
 

@@ -1,6 +1,9 @@
 """Builds the Kubernetes objects of a job, with each pod merged over the user's pod template.
 
 The functions are pure, so ``describe`` shows exactly what is submitted.
+
+Mappings are merged key by key, and our value wins a conflict. Lists are merged by ``MERGE_KEYS``, joined (``_JOINED``),
+or else replaced by ours. Only the template's spread constraints and security contexts win over our defaults.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The Secret owns the job's pods, and the controller's pod owns the Secret. With a controller outside the cluster, the
 Secret is deleted with its last pod. Nodes are never read, because that needs a right for the whole cluster.
 
+A pod on a dead node stays Terminating until the node returns or is deleted. Its successor does not wait for it, unless
+a quota is full.
+
 Monarch's own job class for a MonarchMesh is not used. It overrides the process's transport and the client's global
 configuration. It also takes over an object of the same name, and sets no owner on its objects.
 """
