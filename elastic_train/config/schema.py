@@ -219,7 +219,7 @@ class RecoveryConfig:
     """Hang timeout of an evaluation."""
 
     data_hang_timeout_s: Positive = 3600.0
-    """Hang timeout of a read from a data hub that is slow or down. The rank waits, and the wait is logged."""
+    """Hang timeout of a read from a slow data hub or a stalled file system. The rank waits, and the wait is logged."""
 
     save_hang_timeout_s: Positive = 600.0
     """Hang timeout of a checkpoint's copy to the host. A write that progresses or waits for its storage has none."""

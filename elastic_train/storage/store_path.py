@@ -383,7 +383,7 @@ def _client_of(scheme: str, process: int) -> Any:
     except ImportError as error:
         extra = _EXTRAS[scheme]
         raise StoreRefused(
-            f"{scheme}:// needs the extra {extra}, on every host: pip install '.[{extra}]' in elastic_train's folder"
+            f"{scheme}:// needs the extra {extra}, on every host: see Extras in docs/cluster.md"
         ) from error
 
 

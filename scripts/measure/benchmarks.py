@@ -10,7 +10,6 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -27,7 +26,7 @@ Result = dict[str, Any]
 _QUALITY = "bench_quality --intervals 20 --steps 600 --set optimizer.beta2 0.987"
 _COMPRESSED = f"{_QUALITY} --replicas 4 --methods ours --no_search --set diloco.compression"
 
-COMMANDS: Mapping[str, str] = {
+COMMANDS = {
     "learning": f"{_QUALITY} --replicas 4 --methods data_parallel,ours,averaging,torchft",
     "replica_counts": f"{_QUALITY} --replicas 2,8 --methods data_parallel,ours --no_search --seeds 1,2",
     "int8": f"{_COMPRESSED} int8",

@@ -282,7 +282,9 @@ class BatchScheduler(Scheduler):
         except JobRefused as refusal:
             if avoid := self._excludes(job):
                 self._failed_hosts.forget()
-                raise HostFailed(f"none without {', '.join(avoid)}, which has failed: {refusal}") from refusal
+                raise HostFailed(
+                    f"no hosts but the failed {', '.join(avoid)}, which may serve again: {refusal}"
+                ) from refusal
             raise
         logger.info("job %s is %s", job.request.name, job.job_id)
 
@@ -338,7 +340,9 @@ class BatchScheduler(Scheduler):
                         if status.reason and _add_if_new(status.reason, reported):
                             self._note(f"{name}: job {job.job_id} waits for hosts: {status.reason}")
                         if self._excludes(job) and not self._failed_hosts.names(_now()):
-                            raise HostFailed(f"none without {', '.join(job.request.avoid)}, which may serve again")
+                            raise HostFailed(
+                                f"no hosts but the failed {', '.join(job.request.avoid)}, which may serve again"
+                            )
                     case JobPhase.RUNNING:
                         runs_since = runs_since or _now()
                         if _now() - runs_since > self._settings.start_timeout_s:

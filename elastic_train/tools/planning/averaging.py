@@ -28,7 +28,7 @@ LEAST_SPEED = 0.8
 """The share of DiLoCo's tokens a second from which averaged gradients are the choice. It is a judgement."""
 RULE = (
     f"take averaged gradients if they keep at least {LEAST_SPEED:.0%} of DiLoCo's speed: they are exact data parallel "
-    "training, and DiLoCo ended about 5% above its loss in short runs of small models"
+    "training, and DiLoCo ends at a higher loss (docs/measurements.md)"
 )
 
 BACKWARD = 2 / 3

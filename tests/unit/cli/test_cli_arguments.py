@@ -74,6 +74,17 @@ def runs(monkeypatch):
     return calls
 
 
+@pytest.mark.parametrize("flags", [(), ("--dashboard.enable",)])
+def test_only_a_verbose_run_prints_the_details(config, runs, call, monkeypatch, flags):
+    def run(*arguments, view, **keywords):
+        view.on_event({"t": 1.0, "event": "standby_ready", "replica": 0})
+        return runs.end
+
+    stand_in(monkeypatch, "elastic_train.orchestrator.run", run=run)
+    assert "has a standby" not in call("run", config, *flags)[1]
+    assert "has a standby" in call("run", config, *flags, "--verbose")[1]
+
+
 def test_help_comes_without_heavy_imports():
     process = command("run", "--help")
     assert (process.returncode, process.stderr) == (0, "")

@@ -99,7 +99,9 @@ def submit(
         return SubmittedJob(commands.sbatch(script, without_gpus(job_environment(os.environ, {}))), folder)
     except (JobRefused, commands.SubmitLimitReached) as refusal:
         _remove_job_files(folder, name)
-        raise EnvironmentProblem(f"SLURM does not take the controller's job: {refusal}") from refusal
+        raise EnvironmentProblem(
+            f"SLURM does not take the controller's job: {refusal}; check the keys scheduler.slurm.controller_*"
+        ) from refusal
     except QueueUnreachable as error:
         raise EnvironmentProblem(
             f"it is unknown whether SLURM has taken the controller's job: {error}; look with squeue, and if not, "
