@@ -9,6 +9,7 @@
 #                    accelerator: ELASTIC_TORCH='torch==2.14.1 --index-url https://...';
 #                    system          the one that PYTHON already has, as in a vendor's container image.
 #                  Read when the environment is made: `make distclean` before changing it.
+#   PIP_COMPILE    false: do not compile the installed modules in advance
 #   CONFIG, ARGS   what `make run` trains, and further flags: ARGS='--training.steps 50'
 #   WORKERS        processes that share the tests out (0: none, which a debugger needs)
 #   PYTEST_ARGS    further arguments of pytest: PYTEST_ARGS='tests/unit -k policy'
@@ -71,7 +72,7 @@ endif
 $(RUNNABLE): PACKAGE := .
 $(INSTALLED): PACKAGE := .[dev]
 $(RUNNABLE) $(INSTALLED): pyproject.toml constraints.txt | $(TORCH_PIN)
-	@echo "installing $(PACKAGE) beside $$(cat $(TORCH_PIN)); this takes a minute or two"
+	@echo "installing $(PACKAGE) beside $$(cat $(TORCH_PIN))"
 	@# Another version of torch brings its own triton.
 	@if grep -qxF "$$(cut -d+ -f1 $(TORCH_PIN))" constraints.txt; then cat constraints.txt; \
 	  else grep -vE '^(torch|triton)==' constraints.txt; fi > $(VENV)/constraints.txt

@@ -16,7 +16,8 @@ from elastic_train.events import read_all
 from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
 from scripts.testbed.launched_run import ROOT, LaunchedRun
 
-_CONFIG = "llama3_debug.toml"
+_CONFIG = ROOT / "configs" / "llama3_debug.toml"
+"""By its bare name, a launched run would evaluate nothing."""
 _WAIT_S = 300.0
 
 
@@ -30,7 +31,8 @@ def bench_start(starts: int, clone: bool, as_json: bool) -> int:
     \b
     start_s        from `elastic-train run` to the end of the first step, the median; starts_s has each
     make_run_s     `make run` in a fresh clone of the last commit, with pip's cache as it is and an empty cache of data
-    install_s      the part of that before the run has started
+    install_s      the part of that before the run's first event, with the preparation of its data
+    torch          the version that it has installed
     lines          that the run has printed
     installed_gb   the size of its environment
     """
@@ -43,11 +45,11 @@ def bench_start(starts: int, clone: bool, as_json: bool) -> int:
 def _measure_start_s() -> float:
     with tempfile.TemporaryDirectory() as folder:
         began = time.time()
-        with LaunchedRun(_CONFIG, Path(folder) / "run", ()) as run:
+        with LaunchedRun(str(_CONFIG), Path(folder) / "run", ()) as run:
             return run.wait_for_event("first_step", _WAIT_S)["t"] - began
 
 
-def _measure_clone() -> dict[str, float]:
+def _measure_clone() -> dict[str, float | str]:
     with tempfile.TemporaryDirectory() as folder:
         clone = Path(folder, "clone")
         subprocess.run(["git", "clone", "--quiet", ROOT, clone], check=True)
@@ -61,6 +63,7 @@ def _measure_clone() -> dict[str, float]:
         return {
             "make_run_s": round(ended - began, 1),
             "install_s": round(events[0]["t"] - began, 1),
+            "torch": (clone / ".venv" / "torch-pin.txt").read_text().strip().removeprefix("torch=="),
             "lines": len(made.stdout.partition("elastic-train run")[2].splitlines()[1:]),
             "installed_gb": round(sum(file.lstat().st_size for file in (clone / ".venv").rglob("*")) / 1e9, 1),
         }

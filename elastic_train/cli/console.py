@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-VERBOSE_HELP = "Also print each logged step and each stage of a recovery. [default: a step every 10 s, and failures]"
+VERBOSE_HELP = "Also show each stage of a recovery. Without a terminal, print every logged step, not one in 10 s."
 
 _ESCAPE = "elastic_train.escape"
 _OUTPUTS = ("stdout", "stderr")

@@ -200,7 +200,7 @@ class RecoveryConfig:
 
     standby: bool = True
     """Keep hot spares for each replica: processes that are started in advance and take over after a failure. They
-    use host memory (little if forked, else about 0.6 GiB per rank) and no accelerator memory."""
+    use host memory (little if forked, else each imports torch) and no accelerator memory."""
 
     standbys: PositiveInt = 1
     """Standbys per replica. Several help when failures come faster than a new standby starts."""

@@ -270,10 +270,8 @@ def is_detail(event: Record, run_state: RunState) -> bool:
         case "restart_scheduled":
             return event["level"] == "restart_in_place" and not event.get("delay_s")
         case "quorum_changed":
-            return set(event["participants"]) >= run_state.replicas.keys()
-        case "sync_retried":
-            # Every survivor of a failure retries once.
-            return bool(event["attempt"] == 1)
+            # Later, a full quorum is the only news of a replica that was left out.
+            return run_state.outer_step == 0 and set(event["participants"]) >= run_state.replicas.keys()
     return event["event"] in _DETAILS
 
 

@@ -40,7 +40,7 @@ COMMANDS = {
     "goodput": "bench_goodput --every_s 30 --minutes 3 --calm_minutes 1 --seed 1",
     "time_to_loss": "bench_goodput time_to_loss",
     "soak": "soak --minutes 10 --mtbf_s 10 --calm_minutes 1 --seed 3 --controller_share 0.02 --stall_share 0.02",
-    "straggler": "bench_straggler --syncs 20",
+    "straggler": "bench_straggler",
     "overhead": "bench_overhead --rounds 6 --batch 6",
     "step": "bench_goodput step --rounds 20",
     "sync": "bench_sync --replicas 2 --millions 200 --rounds 5 --long_syncs 0 --connection_mbit 0",
@@ -97,10 +97,11 @@ def command_of(name: str) -> str:
 def _conditions() -> Result:
     models = [line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")]
     processor = models[0].partition(":")[2].strip() if models else platform.machine()
-    commit = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, text=True)
+    # Empty in a source archive.
+    commit = subprocess.getoutput(f"git -C {shlex.quote(str(ROOT))} rev-parse --short HEAD 2> /dev/null")
     return {
         "hardware": f"{usable_cores()} cores ({processor}), {psutil.virtual_memory().total / 2**30:.0f} GiB of memory",
         "software": f"Python {platform.python_version()}, torch {version('torch')}",
         "date": time.strftime("%Y-%m-%d"),
-        "commit": commit.strip(),
+        "commit": commit,
     }

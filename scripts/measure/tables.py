@@ -22,6 +22,7 @@ _LEARNERS = {
 _CONTINUERS = {
     "data_parallel": "data parallel",
     "averaging": "plain averaging, the default here",
+    "mild": "outer rate 1, momentum 0.3",
     "from_random": "the settings for random weights",
     "published": "outer rate 0.7, momentum 0.9",
 }
@@ -137,12 +138,14 @@ def _faults(figures: Figures) -> str:
         f"**The README's picture** (`picture`). With {picture['faults']} kills among {picture['replicas']} replicas, "
         f"the last training losses are {picture['loss_ratio']:.3f} times those without.",
         f"**Faults of all kinds** (`soak`). In {soak['minutes']:g} minutes a run met {sum(soak['faults'].values())} "
-        "faults: deaths, hangs, lost services, a killed controller and a stalled disk. It lost "
-        f"{soak['commits_lost']} commits, and kept {soak['efficiency']:.0%} of its throughput.",
+        f"faults, among them {soak['faults'].get('controller', 0)} kills of the controller and "
+        f"{soak['faults'].get('stall', 0)} stalls of the disk. It lost {soak['commits_lost']} commits, and kept "
+        f"{soak['efficiency']:.0%} of its throughput. It had a grace window, shorter timeouts and larger restart "
+        "budgets than by default.",
         "**A slow replica** (`straggler`). Beside one that is five times slower, three others keep "
         f"{speed['slow_with_grace']:.0%} of their speed with a grace window, and {speed['slow_without_grace']:.0%} "
-        f"without. Beside one that hangs for {straggler['hang_s']:g} s, they keep {speed['hung_with_grace']:.0%} and "
-        f"{speed['hung_without_grace']:.0%}.",
+        f"without. If one hangs for {straggler['hang_s']:g} s in a run of {straggler['syncs']} syncs, they keep "
+        f"{speed['hung_with_grace']:.0%} and {speed['hung_without_grace']:.0%}.",
     )
 
 
@@ -193,8 +196,8 @@ def _start(figures: Figures) -> str:
     start = figures["start"]
     return (
         f"In a fresh clone `make run` takes {start['make_run_s']:.0f} s (`start`). Of that, {start['install_s']:.0f} s "
-        f"install {start['installed_gb']} GB, with torch's CPU build and without waiting for downloads. PyPI's default "
-        "build adds several GB of CUDA libraries.\n\n"
+        f"install {start['installed_gb']} GB with torch {start['torch']}, and prepare the data. Slow downloads add "
+        "to that, and so do the CUDA libraries of PyPI's torch.\n\n"
         f"From then on, the example's first step ends {start['start_s']:.1f} s after the command, at the median of "
         f"{len(start['starts_s'])} starts. After a plain `pip install`, the first start also compiles the sync's "
         "kernels."
@@ -208,12 +211,18 @@ def _headline(figures: Figures) -> str:
     table = _table(
         ("", "elastic_train", "torchft", "torchrun with checkpoints"),
         [
-            ("DiLoCo, a kill every 30 s: throughput kept", *(f"{share:.0%}" for share in efficiency.values())),
-            ("DiLoCo, four replicas: loss above data parallel", f"{gap['ours']:.0f}%", f"{gap['torchft']:.0f}%", "0%"),
-            ("gradients, a kill every 20 s: time to a loss", *(f"{seconds[arm]['seconds']:.0f} s" for arm in arms)),
+            ("throughput kept with a kill every 30 s, DiLoCo", *(f"{share:.0%}" for share in efficiency.values())),
+            (
+                "time to a loss with a kill every 20 s, averaged gradients",
+                *(f"{seconds[arm]['seconds']:.0f} s" for arm in arms),
+            ),
         ],
     )
-    return f"{table}\n\nA killed replica trains again after {figures['recovery']['median_s']:.1f} s at the median."
+    return (
+        f"{table}\n\nA killed replica trains again after {figures['recovery']['median_s']:.1f} s at the median. "
+        f"With each method at its best learning rate, DiLoCo on four replicas ends {gap['ours']:.0f}% above the loss "
+        f"of data parallel training, and torchft's DiLoCo {gap['torchft']:.0f}%."
+    )
 
 
 _BLOCKS: Mapping[str, Callable[[Figures], str]] = {

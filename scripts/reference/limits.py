@@ -39,7 +39,7 @@ _UNKNOWN_JOB = "the job's status is unknown until the next poll"
 def page() -> str:
     header = ("input", "at most", "beyond that")
     return document(
-        "Limits",
+        "Input limits",
         _INTRODUCTION,
         "## Configs",
         "A config is TOML in UTF-8, UTF-16 or UTF-32, with any line ends. Its integers have at most 64 bits.",

@@ -1,4 +1,4 @@
-"""Generate a synthetic run log of any size, to measure and inspect the views.
+"""Generate a synthetic run log of any size, to test the views.
 
 Replicas train, sync every interval, are sometimes killed, and heal from a donor. One of them logs the data read,
 evaluations and checkpoints. Now and then a step's loss spikes.

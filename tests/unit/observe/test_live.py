@@ -66,6 +66,7 @@ def test_by_default_only_progress_and_failures_are_printed() -> None:
         "replica 0 has its state from replica 1: 12.3 MB in 0.50 s",
         "replica 0 trains again at step 41, 3.80 s after its failure",
         "replica 0 is averaging again, 4.90 s after its failure",
+        "3 of 3 replicas take part",
         "step 60/60",
         "outer step 3 saved to last",
         "run succeeded",
@@ -86,8 +87,7 @@ def test_by_default_a_step_is_printed_every_ten_seconds_and_at_the_end() -> None
         ("restart_scheduled", {"level": "restart_in_place", "delay_s": 0.0}, False),
         ("restart_scheduled", {"level": "restart_in_place", "delay_s": 30.0}, True),
         ("restart_scheduled", {"level": "reallocate", "delay_s": 0.0}, True),
-        ("sync_retried", {"outer_step": 1, "attempt": 1, "cause": "comm_error"}, False),
-        ("sync_retried", {"outer_step": 1, "attempt": 2, "cause": "comm_error"}, True),
+        ("sync_retried", {"outer_step": 1, "attempt": 1, "cause": "comm_error"}, True),
     ],
 )
 def test_a_recovery_that_does_not_go_smoothly_is_printed_by_default(name, fields, is_printed) -> None:

@@ -51,8 +51,7 @@ NAME = "prefetch"
 _MOMENT_INTERVALS = 4
 """How long moments stay usable. They outlast the outer states that a prefetch brings, so it fetches them once.
 
-With four small replicas and a return after every third interval, moments of that age raised the held-out loss by 0.4 %.
-Returning without moments raised it by 2.0 %.
+Moments of that age cost a small model much less loss than a return without moments.
 """
 
 Work = Callable[[threading.Event, Callable[[], None]], None]
