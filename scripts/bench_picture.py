@@ -6,7 +6,7 @@ import json
 import statistics
 import time
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -159,7 +159,7 @@ def _last_loss(run: Run) -> float | None:
 
 
 def _draw(calm: Run, struck: Run, path: Path) -> None:
-    runs = with_distinct_labels([struck, calm])
+    runs = with_distinct_labels([replace(struck, name="loss of this run"), replace(calm, name="the same")])
 
     def paint(figure: Figure) -> None:
         above, below = add_panels(figure, 2, 1, top=0.42)

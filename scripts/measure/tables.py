@@ -107,7 +107,10 @@ def _recovery(figures: Figures) -> str:
         ((name, f"{median_s:.2f}", f"{worst_s:.2f}") for name, median_s, worst_s in rows),
     )
     wait_s = max(recovery["survivor_wait_worst_s"], recovery["survivor_outage_wait_worst_s"] or 0)
-    return f"{table}\n\nThe other replicas waited at most {wait_s:.2f} s at a sync."
+    return (
+        f"{table}\n\n{recovery['donors'].count(0)} of the {recovery['kills']} found the state still in their host's "
+        f"memory. The other replicas waited at most {wait_s:.2f} s at a sync."
+    )
 
 
 def _goodput(figures: Figures) -> str:
@@ -151,13 +154,20 @@ def _faults(figures: Figures) -> str:
 
 def _overhead(figures: Figures) -> str:
     overhead = figures["overhead"]
+    added = {
+        arm: [100 * (turn[arm] / turn["plain"] - 1) for turn in overhead["rounds"]] for arm in ("elastic", "stock")
+    }
+    spread = {arm: f"{min(pcts):.0f} to {max(pcts):.0f}" for arm, pcts in added.items()}
     plain, torchft = (
         "{mean:.2f} ± {error:.2f}".format_map(figures["step"]["ratios"][f"elastic_to_{arm}"])
         for arm in ("plain_hsdp", "torchft_hsdp")
     )
     return _items(
         f"**DiLoCo** (`overhead`). The work of a sync is {overhead['sync_pct']:.1f} % of an interval of "
-        f"{overhead['sync_every']} steps. With torchft's DiLoCo it is {overhead['stock_sync_pct']:.1f} %.",
+        f"{overhead['sync_every']} steps. With torchft's DiLoCo it is {overhead['stock_sync_pct']:.1f} %. A whole "
+        f"interval, with the wait for the slower replica, took {overhead['overhead_pct']:.0f} % longer than without "
+        f"syncs ({spread['elastic']} % in single turns), and with torchft's {overhead['stock_overhead_pct']:.0f} % "
+        f"({spread['stock']} %).",
         f"**Averaged gradients** (`step`). A step takes {plain} times as long as with plain HSDP, and {torchft} times "
         "as long as with torchft's.",
     )
@@ -221,7 +231,8 @@ def _headline(figures: Figures) -> str:
     return (
         f"{table}\n\nA killed replica trains again after {figures['recovery']['median_s']:.1f} s at the median. "
         f"With each method at its best learning rate, DiLoCo on four replicas ends {gap['ours']:.0f}% above the loss "
-        f"of data parallel training, and torchft's DiLoCo {gap['torchft']:.0f}%."
+        f"of data parallel training, and torchft's DiLoCo with its published settings "
+        f"{gap['torchft']:.0f}%."
     )
 
 
