@@ -141,8 +141,8 @@ def _faults(figures: Figures) -> str:
         f"**The README's picture** (`picture`). With {picture['faults']} kills among {picture['replicas']} replicas, "
         f"the last training losses are {picture['loss_ratio']:.3f} times those without.",
         f"**Faults of all kinds** (`soak`). In {soak['minutes']:g} minutes a run met {sum(soak['faults'].values())} "
-        f"faults, among them {soak['faults'].get('controller', 0)} kills of the controller and "
-        f"{soak['faults'].get('stall', 0)} stalls of the disk. It lost {soak['commits_lost']} commits, and kept "
+        f"faults (killed controllers: {soak['faults'].get('controller', 0)}; stalls of the disk: "
+        f"{soak['faults'].get('stall', 0)}). It lost {soak['commits_lost']} commits, and kept "
         f"{soak['efficiency']:.0%} of its throughput. It had a grace window, shorter timeouts and larger restart "
         "budgets than by default.",
         "**A slow replica** (`straggler`). Beside one that is five times slower, three others keep "

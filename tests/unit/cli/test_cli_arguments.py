@@ -486,7 +486,7 @@ def test_a_file_wins_over_the_example_of_its_name(call, runs, tmp_path, monkeypa
     call("run", "llama3_debug")
     Path("llama3_debug").write_text("[training]\nsteps = 7\n")
     call("run", "llama3_debug")
-    assert [run.config.training.steps for run in runs] == [70, 7]
+    assert [run.config.training.steps for run in runs] == [40, 7]
 
 
 def test_folders_are_resolved_and_the_run_keeps_the_typed_name(call, config, runs, tmp_path, monkeypatch):

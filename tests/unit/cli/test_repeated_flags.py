@@ -23,7 +23,7 @@ def trained(tmp_path, monkeypatch) -> list[RunConfig]:
     """The configs with which `run` would have trained."""
     configs = []
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(train_commands, "_train", lambda loaded, *_: configs.append(loaded.config) or 0)
+    monkeypatch.setattr(train_commands, "_train", lambda loaded, *_, verbose: configs.append(loaded.config) or 0)
     return configs
 
 

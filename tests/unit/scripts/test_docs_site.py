@@ -47,4 +47,4 @@ def test_the_links_of_the_readme_lead_somewhere():
 def test_the_readme_lists_every_page():
     linked = set(re.findall(r"\]\(docs/([^)#]+)", (ROOT / "README.md").read_text()))
     pages = {page.name for page in (ROOT / "docs").glob("*.md")}
-    assert pages - linked == {"README.md"}
+    assert pages <= linked

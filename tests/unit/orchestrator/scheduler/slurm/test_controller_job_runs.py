@@ -192,7 +192,7 @@ def test_the_named_step_holds_until_the_job_has_a_checkpoint(tmp_path, monkeypat
     (given / "config.toml").write_text("[diloco]\nouter_lr = 0.321\n", encoding="utf-8")
     began = []
 
-    def train(loaded, name, run_dir, resume, job):
+    def train(loaded, name, run_dir, resume, job, verbose):
         began.append((resume.name, loaded.config.checkpoint.load_step, loaded.config.diloco.outer_lr))
         assert "as in the resumed run: diloco.outer_lr = 0.321" in "".join(loaded.notes)
         job.write(create_run(run_dir))
@@ -292,7 +292,9 @@ def test_a_finished_run_is_not_trained_again(
     if has_checkpoint:
         save(latest, replace(FACTS, step=step))
     trained = []
-    monkeypatch.setattr(train_commands, "_train", lambda loaded, name, run_dir, *_: trained.append(run_dir) or 0)
+    monkeypatch.setattr(
+        train_commands, "_train", lambda loaded, name, run_dir, *_, verbose: trained.append(run_dir) or 0
+    )
 
     with pytest.raises(SystemExit) as ended:
         cli.main(["controller-job", str(config), "--run_dir", str(tmp_path / "run-7")])
