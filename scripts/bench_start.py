@@ -14,9 +14,9 @@ import click
 
 from elastic_train.events import read_all
 from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
-from scripts.testbed.launched_run import ROOT, LaunchedRun
+from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path
 
-_CONFIG = ROOT / "configs" / "llama3_debug.toml"
+_CONFIG = config_path("llama3_debug.toml")
 """By its bare name, a launched run would evaluate nothing."""
 _WAIT_S = 300.0
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import tempfile
-from collections.abc import Mapping
 from pathlib import Path
 
 import click
@@ -33,8 +32,9 @@ def measure(names: tuple[str, ...], check: bool, quote: bool) -> int:
     """
     results: dict[str, Result] = json.loads(RESULTS.read_text(encoding="utf-8")) if RESULTS.exists() else {}
     problems = [] if check or quote else _run_benchmarks(names or tuple(COMMANDS), results)
-    problems += [f"{name} has no result of its present command" for name in _unmeasured(results)]
-    if not _unmeasured(results):
+    unmeasured = [name for name in COMMANDS if results.get(name, {}).get("command") != command_of(name)]
+    problems += [f"{name} has no result of its present command" for name in unmeasured]
+    if not unmeasured:
         for page in PAGES:
             text = page.read_text(encoding="utf-8")
             if not check:
@@ -62,10 +62,6 @@ def _run_benchmarks(names: tuple[str, ...], results: dict[str, Result]) -> list[
             lines = (f"{json.dumps(key)}: {json.dumps(results[key])}" for key in COMMANDS if key in results)
             RESULTS.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
     return failures
-
-
-def _unmeasured(results: Mapping[str, Result]) -> list[str]:
-    return [name for name in COMMANDS if results.get(name, {}).get("command") != command_of(name)]
 
 
 if __name__ == "__main__":

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from elastic_train.observe.vocabulary import PHASES
 from scripts.measure.benchmarks import Result
+from scripts.reference.markdown import table
 
 Figures = Mapping[str, Any]
 """The figures of each benchmark, by its name."""
@@ -45,11 +46,6 @@ def with_figures(page: str, results: Mapping[str, Result]) -> str:
     return _BLOCK.sub(block, page)
 
 
-def _table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    first, *rest = ("| " + " | ".join(map(str, row)) + " |" for row in (head, *rows))
-    return "\n".join([first, "|---" * len(head) + "|", *rest])
-
-
 def _items(*sentences: str) -> str:
     return "\n".join(f"- {sentence}" for sentence in sentences)
 
@@ -68,9 +64,12 @@ def _loss(cell: Figures) -> str:
 
 def _learning(figures: Figures) -> str:
     rows = figures["learning"]["rows"]
-    return _table(
+    return table(
         ("", f"inner rate {rows[0]['common']['rate']:g}", "best inner rate", "which is"),
-        ((_LEARNERS[row["method"]], _loss(row["common"]), _loss(row["best"]), row["best"]["rate"]) for row in rows),
+        (
+            (_LEARNERS[row["method"]], _loss(row["common"]), _loss(row["best"]), str(row["best"]["rate"]))
+            for row in rows
+        ),
     )
 
 
@@ -93,7 +92,7 @@ def _continuing(figures: Figures) -> str:
     before, rows = figures["continuing"]["before"], figures["continuing"]["rows"]
     cells = {(row["method"], row["rate"]): f"{row['new']:.2f} ({row['old']:.2f})" for row in rows}
     rates = sorted({rate for _, rate in cells})
-    return _table(
+    return table(
         (f"from {before['new']:.2f} ({before['old']:.2f}), at the inner rate", *map(str, rates)),
         ((name, *(cells[method, rate] for rate in rates)) for method, name in _CONTINUERS.items()),
     )
@@ -102,20 +101,20 @@ def _continuing(figures: Figures) -> str:
 def _recovery(figures: Figures) -> str:
     recovery = figures["recovery"]
     rows = [(PHASES[name], phase["median_s"], phase["worst_s"]) for name, phase in recovery["phases"].items()]
-    table = _table(
+    rendered = table(
         ("seconds after the SIGKILL", "median", "worst"),
         ((name, f"{median_s:.2f}", f"{worst_s:.2f}") for name, median_s, worst_s in rows),
     )
     wait_s = max(recovery["survivor_wait_worst_s"], recovery["survivor_outage_wait_worst_s"] or 0)
     return (
-        f"{table}\n\n{recovery['donors'].count(0)} of the {recovery['kills']} found the state still in their host's "
+        f"{rendered}\n\n{recovery['donors'].count(0)} of the {recovery['kills']} found the state still in their host's "
         f"memory. The other replicas waited at most {wait_s:.2f} s at a sync."
     )
 
 
 def _goodput(figures: Figures) -> str:
     goodput = figures["goodput"]
-    return _table(
+    return table(
         ("tokens a minute that reach the model", "with kills", "without", "ratio"),
         (
             (_ARMS[arm], f"{goodput[arm]:,.0f}", f"{calm:,.0f}", f"{goodput['efficiency'][arm]:.2f}")
@@ -125,10 +124,10 @@ def _goodput(figures: Figures) -> str:
 
 
 def _time_to_loss(figures: Figures) -> str:
-    return _table(
+    return table(
         ("", "seconds", "steps", "kills"),
         (
-            (_ARMS[arm], f"{run['seconds']:.0f}", f"{run['step']:.0f}", run["kills"])
+            (_ARMS[arm], f"{run['seconds']:.0f}", f"{run['step']:.0f}", str(run["kills"]))
             for arm, run in figures["time_to_loss"]["arms"].items()
         ),
     )
@@ -180,7 +179,7 @@ def _sync(figures: Figures) -> str:
         for name, method in case["methods"].items()
     ]
     baselines = (("torchft's DiLoCo", case["torchft_s"]), ("plain sockets, for the bytes alone", case["plain_s"]))
-    return _table(("", "seconds", "MB sent by a rank"), [*rows, *((name, f"{s:.2f}", "") for name, s in baselines)])
+    return table(("", "seconds", "MB sent by a rank"), [*rows, *((name, f"{s:.2f}", "") for name, s in baselines)])
 
 
 def _scale(figures: Figures) -> str:
@@ -218,7 +217,7 @@ def _headline(figures: Figures) -> str:
     efficiency, seconds = figures["goodput"]["efficiency"], figures["time_to_loss"]["arms"]
     gap = {row["method"]: row["best"]["above_data_parallel_pct"] for row in figures["learning"]["rows"]}
     arms = ("elastic", "torchft_hsdp", "torchrun_checkpoint")
-    table = _table(
+    rendered = table(
         ("", "elastic_train", "torchft", "torchrun with checkpoints"),
         [
             ("throughput kept with a kill every 30 s, DiLoCo", *(f"{share:.0%}" for share in efficiency.values())),
@@ -229,7 +228,7 @@ def _headline(figures: Figures) -> str:
         ],
     )
     return (
-        f"{table}\n\nA killed replica trains again after {figures['recovery']['median_s']:.1f} s at the median. "
+        f"{rendered}\n\nA killed replica trains again after {figures['recovery']['median_s']:.1f} s at the median. "
         f"With each method at its best learning rate, DiLoCo on four replicas ends {gap['ours']:.0f}% above the loss "
         f"of data parallel training, and torchft's DiLoCo with its published settings "
         f"{gap['torchft']:.0f}%."

@@ -44,7 +44,7 @@ def test_documented_commands_and_flags_exist():
 def test_documented_scripts_exist():
     names = {words[0] for _, words in shown("python -m")}
     names |= set(re.findall(r"`python -m (scripts(?:\.\w+)+)", "".join(page.read_text() for page in PAGES)))
-    assert len(names) > 5
+    assert len(names) >= 8
     missing = [
         name
         for name in names
