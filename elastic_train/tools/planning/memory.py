@@ -68,6 +68,7 @@ _CPU_PROCESS_BYTES = 800_000_000
 """The same on a machine without accelerators, whose libraries are smaller."""
 _STANDBY_BYTES = 640_000_000
 """Measured, for each rank of a standby at worst: on a host where ranks cannot be forked."""
+_CHECKPOINT_COPY = "copy for a checkpoint"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -186,6 +187,7 @@ def _memory_of_phase(config: RunConfig, accelerated: bool) -> Memory:
     host = (
         *(states if offloads else ()),
         *_outer_state(config, share, "host"),
+        Item(name=_CHECKPOINT_COPY, size=_checkpoint_bytes(config, share)),
         *(() if exchanges_on_device else outer),
         *beside_the_rank(config, "host"),
         Item(
@@ -269,6 +271,15 @@ def pieces_of(config: RunConfig, share: Share) -> int:
     return pieces
 
 
+def _checkpoint_bytes(config: RunConfig, share: Share) -> int:
+    """Return the bytes of a rank's resumable checkpoint. A stopped run writes one without ``checkpoint.enable`` too."""
+    diloco = config.diloco
+    if diloco.traits.outer_state is not OuterStateKind.FLAT:
+        return state_bytes(config, share)
+    has_own_anchor = diloco.fragments > 1 or diloco.overlap_steps > 0 or config.training.dtype != "float32"
+    return state_bytes(config, share) + (1 + has_own_anchor) * _OUTER_BYTES * share.numel
+
+
 def _gathered(config: RunConfig, share: Share) -> int:
     """Return the bytes of the largest unit and of the next layer, which FSDP's ``fully_shard`` prefetches.
 
@@ -320,9 +331,6 @@ def _outer_state(config: RunConfig, share: Share, location: str) -> Iterator[Ite
     if is_flat and location == diloco.anchor_device:
         yield Item(name="anchor and outer momentum", size=pair)
         yield Item(name="candidate for both", size=pair)
-    if diloco.traits.averages_gradients and location == "host":
-        # DiLoCo writes most of a checkpoint from its snapshot.
-        yield Item(name="copy for a checkpoint", size=state_bytes(config, share))
     if diloco.traits.serves_snapshots and location == "host":
         shown = moments + (pair if is_flat and diloco.anchor_device == "device" else 0)
         yield Item(name="snapshots for peers", size=shown * config.peer_ckpt.snapshots)
@@ -402,7 +410,8 @@ def _spare(config: RunConfig, share: Share) -> int:
 
 
 def needed_on_host(config: RunConfig, *, accelerated: bool) -> int:
-    """Return the bytes for all ranks on a host, with one replica serving a slow peer."""
+    """Return the bytes for all ranks on a host, with one replica serving a slow peer and one writing a checkpoint."""
     memory = memory_of(config, accelerated=accelerated)
-    on_host = memory.on_host + (0 if accelerated else memory.on_device)
-    return _ranks_on_host(config) * (config.replicas_per_host * on_host + memory.spare)
+    copy = sum(item.size for item in memory.host if item.name == _CHECKPOINT_COPY)
+    of_each = memory.on_host - copy + (0 if accelerated else memory.on_device)
+    return _ranks_on_host(config) * (config.replicas_per_host * of_each + copy + memory.spare)

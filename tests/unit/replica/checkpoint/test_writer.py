@@ -1,6 +1,7 @@
 """Checkpoints of a replica of one rank."""
 
 import contextlib
+import dataclasses
 import errno
 import os
 import threading
@@ -12,6 +13,9 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
+
+from elastic_train.config import TrainingConfig
+from elastic_train.tools.planning.memory import memory_of, share_of
 
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
@@ -182,6 +186,17 @@ def test_the_estimated_size_is_that_of_the_tensors(settings: dict[str, Any]) -> 
         tensor.nbytes for tensor in (state["weight"], state["bias"], *moments, *outer)
     )
     assert replica.estimate_bytes(torch.bfloat16) == 2 * NUMEL
+
+
+@pytest.mark.parametrize(
+    ("dtype", "diloco"),
+    [("float32", {}), ("float32", {"overlap_steps": 1}), ("bfloat16", {}), ("float32", {"engine": "torchft"})],
+)
+def test_the_dry_run_plans_host_memory_for_the_copy(dtype, diloco):
+    replica = make_replica(dtype=getattr(torch, dtype), **diloco)
+    config = dataclasses.replace(replica.config, training=TrainingConfig(dtype=dtype))
+    (planned,) = (item.size for item in memory_of(config).host if item.name == "copy for a checkpoint")
+    assert planned / share_of(config).numel == replica.estimate_bytes() / NUMEL
 
 
 def test_the_estimated_size_has_one_moment_of_muon() -> None:

@@ -8,7 +8,7 @@ import torch
 
 from elastic_train.config import ActivationCheckpointConfig, ModelConfig, OrchestratorConfig, RunConfig, TrainingConfig
 from elastic_train.config.model.flavors import FLAVORS
-from elastic_train.tools.planning.memory import activations_per_token, memory_of, share_of
+from elastic_train.tools.planning.memory import activations_per_token, memory_of, needed_on_host, share_of
 
 TOKENS = 1024
 
@@ -151,6 +151,12 @@ def test_nccl_between_replicas_takes_memory_in_other_processes(monkeypatch, torc
 def test_a_donor_may_keep_one_more_outer_state(snapshots, per_parameter):
     donor = config(peer_ckpt={"snapshots": snapshots})
     assert memory_of(donor).spare == per_parameter * share_of(donor).numel
+
+
+def test_replicas_that_share_a_host_write_one_checkpoint_at_a_time():
+    one, two = (config(orchestrator={"replicas": replicas}) for replicas in (1, 2))
+    added = needed_on_host(two, accelerated=True) - needed_on_host(one, accelerated=True)
+    assert added == 8 * (memory_of(two).on_host - size(two, "copy for a checkpoint", "host"))
 
 
 def test_activations_grow_with_the_batch_and_shrink_with_the_ranks_that_share_them():
