@@ -30,6 +30,11 @@ _COMMANDS = {
     "skypilot": ("sky",),
 }
 """Client commands of each scheduler."""
+_ASKED_ABOUT_JOBS = {
+    "slurm": ("SLURM", "see sinfo, and the keys of scheduler.slurm"),
+    "skypilot": ("SkyPilot", "see sky check, and the keys of scheduler.skypilot"),
+}
+"""Their names, and the advice after a refusal. Kubernetes is asked by ``check_scheduler`` already."""
 _ASK = "import time, elastic_train; print(repr(time.time()), elastic_train.__version__)"
 _ANSWER_S = 10.0
 _SKEW_S = 1.0
@@ -71,13 +76,14 @@ def judge_scheduler(config: RunConfig | None, which: Callable[[str], str | None]
 
 
 def judge_job(config: RunConfig | None) -> Iterator[Finding]:
-    """Check that SLURM would accept a replica's job: partition, account, nodes, limits."""
-    if config is None or config.scheduler.kind != "slurm":
+    """Check that the batch system would accept a replica's job: partition, account, machines, limits."""
+    if config is None or config.scheduler.kind not in _ASKED_ABOUT_JOBS:
         return
     try:
         dry_run_job(config)
     except JobRefused as refusal:
-        yield error(f"SLURM would not take a replica's job: {refusal}", "see sinfo, and the keys of scheduler.slurm")
+        name, advice = _ASKED_ABOUT_JOBS[config.scheduler.kind]
+        yield error(f"{name} would not take a replica's job: {refusal}", advice)
     except (EnvironmentProblem, QueueUnreachable):
         # The scheduler check reports this.
         return

@@ -14,9 +14,11 @@ import pytest
 
 from elastic_train.config import ConfigError, EnvironmentProblem, load_config
 from elastic_train.config.scheduler.skypilot_schema import SkypilotConfig
+from elastic_train.orchestrator import monarch_env
 from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, JobRequest, QueueUnreachable
 from elastic_train.orchestrator.scheduler.skypilot import queue as skypilot
 from elastic_train.orchestrator.scheduler.skypilot.queue import SkypilotQueue, task_of
+from elastic_train.tools.doctor.batch_system import judge_job
 from tests.support.paths import ROOT
 
 FAKE = ROOT / "tests" / "fake_sky"
@@ -139,6 +141,22 @@ def test_the_notice_warns_the_processes_of_its_job_and_waits_for_the_worker():
             assert worker.wait() == signal.SIGTERM
             assert notice.wait() == 0
     assert neighbour.returncode == 0
+
+
+def test_doctor_asks_whether_a_cloud_offers_the_machines(cloud, monkeypatch):
+    monkeypatch.setattr(monarch_env, "configure", lambda: None)
+    flags = {
+        "scheduler.kind": "skypilot",
+        "scheduler.skypilot.sdk_python": str(cloud.python),
+        "orchestrator.advertise_host": "192.0.2.1",
+    }
+    config = load_config(ROOT / "configs" / "llama3_tiny.toml", flags, {}).config
+    assert [finding.text for finding in judge_job(config)] == ["a replica's job would be taken"]
+    cloud.set(raises={"optimize": ["ResourcesUnavailableError", "no such machine"]})
+    (finding,) = judge_job(config)
+    assert finding.text.startswith("SkyPilot would not take a replica's job: ")
+    assert finding.text.endswith("no such machine")
+    assert not cloud.calls("launch")
 
 
 def test_a_rehearsal_launches_nothing(cloud, make_queue):
