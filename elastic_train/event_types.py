@@ -509,7 +509,7 @@ CAUSE_TYPES: Mapping[str, CauseType] = MappingProxyType(
             "a file or the hub could not be read",
             "restarts in place",
             "Check the mount or the file that `error` names. A record that fails twice is "
-            "[skipped](recovery.md#bad-updates).",
+            "[skipped](recovery.md#records-that-kill).",
         ),
         "config_error": CauseType(
             "the config cannot work on that machine",

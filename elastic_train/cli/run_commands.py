@@ -136,7 +136,8 @@ def inject(run_dir: Path, replica: int, rank: int, kind: str, point: str) -> int
 def drain(run_dir: Path, replica: int) -> int:
     """Drain a replica of the live run in RUN_DIR (outputs/latest): it leaves at its next sync.
 
-    No step is lost. The replica restarts, on another host if the scheduler has one. Exit code 1: it was refused.
+    No step is lost, unless that sync is more than orchestrator.drain_timeout_s away: then it leaves at once. The
+    replica restarts, on another host if the scheduler has one. Exit code 1: it was refused.
     """
     return _send(run_dir, {"op": "drain", "replica": replica})
 

@@ -77,8 +77,8 @@ class OrchestratorConfig:
     Turn it off only in a closed network: any client that reaches a host can then run code there."""
 
     drain_timeout_s: NonNegative = 60.0
-    """Graceful shutdown timeout: how long an interrupted run trains on to its next sync. After that it drops the steps
-    since the last sync, and saves that sync's state."""
+    """Graceful shutdown timeout: how long a stopped run or a drained replica may train on to its next sync. If that
+    is further off, it drops the steps since the last sync, and a stopped run saves that sync's state."""
 
 
 @section
