@@ -6,8 +6,7 @@ import json
 import os
 import statistics
 import tempfile
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,8 @@ import click
 from rich.table import Table
 
 from elastic_train.machine_limits import usable_cores
-from scripts.benchmarks.overhead_replica import ELASTIC, PLAIN, STOCK, Services, replicas
+from scripts.benchmarks.comparisons import mean_of
+from scripts.benchmarks.overhead_replica import ELASTIC, PLAIN, STOCK, Services, Stretch, replicas
 from scripts.faults.faulted_run import make_target
 from scripts.testbed.command_line import CONTEXT, FAILED, FLAGS, JSON, PASSED, main, show_table
 
@@ -23,25 +23,8 @@ ARMS = (PLAIN, ELASTIC, STOCK)
 _REPLICAS = 2
 _ENDLESS = 1_000_000
 
-
-@dataclass(frozen=True, kw_only=True)
-class Round:
-    """Seconds of one stretch under each arm, the mean over the replicas."""
-
-    plain: float
-    elastic: float
-    stock: float
-    elastic_sync: float = 0.0
-    """Time to sync and apply the result, without the wait for the slower replica."""
-    stock_sync: float = 0.0
-
-    @property
-    def overhead_pct(self) -> float:
-        return 100 * (self.elastic / self.plain - 1)
-
-    @property
-    def stock_overhead_pct(self) -> float:
-        return 100 * (self.stock / self.plain - 1)
+Round = Mapping[str, Stretch]
+"""A stretch of each arm, as the mean over the replicas."""
 
 
 @click.command(context_settings=CONTEXT)
@@ -61,15 +44,14 @@ def bench_overhead(config: str, sync_every: int, batch: int, rounds: int, as_jso
     round. A stretch begins at the same moment on both, and a coordinated one includes the wait for the slower.
 
     \b
-    overhead_pct, stock_overhead_pct   median over the rounds of the time above that of the plain stretch
-    step_s_plain, step_s_elastic       seconds of an inner step, its share of the sync included
-    sync_s_elastic, sync_s_stock       seconds after the last inner step, without the wait for the slower: the work
-                                       that coordination adds, which the noise of the inner steps does not touch
-    sync_pct, stock_sync_pct           the same, of the time of the plain stretch
+    For elastic and stock, relative to the mean plain stretch:
+    sync_pct      the work after the last inner step: what coordination adds
+    wait_pct      the wait for the slower replica, which comes from the noise of this machine's cores
+    steps_ratio   the inner steps, which work in the background would slow: mean and standard error over the rounds
 
     FLAGS are further flags of `elastic-train run`. Nothing else should use the machine meanwhile: it needs two cores.
 
-    With --json the last line has these figures and the rounds. Exit code 0: measured; 1: a replica failed.
+    With --json the last line has these figures. Exit code 0: measured; 1: a replica failed.
     """
     if usable_cores() < _REPLICAS:
         raise click.UsageError(f"{_REPLICAS} replicas need {_REPLICAS} cores")
@@ -98,17 +80,16 @@ def bench_overhead(config: str, sync_every: int, batch: int, rounds: int, as_jso
             replicas(_REPLICAS, target.resolved, Path(folder), services) as running,
         ):
             for number in range(-1, rounds):
-                seconds: dict[str, float] = {}
-                syncs: dict[str, float] = {}
+                stretches = {}
                 for arm in order(number):
                     for replica in running:
                         replica.send("stretch", arm)
                     answers = [replica.answer() for replica in running]
-                    seconds[arm] = statistics.mean(total_s for total_s, _ in answers)
-                    syncs[arm] = statistics.mean(sync for _, sync in answers)
+                    stretches[arm] = Stretch(*map(statistics.mean, zip(*answers, strict=True)))
                 if number >= 0:
-                    measured.append(Round(**seconds, elastic_sync=syncs[ELASTIC], stock_sync=syncs[STOCK]))
-                    click.echo(f"round {number}: {_in_words(seconds, sync_every)}", err=True)
+                    measured.append(stretches)
+                    totals = "  ".join(f"{arm} {sum(stretches[arm]):.2f} s" for arm in ARMS)
+                    click.echo(f"round {number}: {totals}", err=True)
     except RuntimeError as error:
         click.echo(str(error), err=True)
         return FAILED
@@ -124,19 +105,19 @@ def bench_overhead(config: str, sync_every: int, batch: int, rounds: int, as_jso
 
 def summarize(rounds: Sequence[Round], sync_every: int) -> dict[str, Any]:
     """The figures over all rounds."""
-    plain = statistics.median(r.plain for r in rounds)
+    plain_s = statistics.mean(stretches[PLAIN].steps_s for stretches in rounds)
+    arms = {
+        arm: {
+            "sync_pct": round(100 * statistics.mean(stretches[arm].sync_s for stretches in rounds) / plain_s, 3),
+            "wait_pct": round(100 * statistics.mean(stretches[arm].wait_s for stretches in rounds) / plain_s, 3),
+            "steps_ratio": mean_of([stretches[arm].steps_s / stretches[PLAIN].steps_s for stretches in rounds]),
+        }
+        for arm in (ELASTIC, STOCK)
+    }
     return {
-        "overhead_pct": round(statistics.median(r.overhead_pct for r in rounds), 3),
-        "stock_overhead_pct": round(statistics.median(r.stock_overhead_pct for r in rounds), 3),
-        "step_s_plain": round(plain / sync_every, 4),
-        "step_s_elastic": round(statistics.median(r.elastic for r in rounds) / sync_every, 4),
-        "step_s_stock": round(statistics.median(r.stock for r in rounds) / sync_every, 4),
-        "sync_s_elastic": round(statistics.median(r.elastic_sync for r in rounds), 4),
-        "sync_s_stock": round(statistics.median(r.stock_sync for r in rounds), 4),
-        "sync_pct": round(statistics.median(100 * r.elastic_sync / r.plain for r in rounds), 3),
-        "stock_sync_pct": round(statistics.median(100 * r.stock_sync / r.plain for r in rounds), 3),
+        **arms,
+        "step_s_plain": round(plain_s / sync_every, 4),
         "sync_every": sync_every,
-        "rounds": [{arm: round(getattr(r, arm), 4) for arm in ARMS} for r in rounds],
         "note": f"{_REPLICAS} replicas, each on one of {usable_cores()} cores",
     }
 
@@ -148,18 +129,13 @@ def order(number: int) -> tuple[str, ...]:
     return turned if number % 2 else turned[::-1]
 
 
-def _in_words(seconds: dict[str, float], sync_every: int) -> str:
-    return "  ".join(f"{arm} {seconds[arm]:.2f} s ({seconds[arm] / sync_every:.3f} a step)" for arm in ARMS)
-
-
 def _show(figures: dict[str, Any]) -> None:
     table = Table(title=f"One sync every {figures['sync_every']} inner steps ({figures['note']})", box=None)
-    for name in ("", "seconds a step", "overhead", "work of the sync"):
+    for name in ("", "work of the sync", "wait", "inner steps, times as long"):
         table.add_column(name, justify="right" if name else "left")
-    table.add_row("uncoordinated", f"{figures['step_s_plain']:.4f}", "", "")
-    for name, arm, prefix in (("elastic", ELASTIC, ""), ("stock torchft DiLoCo", STOCK, "stock_")):
-        shares = [f"{figures[f'{prefix}{share}']:.2f} %" for share in ("overhead_pct", "sync_pct")]
-        table.add_row(name, f"{figures[f'step_s_{arm}']:.4f}", *shares)
+    for name, arm in (("elastic", ELASTIC), ("stock torchft DiLoCo", STOCK)):
+        shares = [f"{figures[arm][share]:.2f} %" for share in ("sync_pct", "wait_pct")]
+        table.add_row(name, *shares, "{mean:.3f} ± {error:.3f}".format_map(figures[arm]["steps_ratio"]))
     show_table(table)
 
 

@@ -89,7 +89,8 @@ def bench_recovery(
     survivor_touched_step_ratio   the same, of all steps that lie partly in a transfer or contain it
     joiner_steps_before_sync      inner steps that a joiner had trained for its first commit (median, least)
     intervals_skipped             outer steps that others agreed upon once a joiner had its state, and
-                                  committed before it committed any, over all joiners: must be 0
+                                  committed before it committed any, over all joiners: 0, unless a
+                                  quorum formed in the moment after a transfer
     survivor_join_wait_beyond_step_s
                                   the longest wait of a peer in the sync in which a joiner came in, from
                                   when the joiner had its state, less the joiner's median inner step

@@ -6,6 +6,7 @@ import json
 import os
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -19,6 +20,8 @@ from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path
 _CONFIG = config_path("llama3_debug.toml")
 """By its bare name, a launched run would evaluate nothing."""
 _WAIT_S = 300.0
+_BARE_IMPORT = "import gc, os; gc.disable(); import torchtitan.trainer; os._exit(0)"
+"""Without garbage collection, as in the fork server, and without Python's cleanup."""
 
 
 @click.command(context_settings=CONTEXT)
@@ -30,14 +33,21 @@ def bench_start(starts: int, clone: bool, as_json: bool) -> int:
 
     \b
     start_s        from `elastic-train run` to the end of the first step, the median; starts_s has each
+    import_s       to import torchtitan's trainer and nothing else, in turn with the starts: the median
     make_run_s     `make run` in a fresh clone of the last commit, with pip's cache as it is and an empty cache of data
     install_s      the part of that before the run's first event, with the preparation of its data
     torch          the version that it has installed
     lines          that the run has printed
     installed_gb   the size of its environment
     """
-    starts_s = [round(_measure_start_s(), 2) for _ in range(starts)]
-    figures = {"start_s": statistics.median(starts_s), "starts_s": starts_s, **(_measure_clone() if clone else {})}
+    turns = [(round(_measure_start_s(), 2), round(_measure_import_s(), 2)) for _ in range(starts)]
+    starts_s, imports_s = zip(*turns, strict=True)
+    figures = {
+        "start_s": statistics.median(starts_s),
+        "starts_s": starts_s,
+        "import_s": statistics.median(imports_s),
+        **(_measure_clone() if clone else {}),
+    }
     click.echo(json.dumps(figures, indent=None if as_json else 2))
     return PASSED
 
@@ -47,6 +57,12 @@ def _measure_start_s() -> float:
         began = time.time()
         with LaunchedRun(str(_CONFIG), Path(folder) / "run", ()) as run:
             return run.wait_for_event("first_step", _WAIT_S)["t"] - began
+
+
+def _measure_import_s() -> float:
+    began = time.monotonic()
+    subprocess.run([sys.executable, "-P", "-c", _BARE_IMPORT], capture_output=True, check=True)
+    return time.monotonic() - began
 
 
 def _measure_clone() -> dict[str, float | str]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import math
+import statistics
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -53,6 +55,16 @@ def pop_command(default: click.Command, *others: click.Command) -> click.Command
             del sys.argv[1]
             return command
     return default
+
+
+def mean_of(rounds: Sequence[float]) -> dict[str, Any]:
+    """Return the mean of the rounds' figures, with its standard error and the figures themselves."""
+    error = statistics.stdev(rounds) / math.sqrt(len(rounds)) if len(rounds) > 1 else 0.0
+    return {
+        "mean": round(statistics.fmean(rounds), 4),
+        "error": round(error, 4),
+        "rounds": [round(r, 4) for r in rounds],
+    }
 
 
 def as_flags(values: Mapping[str, object]) -> list[str]:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elastic_train.config import RunConfig
 from elastic_train.process_setup import redirect_output
@@ -28,6 +28,16 @@ if TYPE_CHECKING:
 PLAIN, ELASTIC, STOCK = "plain", "elastic", "stock"
 _HOST = "127.0.0.1"
 _ANSWER_S = 600.0
+
+
+class Stretch(NamedTuple):
+    """The seconds of one interval, by what they went into."""
+
+    steps_s: float
+    wait_s: float
+    """For the slower replica."""
+    sync_s: float
+    """To sync and apply the result."""
 
 
 class Services:
@@ -199,8 +209,8 @@ class _Bench:
         for arm in (ELASTIC, STOCK):
             self._engines[arm].enter()
 
-    def train_interval(self, arm: str) -> tuple[float, float]:
-        """Train one interval and sync. Return the total seconds, and the sync's without the wait for peers."""
+    def train_interval(self, arm: str) -> Stretch:
+        """Train one interval, and sync."""
         trainer, engine = self._trainer, self._engines[arm]
         trainer.engine = engine
         began = time.monotonic()
@@ -214,7 +224,7 @@ class _Bench:
             trainer.apply_sync(sync)
             # Otherwise the copy of the moments would overlap with the next interval's first step.
             engine.before_optimizer()
-        return time.monotonic() - began, time.monotonic() - trained - sync.wait_s
+        return Stretch(trained - began, sync.wait_s, time.monotonic() - trained - sync.wait_s)
 
 
 def _alone(schedule: OuterSchedule) -> OuterSync:

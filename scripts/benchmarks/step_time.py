@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import signal
-import statistics
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -16,7 +14,7 @@ import click
 import psutil
 from rich.table import Table
 
-from scripts.benchmarks.comparisons import RUN_DIR, arms_option, new_folder, ratio, report, timed_target
+from scripts.benchmarks.comparisons import RUN_DIR, arms_option, mean_of, new_folder, ratio, report, timed_target
 from scripts.benchmarks.goodput_methods import ELASTIC, PLAIN_HSDP, TORCHFT_HSDP, Arm, start_arm
 from scripts.testbed.command_line import CONFIG, CONTEXT, FLAGS, JSON, show_table
 
@@ -151,8 +149,8 @@ def summarize(seconds: Mapping[str, Sequence[float]]) -> dict[str, Any]:
     for other in (PLAIN_HSDP, TORCHFT_HSDP):
         if pairs := list(zip(seconds.get(ELASTIC, ()), seconds.get(other, ()), strict=False)):
             mean = ratio(sum(ours for ours, _ in pairs), sum(theirs for _, theirs in pairs))
-            ratios[f"{ELASTIC}_to_{other}"] = _mean([ours / theirs for ours, theirs in pairs]) | {"mean": mean}
-    return {"step_s": {arm: _mean(rounds) for arm, rounds in seconds.items() if rounds}, "ratios": ratios}
+            ratios[f"{ELASTIC}_to_{other}"] = mean_of([ours / theirs for ours, theirs in pairs]) | {"mean": mean}
+    return {"step_s": {arm: mean_of(rounds) for arm, rounds in seconds.items() if rounds}, "ratios": ratios}
 
 
 def cpu_of_step(before: Usage, after: Usage, ranks: int) -> dict[str, float]:
@@ -169,15 +167,6 @@ def _read_usage(training: Arm) -> Usage:
             times = process.cpu_times()
             cpu_s[process.pid] = times.user + times.system
     return Usage(max(training.logged_steps()), cpu_s)
-
-
-def _mean(rounds: Sequence[float]) -> dict[str, Any]:
-    error = statistics.stdev(rounds) / math.sqrt(len(rounds)) if len(rounds) > 1 else 0.0
-    return {
-        "mean": round(statistics.fmean(rounds), 4),
-        "error": round(error, 4),
-        "rounds": [round(r, 4) for r in rounds],
-    }
 
 
 def _await_step(training: Arm, step: int) -> bool:

@@ -34,6 +34,7 @@ COMMANDS = {
     "gradients": "bench_quality kills",
     "continuing": "bench_continuing --replicas 2 --intervals 4 --held_out 8192 --rates 1.5e-3,3e-3,6e-3,1.2e-2",
     "start": "bench_start",
+    "imports": "bench_start --no_clone",
     "picture": "bench_picture --replicas 4 --steps 600 --every_s 10 --seed 1 --picture kills.png "
     "-- --recovery.forgive_after_s 5",
     "recovery": "bench_recovery --kills 20 --first_step 100 --gap_steps 60 -- --recovery.forgive_after_s 5",
@@ -41,7 +42,7 @@ COMMANDS = {
     "time_to_loss": "bench_goodput time_to_loss",
     "soak": "soak --minutes 10 --mtbf_s 10 --calm_minutes 1 --seed 3 --controller_share 0.02 --stall_share 0.02",
     "straggler": "bench_straggler",
-    "overhead": "bench_overhead --rounds 6 --batch 6",
+    "overhead": "bench_overhead --rounds 18 --batch 2",
     "step": "bench_goodput step --rounds 20",
     "sync": "bench_sync --replicas 2 --millions 200 --rounds 5 --long_syncs 0 --connection_mbit 0",
     "large_state": "bench_scale",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from elastic_train.observe.vocabulary import PHASES
@@ -40,7 +40,7 @@ def with_figures(page: str, results: Mapping[str, Result]) -> str:
     figures = {name: result["figures"] for name, result in results.items()}
 
     def block(match: re.Match[str]) -> str:
-        text = _conditions(results.values()) if match[1] == "conditions" else _BLOCKS[match[1]](figures)
+        text = _conditions(results) if match[1] == "conditions" else _BLOCKS[match[1]](figures)
         return f"<!-- measured: {match[1]} -->\n\n{text}\n\n<!-- end -->"
 
     return _BLOCK.sub(block, page)
@@ -50,11 +50,14 @@ def _items(*sentences: str) -> str:
     return "\n".join(f"- {sentence}" for sentence in sentences)
 
 
-def _conditions(results: Iterable[Result]) -> str:
-    listed = list(results)
-    machines = "; ".join(sorted({f"{result['hardware']}, {result['software']}" for result in listed}))
-    dates = ", ".join(sorted({result["date"] for result in listed}))
-    return f"Measured on {dates}, in {sum(result['minutes'] for result in listed):.0f} minutes: {machines}."
+def _conditions(results: Mapping[str, Result]) -> str:
+    names: dict[str, list[str]] = {}
+    for name, result in results.items():
+        names.setdefault(f"{result['hardware']}, {result['software']}", []).append(f"`{name}`")
+    usual, *others = sorted(names, key=lambda machine: -len(names[machine]))
+    dates = ", ".join(sorted({result["date"] for result in results.values()}))
+    exceptions = (f"For {', '.join(names[machine])}: {machine}." for machine in others)
+    return " ".join((f"Measured on {dates}: {usual}.", *exceptions))
 
 
 def _loss(cell: Figures) -> str:
@@ -153,22 +156,20 @@ def _faults(figures: Figures) -> str:
 
 def _overhead(figures: Figures) -> str:
     overhead = figures["overhead"]
-    added = {
-        arm: [100 * (turn[arm] / turn["plain"] - 1) for turn in overhead["rounds"]] for arm in ("elastic", "stock")
-    }
-    spread = {arm: f"{min(pcts):.0f} to {max(pcts):.0f}" for arm, pcts in added.items()}
-    plain, torchft = (
-        "{mean:.2f} ± {error:.2f}".format_map(figures["step"]["ratios"][f"elastic_to_{arm}"])
-        for arm in ("plain_hsdp", "torchft_hsdp")
+    with_error = "{mean:.2f} ± {error:.2f}".format_map
+    rendered = table(
+        (f"against {overhead['sync_every']} steps without a sync", "the sync's work", "the wait", "the inner steps"),
+        (
+            (name, f"+{arm['sync_pct']:.1f} %", f"+{arm['wait_pct']:.1f} %", f"{with_error(arm['steps_ratio'])} times")
+            for name, arm in ((_ARMS["elastic"], overhead["elastic"]), (_ARMS["stock_torchft"], overhead["stock"]))
+        ),
     )
-    return _items(
-        f"**DiLoCo** (`overhead`). The work of a sync is {overhead['sync_pct']:.1f} % of an interval of "
-        f"{overhead['sync_every']} steps. With torchft's DiLoCo it is {overhead['stock_sync_pct']:.1f} %. A whole "
-        f"interval, with the wait for the slower replica, took {overhead['overhead_pct']:.0f} % longer than without "
-        f"syncs ({spread['elastic']} % in single turns), and with torchft's {overhead['stock_overhead_pct']:.0f} % "
-        f"({spread['stock']} %).",
-        f"**Averaged gradients** (`step`). A step takes {plain} times as long as with plain HSDP, and {torchft} times "
-        "as long as with torchft's.",
+    plain, torchft = (
+        with_error(figures["step"]["ratios"][f"elastic_to_{arm}"]) for arm in ("plain_hsdp", "torchft_hsdp")
+    )
+    return (
+        f"{rendered}\n\nWith averaged gradients (`step`), a step takes {plain} times as long as with plain HSDP, and "
+        f"{torchft} times as long as with torchft's."
     )
 
 
@@ -202,14 +203,15 @@ def _scale(figures: Figures) -> str:
 
 
 def _start(figures: Figures) -> str:
-    start = figures["start"]
+    start, imports = figures["start"], figures["imports"]
     return (
         f"In a fresh clone `make run` takes {start['make_run_s']:.0f} s (`start`). Of that, {start['install_s']:.0f} s "
         f"install {start['installed_gb']} GB with torch {start['torch']}, and prepare the data. Slow downloads add "
         "to that, and so do the CUDA libraries of PyPI's torch.\n\n"
         f"From then on, the example's first step ends {start['start_s']:.1f} s after the command, at the median of "
-        f"{len(start['starts_s'])} starts. After a plain `pip install`, the first start also compiles the sync's "
-        "kernels."
+        f"{len(start['starts_s'])} starts. Imports are the largest part: side by side, a start takes "
+        f"{imports['start_s']:.1f} s, and importing torchtitan's trainer alone {imports['import_s']:.1f} s "
+        "(`imports`). After a plain `pip install`, the first start also compiles the sync's kernels."
     )
 
 

@@ -1,25 +1,21 @@
-import pytest
+from scripts.bench_overhead import ARMS, order, summarize
+from scripts.benchmarks.overhead_replica import Stretch
 
-from scripts.bench_overhead import ARMS, Round, order, summarize
 
-
-def test_overhead_is_the_median_over_rounds_not_over_times() -> None:
+def test_the_sync_the_wait_and_the_inner_steps_are_told_apart() -> None:
     rounds = [
-        Round(plain=10.0, elastic=10.1, stock=10.5, elastic_sync=0.3, stock_sync=0.1),
-        Round(plain=20.0, elastic=20.1, stock=20.2, elastic_sync=0.1, stock_sync=0.4),
-        Round(plain=11.0, elastic=11.0, stock=11.33, elastic_sync=0.2, stock_sync=0.5),
+        {"plain": Stretch(10, 0, 0), "elastic": Stretch(11, 3, 0.1), "stock": Stretch(10, 0, 0.6)},
+        {"plain": Stretch(30, 0, 0), "elastic": Stretch(27, 1, 0.3), "stock": Stretch(30, 0, 1.0)},
     ]
 
     figures = summarize(rounds, sync_every=20)
 
-    assert figures["overhead_pct"] == pytest.approx(0.5)
-    assert figures["stock_overhead_pct"] == pytest.approx(3.0)
-    assert figures["step_s_plain"] == pytest.approx(11.0 / 20)
-    assert figures["step_s_elastic"] == pytest.approx(11.0 / 20)
-    assert (figures["sync_s_elastic"], figures["sync_s_stock"]) == (0.2, 0.4)
-    assert figures["sync_pct"] == pytest.approx(1.818)
-    assert figures["stock_sync_pct"] == pytest.approx(2.0)
-    assert len(figures["rounds"]) == 3
+    assert figures["elastic"] == {
+        "sync_pct": 1,
+        "wait_pct": 10,
+        "steps_ratio": {"mean": 1, "error": 0.1, "rounds": [1.1, 0.9]},
+    }
+    assert (figures["stock"]["sync_pct"], figures["stock"]["wait_pct"], figures["step_s_plain"]) == (4, 0, 1)
 
 
 def test_every_arm_comes_first_equally_often_and_in_either_direction() -> None:

@@ -74,9 +74,9 @@ def test_a_result_has_its_command_and_hardware_but_no_path(tmp_path, monkeypatch
     assert [file.name for file in images.iterdir()] == ["drawn.png"]
 
 
-def test_only_the_text_between_the_marks_changes():
-    result = {"hardware": "2 cores", "software": "torch 2", "date": "2026-01-02", "minutes": 1.6, "figures": {}}
+def test_only_the_text_between_the_marks_changes_and_names_each_machine():
+    result = {"hardware": "2 cores", "software": "torch 2", "date": "2026-01-02", "figures": {}}
     page = "before\n<!-- measured: conditions -->\nold\n<!-- end -->\nafter\n"
-    assert with_figures(page, {"a": result, "b": result}) == page.replace(
-        "old", "\nMeasured on 2026-01-02, in 3 minutes: 2 cores, torch 2.\n"
+    assert with_figures(page, {"a": result | {"hardware": "4 cores"}, "b": result, "c": result}) == page.replace(
+        "old", "\nMeasured on 2026-01-02: 2 cores, torch 2. For `a`: 4 cores, torch 2.\n"
     )
