@@ -209,9 +209,9 @@ def _start(figures: Figures) -> str:
         f"install {start['installed_gb']} GB with torch {start['torch']}, and prepare the data. Slow downloads add "
         "to that, and so do the CUDA libraries of PyPI's torch.\n\n"
         f"From then on, the example's first step ends {start['start_s']:.1f} s after the command, at the median of "
-        f"{len(start['starts_s'])} starts. Imports are the largest part: side by side, a start takes "
-        f"{imports['start_s']:.1f} s, and importing torchtitan's trainer alone {imports['import_s']:.1f} s "
-        "(`imports`). After a plain `pip install`, the first start also compiles the sync's kernels."
+        f"{len(start['starts_s'])} starts. To import torchtitan's trainer and nothing else takes "
+        f"{imports['import_s'] / imports['start_s']:.0%} as long as a start (`imports`). "
+        "After a plain `pip install`, the first start also compiles the sync's kernels."
     )
 
 
