@@ -58,10 +58,10 @@ venv: $(INSTALLED)
 $(TORCH_PIN):
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	  echo "elastic_train needs Python 3.11 or newer, but PYTHON=$(PYTHON) is: $$($(PYTHON) --version 2>&1)." >&2; \
-	  echo "Name a newer one: make venv PYTHON=/path/to/python3.11" >&2; exit 1; }
+	  echo "Name a newer one: make install PYTHON=/path/to/python3.11" >&2; exit 1; }
 	@$(PYTHON) -m venv $(if $(filter system,$(ELASTIC_TORCH)),--system-site-packages) $(VENV)
 	@# The pip that comes with Python 3.11 resolves much more slowly.
-	@$(PIP) 'pip>=26'
+	@$(PIP) 'pip>=26' || true
 ifneq ($(ELASTIC_TORCH),system)
 	@echo "installing torch into $(VENV) first, so that nothing else chooses its build"
 	$(PIP) $(ELASTIC_TORCH)

@@ -46,7 +46,7 @@ def bench_overhead(config: str, sync_every: int, batch: int, rounds: int, as_jso
     \b
     For elastic and stock, relative to the mean plain stretch:
     sync_pct      the work after the last inner step: what coordination adds
-    wait_pct      the wait for the slower replica, which comes from the noise of this machine's cores
+    wait_pct      the wait for the slower replica, and for the quorum
     steps_ratio   the inner steps, which work in the background would slow: mean and standard error over the rounds
 
     FLAGS are further flags of `elastic-train run`. Nothing else should use the machine meanwhile: it needs two cores.

@@ -350,7 +350,7 @@ def _recipe(answers: InitAnswers, model: _Model) -> _Recipe:
         # The curve passes near Llama 3's rates for 8B, 70B and 405B, and near the examples' for the small models.
         lr = min(2e-3, 2e-3 * (256 / shape.dim) ** 0.75)
         return _Recipe(10_000, 2048, 4, lr, 30) if model.is_large else _Recipe(300, 128, 4, lr, 10)
-    # Measured at width 576 (SmolLM2-135M), and near the recipes of torchtune (Qwen3 0.6B, Llama 3.2 1B) and Tulu 3.
+    # The curve passes through a rate that suits SmolLM2-135M, and near the recipes of torchtune and Tulu 3.
     lr = min(2e-3, 1e-4 * (576 / shape.dim) ** 1.25)
     if _gpus(answers, model):
         # A wrapped model holds all logits of a batch at once.

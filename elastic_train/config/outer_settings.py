@@ -1,7 +1,7 @@
 """Chooses the outer optimizer's settings for a config that leaves them open (docs/tuning.md has the rule).
 
-The rule was fitted on small models, trained from random weights with AdamW and a decaying rate. Radial-directional
-averaging (arXiv 2604.21428), outer rates above 1 and a momentum that falls at the end each ended at a higher loss.
+The rule was fitted on small models, trained from random weights with AdamW and a decaying rate. It has no outer rates
+above 1, no momentum that falls at the end and no radial-directional averaging (arXiv 2604.21428): they raise the loss.
 """
 
 from __future__ import annotations

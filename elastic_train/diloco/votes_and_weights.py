@@ -27,8 +27,8 @@ _Value = TypeVar("_Value", bound=Hashable)
 OUTLIER_RATIO = 5.0
 """An update is an outlier if it is more than this many times the usual size.
 
-Sound updates of the tiny models reached 1.13, under joins, warm-up, Muon, bfloat16, int4 and unequal speeds. Three
-matrices of noise with a standard deviation of 0.05 reached 14. Larger models were not measured.
+That is far above the sound updates of tiny models, even with joins, warm-up, Muon, bfloat16, int4 or unequal speeds,
+and far below an update with a few matrices of noise. It is untested on larger models.
 """
 _REREAD_RATIO = 6 * OUTLIER_RATIO
 """The limit on data that has had an outlier. No gradients make Adam exceed it, with betas of 0.9 and 0.999."""

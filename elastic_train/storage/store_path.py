@@ -383,7 +383,9 @@ def _client_of(scheme: str, process: int) -> Any:
     except ImportError as error:
         extra = _EXTRAS[scheme]
         raise StoreRefused(
-            f"{scheme}:// needs the extra {extra}, on every host: see Extras in docs/cluster.md"
+            f"{scheme}:// needs the extra {extra}, on every host: "
+            f"ELASTIC_TORCH=system pip install 'elastic_train[{extra}] @ git+REPOSITORY_URL'; for a clone, see Extras "
+            "in docs/cluster.md"
         ) from error
 
 

@@ -51,8 +51,7 @@ def child_setup(connection: Connection, label: str) -> Iterator[None]:
     with contextlib.suppress(EOFError, OSError):
         try:
             torch.set_num_threads(1)
-            # Collect now, outside the timing. The first collection copies the memory of all objects inherited from the
-            # fork server.
+            # A later collection would copy the memory of all objects inherited from the fork server.
             gc.collect()
             gc.freeze()
             os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")

@@ -80,6 +80,9 @@ def run_benchmark(name: str, folder: Path, images: Path) -> Result:
             process.communicate()
             raise
     if process.returncode:
+        # Or the next benchmark would publish them.
+        for picture in folder.glob("*.png"):
+            picture.unlink()
         raise click.ClickException(f"{name} ended with exit code {process.returncode}: {output[-2000:]}")
     for picture in folder.glob("*.png"):
         shutil.move(picture, images / picture.name)

@@ -11,7 +11,7 @@ from scripts.measure.benchmarks import Result
 from scripts.reference.markdown import table
 
 Figures = Mapping[str, Any]
-"""The figures of each benchmark, by its name."""
+"""The figures of each benchmark by its name, and under "hardware" what each ran on."""
 
 _BLOCK = re.compile(r"<!-- measured: (\w+) -->\n.*?<!-- end -->", re.DOTALL)
 _LEARNERS = {
@@ -38,6 +38,7 @@ _ARMS = {
 def with_figures(page: str, results: Mapping[str, Result]) -> str:
     """Return a page with the present text between each ``<!-- measured: NAME -->`` and its ``<!-- end -->``."""
     figures = {name: result["figures"] for name, result in results.items()}
+    figures["hardware"] = {name: result["hardware"] for name, result in results.items()}
 
     def block(match: re.Match[str]) -> str:
         text = _conditions(results) if match[1] == "conditions" else _BLOCKS[match[1]](figures)
@@ -150,15 +151,22 @@ def _faults(figures: Figures) -> str:
         "**A slow replica** (`straggler`). Beside one that is five times slower, three others keep "
         f"{speed['slow_with_grace']:.0%} of their speed with a grace window, and {speed['slow_without_grace']:.0%} "
         f"without. If one hangs for {straggler['hang_s']:g} s in a run of {straggler['syncs']} syncs, they keep "
-        f"{speed['hung_with_grace']:.0%} and {speed['hung_without_grace']:.0%}.",
+        f"{speed['hung_with_grace']:.0%} and {speed['hung_without_grace']:.0%}. A step takes {straggler['step_s']:g} s "
+        f"here, and the window {straggler['grace_s']:g} s.",
     )
 
 
 def _overhead(figures: Figures) -> str:
     overhead = figures["overhead"]
+    interval_s = overhead["sync_every"] * overhead["step_s_plain"]
     with_error = "{mean:.2f} ± {error:.2f}".format_map
     rendered = table(
-        (f"against {overhead['sync_every']} steps without a sync", "the sync's work", "the wait", "the inner steps"),
+        (
+            f"against {overhead['sync_every']} steps alone ({interval_s:.1f} s)",
+            "the sync's work",
+            "the wait",
+            "the inner steps",
+        ),
         (
             (name, f"+{arm['sync_pct']:.1f} %", f"+{arm['wait_pct']:.1f} %", f"{with_error(arm['steps_ratio'])} times")
             for name, arm in ((_ARMS["elastic"], overhead["elastic"]), (_ARMS["stock_torchft"], overhead["stock"]))
@@ -190,13 +198,14 @@ def _scale(figures: Figures) -> str:
     converted = data["bytes in a JSON array"]["large"]
     return _items(
         f"**A large state** (`large_state`). A rank fetches and verifies {state['bytes'] / 1e9:.0f} GB in "
-        f"{state['heal_s']:.1f} s, {state['heal_ratio']:.1f} times as long as plain sockets take. An overlapped sync "
+        f"{state['heal_s']:.1f} s, {state['heal_ratio']:.1f} times as long as plain sockets take. On a new "
+        f"host, whose memory is still to be allocated, it takes {state['first_heal_s']:.1f} s. An overlapped sync "
         f"of that model holds up training for {state['blocked_s']:.1f} s.",
         f"**Many replicas** (`many_replicas`). A sync costs {few['cpu_ms']:.0f} ms of processor time for each of "
         f"{few['replicas']} real replicas, and {many['cpu_ms']:.0f} ms for each of {many['replicas']}. With "
         f"{crowd['stand_ins']:,} stand-ins for replicas, the Lighthouse and the registry use "
         f"{crowd['cores']:.2f} cores.",
-        f"**Data** (`data`). A rank reads text {min(to_torchtitan):.1f} to {max(to_torchtitan):.1f} times as fast as "
+        f"**Data** (`data`). A rank reads text {min(to_torchtitan):.2f} to {max(to_torchtitan):.2f} times as fast as "
         "torchtitan's loader. One JSON file is converted at "
         f"{converted['size'] / converted['convert_s'] / 1e6:.0f} MB/s.",
     )
@@ -206,12 +215,12 @@ def _start(figures: Figures) -> str:
     start, imports = figures["start"], figures["imports"]
     return (
         f"In a fresh clone `make run` takes {start['make_run_s']:.0f} s (`start`). Of that, {start['install_s']:.0f} s "
-        f"install {start['installed_gb']} GB with torch {start['torch']}, and prepare the data. Slow downloads add "
-        "to that, and so do the CUDA libraries of PyPI's torch.\n\n"
+        f"install {start['installed_gb']} GB with torch {start['torch']}, and prepare the data. Downloads from afar "
+        "add to that, and so do the CUDA libraries of PyPI's torch.\n\n"
         f"From then on, the example's first step ends {start['start_s']:.1f} s after the command, at the median of "
-        f"{len(start['starts_s'])} starts. To import torchtitan's trainer and nothing else takes "
-        f"{imports['import_s'] / imports['start_s']:.0%} as long as a start (`imports`). "
-        "After a plain `pip install`, the first start also compiles the sync's kernels."
+        f"{len(start['starts_s'])} starts. After a plain `pip install`, the first start also compiles the sync's "
+        f"kernels.\n\nOn {figures['hardware']['imports']}, a start takes {imports['start_s']:.1f} s, and importing "
+        f"torchtitan's trainer alone {imports['import_s']:.1f} s (`imports`)."
     )
 
 
@@ -232,8 +241,8 @@ def _headline(figures: Figures) -> str:
     return (
         f"{rendered}\n\nA killed replica trains again after {figures['recovery']['median_s']:.1f} s at the median. "
         f"With each method at its best learning rate, DiLoCo on four replicas ends {gap['ours']:.0f}% above the loss "
-        f"of data parallel training, and torchft's DiLoCo with its published settings "
-        f"{gap['torchft']:.0f}%."
+        f"of data parallel training. Plain averaging ends {gap['averaging']:.0f}% above it, and torchft's DiLoCo with "
+        f"its published settings {gap['torchft']:.0f}%."
     )
 
 

@@ -79,12 +79,14 @@ def judge_job(config: RunConfig | None) -> Iterator[Finding]:
     """Check that the batch system would accept a replica's job: partition, account, machines, limits."""
     if config is None or config.scheduler.kind not in _ASKED_ABOUT_JOBS:
         return
+    name, advice = _ASKED_ABOUT_JOBS[config.scheduler.kind]
     try:
         dry_run_job(config)
     except JobRefused as refusal:
-        name, advice = _ASKED_ABOUT_JOBS[config.scheduler.kind]
         yield error(f"{name} would not take a replica's job: {refusal}", advice)
-    except (EnvironmentProblem, QueueUnreachable):
+    except QueueUnreachable as failure:
+        yield warning(f"{name} did not say whether it would take a replica's job: {failure}")
+    except EnvironmentProblem:
         # The scheduler check reports this.
         return
     else:

@@ -154,6 +154,11 @@ class Memory:
     def on_host(self) -> int:
         return sum(item.size for item in self.host)
 
+    @property
+    def checkpoint_copy(self) -> int:
+        """The part of ``on_host`` that only the replica needs which writes a checkpoint."""
+        return sum(item.size for item in self.host if item.name == _CHECKPOINT_COPY)
+
 
 def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
     """Estimate the memory of one rank. A run that changes to DiLoCo needs the larger of its two phases in each place.
@@ -412,6 +417,5 @@ def _spare(config: RunConfig, share: Share) -> int:
 def needed_on_host(config: RunConfig, *, accelerated: bool) -> int:
     """Return the bytes for all ranks on a host, with one replica serving a slow peer and one writing a checkpoint."""
     memory = memory_of(config, accelerated=accelerated)
-    copy = sum(item.size for item in memory.host if item.name == _CHECKPOINT_COPY)
-    of_each = memory.on_host - copy + (0 if accelerated else memory.on_device)
-    return _ranks_on_host(config) * (config.replicas_per_host * of_each + copy + memory.spare)
+    of_each = memory.on_host - memory.checkpoint_copy + (0 if accelerated else memory.on_device)
+    return _ranks_on_host(config) * (config.replicas_per_host * of_each + memory.checkpoint_copy + memory.spare)

@@ -89,13 +89,13 @@ class Rates:
 
 
 MEASURED = Rates(
-    pseudo_gradient=0.64,
-    gloo=1.53,
-    codecs={"none": 0.0, "bf16": 0.55, "int8": 0.61, "int4": 0.62},
-    outer_step=1.30,
-    new_parameters=0.39,
+    pseudo_gradient=0.74,
+    gloo=2.1,
+    codecs={"none": 0.0, "bf16": 0.67, "int8": 0.92, "int4": 0.99},
+    outer_step=1.62,
+    new_parameters=0.41,
 )
-"""The ``rates`` of ``python -m scripts.bench_sync`` on an AMD EPYC."""
+"""The ``rates`` of the benchmark ``sync`` in docs/measurements.json, which names the processor."""
 MEASURED_GRADIENTS = replace(MEASURED, outer_step=0.0)
 """Gradients pass the same stages but one."""
 

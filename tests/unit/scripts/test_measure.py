@@ -1,11 +1,14 @@
 """The pages quote what the benchmarks have stored, and nothing else."""
 
+import dataclasses
 import json
 import shutil
 
+import click
 import pytest
 from click.testing import CliRunner
 
+from elastic_train.tools.planning.traffic import MEASURED
 from scripts.measure import __main__ as command
 from scripts.measure import benchmarks
 from scripts.measure.tables import with_figures
@@ -72,6 +75,21 @@ def test_a_result_has_its_command_and_hardware_but_no_path(tmp_path, monkeypatch
     assert result["command"] == "python -m scripts.small --size 1 -- --training.steps 2"
     assert " cores (" in result["hardware"]
     assert [file.name for file in images.iterdir()] == ["drawn.png"]
+
+
+def test_the_picture_of_a_failed_benchmark_is_never_published(tmp_path, monkeypatch):
+    (tmp_path / "scripts").mkdir()
+    (tmp_path / "scripts" / "__init__.py").touch()
+    (tmp_path / "scripts" / "small.py").write_text(f"{BENCHMARK}sys.exit(1)")
+    (images := tmp_path / "images").mkdir()
+    monkeypatch.setitem(benchmarks.COMMANDS, "small", "small")
+    with pytest.raises(click.ClickException, match="a table"):
+        benchmarks.run_benchmark("small", tmp_path, images)
+    assert not list(tmp_path.rglob("*.png"))
+
+
+def test_the_dry_run_estimates_with_the_published_rates():
+    assert dataclasses.asdict(MEASURED) == stored()["sync"]["figures"]["rates"]
 
 
 def test_only_the_text_between_the_marks_changes_and_names_each_machine():

@@ -1,11 +1,12 @@
 """Hosts that are network namespaces: what gets through their links."""
 
+import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from scripts.testbed.namespaces import HostNetwork, enter
+from scripts.testbed.namespaces import HostNetwork, NoNamespaces, enter, host_network, loopback
 
 PACKETS = 1000
 SOON_S = 2.0
@@ -62,3 +63,12 @@ def test_a_part_of_the_packets_is_lost(network: HostNetwork) -> None:
         for sender, receiver in ((middle, host), (host, middle)):
             # Ten standard deviations to either side.
             assert 805 < arrived(sender, receiver, PACKETS) < 995
+
+
+@pytest.mark.parametrize("make", [host_network, loopback])
+@pytest.mark.parametrize(("user", "reason"), [(1000, "only root"), (0, "no command ip")])
+def test_a_missing_right_or_command_is_named(monkeypatch, make, user, reason):
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    monkeypatch.setenv("PATH", "/nowhere")
+    with pytest.raises(NoNamespaces, match=reason), make(1):
+        pass

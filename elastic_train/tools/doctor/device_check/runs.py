@@ -123,7 +123,8 @@ def check_model(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None
     config = within_host_memory(filled, given, accelerated=bool(accelerators))
     replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
     memory = memory_of(config, accelerated=bool(accelerators))
-    estimate = memory.on_device + (0 if accelerators else memory.on_host)
+    # The peak is read before any checkpoint.
+    estimate = memory.on_device + (0 if accelerators else memory.on_host - memory.checkpoint_copy)
     trial.figures |= {"replicas": replicas, "procs_per_replica": procs, "estimate_bytes": estimate}
     trial.figures["settings"] = changed(config)
     warnings = trial.figures["warnings"] = []

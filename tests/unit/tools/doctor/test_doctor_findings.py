@@ -259,7 +259,10 @@ class TestCluster:
         [
             (None, [(Level.OK, "a replica's job would be taken")]),
             (JobRefused("Invalid account"), [(Level.ERROR, "SLURM would not take a replica's job: Invalid account")]),
-            (QueueUnreachable("away"), []),
+            (
+                QueueUnreachable("away"),
+                [(Level.WARNING, "SLURM did not say whether it would take a replica's job: away")],
+            ),
         ],
         ids=["taken", "refused", "unknown"],
     )
