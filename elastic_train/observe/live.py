@@ -156,7 +156,13 @@ class LiveView:
         for note in self._notes:
             self._print_with_time(f"note: {note}")
         if self.console.is_interactive:
-            self._live = Live(console=self.console, get_renderable=self.render, refresh_per_second=_REFRESHES_PER_S)
+            # The controller's stderr is its log file. Rich would print that above the table instead.
+            self._live = Live(
+                console=self.console,
+                get_renderable=self.render,
+                refresh_per_second=_REFRESHES_PER_S,
+                redirect_stderr=False,
+            )
             self._live.start()
 
     def _stop(self) -> None:

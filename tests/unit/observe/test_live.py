@@ -4,6 +4,7 @@ import errno
 import io
 import logging
 import os
+import sys
 from typing import Any
 
 import pytest
@@ -179,6 +180,13 @@ def test_the_terminal_is_given_back_after_an_error() -> None:
     with pytest.raises(KeyboardInterrupt), LiveView(console=console):
         raise KeyboardInterrupt
     assert output(console).rindex(SHOW_CURSOR) > output(console).rindex(HIDE_CURSOR)
+
+
+def test_on_a_terminal_the_controllers_log_stays_off_the_console(capsys):
+    console = terminal()
+    with LiveView(console=console):
+        print("a warning", file=sys.stderr)
+    assert ("a warning" in output(console), capsys.readouterr().err) == (False, "a warning\n")
 
 
 def test_a_dumb_terminal_gets_plain_lines() -> None:
