@@ -185,7 +185,7 @@ def test_the_terminal_is_given_back_after_an_error() -> None:
 def test_on_a_terminal_the_controllers_log_stays_off_the_console(capsys):
     console = terminal()
     with LiveView(console=console):
-        print("a warning", file=sys.stderr)
+        sys.stderr.write("a warning\n")
     assert ("a warning" in output(console), capsys.readouterr().err) == (False, "a warning\n")
 
 
