@@ -156,7 +156,7 @@ class Memory:
 
     @property
     def checkpoint_copy(self) -> int:
-        """The part of ``on_host`` that only the replica needs which writes a checkpoint."""
+        """The part of ``on_host`` that is needed only while this replica writes a checkpoint."""
         return sum(item.size for item in self.host if item.name == _CHECKPOINT_COPY)
 
 

@@ -92,7 +92,7 @@ def test_without_overlap_the_whole_exchange_adds_to_a_step():
 
 
 def test_gloo_limits_a_fast_link():
-    # 1.53 ns for every 4 of 7 bytes, over 4 connections.
+    # 2.1 ns for every 4 of 7 bytes, over 4 connections.
     assert gradient_cost(config(diloco__backend="gloo")).whole_s(3200) == pytest.approx(SHARD * 2.1e-9 * 7 / 4 / 4)
 
 
