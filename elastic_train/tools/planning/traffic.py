@@ -89,11 +89,11 @@ class Rates:
 
 
 MEASURED = Rates(
-    pseudo_gradient=0.74,
-    gloo=2.1,
-    codecs={"none": 0.0, "bf16": 0.67, "int8": 0.92, "int4": 0.99},
-    outer_step=1.62,
-    new_parameters=0.41,
+    pseudo_gradient=1.58,
+    gloo=3.59,
+    codecs={"none": 0.0, "bf16": 2.23, "int8": 2.89, "int4": 3.47},
+    outer_step=2.95,
+    new_parameters=1.25,
 )
 """The ``rates`` of the benchmark ``sync`` in docs/measurements.json, which names the processor."""
 MEASURED_GRADIENTS = replace(MEASURED, outer_step=0.0)
