@@ -105,22 +105,28 @@ def launch(
     """Starts runs; at the end of the test none may have left a process.
 
     Their ranks are forks of the tests' server, unless a run is to have its ``own_server``, as a user's has.
+    A ``new_server`` has the test's environment too, but has finished its imports before the run's timeouts begin.
     Without ``standby`` no time goes into processes that most tests never need.
     A ``machine`` of the fixture ``simulated`` gives the ranks accelerators.
     """
     runs: list[LaunchedRun] = []
     servers: dict[LaunchedRun, psutil.Process] = {}
+    new_servers = ExitStack()
 
     def start(
         config: str,
         *flags: str,
         name: str = "run",
         own_server: bool = False,
+        new_server: bool = False,
         standby: bool = False,
         machine: SimulatedMachine | None = None,
     ) -> LaunchedRun:
         prefix = machine.prefix if machine else ()
-        server = None if own_server else fork_servers(machine)
+        if new_server:
+            server = new_servers.enter_context(_ready_server(machine))
+        else:
+            server = None if own_server else fork_servers(machine)
         if server:
             prefix += server_prefix(server)
         run = LaunchedRun(
@@ -141,4 +147,5 @@ def launch(
     for fork in [fork for server in cut_short for fork in server.children(recursive=True)]:
         with suppress(psutil.NoSuchProcess):
             fork.kill()
+    new_servers.close()
     assert not leaks, f"runs that had ended left processes: {leaks}"

@@ -65,18 +65,15 @@ def test_a_slower_member_is_waited_for_quietly_beyond_the_join_timeout(
     assert len(named(run, "wait_ended")) == 2
 
 
-@pytest.mark.parametrize(
-    "flags",
-    [("--orchestrator.procs_per_replica", "2"), pytest.param(TORCHFT, marks=pytest.mark.extended)],
-    ids=["elastic", "torchft"],
-)
+@pytest.mark.parametrize("flags", [("--orchestrator.procs_per_replica", "2"), TORCHFT], ids=["elastic", "torchft"])
+@pytest.mark.extended
 def test_a_replica_that_is_late_at_the_start_goes_on_building_and_joins(
     launch: Launch, tmp_path: Path, customize_python: CustomizePython, flags: tuple[str, ...]
 ) -> None:
     os.mkfifo(gate := tmp_path / "gate")
     customize_python(HELD_UP.format(gate=str(gate)))
     late = ("--orchestrator.replicas", "2", "--orchestrator.start_timeout_s", "30")
-    run = launch("llama3_tiny.toml", *ENDLESS, *flags, *late, own_server=True)
+    run = launch("llama3_tiny.toml", *ENDLESS, *flags, *late, new_server=True)
     assert run.wait_for_event("sync_committed", END_S)["participants"] == [0]
     gate.write_text("")
     joined = run.wait_for_event("sync_committed", END_S, lambda event: event["replica"] == 1)
