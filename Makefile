@@ -42,7 +42,7 @@ help:
 	@echo "make test       lint, types, import layers, docs, then the tests that are not marked slow"
 	@echo "make test-slow  the tests that are marked slow: most whole runs"
 	@echo "make test-exchange    the tests of the exchange between replicas alone, as for another torch"
-	@echo "make test-clusters    the tests on real SLURM, Kubernetes, SkyPilot, Prometheus and a public model; needs root and micromamba"
+	@echo "make test-clusters    the tests on real SLURM, Kubernetes, SkyPilot, Prometheus and S3; needs root and micromamba"
 	@echo "make test-extended    further cases of the slow and the cluster tests, for which CI has no time"
 	@echo "make lint | types | imports | docs-check    one of these checks"
 	@echo "make format     apply ruff's formatting and safe fixes"

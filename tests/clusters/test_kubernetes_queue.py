@@ -186,6 +186,7 @@ def test_all_objects_go_with_the_controllers_pod(cluster, namespace, make):
 
 
 @pytest.mark.usefixtures("cluster")
+@pytest.mark.extended
 def test_a_job_on_a_dead_node_is_cancelled_and_its_successor_runs_elsewhere(tmp_path):
     with kubernetes_cluster(tmp_path) as own, in_network_of(own):
         queue = queue_of(own, "default")

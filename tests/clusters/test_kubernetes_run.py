@@ -169,6 +169,7 @@ def test_a_run_is_closed_to_strangers_is_scraped_and_survives_a_drained_worker_a
     assert run.kubectl("delete", kinds, "-l", f"{INSTANCE_LABEL}={RUN}").count("deleted") == 4
 
 
+@pytest.mark.extended
 def test_the_controller_resumes_after_a_drain_a_suspension_and_the_death_of_its_node(cluster, request):
     checkpoints = ("--checkpoint.enable", "true", "--checkpoint.interval", str(2 * INTERVAL))
     run = AppliedRun(cluster, "train", "--orchestrator.replicas", "1", *checkpoints)

@@ -140,6 +140,7 @@ def test_a_writer_that_is_killed_in_mid_upload_leaves_nothing_that_counts_or_sta
     assert check(folder / "step-1").info.step == 1
 
 
+@pytest.mark.extended
 def test_a_server_that_is_away_delays_a_write_and_a_restore(folder, store, tmp_path, monkeypatch, caplog):
     config = RunConfig(checkpoint=CheckpointConfig(folder=str(folder)))
     monkeypatch.setattr("elastic_train.orchestrator.resume._check_fit", lambda checkpoint, config: None)
@@ -232,6 +233,7 @@ def run_command(*words, **variables):
     return subprocess.run(words, env=os.environ | variables, capture_output=True, text=True, timeout=END_S, check=False)
 
 
+@pytest.mark.extended
 def test_hosts_that_share_no_folder_train_restore_resume_and_export(folder, store, tmp_path):
     runs, shell = tmp_path / "runs", tmp_path / "shell"
     runs.mkdir()

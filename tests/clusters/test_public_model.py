@@ -47,6 +47,7 @@ def public(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @torch.no_grad()
+@pytest.mark.extended
 def test_a_learning_rate_of_0_leaves_a_public_model_as_it_was(public: Path, tmp_path: Path) -> None:
     config = tmp_path / "run.toml"
     config.write_text(CONFIG.format(folder=public), encoding="utf-8")

@@ -102,6 +102,7 @@ def test_a_job_gets_a_fallback_and_its_files_and_an_impossible_one_is_refused(
 
 
 @pytest.mark.timeout(3 * WAIT_S)
+@pytest.mark.extended
 def test_a_run_loses_a_host_gets_another_and_leaves_that_in_order(sky: SkypilotTestbed, tmp_path: Path) -> None:
     settings = {
         "scheduler.kind": "skypilot",

@@ -325,6 +325,7 @@ def in_apptainer(folder: Path) -> tuple[str, ...]:
 
 @on_newer
 @pytest.mark.timeout(2 * END_S)
+@pytest.mark.extended
 def test_a_controller_whose_time_is_over_or_that_is_killed_is_queued_again_and_goes_on(
     slurm: SlurmTestbed, tmp_path: Path
 ) -> None:

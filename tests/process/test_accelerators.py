@@ -139,6 +139,7 @@ def test_a_replica_returns_from_a_kill(launch: Launch, simulated: Simulated, cas
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * END_S)
+@pytest.mark.extended
 def test_a_run_on_cuda_is_resumed_and_restored_on_rocm(launch: Launch, simulated: Simulated) -> None:
     common = TWO_RANKS | {
         "training.seq_len": 256,

@@ -71,6 +71,7 @@ def test_every_accelerator_syncs_and_trains_the_configs_model(tmp_path: Path, si
     assert not list(own_temporary_folder.glob("check-*"))
 
 
+@pytest.mark.extended
 def test_a_model_that_does_not_fit_is_reported_with_its_log(tmp_path: Path, simulated) -> None:
     machine = simulated(devices=1, memory=8 << 20)
 

@@ -54,6 +54,7 @@ def test_a_controller_is_reached_from_no_other_machine_and_leaves_only_its_last_
 
 @pytest.mark.timeout(3 * START_S)
 @pytest.mark.slow
+@pytest.mark.extended
 def test_a_run_outlives_its_working_directory_and_saves_its_state_when_its_terminal_closes(
     launch: Launch, tmp_path: Path
 ) -> None:

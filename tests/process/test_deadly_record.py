@@ -44,7 +44,7 @@ def number_read_at(step: int, data: Path) -> int:
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * END_S)
-@pytest.mark.parametrize("averaging", ["updates", "gradients"])
+@pytest.mark.parametrize("averaging", ["updates", pytest.param("gradients", marks=pytest.mark.extended)])
 def test_a_record_that_kills_its_reader_twice_is_skipped(
     averaging: str, launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, customize_python: CustomizePython
 ) -> None:

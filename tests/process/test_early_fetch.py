@@ -119,6 +119,7 @@ def anchor_at(index: Index) -> int:
 
 
 @pytest.mark.timeout(3 * END_S)
+@pytest.mark.extended
 def test_a_joiner_loads_what_the_prefetch_brought_and_trains_in_that_memory(
     launch: Launch, simulated: Callable[[], SimulatedMachine], request: pytest.FixtureRequest
 ) -> None:

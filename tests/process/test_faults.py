@@ -85,6 +85,7 @@ def test_a_replica_returns_from_each_kind_of_fault_and_no_other_fails(launch: La
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * END_S)
+@pytest.mark.extended
 def test_peers_of_a_rank_that_stops_in_the_reduction_wait_for_one_operation_and_go_on(launch: Launch) -> None:
     # The reduction must have more than one bucket, or it is over when the first is.
     buckets = ("--model.flavor", "debugmodel", "--diloco.bucket_mb", "1", *LEISURELY)
@@ -123,6 +124,7 @@ os.uname = lambda: os.uname_result((*names[:2], "5.15.0", *names[3:]))
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_fatal_signals_are_reported_on_a_kernel_that_gives_no_exit_status(
     launch: Launch, customize_python: CustomizePython
 ) -> None:
@@ -137,6 +139,7 @@ def test_fatal_signals_are_reported_on_a_kernel_that_gives_no_exit_status(
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_the_worker_of_another_host_reports_how_its_replica_actor_died(
     launch: Launch, customize_python: CustomizePython
 ) -> None:

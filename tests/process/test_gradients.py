@@ -123,6 +123,7 @@ def test_four_replicas_lose_one_get_it_back_and_train_as_one_process(launch):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_bad_gradients_change_no_step_and_the_last_replica_trains_for_the_retired(launch, customize_python):
     customize_python(after_import("elastic_train.replica.engines.elastic.gradient_adapter", SLIPS))
     common = batch_of(6, steps=7) | {"validation.holdout": 0, "lr_scheduler.total_steps": 100_000}
@@ -181,6 +182,7 @@ def test_shards_experts_and_masked_labels_train_as_one_process(launch, tmp_path)
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_a_fenced_and_drained_run_with_muon_resumes_with_other_replicas_changes_to_diloco_and_back(launch):
     common = batch_of(6, steps=1000) | {"validation.holdout": 0, "diloco.sync_every": 5, "optimizer.name": "Muon"}
     three = {"training.global_batch_size": 2, "debug.min_step_s": 0.3, "faults.at": ["0.0@2/commit:nan"]}

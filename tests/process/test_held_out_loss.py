@@ -68,7 +68,8 @@ def test_first_and_last_loss_cost_no_step_and_are_those_of_transformers(launch: 
     assert first["loss"] > last["loss"]
 
 
-@pytest.mark.parametrize("engine", ["elastic", pytest.param("torchft", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("engine", ["elastic", "torchft"])
+@pytest.mark.extended
 def test_another_replica_makes_an_evaluation_that_is_lost(launch: Launch, engine: str) -> None:
     # The survivor waits for the other's return, so both have the last state.
     run = launch(
@@ -87,6 +88,7 @@ def test_another_replica_makes_an_evaluation_that_is_lost(launch: Launch, engine
     assert tokens == pytest.approx(128 * SEQ_LEN, rel=0.3)
 
 
+@pytest.mark.extended
 def test_a_run_that_is_stopped_evaluates_its_last_state(launch: Launch) -> None:
     flags = ("--training.steps", "100000", "--diloco.sync_every", "5", "--validation.freq", "100000")
     run = launch(*RUN, *flags)

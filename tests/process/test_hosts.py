@@ -173,6 +173,7 @@ def test_hosts_die_are_added_and_removed_and_only_the_last_commit_outlives_the_c
 
 
 @pytest.mark.timeout(2 * END_S)
+@pytest.mark.extended
 def test_a_bad_link_costs_time_and_a_replica_that_is_cut_off_ends_itself_and_comes_back(
     network: HostNetwork, launch: OnHosts
 ) -> None:

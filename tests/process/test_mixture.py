@@ -47,6 +47,7 @@ def source(path, weight, **keys):
     return {"dataset": json.dumps(str(path)), "weight": weight, **keys}
 
 
+@pytest.mark.extended
 def test_a_mixture_trains_each_sample_once_and_each_source_by_its_weight(launch, tmp_path, tokenizer):
     texts = [f"def f{number}(x):\n    return x + {number}\n" * 4 for number in range(400)]
     encoder = Encoder.load(tokenizer)

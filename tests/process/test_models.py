@@ -67,6 +67,7 @@ def test_tied_weights_stay_one_parameter(launch: Launch) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_experts_on_two_ranks_return_and_resume_on_one(launch: Launch) -> None:
     model = ("--model.name", "qwen3", "--model.flavor", "tiny_moe", *FULL)
     first = train_through_a_kill(
@@ -92,6 +93,7 @@ def test_experts_on_two_ranks_return_and_resume_on_one(launch: Launch) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_deepseek_keeps_its_expert_bias_through_a_kill_with_fragments_and_overlap(launch: Launch) -> None:
     run = train_through_a_kill(
         launch, "--model.name", "deepseek_v3", "--diloco.fragments", "2", "--diloco.overlap_steps", "1",

@@ -86,6 +86,7 @@ def replay(run, first, tokens, ranks):
 
 
 @pytest.mark.timeout(2 * END_S + 60)
+@pytest.mark.extended
 def test_muon_is_a_plain_loop_through_deaths_and_a_resume(launch, tmp_path):
     torch.manual_seed(0)
     sizes = {"vocab_size": 2048, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2}

@@ -31,6 +31,7 @@ def test_garbage_in_one_rank_is_fenced_and_its_replica_heals(launch: Launch) -> 
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.extended
 def test_a_spike_in_the_first_sync_of_a_resume_names_its_checkpoint(launch: Launch, tmp_path: Path) -> None:
     flags = [
         *("--orchestrator.replicas", "1", "--diloco.sync_every", "4", "--debug.min_step_s", "0"),

@@ -64,6 +64,7 @@ def test_a_model_that_is_no_transformer_trains_through_a_kill(
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_each_pass_has_its_own_random_numbers_also_after_a_resume(
     launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

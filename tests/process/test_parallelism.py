@@ -68,6 +68,7 @@ RUN = (
 
 
 @pytest.mark.timeout(2 * END_S + 60)
+@pytest.mark.extended
 def test_a_pipeline_returns_from_a_death_and_goes_on_in_another_layout(launch: Launch, tmp_path: Path) -> None:
     # Held-out data that ends in the middle of a pass.
     held_out = tmp_path / "held_out.txt"

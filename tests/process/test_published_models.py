@@ -79,6 +79,7 @@ def test_a_family_with_experts_and_added_tokens(launch: Launch, tmp_path: Path, 
     assert 0 < first - model.first_loss < 128 / 2048
 
 
+@pytest.mark.extended
 def test_mistral_with_averaged_gradients_on_two_ranks(launch: Launch, tmp_path: Path) -> None:
     model = Published(tmp_path, MISTRAL)
     flags = (*WRAPPED, *KILL, *TWO_RANKS, "--diloco.averaging", "gradients")

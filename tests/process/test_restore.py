@@ -88,9 +88,8 @@ TWO_HOSTS = (
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "hosts", [pytest.param((), marks=pytest.mark.extended), TWO_HOSTS], ids=["one_host", "two_hosts"]
-)
+@pytest.mark.parametrize("hosts", [(), TWO_HOSTS], ids=["one_host", "two_hosts"])
+@pytest.mark.extended
 def test_the_ranks_of_a_dead_replica_actor_write_the_last_commit(launch: Launch, hosts: tuple[str, ...]) -> None:
     fault = f'["0.0@{KILLED_AT}:replica_actor"]'
     run = launch(
@@ -110,6 +109,7 @@ def test_the_ranks_of_a_dead_replica_actor_write_the_last_commit(launch: Launch,
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * END_S)
+@pytest.mark.extended
 def test_preemption_and_kill_on_the_second_host_are_each_logged_once(launch: Launch) -> None:
     flags = ["--orchestrator.replicas", "1", "--training.steps", "100000", "--checkpoint.enable", "true"]
     run = launch("llama3_tiny.toml", *FLAGS, *flags, "--checkpoint.interval", "20", *TWO_HOSTS)

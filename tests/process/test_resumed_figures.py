@@ -16,6 +16,7 @@ SAVING = "--checkpoint.enable true --checkpoint.interval 4"
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.extended
 def test_tokens_and_losses_of_a_resumed_run_count_from_step_0_without_the_earlier_folder(launch: Launch) -> None:
     flags = f"{SMALL} {SAVING} --training.steps 8 --orchestrator.replicas 2 --validation.steps 3".split()
     first = launch("llama3_tiny.toml", *flags, name="first")

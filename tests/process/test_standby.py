@@ -29,6 +29,7 @@ def wait_for_ready_standby(run: LaunchedRun, replica: int, after: int) -> Record
 
 @pytest.mark.slow
 @pytest.mark.timeout(5 * READY_S)
+@pytest.mark.extended
 def test_a_standby_is_replaced_when_it_is_lost_taken_when_its_replica_fails_and_ended_with_its_actor(
     launch: Launch,
 ) -> None:

@@ -12,6 +12,7 @@ CPU_REPLICAS = {"0": {}, "1": {"ATEN_CPU_CAPABILITY": "default"}}
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_unlike_replicas_commit_the_same_anchors_and_heal_each_other(launch, simulated):
     # Each replica is once the only survivor, and so the first donor.
     kills = [f"{slot}.0@{step}:kill" for step, dead in ((3, "01"), (7, "12"), (11, "02")) for slot in dead]

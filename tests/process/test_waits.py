@@ -42,6 +42,7 @@ def test_no_sync_waits_for_a_replica_that_is_known_to_be_dead(launch: Launch) ->
     assert commits == [[0, 1, 2], [0, 1], [0], [0]]
 
 
+@pytest.mark.extended
 def test_a_slower_member_is_waited_for_quietly_beyond_the_join_timeout(
     launch: Launch, request: pytest.FixtureRequest
 ) -> None:

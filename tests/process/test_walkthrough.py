@@ -61,6 +61,7 @@ def check_one_evaluated_for_all(run: LaunchedRun) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * END_S + 60)
+@pytest.mark.extended
 def test_four_replicas_lose_one_and_get_it_back(launch: Launch) -> None:
     flags = ("--orchestrator.replicas", "4", "--training.steps", "200", "--debug.seed", "7", *EVALUATED, "40")
     run = launch("llama3_tiny.toml", *flags, "--debug.min_step_s", "0.25", *KILLED)

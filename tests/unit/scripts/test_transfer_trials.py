@@ -213,7 +213,7 @@ def test_a_cut_comes_after_as_many_bytes_as_it_should(answers: CannedServer) -> 
     assert passed_on(answers, NetworkFault.CUT, 12_345, b"GET /part") == b"x" * 12_345
 
 
-@pytest.mark.parametrize("fault", ["primary", "retire"])
+@pytest.mark.parametrize("fault", ["primary", pytest.param("retire", marks=pytest.mark.extended)])
 @pytest.mark.slow
 def test_a_trial_in_real_processes_passes(fault: str) -> None:
     plan = replace(PLAN, fault=fault, mib=1, section=INNER if fault == "retire" else "")

@@ -21,7 +21,7 @@ OFFLINE = {
 
 # An H100 has the least memory.
 @pytest.mark.parametrize(
-    "name", [name if "h100" in name else pytest.param(name, marks=pytest.mark.extended) for name in CONFIGS]
+    "name", [name if name.endswith("h100.toml") else pytest.param(name, marks=pytest.mark.extended) for name in CONFIGS]
 )
 @pytest.mark.slow
 def test_a_step_on_fake_tensors_takes_a_little_less_than_the_estimate(simulated, name):
