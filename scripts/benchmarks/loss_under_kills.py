@@ -51,9 +51,6 @@ class Trained:
 @click.option("--flavor", default="tiny", show_default=True, help="The size of Llama 3, such as 20M.")
 @click.option("--rate", default=6e-3, show_default=True, help="The learning rate.")
 @OVERRIDES
-@click.option(
-    "--figure", type=click.Path(path_type=Path, dir_okay=False), help="The SVG to write. [default: in --run_dir]"
-)
 @RUN_DIR
 @JSON
 def loss_under_kills(
@@ -64,11 +61,10 @@ def loss_under_kills(
     flavor: str,
     rate: float,
     overrides: tuple[tuple[str, str], ...],
-    figure: Path | None,
     run_dir: Path | None,
     as_json: bool,
 ) -> int:
-    """Train three times with the sizes of `bench_quality`, compare the losses, and draw the last two runs.
+    """Train three times with the sizes of `bench_quality`, and compare the losses.
 
     \b
     one_process    one process with the sequences of all replicas, and without the engine for gradients
@@ -83,7 +79,7 @@ def loss_under_kills(
     held_out_loss       for each run, at its end
     ratios              with_kills_to_one_process, without_kills_to_one_process, with_kills_to_without_kills
     largest_difference  for the same pairs: the loss and step at which their training losses differ most
-    and kills (those that fired), same_samples, steps, note, figure, failed (why a figure cannot be trusted), run_dir.
+    and kills (those that fired), same_samples, steps, note, failed (why a figure cannot be trusted), run_dir.
 
     Exit code 0: measured; 1: a run failed, missed a kill or trained other samples; 2: wrong use; 130: interrupted.
     """
@@ -116,14 +112,7 @@ def loss_under_kills(
     for name, trained in runs.items():
         if unlogged := sorted(set(range(1, steps + 1)).difference(trained.losses)):
             failed.append(f"{name}: {len(unlogged)} steps have no loss, first step {unlogged[0]}")
-    # matplotlib takes a second to import.
-    from scripts.benchmarks.loss_figure import draw_losses
-
-    figure = figure or folder / "loss.svg"
-    figure.parent.mkdir(parents=True, exist_ok=True)
-    kill_steps = [step for step, kill in zip(range(every, steps, every), kills, strict=True) if kill not in missed]
-    figure.write_text(draw_losses(runs[WITHOUT_KILLS].losses, runs[WITH_KILLS].losses, kill_steps), encoding="utf-8")
-    return report({**figures, "figure": str(figure), "failed": failed}, _show, as_json=as_json)
+    return report({**figures, "failed": failed}, _show, as_json=as_json)
 
 
 def plan_kills(*, steps: int, every: int, replicas: int) -> list[str]:
@@ -233,4 +222,3 @@ def _show(figures: Mapping[str, Any]) -> None:
             ]
         table.add_row(name, f"{loss:.6f}", *cells)
     show_table(table)
-    click.echo(f"figure: {figures['figure']}")

@@ -51,7 +51,7 @@ COMMANDS = {
 }
 """What follows ``python -m scripts.`` for each name."""
 
-_NOT_KEPT = ("run_dir", "folder", "figure", "picture", "recoveries", "joins")
+_NOT_KEPT = ("run_dir", "folder", "picture", "recoveries", "joins")
 """Paths of this machine, and long lists that the other figures sum up."""
 
 

@@ -1,15 +1,13 @@
-"""The pure parts of the comparisons of averaged gradients: their plans, their figures and the picture."""
+"""The pure parts of the comparisons of averaged gradients: their plans and their figures."""
 
 import sys
 from dataclasses import replace
-from xml.etree import ElementTree
 
 import pytest
 
 from scripts.bench_goodput import bench_goodput
 from scripts.benchmarks import step_time
 from scripts.benchmarks.comparisons import pop_command, timed_target
-from scripts.benchmarks.loss_figure import draw_losses
 from scripts.benchmarks.loss_under_kills import Trained, compare, make_targets, plan_kills, sample_problems
 from scripts.benchmarks.quality_trials import Trial
 from scripts.benchmarks.time_to_loss import arrival_at, best_interval
@@ -131,17 +129,3 @@ def test_the_largest_difference_of_two_curves_has_its_step():
 
     assert figures["ratios"]["with_kills_to_one_process"] == 1.001
     assert figures["largest_difference"]["with_kills_to_without_kills"] == {"loss": 0.25, "step": 2}
-
-
-def test_equal_losses_are_drawn_as_one_line():
-    losses = {step: 8 - step / 50 for step in range(1, 201)}
-
-    picture = ElementTree.fromstring(draw_losses(losses, losses, [60, 120]))
-
-    wide, thin = picture.findall("{*}polyline")
-    assert wide.get("points") == thin.get("points")
-    # A picture's y grows downwards, as these losses fall.
-    for values in zip(*(map(float, point.split(",")) for point in thin.get("points").split()), strict=True):
-        assert list(values) == sorted(set(values))
-    # The legend has one too.
-    assert len(picture.findall("{*}path[@stroke-dasharray]")) == 3
