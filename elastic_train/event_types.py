@@ -313,8 +313,8 @@ _SYNC = {
             "checkpoint": "path of the last good one, if there is any",
         },
         console=("the loss of all replicas spiked",),
-        remedy="If the loss does not return within a few syncs, stop the run, and [resume](recovery.md#resuming) "
-        "from the checkpoint that the line names, with a lower `optimizer.lr`.",
+        remedy="The line names the last good checkpoint, to which you [may have to go back]"
+        "(recovery.md#spikes-of-the-loss).",
     ),
     "caught_up": EventType(
         "a peer was ahead; it took the peer's outer state and kept what it had trained",
@@ -485,7 +485,8 @@ CAUSE_TYPES: Mapping[str, CauseType] = MappingProxyType(
         "heal_failed": CauseType(
             "a joiner got no state from any donor within `peer_ckpt.timeout_s`",
             "restarts in place, and asks again",
-            "Check that its host reaches the others, and that the state fits through the link within two intervals.",
+            "Check that its host reaches the others, and raise that timeout. The link should carry the state in about "
+            "two intervals.",
         ),
         "diverged": CauseType(
             "its state or its config is not the others', or a bit flipped",
