@@ -105,8 +105,9 @@ test-exchange: $(INSTALLED)
 test-clusters: $(INSTALLED)
 	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --timeout 1200 -m 'not extended' tests/clusters $(PYTEST_ARGS)
 
+# OUTAGE_S: how long the S3 server stays away in its test.
 test-extended: $(INSTALLED)
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --timeout 1200 -m extended tests/clusters tests/process tests/unit $(PYTEST_ARGS)
+	OUTAGE_S=60 $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --timeout 1200 -m extended tests/clusters tests/process tests/unit $(PYTEST_ARGS)
 
 lint: $(INSTALLED)
 	$(BIN)/ruff check .

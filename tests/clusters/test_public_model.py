@@ -1,4 +1,4 @@
-"""A public model goes through a real run. It is downloaded, so `make test` leaves this out."""
+"""A public model is downloaded, and goes through a real run."""
 
 import statistics
 from pathlib import Path

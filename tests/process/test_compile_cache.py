@@ -31,7 +31,6 @@ def stop_after_commit(run: LaunchedRun, incarnation: int) -> list[Record]:
 
 
 @pytest.mark.timeout(3 * END_S)
-@pytest.mark.extended
 def test_a_resumed_run_and_its_joiner_compile_nothing_anew(launch: Launch, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TORCH_LOGS", "torch._functorch._aot_autograd.autograd_cache")
     # Kernels for a CPU depend on the threads, of which one replica would get more than two.
