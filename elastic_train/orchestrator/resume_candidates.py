@@ -169,7 +169,8 @@ def start_of(run_dir: Location | None) -> RunStart:
         for event in records:
             if event["event"] == "run_started":
                 name, t = event.get("name", ""), event["t"]
-            elif event["event"] == "run_restored" and "path" in event:
+            # A run that is stopped while it starts has only the first of these, and one of a release only the second.
+            elif event["event"] in ("run_resumed", "run_restored") and "path" in event:
                 return RunStart(name=name, t=t, checkpoint=location(event["path"]), step=event.get("inner_step", 0))
             elif event["event"] == "sync_committed":
                 return RunStart(name=name, t=t)

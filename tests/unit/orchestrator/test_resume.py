@@ -57,14 +57,14 @@ def config(file):
 def make_run(tmp_path, config):
     """Leaves the folder of a run with checkpoints of 1 MB at these steps."""
 
-    def make_run(name, steps, began=None, t=1.0, config=config):
+    def make_run(name, steps, began=None, t=1.0, config=config, event="run_restored"):
         run = tmp_path / name
         run.mkdir()
         (run / "config.toml").write_text(to_toml(config))
         events = [{"event": "run_started", "replicas": 2, "name": "story"}]
         if began is not None:
             step = step_of(began) or step_in_name(began)
-            events.append({"event": "run_restored", "path": str(began), "outer_step": step // 10, "inner_step": step})
+            events.append({"event": event, "path": str(began), "outer_step": step // 10, "inner_step": step})
         lines = (json.dumps({"t": t, "seq": seq} | event) + "\n" for seq, event in enumerate(events, 1))
         (run / "events.jsonl").write_text("".join(lines))
         for step in steps:
@@ -453,3 +453,11 @@ def test_a_resume_does_not_read_the_initial_weights_again(make_run, config, tmp_
     loaded = load_config(Path(os.devnull), flags, {}, resumed=make_run("first", [50], config=first) / "config.toml")
 
     assert loaded.config.model == first.model
+
+
+def test_a_run_that_was_stopped_before_its_replicas_were_up_resumes_from_where_it_began(make_run, config):
+    first = make_run("first", [40, 90])
+    second = make_run("second", [], began=at(first, 40), t=2.0, event="run_resumed")
+    third = make_run("third", [], began=resumed_path(config, second), t=3.0, event="run_resumed")
+
+    assert resumed_path(config, third) == at(first, 40)
