@@ -186,7 +186,8 @@ class ElasticDataLoader(BaseDataLoader):
         self._ranks = dp_world_size
         self._reader = config.replica * dp_world_size + dp_rank
         self._retired: frozenset[int] = frozenset()
-        self._shares = shares_at(self.sources, 1)
+        # An evaluation reads each source of a mixture alone, also one whose weight is 0.
+        self._shares = shares_at(self.sources, 1) if len(self.sources) > 1 else (1.0,)
         self._ahead = (
             ReadAhead[_ReadyBatch](-(-config.ahead // local_batch_size)) if config.ahead and config.infinite else None
         )

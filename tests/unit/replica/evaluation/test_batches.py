@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
@@ -36,18 +37,21 @@ def evaluate(
     batch: int = 2,
     microbatches: int = 1,
     abort_at: int | None = None,
+    weight: float = 1.0,
 ) -> list[tuple[list[list[int]], int, str]]:
     """Of each rank the labels of its batches, how many of them count, and why it was given up.
 
     Rank 0 is told to leave when it has ``abort_at`` batches.
     """
     controls = together(ranks)
+    config = ElasticDataLoader.Config()
+    config = replace(config, sources=(replace(config.sources[0], weights=((0, weight),)),))
     settings = {"dp_world_size": ranks, "tokenizer": FailingTokenizer(), "seq_len": seq_len, "local_batch_size": batch}
 
     def act(rank: int) -> tuple[list[list[int]], int, str]:
         labels: list[list[int]] = []
         obstacle = lambda: "it leaves" if rank == 0 and len(labels) == abort_at else ""  # noqa: E731
-        data = HeldOutData(ElasticDataLoader.Config(), controls[rank], obstacle, microbatches=microbatches)
+        data = HeldOutData(config, controls[rank], obstacle, microbatches=microbatches)
         try:
             for _, drawn in data.build(dp_rank=rank, **settings):
                 assert drawn.shape == (batch, seq_len)
@@ -126,3 +130,10 @@ def test_the_data_is_opened_once_unless_it_failed(monkeypatch: pytest.MonkeyPatc
             read()
     assert read() == first
     assert opened == [1, 1]
+
+
+def test_a_source_is_evaluated_while_its_weight_in_the_mixture_is_0() -> None:
+    (result,) = evaluate(["abc", "de"], 1, weight=0.0)
+
+    assert result[1:] == (5, "")
+    assert [result] == evaluate(["abc", "de"], 1)
