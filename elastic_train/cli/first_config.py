@@ -511,7 +511,8 @@ def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
     needed, host_memory = needed_on_host(config, accelerated=False), usable_memory()
     if needed > host_memory.total or shape_of(config.model).dim >= _LARGE_DIM:
         is_fixed = answers.weights or config.model.flavor in ("tiny", "debugmodel", "20M")
-        example = "fewer --replicas" if is_fixed else "--size 20M"
+        small = "20M" if "20M" in FLAVORS[answers.family] else "debugmodel"
+        example = "fewer --replicas" if is_fixed else f"--size {small}"
         yield (
             f"{answers.weights or config.model.flavor} is too large for {host_memory.owner}, which has no "
             f"accelerator: it needs about {size_text(needed)} of its {size_text(host_memory.total)} of memory. "

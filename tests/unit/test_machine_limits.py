@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from elastic_train import machine_limits
 from elastic_train.cli.first_config import InitAnswers, first_config
 from elastic_train.config import load_config
+from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.machine_limits import HostMemory, cgroups, tightest_memory, usable_cores, usable_memory
 from elastic_train.tools.doctor.diagnosis import checks_of
 from elastic_train.tools.doctor.hardware import judge_host
@@ -120,6 +121,15 @@ def test_init_goes_by_the_limit(limit):
     limit(v2(".", 0, 50_000_000))
 
     assert any("too large for this container or job" in note for note in first_config(answers).notes)
+
+
+@pytest.mark.parametrize("family", FLAVORS)
+def test_init_suggests_a_size_that_the_family_has(limit, family):
+    limit(v2(".", 0, 50_000_000))
+
+    notes = first_config(InitAnswers(model=family, size=list(FLAVORS[family])[-1])).notes
+
+    assert re.search(r"such as --size (\S+)", "\n".join(notes))[1] in FLAVORS[family]
 
 
 @pytest.mark.parametrize("files", [v2(".", 0, 50_000_000), {"cpu.max": "200000 100000"}], ids=["memory", "cores"])
