@@ -35,7 +35,7 @@ from elastic_train.run_state.timeline import SteadyTime
 logger = logging.getLogger(__name__)
 
 _REFRESHES_PER_S = 4
-_MESSAGES_SHOWN = 8
+_MESSAGE_LINES = 8
 _SOURCES_SHOWN = 4
 _PROGRESS_S = 5.0
 """Seconds between two plain lines about the preparations."""
@@ -43,7 +43,7 @@ _STEP_LINE_S = 10.0
 """Seconds between two plain lines about steps, unless the view is verbose."""
 _ONE_LINE_BACK = Control((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
 # Lines of the view besides the replica rows: heading, bar, figures, table header, blank lines.
-_OTHER_LINES = _MESSAGES_SHOWN + 11
+_OTHER_LINES = _MESSAGE_LINES + 11
 
 _POLL_S = 0.25
 
@@ -76,7 +76,7 @@ class LiveView:
         self._verbose = verbose
         self._clock = clock or SystemClock()
         self._lock = threading.Lock()
-        self._event_messages: deque[str] = deque(maxlen=_MESSAGES_SHOWN)
+        self._event_messages: deque[str] = deque(maxlen=_MESSAGE_LINES)
         self._live: Live | None = None
         self._progress = ""
         self._progress_t: float | None = None
@@ -152,6 +152,8 @@ class LiveView:
             logger.error("the live view failed; the run continues, and its log stays complete", exc_info=error)
 
     def _start(self) -> None:
+        if self._progress:
+            self.console.control(_ONE_LINE_BACK)
         self._progress = ""
         for note in self._notes:
             self._print_with_time(f"note: {note}")
@@ -242,14 +244,15 @@ class LiveView:
             is_gone = self.is_abandoned
             now = None if is_gone else self._clock.now() + self.run_state.clock_offset_s
             spikes = [last for last in self.run_state.learning.spikes[-1:] if not last.is_undone]
+            message_lines = Text("\n".join(self._event_messages)).wrap(self.console, self.console.width)
             return Group(
                 table.heading(self.run_state, now, is_abandoned=is_gone),
                 Text(self._progress, no_wrap=True, overflow="ellipsis") or table.progress(self.run_state, now, sources),
                 Text(),
                 table.replicas(self.run_state, now, max_rows, width=self.console.width, is_abandoned=is_gone),
                 Text(),
-                Text("\n".join(self._event_messages), no_wrap=True, overflow="ellipsis"),
-                # It stays when its event has scrolled away, and is not cut: it ends in a command.
+                Text("\n").join(message_lines[-_MESSAGE_LINES:]),
+                # It stays when its event has scrolled away, because it ends in a command.
                 *(Text(printable(messages.spike_message(spike, self.run_state)), TERMINAL["down"]) for spike in spikes),
             )
 

@@ -326,10 +326,22 @@ def test_progress_of_the_preparation_takes_one_line() -> None:
     view.on_event(events()[0])
     assert "hosts: 1 of 2" not in frame(view)
     view.stop()
-    first, second = output(view.console).splitlines()[:2]
+    first, second, third = output(view.console).splitlines()[:3]
     assert first == "data: 1 %"
     assert second.startswith("\x1b[1A\x1b[2Kdata: 2 %")
     assert second.endswith("…")
+    assert third.startswith("\x1b[1A\x1b[2K"), "the table takes the place of the last one"
+
+
+def test_long_messages_are_wrapped_within_the_lines_that_short_ones_take() -> None:
+    def frame_of(words: int) -> str:
+        view = LiveView(console=terminal(), clock=ManualClock(START))
+        for number in range(20):
+            view.on_event(event(1.0, "note", text=f"{'word ' * words}end of {number}"))
+        return frame(view)
+
+    assert frame_of(40).rstrip().endswith("end of 19")
+    assert len(frame_of(40).splitlines()) == len(frame_of(1).splitlines())
 
 
 def test_progress_without_a_terminal_is_a_line_every_few_seconds() -> None:
