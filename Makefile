@@ -7,7 +7,7 @@
 #                    torch==2.13.0   from pip's index (the default: the version of constraints.txt);
 #                    any requirement, wheel or pip options, for a build of 2.13 to 2.16 for one's own
 #                    accelerator: ELASTIC_TORCH='torch==2.14.1 --index-url https://...';
-#                    system          the one that PYTHON already has, as in a vendor's container image.
+#                    system          the one that PYTHON has outside of any virtual environment, as in a vendor's image.
 #                  Read when the environment is made: `make distclean` before changing it.
 #   PIP_COMPILE    false: do not compile the installed modules in advance
 #   CONFIG, ARGS   what `make run` trains, and further flags: ARGS='--training.steps 50'
@@ -66,8 +66,9 @@ ifneq ($(ELASTIC_TORCH),system)
 	@echo "installing torch into $(VENV) first, so that nothing else chooses its build"
 	$(PIP) $(ELASTIC_TORCH)
 endif
-	@$(BIN)/python -c 'from importlib.metadata import version; print("torch==" + version("torch"))' > $@ || { \
-	  echo "There is no torch in $(VENV): ELASTIC_TORCH='$(ELASTIC_TORCH)' gives none." >&2; exit 1; }
+	@$(BIN)/python -c 'from importlib.metadata import version; print("torch==" + version("torch"))' > $@ 2> /dev/null || { \
+	  echo "There is no torch in $(VENV): ELASTIC_TORCH='$(ELASTIC_TORCH)' gives none." >&2; \
+	  echo "If your torch is in a virtual environment, install into that one: ELASTIC_TORCH=system pip install ." >&2; exit 1; }
 
 $(RUNNABLE): PACKAGE := .
 $(INSTALLED): PACKAGE := .[dev]
