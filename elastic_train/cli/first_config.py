@@ -510,8 +510,8 @@ def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
         return
     needed, host_memory = needed_on_host(config, accelerated=False), usable_memory()
     if needed > host_memory.total or shape_of(config.model).dim >= _LARGE_DIM:
-        is_fixed = answers.weights or config.model.flavor in ("tiny", "debugmodel", "20M")
-        small = "20M" if "20M" in FLAVORS[answers.family] else "debugmodel"
+        is_fixed = answers.weights or config.model.flavor in ("tiny", "tiny_moe", "debugmodel", "20M")
+        small = "20M" if answers.family == "llama3" else "tiny"
         example = "fewer --replicas" if is_fixed else f"--size {small}"
         yield (
             f"{answers.weights or config.model.flavor} is too large for {host_memory.owner}, which has no "

@@ -124,6 +124,11 @@ def size(count: int) -> str:
     return f"{value:.1f} TB"
 
 
+def outer_steps(count: int) -> str:
+    """Format a number of outer steps."""
+    return f"{count} outer step{'s' * (count != 1)}"
+
+
 def amount(count: int) -> str:
     """Format a number with three digits: `850`, `63.5 k`, `1.84 M`, `15 T`."""
     if count < 1000:

@@ -57,7 +57,7 @@ def _outcome(run_state: RunState) -> list[str]:
     of_steps = "" if run_state.steps is None else f" of {run_state.steps}"
     lines = [
         f"{named} {run_state.status}{reason}: {run_state.inner_step}{of_steps} steps, "
-        f"{run_state.outer_step} outer step{'s' * (run_state.outer_step != 1)}, {messages.seconds(run_state.wall_s())}",
+        f"{messages.outer_steps(run_state.outer_step)}, {messages.seconds(run_state.wall_s())}",
         headline.held_out(run_state),
     ]
     if shown := messages.tokens_in_model(run_state):

@@ -104,7 +104,7 @@ def _standing(run_state: RunState, controller: Controller | None, now: float | N
     status = vocabulary.run_condition(run_state, is_abandoned=is_abandoned(run_state, controller))
     if run_state.first_step:
         steps += f" (resumed at step {run_state.first_step})"
-    text = f"{status}, {steps}, {run_state.outer_step} outer steps, {messages.seconds(run_state.wall_s(now))}"
+    text = f"{status}, {steps}, {messages.outer_steps(run_state.outer_step)}, {messages.seconds(run_state.wall_s(now))}"
     if run_state.cause:
         text += f": {messages.cause(run_state.cause)}"
     return text if run_state.ended_t is not None else f"{text}; {controller_line(controller)}"

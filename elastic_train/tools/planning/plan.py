@@ -289,7 +289,7 @@ def _sync_times(config: RunConfig, share: Share) -> Iterator[str]:
     if not asks_for_accelerators(config):
         rates = MEASURED_GRADIENTS if diloco.traits.averages_gradients else MEASURED
         on_cpu = by_cores(partial(sync_seconds, numel, replicas=replicas, compression=diloco.compression, rates=rates))
-        yield f"  one without for {on_cpu}, at the rates measured in docs/measurements.md"
+        yield f"  one without for {on_cpu}, at the rates in docs/measurements.json"
 
 
 def _late_state(config: RunConfig, size: int) -> Iterator[str]:

@@ -61,6 +61,17 @@ def test_a_model_that_no_family_has_gets_the_code_of_transformers(call):
     assert (written().model.name, written().training.seq_len) == ("transformers", 32)
 
 
+@pytest.mark.slow
+def test_a_wrapped_model_that_is_too_large_for_a_cpu_gets_advice(call, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    publish(Path("model"), {**LLAMA, "hidden_size": 1024, "num_hidden_layers": 1})
+
+    code, out, error = call("init", "--weights", "model", "--model", "transformers")
+
+    assert code == 0, error
+    assert "such as fewer --replicas" in out
+
+
 def test_only_the_files_that_transformers_reads_are_downloaded(call, monkeypatch):
     publish(remote := Path("remote"), LLAMA, max_shard_size="200KB")
     for name in ("pytorch_model.bin", "consolidated.safetensors", "modeling.py"):

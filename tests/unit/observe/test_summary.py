@@ -102,6 +102,11 @@ def test_weights_are_not_called_a_checkpoint(resumable: bool, line: str) -> None
     assert line in summary_lines(RunState.of([saved, event(2.0, "run_finished", status="succeeded")]))
 
 
+def test_one_outer_step_is_singular() -> None:
+    restored = event(1.0, "run_restored", outer_step=1, inner_step=20, path="step-20")
+    assert ", 1 outer step, " in summary_lines(RunState.of([restored, event(2.0, "run_finished", status="failed")]))[0]
+
+
 def test_a_run_that_ended_at_once_has_a_summary() -> None:
     lines = summary_lines(RunState.of([event(0.0, "run_finished", status="failed", cause="config_error")]))
     assert lines == [
