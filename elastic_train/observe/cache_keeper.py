@@ -25,6 +25,7 @@ logger = logging.getLogger(__name__)
 RECORDS = 10_000
 """Records between two renewals: some megabytes, and about an hour of 32 replicas."""
 _NICE = 10
+_CLEANUP_S = 5.0
 
 
 class CacheKeepingView(LiveView):
@@ -72,6 +73,9 @@ def renew(run_dir: Path) -> None:
 def _end_with_input() -> None:
     os.read(sys.stdin.fileno(), 1)
     os.kill(os.getpid(), signal.SIGTERM)
+    # Python misses a signal that comes just before a blocking call, and a stalled disk may never return from that.
+    threading.Event().wait(_CLEANUP_S)
+    os._exit(0)
 
 
 def _main(run_dir: Path) -> None:

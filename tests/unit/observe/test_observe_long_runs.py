@@ -315,10 +315,19 @@ def test_a_run_has_its_states_saved_and_never_waits_for_that(tmp_path: Path, mon
     assert all(log_cache.load(tmp_path, kind) for kind in (RunState, RunHistory))
 
 
-def test_the_process_that_saves_ends_with_the_controller(tmp_path: Path) -> None:
+MISSES_ITS_SIGNAL = f"""
+import pathlib, signal, sys, {cache_keeper.__name__} as keeper
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+keeper._CLEANUP_S = 0.1
+keeper._main(pathlib.Path(sys.argv[1]))
+"""
+
+
+@pytest.mark.parametrize("program", [("-m", cache_keeper.__name__), ("-c", MISSES_ITS_SIGNAL)], ids=["plain", "missed"])
+def test_the_process_that_saves_ends_with_the_controller(tmp_path: Path, program: tuple[str, str]) -> None:
     # Opening it waits for ever.
     os.mkfifo(tmp_path / "events.jsonl")
     (tmp_path / "metrics.jsonl").write_bytes(bytes(8 << 20))
-    command = [sys.executable, "-m", cache_keeper.__name__, str(tmp_path)]
+    command = [sys.executable, *program, str(tmp_path)]
     ended = subprocess.run(command, input=b"", capture_output=True, timeout=100, check=False)
     assert (ended.returncode, ended.stderr) == (0, b"")
