@@ -147,7 +147,7 @@ def test_fences_and_spikes_are_shown_everywhere(
     log = [event(0.0, "run_started", replicas=1), incident, *[FINISHED] * is_over]
     folder = folder_of(tmp_path, log)
     for text in (*on_live_view(log), on_console(folder), on_report(folder), *served(folder, "/api/history")):
-        assert expected in text
+        assert expected in " ".join(text.split())
         assert "nothing failed" not in text
     assert scrape(folder)[metric] == 1
     assert len(on_dashboard(folder)["fences"] + on_dashboard(folder)["spikes"]) == 1
