@@ -122,6 +122,7 @@ def assert_only_the_run_and_its_monitoring_reach_it(run: AppliedRun) -> None:
         cluster.kubectl("delete", "-n", probe.namespace, f"pod/{probe.name}", "--wait=false")
 
 
+@pytest.mark.extended
 def test_a_run_is_closed_to_strangers_is_scraped_and_survives_a_drained_worker_and_a_killed_controller(
     cluster, namespace
 ):

@@ -238,6 +238,7 @@ def hosts_given(run: LaunchedRun, replica: int) -> list[list[str]]:
 
 
 @pytest.mark.timeout(3 * END_S)
+@pytest.mark.extended
 def test_replicas_of_two_nodes_wait_for_them_leave_a_drained_one_and_lose_another(
     slurm: SlurmTestbed, start_run: Callable[..., LaunchedRun]
 ) -> None:
