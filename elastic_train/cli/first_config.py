@@ -178,8 +178,12 @@ def usual_size(answers: InitAnswers) -> str:
     if not is_elsewhere and Tokenizer.read(fetch_tokenizer(answers.tokenizer)).size <= flavors["tiny"].vocabulary:
         return "tiny"
     if answers.scheduler == "local" or answers.gpus == 0:
-        return "20M" if "20M" in flavors else "tiny"
+        return _size_for_cpu(answers.family)
     return next(name for name, shape in flavors.items() if shape.dim >= _LARGE_DIM and name not in FOR_ANY_TOKENIZER)
+
+
+def _size_for_cpu(family: str) -> str:
+    return "20M" if "20M" in FLAVORS[family] else "tiny"
 
 
 def first_config(answers: InitAnswers) -> FirstConfig:
@@ -511,8 +515,7 @@ def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
     needed, host_memory = needed_on_host(config, accelerated=False), usable_memory()
     if needed > host_memory.total or shape_of(config.model).dim >= _LARGE_DIM:
         is_fixed = answers.weights or config.model.flavor in ("tiny", "tiny_moe", "debugmodel", "20M")
-        small = "20M" if answers.family == "llama3" else "tiny"
-        example = "fewer --replicas" if is_fixed else f"--size {small}"
+        example = "fewer --replicas" if is_fixed else f"--size {_size_for_cpu(answers.family)}"
         yield (
             f"{answers.weights or config.model.flavor} is too large for {host_memory.owner}, which has no "
             f"accelerator: it needs about {size_text(needed)} of its {size_text(host_memory.total)} of memory. "

@@ -6,7 +6,6 @@ from elastic_train.config import RunConfig, load_config
 from elastic_train.tools.planning.averaging import advice, diloco_cost, failure_text, gradient_cost, least_link_gbit_s
 from elastic_train.tools.planning.memory import Item, memory_of
 from elastic_train.tools.planning.plan import plan_lines, plan_of
-from elastic_train.tools.planning.traffic import MEASURED
 from tests.support.paths import CONFIGS
 
 EXAMPLE = CONFIGS / "llama3_8b_slurm_h100_gradients.toml"
@@ -93,9 +92,8 @@ def test_without_overlap_the_whole_exchange_adds_to_a_step():
 
 
 def test_gloo_limits_a_fast_link():
-    # gloo's rate is for every 4 of 7 bytes, over 4 connections.
-    expected_s = SHARD * MEASURED.gloo * 1e-9 * 7 / 4 / 4
-    assert gradient_cost(config(diloco__backend="gloo")).whole_s(3200) == pytest.approx(expected_s)
+    # 2.1 ns for every 4 of 7 bytes, over 4 connections.
+    assert gradient_cost(config(diloco__backend="gloo")).whole_s(3200) == pytest.approx(SHARD * 2.1e-9 * 7 / 4 / 4)
 
 
 def test_the_deciding_link_is_where_gradients_keep_four_fifths_of_the_speed():
