@@ -121,9 +121,9 @@ def test_slow_link_lengthens_sync_and_transfer_but_not_steps():
     fast, slow = assumed(config, 400), assumed(config, 40)
     assert slow.sync_s.mean == pytest.approx(10 * fast.sync_s.mean)
     assert slow.transfer_s.mean == pytest.approx(10 * fast.transfer_s.mean)
-    assert slow.exchange_s.mean > fast.exchange_s.mean
-    # However fast the link is, gloo takes its time.
-    assert fast.exchange_s.mean >= assumed(config, 4000).exchange_s.mean > 0
+    assert slow.exchange_s.mean > assumed(config, 100).exchange_s.mean > fast.exchange_s.mean > 0
+    # On a fast link, gloo is the limit.
+    assert fast.exchange_s.mean == assumed(config, 4000).exchange_s.mean
     assert slow.step_s == fast.step_s
 
 
