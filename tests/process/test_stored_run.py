@@ -12,7 +12,7 @@ from elastic_train.events import Record, read_all
 from elastic_train.run_state.state import RunState
 from tests.process.conftest import Launch
 from tests.support.event_logs import check_invariants, named
-from tests.support.releases import SECOND, unpack_run
+from tests.support.releases import SECOND, THIRD, unpack_run
 
 END_S = 200
 STORED_AT, SYNC_EVERY = 340, 20
@@ -77,3 +77,21 @@ def test_the_second_releases_run_goes_on_with_that_releases_samples_and_losses(l
     assert sorted(drawn) == continued["samples"]
     losses = {str(event["outer_step"]): event["loss"] for event in named(run, "sync_committed")}
     assert losses == pytest.approx(continued["losses"], rel=1e-4)
+
+
+def test_the_third_releases_run_goes_on_with_that_releases_samples_and_losses(launch: Launch, tmp_path: Path) -> None:
+    stored = unpack_run(THIRD, tmp_path / "stored")
+    continued = json.loads((stored.parent / "continued.json").read_text())
+    # Its three sources and its tokenizer have moved. The keys that the run chose are inherited.
+    config = tmp_path / "own.toml"
+    text = (stored / "config.toml").read_text().replace("/data/example", str(stored.parent))
+    config.write_text(re.sub(r"(?m)^(outer_|beta2).*\n", "", text))
+
+    run = launch(str(config), "--resume", str(stored), "--faults.at", "[]", "--debug.min_step_s", "0")
+    assert run.wait(END_S) == 0, run.tail()
+
+    samples = [record for file in run.run_dir.glob("samples/*.jsonl") for record in read_all(file)]
+    assert sorted(record["hash"] for record in samples if "hash" in record) == continued["samples"]
+    losses = {str(event["outer_step"]): event["loss"] for event in named(run, "sync_committed")}
+    assert losses == pytest.approx(continued["losses"], rel=1e-4)
+    check_invariants(run.events())

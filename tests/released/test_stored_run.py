@@ -1,6 +1,6 @@
 """What was stored by an earlier release opens whole: every command says of it what it said then.
 
-`told.json` has the answers of the release that stored the run.
+`told.json` has the answers of the release that stored the run. RUN_DIR in it stands for where the run was unpacked.
 """
 
 import json
@@ -13,8 +13,8 @@ import pytest
 import xxhash
 from safetensors.numpy import load_file
 
-from elastic_train.config import load_config
-from elastic_train.config.keys import value_of
+from elastic_train.config import SourceConfig, load_config
+from elastic_train.config.keys import source_lines, value_of
 from tests.support.releases import RELEASED, RELEASES, unpack_run
 
 Command = Callable[..., str]
@@ -31,8 +31,8 @@ def stored_run(release: str, tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def answers(release: str) -> dict[str, Any]:
-    return json.loads((RELEASED / release / "told.json").read_text())
+def answers(release: str, stored_run: Path) -> dict[str, Any]:
+    return json.loads((RELEASED / release / "told.json").read_text().replace('"RUN_DIR"', json.dumps(str(stored_run))))
 
 
 @pytest.fixture
@@ -89,6 +89,14 @@ def test_the_export_has_the_weights_and_model_config_of_the_release(
     assert without_additions(model, answers["model"]) == answers["model"]
 
 
+def as_written(value: Any) -> Any:
+    """A key's value as a config file has it. Of a mixture's sources that is what differs from the defaults."""
+    if not (isinstance(value, tuple) and value and isinstance(value[0], SourceConfig)):
+        return value
+    lines = (line for source in value for line in source_lines(source))
+    return tuple(tomllib.loads("\n".join(lines))["training"]["sources"])
+
+
 def dotted_keys(section: dict[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
     """The keys of a config file by their dotted names."""
     for name, value in section.items():
@@ -102,8 +110,8 @@ def assert_config_loads_unchanged(file: Path) -> None:
     config = load_config(file, {}, {}).config
 
     stored = dict(dotted_keys(tomllib.loads(file.read_text())))
-    assert {key: value_of(config, key) for key in stored} == stored
-    if {"diloco.outer_lr", "diloco.outer_momentum"} & stored.keys():
+    assert {key: as_written(value_of(config, key)) for key in stored} == stored
+    if {"diloco.outer_lr", "diloco.outer_momentum"} & stored.keys() and "diloco.outer_warmup" not in stored:
         assert config.diloco.outer_warmup == 0
 
 
