@@ -115,6 +115,12 @@ _RUN = {
         remedy="If [no replica was left](recovery.md#when-no-replica-is-left), read the failures before it. A "
         "shorter `checkpoint.interval` loses less.",
     ),
+    "run_split": EventType(
+        "two living replicas have committed different models at one outer step; once for each split",
+        {"outer_step": "", "replicas": "the two slots", "hashes": "their `anchor_hash`"},
+        console=("the run has split",),
+        remedy="See the cause [`split`](#causes).",
+    ),
     "control": EventType(
         "the controller received a request, such as `elastic-train inject`",
         {"request": "", "replica": "", "rank": "", "kind": ""},
@@ -294,8 +300,8 @@ _SYNC = {
         "it is excluded from the average and takes a peer's state in place, and the events of a joiner follow; "
         "alone, it trains the interval again",
         {
-            "cause": "`non_finite`, `diverged`, `outlier`: its update was far larger than is usual, or `behind`: its "
-            "peers have averaged gradients without it",
+            "cause": "`non_finite`, `diverged`, `outlier`, `split`, or `behind`: its peers have averaged gradients "
+            "without it",
             "outer_step": "its own",
             "norm": "of an outlier's update: the Euclidean norm or the largest element, whichever was further out",
             "usual_norm": "what `norm` was compared with",
@@ -334,7 +340,7 @@ _SYNC = {
         console=("saved to",),
     ),
     "data_read": EventType(
-        "the run starts, or an outer step was committed; one replica writes it for all",
+        "the run starts, or an outer step was committed; logged once for all replicas",
         {
             "outer_step": "",
             "sources": "also of one dataset: `name`, `tokens` in the model since step 0, `epochs` made so far, and "
@@ -369,6 +375,9 @@ _JOINER = {
         console=("gets the state",),
     ),
     "heal_started": EventType("it is written together with `donor_selected`"),
+    "state_dropped": EventType(
+        "it has given up its state to load a peer's, and holds none until `heal_finished`", {"outer_step": "its own"}
+    ),
     "transfer_progress": EventType(
         "a second of a transfer has passed; the figures are of rank 0",
         {"bytes": "", "total_bytes": "", "donor_bytes": "by slot"},
@@ -382,7 +391,7 @@ _JOINER = {
         "all ranks have their state",
         {
             "source": "`peers`, or `memory` of its own host",
-            "donors": "slots; from memory: the peer that confirmed it",
+            "donors": "slots; from memory: the peer that confirmed it, or itself if it went back to its last commit",
             "donor_bytes": "by slot",
             "rank_donors": "each rank's primary; its own slot if it kept its moments, and fetched the rest",
             "outer_step": "",
@@ -505,6 +514,11 @@ CAUSE_TYPES: Mapping[str, CauseType] = MappingProxyType(
             "the last syncs",
             "takes a peer's state in place, and gets another host the third time",
             "Note the host. If it repeats, test that host's memory and accelerators.",
+        ),
+        "split": CauseType(
+            "its commits contradict its donor's: the run had two models",
+            "discards its branch, takes a peer's state in place, and trains those samples again",
+            "This must never happen: report it as a bug, with `events.jsonl`.",
         ),
         "data_error": CauseType(
             "a file or the hub could not be read",

@@ -343,7 +343,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     _list_of(_is_loss_point): "evaluations intervals",
     _list_of(_is_source): "sources",
     _number(0, 2**63): "epochs planned_epochs",
-    _list_of(_is_text): "hosts rank_hashes",
+    _list_of(_is_text): "hosts hashes rank_hashes",
 }
 
 FIELD_CHECKS: Mapping[str, Check] = {name: check for check, names in _NAMES_BY_CHECK.items() for name in names.split()}
