@@ -18,6 +18,7 @@ from elastic_train.cli.model_commands import write_weights
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, examples
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
+from elastic_train.config.merge_alpha import MERGE_ALPHA
 from elastic_train.config.outer_settings import OPEN_KEYS
 from elastic_train.process_setup import stderr_to
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused
@@ -95,7 +96,7 @@ def load_named(config: Path | None, resume: Location | None, flags: Mapping[str,
 def inherited_keys(loaded: Loaded) -> set[str]:
     """Return the keys that a resuming job leaves to its controller. Only that is sure to see the resumed run."""
     # validation.enable follows from the holdout, which is always that of the resumed run.
-    return {*OPEN_KEYS, "diloco.outer_nesterov", "validation.enable"} - loaded.named
+    return {*OPEN_KEYS, "diloco.outer_nesterov", MERGE_ALPHA, "validation.enable"} - loaded.named
 
 
 def _inherited_from(resume: Location | None) -> Location | None:

@@ -18,6 +18,7 @@ This package does not import torch, so that config errors appear at once.
 - ``torchtitan_names``: keys that other torchtitan releases renamed or removed
 - ``defaults``: defaults that give way to the user's values
 - ``outer_settings``: chooses the outer optimizer's settings
+- ``merge_alpha``: chooses how much of the steps beside a sync a replica keeps
 - ``path_keys``: resolves the keys that are paths
 - ``errors``: the exceptions that become exit code 2; "did you mean"
 - ``checks``: runs all checks between keys

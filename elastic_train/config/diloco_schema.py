@@ -75,7 +75,8 @@ class DilocoConfig:
 
     merge_alpha: Fraction = 0.0
     """Fraction of its own parameters that a replica keeps when it applies the result of a sync; torchft's
-    fragment_update_alpha."""
+    fragment_update_alpha. If it is not set, a run with overlap takes 0.5, and a resumed run keeps what it had. 0
+    discards what the overlapped steps learned."""
 
     compression: Literal["none", "bf16", "int8", "int4"] = "none"
     """Quantization of the data that replicas exchange. The rounding error is added to the next exchange (error

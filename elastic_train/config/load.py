@@ -25,6 +25,7 @@ from elastic_train.config.key_conditions import UNSUPPORTED
 from elastic_train.config.key_conditions import notes as notes_on_keys
 from elastic_train.config.keys import MAX_STRING, Key, Problem, keys, sections, value_text, without_values
 from elastic_train.config.layers import Layer, Setting, choose_data_form, described, read_sources, several_datasets
+from elastic_train.config.merge_alpha import choose_merge_alpha, without_stale_alpha
 from elastic_train.config.mixture import SOURCES, source_notes
 from elastic_train.config.model.checks import unbuildable
 from elastic_train.config.model.files import sizes_from_weights, vocabulary_from_tokenizer
@@ -103,8 +104,8 @@ def load_config(
     The flags in `overrides` (key name to text) override the file. torchft's variables in `environ` override both, as in
     torchft. Paths are resolved against the current folder: see `path_keys`. Raise a ConfigError with a line for each
     problem. A file that the user did not choose (`is_users`) gives way to the initial weights with its flavor.
-    `resumed` is the config.toml of the run that this one resumes, which decides holdout and outer optimizer. If this
-    machine does not see it, nothing is inherited: a job's controller does that.
+    `resumed` is the config.toml of the run that this one resumes, which decides holdout, outer optimizer and
+    `diloco.merge_alpha`. If this machine does not see it, nothing is inherited: a job's controller does that.
     """
     file, flags, environment = read_file(path), read_flags(overrides), read_environment(environ)
     switch = flags.given.get(SWITCH) or file.given.get(SWITCH)
@@ -121,6 +122,7 @@ def load_config(
         if path == resumed:
             unused = unused_defaults(stored)
             file = replace(file, given={key: setting for key, setting in file.given.items() if key not in unused})
+    file = without_stale_alpha(file, flags, is_resumed_config=path == resumed)
     configured = file.given | flags.given
     given = configured | environment.given
     problems = [*file.problems, *flags.problems, *environment.problems]
@@ -184,8 +186,9 @@ def _build_checked(
     weights = sizes_from_weights(config, chosen, resumed or {})
     problems += weights.problems
     outer = outer_settings(config, given, resumed)
-    notes = [*(_adjustment_note(change) for change in adjusted if change.reason), *weights.notes]
-    final = {key: Setting(value, key) for key, value in (values | outer.values | weights.values).items()}
+    alpha = choose_merge_alpha(config.diloco, given, resumed)
+    notes = [*(_adjustment_note(change) for change in adjusted if change.reason), *alpha.notes, *weights.notes]
+    final = {key: Setting(value, key) for key, value in (values | outer.values | alpha.values | weights.values).items()}
     config, wrong = _build({**given, **final})
     if config is not None and not unbuildable(config):
         vocabulary = vocabulary_from_tokenizer(config)

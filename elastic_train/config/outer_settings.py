@@ -50,7 +50,7 @@ def outer_settings(config: RunConfig, chosen: Collection[str], resumed: Mapping[
         return OuterSettings(beta2)
     if diloco.gradient_steps_of(steps) == steps:
         return OuterSettings(beta2, f"the run ends at step {steps}, so it never changes to DiLoCo")
-    if resumed is not None and _had_outer_optimizer(resumed):
+    if resumed is not None and had_outer_optimizer(resumed):
         return _inherited(chosen, resumed)
     syncs = max(1, -(-(steps - diloco.gradient_steps_of(steps)) // diloco.sync_every))
     run = f"{replicas} replica{'s' * (replicas > 1)} and {syncs} sync{'s' * (syncs > 1)}"
@@ -76,10 +76,11 @@ def unused_defaults(stored: Mapping[str, Any]) -> set[str]:
     """Return the outer optimizer's keys that a run's stored config has only because it lists every key."""
     names = {_LR, _MOMENTUM, _WARMUP}
     are_defaults = all(stored.get(key) == keys()[key].default for key in names)
-    return names if are_defaults and not _had_outer_optimizer(stored) else set()
+    return names if are_defaults and not had_outer_optimizer(stored) else set()
 
 
-def _had_outer_optimizer(resumed: Mapping[str, Any]) -> bool:
+def had_outer_optimizer(resumed: Mapping[str, Any]) -> bool:
+    """Return whether the run with these stored values has steps of DiLoCo."""
     changes = resumed.get("diloco.gradient_steps", math.inf) < resumed.get("training.steps", math.inf)
     return resumed.get("diloco.averaging") != "gradients" or bool(changes)
 

@@ -73,6 +73,7 @@ def member(
     load_state: Callable[[dict[str, object]], None] = lambda state: None,
     hooks: SyncHooks = NOTHING_READ,
     on_quorum: Callable[[ManagerQuorum], None] = lambda quorum: None,
+    steps: int = STEPS,
 ) -> Iterator[Member]:
     """A member of the quorum at ``address``, until the end of the context."""
     store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
@@ -93,7 +94,7 @@ def member(
         hook=hooks.on_fault_point,
         on_quorum=on_quorum,
     )
-    schedule = OuterSchedule(steps=STEPS, sync_every=config.sync_every, fragments=config.fragments)
+    schedule = OuterSchedule(steps=steps, sync_every=config.sync_every, fragments=config.fragments)
     try:
         engine = TorchftEngine(manager, fragments, inner, config, schedule, pin_memory=False, hooks=hooks)
         yield Member(manager=manager, engine=engine, transport=transport)

@@ -23,6 +23,7 @@ from rich.text import Text
 
 from elastic_train.config import RunConfig
 from elastic_train.config.keys import changed, sections, source_lines, value_of, value_text
+from elastic_train.config.merge_alpha import MERGE_ALPHA
 from elastic_train.config.mixture import SOURCES
 from elastic_train.config.outer_settings import OPEN_KEYS
 from elastic_train.observe import messages
@@ -261,7 +262,9 @@ def config_text(config: RunConfig, reason: str, left_open: Collection[str] = ())
 
 def _toml_lines(config: RunConfig, left_open: Collection[str]) -> Iterator[str]:
     # Naming one of these matters even at its default: otherwise the run chooses it.
-    open_keys = () if config.diloco.traits.outer_state is None else OPEN_KEYS
+    open_keys = [] if config.diloco.traits.outer_state is None else list(OPEN_KEYS)
+    if open_keys and config.diloco.overlap_steps:
+        open_keys.append(MERGE_ALPHA)
     values = changed(config) | {key: value_of(config, key) for key in open_keys}
     values = {key: value for key, value in values.items() if key not in (*left_open, SOURCES)}
     for section in sections().values():

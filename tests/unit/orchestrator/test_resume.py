@@ -24,6 +24,7 @@ from elastic_train.orchestrator.scheduler.slurm import commands
 from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import check, step_in_name, step_of, training_identity
+from tests.support.releases import RELEASES, unpack_run
 
 TEXT = """
 [model]
@@ -309,6 +310,35 @@ def test_a_job_inherits_validation_settings_from_a_run_that_submit_cannot_see(
     for item in (tmp_path / "job" / "mine.toml", file):
         validation = load_config(item, {}, {}, resumed=resumed).config.validation
         assert (validation.holdout, validation.enable) == (holdout, evaluates)
+
+
+@pytest.mark.parametrize("alpha", [0.0, 0.5])
+def test_a_job_inherits_merge_alpha_from_a_run_that_submit_cannot_see(
+    make_run, call, file, config, tmp_path, monkeypatch, alpha
+):
+    monkeypatch.setattr(commands, "check", lambda: None)
+    monkeypatch.setattr(commands, "sbatch", lambda script, environment: "5")
+    folders = ("--resume", tmp_path / "unseen", "--run_dir", tmp_path / "job")
+
+    code, output = call("submit", file, "--scheduler.kind", "slurm", "--diloco.overlap_steps", 2, *folders)
+
+    assert code == 0, output
+    run = make_run("unseen", [], config=changed(config, "diloco", overlap_steps=2, merge_alpha=alpha))
+    job = load_config(tmp_path / "job" / "mine.toml", {}, {}, resumed=run / "config.toml")
+    assert job.config.diloco.merge_alpha == alpha
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_released_run_with_overlap_may_go_on_with_a_merge_alpha_of_zero(call, tmp_path, release):
+    run = unpack_run(release, tmp_path / "stored")
+    text = (run / "config.toml").read_text().replace("/data/example", str(run.parent))
+    text = text.replace("\noverlap_steps = 0\n", "\noverlap_steps = 2\n")
+    (run / "config.toml").write_text(text)
+    (tmp_path / "own.toml").write_text(text.replace("\nmerge_alpha = 0.0\n", "\n"))
+
+    for own, note in [((), "= 0.0: each sync"), ((tmp_path / "own.toml",), "= 0.0, as in the resumed run")]:
+        code, output = call("run", *own, "--dry_run", "--resume", run)
+        assert (code, f"diloco.merge_alpha {note}" in " ".join(output.split())) == (0, True), output
 
 
 def test_the_dry_run_refuses_what_the_run_would(make_run, call, file):

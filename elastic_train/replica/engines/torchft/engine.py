@@ -10,6 +10,7 @@ It exists for comparison, and differs from the elastic engine in these ways:
   moments. With several fragments they reset only the one that syncs, and still repeat the data.
 - A joiner repeats its donor's pseudo-gradient once. All participants weigh the same, also one without labels.
 - It has no fences and no vote between replicas. A death in the reduction can leave only some survivors committed.
+- The last sync overlaps too, so the run's last ``diloco.overlap_steps`` inner steps are not in its result.
 - It needs equal hardware, and does not check that.
 - It knows quorums by number alone. After a restart of the Lighthouse, syncs can fail until the number is new.
 """
@@ -261,6 +262,9 @@ class TorchftEngine(OuterSync):
         max_failures = self._config.max_retries + (self._manager.participating_rank() or 0)
         if self._failures > max_failures:
             raise SyncFailed(f"{self._failures} syncs failed in a row, the last: {cause}")
+        if self._config.merge_alpha and self.outer_step == self._interval.schedule.outer_steps:
+            # The merge left a share of this replica's own parameters, and the last checkpoint would store them.
+            self.write_anchor()
         tokens = self._interval.pending_tokens
         self._interval.clear_pending()
         self._interval.begin(self.outer_step)

@@ -101,6 +101,13 @@ def test_the_recommended_config_names_the_outer_optimizer_only_if_the_user_did(c
     assert bool(recommended.left_open) == is_open
 
 
+def test_the_recommended_config_keeps_a_merge_alpha_of_zero(config, tmp_path):
+    points = make_grid(config, {"diloco.overlap_steps": "2", "diloco.merge_alpha": "0,0.5"}, {}).points
+    for point, alpha in zip(points, (0.0, 0.5), strict=True):
+        (tmp_path / "recommended.toml").write_text(config_text(point.to_use, "why", point.left_open))
+        assert load_config(tmp_path / "recommended.toml", {}, {}).config.diloco.merge_alpha == alpha
+
+
 def test_recommended_config_with_averaged_gradients_names_no_outer_optimizer(config):
     point = make_grid(config, {"diloco.averaging": "updates,gradients"}, {}).points[1]
     text = config_text(point.to_use, "why", point.left_open)

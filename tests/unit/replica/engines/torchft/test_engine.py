@@ -169,6 +169,25 @@ def test_merge_alpha_keeps_a_part_of_the_local_parameters(lighthouse_address: st
         assert parameters[0].tolist() == [3.0 * 0.75 + 5.0 * 0.25] * 3
 
 
+def test_a_run_ends_with_the_anchor_whatever_the_merge_keeps(lighthouse_address: str) -> None:
+    config = dataclasses.replace(
+        OUTER, sync_every=2, overlap_steps=1, merge_alpha=0.5, outer_momentum=0.0, outer_nesterov=False, outer_lr=1.0
+    )
+    parameters, after_syncs = make_parameters(), []
+    with member(
+        lighthouse_address, modules(parameters, 1), torch.optim.SGD(parameters), config=config, steps=4
+    ) as seat:
+        seat.engine.enter()
+        for _ in range(2):
+            for moved in (1.0, 10.0):
+                parameters[0].data += moved
+                seat.engine.step_ended(INNER_STEP)
+            assert seat.engine.sync().committed
+            after_syncs.append((seat.engine.anchor()["0.0"][0].item(), parameters[0][0].item()))
+
+    assert after_syncs == [(2.0, 7.0), (8.0, 8.0)]
+
+
 def fail_next(seat: Member) -> None:
     """Let the reduction of the next sync fail, as with a peer that died."""
     fail = seat.manager.allreduce
