@@ -154,13 +154,13 @@ class AttemptRunner:
         weighting: str,
         bucket_bytes: int,
         on_fault_point: FaultHook,
-        guard: Callable[[list[MemberReport]], None],
+        guard: Callable[[AttemptResult], None],
         on_quorum: Callable[[int, Sequence[MemberReport]], None],
     ) -> None:
         """
         Args:
             fragments: in the order in which they sync, one in each outer step.
-            guard: receives the members' reports, and raises ``LiveMemberMissing`` to prevent the commit.
+            guard: receives the attempt with its reports, and raises ``LiveMemberMissing`` to prevent the commit.
             on_quorum: receives the quorum's display number and the reports, after the guard and before any data.
         """
         self._request = request
@@ -180,7 +180,7 @@ class AttemptRunner:
         try:
             attempt.quorum = self._request.take()
             number = exchange_reports(attempt, contribution.report, self._peer_group, self._numbering)
-            self._guard(attempt.reports)
+            self._guard(attempt)
             self._on_quorum(number, attempt.reports)
             self._reduce(contribution, feedback, attempt)
             attempt.complete = True

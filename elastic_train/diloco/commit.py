@@ -63,6 +63,11 @@ class CommitResult:
     """The resolution, if the attempt was in doubt."""
     doubt_s: float = 0.0
 
+    @property
+    def may_have_committed_elsewhere(self) -> bool:
+        """Whether it was aborted in doubt. A peer that is dead now may have committed it."""
+        return self.doubt == Resolution.ABORT
+
 
 class YesVote(NamedTuple):
     """A candidate that this replica voted for. Its peers may have committed it, even if this replica did not."""
@@ -102,7 +107,7 @@ class CommitProtocol:
         attempt_log: AttemptLog,
         peers: Peers,
         on_fault_point: FaultHook,
-        on_alive: Callable[[], None],
+        on_wait: Callable[[], None],
         doubt_timeout_s: float,
     ) -> None:
         self._slot = slot
@@ -111,7 +116,7 @@ class CommitProtocol:
         self._attempt_log = attempt_log
         self._peers = peers
         self._on_fault_point = on_fault_point
-        self._on_alive = on_alive
+        self._on_wait = on_wait
         self._pause = threading.Event()
         self._doubt_timeout_s = doubt_timeout_s
 
@@ -208,7 +213,7 @@ class CommitProtocol:
                 wait=self._wait,
             )
         while (code := self._replica_group.broadcast_int(_RESOLUTIONS.index(resolution))) == _NOT_YET:
-            self._on_alive()
+            self._on_wait()
         resolution = _RESOLUTIONS[code]
         if resolution is Resolution.TIMED_OUT:
             step = attempt.outer_step + 1
@@ -230,7 +235,7 @@ class CommitProtocol:
     def _wait(self, seconds: float) -> None:
         """Pause between two polls on rank 0. The broadcast keeps the other ranks waiting."""
         self._replica_group.broadcast_int(_NOT_YET)
-        self._on_alive()
+        self._on_wait()
         self._pause.wait(seconds)
 
     def _record(self, attempt_id: str | None, record: Callable[[AttemptLog, str], None]) -> None:

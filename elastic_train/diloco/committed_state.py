@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.quorum import QuorumNumbering
@@ -14,8 +14,12 @@ from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
-_HISTORY = 8
-"""Outer steps whose hashes are kept. A replica that catches up looks its last vote up in them."""
+
+class Commit(NamedTuple):
+    """Identifies a commit."""
+
+    outer_step: int
+    state_hash: int
 
 
 class CommittedState:
@@ -38,8 +42,8 @@ class CommittedState:
         self.numbering = numbering or QuorumNumbering()
         self.members: list[Member] = []
         """Slot and incarnation of each participant of the last commit."""
-        self.history: dict[int, int] = {}
-        """Hashes of the whole replica's state after the last outer steps."""
+        self.history: dict[int, Commit] = {}
+        """By slot, the last commit in which it took part: up to there the data positions count its samples."""
         self.retired: tuple[int, ...] = ()
         """Permanently retired slots that all participants of a commit had on their lists."""
         self.recent = RecentSyncs(len(fragments))
@@ -86,8 +90,7 @@ class CommittedState:
         self._hashes[fragment] = candidate_hash
         self.state_hash = state_hash
         self.members = list(members)
-        self.history[outer_step] = state_hash
-        self.history = dict(list(self.history.items())[-_HISTORY:])
+        self.history |= {member.slot: Commit(outer_step, state_hash) for member in members}
 
     def stage(self, snapshot: Snapshot) -> int:
         """Load a snapshot's outer state into the candidates, and return their hash.
@@ -108,7 +111,7 @@ class CommittedState:
             fragment.adopt(carry=index in carried)
         self._hashes, self._staged = self._staged, []
         self.state_hash = header["state_hash"]
-        self.history = {int(step): state for step, state in header["history"].items()}
+        self.history = history_in(header)
         self.members = [Member(slot, incarnation) for slot, incarnation in header["members"]]
         self.retired = tuple(header["retired"])
         self.recent = RecentSyncs(len(self.fragments), header["recent"])
@@ -120,9 +123,23 @@ class CommittedState:
             "outer_step": outer_step,
             "rank_hash": self.rank_hash,
             "state_hash": self.state_hash,
-            "history": {str(step): state for step, state in self.history.items()},
+            "history": {str(slot): commit for slot, commit in self.history.items()},
             "members": self.members,
             "retired": self.retired,
             "recent": self.recent.to_list(),
             "quorum_count": self.numbering.to_list(),
         }
+
+
+def history_in(header: Mapping[str, Any]) -> dict[int, Commit]:
+    """Return the ``CommittedState.history`` of a snapshot's header."""
+    return {int(slot): Commit(*commit) for slot, commit in header["history"].items()}
+
+
+def contradicts(history: Mapping[int, Commit], outer_step: int, later: Mapping[int, Commit]) -> bool:
+    """Return whether a state with this history and outer step is no ancestor of one with the ``later`` history.
+
+    A slot's commit after ``outer_step`` hides its earlier ones. That never hides a replica's own: it has made no other.
+    """
+    hidden = {slot for slot, commit in later.items() if commit.outer_step > outer_step}
+    return any(history.get(slot) != later.get(slot) for slot in {*history, *later} - hidden)

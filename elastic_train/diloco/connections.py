@@ -93,7 +93,7 @@ class Connections:
             attempt_log=attempt_log,
             peers=self.peers,
             on_fault_point=hooks.on_fault_point,
-            on_alive=hooks.on_alive,
+            on_wait=hooks.on_wait,
             doubt_timeout_s=max(2 * config.timeout_s, settings.watchdog_s + _DEATH_DETECTION_S),
         )
 
@@ -108,7 +108,7 @@ class Connections:
 
     def register(self) -> None:
         """Register the addresses of the replica's servers. Raises RegistryUnreachable."""
-        self.endpoint.register_within(self.config.quorum_timeout_s, self._hooks.on_alive)
+        self.endpoint.register_within(self.config.quorum_timeout_s, self._hooks.on_wait)
 
     def begin_join(self) -> None:
         """Register as a joiner. One that was late at the cold start stops being a member, so that no peer waits."""
@@ -117,7 +117,7 @@ class Connections:
 
     def await_group(self) -> None:
         """Wait for a joiner's prepared group. A quorum that included it earlier would set one up inside the sync."""
-        self.group_planner.await_group(self.replica_group, self.config.timeout_s, self._hooks.on_alive)
+        self.group_planner.await_group(self.replica_group, self.config.timeout_s, self._hooks.on_wait)
 
     def open_membership(self) -> None:
         """Become a member at the Lighthouse, unless this rank is one."""

@@ -29,13 +29,14 @@ from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.contribution import Contribution, ContributionBuilder, StoredGradient
-from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind, TrainerHooks
+from elastic_train.diloco.engine import NoPeerState, OuterSync, StateSource, Sync, SyncFailed, SyncKind, TrainerHooks
 from elastic_train.diloco.fencing import Fencing
-from elastic_train.diloco.healing import Healer
+from elastic_train.diloco.healing import CannotCatchUp, Healer
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.interval_length import EmptyInterval, GraceTiming, JoinerTiming, steps_until_sync
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
+from elastic_train.diloco.peer_endpoint import NO_STATE
 from elastic_train.diloco.peers import DonorOffer, PeerState
 from elastic_train.diloco.quorum import FAST_POLL_S, SLOW_POLL_S, QuorumRequest, QuorumWaiter
 from elastic_train.diloco.quorum_guard import LiveMemberMissing, MajorityGuard, MemberGuard
@@ -102,6 +103,7 @@ class ElasticEngine(OuterSync):
         self._healer = Healer(
             replica_group=replica_group,
             peers=self._peers,
+            peer_endpoint=self._peer_endpoint,
             committed_state=self._committed_state,
             interval=self._interval,
             publisher=self._publisher,
@@ -117,7 +119,7 @@ class ElasticEngine(OuterSync):
             )
         guard_class = MajorityGuard if self._grace_timing else MemberGuard
         self._guard = guard_class(self._committed_state, self._peers, replica_group.rank)
-        self._alerts = SyncAlerts(settings.slot, replica_group.rank, schedule, hooks, sync_events)
+        self._alerts = SyncAlerts(replica_group.rank, schedule, hooks, sync_events)
         self._feedback = [ErrorFeedback() if config.compression != "none" else None for _ in fragments]
         self._contribution_builder = ContributionBuilder(
             settings,
@@ -143,6 +145,8 @@ class ElasticEngine(OuterSync):
         self._runner: AttemptRunner | None = None
         self._is_voter = False
         """As ``MemberReport.is_voter``."""
+        self._joins_when_settled = False
+        """This joiner has its state, and is no member yet."""
         self._joins_after_step = False
         """This joiner becomes a member only after its first inner step, which would end after its peers' arrival."""
         self._join_is_due = False
@@ -201,25 +205,21 @@ class ElasticEngine(OuterSync):
         )
 
     def enter(self) -> None:
-        self._connections.register()
         self.settled()
+        self._connections.register()
 
     def join(self) -> Sync:
-        self._connections.begin_join()
-        healed = self._heal(0, None)
-        if healed is None:
+        if (healed := self.join_from(0, has_state=False)) is None:
             raise NoPeerState(f"no donor delivered a state within {self._settings.transfers.timeout_s:g} s")
-        if self.outer_step < self._interval.schedule.outer_steps:
-            self._connections.await_group()
-            self._joins_after_step = (
-                self._grace_timing is None
-                and not self._interval.full
-                and self._joiner_timing.ask_if_peers_arrive_soon()
-            )
-            if self._joins_after_step:
-                return healed
-            self.open_membership()
-        return self._rejoin(healed)
+        return healed
+
+    def join_from(self, at_least: int, *, has_state: bool) -> Sync | None:
+        """As ``join``, with the arguments and the result of ``Healer.heal_from_any``."""
+        self._connections.begin_join()
+        if (healed := self._healer.heal_from_any(at_least, None, has_state=has_state)) is not None:
+            self._join_is_due = True
+            self._joins_when_settled = self.outer_step < self._interval.schedule.outer_steps
+        return healed
 
     def before_optimizer(self) -> None:
         self._stored_gradient.finish()
@@ -258,9 +258,13 @@ class ElasticEngine(OuterSync):
         if self.outer_step == self._interval.schedule.outer_steps:
             # A peer that retries the last sync must not wait for this replica. It fetches the state instead.
             self._connections.close_membership()
-        self._publish_next_sync()
         self._publisher.publish(self._committed_state.header(self.outer_step))
         self._peer_endpoint.set_state(self.outer_step, self._committed_state.state_hash)
+        if self._joins_when_settled:
+            # Only now, so that a joiner which must leave during these waits has a state to leave with.
+            self._joins_when_settled = False
+            self._become_member()
+        self._publish_next_sync()
 
     def anchor_hash(self, gather: Callable[[int], list[int]]) -> str:
         return hash_text(self._committed_state.state_hash)
@@ -406,10 +410,10 @@ class ElasticEngine(OuterSync):
         self._publisher.retire_candidate_of(self._committed_state.fragments[contribution.fragment])
         return self._runner.run(contribution, self._feedback[contribution.fragment])
 
-    def _check_quorum(self, reports: list[MemberReport]) -> None:
-        self._guard.check(reports, self.outer_step)
+    def _check_quorum(self, attempt: AttemptResult) -> None:
+        self._guard.check(attempt)
         if self._grace_timing is not None:
-            self._grace_timing.check_trained(reports, self._settings.slot)
+            self._grace_timing.check_trained(attempt.reports, self._settings.slot)
 
     def _on_quorum(self, number: int, reports: Sequence[MemberReport]) -> None:
         """Emit the events of a new quorum. The attempt's thread calls this before it exchanges data."""
@@ -437,7 +441,8 @@ class ElasticEngine(OuterSync):
         is_committed = commit_result.outcome is CommitOutcome.COMMITTED
         if not is_committed and (feedback := self._feedback[contribution.fragment]) is not None:
             feedback.abort()
-        if self._is_voter and self._replica_group.any(bool(attempt.statuses) and not attempt.is_participant):
+        has_abstained = bool(attempt.statuses) and not attempt.is_participant
+        if self._is_voter and (commit_result.may_have_committed_elsewhere or self._replica_group.any(has_abstained)):
             self._set_voters(0)
         # A member that was left out may reach this outer step in another group, and so not notice that it has changed.
         has_all = len(attempt.participants) == len(attempt.reports)
@@ -502,8 +507,8 @@ class ElasticEngine(OuterSync):
             quotas = [max(share, overlap + 1) for share in steps_until_sync(step_s, length)]
         own_index = next(i for i, report in enumerate(participants) if report.slot == self._settings.slot)
         self._interval.begin(outer_step, quotas[own_index])
+        self._set_voters(len(participants))
         if self._grace_timing is not None:
-            self._set_voters(len(participants))
             self._grace_timing.on_commit(step_s, quotas, own_index, overlap)
 
     def _discard_contribution(self) -> None:
@@ -635,9 +640,20 @@ class ElasticEngine(OuterSync):
 
     # -- a state from a peer ---------------------------------------------------------------------------------------
 
-    def _heal(self, at_least: int, among: Sequence[int] | None) -> Sync | None:
-        """Replace all local state with the newest peer's. Return None if no donor delivered it in time."""
-        healed = self._healer.heal_from_any(at_least, among)
+    def _heal(self, at_least: int, among: Sequence[int] | None, is_sound: bool) -> Sync | None:
+        """Replace all local state with the newest peer's. Return None if no donor delivered it in time.
+
+        A replica whose last commit ``is_sound`` keeps that until then, and returns to it instead.
+        """
+        # With one snapshot, the donor's moments arrive in the memory of this replica's.
+        has_state = is_sound and self._settings.snapshots > 1
+        self._set_voters(0)
+        if not has_state:
+            self._hooks.drop_state()
+            self._peer_endpoint.set_state(NO_STATE, 0)
+        healed = self._healer.heal_from_any(at_least, among, has_state=has_state)
+        if healed is None and has_state:
+            healed = self._heal_from_own_commit()
         if healed is not None:
             self._discard_contribution()
             self._join_is_due = True
@@ -646,11 +662,22 @@ class ElasticEngine(OuterSync):
                     feedback.reset()
         return healed
 
+    def _heal_from_own_commit(self) -> Sync:
+        slot, whole_hash = self._settings.slot, self._publisher.newest.header["whole_hash"]
+        self._sync_events.on_heal_started([slot], self.outer_step)
+        self.rewind()
+        self._sync_events.on_heal_finished(slot, {slot: 0}, self.outer_step, 0.0, whole_hash, StateSource.MEMORY)
+        return Sync(kind=SyncKind.HEALED, outer_step=self.outer_step)
+
     def _catch_up(self, offer: DonorOffer) -> Sync | None:
         """Load the outer state of peers that are ahead. Return None if the transfer failed."""
         # No quorum may wait for the transfer.
         self._peer_endpoint.set_at_sync(False)
         caught_up = self._healer.catch_up(offer, self._last_vote)
+        if caught_up is CannotCatchUp.SPLIT:
+            return self._fencing.handle_split(offer.outer_step, offer.slots)
+        if caught_up is CannotCatchUp.PREDECESSOR:
+            return self._fencing.handle_stale_reads(offer.outer_step, offer.slots)
         if caught_up is not None:
             self._discard_contribution()
         return caught_up
@@ -669,8 +696,8 @@ class ElasticEngine(OuterSync):
         # The donors may have formed groups without this replica.
         self._request.rebuild_group(broken=True)
         self._group_planner.enter(JoinStage.ANNOUNCED)
+        self._set_voters(0)
         if self._grace_timing is not None:
-            self._set_voters(0)
             self._grace_timing.on_state_loaded(has_requested=self._request.pending)
             return
         self._connections.request_quorum(self.outer_step)
@@ -683,8 +710,18 @@ class ElasticEngine(OuterSync):
     def _request(self) -> QuorumRequest:
         return self._connections.request
 
+    def _become_member(self) -> None:
+        """Make a joiner a member: now, or after its first inner step if the peers would wait for that."""
+        self._connections.await_group()
+        self._joins_after_step = (
+            self._grace_timing is None and not self._interval.full and self._joiner_timing.ask_if_peers_arrive_soon()
+        )
+        if not self._joins_after_step:
+            self.open_membership()
+            self._request_quorum_early()
+
     def _set_voters(self, voters: int) -> None:
-        """Count this replica as one of the last commit's ``voters``; 0: as none. Only a grace window needs it."""
+        """Count this replica as one of the last commit's ``voters`` (``quorum_guard``); 0: as none."""
         self._is_voter = voters > 0
         self._peer_endpoint.set_voters(voters)
 

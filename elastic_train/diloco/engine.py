@@ -156,7 +156,7 @@ class OuterSync(ABC):
 
     @abstractmethod
     def join(self) -> Sync:
-        """Join a run in progress: load a peer's state and become a member.
+        """Join a run in progress: load a peer's state. The replica is a member from ``settled`` on, at the latest.
 
         The controller follows a joiner by its events. So the engine calls ``on_heal_started`` and ``on_heal_finished``
         of its ``SyncListener`` around the load, and ``on_joined`` at its first quorum.
@@ -257,8 +257,17 @@ class LoopHooks(Protocol):
     def on_alive(self) -> None:
         """Record that the sync makes progress. Any thread may call this."""
 
+    def on_wait(self) -> None:
+        """Record that the trainer's thread waits for a peer or a service. It raises if the replica must leave instead.
+
+        Every such wait calls this or ``on_quorum_wait`` in each of its rounds, on all ranks together.
+        """
+
     def on_quorum_wait(self) -> None:
-        """Record that the trainer's thread waits for a quorum. It raises if the replica must leave instead."""
+        """As ``on_wait``, for a wait that may last as long as the peers train."""
+
+    def drop_state(self) -> None:
+        """Record that the parameters are not those of the run any more, until the engine returns a heal."""
 
     def counters(self) -> dict[str, Any]:
         """Return the state other than tensors as JSON values: step, LR, tokens, RNG, data positions."""
@@ -304,7 +313,7 @@ class TrainerHooks(LoopHooks, Protocol):
 class SyncListener(Protocol):
     """Receives the engine's events. Every rank calls each method in the same order, and rank 0 writes the log.
 
-    Only rank 0 calls ``on_loss_spike`` and the ``note`` on large updates, from another thread.
+    Only rank 0 calls ``on_loss_spike`` and the ``note_once`` on large updates, from another thread.
     """
 
     def on_quorum(self, number: int, participants: Sequence[int]) -> None:
@@ -323,13 +332,16 @@ class SyncListener(Protocol):
         """Report how the peers resolved an attempt that was in doubt."""
 
     def on_fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
-        """Report that this replica is excluded from the average (cause: non_finite, outlier, diverged) and heals."""
+        """Report that this replica is excluded from the average, and heals."""
 
     def on_loss_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
-        """Report that the loss of all participants has spiked. Only one of them does."""
+        """Report that the loss of all participants has spiked. Each of them does, and the log gets it once."""
 
     def note(self, text: str) -> None:
         """Report something that the user should know."""
+
+    def note_once(self, topic: str, outer_step: int, text: str) -> None:
+        """As ``note``, for what all replicas report. The log gets one note for a topic and an outer step."""
 
     def on_heal_started(self, donors: Sequence[int], outer_step: int) -> None:
         """Report the start of a heal from the slots ``donors``."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NoReturn
 
 from elastic_train.diloco.attempt import AttemptResult, NonFiniteMean
 from elastic_train.diloco.commit import CommitResult
 from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.contribution import ContributionBuilder
-from elastic_train.diloco.engine import Diverged, NonFinite, Outlier, Sync, SyncListener
+from elastic_train.diloco.engine import Diverged, NonFinite, NoPeerState, Outlier, Sync, SyncListener
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.votes_and_weights import Excess, MemberStatus
@@ -69,11 +70,12 @@ class Fencing:
         interval: Interval,
         contribution_builder: ContributionBuilder,
         sync_events: SyncListener,
-        heal: Callable[[int, Sequence[int] | None], Sync | None],
+        heal: Callable[[int, Sequence[int] | None, bool], Sync | None],
     ) -> None:
         """
         Args:
             heal: loads a peer's full state, from an outer step on and optionally from some slots; None if that fails.
+                The last argument is whether the replica's last commit is sound, so that it can go back to that.
         """
         self._replica_group = replica_group
         self._committed_state = committed_state
@@ -105,7 +107,19 @@ class Fencing:
                     )
                 return self._heal_in_place("non_finite", NonFinite, attempt.outer_step, donors)
             case _:
-                return self._heal_in_place("diverged", Diverged, attempt.outer_step, donors)
+                # The members compare the hashes of commits, which no damage to memory changes.
+                return self.handle_split(attempt.outer_step, donors)
+
+    def handle_split(self, outer_step: int, donors: Sequence[int]) -> Sync:
+        """Give up a branch that ``donors`` do not have. Their data positions have its samples trained again."""
+        return self._heal_in_place("split", Diverged, outer_step, donors)
+
+    def handle_stale_reads(self, outer_step: int, donors: Sequence[int]) -> Sync:
+        """Drop local updates on samples that ``donors`` have already. That is no fault of this replica's host."""
+        self._sync_events.on_fenced("behind", self._interval.outer_step)
+        if (healed := self._heal(outer_step, donors, True)) is None:
+            self._heals.give_up("heal_failed", NoPeerState, "this replica has missed a sync, and no peer healed it")
+        return healed
 
     def handle_lone_outlier(self, excess: Excess) -> Sync | None:
         """Fence an outlier that has no participant to heal from. Return None if it must train its interval again."""
@@ -153,4 +167,5 @@ class Fencing:
         excess: Excess | None = None,
     ) -> Sync:
         """Replace this replica's invalid state with a peer's, without a restart."""
-        return self._heals.run(cause, error, self._interval.outer_step, lambda: self._heal(at_least, among), excess)
+        heal = partial(self._heal, at_least, among, error is not Diverged)
+        return self._heals.run(cause, error, self._interval.outer_step, heal, excess)

@@ -151,7 +151,7 @@ class GroupPlanner:
             self._last_quorum, self._is_intact = _in_order(members), is_intact
         self._changed.set()
 
-    def await_group(self, replica_group: ReplicaGroup, timeout_s: float, on_alive: Callable[[], None]) -> None:
+    def await_group(self, replica_group: ReplicaGroup, timeout_s: float, on_wait: Callable[[], None]) -> None:
         """Wait until this joiner's group is connected, has failed, or is not planned. Every rank must call this."""
         self.enter(JoinStage.WAITING)
         began = planned_at = time.monotonic()
@@ -171,7 +171,7 @@ class GroupPlanner:
             waits = own_states == {PreparedState.CONNECTING} if own_states else is_expected
             if not replica_group.any(waits and now < began + timeout_s):
                 return
-            on_alive()
+            on_wait()
             pause.wait(_POLL_S)
 
     def close(self) -> None:

@@ -13,11 +13,13 @@ import time
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from enum import Enum
 
 from elastic_train.diloco.commit import YesVote
-from elastic_train.diloco.committed_state import CommittedState
+from elastic_train.diloco.committed_state import Commit, CommittedState, contradicts, history_in
 from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind, SyncListener, TrainerHooks
 from elastic_train.diloco.interval import Interval
+from elastic_train.diloco.peer_endpoint import NO_STATE, PeerEndpoint
 from elastic_train.diloco.peers import DonorOffer, Peers
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher, full_hash
@@ -32,6 +34,15 @@ logger = logging.getLogger(__name__)
 _NO_SLOT = -1
 
 
+class CannotCatchUp(Enum):
+    """Why a replica's local updates and read positions do not fit the state of a peer that is ahead."""
+
+    SPLIT = "split"
+    """That state does not descend from the replica's."""
+    PREDECESSOR = "predecessor"
+    """It has samples of the slot's previous incarnation, which this one has read again."""
+
+
 class Healer:
     """Heals one rank or catches it up. All ranks of a replica call each method together."""
 
@@ -40,6 +51,7 @@ class Healer:
         *,
         replica_group: ReplicaGroup,
         peers: Peers,
+        peer_endpoint: PeerEndpoint,
         committed_state: CommittedState,
         interval: Interval,
         publisher: SnapshotPublisher,
@@ -55,21 +67,26 @@ class Healer:
         """
         self._replica_group = replica_group
         self._peers = peers
+        self._peer_endpoint = peer_endpoint
         self._committed_state = committed_state
         self._interval = interval
         self._publisher = publisher
         self._hooks = hooks
         self._sync_events = sync_events
         self._timeout_s = timeout_s
-        self._fetcher = StateFetcher(replica_group, peers, sync_events, on_alive=hooks.on_alive, timeout_s=timeout_s)
+        self._fetcher = StateFetcher(replica_group, peers, sync_events, on_wait=hooks.on_wait, timeout_s=timeout_s)
         self._state_in_memory = StateInMemory.of(previous_snapshot)
 
     def find_donors(self, at_least: int, among: Sequence[int] | None) -> DonorOffer | None:
         """As ``StateFetcher.find_donors``."""
         return self._fetcher.find_donors(at_least, among)
 
-    def heal_from_any(self, at_least: int, among: Sequence[int] | None) -> Sync | None:
+    def heal_from_any(self, at_least: int, among: Sequence[int] | None, *, has_state: bool = False) -> Sync | None:
         """Load the newest full state. Return None if no donor delivered it in time.
+
+        Args:
+            among: the slots to heal from, for as long as one of them lives; None: any.
+            has_state: this replica can go on with its own. So return None as soon as no such donor lives.
 
         Raises:
             NoPeerState: the loaded state differs from the donor's.
@@ -80,27 +97,35 @@ class Healer:
             offer = self.find_donors(at_least, among)
             if offer is not None and (healed := self._heal(offer)) is not None:
                 return healed
+            if not self._replica_group.broadcast_bool(self._peers.has_reached(at_least, among)):
+                if has_state:
+                    return None
+                among = None
             if self._replica_group.broadcast_bool(time.monotonic() > deadline):
                 return None
 
-    def catch_up(self, offer: DonorOffer, last_vote: YesVote | None) -> Sync | None:
+    def catch_up(self, offer: DonorOffer, last_vote: YesVote | None) -> Sync | CannotCatchUp | None:
         """Load the outer state of peers that are ahead, and carry this replica's local updates over.
 
         Args:
             last_vote: if the donors committed its candidate, their state includes its contribution.
 
         Returns:
-            None if the transfer failed on any rank.
+            None if the transfer failed on any rank. Unless it returns a ``Sync``, the state is as it was.
         """
         fetched = self._fetch(offer, [OUTER])
         if fetched is None:
             return None
         snapshot = fetched.snapshot
         interval = self._interval
-        history = {int(step): state for step, state in snapshot.header["history"].items()}
-        included = None
-        if last_vote is not None and history.get(last_vote.outer_step) == last_vote.state_hash:
+        history, donor_history = self._committed_state.history, history_in(snapshot.header)
+        if contradicts(history, interval.outer_step, donor_history):
+            return CannotCatchUp.SPLIT
+        included, last_commit = None, donor_history.get(self._peers.slot)
+        if last_vote is not None and last_commit == Commit(last_vote.outer_step, last_vote.state_hash):
             included = last_vote.contribution
+        elif last_commit != history.get(self._peers.slot):
+            return CannotCatchUp.PREDECESSOR
         count = len(self._committed_state.fragments)
         # A fragment's local updates matter only if it syncs again before the run ends.
         fragments_to_sync = {step % count for step in range(offer.outer_step, interval.schedule.outer_steps)[:count]}
@@ -121,6 +146,7 @@ class Healer:
     def _heal(self, offer: DonorOffer) -> Sync | None:
         """Load the full state. Return None if the transfer failed on any rank."""
         self._sync_events.on_heal_started(offer.slots, offer.outer_step)
+        self._peer_endpoint.loading = offer.outer_step
         began = time.monotonic()
         state_in_memory = self._verify_moments(offer)
         has_outer = state_in_memory is not None and have_outer(state_in_memory, offer, self._replica_group)
@@ -131,6 +157,7 @@ class Healer:
                 return self._heal(newer)
             logger.info("outer step %d in this host's memory is stale: no peer confirms it", offer.outer_step)
         if (parts := self._fetch_missing(state_in_memory, offer, is_confirmed=confirmer != _NO_SLOT)) is None:
+            self._peer_endpoint.loading = NO_STATE
             return None
         self._state_in_memory = None
         self._load(parts[0].snapshot, parts[-1].snapshot)

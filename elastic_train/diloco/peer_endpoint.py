@@ -17,6 +17,9 @@ from elastic_train.peer_ckpt.channel import Channels
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 
+NO_STATE = -1
+"""The outer step of a replica without a state."""
+
 _RETRY_S = 0.2
 
 
@@ -37,17 +40,27 @@ class _StateId(NamedTuple):
 
 
 def status_of(
-    *, slot: int, incarnation: int, outer_step: int, state_hash: int, left: bool, at_sync: bool, reply: AttemptReply
+    *,
+    slot: int,
+    incarnation: int,
+    outer_step: int,
+    state_hash: int,
+    left: bool,
+    at_sync: bool,
+    reply: AttemptReply,
+    loading: int = NO_STATE,
 ) -> Mapping[str, Any]:
     """Return the status response that ``Peers`` reads.
 
     A negative outer step means no state. A replica that has left still serves its state, but commits nothing.
+    ``loading`` is the outer step of a state that is on its way to the replica.
     """
     return {
         "slot": slot,
         "incarnation": incarnation,
         "outer_step": outer_step,
         "state_hash": state_hash,
+        "loading": loading,
         "left": left,
         "at_sync": at_sync,
         **reply.as_mapping(),
@@ -75,7 +88,9 @@ class PeerEndpoint:
         self._registry = registry
         self._attempt_log = attempt_log
         self._sync_events = sync_events
-        self._state_id = _StateId(-1, 0)
+        self._state_id = _StateId(NO_STATE, 0)
+        self.loading = NO_STATE
+        """The outer step that is on its way here. Its donor may die after the last byte, so a guard must know of it."""
         self._left = False
         self._at_sync = False
         self._voters = 0
@@ -110,11 +125,11 @@ class PeerEndpoint:
             registered = self._registry.register(self._settings.slot, self._settings.incarnation, addresses)
         return self._replica_group.broadcast_bool(registered)
 
-    def register_within(self, timeout_s: float, on_alive: Callable[[], None]) -> None:
+    def register_within(self, timeout_s: float, on_wait: Callable[[], None]) -> None:
         """As ``register``, but retry while the registry is down. Raises RegistryUnreachable."""
         deadline, pause = time.monotonic() + timeout_s, threading.Event()
         while not self.register():
-            on_alive()
+            on_wait()
             if self._replica_group.any(time.monotonic() > deadline):
                 raise RegistryUnreachable("the registry did not answer within diloco.quorum_timeout_s")
             pause.wait(_RETRY_S)
@@ -125,7 +140,7 @@ class PeerEndpoint:
         Args:
             tells_registry: False: it learns of the state with the next report. It pushes each to every replica.
         """
-        self._state_id = _StateId(outer_step, state_hash)
+        self._state_id, self.loading = _StateId(outer_step, state_hash), NO_STATE
         if tells_registry:
             self._report_progress()
 
@@ -179,7 +194,8 @@ class PeerEndpoint:
 
     def _answer_status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
         """Called in a thread of the server."""
-        outer_step, state_hash = self._state_id
+        # In this order: a state that has just arrived must show in one of the two.
+        loading, (outer_step, state_hash) = self.loading, self._state_id
         sync_at, step_s = self._expected_sync
         status = status_of(
             slot=self._settings.slot,
@@ -189,6 +205,7 @@ class PeerEndpoint:
             left=self._left,
             at_sync=self._at_sync,
             reply=self._attempt_log.answer(attempt, dead),
+            loading=loading,
         )
         return {
             **status,

@@ -145,34 +145,20 @@ class Peers:
             at_least, among, avoid, count
         )
 
-    def live_outer_step(self, slot: int, incarnation: int, at_least: int) -> int | None:
-        """Return the outer step of that incarnation, if it continues the run from ``at_least`` or later.
-
-        Returns:
-            None if it is behind, has left at exactly ``at_least``, or does not answer. The timeout is long, so that a
-            slow peer does not count as dead.
-        """
-        if (entry := self._entry(slot, incarnation)) is None:
-            return None
-        status = self._client.replica_status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S)
-        if status is None or status["incarnation"] != incarnation:
-            return None
-        # A peer that left at a later step holds a commit that must not be repeated with another result.
-        return int(status["outer_step"]) if status["outer_step"] >= at_least + int(status["left"]) else None
-
     def may_commit_elsewhere(
-        self, present: Collection[int], members: Collection[Member], outer_step: int
+        self, present: Collection[int], members: Collection[Member], outer_step: int, *, only_members: bool = False
     ) -> int | None:
-        """Return the slot of a replica outside ``present`` that may commit after ``outer_step``, or have done so.
+        """Return the slot of a replica outside ``present`` that may commit after ``outer_step``, or hold such a commit.
 
         That is each of ``members`` and of the registered replicas, unless it is known to be dead, or answers that it
-        has no state or has left without a later one. Silence proves nothing.
+        neither has a state nor loads a later one, or has left without a later one. Silence proves nothing.
         """
+        if only_members and all(slot in present for slot, _ in members):
+            return None
         # One version of the membership: a joiner registers before its donor dies.
         membership = self._registry.fetch_membership()
-        for slot, incarnation in sorted(
-            {*members, *(Member(slot, entry.incarnation) for slot, entry in membership.peers.items())}
-        ):
+        registered = (Member(slot, entry.incarnation) for slot, entry in membership.peers.items() if not only_members)
+        for slot, incarnation in sorted({*members, *registered}):
             if slot in present or membership.is_dead(slot, incarnation):
                 continue
             entry = membership.peers.get(slot)
@@ -181,15 +167,23 @@ class Peers:
                 return slot
             if status["outer_step"] > (outer_step if status["left"] else -1):
                 return slot
+            if not status["left"] and status["loading"] > outer_step:
+                return slot
         return None
 
     def fetch_progress(self) -> Mapping[int, ReplicaProgress]:
         """Return the progress that the replicas have reported; none if the registry does not answer."""
         return self._registry.state.progress if self._registry.refresh() else {}
 
-    def has_reached(self, at_least: int) -> bool:
-        """Return whether a replica has reported outer step ``at_least`` or a later one; sends no request."""
-        return any(progress.outer_step >= at_least for progress in self._registry.state.progress.values())
+    def has_reached(self, at_least: int, among: Collection[int] | None = None) -> bool:
+        """Return whether a living peer, optionally of the slots ``among``, has reported that outer step or a later one.
+
+        It sends no request.
+        """
+        return any(
+            progress.outer_step >= at_least and slot != self.slot and (among is None or slot in among)
+            for slot, progress in self._registry.state.progress.items()
+        )
 
     def awaits_quorum_outside(self, members: Collection[Member]) -> bool:
         """Return whether a replica other than ``members`` has reported a request for a quorum; sends no request."""
@@ -218,7 +212,7 @@ class Peers:
             if progress.outer_step == outer_step and not progress.left
         ]
         others = [slot for slot in at_same_step if slot != self.slot and slot in entries]
-        # Voters open the grace window. Without a window there are none.
+        # Voters keep to the schedule, and open a grace window.
         for slot in _sample([slot for slot in others if progress_by_slot[slot].voters] or others, _MAX_QUERIED):
             status = self._client.replica_status(entries[slot].addresses[0]) or {}
             left_us, step_us = status.get("sync_in_us"), status.get("step_us")

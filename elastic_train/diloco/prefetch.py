@@ -75,7 +75,7 @@ class Prefetcher:
         self._next_bytes = 0
         """At least this much is allocated after the running transfer. Its pages are made meanwhile."""
         self._fetcher = StateFetcher(
-            replica_group, peers, listener, on_alive=self._on_poll, timeout_s=timeout_s, hurry=built
+            replica_group, peers, listener, on_wait=self._on_poll, timeout_s=timeout_s, hurry=built
         )
         self._indexed_snapshot = memory.previous_snapshot
         self._state_in_memory: StateInMemory | None = None

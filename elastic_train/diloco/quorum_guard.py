@@ -1,27 +1,28 @@
 """The guard: stops an attempt whose quorum lacks a replica that could commit elsewhere, which would split the run.
 
 The Lighthouse forms a quorum without a replica that is late. Only the members can decide whether that quorum may
-commit. ``MemberGuard`` waits for every absent member of the last commit that answers and is not behind.
+commit, and their decision depends on no clock and no report. A replica is *accounted for* if it is in the quorum, is
+known dead, or answers that it neither has a state nor loads a later one, or has left without a later one. Silence
+accounts for nothing.
 
-With ``diloco.grace_s``, safety depends on no clock and no report. The *voters* of outer step k committed it themselves,
-and have since neither abstained nor loaded a state. ``MajorityGuard`` lets a quorum commit k + 1 in two cases:
+The *voters* of outer step k committed it themselves, and know of each of their attempts at k + 1 that no replica has
+committed it. So a replica stops being one when it loads a state, abstains, or aborts an attempt that was in doubt: a
+dead peer may have committed that one, and passed it to a joiner. A quorum may commit k + 1 in these cases:
 
-1. Its participants include voters that are more than half of the members of commit k.
-2. It has every registered replica, except those that are known dead, or that answer that they have no state or have
-   left without a later one. It does not pass over a silent replica.
+1. Every registered replica is accounted for.
+2. Without ``diloco.grace_s``: a voter takes part, and every member of commit k is accounted for. So no quorum waits for
+   a joiner.
+3. With ``diloco.grace_s``: the participants include voters that are more than half of the members of commit k.
 
-Take two attempts at k + 1. If both are of case 1, they share a voter. A replica makes one attempt at a time, and the
-first needs its yes. It goes on to the second only if it knows that no survivor has committed the first: the vote was
-refused, or its doubt was resolved as an abort (``in_doubt``). A majority never resolves a doubt. A member that abstains
-learns no such thing, which is why it stops being a voter.
+Take two attempts at k + 1. Without a grace window each includes every living voter, and two majorities share one too.
+A replica makes one attempt at a time, and a voter goes on to the second only if the first has not committed. If either
+attempt is of case 1, it includes every living replica that could take part in the other, or hold its commit. The others
+are then behind, and do not count.
 
-If the later attempt is of case 2, it includes every living holder of the earlier commit, so the others are behind and
-do not count. If only the earlier one is, it included all voters of the later one, and each has committed or abstained.
-The majority is always one of the last commit, so members may retire or be left out one after the other. Neither case
-uses the Lighthouse's memory, and a registry that has restarted never calls a living replica dead.
+The majority is always one of the last commit, so members may retire or be left out one after the other. No case uses
+the Lighthouse's memory, and a registry that has restarted never calls a living replica dead.
 
-If all members of a commit die, a late replica goes on by case 2, and their outer steps are committed again. Where two
-states of one outer step meet, that of the voters wins.
+If all holders of a commit die, a late replica goes on by case 1, and their outer steps are committed again.
 """
 
 from __future__ import annotations
@@ -29,17 +30,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
+from elastic_train.diloco.attempt import AttemptResult
 from elastic_train.diloco.peers import Peers
-from elastic_train.diloco.votes_and_weights import (
-    MemberReport,
-    participants_of,
-)
+from elastic_train.diloco.votes_and_weights import MemberReport
 from elastic_train.lighthouse.grace_window import majority_has_arrived
 from elastic_train.lighthouse.members import Member, ReplicaProgress
 
 
 class LiveMemberMissing(RuntimeError):
-    """The quorum lacks a live member of the last commit. A commit would split the run in two."""
+    """The quorum lacks a replica that may be alive. A commit could split the run in two."""
 
 
 class LastCommit(Protocol):
@@ -50,23 +49,27 @@ class LastCommit(Protocol):
 
 
 class MemberGuard:
-    """Prevents a commit without a live member of the last one, which would split the run in two."""
+    """Prevents a commit without a replica that could commit elsewhere, and tells what the quorum waits for."""
 
     def __init__(self, last_commit: LastCommit, peers: Peers, rank: int) -> None:
         self._last_commit = last_commit
         self._peers = peers
         self._rank = rank
+        self._missing: int | None = None
+        """The slot for which the last attempt was stopped."""
 
-    def check(self, reports: list[MemberReport], outer_step: int) -> None:
-        """Raise ``LiveMemberMissing`` on rank 0 if an absent member is alive at ``outer_step`` or a later one."""
-        if self._rank != 0:
+    def check(self, attempt: AttemptResult) -> None:
+        """Raise ``LiveMemberMissing`` on rank 0 of a participant, unless its quorum may commit."""
+        if self._rank != 0 or not attempt.is_participant:
             return
-        for slot, incarnation in self._absent(reports):
-            if self._peers.is_dead(slot, incarnation):
-                continue
-            peer_step = self._peers.live_outer_step(slot, incarnation, outer_step)
-            if peer_step is not None:
-                raise LiveMemberMissing(f"replica {slot} is not in this quorum but is alive at outer step {peer_step}")
+        self._missing = self._find_missing(attempt, voters=sum(report.is_voter for report in attempt.participants))
+        if self._missing is not None:
+            raise LiveMemberMissing(f"this quorum lacks replica {self._missing}, which is not known to be dead")
+
+    def _find_missing(self, attempt: AttemptResult, voters: int) -> int | None:
+        """Return the slot of a replica that is not accounted for, but must be."""
+        present, members = {report.slot for report in attempt.reports}, self._last_commit.members
+        return self._peers.may_commit_elsewhere(present, members, attempt.outer_step, only_members=voters > 0)
 
     def still_training(self, reports: Sequence[MemberReport]) -> list[int]:
         """Return the slots of absent members that have not reached the sync yet."""
@@ -82,6 +85,8 @@ class MemberGuard:
     def wait_reason(self) -> str:
         """Return why the quorum has not formed yet, for the log."""
         slots = " ".join(map(str, self._peers.still_training(self._absent(()), confirm=False)))
+        if not slots and self._missing is not None:
+            return f"replica {self._missing} is in no quorum, and is not known to be dead"
         if not slots:
             return "a replica or the Lighthouse does not answer, or fewer than lighthouse.min_replicas have asked"
         return f"{f'replicas {slots} have' if ' ' in slots else f'replica {slots} has'} not reached the sync"
@@ -93,22 +98,19 @@ class MemberGuard:
         return [Member(slot, incarnation) for slot, incarnation in members if slot not in present]
 
 
+class HolderGuard(MemberGuard):
+    """The guard with averaged gradients. It passes over no replica with a state, as that one could not catch up."""
+
+    def _find_missing(self, attempt: AttemptResult, voters: int) -> int | None:
+        return super()._find_missing(attempt, voters=0)
+
+
 class MajorityGuard(MemberGuard):
     """The guard with ``diloco.grace_s``. A quorum needs a majority of the last commit, or else every living replica."""
 
-    def check(self, reports: list[MemberReport], outer_step: int) -> None:
-        """Raise ``LiveMemberMissing`` on rank 0 if it has neither."""
-        members = self._last_commit.members
-        # A member that is behind does not know the last commit, and has no vote.
-        if (
-            self._rank != 0
-            or outer_step < max(report.outer_step for report in reports)
-            or has_majority(reports, len(members))
-        ):
-            return
-        slot = self._peers.may_commit_elsewhere({report.slot for report in reports}, members, outer_step)
-        if slot is not None:
-            raise LiveMemberMissing(f"this quorum lacks replica {slot}, and has no majority of the last commit")
+    def _find_missing(self, attempt: AttemptResult, voters: int) -> int | None:
+        # A majority of the others may have committed, passed that to a joiner, and died.
+        return None if is_majority(voters, len(self._last_commit.members)) else super()._find_missing(attempt, voters=0)
 
     def still_training(self, reports: Sequence[MemberReport]) -> list[int]:
         """Return the absent slots that have not reached the sync, silent ones too; none once a majority has."""
@@ -121,13 +123,9 @@ class MajorityGuard(MemberGuard):
         return _needed(self._peers.fetch_progress(), reports)
 
 
-def has_majority(reports: Sequence[MemberReport], voters: int) -> bool:
-    """Return whether a quorum's participants include a strict majority of the last commit's ``voters``.
-
-    A member that abstains does not count: it would not learn of the commit, and could be part of a second majority.
-    """
-    present = sum(report.is_voter for report in participants_of(reports))
-    return 0 < voters < 2 * present
+def is_majority(voters: int, members: int) -> bool:
+    """Return whether so many voters are a strict majority of the last commit's ``members``."""
+    return 0 < members < 2 * voters
 
 
 def _needed(progress_by_slot: Mapping[int, ReplicaProgress], reports: Sequence[MemberReport]) -> list[Member]:

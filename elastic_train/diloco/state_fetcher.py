@@ -9,6 +9,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import wait
 from dataclasses import dataclass
 
 from elastic_train.diloco.engine import SyncListener
@@ -16,6 +17,7 @@ from elastic_train.diloco.int_record import IntRecord
 from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER
+from elastic_train.futures import in_daemon_thread
 from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.client import Destination, Fetched, TransferFailed, Unwanted
 from elastic_train.peer_ckpt.shards import combine
@@ -47,19 +49,20 @@ class StateFetcher:
         peers: Peers,
         sync_events: SyncListener,
         *,
-        on_alive: Callable[[], None],
+        on_wait: Callable[[], None],
         timeout_s: float,
         hurry: threading.Event | None = None,
     ) -> None:
         """
         Args:
-            on_alive: called several times a second, and during a transfer for up to ``timeout_s``.
+            on_wait: called on all ranks several times a second, during a transfer for up to ``timeout_s``. If it
+                raises, the transfer is given up.
             hurry: once it is set, a search that finds no donor does not pause.
         """
         self._replica_group = replica_group
         self._peers = peers
         self._sync_events = sync_events
-        self._on_alive = on_alive
+        self._on_wait = on_wait
         self._timeout_s = timeout_s
         self._hurry = hurry or threading.Event()
         self._failed: set[Member] = set()
@@ -74,7 +77,7 @@ class StateFetcher:
 
         Failed donors are retried only after all others.
         """
-        self._on_alive()
+        self._on_wait()
         ints = NO_OFFER
         if self._replica_group.rank == 0:
             offer = self._peers.find_donors(at_least, among, self._failed)
@@ -104,27 +107,34 @@ class StateFetcher:
             None if the transfer failed on any rank.
         """
 
+        is_cancelled = False
+
         def check_wanted() -> None:
+            if is_cancelled:
+                raise TransferFailed("it was given up")
             if not is_wanted():
                 raise Unwanted("its donors have committed again", offer.outer_step + 1)
 
         self._sync_events.on_transfer_started()
-        transfer = _Transfer(
-            lambda: self._peers.fetch(
-                offer,
-                sections,
-                [OUTER],
-                alive=check_wanted,
-                on_progress=self._sync_events.on_transfer_progress,
-                into=into,
-            )
+        self._on_wait()
+        transfer = in_daemon_thread(
+            self._peers.fetch,
+            offer,
+            sections,
+            [OUTER],
+            alive=check_wanted,
+            on_progress=self._sync_events.on_transfer_progress,
+            into=into,
         )
-        # A rank that has finished waits for the others, and reports progress until their timeout.
+        # A rank that has finished waits for the others. After their timeout, one that hangs is the watchdog's.
         deadline = time.monotonic() + self._timeout_s
-        self._on_alive()
-        while not self._replica_group.all(transfer.wait(_POLL_S)):
-            if time.monotonic() < deadline:
-                self._on_alive()
+        try:
+            while not self._replica_group.all(bool(wait([transfer], _POLL_S).done)):
+                if self._replica_group.all(time.monotonic() < deadline):
+                    self._on_wait()
+        finally:
+            is_cancelled = True
+
         fetched, own_hash, primary, is_outdated = None, 0, (-1, -1), False
         try:
             fetched = transfer.result()
@@ -141,33 +151,3 @@ class StateFetcher:
         elif not any(rank.is_outdated for rank in ranks):
             self._failed.update(offer.donors)
         return None
-
-
-class _Transfer:
-    """A fetch in a thread of its own."""
-
-    def __init__(self, fetch: Callable[[], Fetched]) -> None:
-        self._fetch = fetch
-        self._fetched: Fetched | None = None
-        self._error: Exception | None = None
-        self._ended = threading.Event()
-        threading.Thread(target=self._run, name="transfer", daemon=True).start()
-
-    def wait(self, timeout_s: float) -> bool:
-        """Wait up to ``timeout_s``, and return whether the fetch has finished or failed."""
-        return self._ended.wait(timeout_s)
-
-    def result(self) -> Fetched:
-        """Return the result of the ended fetch, or raise its error."""
-        if self._error is not None:
-            raise self._error
-        assert self._fetched is not None
-        return self._fetched
-
-    def _run(self) -> None:
-        try:
-            self._fetched = self._fetch()
-        except Exception as error:
-            self._error = error
-        finally:
-            self._ended.set()

@@ -20,23 +20,18 @@ logger = logging.getLogger(__name__)
 class SyncAlerts:
     """Compares each commit of one rank with the recent syncs."""
 
-    def __init__(
-        self, slot: int, rank: int, schedule: OuterSchedule, hooks: LoopHooks, sync_events: SyncListener
-    ) -> None:
-        self._slot = slot
+    def __init__(self, rank: int, schedule: OuterSchedule, hooks: LoopHooks, sync_events: SyncListener) -> None:
         self._rank = rank
         self._schedule = schedule
         self._hooks = hooks
         self._sync_events = sync_events
 
     def record(self, outer_step: int, attempt: AttemptResult, recent: RecentSyncs) -> None:
-        """Add a commit to the recent syncs. One participant reports what went wrong on all of them."""
+        """Add a commit to the recent syncs. Report what went wrong on all participants."""
         participants, own_excess = attempt.participants, attempt.excess
         logger.info("outer step %d: this replica's update is %.2f times the usual size", outer_step, own_excess.ratio)
         has_history = recent.knows((outer_step - 1) % self._schedule.fragments)
         spike = recent.add(outer_step, participants)
-        if min(report.slot for report in participants) != self._slot:
-            return
         step = self._schedule.start(outer_step)
         if spike is not None:
             self.report_spike(outer_step, spike)
@@ -45,14 +40,14 @@ class SyncAlerts:
         least_ratio = min((excess(report, ()).ratio for report in participants if report.lr_sum), default=0.0)
         if has_history and least_ratio > OUTLIER_RATIO:
             text = f"all updates at step {step} were at least {least_ratio:.3g} times the usual size, and were averaged"
-            self._report([outer_step - 1], partial(self._note_large_updates, text))
+            self._report([outer_step - 1], partial(self._note_large_updates, outer_step, text))
         elif excused := next((report for report in participants if is_excused(report, participants)), None):
             ratio = excess(excused, participants).ratio
             text = (
                 f"the update of replica {excused.slot} at step {step} was {ratio:.3g} times "
                 "the usual size, on the data that got it fenced. That data may be the cause, so it was averaged"
             )
-            self._report([outer_step - 1], partial(self._note_large_updates, text))
+            self._report([outer_step - 1], partial(self._note_large_updates, outer_step, text))
 
     def report_spike(self, outer_step: int, spike: LossSpike, interval: int = 1) -> None:
         """Log a spike with its last good checkpoint. Each of the losses covers ``interval`` outer steps."""
@@ -69,13 +64,14 @@ class SyncAlerts:
         try:
             self._hooks.spare_checkpoint(checkpoint, spike.usual_loss)
         except (OSError, StoreRefused) as error:
-            self._sync_events.note(f"copy {checkpoint} elsewhere, as checkpoint.keep_latest_k may remove it: {error}")
+            text = f"copy {checkpoint} elsewhere, as checkpoint.keep_latest_k may remove it: {error}"
+            self._sync_events.note_once("unspared checkpoint", outer_step, text)
 
-    def _note_large_updates(self, text: str, checkpoint: str | None) -> None:
+    def _note_large_updates(self, outer_step: int, text: str, checkpoint: str | None) -> None:
         remedy = "there is no checkpoint to go back to"
         if checkpoint:
             remedy = f"go back before checkpoint.keep_latest_k removes the checkpoint: --resume {checkpoint}"
-        self._sync_events.note(f"{text}. If the loss rises, {remedy}")
+        self._sync_events.note_once("large updates", outer_step, f"{text}. If the loss rises, {remedy}")
 
     def _report(self, good_outer_steps: Sequence[int], log: Callable[[str | None], None]) -> None:
         """Call ``log`` with the newest checkpoint up to the first of these outer steps that has one.

@@ -70,7 +70,7 @@ class MemberReport(IntRecord):
     retired: int
     """Length of its list of retired slots. All replicas receive that list in the same order."""
     norm: float = 0.0
-    """Euclidean norm of its pseudo-gradient, over all ranks."""
+    """Euclidean norm of its pseudo-gradient, over all ranks; with averaged gradients, of its weights and moments."""
     largest: float = 0.0
     """Largest magnitude in its pseudo-gradient. One ruined weight of billions hardly shows in the norm."""
     lr_sum: float = 0.0
@@ -84,7 +84,7 @@ class MemberReport(IntRecord):
     rereads: bool = False
     """It was fenced as an outlier on some of this data, which may have been the cause."""
     is_voter: bool = False
-    """It committed its outer step itself, and has not abstained or loaded a state since. DiLoCo needs ``grace_s``."""
+    """It committed its outer step itself, and knows that none of its attempts has committed since (``quorum_guard``)."""
 
 
 class MemberStatus(Enum):

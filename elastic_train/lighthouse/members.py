@@ -106,7 +106,7 @@ class ReplicaProgress(NamedTuple):
     left: bool
     """Whether it commits nothing more."""
     voters: _Count = 0
-    """With ``diloco.grace_s``, the number of the last commit's members, if it counts as one; else 0."""
+    """With DiLoCo, the number of the last commit's members, if it counts as one; else 0."""
 
 
 class JoinStage(IntEnum):

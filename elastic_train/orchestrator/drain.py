@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from elastic_train.events import Record
-from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.last_state import wait_for_orphan_writes, write_last_state
 from elastic_train.orchestrator.run_attempt import RunAttempt
@@ -21,6 +20,9 @@ _HEALING_S = 10.0
 It does not grow with the state. If the last holder has died and this time passes, the run loses its commits since the
 last checkpoint.
 """
+
+
+_MAY_GET_THE_STATE = frozenset({ReplicaState.JOINING, ReplicaState.HEALING, ReplicaState.RUNNING})
 
 
 class Drain:
@@ -38,7 +40,6 @@ class Drain:
         """The newest ``sync_committed`` since the drain began."""
         self._written_step = 0
         """The outer step that the drain has written. The event that tells of it may be late."""
-        self._background: list[asyncio.Task[None]] = []
 
     async def run(self, training: asyncio.Future[RunResult]) -> None:
         """Return when the last commit is written, or no replica is left that could write it.
@@ -48,10 +49,7 @@ class Drain:
         """
         run, run_attempt = self._run, self._run.run_attempt
         run.draining = True
-        try:
-            has_drained = await self._drain(training)
-        finally:
-            await cancel_all(self._background)
+        has_drained = await self._drain(training)
         last_outer_step = max(run_attempt.outer_steps.values(), default=0)
         if last_outer_step > run_attempt.stored_step:
             await wait_for_orphan_writes(run, run_attempt)
@@ -103,17 +101,10 @@ class Drain:
         )
         if run.config.diloco.grace_s is not None:
             run.log.subscribe(self._on_event)
-        self._background.append(asyncio.ensure_future(self._stop_joiners()))
-        await asyncio.gather(*(slot.drain(within_s) for slot in self._holders()))
+        await ask_to_leave(run.run_attempt, self._slots, within_s)
         deadline = run.clock.monotonic() + within_s + run.config.recovery.hang_timeout_s
         while any(map(self._may_commit, self._holders())) and run.clock.monotonic() < deadline:
             await asyncio.sleep(_POLL_S)
-
-    async def _stop_joiners(self) -> None:
-        """A joiner gets the state even from replicas that have left, and would train on alone."""
-        while True:
-            await asyncio.sleep(_POLL_S)
-            await leave_at_once(self._run.run_attempt, self._slots)
 
     def _on_event(self, event: Record) -> None:
         last_commit = self._last_commit
@@ -202,16 +193,22 @@ async def wait_for_joiners(
         await merge_all()
         if until():
             return True
-        if run.clock.monotonic() > deadline or all(slot.state is not ReplicaState.HEALING for slot in slots):
+        if run.clock.monotonic() > deadline or not any(slot.is_healing for slot in slots):
             return False
         await asyncio.sleep(_POLL_S)
 
 
-async def leave_at_once(run_attempt: RunAttempt, slots: Sequence[ReplicaSlot]) -> None:
-    """Ask the holders that still train to return to their last commit, and leave."""
-    staying = [slot for slot in slots if slot.slot in run_attempt.holders - run_attempt.leaving]
-    run_attempt.leaving.update(slot.slot for slot in staying)
-    await asyncio.gather(*(slot.drain(0.0) for slot in staying))
+async def ask_to_leave(run_attempt: RunAttempt, slots: Sequence[ReplicaSlot], within_s: float) -> None:
+    """Ask all replicas that train or heal to leave: holders at their next sync, within ``within_s`` at the latest.
+
+    Joiners come first, as one gets the state even from replicas that have left, and would train on alone. Each leaves
+    as soon as it has the state, for which it has some time: its donor may die before that has written it.
+    """
+    run_attempt.is_closing = True
+    joiners = [slot for slot in slots if slot.slot not in run_attempt.holders and slot.state in _MAY_GET_THE_STATE]
+    await asyncio.gather(*(slot.drain(_HEALING_S) for slot in joiners))
+    holders = [slot for slot in slots if slot.slot in run_attempt.holders and not (slot.has_left or slot.state.is_end)]
+    await asyncio.gather(*(slot.drain(within_s) for slot in holders))
 
 
 def _stopped(slots: Sequence[ReplicaSlot]) -> list[ReplicaSlot]:

@@ -18,7 +18,7 @@ from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.engines import resumable_engines_text
 from elastic_train.futures import cancel_all, from_storage
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.orchestrator.drain import leave_at_once, wait_for_joiners
+from elastic_train.orchestrator.drain import ask_to_leave, wait_for_joiners
 from elastic_train.orchestrator.last_state import wait_for_orphan_writes
 from elastic_train.orchestrator.restart_policy import RunFailure, Stop, decide_restore
 from elastic_train.orchestrator.resume import newest_checkpoint
@@ -141,9 +141,9 @@ class Restorer:
         """Wait until the replicas that still hold the state have left, and one of them has written it."""
         if not self._run.config.diloco.traits.is_resumable:
             return
+        if run_attempt.holders:
+            await ask_to_leave(run_attempt, self._slots, 0.0)
         while run_attempt.holders and not self._is_ending():
-            # A joiner may become a holder meanwhile.
-            await leave_at_once(run_attempt, self._slots)
             await asyncio.sleep(_POLL_S)
         await wait_for_orphan_writes(self._run, run_attempt)
         if self._is_ending():
@@ -167,7 +167,7 @@ class Restorer:
                 cause=last_failure.cause,
                 reason=f"{lost}, since replica {last_failure.slot} failed ({last_failure.error})",
             )
-        if any(slot.state is ReplicaState.HEALING for slot in self._slots):
+        if any(slot.state in (ReplicaState.HEALING, ReplicaState.RUNNING) for slot in self._slots):
             return RestoreRequest(cause="heal_failed", reason=f"{lost}, as the last one was kept out of the average")
         return None
 

@@ -127,6 +127,8 @@ class RunAttempt:
     """Slots that hold the run's state and can act as donors."""
     is_state_lost: bool = False
     """Whether no holder is left, and the joiners have had their time to become one."""
+    is_closing: bool = False
+    """Whether the replicas were asked to leave, for the run's end or for a restore. No joiner begins then."""
     leaving: set[int] = field(default_factory=set)
     """Slots whose present incarnation drains, or has stopped training."""
     outer_steps: dict[int, int] = field(default_factory=dict)

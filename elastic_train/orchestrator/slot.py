@@ -16,6 +16,7 @@ from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.events import Record
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import IllegalTransition, ReplicaLifecycle, ReplicaState, Trigger
+from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.last_state import save_unless_safe, spare_orphans_if_needed
 from elastic_train.orchestrator.restart_policy import (
@@ -77,6 +78,8 @@ class ReplicaSlot:
         """Whether this slot trained to the end and holds the final state."""
         self.has_left = False
         """Whether its replica has drained, and holds the state of its last commit."""
+        self.is_healing = False
+        """Whether a peer's state is on its way to its replica, which may drain meanwhile."""
         self._asked_to_leave = -1
         """The last incarnation that was drained by the user, not by a preemption."""
         self._incarnation_number = -1
@@ -128,20 +131,24 @@ class ReplicaSlot:
                 continue
             await self.merge_events()
             self._standbys.training.clear()
+            self.is_healing = False
             if outcome is TrainResult.FINISHED:
                 self.finished = True
                 self.apply(Trigger.FINISHED)
                 return SlotEnd(state=self.state)
             if not isinstance(outcome, ReplicaFailure):
-                self.has_left = True
+                # A replica that was drained before it had a state leaves without one.
+                self.has_left = self.slot in self._run_attempt.holders
                 self._run_attempt.leaving.add(self.slot)
-                # First, so that an idle peer writes the last commit: a scheduler leaves the time for one write only.
-                await self.finish_write()
-                await save_unless_safe(self._run, self._run_attempt, self)
+                if self.has_left:
+                    # First, so that an idle peer writes the last commit: a scheduler leaves time for one write only.
+                    await self.finish_write()
+                    await save_unless_safe(self._run, self._run_attempt, self)
                 if self._is_draining():
                     self.apply(Trigger.DRAINED if self.state is ReplicaState.DRAINING else Trigger.STOP)
                     return SlotEnd(state=self.state)
-                if self._run_attempt.restore_request is not None or self._run_attempt is not self._run.run_attempt:
+                run_attempt = self._run_attempt
+                if run_attempt.is_closing or run_attempt.restore_request or run_attempt is not self._run.run_attempt:
                     await self._wait_for_restore()
                     continue
                 outcome = self._log_preemption() if outcome is TrainResult.LEFT else self._log_failure(outcome.failure)
@@ -285,7 +292,7 @@ class ReplicaSlot:
         self._standbys.training.clear()
         self._running_since = None
         self._run_attempt = run_attempt = run.run_attempt
-        self.has_left = False
+        self.has_left = self.is_healing = False
         run_attempt.outer_steps.pop(self.slot, None)
         run_attempt.leaving.discard(self.slot)
         self._hosts.segments.incarnation = incarnation = Incarnation(
@@ -343,7 +350,7 @@ class ReplicaSlot:
                 return failure
         self.apply(Trigger.READY)
         if incarnation.joining:
-            return await actor_group.train()
+            return await self._join(actor_group, late=False)
         if (failure := await self._run.evaluations.evaluate_start(self, run_attempt)) is not None:
             return failure
         # The log must show this incarnation's start before the barrier opens.
@@ -351,11 +358,17 @@ class ReplicaSlot:
         if run_attempt.barrier.is_open:
             text = f"replica {self.slot} was not ready within orchestrator.start_timeout_s: it joins the others now"
             self._run.log.emit("note", text=text)
-            return await actor_group.train(late=True)
+            return await self._join(actor_group, late=True)
         run_attempt.holders.add(self.slot)
         await run_attempt.barrier.arrive(self.slot)
         self.apply(Trigger.RELEASED)
         return await actor_group.train()
+
+    async def _join(self, actor_group: ReplicaActorGroup, *, late: bool) -> TrainEnd | ReplicaFailure:
+        """Train as a joiner, unless the others leave. It would get the state even then, and train on alone."""
+        if self._run_attempt.is_closing:
+            return TrainResult.LEFT
+        return await actor_group.train(late)
 
     async def _wait_for_restore(self) -> None:
         self._run_attempt.holders.discard(self.slot)
@@ -422,14 +435,17 @@ class ReplicaSlot:
             self._run_attempt.outer_steps[self.slot] = event["outer_step"]
         if name == "checkpoint_saved" and event.get("resumable"):
             self._run_attempt.saved_step = max(self._run_attempt.saved_step, event["outer_step"])
-        if name == "first_step":
+        if name == "state_dropped":
+            self._run_attempt.holders.discard(self.slot)
+        elif name == "first_step":
             self._run.standby_gate.on_start_ended(self.slot)
             self._standbys.training.set()
         elif name in _LIFECYCLE_OF_EVENT:
             self.apply(_LIFECYCLE_OF_EVENT[name])
             if name == "heal_started":
-                self._run_attempt.holders.discard(self.slot)
+                self.is_healing = True
             elif name == "heal_finished":
+                self.is_healing = False
                 self._run_attempt.holders.add(self.slot)
 
     # -- after a failure ---------------------------------------------------------------------------------------------

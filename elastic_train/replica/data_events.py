@@ -30,10 +30,10 @@ class DataEvents:
         for source, name, progress, tokens in zip(sources, self._names, self._loader.progress(), to_come, strict=True):
             if source.holdout:
                 is_tokens, key = source.kind == "tokens", source.selection.key
-                context.sync_events.note(
-                    holdout_note(source) if is_tokens else held_out_of(source).holdout.note(config, key)
-                )
-            context.sync_events.note(epochs_note(name, tokens, progress.epoch_tokens, progress.tokens))
+                holdout = holdout_note(source) if is_tokens else held_out_of(source).holdout.note(config, key)
+                context.sync_events.note_once(holdout, first, holdout)
+            epochs = epochs_note(name, tokens, progress.epoch_tokens, progress.tokens)
+            context.sync_events.note_once(epochs, first, epochs)
         self.log_progress(first)
 
     def log_progress(self, outer_step: int) -> None:
@@ -51,7 +51,7 @@ class DataEvents:
             }
             for name, progress, tokens in zip(self._names, self._loader.progress(), to_come, strict=True)
         ]
-        context.sync_events.emit("data_read", outer_step=outer_step, sources=sources)
+        context.sync_events.emit("data_read", outer_step=outer_step, sources=sources, once=["data_read", outer_step])
 
 
 def _rounded(epochs: float) -> float:

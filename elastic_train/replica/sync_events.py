@@ -132,6 +132,7 @@ class SyncEvents:
             inner_step=step,
             loss=spike.loss,
             usual_loss=spike.usual_loss,
+            once=["loss_spiked", outer_step],
             **({} if checkpoint is None else {"checkpoint": checkpoint}),
         )
 
@@ -225,6 +226,14 @@ class SyncEvents:
     def note(self, text: str) -> None:
         """Log a note for the user."""
         self.emit("note", text=text)
+
+    def note_once(self, topic: str, outer_step: int, text: str) -> None:
+        """Log a note that all replicas write. The controller keeps one for a topic and an outer step."""
+        self.emit("note", text=text, once=[topic, outer_step])
+
+    def on_state_dropped(self, outer_step: int) -> None:
+        """Log that the replica has given its state up, to load a peer's."""
+        self.emit("state_dropped", outer_step=outer_step)
 
     def on_left(self, step: int, outer_step: int) -> None:
         """Log that the replica was drained, and holds the state of its last commit."""

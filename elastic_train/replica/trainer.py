@@ -182,17 +182,18 @@ class ElasticTrainer(Trainer):
         self._lost_evaluation = 0
         """The controller's request (``MAKE_UP``), as all ranks know it."""
         self._checkpointer = Checkpointer(self.context, self.state, is_orphan=lambda: self.is_orphan)
-        logs_for_the_run = (incarnation.slot, incarnation.number) == (0, 0)
-        if logs_for_the_run:
-            for note in device_notes(config):
-                self.context.sync_events.note(note)
+        begins_the_run = not (incarnation.joining or incarnation.restores)
+        if begins_the_run:
+            notes = list(device_notes(config))
             if schedule.diloco_from > schedule.first:
                 until = f", up to step {schedule.gradient_steps}" if schedule.gradient_steps < schedule.steps else ""
-                self.context.sync_events.note(f"the replicas average their gradients at every step{until}")
+                notes.append(f"the replicas average their gradients at every step{until}")
+            for note in notes:
+                self.context.sync_events.note_once(note, schedule.first, note)
             self._checkpointer.warn_of_little_room()
         restored = None if incarnation.joining else self._load_first_state()
         self._data_events = DataEvents(self.context, self.dataloader, events, counts_data=self._counts_data)
-        if logs_for_the_run:
+        if begins_the_run:
             self._data_events.log_plan()
         elif restored is not None:
             self._data_events.log_progress(schedule.first)
@@ -203,6 +204,7 @@ class ElasticTrainer(Trainer):
             data_progress=self.data_progress,
             check_drain=self.check_drain,
             is_draining=lambda: drain_request.is_requested,
+            drop_state=self._drop_state,
             log_commit=self._log_commit,
             step_parts=StepParts(self, self._data_ranks),
             gate=self._data_gate.batches,
@@ -274,18 +276,11 @@ class ElasticTrainer(Trainer):
             if builds_slowly(context.config):
                 self._warm_up()
             self._build_engine(restored=None)
-        if context.incarnation.joining or late:
-            self._join()
-        else:
-            self.engine.enter()
-        context.heartbeat.record_progress(Phase.BUILD)
-        with self.config.profiler.build(global_step=self.step, base_folder=self.config.dump_folder) as profiler:
-            batches = self.batch_generator(self._data_gate.batches(self.dataloader))
-            gave_up = self._train_intervals(batches, profiler)
+        gave_up = self._train_intervals(joins=context.incarnation.joining or late)
         self.has_stopped = True
-        if self.outer_step < context.schedule.outer_steps:
+        if self.outer_step < context.schedule.outer_steps or not self.has_state:
             self.engine.leave()
-            if gave_up is None:
+            if gave_up is None and self.has_state:
                 context.sync_events.on_left(self.step, self.outer_step)
             context.heartbeat.record_progress(Phase.IDLE)
             return gave_up or TrainResult.LEFT
@@ -356,7 +351,8 @@ class ElasticTrainer(Trainer):
             throw_away_step(self)
         logger.info("the throw-away step took %.2f s", time.monotonic() - began)
 
-    def _join(self) -> None:
+    def _join(self) -> bool:
+        """Load a peer's state. Return whether this replica stays: one that is drained has trained nothing to sync."""
         self.state.is_loaded = False
         try:
             sync = self.engine.join()
@@ -364,14 +360,27 @@ class ElasticTrainer(Trainer):
             self.context.sync_events.on_heal_failed("heal_failed", str(error))
             raise
         self.apply_sync(sync)
-        self.state.is_loaded = True
+        return not self.context.replica_group.broadcast_bool(self.drain_request.is_requested)
 
-    def _train_intervals(self, batches: Iterator[Any], profiler: Any) -> GaveUp | None:
-        """Train until the run ends or this replica stops. Its state is then that of its last commit."""
+    def _enter(self) -> bool:
+        self.engine.enter()
+        return True
+
+    def _drop_state(self) -> None:
+        if self.state.is_loaded:
+            self.state.is_loaded = False
+            self.context.sync_events.on_state_dropped(self.outer_step)
+
+    def _train_intervals(self, *, joins: bool) -> GaveUp | None:
+        """Train until the run ends or this replica stops. Its state is then that of its last commit, if it has one."""
         gave_up = None
         try:
-            while self.outer_step < self.context.schedule.outer_steps and self._train_interval(batches, profiler):
-                continue
+            stays = self._join() if joins else self._enter()
+            self.context.heartbeat.record_progress(Phase.BUILD)
+            with self.config.profiler.build(global_step=self.step, base_folder=self.config.dump_folder) as profiler:
+                batches = self.batch_generator(self._data_gate.batches(self.dataloader))
+                while stays and self.outer_step < self.context.schedule.outer_steps:
+                    stays = self._train_interval(batches, profiler)
         except DrainNow:
             pass
         except (SyncFailed, ReplicaBroken) as error:
@@ -385,7 +394,8 @@ class ElasticTrainer(Trainer):
             gave_up = GaveUp(ReplicaFailure(cause=cause, rank=0, step=self.step, error=text, traceback=trace))
         else:
             return None
-        self.engine.rewind()
+        if self.has_state:
+            self.engine.rewind()
         return gave_up
 
     def _train_interval(self, batches: Iterator[Any], profiler: Any) -> bool:
@@ -430,7 +440,8 @@ class ElasticTrainer(Trainer):
 
     def _check_deserted(self) -> None:
         """End a drain that has no member to sync with: this replica would commit alone, or wait in vain."""
-        if self.context.replica_group.broadcast_bool(self.drain_request.is_requested and self.engine.is_deserted):
+        is_draining = self.has_state and self.drain_request.is_requested
+        if self.context.replica_group.broadcast_bool(is_draining and self.engine.is_deserted):
             raise DrainNow
 
     def _check_orphan(self) -> None:
@@ -548,7 +559,7 @@ class ElasticTrainer(Trainer):
     def apply_sync(self, sync: Sync) -> None:
         """Update step, LR and data positions after a sync. Save and evaluate if due."""
         context, predecessor = self.context, self.engine
-        self.engine = predecessor.successor
+        self.engine, self.state.is_loaded = predecessor.successor, True
         self.step = context.schedule.start(sync.outer_step)
         move_lr_to(self.lr_schedulers, self.step)
         match sync.kind:
@@ -575,5 +586,4 @@ class ElasticTrainer(Trainer):
         anchor_hash = self.engine.anchor_hash(self.context.replica_group.gather_int)
         step = self.context.schedule.start(sync.outer_step)
         self.context.sync_events.on_committed(sync, step=step, anchor_hash=anchor_hash)
-        if self.context.incarnation.slot == min(sync.participants):
-            self._data_events.log_progress(sync.outer_step)
+        self._data_events.log_progress(sync.outer_step)

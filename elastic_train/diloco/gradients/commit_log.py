@@ -42,8 +42,7 @@ class CommitLog:
         """``losses`` are the means of the last ``diloco.sync_every`` steps each, as ``self.losses`` returns them."""
         self._connections = connections
         self._schedule = schedule
-        slot, rank = connections.settings.slot, connections.replica_group.rank
-        self._alerts = SyncAlerts(slot, rank, schedule, hooks, connections.sync_events)
+        self._alerts = SyncAlerts(connections.replica_group.rank, schedule, hooks, connections.sync_events)
         self.restart(schedule.first, losses)
 
     def restart(self, outer_step: int, losses: Sequence[float]) -> None:
@@ -92,6 +91,6 @@ class CommitLog:
         interval = self._schedule.sync_every
         number = self._schedule.start(outer_step) // interval
         spike = self._recent.add(number, [replace(quorum.opening.participants[0], loss=loss, labels=1)])
-        if spike is not None and min(quorum.shares) == self._connections.settings.slot:
+        if spike is not None:
             good_outer_step = outer_step - (number - spike.good_outer_step) * interval
             self._alerts.report_spike(outer_step, replace(spike, good_outer_step=good_outer_step), interval)

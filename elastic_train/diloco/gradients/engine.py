@@ -16,28 +16,40 @@ import math
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from functools import cache, partial
+from typing import Any, NamedTuple
 
 import torch
 
 from elastic_train.diloco.connections import Connections
-from elastic_train.diloco.engine import Diverged, NonFinite, NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
+from elastic_train.diloco.elastic import ElasticEngine
+from elastic_train.diloco.engine import (
+    Diverged,
+    NonFinite,
+    NoPeerState,
+    OuterSync,
+    StateSource,
+    Sync,
+    SyncFailed,
+    SyncKind,
+)
 from elastic_train.diloco.fencing import HealsInPlace
 from elastic_train.diloco.gradients.commit_log import CommitLog
 from elastic_train.diloco.gradients.donor import PieceDonor
 from elastic_train.diloco.gradients.hooks import StepHooks
-from elastic_train.diloco.gradients.model_state import ModelState
+from elastic_train.diloco.gradients.model_state import WHOLE, ModelState
 from elastic_train.diloco.gradients.piecewise_heal import PiecewiseHeal
 from elastic_train.diloco.gradients.shares import BatchShape
-from elastic_train.diloco.gradients.standing_quorum import NO_STATE, QuorumOpener, StandingQuorum
+from elastic_train.diloco.gradients.standing_quorum import QuorumOpener, StandingQuorum
 from elastic_train.diloco.gradients.step import AveragedStep, Objection, StepOutcome, StepRunner
 from elastic_train.diloco.int_record import float_bits, float_of
 from elastic_train.diloco.interval import Trained
+from elastic_train.diloco.peer_endpoint import NO_STATE
 from elastic_train.diloco.peers import PeerState
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus
 from elastic_train.lighthouse.members import Member
-from elastic_train.peer_ckpt.shards import combine, hash_tensors, hash_text
+from elastic_train.peer_ckpt.shards import combine, export_tensors, hash_tensors, hash_text
 
 _POLL_S = 0.01
 _RETRY_S = 0.2
@@ -46,6 +58,14 @@ _ADVICE = "lower optimizer.lr or lengthen lr_scheduler.warmup_steps"
 
 class NonFiniteGradients(SyncFailed, NonFinite):
     """This replica gives up at a step, and still has the sound state of the one before."""
+
+
+class _KeptState(NamedTuple):
+    """A host copy of a sound state that is behind, while a peer's pieces overwrite it."""
+
+    report: MemberReport
+    header: Mapping[str, Any]
+    tensors: Mapping[str, torch.Tensor]
 
 
 class GradientEngine(OuterSync):
@@ -61,7 +81,7 @@ class GradientEngine(OuterSync):
         hooks: StepHooks,
         layout_digest: int,
         losses: Sequence[float] = (),
-        build_diloco: Callable[[bool], OuterSync] | None = None,
+        build_diloco: Callable[[bool], ElasticEngine] | None = None,
     ) -> None:
         """
         Args:
@@ -133,8 +153,8 @@ class GradientEngine(OuterSync):
         self._connections.open_membership()
 
     def enter(self) -> None:
-        self._connections.register()
         self.settled()
+        self._connections.register()
 
     def join(self) -> Sync:
         self._connections.begin_join()
@@ -203,21 +223,23 @@ class GradientEngine(OuterSync):
         largest = max(map(float_of, self._replica_group.gather_int(float_bits(self._state.largest_weight()))))
         if math.isfinite(largest):
             self._drop_non_finite_gradients()
-        met = self._opener.open(self._outer_step, lambda: self._make_report(largest), self._runner.held)
+        make_report = cache(partial(self._make_report, largest))
+        met = self._opener.open(self._outer_step, make_report, self._runner.held)
         self._wait_s += time.monotonic() - began
         if self._join_is_due:
             self._join_is_due = False
             self._sync_events.on_joined(self._outer_step, self.next_step - 1)
         if isinstance(met, PeerState):
-            return self._fence("behind")
+            return self._catch_up(make_report())
         self._quorum = met
         match met.opening.status:
             case MemberStatus.OK:
                 pass
             case MemberStatus.BEHIND:
-                return self._fence("behind")
+                return self._catch_up(make_report())
             case MemberStatus.DIVERGED:
-                return self._fence("diverged" if math.isfinite(largest) else "non_finite")
+                cause, error = ("diverged", Diverged) if math.isfinite(largest) else ("non_finite", NonFinite)
+                return self._heals.run(cause, error, self._outer_step, self._heal)
             case _:
                 raise NonFinite(
                     f"no replica's parameters are finite at step {self.next_step - 1}: the training has diverged; "
@@ -245,11 +267,13 @@ class GradientEngine(OuterSync):
     def _make_report(self, largest: float | None = None) -> MemberReport:
         """Return the report for a quorum, given the largest weight. Without it, that of a joiner."""
         settings = self._connections.settings
+        norms = () if largest is None else map(float_of, self._replica_group.gather_int(float_bits(self._state.norm())))
         report = MemberReport(
             outer_step=NO_STATE if largest is None else self._outer_step,
             state_hash=0 if largest is None else combine(self._replica_group.gather_int(self._state.hash())),
             finite=largest is None or math.isfinite(largest),
             largest=largest or 0.0,
+            norm=math.hypot(*norms),
             slot=settings.slot,
             incarnation=settings.incarnation,
             config_digest=settings.config_digest,
@@ -320,9 +344,11 @@ class GradientEngine(OuterSync):
             sync = self._commit_log.take() or sync
         self._count_commit(quorum, outcome)
         if self._changes_to_diloco(outer_step):
-            if self._slot == min(quorum.shares):
-                self._sync_events.note(f"the replicas change to DiLoCo after step {self.next_step - 1}")
-            self._hand_over(blank=False).open_membership()
+            text = f"the replicas change to DiLoCo after step {self.next_step - 1}"
+            self._sync_events.note_once("change to DiLoCo", outer_step, text)
+            self._close_for_diloco()
+            self._successor = self._build_successor(blank=False)
+            self._successor.open_membership()
         return sync
 
     def _optimize(self, step: AveragedStep) -> torch.Tensor:
@@ -372,32 +398,53 @@ class GradientEngine(OuterSync):
 
     # -- a state from peers --------------------------------------------------------------------------------------------
 
-    def _fence(self, cause: str) -> Sync:
-        """Give up this replica's state, and heal in place."""
-        if cause != "behind":
-            return self._heals.run(cause, Diverged if cause == "diverged" else NonFinite, self._outer_step, self._heal)
-        # That is no fault of its host, so it does not count.
-        self._sync_events.on_fenced(cause, self._outer_step)
-        if (healed := self._heal()) is None:
+    def _catch_up(self, report: MemberReport) -> Sync:
+        """Heal in place after missing a step. That is no fault of this replica's host, so it does not count."""
+        self._sync_events.on_fenced("behind", self._outer_step)
+        self._log_last_commit()
+        tensors, kept = self._state.tensors(), None
+        size = sum(tensor.nbytes for tensor in tensors.values())
+        if report.finite and self._replica_group.all(self._hooks.has_room_for(size)):
+            kept = _KeptState(report, self._make_header(), export_tensors(tensors.items()))
+        if (healed := self._heal(kept)) is None:
             self._heals.give_up("heal_failed", NoPeerState, "this replica has missed a step, and no peer healed it")
         return healed
 
-    def _heal(self) -> Sync | None:
-        """Follow the peers until this replica has their state. Return None if no piece came in time, or it gave up."""
+    def _heal(self, kept: _KeptState | None = None) -> Sync | None:
+        """Follow the peers until this replica has their state. Return None if no piece came in time, or it gave up.
+
+        With a ``kept`` state it goes on with that instead, also as soon as no peer is ahead any more.
+        """
         self._donor.withdraw()
-        self._hooks.set_loaded(False)
         self._has_committed = False
-        self._connections.endpoint.set_state(NO_STATE, 0)
         self._runner.discard()
+        self._commit_log.restart(self._outer_step, ())
+        if kept is None:
+            self._hooks.drop_state()
+            self._connections.endpoint.set_state(NO_STATE, 0)
+        healed = None
+        try:
+            healed = self._load_from_peers(kept)
+        finally:
+            # Also for a replica that must leave, which may have to write its state.
+            if healed is None and kept is not None:
+                healed = self._return_to(kept)
+        return healed
+
+    def _load_from_peers(self, kept: _KeptState | None) -> Sync | None:
         heal = PiecewiseHeal(self._connections, self._state, self._hooks)
         try:
             while not heal.is_complete and not self._changes_to_diloco(heal.outer_step):
+                self._hooks.on_wait()
                 if heal.check_overdue():
                     return None
                 began = time.monotonic()
-                met = self._quorum or self._opener.open_as_joiner(heal.outer_step, self._make_report)
+                met = self._quorum or self._open_while_healing(heal, kept)
                 heal.deadline += time.monotonic() - began
                 if isinstance(met, StandingQuorum):
+                    if met.opening.is_participant:
+                        self._quorum = met
+                        return None
                     self._follow_step(heal, met)
                 elif self._changes_to_diloco(met.outer_step):
                     heal.outer_step = met.outer_step
@@ -407,12 +454,32 @@ class GradientEngine(OuterSync):
             return None
         finally:
             heal.cancel()
-        if self._changes_to_diloco(heal.outer_step):
-            healed = self._hand_over(blank=True).join()
-        else:
-            healed = self._adopt(heal.outer_step, heal.finish())
-        self._hooks.set_loaded(True)
+        if not self._changes_to_diloco(heal.outer_step):
+            return self._adopt(heal.outer_step, heal.finish())
+        if kept is None:
+            self._close_for_diloco()
+        successor = self._build_successor(blank=True)
+        if (healed := successor.join_from(self._schedule.diloco_from, has_state=kept is not None)) is not None:
+            self._close_for_diloco()
+            self._successor = successor
         return healed
+
+    def _open_while_healing(self, heal: PiecewiseHeal, kept: _KeptState | None) -> StandingQuorum | PeerState:
+        if kept is None:
+            return self._opener.open_as_joiner(heal.outer_step, self._make_report)
+        # It is a participant again in the first quorum that has no later state.
+        return self._opener.open(self._outer_step, lambda: kept.report, frozenset())
+
+    def _return_to(self, kept: _KeptState) -> Sync:
+        self._end_quorum(is_intact=False)
+        self._runner.abandon()
+        slot, outer_step = self._slot, kept.report.outer_step
+        self._sync_events.on_heal_started([slot], outer_step)
+        self._state.load(WHOLE, kept.tensors)
+        self._hooks.load_counters(kept.header["extra"])
+        self._sync_events.on_heal_finished(slot, {slot: 0}, outer_step, 0.0, self._state.hash(), StateSource.MEMORY)
+        self._retired, self._opener.members = (), []
+        return self._adopt(outer_step, kept.header)
 
     def _follow_step(self, heal: PiecewiseHeal, quorum: StandingQuorum) -> None:
         """Take part in one attempt with zeros, and apply its mean to the pieces that have arrived."""
@@ -427,7 +494,7 @@ class GradientEngine(OuterSync):
         # The optimizer may run collectives inside the replica.
         overlaps = self._connections.config.overlap_backward
         while overlaps and heal.is_fetching and not self._replica_group.all(self._runner.mean.wait(0.0)):
-            self._hooks.on_alive()
+            self._hooks.on_wait()
             heal.poll(_POLL_S)
         wants_quorum = heal.is_complete or self._wants_quorum(quorum)
         outcome = self._runner.finish(quorum, compares_states=False, wants_quorum=wants_quorum)
@@ -436,13 +503,14 @@ class GradientEngine(OuterSync):
             self._opener.count_failure_as_joiner(outcome.attempt)
             return
         self._runner.install(outcome.step)
-        heal.apply(outcome.step, self._retire(quorum))
+        self._retire(quorum)
+        heal.apply(outcome.step)
         self._count_commit(quorum, outcome)
 
     def _fetch_from_stopped(self, heal: PiecewiseHeal, peer: PeerState) -> None:
         heal.follow(peer.outer_step, [peer.member])
         while heal.is_fetching:
-            self._hooks.on_alive()
+            self._hooks.on_wait()
             heal.poll(_RETRY_S)
         self._opener.members = []
         if heal.has_failed:
@@ -451,6 +519,7 @@ class GradientEngine(OuterSync):
     def _adopt(self, outer_step: int, header: Mapping[str, Any]) -> Sync:
         self._outer_step, self._is_due, self._join_is_due, self._tells_registry = outer_step, True, True, True
         self._retired = max(self._retired, tuple(header["retired"]), key=len)
+        self._hooks.retire(self._retired)
         self._opener.members = self._opener.members or [Member(*member) for member in header["members"]]
         self._opener.add_trained(header["trained"])
         self._commit_log.restart(outer_step, header["losses"])
@@ -472,17 +541,19 @@ class GradientEngine(OuterSync):
     def _changes_to_diloco(self, outer_step: int) -> bool:
         return self._build_diloco is not None and outer_step >= self._schedule.diloco_from
 
-    def _hand_over(self, *, blank: bool) -> OuterSync:
-        """Free this engine's memory, and build its successor on the same connections."""
+    def _build_successor(self, *, blank: bool) -> ElasticEngine:
+        """Build DiLoCo's engine on the same connections."""
         assert self._build_diloco is not None
         self._end_quorum(is_intact=True)
         if self._connections.is_member:
             self._connections.request.rebuild_group(broken=True)
+        return self._build_diloco(blank)
+
+    def _close_for_diloco(self) -> None:
+        """Free this engine's memory."""
         self._donor.close()
         self._connections.endpoint.server.make_snapshot = None
         self._runner.mean.close()
-        self._successor = self._build_diloco(blank)
-        return self._successor
 
 
 def _common_retired(quorum: StandingQuorum) -> int:

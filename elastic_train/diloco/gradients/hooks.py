@@ -59,11 +59,14 @@ class StepHooks(LoopHooks, Protocol):
     def rewind(self, outer_step: int) -> None:
         """Return to the counters and data positions of the last commit."""
 
-    def load_counters(self, counters: Mapping[str, Any], retired: Collection[int]) -> None:
-        """Load a peer's ``counters``, and reassign the data of the ``retired`` slots."""
+    def load_counters(self, counters: Mapping[str, Any]) -> None:
+        """Load the result of ``counters``, a peer's or this rank's."""
 
-    def advance_data(self, progress: torch.Tensor, retired: Collection[int]) -> None:
+    def advance_data(self, progress: torch.Tensor) -> None:
         """Move a joiner's data positions past a step that its peers have committed."""
 
-    def set_loaded(self, is_loaded: bool) -> None:
-        """Record whether the parameters are those of the run."""
+    def retire(self, slots: Collection[int]) -> None:
+        """Reassign the data of retired slots, for good."""
+
+    def has_room_for(self, size: int) -> bool:
+        """Return whether the host can spare ``size`` bytes of memory for each of its ranks."""

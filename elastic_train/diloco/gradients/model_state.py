@@ -88,6 +88,17 @@ class ModelState:
         """Return the largest magnitude among the weights; infinity if one is not finite."""
         return _largest(self.weights().values())
 
+    def norm(self) -> float:
+        """Return the Euclidean norm of the weights and moments. It differs in its last bits between devices."""
+        tensors = (tensor for tensor in self.tensors().values() if tensor.is_floating_point())
+        # All are queued before an accelerator is waited for.
+        norms = [
+            torch.linalg.vector_norm(tensor, dtype=torch.promote_types(tensor.dtype, torch.float32))
+            for tensor in tensors
+        ]
+        norm = math.hypot(*map(float, norms))
+        return norm if math.isfinite(norm) else math.inf
+
     def has_finite_gradients(self) -> bool:
         return math.isfinite(_largest(local(p.grad) for p in self.parameters if p.grad is not None))
 

@@ -22,8 +22,8 @@ from elastic_train.config.derived import FIRST_PIECE_SHARE, PIECE_GROWTH
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.gradients.hooks import StepHooks
 from elastic_train.diloco.gradients.model_state import PARTS, ModelState, Piece
-from elastic_train.diloco.gradients.standing_quorum import NO_STATE
 from elastic_train.diloco.gradients.step import AveragedStep
+from elastic_train.diloco.peer_endpoint import NO_STATE
 from elastic_train.diloco.peers import DonorOffer, Peers, Progress, by_slot
 from elastic_train.futures import in_daemon_thread
 from elastic_train.lighthouse.members import Member
@@ -40,7 +40,6 @@ _BEGIN_S = 1.0
 
 class _MissedStep(NamedTuple):
     step: AveragedStep
-    retired: tuple[int, ...]
     gradients: Mapping[int, torch.Tensor]
 
 
@@ -120,6 +119,8 @@ class PiecewiseHeal:
 
     def follow(self, outer_step: int, holders: Sequence[Member]) -> None:
         """Follow the replicas that have this outer step, and ask them for the next piece unless one is on its way."""
+        # The next commit may complete the state.
+        self._connections.endpoint.loading = outer_step + 1
         if outer_step != self.outer_step:
             # The pieces lack a mean.
             self.cancel()
@@ -162,10 +163,10 @@ class PiecewiseHeal:
         piece, header = fetch.piece, fetched.snapshot.header
         self._state.load(piece, fetched.snapshot.sections[piece.section])
         if piece.start == 0:
-            self._hooks.load_counters(header["extra"], header["retired"])
-        for step, retired, gradients in fetch.backlog:
+            self._hooks.load_counters(header["extra"])
+        for step, gradients in fetch.backlog:
             self._state.load_gradients(gradients)
-            self._optimize(step, retired, is_first_piece=piece.start == 0)
+            self._optimize(step, is_first_piece=piece.start == 0)
         self._donor_bytes.update(by_slot(fetched.donors))
         self._loaded, self._last = piece.stop, (fetched.primary, header)
         self._failures = 0
@@ -182,7 +183,7 @@ class PiecewiseHeal:
         is_retry_due = self._fetch is None and self._failures == 1
         return math.isfinite(self.deadline) and not is_retry_due
 
-    def apply(self, step: AveragedStep, retired: tuple[int, ...]) -> None:
+    def apply(self, step: AveragedStep) -> None:
         """Apply a commit, whose clipped mean the parameters have as their gradients."""
         self.outer_step = step.outer_step
         if (fetch := self._fetch) is not None:
@@ -193,10 +194,10 @@ class PiecewiseHeal:
                 self._size = max(1, min(self._size, stop - start) // PIECE_GROWTH)
                 self.cancel()
             else:
-                fetch.backlog.append(_MissedStep(step, retired, self._state.copy_gradients(fetch.piece)))
+                fetch.backlog.append(_MissedStep(step, self._state.copy_gradients(fetch.piece)))
         if self._loaded:
             self._state.drop_gradients(Piece(self._loaded, PARTS))
-            self._optimize(step, retired, is_first_piece=True)
+            self._optimize(step, is_first_piece=True)
         self._state.drop_gradients()
 
     def cancel(self) -> None:
@@ -215,11 +216,11 @@ class PiecewiseHeal:
         )
         return header
 
-    def _optimize(self, step: AveragedStep, retired: tuple[int, ...], *, is_first_piece: bool) -> None:
+    def _optimize(self, step: AveragedStep, *, is_first_piece: bool) -> None:
         """Step the parameters that have gradients. Buffers and data positions belong to the first piece."""
         self._hooks.optimize(step.outer_step, step.expert_counts if is_first_piece else None)
         if is_first_piece:
-            self._hooks.advance_data(step.progress, retired)
+            self._hooks.advance_data(step.progress)
         self._state.drop_gradients()
 
     def _next_start(self, start: int) -> int:

@@ -19,17 +19,16 @@ from elastic_train.diloco.attempt import AttemptResult, exchange_reports
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.engine import IncompatibleReplica, LoopHooks, SyncFailed
 from elastic_train.diloco.gradients.shares import BatchShape, Share, deal
+from elastic_train.diloco.peer_endpoint import NO_STATE
 from elastic_train.diloco.peers import NO_PEER, PeerState
 from elastic_train.diloco.quorum import FAST_POLL_S, QuorumWaiter
-from elastic_train.diloco.quorum_guard import LiveMemberMissing, MemberGuard
+from elastic_train.diloco.quorum_guard import HolderGuard, LiveMemberMissing
 from elastic_train.diloco.replica_group import ReplicaBroken
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
 from elastic_train.lighthouse.members import Member
 
 logger = logging.getLogger(__name__)
 
-NO_STATE = -1
-"""The outer step in the report of a joiner."""
 
 _PAUSE_S = 0.05
 
@@ -38,14 +37,15 @@ def classify_states(reports: Sequence[MemberReport]) -> list[MemberStatus]:
     """As ``classify``, for reports whose ``largest`` is that of the weights.
 
     No earlier hash can show which of two states is damaged, since every step changes them. So a state that is not
-    finite never wins. In a tie the smaller weights win, and then a replica that has not just copied its state.
+    finite never wins. In a tie the smaller weights win, and then the smaller state: damage that makes a number larger
+    does more harm than damage that makes it smaller. Last comes a replica that has not just copied its state.
     """
     newest = max(report.outer_step for report in reports)
     if newest == NO_STATE:
         return [MemberStatus.BEHIND] * len(reports)
     holders = [report for report in reports if report.outer_step == newest]
     counts = Counter(report.state_hash for report in holders)
-    best = min(holders, key=lambda r: (not r.finite, -counts[r.state_hash], r.largest, not r.is_voter, r.slot))
+    best = min(holders, key=lambda r: (not r.finite, -counts[r.state_hash], r.largest, r.norm, not r.is_voter, r.slot))
     return classify([replace(report, is_voter=report.state_hash == best.state_hash) for report in reports])
 
 
@@ -117,7 +117,7 @@ class QuorumOpener:
         self._patience = 0
         """Commits before a quorum ends for a replica outside it. One that hangs would end each after a step."""
         self._was_unsafe = False
-        self._guard = MemberGuard(self, connections.peers, connections.replica_group.rank)
+        self._guard = HolderGuard(self, connections.peers, connections.replica_group.rank)
 
     def open(self, outer_step: int, make_report: Callable[[], MemberReport], held: Share) -> StandingQuorum | PeerState:
         """Return a quorum for a replica with a state, or a peer that is ahead and will be in no further one.
@@ -135,7 +135,7 @@ class QuorumOpener:
 
         def on_wait() -> None:
             nonlocal asks_at
-            self._hooks.on_alive()
+            self._hooks.on_wait()
             if group.any(time.monotonic() > asks_at):
                 # Peers may take longer to save, to evaluate or to make a step.
                 if not group.any(group.rank == 0 and connections.peers.find_newest(0) is not None):
@@ -235,8 +235,7 @@ class QuorumOpener:
             if attempt.outer_step >= self._last_outer_step:
                 ahead = _state_of(max(attempt.reports, key=lambda other: other.outer_step))
             elif attempt.outer_step > NO_STATE:
-                if attempt.is_participant:
-                    self._guard.check(attempt.reports, report.outer_step)
+                self._guard.check(attempt)
                 rows = peer_group.gather_ints([*self._count_suspects(attempt), *self._shape.to_ints(held)])
         except IncompatibleReplica:
             raise
@@ -273,12 +272,15 @@ class QuorumOpener:
         connections, slots = self._connections, [other.slot for other in attempt.participants]
         if not slots:
             return StandingQuorum(opening=attempt, shares={})
-        # A retired replica never returns to read its data.
-        is_unsafe = suspects.returning >= min(2, len(slots))
-        if is_unsafe and not self._was_unsafe and connections.settings.slot == min(slots):
-            connections.sync_events.note(
-                f"the batch shrinks from outer step {attempt.outer_step + 1} on, until the failed replicas are back or "
-                "retired: their data may have killed them, and would then kill the replicas that take it over"
+        # A retired replica never returns to read its data, so one of several survivors takes the risk. A lone one has
+        # the run's only state.
+        is_unsafe = suspects.total > 0 if len(slots) == 1 else suspects.returning > 1
+        if is_unsafe and not self._was_unsafe:
+            connections.sync_events.note_once(
+                "smaller batch",
+                attempt.outer_step,
+                f"the batch shrinks from outer step {attempt.outer_step + 1} on, until more replicas train: the data "
+                "of the failed ones may have killed them, and would then kill the replicas that take it over",
             )
         self._was_unsafe = is_unsafe
         takes_over = connections.config.constant_batch and not is_unsafe

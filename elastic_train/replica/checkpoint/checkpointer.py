@@ -115,7 +115,7 @@ class Checkpointer:
 
         def warn(folder: Path) -> None:
             if warning := room_warning(context.config, folder, first_step=first_step, full=full_bytes, last=last_bytes):
-                context.sync_events.note(warning)
+                context.sync_events.note_once("room for checkpoints", context.schedule.first, warning)
 
         if context.rank == 0 and isinstance(self._folder, Path):
             # In a thread, since the disk may stall.

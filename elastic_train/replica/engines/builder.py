@@ -32,6 +32,8 @@ class LoopCallbacks:
     check_drain: Callable[[], None]
     """Raises ``DrainNow`` if the replica must not wait any longer. All ranks must call it."""
     is_draining: Callable[[], bool]
+    drop_state: Callable[[], None]
+    """Records that the parameters are not those of the run, until the engine returns a heal."""
     log_commit: Callable[[Sync], None]
     """Logs the last commit, if the engine has returned it as not logged. All ranks must call it."""
     step_parts: StepParts

@@ -39,6 +39,13 @@ class LoopAdapter:
     def _alive_phase(self) -> Phase:
         return Phase.SYNC if self._state.is_loaded else Phase.BUILD
 
+    def on_wait(self) -> None:
+        self.on_alive()
+        self._callbacks.check_drain()
+
+    def drop_state(self) -> None:
+        self._callbacks.drop_state()
+
     def on_quorum_wait(self) -> None:
         self._context.heartbeat.record_progress(Phase.QUORUM)
         self._callbacks.check_drain()

@@ -18,7 +18,7 @@ from elastic_train.device import numa_node_of
 from elastic_train.diloco.buckets import working_device
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.elastic import ElasticEngine
-from elastic_train.diloco.engine import LoopHooks, OuterSync
+from elastic_train.diloco.engine import LoopHooks, OuterSync, SyncFailed
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.model_state import ModelState
 from elastic_train.diloco.group_planner import GroupPlanner
@@ -233,12 +233,12 @@ def _await_lighthouse(context: RankContext, hooks: LoopHooks, address: ManagerAd
     public_address = context.incarnation.lighthouse
     context.sync_events.on_wait("the Lighthouse", lambda: f"{public_address} does not answer")
     while True:
+        hooks.on_wait()
         answered = context.rank == 0 and send_heartbeat(address, diloco)
         if context.replica_group.broadcast_bool(answered):
             outage.record_success()
             context.sync_events.on_wait_ended()
             return
         outage.record_failure(public_address)
-        hooks.on_alive()
         if context.replica_group.any(time.monotonic() > deadline):
-            raise TimeoutError("the Lighthouse did not answer within diloco.quorum_timeout_s")
+            raise SyncFailed("the Lighthouse did not answer within diloco.quorum_timeout_s")

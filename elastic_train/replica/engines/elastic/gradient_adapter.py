@@ -14,6 +14,7 @@ from elastic_train.data.loader import Batch, ElasticDataLoader
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.gradients.hooks import PassResult
 from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch
+from elastic_train.machine_limits import usable_memory
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.engines.builder import LoopCallbacks
 from elastic_train.replica.engines.elastic.adapter import LoopAdapter
@@ -118,16 +119,18 @@ class GradientAdapter(LoopAdapter):
         state.dataloader.restore(state.dataloader.committed)
         self._forget_step(keeps_stand_ins=False)
 
-    def load_counters(self, counters: Mapping[str, Any], retired: Collection[int]) -> None:
+    def load_counters(self, counters: Mapping[str, Any]) -> None:
         self._state.load_counters(counters)
-        self._state.dataloader.retire(retired)
 
-    def advance_data(self, progress: torch.Tensor, retired: Collection[int]) -> None:
+    def advance_data(self, progress: torch.Tensor) -> None:
         self._state.load_positions(self._state.dataloader.committed.plus(progress))
-        self._state.dataloader.retire(retired)
 
-    def set_loaded(self, is_loaded: bool) -> None:
-        self._state.is_loaded = is_loaded
+    def retire(self, slots: Collection[int]) -> None:
+        self._state.dataloader.retire(slots)
+
+    def has_room_for(self, size: int) -> bool:
+        # Half of the room is left to the pieces, and to other replicas on this host.
+        return 2 * size * len(self._context.incarnation.ranks) < usable_memory().available
 
     def _seek(self, slot: int) -> ElasticDataLoader:
         """Return the loader of a slot at its committed positions. Another replica may have read its last step."""
