@@ -14,7 +14,8 @@ The ReplicaActor, one on each host, supervises the ranks and imports no torch:
 A rank trains:
 
 - ``trainer_actor``: the actors inside a rank's process
-- ``trainer``: the training loop
+- ``loop``: the training loop
+- ``trainer``: the model and its inner step, by torchtitan
 - ``rank_context``: the settings and connections that the loop's parts share
 - ``training_state``: what training changes, which checkpoints store and joiners load
 - ``rank_setup``: the environment before torchtitan builds a rank, and checks and notes after it

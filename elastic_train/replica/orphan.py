@@ -42,7 +42,7 @@ _WAIT, _WRITE, _END = range(3)
 
 
 class StoppableTrainer(Protocol):
-    """The members of ``ElasticTrainer`` by which the guard stops it and saves its state."""
+    """The members of ``TrainingLoop`` by which the guard stops it and saves its state."""
 
     is_orphan: bool
     has_stopped: bool
@@ -86,7 +86,7 @@ class OrphanGuard:
         try:
             trainer.isolate()
             # Of an engine that cannot resume, only the final parameters are worth writing.
-            if trainer.has_stopped or (trainer.has_state and self._context.config.diloco.traits.is_resumable):
+            if trainer.has_state and (trainer.has_stopped or self._context.config.diloco.traits.is_resumable):
                 self._keep_last_commit()
         except Exception:
             logger.exception("the last commit could not be written")
@@ -117,7 +117,7 @@ class OrphanGuard:
         # It is never released: the process ends.
         self._trainer_in_use.acquire()
         trainer = self._trainer
-        if trainer.has_stopped and trainer.outer_step != self._context.schedule.first:
+        if trainer.has_stopped and trainer.has_state and trainer.outer_step != self._context.schedule.first:
             LastCommitWriter(self._context, trainer.outer_step, trainer.step, trainer.save).write_in_turn()
 
 

@@ -108,10 +108,10 @@ class TrainerActor(Actor):
         from elastic_train.replica.orphan import OrphanGuard
 
         assert self._trainer is not None, "build comes first"
-        self._guard = OrphanGuard(self._trainer.context, self._trainer)
+        self._guard = OrphanGuard(self._trainer.context, self._trainer.loop)
         with self._report_errors():
             drain_request.current_request().accept_sigterm(True)
-            return self._trainer.run(late)
+            return self._trainer.loop.run(late)
 
     @endpoint
     def save(self, full: bool) -> str | None:
@@ -119,7 +119,7 @@ class TrainerActor(Actor):
         with self._report_errors():
             assert self._trainer is not None, "build comes first"
             try:
-                self._trainer.save(full)
+                self._trainer.loop.save(full)
             except NotWritten as error:
                 return str(error)
             return None
@@ -129,14 +129,14 @@ class TrainerActor(Actor):
         """Wait for a checkpoint that is being written in the background."""
         with self._report_errors():
             assert self._trainer is not None, "build comes first"
-            self._trainer.finish_write()
+            self._trainer.loop.finish_write()
 
     @endpoint
     def evaluate(self) -> None:
         """Evaluate the shared model, before or after training."""
         with self._report_errors():
             assert self._trainer is not None, "build comes first"
-            self._trainer.evaluate()
+            self._trainer.loop.evaluate()
 
     @endpoint
     def close(self) -> None:

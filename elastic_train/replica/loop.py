@@ -1,0 +1,436 @@
+"""One rank's training loop: joining, inner steps, outer syncs, checkpoints, and leaving on a drain request.
+
+A ``ModelTrainer`` does the inner step itself: forward and backward passes, clipping, optimizer and metrics. In a run
+that is torchtitan's trainer (``trainer``).
+
+Engines, checkpoints and evaluation never get the loop. They get what they need of its ``RankContext`` (what stays the
+same), its ``TrainingState`` (what training changes) and its ``OuterSync`` (the outer state).
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+import traceback
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from typing import NamedTuple, Protocol
+
+import torch
+
+from elastic_train import titan_fixes
+from elastic_train.config.derived import tokens_of_step
+from elastic_train.data.loader import Batch
+from elastic_train.diloco.engine import NonFinite, NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
+from elastic_train.diloco.interval import Trained
+from elastic_train.diloco.replica_group import ReplicaBroken
+from elastic_train.events import EventWriter
+from elastic_train.replica.checkpoint.checkpointer import Checkpointer
+from elastic_train.replica.checkpoint.content import OuterContent, load_checkpoint
+from elastic_train.replica.data_events import DataEvents
+from elastic_train.replica.data_gate import DataGate
+from elastic_train.replica.drain_request import DrainNow, DrainRequest
+from elastic_train.replica.engines.builder import EngineBuilder, LoopCallbacks
+from elastic_train.replica.evaluation.evaluator import Evaluator
+from elastic_train.replica.evaluation.turns import MAKE_UP
+from elastic_train.replica.health.error_text import one_line
+from elastic_train.replica.health.failure import ReplicaFailure
+from elastic_train.replica.health.heartbeat import Phase
+from elastic_train.replica.incarnation import GaveUp, TrainEnd, TrainResult
+from elastic_train.replica.rank_context import RankContext
+from elastic_train.replica.rank_setup import device_notes, open_replica_store
+from elastic_train.replica.startup import rank_parent
+from elastic_train.replica.titan.lr_schedule import move_lr_to
+from elastic_train.replica.titan.step_parts import StepParts
+from elastic_train.replica.training_state import TrainingState, largest_lr
+
+logger = logging.getLogger(__name__)
+
+
+class StepResult(NamedTuple):
+    """What an inner step has trained, with the meanings of ``Trained``."""
+
+    tokens: int
+    loss: torch.Tensor | None
+    grad_norm: float | None
+
+
+class ModelTrainer(Protocol):
+    """One rank's model, and the inner step that trains it. All ranks of a replica call each method together."""
+
+    context: RankContext
+    state: TrainingState
+    step_parts: StepParts
+    counts_data: bool
+    """False on all but one of the ranks that read the same batches."""
+
+    def load_initial_weights(self) -> None:
+        """Load the weights that a new run starts from, if the config names any."""
+
+    def warm_up(self) -> None:
+        """On a joiner: do what makes the first step slow, before any peer waits for it."""
+
+    def make_evaluator(self, drain_request: DrainRequest, has_trained: Callable[[], bool]) -> Evaluator | None:
+        """Return None if the run has no evaluations."""
+
+    def training(self, batches: Iterable[Batch]) -> AbstractContextManager[Callable[[], None]]:
+        """Train on ``batches`` within the block. The loop calls its value after each inner step."""
+
+    def run_step(self, engine: OuterSync) -> StepResult:
+        """Run the inner step of the state's counters, through ``engine.run_step``."""
+
+    def on_first_step(self) -> None:
+        """Take note that the incarnation has trained its first tokens."""
+
+
+class TrainingLoop:
+    """A rank that trains, syncs with its peers, and acts as donor or joiner.
+
+    The constructor does all that needs no peer. ``run`` then trains to the end of the run.
+    """
+
+    def __init__(
+        self, trainer: ModelTrainer, engine_builder: EngineBuilder, *, events: EventWriter, drain_request: DrainRequest
+    ) -> None:
+        """``engine_builder`` is prepared already, as that work overlaps with the build of the model."""
+        self._trainer = trainer
+        self._engine_builder = engine_builder
+        self._drain_request = drain_request
+        self.context = context = trainer.context
+        self.state = state = trainer.state
+        self._tokens_trained = 0
+        self.step_s = 0.0
+        """Mean duration of an inner step in the last interval."""
+        self.is_orphan = False
+        """Whether a rank of this replica has lost the controller."""
+        self.has_stopped = False
+        """Whether ``run`` has returned, with the state of the last commit if it has any."""
+        self._evaluator = trainer.make_evaluator(drain_request, lambda: self._tokens_trained > 0)
+        self._lost_evaluation = 0
+        """The controller's request (``MAKE_UP``), as all ranks know it."""
+        self._checkpointer = Checkpointer(context, state, is_orphan=lambda: self.is_orphan)
+
+        incarnation = context.incarnation
+        restored = None if incarnation.joining else self._load_first_state()
+        self._data_events = DataEvents(context, state.dataloader, events, counts_data=trainer.counts_data)
+        if not (incarnation.joining or incarnation.restores):
+            self._log_plan()
+        elif restored is not None:
+            self._data_events.log_progress(context.schedule.first)
+
+        self._store = open_replica_store(context)
+        self._data_gate = DataGate.of(incarnation, self._store, context.heartbeat)
+        self.callbacks = LoopCallbacks(
+            on_fault_point=self.on_fault_point,
+            data_progress=self.data_progress,
+            check_drain=self.check_drain,
+            is_draining=lambda: drain_request.is_requested,
+            drop_state=self._drop_state,
+            log_commit=self._log_commit,
+            step_parts=trainer.step_parts,
+            gate=self._data_gate.batches,
+            counts_data=trainer.counts_data,
+        )
+        self._group = engine_builder.make_group(context)
+        self._engine: OuterSync | None = None
+        for optimizer in state.optimizers:
+            optimizer.register_step_pre_hook(self._on_optimizer_step)
+        # A joiner has no engine yet, so the anchor is looked up later.
+        aborts = (context.replica_group.abort, self._group.abort)
+        context.faults.attach(state.model_parts, lambda: self.engine.anchor(), aborts)  # noqa: PLW0108
+        if not incarnation.joining:
+            # Before the start barrier opens, so that the Lighthouse has all replicas at the first quorum request.
+            self._build_engine(restored)
+            self.engine.open_membership()
+        context.heartbeat.record_progress(Phase.IDLE)
+
+    @property
+    def step(self) -> int:
+        return self.state.counters.step
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the parameters are those of the run."""
+        return self.state.is_loaded
+
+    @property
+    def outer_step(self) -> int:
+        """Committed outer syncs."""
+        return self.engine.outer_step
+
+    @property
+    def engine(self) -> OuterSync:
+        assert self._engine is not None, "a joiner makes its engine when it joins"
+        return self._engine
+
+    @engine.setter
+    def engine(self, engine: OuterSync) -> None:
+        self._engine = engine
+
+    def run(self, late: bool = False) -> TrainEnd:
+        """Train from the quorum's current step until the run ends or this replica is drained.
+
+        Args:
+            late: the cold start went ahead without this replica, so it must load a donor's state.
+
+        Raises:
+            NoPeerState: a joiner could not get a peer's state.
+            SyncFailed: too many syncs failed in a row, under an engine that does not retry them.
+            ReplicaBroken: another rank of this replica is gone.
+        """
+        context = self.context
+        context.heartbeat.record_progress(Phase.BUILD)
+        if context.incarnation.joining:
+            self._trainer.warm_up()
+            self._build_engine(restored=None)
+        gave_up = self._train_intervals(joins=context.incarnation.joining or late)
+        self.has_stopped = True
+        if self.outer_step < context.schedule.outer_steps or not self.has_state:
+            self.engine.leave()
+            if gave_up is None and self.has_state:
+                context.sync_events.on_left(self.step, self.outer_step)
+            context.heartbeat.record_progress(Phase.IDLE)
+            return gave_up or TrainResult.LEFT
+        lost_no_token = context.config.diloco.traits.retries_syncs
+        context.sync_events.on_finished(self.step, self.outer_step, self._tokens_trained if lost_no_token else None)
+        context.heartbeat.record_progress(Phase.IDLE)
+        return TrainResult.FINISHED
+
+    def save(self, full: bool) -> None:
+        """Write a checkpoint and wait for it, as ``Checkpointer.save`` describes. All ranks must call this."""
+        self._checkpointer.save(self.engine, full=full, wait=True)
+
+    def finish_write(self) -> None:
+        """Wait for a background write, unless its storage stalls. All ranks must call this."""
+        self._checkpointer.finish_write()
+
+    def isolate(self) -> None:
+        """Commit nothing more, and leave at once: peers may soon count this replica as dead. For any thread."""
+        self.is_orphan = True
+        self._drain_request.request(0.0)
+        self._group.abort()
+
+    def evaluate(self) -> None:
+        """Evaluate the shared model, before or after ``run``. All ranks must call this."""
+        assert self._evaluator is not None, "only a run with evaluations asks for one"
+        self._evaluator.evaluate_idle(self.engine)
+
+    def close(self) -> None:
+        self._checkpointer.close()
+        if self._engine is not None:
+            self._engine.close()
+        self._group.abort()
+
+    def _load_first_state(self) -> OuterContent | None:
+        """Load the checkpoint or the initial weights that the run starts from. Return a checkpoint's outer state."""
+        context = self.context
+        if context.incarnation.resume is None:
+            self._trainer.load_initial_weights()
+            return None
+        averages_gradients = context.schedule.diloco_from > context.schedule.first
+        return load_checkpoint(
+            context.incarnation.resume, self.state, context.config.diloco, averages_gradients=averages_gradients
+        )
+
+    def _log_plan(self) -> None:
+        context, schedule = self.context, self.context.schedule
+        notes = list(device_notes(context.config))
+        if schedule.diloco_from > schedule.first:
+            until = f", up to step {schedule.gradient_steps}" if schedule.gradient_steps < schedule.steps else ""
+            notes.append(f"the replicas average their gradients at every step{until}")
+        for note in notes:
+            context.sync_events.note_once(note, schedule.first, note)
+        self._checkpointer.warn_of_little_room()
+        self._data_events.log_plan()
+
+    def _build_engine(self, restored: OuterContent | None) -> None:
+        self.engine = self._engine_builder.build(
+            self.context, self.state, self.callbacks, group=self._group, store=self._store, restored=restored
+        )
+
+    def _on_optimizer_step(self, *_: object) -> None:
+        # The throw-away step runs before the engine exists.
+        if self._engine is not None:
+            self._engine.before_optimizer()
+
+    def _join(self) -> bool:
+        """Load a peer's state. Return whether this replica stays: one that is drained has trained nothing to sync."""
+        self.state.is_loaded = False
+        try:
+            sync = self.engine.join()
+        except NoPeerState as error:
+            self.context.sync_events.on_heal_failed("heal_failed", str(error))
+            raise
+        self.apply_sync(sync)
+        return not self.context.replica_group.broadcast_bool(self._drain_request.is_requested)
+
+    def _enter(self) -> bool:
+        self.engine.enter()
+        return True
+
+    def _drop_state(self) -> None:
+        if self.state.is_loaded:
+            self.state.is_loaded = False
+            self.context.sync_events.on_state_dropped(self.outer_step)
+
+    def _train_intervals(self, *, joins: bool) -> GaveUp | None:
+        """Train until the run ends or this replica stops. Its state is then that of its last commit, if it has one."""
+        gave_up = None
+        try:
+            stays = self._join() if joins else self._enter()
+            self.context.heartbeat.record_progress(Phase.BUILD)
+            with self._trainer.training(self._data_gate.batches(self.state.dataloader)) as after_step:
+                while stays and self.outer_step < self.context.schedule.outer_steps:
+                    stays = self._train_interval(after_step)
+        except DrainNow:
+            pass
+        except (SyncFailed, ReplicaBroken) as error:
+            # An orphan may be left in doubt, as its peers end too.
+            may_give_up = self.has_state and (isinstance(error, SyncFailed) or self.is_orphan)
+            if not (may_give_up and self.context.config.diloco.traits.retries_syncs):
+                raise
+            logger.exception("this replica gives up")
+            text, trace = one_line(error), traceback.format_exc()
+            cause = "non_finite" if isinstance(error, NonFinite) else "comm_error"
+            gave_up = GaveUp(ReplicaFailure(cause=cause, rank=0, step=self.step, error=text, traceback=trace))
+        else:
+            return None
+        if self.has_state:
+            self.engine.rewind()
+        return gave_up
+
+    def _train_interval(self, after_step: Callable[[], None]) -> bool:
+        """Run the inner steps of one interval and its sync. Return whether this replica stays.
+
+        Raises:
+            DrainNow: a drain request leaves no time for the sync.
+        """
+        self._run_inner_steps(after_step)
+        self.check_drain()
+        sync = self.engine.sync()
+        self.apply_sync(sync)
+        # Stay for one more sync if work was carried over, so that it is not lost.
+        stays = sync.carried > 0 or not sync.may_leave
+        return stays or not self.context.replica_group.broadcast_bool(self._drain_request.is_requested)
+
+    def _run_inner_steps(self, after_step: Callable[[], None]) -> None:
+        """Train until a sync is due, or raise ``DrainNow``."""
+        began, steps = time.monotonic(), 0
+        self._check_deserted()
+        while not self.engine.due:
+            if self._evaluator is not None:
+                began += self._evaluator.make_up(self.engine, self._lost_evaluation, trained=steps > 0)
+            # Start the broadcast before the step and read it after, so that it overlaps with compute.
+            no_time = self._drain_request.leaves_no_time_for(self.engine.steps_to_sync * self.step_s)
+            requests = self.context.replica_group.broadcast([int(no_time), MAKE_UP.outer_step])
+            self.run_inner_step()
+            steps += 1
+            self.step_s = (time.monotonic() - began) / steps
+            after_step()
+            drain_now, self._lost_evaluation = requests.wait()
+            if drain_now:
+                self._check_orphan()
+                raise DrainNow
+
+    def check_drain(self) -> None:
+        """Raise ``DrainNow`` in an orphan, or if a drain must not wait longer. All ranks must call this."""
+        self._check_orphan()
+        self._check_deserted()
+        if self.context.replica_group.broadcast_bool(self._drain_request.leaves_no_time_for(0.0)):
+            raise DrainNow
+
+    def _check_deserted(self) -> None:
+        """End a drain that has no member to sync with: this replica would commit alone, or wait in vain."""
+        is_draining = self.has_state and self._drain_request.is_requested
+        if self.context.replica_group.broadcast_bool(is_draining and self.engine.is_deserted):
+            raise DrainNow
+
+    def _check_orphan(self) -> None:
+        # With several hosts, only some ranks may have lost the controller.
+        if self.context.replica_group.any(rank_parent.is_orphan()):
+            self.is_orphan = True
+            raise DrainNow
+
+    # -- one inner step ------------------------------------------------------------------------------------------
+
+    def run_inner_step(self) -> None:
+        """Train one inner step. The engine sets its number."""
+        context, state = self.context, self.state
+        began, has_trained = time.monotonic(), self._tokens_trained > 0
+        state.counters.step = step = self.engine.next_step
+        move_lr_to(state.lr_schedulers, step - 1)
+        state.dataloader.set_step(step)
+        context.heartbeat.record_progress(Phase.STEP if has_trained else Phase.FIRST_STEP, step)
+        context.faults.fire_due("step", step)
+
+        lr, labels_before = largest_lr(state.optimizers, state.model_parts), state.dataloader.labels
+        tokens, loss, grad_norm = self._trainer.run_step(self.engine)
+        self._tokens_trained += tokens
+
+        # A replica that trains the batches of others too takes longer.
+        min_step_s = context.config.debug.min_step_s * tokens / tokens_of_step(context.config)
+        step_s = max(min_step_s, time.monotonic() - began) * (1 + context.faults.slowness)
+        if min_step_s or context.faults.slowness:
+            time.sleep(max(0.0, began + step_s - time.monotonic()))
+        if tokens and not has_trained:
+            self._trainer.on_first_step()
+            context.sync_events.on_first_step(step, titan_fixes.DEVICE.kind)
+        self.engine.step_ended(
+            Trained(
+                tokens=tokens,
+                labels=state.dataloader.labels - labels_before if self._trainer.counts_data else 0,
+                seconds=time.monotonic() - began,
+                loss=loss,
+                grad_norm=grad_norm,
+                lr=lr,
+            )
+        )
+        context.heartbeat.record_progress(Phase.STEP)
+
+    # -- the outer sync ------------------------------------------------------------------------------------------
+
+    def on_fault_point(self, point: str) -> None:
+        """Handle a named point of the outer sync: fire any fault that is due there."""
+        if point == "quorum":
+            self.context.heartbeat.record_progress(Phase.QUORUM)
+        self.context.faults.fire_due(point, self.step)
+        if rank_parent.is_orphan():
+            # The group may be newer than the one that ``isolate`` has aborted.
+            self._group.abort()
+
+    def data_progress(self) -> torch.Tensor:
+        """Return how far the replica's ranks have read since the last commit, as int64 ``[virtual_shards, 7]``."""
+        delta = self.state.dataloader.positions().delta(self.state.dataloader.committed)
+        return self.context.replica_group.sum(delta if self._trainer.counts_data else torch.zeros_like(delta))
+
+    def apply_sync(self, sync: Sync) -> None:
+        """Update step, LR and data positions after a sync. Save and evaluate if due."""
+        context, predecessor = self.context, self.engine
+        self.engine, self.state.is_loaded = predecessor.successor, True
+        self.state.counters.step = context.schedule.start(sync.outer_step)
+        move_lr_to(self.state.lr_schedulers, self.step)
+        match sync.kind:
+            case SyncKind.COMMITTED:
+                assert sync.progress is not None
+                self.state.dataloader.commit(self.state.dataloader.committed.plus(sync.progress))
+                self.state.dataloader.retire(sync.retired)
+                if sync.is_logged:
+                    self._log_commit(sync)
+            case SyncKind.FAILED:
+                context.sync_events.on_failed(sync)
+                self.state.dataloader.restore(self.state.dataloader.committed)
+        if self.engine is not predecessor:
+            # Another replica may have trained this one's last batch.
+            self.state.dataloader.restore(self.state.dataloader.committed)
+        self.engine.settled()
+        context.heartbeat.record_progress(Phase.STEP, self.step)
+        if sync.committed:
+            self._checkpointer.save_if_due(self.engine, sync)
+            if self._evaluator is not None:
+                self._evaluator.evaluate_if_due(self.engine, sync, self.step_s)
+
+    def _log_commit(self, sync: Sync) -> None:
+        anchor_hash = self.engine.anchor_hash(self.context.replica_group.gather_int)
+        step = self.context.schedule.start(sync.outer_step)
+        self.context.sync_events.on_committed(sync, step=step, anchor_hash=anchor_hash)
+        self._data_events.log_progress(sync.outer_step)
