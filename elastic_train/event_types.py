@@ -81,6 +81,7 @@ _RUN = {
             "failures": "of replicas in those runs",
             "fences": "their `fenced` events",
             "spikes": "their spikes of the loss",
+            "splits": "how often they had two models",
         },
         console=("before the resume",),
     ),
@@ -310,7 +311,7 @@ _SYNC = {
         remedy="Look up its [cause](#causes); `behind` needs nothing.",
     ),
     "loss_spiked": EventType(
-        "the training loss of all replicas rose sharply together, so that none could be fenced",
+        "the training loss of all replicas rose sharply together, so that none could be fenced; logged once",
         {
             "outer_step": "",
             "inner_step": "",
@@ -400,7 +401,7 @@ _JOINER = {
             "state_hash": "",
             "rank_hashes": "each equals the `state_hash` of the primary's same rank; from memory no donor writes one",
         },
-        console=("has its state from",),
+        console=("has its state from", "has lost its donors"),
     ),
     "heal_failed": EventType(
         "it got no state, and fails",

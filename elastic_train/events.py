@@ -66,7 +66,10 @@ class EventWriter:
         self._context = context
 
     def emit(self, event: str, /, **fields: Any) -> Record:
-        """Write one event without the fields that are None, and return it. Raise ValueError for an unknown name."""
+        """Write one event without the fields that are None, and return it. Raise ValueError for an unknown name.
+
+        Any event may have the field ``once=(topic, outer_step)``, if all replicas write it: see `OnceFilter`.
+        """
         record = _make_record(event, self._clock.now(), self._context, fields)
         self._file.append(record)
         return record
@@ -80,6 +83,28 @@ class EventWriter:
     def close(self) -> None:
         """Close the file, also for every writer bound to it."""
         self._file.close()
+
+
+class OnceFilter:
+    """Keeps the first of the reports that every replica writes, so that none depends on one replica's survival.
+
+    Such an event has the field ``once``: its topic and its outer step. A filter serves one run attempt, because a
+    restore repeats outer steps.
+    """
+
+    def __init__(self) -> None:
+        self._highest: dict[str, int] = {}
+
+    def admit(self, event: Record) -> Record | None:
+        """Return the event without ``once``; None if its topic was admitted at that outer step or a later one."""
+        match event.get("once"):
+            case None:
+                return event
+            case [str(topic), int(outer_step)]:
+                if topic in self._highest and outer_step <= self._highest[topic]:
+                    return None
+                self._highest[topic] = outer_step
+        return {name: value for name, value in event.items() if name != "once"}
 
 
 class EventLog:
@@ -325,7 +350,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     # A finite update may have a norm beyond the range of float32.
     _number(0, math.inf): "norm usual_norm",
     _is_count: "seq first_rank pid restarts live steps tokens tokens_before all_tokens bytes step_tokens "
-    "held_out_tokens parameters failures fences spikes serial",
+    "held_out_tokens parameters failures fences spikes splits serial",
     _number(0, 1e30): "accelerator_memory_used_bytes accelerator_memory_limit_bytes host_memory_used_bytes "
     "host_memory_limit_bytes host_load_ratio disk_free_bytes disk_size_bytes",
     # -1: there is none yet. A replica that never got hosts fails as incarnation -1.

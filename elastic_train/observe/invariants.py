@@ -6,12 +6,17 @@ run share these checks, and they apply to a user's run too.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from elastic_train.event_types import CAUSES
 from elastic_train.events import Record
-from elastic_train.run_state.records import IncarnationKey
+from elastic_train.run_state.commit_hashes import CommitHashes, LoggedCommit
+from elastic_train.run_state.records import IncarnationKey, is_own_state
+
+_CLOCK_SKEW_S = 1.0
+"""By how much the clocks of two hosts may differ."""
 
 
 def violations(events: Sequence[Record]) -> dict[str, list[str]]:
@@ -20,20 +25,23 @@ def violations(events: Sequence[Record]) -> dict[str, list[str]]:
 
 
 def anchors_agree(events: Sequence[Record]) -> Iterator[str]:
-    """I1: after every outer step all its participants have the same anchor."""
-    seen: dict[int, tuple[str | None, int]] = {}
+    """I1: all commits of an outer step have one anchor, unless the earlier one's replica had failed by the later."""
+    failures = {_key(event): float(event["t"]) for event in reversed(events) if event["event"] == "failure_detected"}
+
+    def is_replaced(earlier: LoggedCommit, later: LoggedCommit) -> bool:
+        return failures.get(IncarnationKey(earlier.replica, earlier.incarnation), math.inf) <= later.t + _CLOCK_SKEW_S
+
+    hashes = CommitHashes()
     for event in events:
-        if event["event"] == "run_restored":
-            seen = {step: first for step, first in seen.items() if step <= event["outer_step"]}
-        if event["event"] != "sync_committed":
+        if event["event"] == "sync_committed" and not event.get("anchor_hash"):
+            yield f"outer step {event['outer_step']}: replica {event['replica']} committed without an anchor_hash"
+        if (commit := hashes.apply(event)) is None:
             continue
-        where = f"outer step {event['outer_step']}: replica {event['replica']}"
-        anchor_hash = event.get("anchor_hash")
-        anchor, first = seen.setdefault(event["outer_step"], (anchor_hash, event["replica"]))
-        if not anchor_hash:
-            yield f"{where} committed without an anchor_hash"
-        elif anchor_hash != anchor:
-            yield f"{where} has anchor {anchor_hash}, replica {first} has {anchor}"
+        if rival := next((other for other in hashes.rivals(commit) if not is_replaced(*sorted((other, commit)))), None):
+            yield (
+                f"outer step {commit.outer_step}: replica {commit.replica} has anchor {commit.anchor_hash}, "
+                f"replica {rival.replica} has {rival.anchor_hash}"
+            )
 
 
 def no_step_is_lost(events: Sequence[Record]) -> Iterator[str]:
@@ -60,15 +68,15 @@ def no_step_is_lost(events: Sequence[Record]) -> Iterator[str]:
 
 
 def one_heal_per_join(events: Sequence[Record]) -> Iterator[str]:
-    """I4: a joiner heals exactly once before it joins."""
+    """I4: a joiner heals exactly once before it joins. Going back to its own last commit may replace that heal."""
     heals: dict[IncarnationKey, int] = {}
     for event in events:
         if event["event"] == "heal_finished":
-            heals[_key(event)] = heals.get(_key(event), 0) + 1
+            heals[_key(event)] = heals.get(_key(event), 0) + (not is_own_state(event))
         elif event["event"] == "joined":
-            healed = heals.pop(_key(event), 0)
-            if healed != 1:
-                yield f"{_named(event)} joined after {healed} heals"
+            healed = heals.pop(_key(event), None)
+            if healed is None or healed > 1:
+                yield f"{_named(event)} joined after {healed or 0} heals"
 
 
 def no_joiner_starts_from_scratch(events: Sequence[Record]) -> Iterator[str]:
@@ -80,7 +88,7 @@ def no_joiner_starts_from_scratch(events: Sequence[Record]) -> Iterator[str]:
         name = event["event"]
         if name == "procs_started":
             late.setdefault(_key(event), released)
-        elif name == "heal_finished":
+        elif name == "heal_finished" and not is_own_state(event):
             healed.add(_key(event))
         elif name == "run_restored":
             newest = dict(sorted(late))
@@ -210,7 +218,7 @@ class _Holders:
             case "sync_committed" | "caught_up" | "heal_finished" if _key(event) not in self._ended:
                 self._steps[_key(event)] = event["outer_step"]
                 self._alone = {key: step for key, step in self._alone.items() if step > event["outer_step"]}
-            case "fenced":
+            case "fenced" | "state_dropped":
                 self._steps.pop(_key(event), None)
             case "replica_left":
                 self._left.add(_key(event))

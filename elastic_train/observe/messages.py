@@ -13,8 +13,8 @@ from elastic_train.events import Record
 from elastic_train.observe import headline, vocabulary
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import RATE
-from elastic_train.run_state.learning import SOURCES_NAMED, FenceRecord, Spike
-from elastic_train.run_state.records import Recovery, Wait
+from elastic_train.run_state.learning import SOURCES_NAMED, FenceRecord, Spike, Split
+from elastic_train.run_state.records import Recovery, Wait, is_own_state
 from elastic_train.run_state.state import RunState
 
 _CAUSES: Mapping[str, str] = {
@@ -33,6 +33,7 @@ _CAUSES: Mapping[str, str] = {
     "behind": "it has missed a step",
     "non_finite": "values are not finite",
     "outlier": "its update is far larger than usual",
+    "split": "the run had split into two models",
     "data_error": "the data cannot be read",
     "config_error": "the configuration is wrong",
 }
@@ -212,7 +213,17 @@ def fence_message(fence: FenceRecord) -> str:
     if fence.norm is not None and fence.usual_norm:
         times = fence.norm / fence.usual_norm
         reason_text = f"its update was {times:{',.0f' if 100 <= times < 1e9 else '.3g'}} times the usual size"
+    if fence.cause == "split":
+        reason_text += "; its branch is discarded, and those samples are trained again"
     return f"replica {fence.replica} was excluded from the average{when}: {reason_text}"
+
+
+def split_message(split: Split) -> str:
+    """Describe a split of the run."""
+    return (
+        f"the run has split: {slots(split.replicas)} committed different models at outer step {split.outer_step}; "
+        "this is a bug, so please report it with events.jsonl"
+    )
 
 
 def spike_message(spike: Spike, run_state: RunState) -> str:
@@ -243,20 +254,28 @@ def spike_message(spike: Spike, run_state: RunState) -> str:
 
 
 def incidents(run_state: RunState, latest: int) -> list[str]:
-    """Describe the `latest` spikes of the loss and the `latest` fences, and what went wrong before a resume."""
+    """Describe the `latest` splits, spikes of the loss and fences, and what went wrong before a resume."""
     learning = run_state.learning
-    lines = [spike_message(spike, run_state) for spike in learning.spikes[-latest:]]
-    lines += map(fence_message, learning.fences[-latest:])
-    if more := troubles(fences=max(0, len(learning.fences) - latest), spikes=max(0, len(learning.spikes) - latest)):
+    # A fence may be the only sign of a split, so other fences must not displace it.
+    fences = [fence for fence in learning.fences if fence.cause == "split"][-latest:]
+    fences += [fence for fence in learning.fences if fence.cause != "split"][-latest:]
+    splits, spikes = learning.splits[-latest:], learning.spikes[-latest:]
+    lines = [*map(split_message, splits), *(spike_message(spike, run_state) for spike in spikes)]
+    lines += map(fence_message, fences)
+    if more := troubles(
+        fences=len(learning.fences) - len(fences),
+        spikes=len(learning.spikes) - len(spikes),
+        splits=len(learning.splits) - len(splits),
+    ):
         lines.append(f"the log has more: {more}")
     if learning.earlier is not None and (before := troubles(**learning.earlier.counts())):
         lines.append(f"before the run was resumed: {before}")
     return [printable(line) for line in lines]
 
 
-def troubles(*, failures: int = 0, fences: int = 0, spikes: int = 0) -> str:
+def troubles(*, failures: int = 0, fences: int = 0, spikes: int = 0, splits: int = 0) -> str:
     """Count what went wrong: `2 failures, 1 loss spike`; empty if nothing did."""
-    counts = {"failure": failures, "excluded update": fences, "loss spike": spikes}
+    counts = {"split": splits, "failure": failures, "excluded update": fences, "loss spike": spikes}
     return ", ".join(f"{count} {noun}{'s' * (count > 1)}" for noun, count in counts.items() if count)
 
 
@@ -383,6 +402,8 @@ def _transfer_progress(event: Record, run_state: RunState) -> str:
 
 
 def _heal_finished(event: Record, run_state: RunState) -> str:
+    if is_own_state(event):
+        return f"replica {event['replica']} has lost its donors, and goes on from its own last commit"
     text = f"replica {event['replica']} has its state from {origin(event.get('source', ''), event['donors'])}"
     if event.get("bytes") and "duration_s" in event:
         text += f": {size(event['bytes'])} in {seconds(event['duration_s'])}"
@@ -480,6 +501,7 @@ _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "run_resumed": _run_resumed,
     "run_degraded": lambda e, _: f"continuing with {replica_count(e['live'])}",
     "run_restored": lambda e, _: f"all replicas restore the checkpoint of outer step {e['outer_step']}",
+    "run_split": lambda _, state: split_message(state.learning.splits[-1]),
     "run_finished": lambda e, _: f"run {e['status']}",
     "lighthouse_started": lambda e, _: "the Lighthouse has restarted" if e.get("restarts") else None,
     "lighthouse_lost": lambda e, _: f"Lighthouse lost: {cause(e['cause'], e.get('signal', ''))}",

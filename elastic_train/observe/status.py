@@ -219,7 +219,7 @@ def _replica(view: ReplicaView, run_state: RunState, now: float | None, is_gone:
 
 
 def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
-    """Return the failures, faults, validations, fences and spikes of the run: the `latest` of each, or all for 0."""
+    """Return the failures, faults, validations, fences, spikes and splits: the `latest` of each, or all for 0."""
     recoveries, faults, validations = (
         run_state.recoveries[-latest:],
         run_state.faults[-latest:],
@@ -232,6 +232,7 @@ def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
             "validations": [dataclasses.asdict(validation) for validation in validations],
             "fences": [dataclasses.asdict(fence) for fence in run_state.learning.fences[-latest:]],
             "spikes": [dataclasses.asdict(spike) for spike in run_state.learning.spikes[-latest:]],
+            "splits": [dataclasses.asdict(split) for split in run_state.learning.splits[-latest:]],
         }
     )
     return fields

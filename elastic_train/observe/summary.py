@@ -104,7 +104,7 @@ def _times(run_state: RunState) -> list[str]:
 def _recoveries(run_state: RunState) -> list[str]:
     recoveries = run_state.recoveries
     if not recoveries:
-        if run_state.learning.fences or run_state.learning.spikes:
+        if run_state.learning.has_incidents:
             return []
         return ["nothing failed" if run_state.resumed_from is None else "no failure since the run was resumed"]
     lines = [f"{len(recoveries)} {'failure' if len(recoveries) == 1 else 'failures'}:"]

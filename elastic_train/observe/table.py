@@ -32,8 +32,9 @@ def heading(run_state: RunState, now: float | None, *, is_abandoned: bool = Fals
     parts = [f"{run_state.name or 'run'} {status}", messages.seconds(run_state.wall_s(now))]
     if members := vocabulary.taking_part(run_state, is_abandoned=is_abandoned):
         parts.append(members)
-    fences, spikes = len(run_state.learning.fences), len(run_state.learning.spikes)
-    if troubles := messages.troubles(failures=len(run_state.recoveries), fences=fences, spikes=spikes):
+    learning = run_state.learning
+    fences, spikes, splits = len(learning.fences), len(learning.spikes), learning.split_count
+    if troubles := messages.troubles(failures=len(run_state.recoveries), fences=fences, spikes=spikes, splits=splits):
         parts.append(troubles)
     if shares := run_state.shares(now):
         parts.append(f"efficiency {shares['train']:.0%}")

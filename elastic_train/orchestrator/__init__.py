@@ -10,6 +10,7 @@ The run:
 - ``run_attempt``: the common start of all replicas, and its barrier
 - ``run_end``: result and shutdown signals
 - ``lighthouse_supervisor``: restarts the Lighthouse and the registry
+- ``split_check``: reports living replicas whose commits differ
 
 One replica:
 

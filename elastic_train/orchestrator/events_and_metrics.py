@@ -1,7 +1,7 @@
 """Writes the replicas' records to the run's ``events.jsonl`` and ``metrics.jsonl``.
 
 Ranks write to a segment on their own host (``replica/log_segments.py``). The controller reads the segments through the
-ReplicaActors, and is the only writer of both files.
+ReplicaActors, and is the only writer of both files. Of a report that every replica writes, it logs the first.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from elastic_train.events import Record
+from elastic_train.events import OnceFilter, Record
 from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.run_context import RunContext
@@ -28,12 +28,24 @@ class SegmentMerger:
         self._run = run
         self._actor_group = actor_group
         self._subscribers: list[Callable[[Record], None]] = []
-        self.incarnation: Incarnation | None = None
+        self._incarnation: Incarnation | None = None
+        self._once_filters: dict[int, OnceFilter] = {}
+        """That of each incarnation's run attempt. A late report must not hide those that follow a restore."""
         self.offsets: list[SegmentOffsets] = [SegmentOffsets()]
         """How far the segments of the present allocation were read, by host."""
         self.step = 0
         """The inner step of the last merged metrics."""
         self._merging = asyncio.Lock()
+
+    @property
+    def incarnation(self) -> Incarnation | None:
+        """The slot's newest incarnation. Set it while its run attempt is the current one."""
+        return self._incarnation
+
+    @incarnation.setter
+    def incarnation(self, incarnation: Incarnation) -> None:
+        self._incarnation = incarnation
+        self._once_filters.setdefault(incarnation.number, self._run.run_attempt.once_filter)
 
     def subscribe(self, callback: Callable[[Record], None]) -> None:
         """Call ``callback`` with each event of this slot's hosts, once it is in the log."""
@@ -79,7 +91,10 @@ class SegmentMerger:
     def _append(self, records: SegmentRecords, host_index: int) -> None:
         self.offsets[host_index] = records.offsets
         for event in records.events:
-            numbered = self._run.log.append(event)
+            once_filter = self._once_filters.get(event.get("incarnation", -1), self._run.run_attempt.once_filter)
+            if (admitted := once_filter.admit(event)) is None:
+                continue
+            numbered = self._run.log.append(admitted)
             for subscriber in self._subscribers:
                 subscriber(numbered)
         for record in records.metrics:

@@ -27,6 +27,7 @@ from elastic_train.orchestrator.run_start import log_start
 from elastic_train.orchestrator.scheduler.worker_command import unset_variables_note
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.orchestrator.slot_hosts import SlotHosts
+from elastic_train.orchestrator.split_check import SplitCheck
 from elastic_train.orchestrator.wandb_run import WandbRun
 from elastic_train.run_state.state import RunState
 
@@ -49,6 +50,8 @@ class OrchestrationManager:
         self._run_state = RunState()
         run.log.subscribe(self._run_state.apply)
         run.on_metrics.append(self._run_state.apply_metrics)
+        self._split_check = SplitCheck(run)
+        run.log.subscribe(self._split_check.on_event)
         slots = range(run.config.orchestrator.replicas)
         self._slots = [ReplicaSlot(SlotHosts(slot, run), run, self._count_live_others) for slot in slots]
         self._lighthouse = LighthouseSupervisor(run)
@@ -122,7 +125,11 @@ class OrchestrationManager:
         await self._lighthouse.start()
         slots = {asyncio.ensure_future(slot.run()): slot for slot in self._slots}
         merging = [self._keep_merging(slot) for slot in self._slots]
-        watching = (self._inject_random_faults(), self._host_changes.keep_draining_removed_hosts())
+        watching = (
+            self._inject_random_faults(),
+            self._host_changes.keep_draining_removed_hosts(),
+            self._split_check.keep_judging(),
+        )
         evaluating = self._run.evaluations.keep_making_up(self._slots, self._merge_all)
         self._background = [asyncio.ensure_future(work) for work in (*merging, *watching, evaluating)]
         restorer = Restorer(self._run, self._slots, self._merge_all)
@@ -170,6 +177,7 @@ class OrchestrationManager:
     async def _shut_down(self, grace_s: float) -> None:
         await cancel_all(self._background)
         await self._merge_all()
+        await self._split_check.finish()
         if grace_s:
             await self._run.compile_store.flush()
         await self._run.compile_store.close()

@@ -12,6 +12,7 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from elastic_train.events import OnceFilter
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import Checkpoint
 
@@ -133,6 +134,8 @@ class RunAttempt:
     """Slots whose present incarnation drains, or has stopped training."""
     outer_steps: dict[int, int] = field(default_factory=dict)
     """The outer step of each slot's state, according to the merged events."""
+    once_filter: OnceFilter = field(default_factory=OnceFilter)
+    """Drops the duplicates among the reports that all its replicas write."""
     saved_step: int = 0
     """The outer step of the newest resumable checkpoint that this attempt has written."""
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -3,8 +3,9 @@
 - ``state``: `RunState`, which applies events and metrics records
 - ``records``: the parts of that state: replicas, syncs, quorums, waits, and recoveries with their phases
 - ``timeline``: where a replica's time goes, and the time left
-- ``learning``: the held-out loss from the start on, fences, and spikes of the loss
+- ``learning``: the held-out loss from the start on, fences, splits, and spikes of the loss
 - ``outer_steps``: tokens and losses by outer step, thinned in a long run
+- ``commit_hashes``: the commits of one outer step that differ
 - ``run_log``: reading a run folder's log, from a saved state on
 - ``log_cache``: the files of those saved states
 - ``lineage``: the run that owns a checkpoint folder, and the runs that led to a checkpoint

@@ -178,6 +178,7 @@ class LearningHistory:
     failures: int = 0
     fences: int = 0
     spikes: int = 0
+    splits: int = 0
 
     @classmethod
     def of(cls, event: Record) -> Self:
@@ -188,6 +189,7 @@ class LearningHistory:
             failures=event.get("failures", 0),
             fences=event.get("fences", 0),
             spikes=event.get("spikes", 0),
+            splits=event.get("splits", 0),
         )
 
     def as_fields(self) -> dict[str, Any]:
@@ -196,7 +198,7 @@ class LearningHistory:
         return self.counts() | {name: [point.as_record() for point in curve] for name, curve in curves.items()}
 
     def counts(self) -> dict[str, int]:
-        return {"failures": self.failures, "fences": self.fences, "spikes": self.spikes}
+        return {"failures": self.failures, "fences": self.fences, "spikes": self.spikes, "splits": self.splits}
 
     def followed_by(self, later: LearningHistory) -> LearningHistory:
         """Join it with the runs that went on from it."""
@@ -206,6 +208,7 @@ class LearningHistory:
             failures=self.failures + later.failures,
             fences=self.fences + later.fences,
             spikes=self.spikes + later.spikes,
+            splits=self.splits + later.splits,
         )
 
 
@@ -275,8 +278,18 @@ class Spike:
     """Whether the run has since gone back to a checkpoint before it."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class Split:
+    """Two living replicas committed different models at one outer step."""
+
+    t: float
+    outer_step: int
+    replicas: tuple[int, ...]
+    hashes: tuple[str, ...]
+
+
 class Learning:
-    """The losses of the shared model, what it has read, and the fences and spikes of a run. `RunState` feeds it."""
+    """The losses of the shared model, what it has read, and a run's fences, spikes and splits. `RunState` feeds it."""
 
     def __init__(self, outer_steps: OuterSteps) -> None:
         self.subject = Subject()
@@ -288,6 +301,7 @@ class Learning:
         """This log's evaluations by outer step: the recent ones, and the older ones' `ends_and_extremes`."""
         self.fences: list[FenceRecord] = []
         self.spikes: list[Spike] = []
+        self.splits: list[Split] = []
         self._outer_steps = outer_steps
         self._source_counts: dict[str, Record] = {}
         """The sources of the latest data_read event, by name."""
@@ -316,13 +330,23 @@ class Learning:
             ).items()
         ]
 
+    @property
+    def split_count(self) -> int:
+        """How often the run has split. A fence proves one split, even if the controller saw none."""
+        return len(self.splits) or int(any(fence.cause == "split" for fence in self.fences))
+
+    @property
+    def has_incidents(self) -> bool:
+        """Whether this log has a fence, a spike or a split."""
+        return bool(self.fences or self.spikes or self.splits)
+
     def resume_from(self, earlier: LearningHistory) -> None:
         """Put the runs before a resume in front of this one."""
         self.earlier = earlier
         self._update_held_out()
 
     def history_of_log(self, tokens_before: int | None, until: float = math.inf) -> LearningHistory:
-        """Return the curves of this log up to an outer step, with its fences and spikes."""
+        """Return the curves of this log up to an outer step, with its counts of incidents."""
         tokens_at, steps = dict[int, int](), self._outer_steps.by_number
         if tokens_before is not None:
             # The evaluation of the state that the run began with.
@@ -341,7 +365,11 @@ class Learning:
                 point if point.sources else _with_single_source(point, *self._source_counts) for point in evaluations
             ]
         return LearningHistory(
-            evaluations=evaluations, intervals=intervals, fences=len(self.fences), spikes=len(self.spikes)
+            evaluations=evaluations,
+            intervals=intervals,
+            fences=len(self.fences),
+            spikes=len(self.spikes),
+            splits=self.split_count,
         )
 
     def full_history(self, tokens_before: int | None) -> LearningHistory:
@@ -398,6 +426,11 @@ class Learning:
         """Apply a fenced event."""
         figures = {name: event.get(name) for name in ("outer_step", "norm", "usual_norm")}
         self.fences.append(FenceRecord(t=t, replica=event["replica"], cause=event["cause"], **figures))
+
+    def on_split(self, t: float, event: Record) -> None:
+        """Apply a run_split event."""
+        replicas, hashes = tuple(event["replicas"]), tuple(event.get("hashes", ()))
+        self.splits.append(Split(t=t, outer_step=event["outer_step"], replicas=replicas, hashes=hashes))
 
     def on_loss_spiked(self, t: float, event: Record) -> bool:
         """Apply a loss_spiked event. Return whether it only repeats that of another replica."""

@@ -585,6 +585,11 @@ class RecoveryTracker:
             self.update(key, survivor_wait_s=max(waits, default=None))
 
 
+def is_own_state(heal: Record) -> bool:
+    """Return whether a heal_finished event says that the replica went back to its own last commit."""
+    return heal.get("source") == "memory" and set(heal.get("donors", ())) == {heal["replica"]}
+
+
 def distinct(donors: Iterable[int]) -> tuple[int, ...]:
     """Drop duplicates: every rank of a joiner has a donor, usually the same one."""
     return tuple(dict.fromkeys(donors))

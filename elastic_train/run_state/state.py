@@ -30,6 +30,7 @@ from elastic_train.run_state.records import (
     Waited,
     WaitTracker,
     distinct,
+    is_own_state,
     number,
     shares_of,
 )
@@ -284,6 +285,9 @@ class RunState:
         self.learning.rewind(self.outer_step)
         self._recoveries.rewind(self.outer_step)
 
+    def _on_run_split(self, t: float, event: Record) -> None:
+        self.learning.on_split(t, event)
+
     def _on_run_finished(self, t: float, event: Record) -> None:
         self.status = event["status"]
         self.cause = event.get("cause", "")
@@ -406,7 +410,8 @@ class RunState:
         slot, is_current = self._enter_incarnation(event)
         if is_current:
             slot.view = replace(slot.view, outer_step=event["outer_step"])
-        if (recovery := self._recoveries.by_key.get(self._key(event))) and recovery.is_over_before(t):
+        recovery = self._recoveries.by_key.get(self._key(event))
+        if is_own_state(event) or (recovery is not None and recovery.is_over_before(t)):
             return
         self._recoveries.update(
             self._key(event),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from bisect import bisect
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import Self
 
 import psutil
 
-from elastic_train.events import Record, read_all, read_records, records_after
+from elastic_train.events import OnceFilter, Record, read_all, read_records, records_after
 from elastic_train.observe.invariants import last_commit_is_kept, last_commit_is_stored, violations
 from elastic_train.orchestrator.resume_candidates import history
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo, CorruptCheckpoint
@@ -141,11 +142,20 @@ def complete_log(run_dir: Path, *, was_killed: bool) -> list[Record]:
     if not was_killed:
         return events
     merged, late = set(map(_identity, events)), list[Record]()
+    restores = [event["t"] for event in events if event["event"] == "run_restored"]
+    once_filters = [OnceFilter() for _ in range(len(restores) + 1)]
+
+    def admit(event: Record) -> Record | None:
+        return once_filters[bisect(restores, event["t"])].admit(event)
+
     for path in run_dir.glob("segments/**/*.events.jsonl"):
         segment = read_all(path)
         last = max((index for index, event in enumerate(segment) if _identity(event) in merged), default=-1)
+        # Only the segments still have the topics of the reports that were merged.
+        for event in segment[: last + 1]:
+            admit(event)
         late += segment[last + 1 :]
-    return [*events, *sorted(late, key=lambda event: event["t"])]
+    return [*events, *filter(None, map(admit, sorted(late, key=lambda event: event["t"])))]
 
 
 def broken_invariants(logs: Sequence[Sequence[Record]]) -> dict[str, list[str]]:

@@ -5,7 +5,7 @@ from elastic_train.event_types import EVENTS
 from scripts.docs_site import ROOT
 from tests.support import walkthrough
 
-EVERYWHERE = {"t", "seq", "event", "replica", "incarnation", "rank"}
+EVERYWHERE = {"t", "seq", "event", "replica", "incarnation", "rank", "once"}
 
 
 def emitted() -> Iterator[tuple[str, set[str]]]:

@@ -7,7 +7,7 @@ Times are seconds from ``start``, which is in unix seconds. A message has these 
 
 - ``run``, ``failures``, ``next_quorum``, ``sentences``, ``start``, ``wall_s``, ``lives``: the present, in every message
 - ``clock_shifts``: [unix time, seconds] wherever the clock was set back
-- ``recoveries``, ``faults``, ``validations``, ``fences``, ``spikes``: the latest ``SHOWN``, whenever one has changed
+- ``recoveries``, ``faults``, ``validations``, ``fences``, ``spikes``, ``splits``: the latest ``SHOWN``, after a change
 - ``learning``: ``held_out`` and ``training``, as points of [inner step, tokens, loss] over all resumes
 - ``happenings``: new events, as sentences
 - ``lanes``: by replica, ``pieces`` of [index in ``BUCKETS``, end]; ``evaluating`` has the indexes of evaluations
@@ -107,7 +107,8 @@ class PageState:
         run_state = self.history.run_state
         learning = run_state.learning
         evaluated = (len(learning.validations), run_state.validation)
-        events = (tuple(run_state.recoveries), len(run_state.faults), evaluated, len(learning.fences), *learning.spikes)
+        incidents = (len(learning.fences), len(learning.splits), *learning.spikes)
+        events = (tuple(run_state.recoveries), len(run_state.faults), evaluated, incidents)
         if events != self._past:
             self._past = events
             message |= past(run_state, SHOWN)

@@ -24,7 +24,7 @@ from elastic_train.run_state.timeline import EVALUATE
 _RECOVERY_S = (1.0, 2.5, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 _WITHOUT_RANKS = (ReplicaState.PENDING, ReplicaState.BACKOFF)
 
-_FENCE_CAUSES = frozenset({"behind", "diverged", "non_finite", "outlier"})
+_FENCE_CAUSES = frozenset({"behind", "diverged", "non_finite", "outlier", "split"})
 
 _HELD_OUT = {
     "loss": "Held-out loss of the shared model at its latest evaluation, also from before a resume",
@@ -227,6 +227,9 @@ class RunCollector(Collector):
         yield _by_cause("fences", "Times that a replica was excluded from the average", _FENCE_CAUSES, fences)
         yield CounterMetricFamily(
             "elastic_train_loss_spikes", "Spikes of the loss in all replicas together", value=len(learning.spikes)
+        )
+        yield CounterMetricFamily(
+            "elastic_train_splits", "Times that the run had two models, which is a bug", value=learning.split_count
         )
         yield CounterMetricFamily(
             "elastic_train_faults_injected", "Injected faults", value=len(history.run_state.faults)

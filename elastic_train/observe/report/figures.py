@@ -50,6 +50,7 @@ class Figures:
     """Tokens, epochs and held-out loss of each, over all resumes."""
     fences: int
     spikes: int
+    splits: int
     faults: int
     """Injected on purpose."""
     failures: int
@@ -113,6 +114,7 @@ def figures_of(history: RunHistory, now: float | None = None) -> Figures:
         sources=source_fields(run_state),
         fences=len(run_state.learning.fences),
         spikes=len(run_state.learning.spikes),
+        splits=run_state.learning.split_count,
         faults=len(run_state.faults),
         failures=len(run_state.recoveries),
         efficiency=run_state.efficiency(now),

@@ -259,6 +259,7 @@ _COMPARISON_ROWS: Sequence[_ComparisonRow] = (
         "Excluded updates", "times that a replica was kept out of the average", lambda f: str(f.fences or _NONE)
     ),
     _ComparisonRow("Loss spikes", "of all replicas together", lambda f: str(f.spikes or _NONE)),
+    _ComparisonRow("Splits", "times that the run had two models", lambda f: str(f.splits or _NONE)),
     _ComparisonRow("Recovery time", "median, until the end of the first inner step", lambda f: _spread(f.recovered)),
     _ComparisonRow(
         "Survivors' longest wait",

@@ -63,9 +63,9 @@ class Run:
 
     @property
     def is_calm(self) -> bool:
-        """Whether the run had no failure, injected fault, fence or spike of the loss."""
+        """Whether the run had no failure, injected fault, fence, split or spike of the loss."""
         run_state = self.history.run_state
-        return not (run_state.recoveries or run_state.faults or run_state.learning.fences or run_state.learning.spikes)
+        return not (run_state.recoveries or run_state.faults or run_state.learning.has_incidents)
 
     @property
     def start(self) -> float:

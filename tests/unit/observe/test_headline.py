@@ -9,7 +9,7 @@ import pytest
 
 from elastic_train.cli.run_list import show_runs
 from elastic_train.events import Record
-from elastic_train.observe import headline
+from elastic_train.observe import headline, table
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.reported_run import Run
 from elastic_train.observe.summary import summary_lines
@@ -126,6 +126,8 @@ def test_evaluations_are_separate_in_text_and_count_as_waits_in_json(tmp_path: P
 
 SPIKE = event(10.2, "loss_spiked", 0, outer_step=3, inner_step=60, loss=7.25, usual_loss=3.25, checkpoint="a b/step-40")
 FENCE = event(10.2, "fenced", 0, cause="outlier", outer_step=3, norm=500.0, usual_norm=2.0)
+SPLIT = event(10.2, "run_split", outer_step=3, replicas=[0, 1], hashes=["a", "b"])
+SPLIT_FENCE = event(10.2, "fenced", 0, cause="split", outer_step=3)
 
 
 @pytest.mark.parametrize("is_over", [False, True])
@@ -133,6 +135,8 @@ FENCE = event(10.2, "fenced", 0, cause="outlier", outer_step=3, norm=500.0, usua
     ("incident", "metric", "expected"),
     [
         (FENCE, "fences_total,outlier", "0 was excluded from the average after outer step 3: its update was 250 times"),
+        (SPLIT, "splits_total", "run has split: replicas 0 1 committed different models at outer step 3"),
+        (SPLIT_FENCE, "fences_total,split", "split into two models; its branch is discarded, and those samples are"),
         (
             SPIKE,
             "loss_spikes_total",
@@ -141,7 +145,7 @@ FENCE = event(10.2, "fenced", 0, cause="outlier", outer_step=3, norm=500.0, usua
         ),
     ],
 )
-def test_fences_and_spikes_are_shown_everywhere(
+def test_fences_splits_and_spikes_are_shown_everywhere(
     tmp_path: Path, incident: Record, metric: str, expected: str, is_over: bool
 ) -> None:
     log = [event(0.0, "run_started", replicas=1), incident, *[FINISHED] * is_over]
@@ -150,7 +154,23 @@ def test_fences_and_spikes_are_shown_everywhere(
         assert expected in " ".join(text.split())
         assert "nothing failed" not in text
     assert scrape(folder)[metric] == 1
-    assert len(on_dashboard(folder)["fences"] + on_dashboard(folder)["spikes"]) == 1
+    status = on_dashboard(folder)
+    assert len(status["fences"] + status["spikes"] + status["splits"]) == 1
+    assert not Run.read(folder, CLOCK).is_calm
+
+
+@pytest.mark.parametrize(("split", "expected"), [(SPLIT, "the run has split"), (SPLIT_FENCE, "the run had split")])
+def test_neither_later_incidents_nor_a_restore_nor_a_resume_hide_a_split(split: Record, expected: str) -> None:
+    spikes = [SPIKE | {"outer_step": 10 + number} for number in range(8)]
+    run_state = RunState.of([split, *[FENCE] * 7, *spikes, event(10.5, "run_restored", outer_step=1), FINISHED])
+    summary = summary_lines(run_state)
+    assert sum(expected in line for line in summary) == 1
+    assert "the log has more: 2 excluded updates, 3 loss spikes" in summary
+    assert "1 split, " in table.heading(run_state, None).plain
+
+    earlier = run_state.learning.full_history(0).as_fields()
+    resumed = RunState.of([event(0.0, "run_resumed", outer_step=1, **earlier)])
+    assert any(line.startswith("before the run was resumed: 1 split, ") for line in summary_lines(resumed))
 
 
 def test_spike_message_says_how_to_return_to_a_good_checkpoint() -> None:

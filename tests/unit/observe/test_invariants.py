@@ -224,6 +224,35 @@ def test_a_restored_checkpoint_may_be_followed_by_other_anchors() -> None:
     assert len(list(invariants.anchors_agree(log))) == 1
 
 
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize(("failed", "failed_t", "count"), [(0, 5.0, 0), (0, 20.0, 1), (1, 9.5, 1)])
+def test_only_the_commit_of_a_replica_that_had_failed_may_be_made_anew(
+    order: int, failed: int, failed_t: float, count: int
+) -> None:
+    log = [
+        sync(2.0, 0, 2, [0, 1], 0.0) | {"anchor_hash": "lost"},
+        event(failed_t, "failure_detected", failed, cause="signal"),
+        sync(9.0, 1, 2, [1], 0.0),
+    ]
+    assert len(list(invariants.anchors_agree(log[::order]))) == count
+
+
+def test_going_back_to_the_own_commit_is_no_second_heal_and_no_first_state() -> None:
+    back = event(1.0, "heal_finished", 1, 1, source="memory", donors=[1], outer_step=2)
+    healed, joined = back | {"donors": [0]}, event(2.0, "joined", 1, 1)
+    assert list(invariants.one_heal_per_join([back, joined, back, healed, joined])) == []
+    assert len(list(invariants.one_heal_per_join([healed, back, healed, joined]))) == 1
+    first_step = event(3.0, "first_step", 1, 1, inner_step=41)
+    assert len(list(invariants.no_joiner_starts_from_scratch([back, first_step]))) == 1
+
+
+def test_a_replica_that_dropped_its_state_holds_no_commit_until_it_has_healed() -> None:
+    log = [sync(1.0, 0, 2, [0], 0.0), event(2.0, "state_dropped", 0, outer_step=2)]
+    assert list(invariants.last_commit_is_stored(log, 1)) == []
+    log.append(event(3.0, "heal_finished", 0, source="memory", donors=[0], outer_step=2))
+    assert len(list(invariants.last_commit_is_stored(log, 1))) == 1
+
+
 def killed(replica: int, **fields: object) -> Record:
     return event(5.0, "failure_detected", replica, **{"cause": "signal", "signal": "SIGKILL", **fields})
 

@@ -94,6 +94,7 @@ def test_every_shown_event_has_a_message() -> None:
         "run_started": {"replicas": 2, "config_digest": "d"},
         "run_degraded": {"live": 1},
         "run_restored": {"outer_step": 1, "path": "p"},
+        "run_split": {"outer_step": 1, "replicas": [0, 1]},
         "run_finished": {"status": "failed", "inner_step": 1, "outer_step": 0},
         "lighthouse_started": {"address": "http://a:1", "pid": 1, "restarts": 1},
         "lighthouse_lost": {"cause": "proc_exit"},
@@ -140,6 +141,23 @@ def test_every_shown_event_has_a_message() -> None:
 def test_a_drain_says_when_the_replica_leaves(within_s: float, when: str) -> None:
     started = event(1.0, "drain_started", 1, within_s=within_s)
     assert messages.event_message(started, RunState()) == f"replica 1 leaves {when}"
+
+
+def test_a_replica_that_goes_back_to_its_own_commit_is_not_its_own_donor() -> None:
+    back = event(4.0, "heal_finished", 1, 1, donors=[1], source="memory", outer_step=1)
+    run_state = RunState.of(
+        [
+            event(1.0, "failure_detected", 1, 0, cause="signal"),
+            event(2.0, "heal_finished", 1, 1, donors=[0], source="peers", outer_step=1),
+            event(3.0, "state_dropped", 1, 1, outer_step=1),
+            back,
+        ]
+    )
+    assert messages.event_message(back, run_state) == (
+        "replica 1 has lost its donors, and goes on from its own last commit"
+    )
+    assert "confirmed by replica 0" in str(messages.event_message(back | {"donors": [0]}, run_state))
+    assert [(recovery.source, recovery.donors) for recovery in run_state.recoveries] == [("peers", (0,))]
 
 
 def test_a_replica_that_joins_again_after_a_fence_has_not_failed_again() -> None:

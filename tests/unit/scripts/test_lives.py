@@ -42,6 +42,19 @@ def test_the_log_of_a_killed_controller_is_completed_from_the_segments(tmp_path:
     assert complete_log(tmp_path, was_killed=False) == merged
 
 
+def test_the_completed_log_has_each_report_once(tmp_path: Path) -> None:
+    def report(after: float, replica: int, outer_step: int) -> Record:
+        return event(after, "data_read", replica, outer_step=outer_step)
+
+    merged = [report(1.0, 0, 9), event(2.0, "run_restored", outer_step=1), report(3.0, 0, 2)]
+    write(tmp_path / "events.jsonl", merged)
+    for slot in (0, 1):
+        reports = [report(after + slot / 10, slot, step) for after, step in ((1.0, 9), (3.0, 2), (4.0, 3))]
+        segment = [record | {"once": ["data", record["outer_step"]]} for record in reports]
+        write(tmp_path / "segments" / f"replica_{slot}.events.jsonl", segment)
+    assert complete_log(tmp_path, was_killed=True) == [*merged, report(4.0, 0, 3)]
+
+
 def test_the_storage_decides_whether_the_last_commit_is_there(tmp_path: Path) -> None:
     first, second = tmp_path / "run", tmp_path / "run-2"
     log = [*COMMITS, event(3.0, "checkpoint_saved", 0, outer_step=2, path="p")]

@@ -77,7 +77,7 @@ export class Model {
       this.#overview = new Picture();
       this.happenings = [];
     }
-    for (const name of ["run", "start", "failures", "lives", "recoveries", "faults", "validations", "fences", "spikes", "learning", "sentences", "next_quorum", "wall_s", "clock_shifts"]) {
+    for (const name of ["run", "start", "failures", "lives", "recoveries", "faults", "validations", "fences", "spikes", "splits", "learning", "sentences", "next_quorum", "wall_s", "clock_shifts"]) {
       if (name in message) this[name] = message[name];
     }
     this.#received = performance.now();

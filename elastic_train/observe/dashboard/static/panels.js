@@ -5,7 +5,7 @@ import {
   approximate, count, dateAndTime, figure, listed, moment, percent, replicas, seconds, size, timeOfDay,
 } from "./format.js";
 
-const BAD = new Set(["failure_detected", "lighthouse_lost", "allocation_lost", "heal_failed", "replica_retired", "run_degraded", "fenced", "loss_spiked"]);
+const BAD = new Set(["failure_detected", "lighthouse_lost", "allocation_lost", "heal_failed", "replica_retired", "run_degraded", "fenced", "loss_spiked", "run_split"]);
 const GOOD = new Set(["joined", "run_restored"]);
 const FIRST = 8;
 const RATE_TITLE = capital(RATE);
@@ -60,7 +60,7 @@ export function drawRun(model) {
   write(at("held-out"), capital(sentences.held_out));
   at("held-out").dataset.trend = run.held_out?.trend ?? "";
   writeList(at("incidents"), sentences.incidents.map(capital));
-  at("incidents").dataset.kind = model.fences.length || model.spikes.length ? "bad" : "";
+  at("incidents").dataset.kind = model.fences.length || model.spikes.length || model.splits.length ? "bad" : "";
   write(at("quorum"), model.next_quorum.text);
   drawTimes(model);
   drawFigures(model);
@@ -170,7 +170,7 @@ export function drawRecoveries(model, all) {
   const list = at("recoveries"), latest = [...model.recoveries].reverse(), shown = all ? latest : latest.slice(0, FIRST);
   const longest = Math.max(...shown.map((recovery) => Math.max(0, ...Object.values(recovery.phases))), 1);
   list.replaceChildren(...shown.map((recovery) => recoveryItem(recovery, model, longest)));
-  const isCalm = !model.fences.length && !model.spikes.length;
+  const isCalm = !model.fences.length && !model.spikes.length && !model.splits.length;
   const none = `${isCalm && !model.run.first_step ? "Nothing has failed" : "No replica had to restart"}${model.run.first_step ? " since the run was resumed" : ""}.`;
   if (!shown.length) list.append(make("li", none, "none"));
   at("more").hidden = all || latest.length <= FIRST;
