@@ -25,6 +25,7 @@
 - ``host_kernels``: the outer sync's fused loops over host memory
 - ``kernel_compiler``: how numba compiles and caches them
 - ``titan_fixes``: patches torchtitan for the installed torch and device; import it first
+- ``runtime``: the one source of time, threads and randomness
 - ``clock``: time as an argument
 - ``futures``: helpers for asyncio tasks, and for Monarch's futures and endpoints
 - ``process_setup``: output redirection and the DNS timeout

@@ -6,8 +6,9 @@ decision can be replayed. Nothing below the command line reads the system clock 
 
 from __future__ import annotations
 
-import time
 from typing import Protocol
+
+from elastic_train import runtime
 
 
 class Clock(Protocol):
@@ -26,7 +27,7 @@ class SystemClock:
     """The machine's own clocks."""
 
     def now(self) -> float:
-        return time.time()
+        return runtime.now()
 
     def monotonic(self) -> float:
-        return time.monotonic()
+        return runtime.monotonic()

@@ -21,11 +21,11 @@ import math
 import os
 import re
 import reprlib
-import threading
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from elastic_train import runtime
 from elastic_train.clock import Clock
 from elastic_train.event_types import EVENTS, REPLICA_LIMIT
 from elastic_train.storage.line_file import LineFile, Lines, to_json_value
@@ -120,7 +120,7 @@ class EventLog:
         self._file = file or LineFile(path)
         self._clock = clock
         self._subscribers: list[Callable[[Record], None]] = []
-        self._lock = threading.RLock()
+        self._lock = runtime.RLock()
 
     def append(self, record: Mapping[str, Any]) -> Record:
         """Add an event from another process under the next `seq`, and return the numbered record."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 from collections.abc import Awaitable, Callable, Collection
-from concurrent.futures import Future
 from typing import Any, ParamSpec, Protocol, TypeVar
+
+from elastic_train import runtime
 
 logger = logging.getLogger(__name__)
 
@@ -60,9 +60,9 @@ async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def in_daemon_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+def in_daemon_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> runtime.Future[T]:
     """Start work that may wait for storage for ever. An executor's thread would keep the process from ending."""
-    future = Future[T]()
+    future = runtime.Future[T]()
     future.set_running_or_notify_cancel()
 
     def run() -> None:
@@ -71,7 +71,7 @@ def in_daemon_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) ->
         except BaseException as error:
             future.set_exception(error)
 
-    threading.Thread(target=run, name="storage", daemon=True).start()
+    runtime.Thread(target=run, name="storage", daemon=True).start()
     return future
 
 

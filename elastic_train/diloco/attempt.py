@@ -7,12 +7,12 @@ errors in its result, and never changes parameters, anchor or momentum.
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.device import side_stream
 from elastic_train.diloco.buckets import Averager
 from elastic_train.diloco.contribution import Contribution
@@ -235,13 +235,13 @@ class BackgroundAttempt:
         self._request = request
         self._peer_group = peer_group
         self._run_attempt = run_attempt
-        self._cancelled = threading.Event()
+        self._cancelled = runtime.Event()
         self._result: AttemptResult | None = None
         self._error: BaseException | None = None
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
         self.began = False
         """Whether the quorum has arrived and the attempt has started."""
-        self._thread = threading.Thread(target=self._run, name="outer_sync", daemon=True)
+        self._thread = runtime.Thread(target=self._run, name="outer_sync", daemon=True)
         self._thread.start()
 
     def cancel(self) -> bool:

@@ -8,12 +8,12 @@ last stage: an anchor and a momentum on the host pass through it bucket by bucke
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cache, partial
 from typing import TypeVar
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.device import new_stream, side_stream
 from elastic_train.diloco.arithmetic import CandidatePiece, outer_step
 from elastic_train.diloco.compress import Scratch
@@ -104,7 +104,7 @@ def run_stages(
         torch.cuda.current_stream(device).synchronize()
     stages = (fill, exchange, step)
 
-    def run(stage: int, number: int, after: Future[None] | None = None) -> None:
+    def run(stage: int, number: int, after: runtime.Future[None] | None = None) -> None:
         if after is not None:
             after.result()
         with side_stream(device, after_main=False, stream=_streams(device)[stage]):
@@ -114,7 +114,7 @@ def run_stages(
         for stage in range(len(stages)):
             run(stage, 0)
         return
-    with ThreadPoolExecutor(1, "sync_fill") as filler, ThreadPoolExecutor(1, "sync_step") as stepper:
+    with runtime.ThreadPoolExecutor(1, "sync_fill") as filler, runtime.ThreadPoolExecutor(1, "sync_step") as stepper:
         filled = [filler.submit(run, 0, number) for number in range(min(BUFFERS, len(buckets)))]
         stepped = []
         for number in range(len(buckets)):

@@ -7,8 +7,6 @@ same candidate on all ranks. If the replica voted yes and no rank saw the result
 
 from __future__ import annotations
 
-import threading
-import time
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,6 +14,7 @@ from enum import Enum
 from functools import partial
 from typing import NamedTuple
 
+from elastic_train import runtime
 from elastic_train.diloco.attempt import AttemptResult
 from elastic_train.diloco.contribution import Contribution
 from elastic_train.diloco.engine import FaultHook
@@ -117,7 +116,7 @@ class CommitProtocol:
         self._peers = peers
         self._on_fault_point = on_fault_point
         self._on_wait = on_wait
-        self._pause = threading.Event()
+        self._pause = runtime.Event()
         self._doubt_timeout_s = doubt_timeout_s
 
     def run(self, attempt: AttemptResult, rank_hash: int) -> CommitResult:
@@ -193,7 +192,7 @@ class CommitProtocol:
 
     def _resolve_in_doubt(self, attempt: AttemptResult, candidate_hash: int) -> CommitResult:
         assert attempt.quorum is not None
-        began = time.monotonic()
+        began = runtime.monotonic()
         resolution = Resolution.TIMED_OUT
         # Stagger the timeouts, so that the last replica to give up keeps the state.
         timeout_s = self._doubt_timeout_s * (1 + attempt.quorum.rank / 4)
@@ -209,7 +208,7 @@ class CommitProtocol:
                 ask=lambda slot, name, dead: self._peers.ask(slot, incarnations[slot], name, dead),
                 is_dead=lambda slot: self._peers.is_dead(slot, incarnations[slot]),
                 timeout_s=timeout_s,
-                monotonic=time.monotonic,
+                monotonic=runtime.monotonic,
                 wait=self._wait,
             )
         while (code := self._replica_group.broadcast_int(_RESOLUTIONS.index(resolution))) == _NOT_YET:
@@ -229,7 +228,7 @@ class CommitProtocol:
             voted=True,
             reason="the vote broke off, and no replica had seen it pass",
             doubt=resolution.value,
-            doubt_s=time.monotonic() - began,
+            doubt_s=runtime.monotonic() - began,
         )
 
     def _wait(self, seconds: float) -> None:

@@ -15,7 +15,7 @@ from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
 
-class Commit(NamedTuple):
+class CommitId(NamedTuple):
     """Identifies a commit."""
 
     outer_step: int
@@ -42,7 +42,7 @@ class CommittedState:
         self.numbering = numbering or QuorumNumbering()
         self.members: list[Member] = []
         """Slot and incarnation of each participant of the last commit."""
-        self.history: dict[int, Commit] = {}
+        self.history: dict[int, CommitId] = {}
         """By slot, the last commit in which it took part: up to there the data positions count its samples."""
         self.retired: tuple[int, ...] = ()
         """Permanently retired slots that all participants of a commit had on their lists."""
@@ -90,7 +90,7 @@ class CommittedState:
         self._hashes[fragment] = candidate_hash
         self.state_hash = state_hash
         self.members = list(members)
-        self.history |= {member.slot: Commit(outer_step, state_hash) for member in members}
+        self.history |= {member.slot: CommitId(outer_step, state_hash) for member in members}
 
     def stage(self, snapshot: Snapshot) -> int:
         """Load a snapshot's outer state into the candidates, and return their hash.
@@ -131,12 +131,12 @@ class CommittedState:
         }
 
 
-def history_in(header: Mapping[str, Any]) -> dict[int, Commit]:
+def history_in(header: Mapping[str, Any]) -> dict[int, CommitId]:
     """Return the ``CommittedState.history`` of a snapshot's header."""
-    return {int(slot): Commit(*commit) for slot, commit in header["history"].items()}
+    return {int(slot): CommitId(*commit) for slot, commit in header["history"].items()}
 
 
-def contradicts(history: Mapping[int, Commit], outer_step: int, later: Mapping[int, Commit]) -> bool:
+def contradicts(history: Mapping[int, CommitId], outer_step: int, later: Mapping[int, CommitId]) -> bool:
     """Return whether a state with this history and outer step is no ancestor of one with the ``later`` history.
 
     A slot's commit after ``outer_step`` hides its earlier ones. That never hides a replica's own: it has made no other.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.device import side_stream
 from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.engine import TrainerHooks
@@ -161,8 +161,8 @@ class StoredGradient:
             self._buffer = torch.zeros(
                 numel, dtype=torch.float32, device=peer_group.device, pin_memory=peer_group.pin_memory
             )
-        self._thread = ThreadPoolExecutor(1, "pseudo_gradient")
-        self._computing: Future[None] | None = None
+        self._thread = runtime.ThreadPoolExecutor(1, "pseudo_gradient")
+        self._computing: runtime.Future[None] | None = None
 
     def begin(self, fragment: FlatFragment) -> torch.Tensor:
         """Start computing into the returned tensor. The parameters must not change until ``finish`` returns."""

@@ -17,11 +17,11 @@ not overlap, so that all replicas end with the same parameters.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.diloco.attempt import AttemptResult, AttemptRunner, BackgroundAttempt
 from elastic_train.diloco.buckets import working_device
 from elastic_train.diloco.commit import CommitOutcome, CommitResult, YesVote
@@ -318,9 +318,9 @@ class ElasticEngine(OuterSync):
             and (caught_up := self._catch_up(DonorOffer.of(ahead))) is not None
         ):
             return self._rejoin(caught_up)
-        sync_began, failures, guarded_s = time.monotonic(), 0, 0.0
+        sync_began, failures, guarded_s = runtime.monotonic(), 0, 0.0
         while True:
-            attempt_began = time.monotonic()
+            attempt_began = runtime.monotonic()
             attempt = self._make_attempt(sync_began, is_retry=failures > 0)
             if isinstance(attempt, Sync):
                 return attempt
@@ -339,22 +339,22 @@ class ElasticEngine(OuterSync):
                     self._hold_back(attempt.reports, attempt_began)
                 if (sync := self._wait_for_absent(sync_began, attempt.reports)) is not None:
                     return self._rejoin(sync)
-                guarded_s += time.monotonic() - attempt_began
+                guarded_s += runtime.monotonic() - attempt_began
             elif self._replica_group.any(isinstance(attempt.error, EmptyInterval)):
                 return self._postpone()
             else:
                 failures += 1
-                self._prepare_retry(attempt, commit_result, failures, time.monotonic() - attempt_began)
+                self._prepare_retry(attempt, commit_result, failures, runtime.monotonic() - attempt_began)
 
     def _make_attempt(self, sync_began: float, *, is_retry: bool) -> AttemptResult | Sync:
         """Run an attempt up to its candidate. Return a ``Sync`` if the replica caught up with a peer instead."""
-        attempt_began = time.monotonic()
+        attempt_began = runtime.monotonic()
         was_requested_early, self._has_early_request = self._has_early_request, False
         self._capture_and_request()
         if (caught_up := self._wait_for_quorum(sync_began, is_retry=is_retry)) is not None:
             return self._rejoin(caught_up)
         self._hooks.on_alive()
-        ready_at = time.monotonic()
+        ready_at = runtime.monotonic()
         attempt = self._finish_attempt()
         attempt.wait_s, attempt.ready_at = 0.0 if was_requested_early else ready_at - attempt_began, ready_at
         return attempt
@@ -493,7 +493,7 @@ class ElasticEngine(OuterSync):
             tokens=contribution.report.tokens,
             all_tokens=sum(report.tokens for report in participants),
             wait_s=attempt.wait_s,
-            reduce_s=time.monotonic() - attempt.ready_at,
+            reduce_s=runtime.monotonic() - attempt.ready_at,
             bytes=sum(self._replica_group.gather_int(self._peer_group.take_bytes())),
             loss=weighted_mean([report.loss for report in participants], labels),
             grad_norm=weighted_mean([report.grad_norm for report in participants], labels),
@@ -601,7 +601,7 @@ class ElasticEngine(OuterSync):
         """Stay out of one attempt, if the members would otherwise miss each other for ever."""
         if self._replica_group.any(self._guard.should_hold_back(reports, self._settings.slot)):
             self._peer_endpoint.set_at_sync(False)
-            self._waiter.hold_back(min(time.monotonic() - attempt_began, self._config.connect_timeout_s))
+            self._waiter.hold_back(min(runtime.monotonic() - attempt_began, self._config.connect_timeout_s))
             self._peer_endpoint.set_at_sync(True)
 
     def _wait_for_absent(self, sync_began: float, reports: Sequence[MemberReport]) -> Sync | None:
@@ -612,7 +612,7 @@ class ElasticEngine(OuterSync):
         """
         while (offer := self._healer.find_donors(self.outer_step + 1, None)) is None:
             self._on_quorum_wait()
-            if self._replica_group.any(time.monotonic() > sync_began + self._config.quorum_timeout_s):
+            if self._replica_group.any(runtime.monotonic() > sync_began + self._config.quorum_timeout_s):
                 raise SyncFailed("a member of the last sync did not reach this one within diloco.quorum_timeout_s")
             if not self._replica_group.any(self._replica_group.rank == 0 and bool(self._guard.still_training(reports))):
                 return None

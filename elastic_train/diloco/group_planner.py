@@ -14,14 +14,12 @@ that lacks a replica which is late or silent.
 from __future__ import annotations
 
 import logging
-import secrets
-import threading
-import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from torch.distributed import TCPStore
 
+from elastic_train import runtime
 from elastic_train.diloco.quorum import replica_name
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.exchange.prepared_groups import PreparedGroups, PreparedState
@@ -128,9 +126,9 @@ class GroupPlanner:
         self._pauses: dict[Members, _Backoff] = {}
         self._is_closed = False
         self._seen_version = 0
-        self._lock = threading.Lock()
-        self._changed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="next_groups", daemon=True)
+        self._lock = runtime.Lock()
+        self._changed = runtime.Event()
+        self._thread = runtime.Thread(target=self._run, name="next_groups", daemon=True)
         registry.state.on_change = self._on_bulletin
         self._thread.start()
 
@@ -154,10 +152,10 @@ class GroupPlanner:
     def await_group(self, replica_group: ReplicaGroup, timeout_s: float, on_wait: Callable[[], None]) -> None:
         """Wait until this joiner's group is connected, has failed, or is not planned. Every rank must call this."""
         self.enter(JoinStage.WAITING)
-        began = planned_at = time.monotonic()
-        pause = threading.Event()
+        began = planned_at = runtime.monotonic()
+        pause = runtime.Event()
         while True:
-            now, readiness_by_slot = time.monotonic(), self._readiness_by_slot()
+            now, readiness_by_slot = runtime.monotonic(), self._readiness_by_slot()
             with_joiners = likely_quorums(readiness_by_slot, ()).with_joiners
             states = self._prepared.states
             own_states = {
@@ -197,12 +195,12 @@ class GroupPlanner:
         return f"{plan.address}/{self._rank}"
 
     def _run(self) -> None:
-        is_last, now = False, time.monotonic()
+        is_last, now = False, runtime.monotonic()
         while not is_last:
             due = min((pause.until for pause in self._pauses.values() if pause.until > now), default=None)
-            self._changed.wait(None if due is None else due - time.monotonic())
+            self._changed.wait(None if due is None else due - runtime.monotonic())
             self._changed.clear()
-            now = time.monotonic()
+            now = runtime.monotonic()
             with self._lock:
                 is_last = self._is_closed
                 self._seen_version = self._registry.state.membership_version
@@ -221,7 +219,7 @@ class GroupPlanner:
         survivors, announced, with_joiners = likely_quorums(readiness_by_slot, last)
         is_planner = planner_of(readiness_by_slot) == self._slot and not self._is_closed
         wanted = {members for members in (survivors, announced, with_joiners) if is_planner and members != reusable}
-        states, now = self._prepared.states, time.monotonic()
+        states, now = self._prepared.states, runtime.monotonic()
         for plan in list(self._stores):
             state = states.get(self._address_of(plan))
             if state is PreparedState.SPENT and is_syncing and is_planner:
@@ -249,7 +247,7 @@ class GroupPlanner:
             logger.warning("no group is prepared, since its store cannot be opened: %s", error)
             self._pause(members, now)
             return
-        address = f"{self._host}:{store.port}/{secrets.token_hex(8)}"
+        address = f"{self._host}:{store.port}/{runtime.token_hex(8)}"
         self._stores[GroupPlan(address=address, members=members)] = store
 
     def _pause(self, members: Members, now: float) -> None:

@@ -9,14 +9,14 @@ generator and the committed data positions. Anchor and momentum come from all do
 from __future__ import annotations
 
 import logging
-import time
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from enum import Enum
 
+from elastic_train import runtime
 from elastic_train.diloco.commit import YesVote
-from elastic_train.diloco.committed_state import Commit, CommittedState, contradicts, history_in
+from elastic_train.diloco.committed_state import CommitId, CommittedState, contradicts, history_in
 from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind, SyncListener, TrainerHooks
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.peer_endpoint import NO_STATE, PeerEndpoint
@@ -91,7 +91,7 @@ class Healer:
         Raises:
             NoPeerState: the loaded state differs from the donor's.
         """
-        deadline = time.monotonic() + self._timeout_s
+        deadline = runtime.monotonic() + self._timeout_s
         self._fetcher.begin_search()
         while True:
             offer = self.find_donors(at_least, among)
@@ -101,7 +101,7 @@ class Healer:
                 if has_state:
                     return None
                 among = None
-            if self._replica_group.broadcast_bool(time.monotonic() > deadline):
+            if self._replica_group.broadcast_bool(runtime.monotonic() > deadline):
                 return None
 
     def catch_up(self, offer: DonorOffer, last_vote: YesVote | None) -> Sync | CannotCatchUp | None:
@@ -122,7 +122,7 @@ class Healer:
         if contradicts(history, interval.outer_step, donor_history):
             return CannotCatchUp.SPLIT
         included, last_commit = None, donor_history.get(self._peers.slot)
-        if last_vote is not None and last_commit == Commit(last_vote.outer_step, last_vote.state_hash):
+        if last_vote is not None and last_commit == CommitId(last_vote.outer_step, last_vote.state_hash):
             included = last_vote.contribution
         elif last_commit != history.get(self._peers.slot):
             return CannotCatchUp.PREDECESSOR
@@ -147,7 +147,7 @@ class Healer:
         """Load the full state. Return None if the transfer failed on any rank."""
         self._sync_events.on_heal_started(offer.slots, offer.outer_step)
         self._peer_endpoint.loading = offer.outer_step
-        began = time.monotonic()
+        began = runtime.monotonic()
         state_in_memory = self._verify_moments(offer)
         has_outer = state_in_memory is not None and have_outer(state_in_memory, offer, self._replica_group)
         confirmer = self._find_confirmer(offer) if has_outer else _NO_SLOT
@@ -161,7 +161,7 @@ class Healer:
             return None
         self._state_in_memory = None
         self._load(parts[0].snapshot, parts[-1].snapshot)
-        self._report(parts, confirmer, time.monotonic() - began)
+        self._report(parts, confirmer, runtime.monotonic() - began)
         self._interval.clear_pending()
         self._interval.begin(offer.outer_step)
         return Sync(kind=SyncKind.HEALED, outer_step=offer.outer_step)

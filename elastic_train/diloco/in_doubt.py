@@ -17,10 +17,11 @@ name. Only participants are queried: a member that abstained must never reply "n
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+
+from elastic_train import runtime
 
 PAUSE_S = 0.02
 """Seconds between two rounds of queries."""
@@ -118,7 +119,7 @@ class AttemptLog:
         if keep < 1:
             raise ValueError(f"an attempt log must keep at least one attempt, not {keep}")
         self._keep = keep
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
         self._entries: dict[str, _Entry] = {}
 
     def open(self, attempt: str) -> None:

@@ -8,9 +8,9 @@
 from __future__ import annotations
 
 import math
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
+from elastic_train import runtime
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.peer_endpoint import ExpectedSync, PeerEndpoint
 from elastic_train.diloco.peers import NO_PEER, Peers, PeerState
@@ -52,17 +52,10 @@ def steps_until_sync(step_s: Sequence[float], interval: int) -> list[int]:
 class JoinerTiming:
     """One rank's estimate of when its peers reach their sync. A wrong one costs a wait, on either side."""
 
-    def __init__(
-        self,
-        interval: Interval,
-        replica_group: ReplicaGroup,
-        peers: Peers,
-        monotonic: Callable[[], float] = time.monotonic,
-    ) -> None:
+    def __init__(self, interval: Interval, replica_group: ReplicaGroup, peers: Peers) -> None:
         self._interval = interval
         self._replica_group = replica_group
         self._peers = peers
-        self._monotonic = monotonic
         self._asked_for = -1
         """The outer step of the last estimate."""
         self._ask_again_at = 0.0
@@ -72,7 +65,7 @@ class JoinerTiming:
         return self._replica_group.broadcast_bool(self._replica_group.rank == 0 and self._poll_peers_arrival())
 
     def _poll_peers_arrival(self) -> bool:
-        outer_step, now = self._interval.outer_step, self._monotonic()
+        outer_step, now = self._interval.outer_step, runtime.monotonic()
         if (outer_step, now) < (self._asked_for, self._ask_again_at):
             return False
         left_s, step_s = self._peers.fetch_time_to_sync(outer_step)
@@ -171,7 +164,7 @@ class GraceTiming:
         self._peers_sync = None
         if self._replica_group.rank == 0 and (self._is_joiner if has_requested else not self.has_rejoined):
             left_s, step_s = self._peers.fetch_time_to_sync(self._interval.outer_step)
-            self._peers_sync = ExpectedSync(time.monotonic() + left_s, step_s) if step_s else None
+            self._peers_sync = ExpectedSync(runtime.monotonic() + left_s, step_s) if step_s else None
         self._interval.shorten_to(self._replica_group.broadcast_int(self._steps_that_fit()))
         self.has_rejoined = True
         self._peer_endpoint.set_at_sync(has_requested)
@@ -180,4 +173,4 @@ class GraceTiming:
         if self._peers_sync is None:
             return 0
         at, step_s = self._peers_sync
-        return max(0, int((at - time.monotonic()) / max(step_s, self._interval.pace_s) - _MARGIN))
+        return max(0, int((at - runtime.monotonic()) / max(step_s, self._interval.pace_s) - _MARGIN))

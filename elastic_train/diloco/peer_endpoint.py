@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import threading
-import time
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from elastic_train import runtime
 from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply
 from elastic_train.diloco.replica_group import ReplicaGroup
@@ -97,7 +96,7 @@ class PeerEndpoint:
         self._expected_sync = ExpectedSync(0.0, 0.0)
         self._progress: ReplicaProgress | None = None
         """The last that was sent to the registry."""
-        self._notifying = threading.Lock()
+        self._notifying = runtime.Lock()
         self.server = PeerServer(
             settings.host,
             settings.token,
@@ -127,10 +126,10 @@ class PeerEndpoint:
 
     def register_within(self, timeout_s: float, on_wait: Callable[[], None]) -> None:
         """As ``register``, but retry while the registry is down. Raises RegistryUnreachable."""
-        deadline, pause = time.monotonic() + timeout_s, threading.Event()
+        deadline, pause = runtime.monotonic() + timeout_s, runtime.Event()
         while not self.register():
             on_wait()
-            if self._replica_group.any(time.monotonic() > deadline):
+            if self._replica_group.any(runtime.monotonic() > deadline):
                 raise RegistryUnreachable("the registry did not answer within diloco.quorum_timeout_s")
             pause.wait(_RETRY_S)
 
@@ -155,7 +154,7 @@ class PeerEndpoint:
 
     def expect_sync(self, steps: int, step_s: float) -> None:
         """Tell peers that the replica will reach its next sync after ``steps`` inner steps of ``step_s`` each."""
-        self._expected_sync = ExpectedSync(time.monotonic() + steps * step_s, step_s)
+        self._expected_sync = ExpectedSync(runtime.monotonic() + steps * step_s, step_s)
 
     def report_snapshot(self, header: Mapping[str, Any]) -> None:
         """Notify the registry that all ranks serve this state, or are about to. Runs in a background thread.
@@ -209,7 +208,7 @@ class PeerEndpoint:
         )
         return {
             **status,
-            "sync_in_us": round(max(0.0, sync_at - time.monotonic()) * 1e6),
+            "sync_in_us": round(max(0.0, sync_at - runtime.monotonic()) * 1e6),
             "step_us": round(step_s * 1e6),
         }
 

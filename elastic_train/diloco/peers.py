@@ -7,12 +7,12 @@ registry's reports suggest. Their own answers decide, so a stale report can dela
 from __future__ import annotations
 
 import logging
-import random
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import NamedTuple
 
+from elastic_train import runtime
 from elastic_train.diloco.in_doubt import AttemptReply
 from elastic_train.diloco.int_record import IntRecord
 from elastic_train.diloco.settings import TransferSettings
@@ -449,8 +449,7 @@ class Peers:
 
 
 def _sample(slots: Sequence[int], most: int) -> list[int]:
-    """Choose at random, without the global generator, which belongs to the training."""
-    return random.SystemRandom().sample(slots, min(most, len(slots)))
+    return runtime.chance.sample(slots, min(most, len(slots)))
 
 
 def by_slot(donor_bytes: Mapping[Donor, int]) -> dict[int, int]:

@@ -7,14 +7,13 @@ The outer state follows, and again after a commit. Every transfer overwrites the
 from __future__ import annotations
 
 import logging
-import threading
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Protocol
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.peers import DonorOffer, Peers
 from elastic_train.diloco.replica_group import ReplicaGroup
@@ -51,7 +50,7 @@ class Prefetcher:
         replica_group: ReplicaGroup,
         peers: Peers,
         listener: PrefetchListener,
-        built: threading.Event,
+        built: runtime.Event,
         on_alive: Callable[[], None],
         moment_lifetime: int,
         has_second_state: bool,
@@ -145,7 +144,7 @@ class Prefetcher:
         if offer.outer_step != self._logged_outer_step:
             self._logged_outer_step = offer.outer_step
             self._listener.on_prefetch_started(offer.slots, offer.outer_step)
-        began, self._running_offer, self._next_bytes = time.monotonic(), offer, 0
+        began, self._running_offer, self._next_bytes = runtime.monotonic(), offer, 0
         # The bytes are hashed where they are loaded. Until then the chunks' checksums and the headers vouch for them.
         fetched = self._fetcher.fetch(
             offer,
@@ -155,7 +154,7 @@ class Prefetcher:
             is_wanted=is_wanted,
         )
         self._running_offer = None
-        return None if fetched is None else StatePart.of(fetched, time.monotonic() - began)
+        return None if fetched is None else StatePart.of(fetched, runtime.monotonic() - began)
 
     def _allocate(self, spec: TensorSpec) -> torch.Tensor:
         tensor = self._tensors.get((spec.section, spec.name))

@@ -7,14 +7,9 @@ got ahead, which will never join this quorum.
 
 from __future__ import annotations
 
-import concurrent.futures
 import hashlib
 import logging
-import random
 import re
-import secrets
-import threading
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -22,6 +17,7 @@ from typing import Any, NamedTuple
 from torch.distributed import TCPStore
 from torchft.manager import Manager
 
+from elastic_train import runtime
 from elastic_train.diloco.engine import COLD_START_STEP, SyncFailed
 from elastic_train.diloco.peers import NO_PEER, PeerState
 from elastic_train.diloco.replica_group import ReplicaGroup
@@ -122,7 +118,7 @@ class UniqueQuorumClient:
         client: Any,
         rendezvous: Rendezvous | None = None,
         *,
-        draw: Callable[[], int] = lambda: secrets.randbits(_STAMP_BITS) | 1,
+        draw: Callable[[], int] = lambda: runtime.chance.getrandbits(_STAMP_BITS) | 1,
     ) -> None:
         """
         Args:
@@ -176,7 +172,7 @@ class QuorumRequest:
         self._client = UniqueQuorumClient(manager._client, rendezvous)
         self._on_shutdown = on_shutdown
         manager._client = self._client
-        self._request: concurrent.futures.Future[None] | None = None
+        self._request: runtime.Future[None] | None = None
         # The others may have had this replica's last incarnation in their group, under the same id.
         self.rebuild_group(broken=True)
 
@@ -200,7 +196,7 @@ class QuorumRequest:
     def wait(self, timeout_s: float) -> bool:
         """Wait for the response. Return False on timeout, and True if it has arrived or was already taken."""
         request = self._request
-        return request is None or bool(concurrent.futures.wait([request], timeout=timeout_s).done)
+        return request is None or bool(runtime.wait([request], timeout=timeout_s).done)
 
     def take(self) -> Quorum:
         """Return the pending request's quorum, with its group ready.
@@ -327,7 +323,7 @@ class QuorumWaiter:
                     message[0] = _GO
                 elif peer_ahead is not None:
                     message = [_CATCH_UP, *peer_ahead.to_ints()]
-                elif time.monotonic() > deadline:
+                elif runtime.monotonic() > deadline:
                     message[0] = _GIVE_UP
             decision, *peer_ints = self._replica_group.broadcast(message).wait()
             if decision == _GIVE_UP:
@@ -342,8 +338,8 @@ class QuorumWaiter:
         A request that is older than the join timeout gets a quorum with the first bare majority. A member that asked a
         moment later would have the next such request, and so on for ever. This way none is pending after that attempt.
         """
-        deadline, pause = time.monotonic() + random.SystemRandom().uniform(2, 3) * attempt_s, threading.Event()
-        while self._replica_group.any(time.monotonic() < deadline):
+        deadline, pause = runtime.monotonic() + runtime.chance.uniform(2, 3) * attempt_s, runtime.Event()
+        while self._replica_group.any(runtime.monotonic() < deadline):
             self._on_wait()
             pause.wait(_LONG_PAUSE_S)
 
@@ -358,9 +354,9 @@ class PeerPoller:
     def __init__(self, find_ahead: Callable[[], PeerState | None], period_s: float) -> None:
         self._find_ahead = find_ahead
         self._period_s = period_s
-        self._stop = threading.Event()
+        self._stop = runtime.Event()
         self.peer_ahead: PeerState | None = None
-        self._thread = threading.Thread(target=self._run, name="peer_poller", daemon=True)
+        self._thread = runtime.Thread(target=self._run, name="peer_poller", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
@@ -430,19 +426,19 @@ def _check_in(
 ) -> None:
     count = len(quorum.replica_ids)
     store.set(f"{counter}/{quorum.replica_ids[quorum.rank]}", "")
-    pause, pause_s = threading.Event(), _FIRST_PAUSE_S
-    present, deadline = store.add(counter, 1), time.monotonic() + timeout_s
+    pause, pause_s = runtime.Event(), _FIRST_PAUSE_S
+    present, deadline = store.add(counter, 1), runtime.monotonic() + timeout_s
     while present < count:
         # Members usually arrive within milliseconds, so look for deaths only after that.
         if pause_s >= _LONG_PAUSE_S and (dead := ended(quorum.replica_ids)):
             raise QuorumFailed(f"{', '.join(dead)} ended before the group was set up")
-        if time.monotonic() > deadline:
+        if runtime.monotonic() > deadline:
             missing = [member for member in quorum.replica_ids if not store.check([f"{counter}/{member}"])]
             raise QuorumFailed(f"{', '.join(missing)} did not come within diloco.connect_timeout_s = {timeout_s:g}")
         pause.wait(pause_s)
         pause_s = min(2 * pause_s, max(_LONG_PAUSE_S, count * _PAUSE_PER_MEMBER_S))
         if (now_present := store.add(counter, 0)) > present:
-            present, deadline = now_present, time.monotonic() + timeout_s
+            present, deadline = now_present, runtime.monotonic() + timeout_s
 
 
 def _forget_groups(store: TCPStore, key: int) -> None:

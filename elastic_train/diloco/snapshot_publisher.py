@@ -10,13 +10,12 @@ computed into spare memory.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
-from concurrent.futures import Future
 from typing import Any, NamedTuple
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.device import side_stream
 from elastic_train.diloco.engine import TrainerHooks
 from elastic_train.diloco.outer_state import FlatFragment, OuterState
@@ -49,7 +48,7 @@ class _BufferSet:
 class _Lent(NamedTuple):
     """A snapshot that must not be overwritten until its loan ends."""
 
-    snapshot: Future[Snapshot]
+    snapshot: runtime.Future[Snapshot]
     loan: Loan
 
 
@@ -90,13 +89,13 @@ class SnapshotPublisher:
         self._published: list[Snapshot] = []
         self._kept: Snapshot | None = None
         self._spares: dict[FlatFragment, OuterState] = {}
-        self._thread: threading.Thread | None = None
-        self._copied = threading.Event()
-        self._is_published = threading.Event()
+        self._thread: runtime.Thread | None = None
+        self._copied = runtime.Event()
+        self._is_published = runtime.Event()
         self._error: BaseException | None = None
         self._moments: Mapping[str, torch.Tensor] = {}
         """The live tensors that the newest snapshot is made of."""
-        self._newest: Future[Snapshot] | None = None
+        self._newest: runtime.Future[Snapshot] | None = None
         self._loans: list[_Lent] = []
 
     def publish(self, header: Mapping[str, Any]) -> None:
@@ -112,10 +111,10 @@ class SnapshotPublisher:
         self._clear(buffer_set)
         full_header = {**header, "extra": self._hooks.counters()}
         moments = self._moments = dict(self._hooks.moments())
-        self._newest = Future()
+        self._newest = runtime.Future()
         self._copied.clear()
         self._is_published.clear()
-        self._thread = threading.Thread(
+        self._thread = runtime.Thread(
             target=self._make_snapshot,
             args=(buffer_set, full_header, moments, self._newest),
             name="snapshot",
@@ -246,7 +245,7 @@ class SnapshotPublisher:
         buffer_set: _BufferSet,
         header: Mapping[str, Any],
         moments: Mapping[str, torch.Tensor],
-        future: Future[Snapshot],
+        future: runtime.Future[Snapshot],
     ) -> None:
         device = next((tensor.device for tensor in moments.values() if tensor.device.type != "cpu"), _HOST)
         try:

@@ -6,12 +6,10 @@ Each rank fetches its shard from the same rank of the donors. Either all ranks g
 from __future__ import annotations
 
 import logging
-import threading
-import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import wait
 from dataclasses import dataclass
 
+from elastic_train import runtime
 from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.int_record import IntRecord
 from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers
@@ -51,7 +49,7 @@ class StateFetcher:
         *,
         on_wait: Callable[[], None],
         timeout_s: float,
-        hurry: threading.Event | None = None,
+        hurry: runtime.Event | None = None,
     ) -> None:
         """
         Args:
@@ -64,7 +62,7 @@ class StateFetcher:
         self._sync_events = sync_events
         self._on_wait = on_wait
         self._timeout_s = timeout_s
-        self._hurry = hurry or threading.Event()
+        self._hurry = hurry or runtime.Event()
         self._failed: set[Member] = set()
         """Donors that have failed in the current search."""
 
@@ -127,10 +125,10 @@ class StateFetcher:
             into=into,
         )
         # A rank that has finished waits for the others. After their timeout, one that hangs is the watchdog's.
-        deadline = time.monotonic() + self._timeout_s
+        deadline = runtime.monotonic() + self._timeout_s
         try:
-            while not self._replica_group.all(bool(wait([transfer], _POLL_S).done)):
-                if self._replica_group.all(time.monotonic() < deadline):
+            while not self._replica_group.all(bool(runtime.wait([transfer], _POLL_S).done)):
+                if self._replica_group.all(runtime.monotonic() < deadline):
                     self._on_wait()
         finally:
             is_cancelled = True

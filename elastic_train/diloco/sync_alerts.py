@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from elastic_train import runtime
 from elastic_train.diloco.attempt import AttemptResult
 from elastic_train.diloco.engine import LoopHooks, SyncListener
 from elastic_train.diloco.recent_syncs import LossSpike, RecentSyncs
@@ -88,4 +88,4 @@ class SyncAlerts:
             log(checkpoint)
 
         if self._rank == 0:
-            threading.Thread(target=look_up, name="last good checkpoint", daemon=True).start()
+            runtime.Thread(target=look_up, name="last good checkpoint", daemon=True).start()

@@ -12,7 +12,6 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 import weakref
 from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
@@ -20,6 +19,7 @@ from multiprocessing.connection import Connection, Pipe
 import torch
 import torch.distributed as dist
 
+from elastic_train import runtime
 from elastic_train.device import page_lock, page_unlock, side_stream
 from elastic_train.exchange.communicator import Collective, ExchangeError, Operation, Setup
 from elastic_train.exchange.nccl import Connect, NcclCommunicator
@@ -51,7 +51,7 @@ class IsolatedCommunicator:
             fcntl.fcntl(lifeline, fcntl.F_SETOWN, self.process.pid)
             fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
         weakref.finalize(self, os.close, write_end)
-        threading.Thread(target=self.process.wait, name="exchange_reaper", daemon=True).start()
+        runtime.Thread(target=self.process.wait, name="exchange_reaper", daemon=True).start()
 
     def connect(self, setup: Setup) -> None:
         self._request(setup)

@@ -7,7 +7,6 @@ operation until it ends or the group aborts.
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -16,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import ErrorType
 
+from elastic_train import runtime
 from elastic_train.exchange.communicator import ExchangeError, Operation, Setup
 
 logger = logging.getLogger(__name__)
@@ -35,7 +35,7 @@ class NcclCommunicator:
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
         self._backend: Any = None
-        self._aborted = threading.Event()
+        self._aborted = runtime.Event()
 
     def connect(self, setup: Setup) -> None:
         self._setup = setup
@@ -65,7 +65,7 @@ class NcclCommunicator:
         backend, self._backend = self._backend, None
         if backend is not None:
             # The library's abort may block.
-            threading.Thread(target=backend.abort, name="exchange_abort", daemon=True).start()
+            runtime.Thread(target=backend.abort, name="exchange_abort", daemon=True).start()
 
     def _check(self, backend: Any) -> None:
         if self._aborted.is_set():

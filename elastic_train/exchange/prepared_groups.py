@@ -9,13 +9,13 @@ creates its communicator. In a library process it also runs a first all-reduce.
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import NamedTuple
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.exchange.communicator import Collective, ExchangeError, Operation
 from elastic_train.exchange.session import Session
 
@@ -47,7 +47,7 @@ class PreparedGroups:
         self._open: dict[str, _OpenGroup] = {}
         self._offered: Session | None = None
         self._agreed: int | None = None
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
 
     @property
     def states(self) -> dict[str, PreparedState]:
@@ -67,7 +67,7 @@ class PreparedGroups:
             self._states[address] = PreparedState.CONNECTING
             self._open[address] = _OpenGroup(tuple(members), session)
         arguments = address, session, on_end
-        threading.Thread(target=self._connect, args=arguments, name="exchange_prepare", daemon=True).start()
+        runtime.Thread(target=self._connect, args=arguments, name="exchange_prepare", daemon=True).start()
 
     def abandon(self, address: str) -> None:
         """Close a group and forget it. One that was offered stays open for its quorum."""

@@ -14,7 +14,6 @@ may also be made in advance (``prepared_groups``).
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any
@@ -22,6 +21,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from elastic_train import runtime
 from elastic_train.exchange.communicator import Collective, ExchangeError, Library, Operation, Setup
 from elastic_train.exchange.libraries import with_spare
 from elastic_train.exchange.prepared_groups import PreparedGroups
@@ -99,14 +99,14 @@ class Group:
         self._session.ended = partial(self._ended, slots)
         if prepared is not None:
             return
-        began = time.monotonic()
+        began = runtime.monotonic()
         try:
             self._session.connect().wait()
         except ExchangeError:
             # The member that timed out first ends the set-up for all, so an early failure says nothing of the load.
-            self._last_setup_s = max(self._last_setup_s, time.monotonic() - began)
+            self._last_setup_s = max(self._last_setup_s, runtime.monotonic() - began)
             raise
-        self._last_setup_s = time.monotonic() - began
+        self._last_setup_s = runtime.monotonic() - began
 
     def start(self, operation: Operation, *, metadata: bool = False) -> Pending:
         """Start an operation on tensors of ``device``. Metadata lies on the host, and always travels over gloo."""

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import threading
-import time
 from collections.abc import Callable, Collection
 from functools import partial
-from queue import SimpleQueue
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.device import side_stream
 from elastic_train.exchange.communicator import Communicator, ExchangeError, GlooCommunicator, Library, Operation, Setup
 
@@ -44,13 +42,13 @@ class Session:
         self._library = library
         self.gloo = GlooCommunicator(carries_data=library is None)
         self._data_communicator: Communicator | None = None
-        self._queue: SimpleQueue[tuple[Pending, Callable[[], None]] | None] = SimpleQueue()
-        self._changed = threading.Condition()
-        self._closing = threading.Lock()
+        self._queue: runtime.SimpleQueue[tuple[Pending, Callable[[], None]] | None] = runtime.SimpleQueue()
+        self._changed = runtime.Condition()
+        self._closing = runtime.Lock()
         self._running: Pending | None = None
-        self._death_check: threading.Thread | None = None
+        self._death_check: runtime.Thread | None = None
         self._checked_at = 0.0
-        threading.Thread(target=self._work, args=(device,), name="exchange", daemon=True).start()
+        runtime.Thread(target=self._work, args=(device,), name="exchange", daemon=True).start()
 
     def connect(self) -> Pending:
         return self._submit("set-up", partial(self.gloo.connect, self._setup), self._setup.connect_s)
@@ -91,7 +89,7 @@ class Session:
 
     def _poll(self) -> None:
         """Fail if the running call cannot complete any more."""
-        running, now = self._running, time.monotonic()
+        running, now = self._running, runtime.monotonic()
         if running is None or now - running.began < _POLL_S:
             return
         if now - running.began > running.timeout_s:
@@ -102,7 +100,7 @@ class Session:
             self._death_check and self._death_check.is_alive()
         ):
             self._checked_at = now
-            self._death_check = threading.Thread(target=self._check_deaths, name="exchange_deaths", daemon=True)
+            self._death_check = runtime.Thread(target=self._check_deaths, name="exchange_deaths", daemon=True)
             self._death_check.start()
 
     def _check_deaths(self) -> None:
@@ -129,7 +127,7 @@ class Session:
         if task is None or self.failure is not None:
             return False
         pending, call = task
-        pending.began = time.monotonic()
+        pending.began = runtime.monotonic()
         self._running = pending
         call()
         with self._changed:

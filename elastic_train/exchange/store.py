@@ -6,10 +6,11 @@ By default a store listens on every address of its host, including networks that
 from __future__ import annotations
 
 import socket
-import time
 from datetime import timedelta
 
 from torch.distributed import DistError, TCPStore
+
+from elastic_train import runtime
 
 _TIMEOUT = timedelta(minutes=5)
 """torch's default timeout of one request to the store."""
@@ -48,14 +49,14 @@ def connect_store(address: str, timeout_s: float) -> TCPStore:
     """
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
-    end, try_s = time.monotonic() + timeout_s, _FIRST_TRY_S
+    end, try_s = runtime.monotonic() + timeout_s, _FIRST_TRY_S
     while True:
         # torch retries a refused connection for its whole timeout, also if the store closes right after this check.
         socket.create_connection((host, int(port)), timeout_s).close()
         try:
             store = TCPStore(host, int(port), wait_for_workers=False, timeout=timedelta(seconds=min(try_s, timeout_s)))
         except DistError:
-            if time.monotonic() > end:
+            if runtime.monotonic() > end:
                 raise
             try_s *= 2
         else:

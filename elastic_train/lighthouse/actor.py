@@ -11,7 +11,6 @@ import importlib.util
 import logging
 import os
 import sys
-import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import timedelta
@@ -23,6 +22,7 @@ from typing import Any, NamedTuple
 import psutil
 from monarch.actor import Actor, concurrent_endpoint
 
+from elastic_train import runtime
 from elastic_train.config import RunConfig
 from elastic_train.lighthouse.gate import Gate, gate_tls
 from elastic_train.lighthouse.grace_window import GraceWindow
@@ -214,8 +214,8 @@ class HeartbeatRelay:
         self._client = load_native().LighthouseClient(lighthouse, connect_timeout=_CALL_TIMEOUT)
         self._alive = alive
         self._period_s = timeout_ms / 1000 / HEARTBEATS_PER_TIMEOUT
-        self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._send, name="heartbeat relay", daemon=True)
+        self._closed = runtime.Event()
+        self._thread = runtime.Thread(target=self._send, name="heartbeat relay", daemon=True)
         self._thread.start()
 
     @classmethod

@@ -7,12 +7,11 @@ registry gets the controller's copy, and clients resend the rest.
 
 from __future__ import annotations
 
-import threading
-from concurrent.futures import Future
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Any, NamedTuple, TypeGuard
 
+from elastic_train import runtime
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.event_types import REPLICA_LIMIT
 from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose_donors
@@ -70,7 +69,7 @@ class Registry:
         self._leases = Leases()
         self._heartbeats: dict[int, _Heartbeat] = {}
         """By slot."""
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
 
     @property
     def membership(self) -> Membership:
@@ -266,9 +265,9 @@ class RegistryServer:
             case method, path:
                 request.refuse(HTTPStatus.NOT_FOUND, f"there is no {method} {path}")
 
-    def _answer(self, target: str, body: Any) -> Future[Any]:
+    def _answer(self, target: str, body: Any) -> runtime.Future[Any]:
         """Answer a link's call. It has the membership already."""
-        future: Future[Any] = Future()
+        future: runtime.Future[Any] = runtime.Future()
         try:
             future.set_result(None if target == "/roll" else self._dispatch(target, body))
         except (IncarnationEnded, BadRequest) as error:

@@ -9,10 +9,10 @@ from __future__ import annotations
 import logging
 import weakref
 from collections.abc import Collection, Mapping, Sequence
-from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
+from elastic_train import runtime
 from elastic_train.lighthouse.members import (
     Changes,
     DonorList,
@@ -72,7 +72,7 @@ class RegistryClient:
         """End the link. Later requests fail. Idempotent."""
         self._link.close()
 
-    def send(self, target: str, body: Any = None) -> Future[Any]:
+    def send(self, target: str, body: Any = None) -> runtime.Future[Any]:
         """Send a request without waiting, as ``Link.call``."""
         if target in _RESENT_TARGETS:
             self._last_reports[target] = body

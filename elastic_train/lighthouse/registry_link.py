@@ -12,17 +12,14 @@ from __future__ import annotations
 
 import itertools
 import json
-import random
 import select
 import socket
 import ssl
-import threading
-import time
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from elastic_train import runtime
 from elastic_train.net.bounded_json import parse_json
 from elastic_train.net.http_client import Connection, RequestFailed, RequestRefused
 from elastic_train.net.outage import OutageLogger
@@ -53,7 +50,7 @@ class Call(NamedTuple):
 
 class _PendingCall(NamedTuple):
     line: bytes
-    future: Future[Any]
+    future: runtime.Future[Any]
 
 
 def encode(message: object) -> bytes:
@@ -70,13 +67,13 @@ class LinkEnd:
         """
         connection.setblocking(False)
         self.descriptor = connection.fileno()
-        self.received_at = time.monotonic()
+        self.received_at = runtime.monotonic()
         self._connection = connection
         self._limit = limit
         self._received = bytearray()
         self._unsent = bytearray()
         # OpenSSL allows one call at a time.
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
 
     @property
     def has_unsent(self) -> bool:
@@ -111,7 +108,7 @@ class LinkEnd:
                 return []
         if not chunk:
             raise ConnectionAbortedError("the other side has closed the link")
-        self.received_at = time.monotonic()
+        self.received_at = runtime.monotonic()
         self._received += chunk
         if len(self._received) > self._limit:
             raise ValueError(f"a line of more than {self._limit} bytes")
@@ -166,16 +163,16 @@ class Link:
         """The unanswered calls, in their order."""
         self._end: LinkEnd | None = None
         self._is_closed = False
-        self._call_waiting = threading.Event()
-        self._lock = threading.Lock()
-        threading.Thread(target=self._keep_connected, name="registry link", daemon=True).start()
+        self._call_waiting = runtime.Event()
+        self._lock = runtime.Lock()
+        runtime.Thread(target=self._keep_connected, name="registry link", daemon=True).start()
 
-    def call(self, target: str, body: Any = None) -> Future[Any]:
+    def call(self, target: str, body: Any = None) -> runtime.Future[Any]:
         """Send a call. If the connection is lost, it is repeated on the next, so it must be idempotent.
 
         The future fails with RequestRefused, or with RequestFailed once an attempt to connect has failed.
         """
-        future: Future[Any] = Future()
+        future: runtime.Future[Any] = runtime.Future()
         with self._lock:
             if self._is_closed:
                 future.set_exception(RequestFailed(f"the link to {self._url} is closed"))
@@ -194,7 +191,7 @@ class Link:
         # No lock: the garbage collector may call this in a thread that holds one.
         self._is_closed = True
         if (end := self._end) is not None:
-            threading.Thread(target=end.cut_off, daemon=True).start()
+            runtime.Thread(target=end.cut_off, daemon=True).start()
 
     def _keep_connected(self) -> None:
         pause_s = _FIRST_PAUSE_S
@@ -202,7 +199,7 @@ class Link:
             with self._lock:
                 self._call_waiting.clear()
                 tried = list(self._calls)
-            began = time.monotonic()
+            began = runtime.monotonic()
             try:
                 self._serve(self._connect())
             except (RequestFailed, OSError, ValueError) as error:
@@ -213,13 +210,13 @@ class Link:
                 # A call that two connections did not answer may be what ends them.
                 self._fail(tried, failure)
                 pause_s = _FIRST_PAUSE_S
-                if self._calls or time.monotonic() - began > _FIRST_PAUSE_S:
+                if self._calls or runtime.monotonic() - began > _FIRST_PAUSE_S:
                     continue
             elif not self._is_closed:
                 self._outage.record_failure(failure)
                 self._fail(tried, failure)
-            # The jitter spreads the handshakes. The global generator is the training's, and alike on all replicas.
-            self._call_waiting.wait(pause_s * random.SystemRandom().uniform(0.5, 1.0))
+            # The jitter spreads the handshakes.
+            self._call_waiting.wait(pause_s * runtime.chance.uniform(0.5, 1.0))
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
         with self._lock:
             unanswered = list(self._calls)
@@ -227,11 +224,11 @@ class Link:
 
     def _connect(self) -> LinkEnd:
         with Connection(self._url, self._token, tls=self._tls) as connection:
-            return LinkEnd(connection.upgrade(LINK_ROUTE, deadline=time.monotonic() + _CONNECT_S), _LINE_LIMIT)
+            return LinkEnd(connection.upgrade(LINK_ROUTE, deadline=runtime.monotonic() + _CONNECT_S), _LINE_LIMIT)
 
     def _serve(self, end: LinkEnd) -> None:
         """Receive until the connection fails, which always raises."""
-        poller, pinged_at = select.poll(), time.monotonic()
+        poller, pinged_at = select.poll(), runtime.monotonic()
         try:
             end.send(PING)
             while not self._is_closed:
@@ -240,10 +237,10 @@ class Link:
                     end.send()
                     for message in end.receive():
                         self._handle_message(message, end)
-                elif pinged_at < end.received_at < time.monotonic() - _PING_S:
-                    pinged_at = time.monotonic()
+                elif pinged_at < end.received_at < runtime.monotonic() - _PING_S:
+                    pinged_at = runtime.monotonic()
                     end.send(PING)
-                elif end.received_at <= pinged_at < time.monotonic() - (_SILENCE_S - _PING_S):
+                elif end.received_at <= pinged_at < runtime.monotonic() - (_SILENCE_S - _PING_S):
                     raise TimeoutError("no response")
             raise ConnectionAbortedError("this side has closed the link")
         finally:
@@ -267,7 +264,7 @@ class Link:
             else:
                 future.set_exception(RequestFailed(f"{message.get('failed')!s:.300}"))
 
-    def _pop(self, call_id: int) -> Future[Any] | None:
+    def _pop(self, call_id: int) -> runtime.Future[Any] | None:
         with self._lock:
             call = self._calls.pop(call_id, None)
         return None if call is None else call.future

@@ -5,16 +5,13 @@ from __future__ import annotations
 import logging
 import selectors
 import socket
-import threading
-import time
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from queue import SimpleQueue
 from typing import Any, NamedTuple
 
+from elastic_train import runtime
 from elastic_train.lighthouse.registry_link import PING, LinkEnd, encode
 from elastic_train.lighthouse.versioned_state import VersionedState
 from elastic_train.net.http_client import RequestRefused
@@ -47,7 +44,7 @@ class _EncodedChanges(NamedTuple):
 class LinkServer:
     """Serves the connections that it is given, until ``close``."""
 
-    def __init__(self, state: VersionedState, answer: Callable[[str, Any], Future[Any]]) -> None:
+    def __init__(self, state: VersionedState, answer: Callable[[str, Any], runtime.Future[Any]]) -> None:
         """
         Args:
             answer: gets a call's target and body, and must not block. Its future may fail with RequestRefused.
@@ -55,7 +52,7 @@ class LinkServer:
         self._state = state
         self._answer = answer
         self._clients: set[_Client] = set()
-        self._tasks: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self._tasks: runtime.SimpleQueue[Callable[[], None]] = runtime.SimpleQueue()
         self._selector = selectors.DefaultSelector()
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._wake_writer.setblocking(False)
@@ -64,7 +61,7 @@ class LinkServer:
         """The last changes that were encoded, by the version that they begin after."""
         self._pushed_version, self._pushed_at = state.version, 0.0
         self._is_closed = False
-        self._thread = threading.Thread(target=self._run, name="links", daemon=True)
+        self._thread = runtime.Thread(target=self._run, name="links", daemon=True)
         state.on_change = self._wake
         self._thread.start()
 
@@ -83,22 +80,22 @@ class LinkServer:
         self._wake()
 
     def _wake(self) -> None:
-        if threading.current_thread() is not self._thread:
+        if runtime.current_thread() is not self._thread:
             # The socket is full of wake-ups already, or closed.
             with suppress(OSError):
                 self._wake_writer.send(b".")
 
     def _run(self) -> None:
-        sweep_at = time.monotonic() + _SWEEP_S
+        sweep_at = runtime.monotonic() + _SWEEP_S
         with self._selector, self._wake_reader, self._wake_writer:
             while not self._is_closed:
-                for key, events in self._selector.select(min(self._push_at(), sweep_at) - time.monotonic()):
+                for key, events in self._selector.select(min(self._push_at(), sweep_at) - runtime.monotonic()):
                     if key.data is None:
                         self._wake_reader.recv(4096)
                     else:
                         self._serve(key.data, events)
                 self._run_tasks()
-                if (now := time.monotonic()) >= self._push_at():
+                if (now := runtime.monotonic()) >= self._push_at():
                     self._pushed_version, self._pushed_at = self._state.version, now
                     for client in self._clients:
                         self._push(client)
@@ -148,10 +145,10 @@ class LinkServer:
             else:
                 future.add_done_callback(partial(self._reply_soon, reply))
 
-    def _reply_soon(self, reply: Callable[[Future[Any]], None], future: Future[Any]) -> None:
+    def _reply_soon(self, reply: Callable[[runtime.Future[Any]], None], future: runtime.Future[Any]) -> None:
         self._call_soon(partial(reply, future))
 
-    def _reply(self, client: _Client, call_id: Any, target: str, future: Future[Any]) -> None:
+    def _reply(self, client: _Client, call_id: Any, target: str, future: runtime.Future[Any]) -> None:
         if (error := future.exception()) is None:
             result = {"answer": future.result()}
         else:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Mapping
 from itertools import takewhile
 
+from elastic_train import runtime
 from elastic_train.lighthouse.members import Changes, Membership, Readiness, ReplicaProgress
 
 
@@ -25,7 +25,7 @@ class VersionedState:
         self._progress_versions: dict[int, int] = {}
         self._readiness_versions: dict[int, int] = {}
         self._retired_version = 0
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
         self.apply(Changes(membership=membership or Membership()))
 
     @property

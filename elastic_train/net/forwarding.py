@@ -7,9 +7,10 @@ import contextlib
 import logging
 import socket
 import ssl
-import threading
 from collections.abc import Awaitable, Callable, Iterator
 from typing import NamedTuple
+
+from elastic_train import runtime
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +48,7 @@ class LoopListener:
         self._serve = serve
         self._loop = asyncio.new_event_loop()
         self._closed = asyncio.Event()
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread = runtime.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
     def close(self) -> None:

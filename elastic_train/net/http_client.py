@@ -6,14 +6,13 @@ import json
 import re
 import socket
 import ssl
-import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Any, Self
 from urllib.parse import urlsplit
 
+from elastic_train import runtime
 from elastic_train.net.bounded_json import parse_json
 from elastic_train.net.http_connection import BadHead, Headers, HttpConnection
 from elastic_train.net.tls import Tls
@@ -99,7 +98,7 @@ class Connection:
         self._connection: HttpConnection | None = None
         self._in_request = False
         self._closed = False
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
 
     def __enter__(self) -> Self:
         return self
@@ -125,7 +124,7 @@ class Connection:
         An answer that is not read to its end closes the connection, and the next request makes a new one.
 
         Args:
-            deadline: on ``time.monotonic()``, from connecting to the last byte of the response.
+            deadline: on ``runtime.monotonic()``, from connecting to the last byte of the response.
             body: sent along as JSON, by POST; None: a GET.
 
         Raises:
@@ -235,7 +234,7 @@ def request(
         RequestFailed: no connection, no response, an error status, or a timeout. Also wraps an OSError or ValueError
             from the ``with`` block.
     """
-    deadline = time.monotonic() + timeout_s
+    deadline = runtime.monotonic() + timeout_s
     with (
         Connection(address, token, tls=tls) as connection,
         connection.request(target, deadline=deadline, body=body) as response,

@@ -12,10 +12,11 @@ import re
 import select
 import socket
 import ssl
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
+
+from elastic_train import runtime
 
 HEAD_LIMIT = 16 << 10
 """Bytes that a head may have."""
@@ -91,7 +92,7 @@ class HttpConnection:
         if error_code == errno.EINPROGRESS:
             poller = select.poll()
             poller.register(self._socket, select.POLLOUT)
-            if not poller.poll(max(0.0, min(deadline - time.monotonic(), idle_s)) * 1000):
+            if not poller.poll(max(0.0, min(deadline - runtime.monotonic(), idle_s)) * 1000):
                 raise TimeoutError("timed out")
             error_code = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if error_code:
@@ -109,7 +110,7 @@ class HttpConnection:
         if self._buffer:
             return True
         try:
-            self._buffer += self._receive(time.monotonic() + timeout_s, timeout_s)
+            self._buffer += self._receive(runtime.monotonic() + timeout_s, timeout_s)
         except OSError:
             return False
         return True
@@ -118,7 +119,7 @@ class HttpConnection:
         """Read the headers of the next message.
 
         Args:
-            deadline: on ``time.monotonic()``, for the whole of it.
+            deadline: on ``runtime.monotonic()``, for the whole of it.
             idle_s: idle timeout.
 
         Raises:
@@ -180,7 +181,7 @@ class HttpConnection:
         stop = start + size
         while start < stop:
             self._set_timeout(deadline, idle_s)
-            until = time.monotonic() + self._timeout_s
+            until = runtime.monotonic() + self._timeout_s
             end = min(start + _PIECE_BYTES, stop)
             while start < end:
                 try:
@@ -223,14 +224,14 @@ class HttpConnection:
         return content
 
     def _wait_until_writable(self, until: float) -> None:
-        remaining_s = until - time.monotonic()
+        remaining_s = until - runtime.monotonic()
         poller = select.poll()
         poller.register(self._socket, select.POLLOUT)
         if remaining_s <= 0 or not poller.poll(remaining_s * 1000):
             raise TimeoutError("timed out")
 
     def _set_timeout(self, deadline: float, idle_s: float) -> None:
-        remaining_s = deadline - time.monotonic()
+        remaining_s = deadline - runtime.monotonic()
         if remaining_s <= 0:
             raise TimeoutError("timed out")
         timeout_s = min(remaining_s, idle_s)

@@ -10,14 +10,13 @@ import hmac
 import json
 import logging
 import socket
-import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, Protocol
 from urllib.parse import parse_qsl
 
+from elastic_train import runtime
 from elastic_train.net.bounded_json import parse_json
 from elastic_train.net.http_connection import BadHead, Headers, HttpConnection
 from elastic_train.net.tls import Tls
@@ -104,7 +103,7 @@ class HttpRequest:
         if self._unread > BODY_LIMIT:
             raise BadRequest(f"a body of {self._unread} bytes, above the limit of {BODY_LIMIT}")
         body = bytearray(self._unread)
-        self._connection.read_into(memoryview(body), time.monotonic() + _SILENCE_S, _SILENCE_S)
+        self._connection.read_into(memoryview(body), runtime.monotonic() + _SILENCE_S, _SILENCE_S)
         self._unread = 0
         try:
             return parse_json(body)
@@ -207,7 +206,7 @@ class TokenServer:
         self._context = None if tls is None else tls.server_context()
         self._connections = _Connections()
         self._rejections = _RejectionLog()
-        self._closing = threading.Event()
+        self._closing = runtime.Event()
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         self._listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
         # ``close`` interrupts ``accept`` by a shutdown. This is for kernels that ignore it.
@@ -215,7 +214,7 @@ class TokenServer:
         name = f"[{host}]" if ":" in host else host
         scheme = "http" if tls is None else "https"
         self.address = f"{scheme}://{name}:{self._listener.getsockname()[1]}"
-        self._thread = threading.Thread(target=self._listen, name=f"serves {self.address}", daemon=True)
+        self._thread = runtime.Thread(target=self._listen, name=f"serves {self.address}", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
@@ -259,7 +258,7 @@ class TokenServer:
         if not self._connections.admit(connection):
             connection.close()
             return
-        thread = threading.Thread(
+        thread = runtime.Thread(
             target=self._run_connection, args=(connection, peer), name=f"answers {peer}", daemon=True
         )
         try:
@@ -288,7 +287,7 @@ class TokenServer:
                 resource.close()
 
     def _answer_requests(self, connection: HttpConnection, peer: str, connection_state: dict[str, Closeable]) -> None:
-        deadline = time.monotonic() + _HEAD_S
+        deadline = runtime.monotonic() + _HEAD_S
         connection.handshake(deadline, _HEAD_S)
         while True:
             try:
@@ -306,7 +305,7 @@ class TokenServer:
             self._serve(request)
             if not request.keeps_alive or not connection.wait(_IDLE_S):
                 return
-            deadline = time.monotonic() + _HEAD_S
+            deadline = runtime.monotonic() + _HEAD_S
 
     def _has_token(self, head: Headers) -> bool:
         authorization = head.fields.get("authorization", "").encode("iso-8859-1")
@@ -332,7 +331,7 @@ class _Connections:
         self._open: set[HttpConnection] = set()
         self._unauthenticated: dict[HttpConnection, None] = {}
         self._is_closed = False
-        self._changed = threading.Condition()
+        self._changed = runtime.Condition()
 
     def admit(self, connection: HttpConnection) -> bool:
         """Add a connection. Return False if the server is closed.
@@ -397,12 +396,12 @@ class _RejectionLog:
     def __init__(self) -> None:
         self._quiet_until = 0.0
         self._suppressed = 0
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
 
     def note(self, text: str) -> None:
         """Log this, or count it."""
         with self._lock:
-            now = time.monotonic()
+            now = runtime.monotonic()
             if now < self._quiet_until:
                 self._suppressed += 1
                 return

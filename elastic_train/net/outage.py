@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-import threading
 
+from elastic_train import runtime
 from elastic_train.clock import Clock, SystemClock
 
 _REMINDER_S = 60.0
@@ -22,7 +22,7 @@ class OutageLogger:
         self._clock = clock or SystemClock()
         self._since: float | None = None
         self._logged_at = 0.0
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
 
     def record_failure(self, error: object) -> None:
         """Record a failed request."""

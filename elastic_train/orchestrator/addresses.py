@@ -5,15 +5,12 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import ipaddress
-import queue
 import socket
-import threading
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
+from elastic_train import runtime
 from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.orchestrator.remote_shell import RemoteShell
@@ -133,7 +130,7 @@ def await_lighthouse(
     clock: Clock,
     *,
     is_job: bool,
-    sleep: Callable[[float], None] = time.sleep,  # noqa: TID251
+    sleep: Callable[[float], None] = runtime.sleep,  # noqa: TID251
 ) -> None:
     """Return once the external Lighthouse answers. The first failure is reported at once.
 
@@ -159,12 +156,12 @@ def lighthouse_problem(address: str) -> str:
     # Only such a run needs it, and a slow import must not count as silence.
     import grpc  # noqa: F401
 
-    reasons: queue.SimpleQueue[str] = queue.SimpleQueue()
+    reasons: runtime.SimpleQueue[str] = runtime.SimpleQueue()
     # No timeout of a socket bounds the resolver.
-    threading.Thread(target=lambda: reasons.put(_reach_lighthouse(address)), name="lighthouse", daemon=True).start()
+    runtime.Thread(target=lambda: reasons.put(_reach_lighthouse(address)), name="lighthouse", daemon=True).start()
     try:
         reason = reasons.get(timeout=_ANSWER_S)
-    except queue.Empty:
+    except runtime.Empty:
         reason = _no_answer()
     return (
         reason and f'lighthouse.address (or TORCHFT_LIGHTHOUSE) = "{address}" {reason}, or unset it for the run\'s own'
@@ -274,7 +271,7 @@ def host_addresses(shell: RemoteShell, hosts: Sequence[str], *, skip_unknown: bo
             ) from error
         return address
 
-    with ThreadPoolExecutor(_LOOKUPS, thread_name_prefix="resolve") as pool:
+    with runtime.ThreadPoolExecutor(_LOOKUPS, thread_name_prefix="resolve") as pool:
         return {host: address for host, address in zip(hosts, pool.map(resolve, hosts), strict=True) if address}
 
 

@@ -10,13 +10,13 @@ import shutil
 import socket
 import struct
 import tempfile
-import threading
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import psutil
 
+from elastic_train import runtime
 from elastic_train.config import EnvironmentProblem
 
 logger = logging.getLogger(__name__)
@@ -111,7 +111,7 @@ def request_stop(run_dir: Path) -> psutil.Process:
 
 def wait_for_exit(process: psutil.Process) -> None:
     """Wait until the process has exited. psutil's own wait lasts until its parent has reaped it."""
-    pause = threading.Event()
+    pause = runtime.Event()
     with contextlib.suppress(psutil.NoSuchProcess):
         while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
             pause.wait(_POLL_S)

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import secrets
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn, Protocol
 from urllib.parse import urlsplit
 
+from elastic_train import runtime
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import Record
 from elastic_train.futures import first_of, result, within
@@ -223,8 +223,8 @@ class LighthouseSupervisor:
             EnvironmentProblem: they cannot listen.
         """
         run = self._run
-        run.token = secrets.token_hex(_TOKEN_BYTES)
-        page_token = secrets.token_hex(_TOKEN_BYTES)
+        run.token = runtime.token_hex(_TOKEN_BYTES)
+        page_token = runtime.token_hex(_TOKEN_BYTES)
         self._ports = self._reserve_ports()
         if self._make_process is None:
             host = this_machine(run.config.lighthouse.host)

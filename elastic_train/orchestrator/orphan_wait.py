@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable
 from pathlib import Path
 
+from elastic_train import runtime
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
 from elastic_train.orchestrator.resume_candidates import checkpoint_folder, resumed_run
@@ -22,7 +22,7 @@ def await_orphans(
     resume: Location,
     progress: Callable[[str], None],
     clock: Clock,
-    sleep: Callable[[float], None] = time.sleep,  # noqa: TID251
+    sleep: Callable[[float], None] = runtime.sleep,  # noqa: TID251
     *,
     is_requeue: bool = False,
 ) -> None:

@@ -6,13 +6,13 @@ import asyncio
 import dataclasses
 import logging
 import os
-import secrets
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from elastic_train import runtime
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.parallelism import machine_problem
@@ -334,7 +334,7 @@ def _with_seed(config: RunConfig) -> RunConfig:
     """Draw a seed if there is none. All replicas need the same one, to start from the same parameters."""
     if config.debug.seed is not None:
         return config
-    return dataclasses.replace(config, debug=dataclasses.replace(config.debug, seed=secrets.randbelow(2**31)))
+    return dataclasses.replace(config, debug=dataclasses.replace(config.debug, seed=runtime.chance.randrange(2**31)))
 
 
 def _check_accelerators(config: RunConfig) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from elastic_train import runtime
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
@@ -68,7 +68,7 @@ class RunContext:
     """Failures of all slots, oldest first."""
     skipped_records: set[str] = field(default_factory=set)
     """Data records that incarnations which start from now on skip."""
-    jitter: random.Random = field(default_factory=random.Random)
+    jitter: runtime.Random = field(default_factory=lambda: runtime.chance)
 
     def record_failure(self, failure: Failure) -> None:
         """Add a failure. Future incarnations skip a data record at which two have died."""

@@ -7,7 +7,6 @@ import errno
 import json
 import os
 import re
-import secrets
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -15,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from socket import gethostname
 
+from elastic_train import runtime
 from elastic_train.config import EnvironmentProblem, RunConfig, to_toml
 from elastic_train.storage.atomic_file import write_atomically
 
@@ -203,7 +203,7 @@ def _make_unused(wanted: Path) -> Path:
 
 def point_latest(folder: Path, run_dir: Path) -> None:
     """Point ``latest`` in ``folder`` to a run below it. A rename keeps the link whole when two runs start at once."""
-    staging = folder / f".latest-{secrets.token_hex(8)}"
+    staging = folder / f".latest-{runtime.token_hex(8)}"
     # A user's folder may not allow the link. No run needs it.
     with contextlib.suppress(OSError):
         staging.symlink_to(run_dir.relative_to(folder))

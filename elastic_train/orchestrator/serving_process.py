@@ -12,9 +12,9 @@ from __future__ import annotations
 import os
 import runpy
 import signal
-import threading
 from typing import Any, NoReturn
 
+from elastic_train import runtime
 from elastic_train.replica.health.failure import EXIT_STATUS_TIMEOUT_S
 from elastic_train.replica.startup.rank_proxy import end_with
 from elastic_train.replica.startup.warm_start import bootstrap_command
@@ -31,7 +31,7 @@ def main() -> None:
     # In the main thread and so, by inheritance, in all that are started from now on.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     child = 0 if kernel_keeps_exit_status() else _fork()
-    threading.Thread(target=_wait_for_parents_sigterm, args=(os.getppid(),), name="SIGTERM", daemon=True).start()
+    runtime.Thread(target=_wait_for_parents_sigterm, args=(os.getppid(),), name="SIGTERM", daemon=True).start()
     if child:
         _keep_status(child)
     runpy.run_module("monarch._src.actor.bootstrap_main", run_name="__main__", alter_sys=True)
@@ -50,7 +50,7 @@ def _keep_status(child: int) -> NoReturn:
     status = os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
     has_failed = status is not None and status.si_status != 0
     if has_failed:
-        threading.Event().wait(EXIT_STATUS_TIMEOUT_S)
+        runtime.Event().wait(EXIT_STATUS_TIMEOUT_S)
     os.waitpid(child, 0)
     os._exit(int(has_failed))
 

@@ -15,7 +15,6 @@ import dataclasses
 import json
 import logging
 import os
-import secrets
 import signal
 import sys
 from collections.abc import Mapping
@@ -23,6 +22,7 @@ from pathlib import Path
 from subprocess import PIPE
 from typing import Any
 
+from elastic_train import runtime
 from elastic_train.events import Record
 from elastic_train.futures import cancel_all
 from elastic_train.orchestrator import wandb_sender
@@ -214,7 +214,7 @@ def _tokens(in_model: int | None) -> Record:
 
 def run_identity(run_dir: Path, checkpoint: Location | None, environ: Mapping[str, str]) -> dict[str, str]:
     """Return id, name and project: from the environment, else from the checkpoint that the run resumes, else new."""
-    identity = {"id": secrets.token_hex(8), "name": run_dir.name, "project": "torchtitan"}
+    identity = {"id": runtime.token_hex(8), "name": run_dir.name, "project": "torchtitan"}
     if checkpoint is not None:
         identity |= _stored_identity(checkpoint / WANDB_FILE)
     for key, variables in _IDENTITY.items():

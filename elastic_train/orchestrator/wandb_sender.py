@@ -11,11 +11,11 @@ import os
 import select
 import signal
 import sys
-import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+from elastic_train import runtime
 from elastic_train.process_setup import redirect_output
 
 STEP = "step"
@@ -30,7 +30,7 @@ _KEPT = "Training goes on, and the metrics are sent when it answers"
 
 
 def send(
-    settings: dict[str, Any], rows: Iterable[dict[str, Any]], note: Callable[[str], None], ended: threading.Event
+    settings: dict[str, Any], rows: Iterable[dict[str, Any]], note: Callable[[str], None], ended: runtime.Event
 ) -> None:
     """Connect, then log all rows and finish the run. Give up if connecting fails after the training has ``ended``."""
     try:
@@ -53,8 +53,8 @@ def send(
     run.finish(exit_code=exit_code)
 
 
-def _connect(init: Callable[[], Any], note: Callable[[str], None], ended: threading.Event) -> Any:
-    slow = threading.Timer(_SLOW_S, note, [f"Weights & Biases has not answered for {_SLOW_S:g} s. {_KEPT}"])
+def _connect(init: Callable[[], Any], note: Callable[[str], None], ended: runtime.Event) -> Any:
+    slow = runtime.Timer(_SLOW_S, note, [f"Weights & Biases has not answered for {_SLOW_S:g} s. {_KEPT}"])
     slow.daemon = True
     slow.start()
     noted = False
@@ -74,13 +74,13 @@ def _connect(init: Callable[[], Any], note: Callable[[str], None], ended: thread
         ended.wait(_RETRY_S)
 
 
-def _end_after_controller(ended: threading.Event) -> None:
+def _end_after_controller(ended: runtime.Event) -> None:
     """Kill this process group soon after the input is closed. A killed controller cannot do that."""
     hangup = select.poll()
     hangup.register(sys.stdin, select.POLLHUP)
     hangup.poll()
     ended.set()
-    threading.Timer(2 * END_S, os.killpg, [0, signal.SIGKILL]).start()
+    runtime.Timer(2 * END_S, os.killpg, [0, signal.SIGKILL]).start()
 
 
 def main() -> None:
@@ -91,8 +91,8 @@ def main() -> None:
     def note(text: str) -> None:
         os.write(notes, f"{text}\n".encode(errors="replace"))
 
-    ended = threading.Event()
-    threading.Thread(target=_end_after_controller, args=(ended,), daemon=True).start()
+    ended = runtime.Event()
+    runtime.Thread(target=_end_after_controller, args=(ended,), daemon=True).start()
     rows = map(json.loads, sys.stdin.buffer)
     send(next(rows), rows, note, ended)
 

@@ -10,8 +10,6 @@ writes to the receive buffers.
 from __future__ import annotations
 
 import re
-import secrets
-import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -23,6 +21,7 @@ import torch
 import torch.distributed as dist
 from pydantic import Field, TypeAdapter, ValidationError
 
+from elastic_train import runtime
 from elastic_train.device import detect, side_stream
 from elastic_train.exchange.communicator import Collective, Operation
 from elastic_train.exchange.libraries import accelerator_library
@@ -258,7 +257,7 @@ class Channels:
         self._host = host
         self._device = device
         self._limit = limit
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
         self._count = 0
         self.library = library_of(device)
 
@@ -287,7 +286,7 @@ class Channels:
             with _as_channel_error("no channel could be made"):
                 store = open_store(self._host, timedelta(seconds=bound_s / 2))
             invitation = Invitation(
-                library=self.library, host=self._host, port=store.port, secret=secrets.token_hex(16), bound_s=bound_s
+                library=self.library, host=self._host, port=store.port, secret=runtime.token_hex(16), bound_s=bound_s
             )
             invite(invitation)
         except BaseException:

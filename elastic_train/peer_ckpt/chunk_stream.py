@@ -33,7 +33,7 @@ class ChunkStream:
         """
         Args:
             connection: owned by the caller, which may close it from any thread to abort the stream.
-            deadline: on ``time.monotonic()``, for everything.
+            deadline: on ``runtime.monotonic()``, for everything.
             name: of the donor, for the log.
         """
         self._connection = connection

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import threading
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ from typing import Any, NamedTuple
 import torch
 import xxhash
 
+from elastic_train import runtime
 from elastic_train.net.http_server import BadRequest, HttpRequest, TokenServer
 from elastic_train.net.tls import Tls
 from elastic_train.peer_ckpt.channel import CHECKSUMS, MIN_TIMEOUT_S, Channel, ChannelBroken, Channels, pieces
@@ -110,7 +110,7 @@ class PeerServer:
         self._part_bytes = part_bytes
         self._memory = memory
         self._channels = channels
-        self._changed = threading.Condition()
+        self._changed = runtime.Condition()
         self._published: list[Snapshot] = []
         self._served_headers: OrderedDict[_Delivery, Mapping[str, Any]] = OrderedDict()
         self._requests_by_joiner: Counter[str] = Counter()

@@ -21,7 +21,6 @@ import math
 import mmap
 import os
 import platform
-import threading
 import weakref
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
@@ -33,6 +32,7 @@ from typing import Any, NamedTuple
 import torch
 import xxhash
 
+from elastic_train import runtime
 from elastic_train.device import current_accelerator, host_memory, page_lock
 from elastic_train.net.bounded_json import parse_json
 from elastic_train.peer_ckpt.layout import DTYPE_NAMES, TensorSpec
@@ -105,7 +105,7 @@ class SharedMemory:
         self._pin = pin
         self._accelerator = current_accelerator() if pin else None
         self._end = self._populated_end = HEAD_BYTES
-        self._allocation_lock = threading.Lock()
+        self._allocation_lock = runtime.Lock()
         self._allocations: list[int] = []
         """The sizes of all allocations up to ``_end``, in the file's order."""
         self._free: dict[int, list[int]] = {}

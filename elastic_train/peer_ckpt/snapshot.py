@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import json
 import math
-import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import torch
+
+from elastic_train import runtime
 
 _BETWEEN_CHUNKS_S = 1.0
 """A peer that requests no further chunk within this time has finished, or is gone."""
@@ -54,7 +54,7 @@ class Snapshot:
         self._sections: Mapping[str, Mapping[str, torch.Tensor]] = MappingProxyType(
             {section: MappingProxyType(dict(tensors)) for section, tensors in sections.items()}
         )
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
         self._retired: set[str] = set()
         self._readers: dict[object, _Reader] = {}
         self._read_at = -math.inf
@@ -71,7 +71,7 @@ class Snapshot:
     @property
     def is_being_read(self) -> bool:
         """Whether a peer is in the middle of a transfer of it."""
-        return bool(self._readers) or time.monotonic() - self._read_at < _BETWEEN_CHUNKS_S
+        return bool(self._readers) or runtime.monotonic() - self._read_at < _BETWEEN_CHUNKS_S
 
     def is_retired(self, section: str) -> bool:
         """Whether the memory of that section may hold something else by now."""
@@ -116,7 +116,7 @@ class Snapshot:
             yield tensors
         finally:
             with self._lock:
-                self._read_at = time.monotonic()
+                self._read_at = runtime.monotonic()
                 del self._readers[key]
 
 
@@ -131,7 +131,7 @@ class Loan:
         """
         self.moments = moments
         self._published = published
-        self._ended = threading.Event()
+        self._ended = runtime.Event()
 
     def __enter__(self) -> Snapshot:
         try:

@@ -11,8 +11,6 @@ They stop writing to the tensors before their work is reassigned.
 from __future__ import annotations
 
 import logging
-import threading
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
@@ -22,6 +20,7 @@ from urllib.parse import urlencode
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.net.http_client import Connection, RequestFailed
 from elastic_train.peer_ckpt.chunk_stream import ChunkStream
 from elastic_train.peer_ckpt.layout import Chunk, Layout, LayoutError, TensorSpec, read_manifest
@@ -138,7 +137,7 @@ class _DonorSession:
         self.serves: set[_Download] = set()
         """The downloads whose chunks this donor may serve."""
         self.connections: list[Connection] = []
-        self.threads: list[threading.Thread] = []
+        self.threads: list[runtime.Thread] = []
         self.running = 0
         """Threads that may still touch the new tensors."""
         self.streams: list[ChunkStream] = []
@@ -184,13 +183,13 @@ class Transfer:
         self._streams = streams
         self._into = into
         self._channel_device = channel_device
-        self._deadline = time.monotonic() + timeout_s
+        self._deadline = runtime.monotonic() + timeout_s
         self._shared = _Download([section for section in sections if section in shared])
         self._unshared = _Download([section for section in sections if section not in shared])
         self._primary: _DonorSession | None = None
         self._reference: _DonorSession | None = None
         self._sessions: dict[Donor, _DonorSession] = {}
-        self._changed = threading.Condition()
+        self._changed = runtime.Condition()
         self._replaced: set[Donor] = set()
         self._has_changed = False
         self._has_ended = False
@@ -215,7 +214,7 @@ class Transfer:
                 with self._changed:
                     self._changed.wait_for(lambda: self._has_changed, _POLL_S)
                     self._has_changed = False
-                if time.monotonic() > self._deadline:
+                if runtime.monotonic() > self._deadline:
                     raise TransferFailed(f"it did not arrive within {self._timeout_s:g} s{self._reasons()}")
         finally:
             self._end()
@@ -310,7 +309,7 @@ class Transfer:
                     session.running -= 1
                     self._notify()
 
-        thread = threading.Thread(target=run_session, name=f"{name} of replica {session.donor.slot}", daemon=True)
+        thread = runtime.Thread(target=run_session, name=f"{name} of replica {session.donor.slot}", daemon=True)
         with self._changed:
             if session.drop_reason is not None:
                 return

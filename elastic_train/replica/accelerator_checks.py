@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import platform
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.device import Device
@@ -74,12 +74,12 @@ class MemoryNeed:
             needed = int(self._path.read_text(encoding="utf-8"))
         except (OSError, ValueError):
             return True
-        deadline = time.monotonic() + within_s
+        deadline = runtime.monotonic() + within_s
         while True:
             # The query needs a context, which fails on a full device.
             with suppress(RuntimeError):
                 if free_bytes() >= needed:
                     return True
-            if time.monotonic() >= deadline:
+            if runtime.monotonic() >= deadline:
                 return False
-            time.sleep(_POLL_S)
+            runtime.sleep(_POLL_S)

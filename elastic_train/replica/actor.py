@@ -11,7 +11,6 @@ import asyncio
 import logging
 import os
 import signal
-import time
 from collections.abc import Awaitable, Callable
 from functools import cached_property
 from pathlib import Path
@@ -20,6 +19,7 @@ from typing import Any
 import psutil
 from monarch.actor import Actor, MeshFailure, Port
 
+from elastic_train import runtime
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.data.run_data import RunData
 from elastic_train.futures import T, cancel_all, from_storage, result
@@ -276,8 +276,8 @@ class ReplicaActor(Actor):
 
     async def wait_for_segment_growth(self, offsets: SegmentOffsets, within_s: float) -> None:
         """Wait until the segment has grown beyond ``offsets``, at most ``within_s``."""
-        deadline = time.monotonic() + within_s
-        while self._supervisor.segment.end == offsets and time.monotonic() < deadline:
+        deadline = runtime.monotonic() + within_s
+        while self._supervisor.segment.end == offsets and runtime.monotonic() < deadline:
             await asyncio.sleep(_POLL_S)
 
     async def read_segment(self, offsets: SegmentOffsets) -> SegmentRecords:

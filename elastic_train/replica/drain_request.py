@@ -6,8 +6,7 @@ leaves after an inner step or while it waits for a quorum.
 
 from __future__ import annotations
 
-import threading
-import time
+from elastic_train import runtime
 
 
 class DrainNow(Exception):
@@ -18,15 +17,15 @@ class DrainRequest:
     """The drain state of one rank's process."""
 
     def __init__(self) -> None:
-        self._requested = threading.Event()
+        self._requested = runtime.Event()
         self._leave_by = 0.0
-        self._accepts_sigterm = threading.Event()
+        self._accepts_sigterm = runtime.Event()
         self.warned = False
         """No Event: a second SIGTERM can interrupt the handler of the first, which then holds its lock."""
 
     def request(self, within_s: float) -> None:
         """Request a drain at the next commit, within ``within_s``. A later request can only shorten the deadline."""
-        leave_by = time.monotonic() + within_s
+        leave_by = runtime.monotonic() + within_s
         if not self._requested.is_set() or leave_by < self._leave_by:
             self._leave_by = leave_by
         self._requested.set()
@@ -37,7 +36,7 @@ class DrainRequest:
 
     def leaves_no_time_for(self, seconds: float) -> bool:
         """Return whether a drain was requested and its deadline is at most ``seconds`` away."""
-        return self._requested.is_set() and time.monotonic() + seconds >= self._leave_by
+        return self._requested.is_set() and runtime.monotonic() + seconds >= self._leave_by
 
     def accept_sigterm(self, accept: bool) -> None:
         """Set whether SIGTERM starts a drain. Only a replica that has begun to train can be drained."""

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
+from elastic_train import runtime
 from elastic_train.config.fault_spec import FaultSpec
 
 if TYPE_CHECKING:
@@ -61,7 +62,7 @@ class FaultPlan:
         self.slowness = 0.0
         """The trainer sleeps for this fraction of each inner step's duration."""
         self._supervisor_pid = supervisor_pid
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
 
     def attach(
         self,

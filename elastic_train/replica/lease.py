@@ -10,13 +10,12 @@ from __future__ import annotations
 import logging
 import os
 import signal
-import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 
 import psutil
 
+from elastic_train import runtime
 from elastic_train.replica.startup import rank_parent, warm_start
 from elastic_train.storage import relay_process
 from elastic_train.system_calls import kernel_keeps_exit_status
@@ -56,22 +55,22 @@ class LeaseWatchdog:
         Args:
             on_expiry: called in a thread, once.
         """
-        self._lease = Lease(term_s, _now())
-        self._lock = threading.Lock()
+        self._lease = Lease(term_s, runtime.boot_time())
+        self._lock = runtime.Lock()
         self._on_expiry = on_expiry
         # Use a thread, so that a busy actor cannot delay it.
-        threading.Thread(target=self._watch, args=(term_s,), name="isolation", daemon=True).start()
+        runtime.Thread(target=self._watch, args=(term_s,), name="isolation", daemon=True).start()
 
     def renew(self, acknowledged: int) -> int:
         """As ``Lease.renew``."""
         with self._lock:
-            return self._lease.renew(acknowledged, _now())
+            return self._lease.renew(acknowledged, runtime.boot_time())
 
     def _watch(self, term_s: float) -> None:
-        never = threading.Event()
+        never = runtime.Event()
         while not never.wait(_POLL_S):
             with self._lock:
-                is_over = self._lease.is_over(_now())
+                is_over = self._lease.is_over(runtime.boot_time())
             if is_over:
                 logger.error("no heartbeat from the controller for %g s: this replica ends itself", term_s)
                 self._on_expiry()
@@ -121,8 +120,3 @@ def rank_parents(root: psutil.Process) -> list[psutil.Process]:
             if process.name() == rank_parent.NAME and process.status() != psutil.STATUS_ZOMBIE:
                 parents.append(process)
     return parents
-
-
-def _now() -> float:
-    # Unlike the monotonic clock, it goes on while the host is suspended.
-    return time.clock_gettime(time.CLOCK_BOOTTIME)

@@ -10,7 +10,6 @@ same), its ``TrainingState`` (what training changes) and its ``OuterSync`` (the 
 from __future__ import annotations
 
 import logging
-import time
 import traceback
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
@@ -18,7 +17,7 @@ from typing import NamedTuple, Protocol
 
 import torch
 
-from elastic_train import titan_fixes
+from elastic_train import runtime, titan_fixes
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.data.loader import Batch
 from elastic_train.diloco.engine import NonFinite, NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
@@ -315,7 +314,7 @@ class TrainingLoop:
 
     def _run_inner_steps(self, after_step: Callable[[], None]) -> None:
         """Train until a sync is due, or raise ``DrainNow``."""
-        began, steps = time.monotonic(), 0
+        began, steps = runtime.monotonic(), 0
         self._check_deserted()
         while not self.engine.due:
             if self._evaluator is not None:
@@ -325,7 +324,7 @@ class TrainingLoop:
             requests = self.context.replica_group.broadcast([int(no_time), MAKE_UP.outer_step])
             self.run_inner_step()
             steps += 1
-            self.step_s = (time.monotonic() - began) / steps
+            self.step_s = (runtime.monotonic() - began) / steps
             after_step()
             drain_now, self._lost_evaluation = requests.wait()
             if drain_now:
@@ -356,7 +355,7 @@ class TrainingLoop:
     def run_inner_step(self) -> None:
         """Train one inner step. The engine sets its number."""
         context, state = self.context, self.state
-        began, has_trained = time.monotonic(), self._tokens_trained > 0
+        began, has_trained = runtime.monotonic(), self._tokens_trained > 0
         state.counters.step = step = self.engine.next_step
         move_lr_to(state.lr_schedulers, step - 1)
         state.dataloader.set_step(step)
@@ -369,9 +368,9 @@ class TrainingLoop:
 
         # A replica that trains the batches of others too takes longer.
         min_step_s = context.config.debug.min_step_s * tokens / tokens_of_step(context.config)
-        step_s = max(min_step_s, time.monotonic() - began) * (1 + context.faults.slowness)
+        step_s = max(min_step_s, runtime.monotonic() - began) * (1 + context.faults.slowness)
         if min_step_s or context.faults.slowness:
-            time.sleep(max(0.0, began + step_s - time.monotonic()))
+            runtime.sleep(max(0.0, began + step_s - runtime.monotonic()))
         if tokens and not has_trained:
             self._trainer.on_first_step()
             context.sync_events.on_first_step(step, titan_fixes.DEVICE.kind)
@@ -379,7 +378,7 @@ class TrainingLoop:
             Trained(
                 tokens=tokens,
                 labels=state.dataloader.labels - labels_before if self._trainer.counts_data else 0,
-                seconds=time.monotonic() - began,
+                seconds=runtime.monotonic() - began,
                 loss=loss,
                 grad_norm=grad_norm,
                 lr=lr,

@@ -12,13 +12,11 @@ from __future__ import annotations
 import logging
 import math
 import os
-import threading
-import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import wait
 from contextlib import contextmanager
 from typing import NoReturn, Protocol
 
+from elastic_train import runtime
 from elastic_train.clock import SystemClock
 from elastic_train.device import side_stream
 from elastic_train.futures import in_daemon_thread
@@ -67,9 +65,9 @@ class OrphanGuard:
     def __init__(self, context: RankContext, trainer: StoppableTrainer) -> None:
         self._trainer = trainer
         self._context = context
-        self._trainer_in_use = threading.Lock()
+        self._trainer_in_use = runtime.Lock()
         rank_parent.show_progress()
-        threading.Thread(target=self._guard, name="orphan guard", daemon=True).start()
+        runtime.Thread(target=self._guard, name="orphan guard", daemon=True).start()
 
     @contextmanager
     def lock_trainer(self) -> Iterator[None]:
@@ -82,7 +80,7 @@ class OrphanGuard:
         while not (rank_parent.is_orphan(POLL_S) or trainer.is_orphan):
             continue
         logger.warning("the controller or the ReplicaActor is gone: this rank stops training")
-        threading.Thread(target=self._end_if_hung, name="orphan watchdog", daemon=True).start()
+        runtime.Thread(target=self._end_if_hung, name="orphan watchdog", daemon=True).start()
         try:
             trainer.isolate()
             # Of an engine that cannot resume, only the final parameters are worth writing.
@@ -96,9 +94,9 @@ class OrphanGuard:
     def _end_if_hung(self) -> NoReturn:
         """Take the place of the ReplicaActor's watchdog."""
         timeouts = PhaseTimeouts.of(self._context.config)
-        while (reason := hang_reason(self._context.heartbeat.sample(), time.monotonic(), timeouts)) is None:
+        while (reason := hang_reason(self._context.heartbeat.sample(), runtime.monotonic(), timeouts)) is None:
             rank_parent.show_progress()
-            time.sleep(POLL_S)
+            runtime.sleep(POLL_S)
         logger.error("this rank %s, and ends", reason)
         os._exit(1)
 
@@ -141,28 +139,28 @@ class LastCommitWriter:
         """Return when the commit is in the folder, or the writes have failed for too long. All ranks must call this."""
         context = self._context
         delay_s = _TURN_S * math.floor(math.log2(context.incarnation.slot + 1))
-        turn_at, give_up_at = time.monotonic() + delay_s, math.inf
+        turn_at, give_up_at = runtime.monotonic() + delay_s, math.inf
         actions = self._poll_folder()
         while True:
             context.heartbeat.record_progress(Phase.SAVE)
             action = next(actions) if context.rank == 0 else _WAIT
             if action == _WAIT:
-                turn_at = max(turn_at, time.monotonic() + delay_s)
-            elif action == _WRITE and time.monotonic() < turn_at:
+                turn_at = max(turn_at, runtime.monotonic() + delay_s)
+            elif action == _WRITE and runtime.monotonic() < turn_at:
                 action = _WAIT
-            action = context.replica_group.broadcast_int(_END if time.monotonic() > give_up_at else action)
+            action = context.replica_group.broadcast_int(_END if runtime.monotonic() > give_up_at else action)
             if action == _END:
                 return
             if action == _WAIT:
-                time.sleep(POLL_S)
+                runtime.sleep(POLL_S)
                 continue
             try:
                 with side_stream(context.device):
                     self._save(self._full)
             except NotWritten as error:
                 logger.warning("%s; the next attempt is in %g s", error, _RETRY_S + delay_s)
-                turn_at = time.monotonic() + _RETRY_S + delay_s
-                give_up_at = min(give_up_at, time.monotonic() + _GIVE_UP_S)
+                turn_at = runtime.monotonic() + _RETRY_S + delay_s
+                give_up_at = min(give_up_at, runtime.monotonic() + _GIVE_UP_S)
             else:
                 return
 
@@ -170,7 +168,7 @@ class LastCommitWriter:
         """Yield what the checkpoint folder asks of this replica. While it does not answer, that is to wait."""
         while True:
             pending = in_daemon_thread(self._next_action)
-            while not wait([pending], POLL_S).done:
+            while not runtime.wait([pending], POLL_S).done:
                 yield _WAIT
             yield pending.result()
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from elastic_train import runtime
 from elastic_train.clock import SystemClock
 from elastic_train.data.host_cache.preparation_process import DataNotReady, prepare_in_subprocess
 from elastic_train.data.run_data import RunData
@@ -207,7 +207,7 @@ class RankSupervisor:
     async def build(self, port: int) -> float | ReplicaFailure:
         """Build the trainers, up to the start barrier. Return the unix time at which they were ready."""
         replies = await self.call_all_ranks(lambda trainer: trainer.build.call_one(port))
-        return replies if isinstance(replies, ReplicaFailure) else round(time.time(), 6)
+        return replies if isinstance(replies, ReplicaFailure) else round(runtime.now(), 6)
 
     async def make_standby(self, number: int) -> None:
         """Start the warm standby ``number``. Return when it is ready or gone."""
@@ -221,13 +221,13 @@ class RankSupervisor:
         if standby.state is StandbyState.READY:
             # It was lost on another host only.
             return
-        began = time.monotonic()
+        began = runtime.monotonic()
 
         def on_started(procs: Procs) -> None:
             self.events(incarnation).emit("standby_started", **_pid_fields(procs))
 
         if await standby.make(lambda: self._start_procs(incarnation, "standby"), on_started):
-            self.events(incarnation).emit("standby_ready", duration_s=round(time.monotonic() - began, 3))
+            self.events(incarnation).emit("standby_ready", duration_s=round(runtime.monotonic() - began, 3))
 
     async def wait_until_standby_gone(self, number: int) -> bool:
         """Wait until standby ``number`` is gone. Return True if it was used, False if it was lost."""
@@ -424,7 +424,7 @@ class RankSupervisor:
 def _record_failure(incarnation: Incarnation, failure: ReplicaFailure) -> ReplicaFailure:
     """Log a failure, and return it with this host's name and time. Without a controller that is its only record."""
     logger.error("incarnation %d has failed: %s: %s", incarnation.number, failure.cause, failure.error)
-    return replace(failure, host=incarnation.host_name, detected_at=round(time.time(), 6))
+    return replace(failure, host=incarnation.host_name, detected_at=round(runtime.now(), 6))
 
 
 def _pid_fields(procs: Procs) -> dict[str, Any]:

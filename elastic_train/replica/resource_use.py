@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-import queue
 import shutil
 import socket
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from elastic_train import runtime
 from elastic_train.clock import Clock
 from elastic_train.machine_limits import tightest_memory
 
@@ -30,15 +29,15 @@ class ResourceMeter:
         self._clock = clock
         self._accelerator = accelerator
         self._due = clock.monotonic()
-        self._thread: threading.Thread | None = None
-        self._measured: queue.SimpleQueue[Figures] = queue.SimpleQueue()
+        self._thread: runtime.Thread | None = None
+        self._measured: runtime.SimpleQueue[Figures] = runtime.SimpleQueue()
 
     def take(self) -> Figures:
         """Return a new measurement as fields of metrics.jsonl; nothing if there is none since the last call."""
         now = self._clock.monotonic()
         if now >= self._due and not (self._thread and self._thread.is_alive()):
             self._due = now + EVERY_S
-            self._thread = threading.Thread(target=self._measure, args=(self._on_accelerator(),), daemon=True)
+            self._thread = runtime.Thread(target=self._measure, args=(self._on_accelerator(),), daemon=True)
             # The limit of processes may be reached.
             with suppress(RuntimeError):
                 self._thread.start()

@@ -5,11 +5,11 @@ Rank 0 writes the events. All ranks must call the methods that gather hashes or 
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from elastic_train import runtime
 from elastic_train.clock import SystemClock
 from elastic_train.diloco.engine import StateSource, Sync
 from elastic_train.diloco.recent_syncs import LossSpike
@@ -151,12 +151,12 @@ class SyncEvents:
 
     def on_transfer_started(self) -> None:
         """Log no progress of this transfer unless it takes long."""
-        self._next_progress = time.monotonic() + PROGRESS_S
+        self._next_progress = runtime.monotonic() + PROGRESS_S
 
     def on_transfer_progress(self, received: int, total: int, donors: Mapping[int, int]) -> None:
         """Log the bytes that rank 0 has received, at most every ``PROGRESS_S``."""
-        if self._is_rank_0 and total and time.monotonic() >= self._next_progress:
-            self._next_progress = time.monotonic() + PROGRESS_S
+        if self._is_rank_0 and total and runtime.monotonic() >= self._next_progress:
+            self._next_progress = runtime.monotonic() + PROGRESS_S
             self._events.emit("transfer_progress", bytes=received, total_bytes=total, donor_bytes=donors)
 
     def on_state_served(self, outer_step: int, state_hash: int) -> None:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 import os
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+
+from elastic_train import runtime
 
 from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
@@ -177,10 +178,10 @@ class ElasticTrainer(Trainer):
     def warm_up(self) -> None:
         if not builds_slowly(self.context.config):
             return
-        began = time.monotonic()
+        began = runtime.monotonic()
         with self.context.heartbeat.during(Phase.FIRST_STEP):
             throw_away_step(self)
-        logger.info("the throw-away step took %.2f s", time.monotonic() - began)
+        logger.info("the throw-away step took %.2f s", runtime.monotonic() - began)
 
     def make_evaluator(self, drain_request: DrainRequest, has_trained: Callable[[], bool]) -> Evaluator | None:
         if not self.context.config.validation.enable:
@@ -250,7 +251,7 @@ class ElasticTrainer(Trainer):
         self._grad_norm = record["grad_norm"]
         metrics.append(
             {
-                "t": round(time.time(), 6),
+                "t": round(runtime.now(), 6),
                 "replica": self.context.incarnation.slot,
                 "incarnation": self.context.incarnation.number,
                 "outer_step": self.loop.outer_step,

@@ -12,7 +12,6 @@ import os
 import sys
 import traceback
 from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from importlib import import_module
 from pathlib import Path
@@ -22,6 +21,7 @@ import monarch.actor
 import psutil
 from monarch.actor import Actor, Port, current_rank
 
+from elastic_train import runtime
 from elastic_train.clock import SystemClock
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.config.keys import keys
@@ -311,7 +311,7 @@ def run_at_low_priority(work: Callable[[], object]) -> None:
     It needs its own thread, because an unprivileged thread cannot raise its priority again. Outside Linux, priorities
     belong to whole processes and stay unchanged.
     """
-    with ThreadPoolExecutor(1, thread_name_prefix="background", initializer=_lower_priority) as executor:
+    with runtime.ThreadPoolExecutor(1, thread_name_prefix="background", initializer=_lower_priority) as executor:
         executor.submit(work).result()
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-import secrets
 from pathlib import Path
+
+from elastic_train import runtime
 
 
 def write_atomically(path: Path, content: bytes, *, mode: int = 0o666) -> None:
     """Replace `path` with a file of permissions `mode`, or leave it unchanged and raise an OSError that names it."""
-    staging = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    staging = path.with_name(f".{path.name}.{runtime.token_hex(4)}")
     try:
         staging.touch(mode, exist_ok=False)
         staging.write_bytes(content)

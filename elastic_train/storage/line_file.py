@@ -7,12 +7,13 @@ import json
 import logging
 import math
 import os
-import threading
 import weakref
 from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Protocol
+
+from elastic_train import runtime
 
 logger = logging.getLogger(__name__)
 
@@ -71,9 +72,9 @@ class LineFile:
         self._room = backlog_bytes
         self._dropped = 0
         self._is_failing = False
-        self._retry: threading.Timer | None = None
+        self._retry: runtime.Timer | None = None
         # Reentrant, because a signal handler may write an event.
-        self._lock = threading.RLock()
+        self._lock = runtime.RLock()
 
     def append(self, record: Mapping[str, Any]) -> None:
         """Append one line in a single write, after those that still wait."""
@@ -145,7 +146,7 @@ class LineFile:
             self._is_failing = True
             logger.error("%s: cannot write, records wait in memory until there is room: %s", self.path, error)
         if self._retry is None:
-            self._retry = threading.Timer(_RETRY_S, self._retry_now)
+            self._retry = runtime.Timer(_RETRY_S, self._retry_now)
             self._retry.daemon = True
             self._retry.start()
 

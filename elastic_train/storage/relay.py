@@ -10,12 +10,12 @@ import logging
 import os
 import signal
 import sys
-import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
+from elastic_train import runtime
 from elastic_train.storage.line_file import encode_line
 
 logger = logging.getLogger(__name__)
@@ -65,7 +65,7 @@ class Relay:
             os.close(source)
         self.has_failed = False
         """Whether it has ended without writing everything."""
-        self._reaper = threading.Thread(target=self._reap, name="relay", daemon=True)
+        self._reaper = runtime.Thread(target=self._reap, name="relay", daemon=True)
         self._reaper.start()
 
     def write(self, content: bytes) -> None:
@@ -94,7 +94,7 @@ class RelayedLines:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._relay = Relay(path, "lines")
-        self._lock = threading.RLock()
+        self._lock = runtime.RLock()
 
     def append(self, record: Mapping[str, Any]) -> None:
         """Append one line, without waiting for the disk."""

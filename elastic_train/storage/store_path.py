@@ -13,15 +13,14 @@ import io
 import logging
 import os
 import re
-import secrets
-import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import cache
 from itertools import count
 from pathlib import Path
 from typing import IO, Any, Literal, NamedTuple, TypeVar
+
+from elastic_train import runtime
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +53,7 @@ _PAUSE_S = 2.0
 _FIRST_ANSWER_S = 20.0
 _READ_AHEAD = 1 << 20
 _LARGEST_READ = 64 << 20
-_CLIENTS_LOCK = threading.Lock()
+_CLIENTS_LOCK = runtime.Lock()
 
 
 class StoreRefused(RuntimeError):
@@ -216,8 +215,8 @@ class StorePath:
 
     def require(self, *, writes: bool = False) -> None:
         """Raise StoreRefused unless the store answers soon, and allows what is needed. Only this call times out."""
-        probe = self / f".probe-{secrets.token_hex(4)}"
-        outcome = Future[None]()
+        probe = self / f".probe-{runtime.token_hex(4)}"
+        outcome = runtime.Future[None]()
 
         def attempt() -> None:
             try:
@@ -232,7 +231,7 @@ class StorePath:
             except Exception as error:
                 outcome.set_exception(error)
 
-        threading.Thread(target=attempt, name="store check", daemon=True).start()
+        runtime.Thread(target=attempt, name="store check", daemon=True).start()
         try:
             error = outcome.exception(_FIRST_ANSWER_S)
         except TimeoutError:
@@ -271,7 +270,7 @@ class StorePath:
                 if not has_warned:
                     has_warned = True
                     logger.warning("waiting for the store of %s: %s", self, _describe(error))
-            threading.Event().wait(_PAUSE_S)
+            runtime.Event().wait(_PAUSE_S)
 
     def _missing(self) -> FileNotFoundError:
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self))

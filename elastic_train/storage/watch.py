@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from elastic_train import runtime
 from elastic_train.clock import Clock
 
 _PROBE_EVERY_S = 1.0
@@ -31,8 +31,8 @@ class StorageWatch:
         self._clock = clock
         self._probe = probe
         self._probe_began_at: float | None = None
-        self._closed = threading.Event()
-        threading.Thread(target=self._probe_until_closed, name="storage watch", daemon=True).start()
+        self._closed = runtime.Event()
+        runtime.Thread(target=self._probe_until_closed, name="storage watch", daemon=True).start()
 
     @property
     def unanswered_s(self) -> float:

@@ -6,12 +6,11 @@ only the optimizer may have to wait for it.
 
 from __future__ import annotations
 
-import threading
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from elastic_train import runtime
 from elastic_train.device import side_stream
 from elastic_train.diloco.engine import FaultHook
 from elastic_train.diloco.gradients.model_state import ModelState, Piece
@@ -37,10 +36,10 @@ class PieceDonor:
         self._make_header = make_header
         self._idle_s = idle_s
         self._on_fault_point = on_fault_point
-        self._changed = threading.Condition()
+        self._changed = runtime.Condition()
         self._outer_step = NO_STATE
         self._is_offered = False
-        self._copying = threading.Lock()
+        self._copying = runtime.Lock()
         self._deliveries: dict[str, _Delivery] = {}
 
     def offer(self, outer_step: int) -> None:
@@ -48,7 +47,7 @@ class PieceDonor:
         with self._changed:
             self._outer_step, self._is_offered = outer_step, True
             self._changed.notify_all()
-            oldest = time.monotonic() - self._idle_s
+            oldest = runtime.monotonic() - self._idle_s
             self._deliveries = {
                 joiner: delivery
                 for joiner, delivery in self._deliveries.items()
@@ -88,7 +87,7 @@ class PieceDonor:
             header = {**self._make_header(), "outer_step": outer_step}
         snapshot = Snapshot({**header, "whole_hash": hash_tensors(tensors)}, {section: tensors})
         with self._changed:
-            self._deliveries[joiner] = _Delivery(snapshot, time.monotonic())
+            self._deliveries[joiner] = _Delivery(snapshot, runtime.monotonic())
         return snapshot
 
     def _find(self, outer_step: int, section: str, joiner: str) -> Snapshot | None:
@@ -96,6 +95,6 @@ class PieceDonor:
             for delivery in self._deliveries.values():
                 snapshot = delivery.snapshot
                 if snapshot.header["outer_step"] == outer_step and section in snapshot.sections:
-                    self._deliveries[joiner] = _Delivery(snapshot, time.monotonic())
+                    self._deliveries[joiner] = _Delivery(snapshot, runtime.monotonic())
                     return snapshot
         return None

@@ -13,14 +13,13 @@ gradients that are not finite computes them again, and fails the second time.
 from __future__ import annotations
 
 import math
-import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any, NamedTuple
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import (
@@ -219,13 +218,13 @@ class GradientEngine(OuterSync):
 
     def _meet_quorum(self) -> Sync:
         """Get this replica's share of the next step from a new quorum, or heal if that finds its state invalid."""
-        began = time.monotonic()
+        began = runtime.monotonic()
         largest = max(map(float_of, self._replica_group.gather_int(float_bits(self._state.largest_weight()))))
         if math.isfinite(largest):
             self._drop_non_finite_gradients()
         make_report = cache(partial(self._make_report, largest))
         met = self._opener.open(self._outer_step, make_report, self._runner.held)
-        self._wait_s += time.monotonic() - began
+        self._wait_s += runtime.monotonic() - began
         if self._join_is_due:
             self._join_is_due = False
             self._sync_events.on_joined(self._outer_step, self.next_step - 1)
@@ -308,7 +307,7 @@ class GradientEngine(OuterSync):
     # -- a step --------------------------------------------------------------------------------------------------------
 
     def _finish_step(self, quorum: StandingQuorum) -> Sync:
-        began, schedule, outer_step = time.monotonic(), self._schedule, self._outer_step + 1
+        began, schedule, outer_step = runtime.monotonic(), self._schedule, self._outer_step + 1
         # The peers wait for a replica that saves or evaluates. In a quorum that wait has no timeout.
         pauses = self._hooks.interrupts_at(outer_step) or outer_step == schedule.diloco_from
         # A drained replica may write its state, so it stays until that was compared: in the next step, or just now.
@@ -320,7 +319,7 @@ class GradientEngine(OuterSync):
             wants_quorum=pauses or releases or self._wants_quorum(quorum),
         )
         if outcome.step is None:
-            return self._prepare_retry(outcome, time.monotonic() - began)
+            return self._prepare_retry(outcome, runtime.monotonic() - began)
         step, share = outcome.step, quorum.shares[self._slot]
         sync = Sync(
             kind=SyncKind.COMMITTED,
@@ -331,7 +330,7 @@ class GradientEngine(OuterSync):
             tokens=len(share) * self._shape.pass_tokens,
             all_tokens=sum(map(len, quorum.shares.values())) * self._shape.pass_tokens,
             wait_s=self._wait_s,
-            reduce_s=time.monotonic() - began,
+            reduce_s=runtime.monotonic() - began,
             is_logged=False,
             may_leave=step.ends_quorum or not outcome.commit_result.group_is_intact,
         )
@@ -438,9 +437,9 @@ class GradientEngine(OuterSync):
                 self._hooks.on_wait()
                 if heal.check_overdue():
                     return None
-                began = time.monotonic()
+                began = runtime.monotonic()
                 met = self._quorum or self._open_while_healing(heal, kept)
-                heal.deadline += time.monotonic() - began
+                heal.deadline += runtime.monotonic() - began
                 if isinstance(met, StandingQuorum):
                     if met.opening.is_participant:
                         self._quorum = met
@@ -514,7 +513,7 @@ class GradientEngine(OuterSync):
             heal.poll(_RETRY_S)
         self._opener.members = []
         if heal.has_failed:
-            threading.Event().wait(_RETRY_S)
+            runtime.Event().wait(_RETRY_S)
 
     def _adopt(self, outer_step: int, header: Mapping[str, Any]) -> Sync:
         self._outer_step, self._is_due, self._join_is_due, self._tells_registry = outer_step, True, True, True

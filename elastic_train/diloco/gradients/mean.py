@@ -6,9 +6,7 @@ leaves the rank's gradients as they are, and the next attempt sends them again.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,6 +16,7 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
+from elastic_train import runtime
 from elastic_train.diloco.buckets import BUFFERS, run_stages, working_device
 from elastic_train.diloco.compress import BLOCK
 from elastic_train.diloco.outer_state import Difference
@@ -40,7 +39,7 @@ class _Stretch:
     span: slice
     ranges: list[_Range] = field(default_factory=list)
     unfinished: int = 0
-    is_ready: threading.Event = field(default_factory=threading.Event)
+    is_ready: runtime.Event = field(default_factory=lambda: runtime.Event())  # noqa: PLW0108
     queued: list[torch.cuda.Event] = field(default_factory=list)
     """An accelerator may still compute the gradients until these."""
 
@@ -76,8 +75,8 @@ class GradientMean:
             parameter.register_post_accumulate_grad_hook(partial(self._on_addition, index))  # type: ignore[no-untyped-call]
             for index, parameter in enumerate(self._parameters)
         ]
-        self._thread = ThreadPoolExecutor(1, "gradient_mean")
-        self._running: Future[float] | None = None
+        self._thread = runtime.ThreadPoolExecutor(1, "gradient_mean")
+        self._running: runtime.Future[float] | None = None
 
     def start(self, weights: Sequence[float], on_first_exchange: Callable[[], None]) -> None:
         """Start the sum in the background. ``weights`` are in the members' order: 1, or 0 for one without gradients."""
@@ -116,7 +115,7 @@ class GradientMean:
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Wait for the end of the sum, if one runs. Return False on timeout."""
-        return self._running is None or bool(wait([self._running], timeout_s).done)
+        return self._running is None or bool(runtime.wait([self._running], timeout_s).done)
 
     def result(self) -> float:
         """Return the square of the sum's norm.

@@ -9,15 +9,13 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
-import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from concurrent.futures import wait
 from typing import Any, NamedTuple
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.config.derived import FIRST_PIECE_SHARE, PIECE_GROWTH
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.gradients.hooks import StepHooks
@@ -50,7 +48,7 @@ class _PieceFetch:
         self.piece = piece
         self.outer_step = offer.outer_step
         self.backlog: list[_MissedStep] = []
-        self.has_begun = threading.Event()
+        self.has_begun = runtime.Event()
         """Set once a donor has copied the piece, or the fetch has ended."""
         self.is_cancelled = False
         self.future = in_daemon_thread(self._fetch, offer, peers, on_progress)
@@ -93,7 +91,7 @@ class PiecewiseHeal:
         """Of the next piece, in ``PARTS``."""
         self.outer_step = NO_STATE
         """Of the pieces that it has, and of the peers that it follows."""
-        self.deadline = time.monotonic() + self._transfers.timeout_s
+        self.deadline = runtime.monotonic() + self._transfers.timeout_s
         """For the next piece, on the monotonic clock; infinite from the arrival of one until the next request."""
         self._loaded = 0
         self._fetch: _PieceFetch | None = None
@@ -129,11 +127,11 @@ class PiecewiseHeal:
             return
         offer = DonorOffer(outer_step=outer_step, state_hash=0, donors=self._choose_donors(holders))
         if self._began is None:
-            self._began = time.monotonic()
+            self._began = runtime.monotonic()
             self._connections.sync_events.on_heal_started(offer.slots, outer_step)
             self._connections.sync_events.on_transfer_started()
         piece = Piece(self._loaded, self._next_start(self._loaded + self._size))
-        self.deadline = min(self.deadline, time.monotonic() + self._transfers.timeout_s)
+        self.deadline = min(self.deadline, runtime.monotonic() + self._transfers.timeout_s)
         earlier_bytes = Counter(self._donor_bytes)
 
         def report(received: int, total: int, donors: Mapping[int, int]) -> None:
@@ -153,7 +151,7 @@ class PiecewiseHeal:
     def poll(self, timeout_s: float) -> None:
         """Wait up to ``timeout_s`` for the piece. Once it has arrived on all ranks, load it and make it current."""
         fetch = self._fetch
-        if fetch is None or not self._replica_group.all(bool(wait([fetch.future], timeout_s).done)):
+        if fetch is None or not self._replica_group.all(bool(runtime.wait([fetch.future], timeout_s).done)):
             return
         self._fetch, fetched = None, fetch.future.result()
         if not self._replica_group.all(fetched is not None):
@@ -176,7 +174,7 @@ class PiecewiseHeal:
 
     def check_overdue(self) -> bool:
         """Return whether the deadline has passed. A piece that has arrived during a long step is in time."""
-        if not self._replica_group.any(time.monotonic() > self.deadline):
+        if not self._replica_group.any(runtime.monotonic() > self.deadline):
             return False
         self.poll(0.0)
         # One such step may have left no time for another donor.
@@ -212,7 +210,7 @@ class PiecewiseHeal:
         primary, header = self._last
         self._connections.peers.notify_loaded(primary, header["outer_step"])
         self._connections.sync_events.on_heal_finished(
-            primary.slot, self._donor_bytes, self.outer_step, time.monotonic() - self._began, header["whole_hash"]
+            primary.slot, self._donor_bytes, self.outer_step, runtime.monotonic() - self._began, header["whole_hash"]
         )
         return header
 

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from elastic_train import runtime
 from elastic_train.diloco.attempt import AttemptResult, exchange_reports
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.engine import IncompatibleReplica, LoopHooks, SyncFailed
@@ -131,16 +130,16 @@ class QuorumOpener:
         """As ``open``, but it gives up after ``peer_ckpt.timeout_s`` if no peer has a state. One is in the quorum."""
         connections, group = self._connections, self._replica_group
         timeout_s = connections.settings.transfers.timeout_s
-        asks_at = time.monotonic() + timeout_s
+        asks_at = runtime.monotonic() + timeout_s
 
         def on_wait() -> None:
             nonlocal asks_at
             self._hooks.on_wait()
-            if group.any(time.monotonic() > asks_at):
+            if group.any(runtime.monotonic() > asks_at):
                 # Peers may take longer to save, to evaluate or to make a step.
                 if not group.any(group.rank == 0 and connections.peers.find_newest(0) is not None):
                     raise SyncFailed("no peer has a state")
-                asks_at = time.monotonic() + timeout_s
+                asks_at = runtime.monotonic() + timeout_s
 
         return self._open(followed_step, make_report, frozenset(), on_wait, has_state=False)
 
@@ -185,7 +184,7 @@ class QuorumOpener:
         has_state: bool,
     ) -> StandingQuorum | PeerState:
         connections, known_step = self._connections, outer_step if has_state else NO_STATE
-        deadline = time.monotonic() + connections.config.quorum_timeout_s
+        deadline = runtime.monotonic() + connections.config.quorum_timeout_s
         waiter = QuorumWaiter(self._replica_group, lambda: self._find_stopped(known_step + 1), on_wait)
         report, rounds, stops = None, 0, 0
         while True:
@@ -205,23 +204,23 @@ class QuorumOpener:
             finally:
                 waiter.stop()
             self._hooks.on_alive()
-            began, attempt = time.monotonic(), AttemptResult()
+            began, attempt = runtime.monotonic(), AttemptResult()
             if (met := self._meet(attempt, report, held)) is not None:
                 return met
-            if self._replica_group.any(time.monotonic() > deadline):
+            if self._replica_group.any(runtime.monotonic() > deadline):
                 raise SyncFailed("a member of the last commit did not reach a quorum within diloco.quorum_timeout_s")
             if not has_state:
                 # After the reports, an attempt ends for a participant's guard, or for lack of participants.
                 if self._replica_group.any(not attempt.reports):
                     self.count_failure_as_joiner(attempt)
                 on_wait()
-                threading.Event().wait(_PAUSE_S)
+                runtime.Event().wait(_PAUSE_S)
             elif self._replica_group.broadcast_bool(isinstance(attempt.error, LiveMemberMissing)):
                 stops += 1
-                self._wait_for_absent(waiter, attempt, time.monotonic() - began, holds_back=stops > 1)
+                self._wait_for_absent(waiter, attempt, runtime.monotonic() - began, holds_back=stops > 1)
             else:
                 cause = str(attempt.error or "another rank of this replica lacks its group")
-                self.count_failure(attempt, outer_step, cause, time.monotonic() - began)
+                self.count_failure(attempt, outer_step, cause, runtime.monotonic() - began)
 
     def _meet(self, attempt: AttemptResult, report: MemberReport, held: Share) -> StandingQuorum | PeerState | None:
         """Take the quorum that rank 0 has, and exchange the reports. Return None if that fails on any rank."""
@@ -297,7 +296,7 @@ class QuorumOpener:
         if holds_back and self._replica_group.any(self._guard.should_hold_back(attempt.reports, slot)):
             waiter.hold_back(min(attempt_s, self._connections.config.connect_timeout_s))
         else:
-            threading.Event().wait(FAST_POLL_S)
+            runtime.Event().wait(FAST_POLL_S)
 
     def _on_wait(self) -> None:
         self._connections.sync_events.on_wait("the quorum", self._guard.wait_reason)

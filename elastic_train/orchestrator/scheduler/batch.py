@@ -9,15 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import secrets
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
 from monarch.job import JobState, JobTrait
 
+from elastic_train import runtime
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.orchestrator.certificates import authority_of
 from elastic_train.orchestrator.scheduler.interface import (
@@ -144,14 +143,14 @@ class BatchScheduler(Scheduler):
         self._rendezvous = WorkerRendezvous(authority_of(config))
         self._opening = asyncio.Lock()
         self._failed_hosts = FailedHosts(config.scheduler.cool_down_s)
-        self._run_suffix = secrets.token_hex(_SUFFIX_BYTES)
+        self._run_suffix = runtime.token_hex(_SUFFIX_BYTES)
         """Sets the jobs of this run apart from those of others."""
         self._job_count = 0
         self._was_accepted = False
         self._leaving_hosts: set[str] = set()
         self._submissions: set[asyncio.Future[None]] = set()
         self._watching: asyncio.Task[None] | None = None
-        self._threads = ThreadPoolExecutor(_MAX_CALLS, thread_name_prefix="batch")
+        self._threads = runtime.ThreadPoolExecutor(_MAX_CALLS, thread_name_prefix="batch")
         self._allocated_jobs: set[BatchJob] = set()
         """Jobs whose hosts are allocated."""
         self._ending: dict[BatchJob, asyncio.Task[None]] = {}

@@ -12,10 +12,9 @@ import os
 import select
 import socket
 import ssl
-import threading
-import time
 from typing import NamedTuple
 
+from elastic_train import runtime
 from elastic_train.config import EnvironmentProblem
 from elastic_train.net.tls import Tls
 
@@ -136,9 +135,9 @@ class ControllerLink:
     def _ask(self, question: str, prefix: str, timeout_s: float) -> list[str]:
         """Return the words of the answer that follow its prefix. May raise ``Released``."""
         self.send(question)
-        deadline = time.monotonic() + timeout_s
+        deadline = runtime.monotonic() + timeout_s
         try:
-            while select.select([self], [], [], max(0.0, deadline - time.monotonic()))[0]:
+            while select.select([self], [], [], max(0.0, deadline - runtime.monotonic()))[0]:
                 for words in map(str.split, self.read()):
                     if words[:1] == [prefix]:
                         return words[1:]
@@ -200,7 +199,7 @@ def _make_client_context(site: Tls | None) -> ssl.SSLContext:
 
 
 def _connect(host: str, port: int, context: ssl.SSLContext | None) -> socket.socket:
-    deadline, pause = time.monotonic() + _CALL_S, threading.Event()
+    deadline, pause = runtime.monotonic() + _CALL_S, runtime.Event()
     while True:
         try:
             connection = socket.create_connection((host, port), timeout=_CONNECT_S)
@@ -210,7 +209,7 @@ def _connect(host: str, port: int, context: ssl.SSLContext | None) -> socket.soc
                 f"the server at {host}, port {port} is not this run's controller: {error.verify_message}"
             ) from error
         except OSError as error:
-            if time.monotonic() >= deadline:
+            if runtime.monotonic() >= deadline:
                 raise EnvironmentProblem(f"the controller is not reached at {host}, port {port}: {error}") from error
             pause.wait(_CALL_PAUSE_S)
 

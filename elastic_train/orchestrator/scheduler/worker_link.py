@@ -15,13 +15,13 @@ import contextlib
 import hmac
 import ipaddress
 import logging
-import secrets
 import ssl
 from dataclasses import dataclass
 from typing import Any
 
 from monarch.actor import attach_to_workers
 
+from elastic_train import runtime
 from elastic_train.net.tls import host_tls
 from elastic_train.orchestrator.addresses import bracketed
 from elastic_train.orchestrator.certificates import Authority
@@ -248,7 +248,7 @@ class WorkerRendezvous:
             authority: signs the workers' keys; None: the run has no TLS.
         """
         self._authority = authority
-        self.token = secrets.token_hex(_TOKEN_BYTES)
+        self.token = runtime.token_hex(_TOKEN_BYTES)
         """Required from each worker."""
         self.port = 0
         self._jobs: dict[str, JobWorkers] = {}

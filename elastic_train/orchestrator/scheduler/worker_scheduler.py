@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import secrets
 import signal
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
@@ -16,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from elastic_train import runtime
 from elastic_train.config import RunConfig
 from elastic_train.futures import from_storage
 from elastic_train.orchestrator.certificates import Authority, authority_of
@@ -201,7 +201,7 @@ class WorkerScheduler(Scheduler):
         self._logs = logs
         self._note = note
         self._host_count = 0
-        self._run_suffix = secrets.token_hex(_SUFFIX_BYTES)
+        self._run_suffix = runtime.token_hex(_SUFFIX_BYTES)
         """Distinguishes this run's files on a host from those of other runs."""
 
     @abstractmethod

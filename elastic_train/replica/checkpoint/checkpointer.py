@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from elastic_train import runtime
+
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import logging
-import threading
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -119,7 +120,7 @@ class Checkpointer:
 
         if context.rank == 0 and isinstance(self._folder, Path):
             # In a thread, since the disk may stall.
-            threading.Thread(target=warn, args=(self._folder,), name="room", daemon=True).start()
+            runtime.Thread(target=warn, args=(self._folder,), name="room", daemon=True).start()
 
     def close(self) -> None:
         """Wait for a running write, unless it stands still."""

@@ -11,15 +11,13 @@ import contextlib
 import logging
 import os
 import re
-import secrets
 import shutil
-import threading
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+from elastic_train import runtime
 from elastic_train.replica.checkpoint.manifest_file import MANIFEST, CorruptCheckpoint, read_manifest
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused
 
@@ -66,7 +64,7 @@ class Pulse:
     def __init__(self, path: Location, pulse_s: float) -> None:
         self.path = path
         self._pulse_s = pulse_s
-        self._changed = threading.Condition()
+        self._changed = runtime.Condition()
         self._holders = 0
         self._has_thread = False
 
@@ -77,7 +75,7 @@ class Pulse:
             self._holders += 1
             if not self._has_thread:
                 self._has_thread = True
-                threading.Thread(target=self._beat, name="write pulse", daemon=True).start()
+                runtime.Thread(target=self._beat, name="write pulse", daemon=True).start()
         try:
             yield
         finally:
@@ -93,12 +91,12 @@ class Pulse:
     def _change(self) -> None:
         self.path.parent.mkdir(parents=True, exist_ok=True)
         try:
-            self.path.write_bytes(secrets.token_hex(8).encode())
+            self.path.write_bytes(runtime.token_hex(8).encode())
         except OSError:
             if not isinstance(self.path, Path):
                 raise
             # A full disk takes no content, but still a length.
-            os.truncate(self.path, 1 + secrets.randbelow(_LONGEST_HOLE))
+            os.truncate(self.path, 1 + runtime.chance.randrange(_LONGEST_HOLE))
 
     def _beat(self) -> None:
         while True:
@@ -142,11 +140,11 @@ def await_writers(folder: Location, slot: int, *, own_pulse: Location, pulse_s: 
     """Return once no write of a slot is alive, except the one whose pulse file is ``own_pulse``."""
     previous, missed, slow_reads = None, 0, 0
     while True:
-        began = time.monotonic()
+        began = runtime.monotonic()
         current = {name: beat for name, beat in pulses(folder, slot).items() if name != own_pulse.name}
         if current != previous:
             previous, missed, slow_reads = current, 0, 0
-        elif time.monotonic() - began > pulse_s and slow_reads < SLOW_READS_ALLOWED:
+        elif runtime.monotonic() - began > pulse_s and slow_reads < SLOW_READS_ALLOWED:
             # A stall that held this read up has held up the writer too.
             missed, slow_reads = 0, slow_reads + 1
         else:
@@ -154,7 +152,7 @@ def await_writers(folder: Location, slot: int, *, own_pulse: Location, pulse_s: 
         if not current or missed == _MISSED_PULSES:
             return
         # Read at every pulse, so that no stall passes unseen.
-        time.sleep(pulse_s)
+        runtime.sleep(pulse_s)
 
 
 def clear_stagings(folder: Location, slot: int | None = None, *, own_pulse: Location | None = None) -> None:

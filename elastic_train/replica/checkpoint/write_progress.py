@@ -6,10 +6,11 @@ that one's progress.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
+
+from elastic_train import runtime
 
 
 class WriteProgress:
@@ -18,17 +19,17 @@ class WriteProgress:
     def __init__(self) -> None:
         self.error: str | None = None
         """Why the write failed."""
-        self._advanced_at = time.monotonic()
+        self._advanced_at = runtime.monotonic()
         self._in_storage = 0
 
     @property
     def still_s(self) -> float:
         """Seconds since the last progress."""
-        return time.monotonic() - self._advanced_at
+        return runtime.monotonic() - self._advanced_at
 
     def record_progress(self) -> None:
         """Record that the storage has taken or given some bytes."""
-        self._advanced_at = time.monotonic()
+        self._advanced_at = runtime.monotonic()
 
     @contextmanager
     def in_storage(self) -> Iterator[None]:

@@ -7,12 +7,12 @@ waits for storage.
 
 from __future__ import annotations
 
+from elastic_train import runtime
+
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import contextlib
 import logging
-import threading
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
@@ -105,11 +105,11 @@ class CheckpointWriter:
         self._stall_s = stall_s
         self._pulse = Pulse(pulse_file(folder, slot, incarnation), pulse_s)
         self._group = _new_group()
-        self._thread: threading.Thread | None = None
+        self._thread: runtime.Thread | None = None
         self._progress = WriteProgress()
         self._writes = 0
         self._is_stalled = False
-        self._clearing = threading.Thread(target=self._clear_leftovers, args=(pulse_s,), name="leftovers", daemon=True)
+        self._clearing = runtime.Thread(target=self._clear_leftovers, args=(pulse_s,), name="leftovers", daemon=True)
         if self._is_rank_0:
             self._clearing.start()
 
@@ -145,7 +145,7 @@ class CheckpointWriter:
         self._progress, self._writes = WriteProgress(), self._writes + 1
         staging = Staging.of(self._folder, self._slot, self._incarnation, info.step, self._writes)
         arguments = (state, copies or HostCopies(), info, staging, self._progress, size, notes_failure)
-        self._thread = threading.Thread(target=self._write, args=arguments, name="checkpoint", daemon=True)
+        self._thread = runtime.Thread(target=self._write, args=arguments, name="checkpoint", daemon=True)
         self._thread.start()
 
     def join(self, on_progress: Callable[[], None] = lambda: None) -> None:
@@ -172,7 +172,7 @@ class CheckpointWriter:
         """Wait for a running write for as long as any rank makes progress. ``on_progress`` is called meanwhile."""
         while self._thread is not None and (write := self._poll()).is_alive and write.still_s < self._stall_s:
             on_progress()
-            time.sleep(_POLL_S)
+            runtime.sleep(_POLL_S)
 
     def close(self) -> None:
         """Wait for a running write, unless it stands still. The other ranks need not call this."""
@@ -216,7 +216,7 @@ class CheckpointWriter:
         size: int,
         notes_failure: bool,
     ) -> None:
-        began, group = time.monotonic(), self._group
+        began, group = runtime.monotonic(), self._group
         with self.show_pulse():
             try:
                 with _fail_together(group):
@@ -233,7 +233,7 @@ class CheckpointWriter:
                         checkpoint = self._finish(files, staging, info, progress) if self._is_rank_0 else None
                 if checkpoint is not None:
                     with progress.in_storage():
-                        self._on_saved(checkpoint, time.monotonic() - began)
+                        self._on_saved(checkpoint, runtime.monotonic() - began)
             except BaseException as error:  # torch's CheckpointException is no Exception
                 with progress.in_storage():
                     # Keep only the text: the traceback would keep the copy of the state alive.

@@ -15,9 +15,10 @@ import platform
 import shutil
 import sys
 from collections.abc import Mapping, MutableMapping
-from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import version
 from pathlib import Path
+
+from elastic_train import runtime
 
 from elastic_train import titan_fixes  # isort: skip
 
@@ -83,7 +84,7 @@ class CompileCache:
         self._seen: set[str] = set()
         """These, and those that the limit has left out."""
         self._compiled_s = 0.0
-        self._packer = ThreadPoolExecutor(1, thread_name_prefix="compile cache")
+        self._packer = runtime.ThreadPoolExecutor(1, thread_name_prefix="compile cache")
 
     def open(self, archive: Path, incarnation: int, environ: MutableMapping[str, str] = os.environ) -> None:
         """Make a new folder beside ``archive``, unpack that if it exists, and point the compilers to the folder."""

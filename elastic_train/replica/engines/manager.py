@@ -8,7 +8,6 @@ from __future__ import annotations
 import hashlib
 import logging
 import re
-import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -24,6 +23,7 @@ from torchft.checkpointing import CheckpointTransport
 from torchft.coordination import LighthouseClient
 from torchft.manager import Manager
 
+from elastic_train import runtime
 from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.device import Device
 from elastic_train.diloco.quorum import StrangerInQuorum, replica_name
@@ -226,8 +226,8 @@ class RegistryHeartbeat:
     def __init__(self, registry: RegistryClient, address: ManagerAddress, incarnation: int, timeout_ms: int) -> None:
         self._send = partial(registry.send_heartbeat, address.slot, incarnation, address.replica_id)
         self._timeout_ms = timeout_ms
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="heartbeat", daemon=True)
+        self._stopped = runtime.Event()
+        self._thread = runtime.Thread(target=self._run, name="heartbeat", daemon=True)
 
     def start(self) -> None:
         """Send the first heartbeat now, and the others from a thread."""

@@ -7,7 +7,6 @@ last evaluation, and for those that were lost (``orchestrator.evaluations``). Th
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch.distributed.fsdp import FSDPModule
 
+from elastic_train import runtime
 from elastic_train.data.mixing import names_of
 from elastic_train.diloco.engine import OuterSync, Sync
 from elastic_train.diloco.int_record import float_bits, float_of
@@ -125,7 +125,7 @@ class Evaluator:
 
     def _evaluate_in_training(self, engine: OuterSync, outer_step: int, *, trained: bool) -> float:
         """Evaluate, unless the replica is to leave: the controller then asks another. Return the seconds it took."""
-        began, diloco = time.monotonic(), self._context.config.diloco
+        began, diloco = runtime.monotonic(), self._context.config.diloco
         # Right after a commit, the parameters equal the anchor.
         has_drifted = trained or diloco.fragments > 1 or diloco.overlap_steps > 0
         self._interrupts_training = True
@@ -133,12 +133,12 @@ class Evaluator:
             self._evaluate(outer_step, self._swap_in_anchor(engine) if has_drifted else nullcontext())
         finally:
             self._interrupts_training = False
-        return time.monotonic() - began
+        return runtime.monotonic() - began
 
     def _evaluate(self, outer_step: int, weights: AbstractContextManager[None]) -> None:
         """Log the held-out loss of the parameters that ``weights`` puts in place, or why there is none."""
         context = self._context
-        began, step = time.monotonic(), context.schedule.start(outer_step)
+        began, step = runtime.monotonic(), context.schedule.start(outer_step)
         # A pass without gradients has kernels of its own.
         is_warm = self._has_trained() and (self._has_run or not compiles(context.config))
         phase = Phase.EVALUATE if is_warm else Phase.FIRST_EVALUATE
@@ -156,7 +156,7 @@ class Evaluator:
         else:
             sources = [{"name": name, **result._asdict()} for name, result in by_source.items()]
             context.sync_events.on_validated(
-                outer_step, step, total.loss, total.tokens, time.monotonic() - began, sources
+                outer_step, step, total.loss, total.tokens, runtime.monotonic() - began, sources
             )
 
     def _abort_reason(self) -> str:
@@ -164,7 +164,7 @@ class Evaluator:
             return _DRAINING
         if self._drain_request.leaves_no_time_for(0.0):
             return "the stop leaves no time for it; raise orchestrator.drain_timeout_s, or lower validation.steps"
-        if time.monotonic() > self._deadline:
+        if runtime.monotonic() > self._deadline:
             return "it takes longer than recovery.evaluate_hang_timeout_s allows; lower validation.steps"
         return ""
 

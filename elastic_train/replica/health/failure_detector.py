@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from elastic_train import runtime
 from elastic_train.clock import SystemClock
 from elastic_train.replica.health.error_text import one_line
 from elastic_train.replica.health.failure import (
@@ -76,12 +76,12 @@ class FailureDetector:
 
     async def wait_for_failure(self) -> ReplicaFailure:
         """Wait until a process exits or hangs."""
-        began = time.monotonic()
+        began = runtime.monotonic()
         while True:
             for rank, process in zip(self._ranks, self._processes, strict=False):
                 if process.ended:
                     return ReplicaFailure(cause="proc_exit", rank=rank, step=self.last_step(), error=_ENDED_UNSEEN)
-            now = time.monotonic()
+            now = runtime.monotonic()
             samples = {rank: heartbeat.read() for rank, heartbeat in self._heartbeats.items()}
             progress_at = min(sample.progress_at if sample else began for sample in samples.values())
             stalled_at = self._stalled_at(now - progress_at)
@@ -103,7 +103,7 @@ class FailureDetector:
             calls: the calls to the ranks, each with its rank. A call or a rank must have failed.
             first: the result of :meth:`wait_for_failure`, possibly pending.
         """
-        began = time.monotonic()
+        began = runtime.monotonic()
         while True:
             suspects = [_Suspect(0 if report.cause != "comm_error" else 2, report) for report in self._reports]
             for rank, process in zip(self._ranks, self._processes, strict=False):
@@ -120,7 +120,7 @@ class FailureDetector:
             doubt, best = min(suspects, key=lambda suspect: suspect.doubt)
             all_reported = {report.rank for report in self._reports} == set(calls.values())
             timeout_s = EXIT_STATUS_TIMEOUT_S if best.error == _ENDED_UNSEEN else _ROOT_CAUSE_S
-            if doubt == 0 or all_reported or time.monotonic() - began >= timeout_s:
+            if doubt == 0 or all_reported or runtime.monotonic() - began >= timeout_s:
                 return replace(best, doubt=doubt)
             await asyncio.sleep(_CAUSE_POLL_S)
 
@@ -132,7 +132,7 @@ class FailureDetector:
     def silence_s(self, rank: int | None) -> float:
         """Return the seconds since ``rank`` last ran code; for an unknown rank, the maximum over all."""
         samples = {number: heartbeat.read() for number, heartbeat in self._heartbeats.items()}
-        now = time.monotonic()
+        now = runtime.monotonic()
         silences = {number: now - sample.alive_at for number, sample in samples.items() if sample is not None}
         if rank in silences:
             return silences[rank]

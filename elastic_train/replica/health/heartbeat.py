@@ -12,8 +12,6 @@ import math
 import mmap
 import os
 import struct
-import threading
-import time
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,6 +19,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
 
+from elastic_train import runtime
 from elastic_train.config import RunConfig
 
 _LAYOUT = struct.Struct("=qqdd")
@@ -161,8 +160,8 @@ class Heartbeat:
 
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
-        self._lock = threading.Lock()
-        self._phase, self._step, self._progress_at = Phase.BUILD, 0, time.monotonic()
+        self._lock = runtime.Lock()
+        self._phase, self._step, self._progress_at = Phase.BUILD, 0, runtime.monotonic()
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             os.write(descriptor, self._pack_sample(self._progress_at))
@@ -170,8 +169,8 @@ class Heartbeat:
             self._memory = mmap.mmap(descriptor, _SIZE)
         finally:
             os.close(descriptor)
-        self._stop = threading.Event()
-        self._pulse = threading.Thread(target=self._beat, name="heartbeat", daemon=True)
+        self._stop = runtime.Event()
+        self._pulse = runtime.Thread(target=self._beat, name="heartbeat", daemon=True)
         self._pulse.start()
 
     def record_progress(self, phase: Phase, step: int | None = None) -> None:
@@ -179,7 +178,7 @@ class Heartbeat:
         with self._lock:
             self._phase = phase
             self._step = self._step if step is None else step
-            self._progress_at = time.monotonic()
+            self._progress_at = runtime.monotonic()
             self._memory[:_SAMPLE_BYTES] = self._pack_sample(self._progress_at)
 
     @contextmanager
@@ -195,7 +194,7 @@ class Heartbeat:
     def sample(self) -> HeartbeatSample:
         """Return what a reader would see now."""
         with self._lock:
-            now = time.monotonic()
+            now = runtime.monotonic()
             return HeartbeatSample(phase=self._phase, step=self._step, progress_at=self._progress_at, alive_at=now)
 
     def set_data_record(self, record: str) -> None:
@@ -214,7 +213,7 @@ class Heartbeat:
     def _beat(self) -> None:
         while not self._stop.wait(_PULSE_S):
             with self._lock:
-                self._memory[:_SAMPLE_BYTES] = self._pack_sample(time.monotonic())
+                self._memory[:_SAMPLE_BYTES] = self._pack_sample(runtime.monotonic())
 
     def _pack_sample(self, alive_at: float) -> bytes:
         """Pack a sample with its checksum, since a reader in another process may see a partial write."""

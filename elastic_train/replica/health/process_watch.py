@@ -15,7 +15,6 @@ import os
 import re
 import signal
 import struct
-import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
@@ -23,6 +22,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from elastic_train import runtime
 from elastic_train.clock import Clock
 from elastic_train.machine_limits import cgroups
 from elastic_train.system_calls import pidfd_open
@@ -107,9 +107,9 @@ async def end_all(processes: Collection[ProcessId]) -> None:
     """
     for process in processes:
         kill_process(process)
-    deadline = time.monotonic() + _GONE_S
+    deadline = runtime.monotonic() + _GONE_S
     while any(is_alive(process) for process in processes):
-        if time.monotonic() > deadline:
+        if runtime.monotonic() > deadline:
             raise RuntimeError(f"processes survive SIGKILL: {processes}")
         await asyncio.sleep(_POLL_S)
 

@@ -11,7 +11,6 @@ import faulthandler
 import os
 import re
 import signal
-import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing
@@ -19,6 +18,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
+from elastic_train import runtime
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, is_alive
 from elastic_train.storage.relay import Relay
@@ -72,16 +72,16 @@ def write_stacks(folder: Path, ranks: Sequence[RankProcess], heading: str, *, ti
         OSError: it could not be written.
     """
     requests = [_StackRequest(rank) for rank in ranks]
-    deadline = time.monotonic() + timeout_s
-    while any(request.may_answer for request in requests) and time.monotonic() < deadline:
-        time.sleep(_POLL_S)
+    deadline = runtime.monotonic() + timeout_s
+    while any(request.may_answer for request in requests) and runtime.monotonic() < deadline:
+        runtime.sleep(_POLL_S)
     relays = []
     for request in requests:
         relays.append(relay := Relay(folder / f"rank_{request.rank}.txt", "new text"))
         with closing(relay):
             relay.write(f"{heading}\n{request.text(timeout_s)}".encode(errors="replace"))
-    deadline = time.monotonic() + timeout_s
-    if any(relay.wait(max(0.0, deadline - time.monotonic())) and relay.has_failed for relay in relays):
+    deadline = runtime.monotonic() + timeout_s
+    if any(relay.wait(max(0.0, deadline - runtime.monotonic())) and relay.has_failed for relay in relays):
         raise OSError(f"{folder} cannot be written")
 
 

@@ -5,11 +5,11 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from elastic_train import runtime
 from elastic_train.clock import Clock
 from elastic_train.data.read_monitor import ReadMonitor
 from elastic_train.events import EventWriter
@@ -41,9 +41,9 @@ class WaitLog:
     def __init__(self, events: EventWriter, clock: Clock) -> None:
         self._events = events
         self._clock = clock
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
         self._wait: _Wait | None = None
-        self._watch: threading.Thread | None = None
+        self._watch: runtime.Thread | None = None
 
     @contextmanager
     def waiting(self, subject: str) -> Iterator[None]:
@@ -66,7 +66,7 @@ class WaitLog:
         with self._lock:
             self._wait = self._wait or _Wait(subject=subject, began=self._clock.monotonic(), explain=explain)
             if self._watch is None:
-                self._watch = threading.Thread(target=self._poll_forever, name="waits", daemon=True)
+                self._watch = runtime.Thread(target=self._poll_forever, name="waits", daemon=True)
                 self._watch.start()
 
     def set_reason(self, reason: str) -> None:
@@ -105,7 +105,7 @@ class WaitLog:
                 self._events.emit("wait_ended", what=wait.subject, duration_s=duration_s)
 
     def _poll_forever(self) -> None:
-        pause = threading.Event()
+        pause = runtime.Event()
         while not pause.wait(_POLL_S):
             self.poll()
 

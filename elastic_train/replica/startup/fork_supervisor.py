@@ -13,13 +13,13 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from elastic_train import runtime
 from elastic_train.config import RunConfig
 from elastic_train.config.model.schema import TRANSFORMERS
 from elastic_train.replica.startup.rank_proxy import GIVEN_UP, SERVER_VARIABLE
@@ -71,11 +71,11 @@ class ForkSupervisor:
         self._accelerators = "yes" if accelerators else "no"
         self._output = output
         self._modules = modules
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
         self._closed = False
         self._server: subprocess.Popen[bytes] | None = None
         # The kernel ends the server with the thread that has started it.
-        self._thread = threading.Thread(target=self._keep_running, name="fork server", daemon=True)
+        self._thread = runtime.Thread(target=self._keep_running, name="fork server", daemon=True)
         os.environ[SERVER_VARIABLE] = str(self._socket)
 
     def __enter__(self) -> Self:

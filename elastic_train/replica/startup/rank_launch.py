@@ -11,13 +11,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from enum import StrEnum
 from typing import Any
 
 from monarch.actor import Channel, this_host
 
+from elastic_train import runtime
 from elastic_train.futures import result, within
 from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch, end_all, is_alive
 from elastic_train.replica.startup.rank_proxy import OWNER_VARIABLE, exit_file
@@ -96,14 +96,14 @@ class Procs:
     async def ping(self, timeout_s: float) -> bool:
         """Return whether all processes reply within ``timeout_s``. Stopped and dead ones do not."""
         self._pings += 1
-        number, missing, deadline = self._pings, len(self.process_ids), time.monotonic() + timeout_s
+        number, missing, deadline = self._pings, len(self.process_ids), runtime.monotonic() + timeout_s
         try:
             if self.all_alive:
                 self.actor.echo.broadcast(self._echo_port, number)
         except Exception as error:  # Monarch's errors, whatever they are
             logger.warning("the processes cannot be asked: %s", error)
             return False
-        while missing and self.all_alive and time.monotonic() < deadline:
+        while missing and self.all_alive and runtime.monotonic() < deadline:
             echo = self._echo = self._echo or asyncio.ensure_future(result(self._echoes.recv()))
             await asyncio.wait({echo}, timeout=_REPLY_POLL_S)
             if echo.done():

@@ -16,13 +16,13 @@ import signal
 import socket
 import struct
 import sys
-import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 from typing import Any, BinaryIO, NoReturn
 
+from elastic_train import runtime
 from elastic_train.process_setup import current_folder
 from elastic_train.system_calls import pidfd_open, pidfd_send_signal
 
@@ -156,7 +156,7 @@ def end_with(parent: int, death_signal: int = signal.SIGKILL) -> None:
 
 def _connect(server: Path) -> socket.socket:
     """Wait until the server has imported everything."""
-    deadline = time.monotonic() + _IMPORT_S
+    deadline = runtime.monotonic() + _IMPORT_S
     while True:
         connection = socket.socket(socket.AF_UNIX)
         connection.settimeout(_REPLY_TIMEOUT_S)
@@ -166,9 +166,9 @@ def _connect(server: Path) -> socket.socket:
             connection.close()
             if _is_gone(server):
                 raise NotForked("there is no fork server on this host any more") from error
-            if time.monotonic() > deadline:
+            if runtime.monotonic() > deadline:
                 raise NotForked(f"the fork server was not ready within {_IMPORT_S:g} s") from error
-            time.sleep(_POLL_S)
+            runtime.sleep(_POLL_S)
         else:
             return connection
 

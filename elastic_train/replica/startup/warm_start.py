@@ -14,7 +14,6 @@ import shutil
 import signal
 import sys
 import tempfile
-import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -24,6 +23,7 @@ from typing import Any, NoReturn
 
 import psutil
 
+from elastic_train import runtime
 from elastic_train.replica.startup.rank_proxy import end_with
 from elastic_train.system_calls import pidfd_open, pidfd_send_signal
 
@@ -73,7 +73,7 @@ def serving_if_slow() -> Iterator[None]:
     """Run a server for the block if this process took long to come this far. Enter it before any thread starts."""
     # A job inherits the variables of the controller's host.
     os.environ.pop(VARIABLE, None)
-    if time.time() - psutil.Process().create_time() < _SLOW_S or "monarch" in sys.modules:
+    if runtime.now() - psutil.Process().create_time() < _SLOW_S or "monarch" in sys.modules:
         yield
         return
     _read_monarch()

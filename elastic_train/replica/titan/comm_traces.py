@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from elastic_train import runtime
 
 if TYPE_CHECKING:
     from torchtitan.trainer import Trainer
@@ -20,7 +21,7 @@ def defer_traces_folder(config: Trainer.Config) -> Trainer.Config:
     comm = config.comm
     if comm.trace_buf_size > 0:
         folder = Path(config.dump_folder, comm.save_traces_folder).absolute()
-        threading.Thread(target=_make_folder, args=(folder,), name="comm traces", daemon=True).start()
+        runtime.Thread(target=_make_folder, args=(folder,), name="comm traces", daemon=True).start()
         prefix = f"{folder.relative_to('/')}/{comm.save_traces_file_prefix}"
         config.comm = replace(comm, save_traces_folder="/", save_traces_file_prefix=prefix)
     return config

@@ -6,6 +6,8 @@ the same on any device and in any sharding, and each rank draws only its own sha
 
 from __future__ import annotations
 
+from elastic_train import runtime
+
 from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
 import dataclasses
@@ -13,7 +15,6 @@ import inspect
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -187,7 +188,7 @@ def normal_part(distribution: Normal, key: Sequence[int], offset: Sequence[int],
             for first, count, length in zip(offset, size, _TILE, strict=False)
         )
     )
-    with ThreadPoolExecutor(torch.get_num_threads()) as pool:
+    with runtime.ThreadPoolExecutor(torch.get_num_threads()) as pool:
         for _ in pool.map(fill, tiles):
             pass
     return part

@@ -11,9 +11,6 @@ import functools
 import json
 import logging
 import math
-import queue
-import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -23,6 +20,7 @@ from typing import Any, NamedTuple
 from torchtitan.components.metrics import BaseLogger, MetricsProcessor, _get_metrics_rank
 from torchtitan.distributed import ParallelDims
 
+from elastic_train import runtime
 from elastic_train.clock import SystemClock
 from elastic_train.config.parallelism import SCHEDULES
 from elastic_train.device import detect
@@ -94,7 +92,7 @@ class StepMetrics(MetricsProcessor):
         grad_norm: float,
         extra_metrics: dict[str, Any] | None = None,
     ) -> None:
-        elapsed = time.perf_counter() - self.time_last_log
+        elapsed = runtime.monotonic() - self.time_last_log
         tps = self.ntokens_since_last_log / (elapsed * self.parallel_dims.non_data_parallel_size)
         # Read it first: torchtitan resets the peak.
         memory_gib = self.device_memory_monitor.get_peak_stats().max_reserved_gib
@@ -126,12 +124,12 @@ class StepMetrics(MetricsProcessor):
     @contextmanager
     def measure_separately(self) -> Iterator[None]:
         """Measure an evaluation's throughput separately, and exclude the block from the training throughput."""
-        tokens, elapsed = self.ntokens_since_last_log, time.perf_counter() - self.time_last_log
-        self.ntokens_since_last_log, self.time_last_log = 0, time.perf_counter()
+        tokens, elapsed = self.ntokens_since_last_log, runtime.monotonic() - self.time_last_log
+        self.ntokens_since_last_log, self.time_last_log = 0, runtime.monotonic()
         try:
             yield
         finally:
-            self.ntokens_since_last_log, self.time_last_log = tokens, time.perf_counter() - elapsed
+            self.ntokens_since_last_log, self.time_last_log = tokens, runtime.monotonic() - elapsed
 
     def log_validation(self, loss: float, step: int, extra_metrics: dict[str, Any] | None = None) -> None:
         self.validation_loss = loss
@@ -156,10 +154,10 @@ class BackgroundLog(BaseLogger):
         self.last: dict[str, Any] = {}
         """The metrics that were logged last."""
         self._note = note
-        self._steps: queue.SimpleQueue[_LoggedStep | None] = queue.SimpleQueue()
-        self._closing = threading.Event()
+        self._steps: runtime.SimpleQueue[_LoggedStep | None] = runtime.SimpleQueue()
+        self._closing = runtime.Event()
         self._thread = (
-            None if make_logger is None else threading.Thread(target=self._write, args=(make_logger,), daemon=True)
+            None if make_logger is None else runtime.Thread(target=self._write, args=(make_logger,), daemon=True)
         )
 
     def log(self, metrics: dict[str, Any], step: int) -> None:

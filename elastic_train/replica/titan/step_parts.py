@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from elastic_train import runtime
+
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
-import time
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
@@ -31,11 +32,11 @@ class StepParts:
 
     def read(self, batches: Iterable[Batch]) -> list[list[Batch]]:
         """Return the batches of each of a step's passes. A pipeline takes several in one."""
-        began, remaining = time.perf_counter(), iter(batches)
+        began, remaining = runtime.monotonic(), iter(batches)
         by_pass = [
             list(islice(remaining, self._trainer.num_pipeline_parallel_microbatches)) for _ in range(self.passes)
         ]
-        self._read_s += time.perf_counter() - began
+        self._read_s += runtime.monotonic() - began
         return by_pass
 
     def run_pass(self, batches: Sequence[Batch], divisor: torch.Tensor) -> torch.Tensor | None:

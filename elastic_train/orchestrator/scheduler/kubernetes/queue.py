@@ -14,13 +14,13 @@ from __future__ import annotations
 
 import logging
 import os
-import secrets
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 
+from elastic_train import runtime
 from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.config.scheduler.kubernetes_schema import KubernetesConfig
 from elastic_train.config.scheduler.kubernetes_template import with_template_inside
@@ -129,7 +129,7 @@ class KubernetesQueue(BatchQueue):
     def rehearse(self, request: JobRequest) -> None:
         """Send the requests of a job's whole life with ``dryRun=All``."""
         # No stored object has this name, so the job cannot clash with a real one.
-        job = f"check-{secrets.token_hex(6)}"
+        job = f"check-{runtime.token_hex(6)}"
         api = self._api.dry()
         try:
             api.list_pods(self._selector(job))

@@ -10,7 +10,6 @@ import itertools
 import logging
 import os
 import re
-import secrets
 import signal
 import sys
 from collections.abc import Collection
@@ -18,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from elastic_train import runtime
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.scheduler.slurm_checks import save_margin_s
 from elastic_train.orchestrator import run_folder
@@ -219,7 +219,7 @@ class _EarlierRuns(NamedTuple):
 
 def _runs_of_job(first: Path, resume: Location | None) -> _EarlierRuns:
     if not run_folder.holds_run(first):
-        return _EarlierRuns(secrets.token_hex(8), {})
+        return _EarlierRuns(runtime.token_hex(8), {})
     numbered = re.compile(rf"{re.escape(first.name)}-([2-9]|[1-9][0-9]+)")
     folders = {int(match[1]): path for path in first.parent.iterdir() if (match := numbered.fullmatch(path.name))}
     records = {number: job_of(path) for number, path in (folders | {1: first}).items() if run_folder.holds_run(path)}

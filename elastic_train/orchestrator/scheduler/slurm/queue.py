@@ -7,10 +7,10 @@ the answers of SLURM 22.05. It needs a port that is free on all nodes, and its w
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
+from elastic_train import runtime
 from elastic_train.config import RunConfig
 from elastic_train.config.scheduler.slurm_checks import save_margin_s
 from elastic_train.orchestrator.scheduler.queue import (
@@ -44,7 +44,7 @@ class SlurmQueue(BatchQueue):
         self._settings = config.scheduler.slurm
         self._grace_s = config.recovery.preemption_grace_s + _GRACE_S + save_margin_s(config, self._settings.time_limit)
         self._logs = logs.absolute()
-        self._lock = threading.Lock()
+        self._lock = runtime.Lock()
         self._unconfirmed: set[str] = set()
         """Names of jobs that may have been submitted, but whose ids never arrived."""
 

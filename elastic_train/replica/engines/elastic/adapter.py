@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Mapping
 from typing import Any
 
 import torch
 
+from elastic_train import runtime
 from elastic_train.data.position import PositionTable
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
@@ -27,13 +27,13 @@ class LoopAdapter:
         self._context = context
         self._state = state
         self._callbacks = callbacks
-        self._thread = threading.current_thread()
+        self._thread = runtime.current_thread()
 
     def on_fault_point(self, point: str) -> None:
         self._callbacks.on_fault_point(point)
 
     def on_alive(self) -> None:
-        if threading.current_thread() is self._thread:
+        if runtime.current_thread() is self._thread:
             self._context.heartbeat.record_progress(self._alive_phase())
 
     def _alive_phase(self) -> Phase:

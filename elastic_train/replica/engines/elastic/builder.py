@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from functools import partial
 
 import torch
@@ -11,7 +10,7 @@ import torch.distributed as dist
 import xxhash
 from torchft.manager import MANAGER_ADDR_KEY
 
-from elastic_train import titan_fixes
+from elastic_train import runtime, titan_fixes
 from elastic_train.config import digest
 from elastic_train.config.optimizer_checks import rounds_stochastically
 from elastic_train.device import numa_node_of
@@ -229,7 +228,7 @@ def _make_quorum_request(
 def _await_lighthouse(context: RankContext, hooks: LoopHooks, address: ManagerAddress) -> None:
     """Retry a heartbeat until the Lighthouse answers. No Manager can be built while the Lighthouse is down."""
     diloco = context.config.diloco
-    deadline, outage = time.monotonic() + diloco.quorum_timeout_s, OutageLogger("the Lighthouse", logger)
+    deadline, outage = runtime.monotonic() + diloco.quorum_timeout_s, OutageLogger("the Lighthouse", logger)
     public_address = context.incarnation.lighthouse
     context.sync_events.on_wait("the Lighthouse", lambda: f"{public_address} does not answer")
     while True:
@@ -240,5 +239,5 @@ def _await_lighthouse(context: RankContext, hooks: LoopHooks, address: ManagerAd
             context.sync_events.on_wait_ended()
             return
         outage.record_failure(public_address)
-        if context.replica_group.any(time.monotonic() > deadline):
+        if context.replica_group.any(runtime.monotonic() > deadline):
             raise SyncFailed("the Lighthouse did not answer within diloco.quorum_timeout_s")

@@ -12,7 +12,6 @@ import logging
 import os
 import signal
 import socket
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
@@ -23,7 +22,7 @@ from typing import NoReturn
 import torch
 import torch.distributed as dist
 
-from elastic_train import titan_fixes
+from elastic_train import runtime, titan_fixes
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import init_timeout_s
 from elastic_train.device import numa_node_of
@@ -54,7 +53,7 @@ _MOMENT_INTERVALS = 4
 Moments of that age cost a small model much less loss than a return without moments.
 """
 
-Work = Callable[[threading.Event, Callable[[], None]], None]
+Work = Callable[[runtime.Event, Callable[[], None]], None]
 """Runs in the process. Its event is set once the rank waits, and its function tells the rank that it makes progress."""
 
 
@@ -111,7 +110,7 @@ def start_prefetch(incarnation: Incarnation, events: EventWriter) -> PrefetchPro
 
 
 def _run(work: Work, link: socket.socket, rank_pid: int) -> NoReturn:
-    built = threading.Event()
+    built = runtime.Event()
 
     def listen() -> None:
         link.recv(1)
@@ -128,7 +127,7 @@ def _run(work: Work, link: socket.socket, rank_pid: int) -> NoReturn:
         gc.freeze()
         with suppress(OSError):
             Path("/proc/self/comm").write_text(NAME, encoding="utf-8")
-        threading.Thread(target=listen, name="rank", daemon=True).start()
+        runtime.Thread(target=listen, name="rank", daemon=True).start()
         work(built, on_progress)
     except BaseException:
         logger.exception("the prefetch failed, so the state is fetched after the build")
@@ -141,7 +140,7 @@ def _prefetch(
     events: EventWriter,
     memory_file: str,
     node: int | None,
-    built: threading.Event,
+    built: runtime.Event,
     on_progress: Callable[[], None],
 ) -> None:
     config, rank = incarnation.config, int(os.environ["RANK"])

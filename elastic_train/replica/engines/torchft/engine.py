@@ -18,7 +18,6 @@ It exists for comparison, and differs from the elastic engine in these ways:
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
@@ -29,6 +28,7 @@ from torch.distributed import ReduceOp
 from torchft.local_sgd import DiLoCo
 from torchft.manager import Manager
 
+from elastic_train import runtime
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.engine import COLD_START_STEP, FaultHook, NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
 from elastic_train.diloco.interval import Interval, Trained
@@ -194,10 +194,10 @@ class TorchftEngine(OuterSync):
         self._manager.shutdown(wait=False)
 
     def _prepare(self) -> None:
-        began = time.monotonic()
+        began = runtime.monotonic()
         self._state_loaded = False
         self._manager.start_quorum()
-        wait_s = time.monotonic() - began
+        wait_s = runtime.monotonic() - began
         if self._manager.current_step() < COLD_START_STEP:
             error = self._manager.errored()
             reason = f"the transfer failed: {error.original_exception}" if error else "no member has state"
@@ -206,7 +206,7 @@ class TorchftEngine(OuterSync):
             self._hooks.on_state()
         self._diloco._fragments[self._fragment_id].prepare_sync()
         self._hooks.on_fault_point("reduce")
-        self._preparation = _Preparation(wait_s, time.monotonic() - began - wait_s)
+        self._preparation = _Preparation(wait_s, runtime.monotonic() - began - wait_s)
 
     def sync(self) -> Sync:
         if self._preparation is None:
@@ -247,7 +247,7 @@ class TorchftEngine(OuterSync):
             load_optimizer(optimizer, source)
 
     def _finish(self, preparation: _Preparation) -> Sync:
-        began = time.monotonic()
+        began = runtime.monotonic()
         fragment_id = self._fragment_id
         fragment = self._diloco._fragments[fragment_id]
         progress = self._hooks.progress().to(self._device)
@@ -275,7 +275,7 @@ class TorchftEngine(OuterSync):
             progress=progress.cpu(),
             tokens=tokens if committed else 0,
             wait_s=preparation.wait_s,
-            reduce_s=preparation.work_s + time.monotonic() - began,
+            reduce_s=preparation.work_s + runtime.monotonic() - began,
             bytes=sum(t.numel() * t.element_size() for t in fragment.original_parameters.values()),
             cause=cause,
         )

@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 import socket
 import ssl
-import time
 import urllib.request
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from typing import Any
 from torchft.checkpointing import HTTPTransport, http_transport
 from torchft.checkpointing._serialization import _streaming_load
 
+from elastic_train import runtime
 from elastic_train.net.tls import Tls
 from elastic_train.peer_ckpt.shards import tensor_bytes
 
@@ -107,9 +107,9 @@ class MeteredHTTPTransport(HTTPTransport):
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
         self._on_receive()
-        began = time.monotonic()
+        began = runtime.monotonic()
         state = super().recv_checkpoint(src_rank, metadata, step, timeout)
-        self.received = TorchftTransfer(bytes=tensor_bytes(state), duration_s=time.monotonic() - began)
+        self.received = TorchftTransfer(bytes=tensor_bytes(state), duration_s=runtime.monotonic() - began)
         return state
 
     def _load_from_address(self, address: str, timeout: timedelta) -> Any:
