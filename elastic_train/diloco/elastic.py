@@ -632,7 +632,7 @@ class ElasticEngine(OuterSync):
         cause = commit_result.reason if attempt.error is None else str(attempt.error)
         self._sync_events.on_retry(self.outer_step + 1, failures, cause, duration_s)
         # Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state.
-        quorum_rank = attempt.quorum.rank if attempt.quorum is not None else 0
+        quorum_rank = attempt.quorum.rank if attempt.quorum is not None else self._settings.slot
         if self._replica_group.any(failures > self._config.max_retries + quorum_rank):
             raise SyncFailed(f"{failures} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
         # The next quorum may come without a wait. An orphan would spoil each attempt, until its peers give up.

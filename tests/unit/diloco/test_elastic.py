@@ -264,6 +264,17 @@ def test_a_replica_that_fails_again_and_again_gives_up() -> None:
         assert replica.values() == [[2.0, 3.0, 4.0, 5.0, 6.0]]
 
 
+def test_replicas_give_up_in_turn_also_if_they_get_no_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    with world(2) as run:
+        for replica in run.replicas:
+            monkeypatch.setattr(replica.quorum_request, "send", lambda outer_step: None)
+            monkeypatch.setattr(replica.quorum_request, "take", mock.Mock(side_effect=OSError("no route")))
+            replica.train(1.0)
+
+            with pytest.raises(SyncFailed, match=f"{2 + replica.slot} attempts at outer step 1 failed"):
+                replica.sync()
+
+
 def test_a_replica_that_must_leave_makes_no_further_attempt_even_if_the_quorum_comes_at_once() -> None:
     with world(1) as run:
         (orphan,) = run.replicas
