@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import mmap
-import multiprocessing
-import secrets
 import socket
 import statistics
 import tempfile
@@ -13,27 +11,22 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Any
 
 import click
 
 from elastic_train.config import DilocoConfig
-from elastic_train.events import Record, read_all
-from elastic_train.lighthouse.registry import RegistryServer
-from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.events import Record
 from elastic_train.machine_limits import usable_memory
 from elastic_train.replica.memory_files import MemoryFiles
-from scripts.benchmarks.scale_replica import LOG, Scale, run_replica
-from scripts.faults.sync.lighthouse import Lighthouse
-from scripts.faults.sync.spec import HOST, RankSpec, WorldSpec
-from scripts.testbed import children
+from scripts.benchmarks.bare_run import BareRun, BareSettings
+from scripts.benchmarks.lighthouse_process import HOST
+from scripts.benchmarks.scale_replica import run_replica
 from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
 
 _STATE_BYTES, _HELD_BYTES = 16, 40
 """For each parameter: of the state, and of all that a replica holds here."""
 _STEPS = 20
 _WAIT_S = 300.0
-_POLL_S = 0.1
 
 
 @click.command(context_settings=CONTEXT)
@@ -70,10 +63,13 @@ def bench_scale(state_gb: float, step_s: float, overlap_steps: int, rounds: int,
     plain_new_s, plain_s = map(
         statistics.median, zip(*(_time_plain_sockets(_STATE_BYTES * numel) for _ in range(rounds)), strict=True)
     )
-    spec = WorldSpec(steps=10**6, step_s=(step_s,), diloco=DilocoConfig(sync_every=_STEPS, overlap_steps=overlap_steps))
+    diloco = DilocoConfig(sync_every=_STEPS, overlap_steps=overlap_steps)
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        figures = _measure(_Pair(Scale(spec=spec, numel=numel, folder=folder), stack), rounds)
+        settings = BareSettings(
+            diloco=diloco, steps=10**6, numel=numel, folder=folder, heartbeat_timeout_ms=2000, snapshots=1
+        )
+        figures = _measure(_Pair(settings, step_s, stack), rounds)
     figures |= {
         "plain_s": plain_s,
         "plain_new_s": plain_new_s,
@@ -130,50 +126,24 @@ def _time_plain_sockets(size: int) -> tuple[float, float]:
 
 
 class _Pair:
-    """Both replicas with their Lighthouse, registry and memory, until ``stack`` is closed."""
+    """Both replicas with their memory, until ``stack`` is closed."""
 
-    def __init__(self, scale: Scale, stack: ExitStack) -> None:
-        self._scale = scale
-        self._context = multiprocessing.get_context("forkserver")
-        self._context.set_forkserver_preload(["scripts.benchmarks.scale_replica", "torch._dynamo"])
-        self._token = secrets.token_hex()
-        self._registry = stack.enter_context(closing(RegistryServer(HOST, 0, self._token)))
-        self._lighthouse = Lighthouse(self._context, scale.folder / "lighthouse.log", 2000)
-        stack.callback(self._lighthouse.end)
+    def __init__(self, settings: BareSettings, step_s: float, stack: ExitStack) -> None:
+        self._step_s = step_s
         self._memory = [stack.enter_context(closing(MemoryFiles())) for _ in range(2)]
-        self._processes: dict[int, Any] = {}
-        stack.callback(lambda: children.end(list(self._processes.values()), ()))
+        self._run = BareRun(settings, stack)
 
     def start(self, slot: int, incarnation: int) -> None:
         """Kill the incarnation before, and start this one. Replica 1 joins."""
         if incarnation:
-            children.end([self._processes[slot]], ())
-            RegistryClient(self._registry.url, self._token).report_ended(slot, incarnation - 1)
+            self._run.kill(slot, incarnation - 1)
             self._memory[slot].forget()
-        rank_spec = RankSpec(
-            slot=slot,
-            rank=0,
-            incarnation=incarnation,
-            joining=slot == 1,
-            lighthouse=self._lighthouse.url,
-            registry=self._registry.url,
-            token=self._token,
-            faults=(),
-        )
-        arguments = (self._scale, rank_spec, *self._memory[slot].paths(1))
-        self._processes[slot] = self._context.Process(target=run_replica, args=arguments, daemon=True)
-        self._processes[slot].start()
+        self._run.start(slot, incarnation, run_replica, self._step_s, slot == 1, *self._memory[slot].paths(1))
 
     def await_event(self, name: str, **fields: int) -> Record:
-        deadline, wanted = time.monotonic() + _WAIT_S, {"event": name, **fields}
-        while time.monotonic() < deadline and all(process.is_alive() for process in self._processes.values()):
-            for event in read_all(self._scale.folder / LOG):
-                if wanted.items() <= event.items():
-                    click.echo(json.dumps(event), err=True)
-                    return event
-            time.sleep(_POLL_S)
-        logs = "\n".join(log.read_text()[-1500:] for log in sorted(self._scale.folder.glob("replica_*.log")))
-        raise click.ClickException(f"no {wanted} came. The replicas' logs end with:\n{logs}")
+        event = self._run.await_event(name, _WAIT_S, **fields)
+        click.echo(json.dumps(event), err=True)
+        return event
 
 
 if __name__ == "__main__":

@@ -22,7 +22,6 @@ from scripts.faults.fault_plan import draw_plan
 from scripts.faults.faulted_run import Target, make_target, run_under, stall_steps
 from scripts.faults.outages import OUTAGES, left_out
 from scripts.faults.results import OtherSettings, Result, Results, summarize
-from scripts.faults.sync.families import FAMILIES, GRADIENT_FAMILIES
 from scripts.faults.transfer.scenario import TRANSFER_FAULTS
 from scripts.faults.trials import Trial, repeat, sum_up
 from scripts.testbed.command_line import (
@@ -41,8 +40,6 @@ from scripts.testbed.command_line import (
 RESULTS = "results.jsonl"
 ALL = "all"
 """Selects every fault."""
-GRADIENTS = "gradients"
-"""Selects every family of worlds that averages gradients."""
 # A hang is detected after this timeout. All replicas wait until then.
 _SOON_SILENT = ("--recovery.silence_timeout_s", "5")
 
@@ -126,17 +123,6 @@ class NameList(click.ParamType[tuple[str, ...]]):
 )
 @click.option("--keep", is_flag=True, help="Keep the folders of all runs, not only of those that failed.")
 @click.option(
-    "--worlds",
-    type=NameList("worlds", (*FAMILIES, GRADIENTS)),
-    default=(),
-    metavar="FAMILY,...",
-    help="Test only the outer sync instead of runs: plain, fsdp (2 ranks a replica), fragments "
-    "(overlapped), joiner (another replica comes in beside the fault). With a grace window and a late replica: slow, "
-    "hung, partition, start, lighthouse, deserted, shrinking, preempted, stopped. "
-    f"With averaged gradients: {', '.join(GRADIENT_FAMILIES)}; or {GRADIENTS} for all of these.",
-)
-@click.option("--nccl_like", is_flag=True, help="With --worlds: over a group that fails as NCCL does, instead of gloo.")
-@click.option(
     "--transfers",
     type=NameList("troubles", (ALL, *TRANSFER_FAULTS)),
     default=(),
@@ -158,7 +144,7 @@ class NameList(click.ParamType[tuple[str, ...]]):
     show_default=True,
     type=click.IntRange(min=1),
     metavar="N",
-    help="With --worlds, --transfers or --durable: trials of each kind, one per seed.",
+    help="With --transfers or --durable: trials of each kind, one per seed.",
 )
 @JSON
 @FLAGS
@@ -171,8 +157,6 @@ def stress(
     gap_steps: int,
     out: Path | None,
     keep: bool,
-    worlds: tuple[str, ...],
-    nccl_like: bool,
     transfers: tuple[str, ...],
     durable: tuple[str, ...],
     repeats: int,
@@ -199,13 +183,6 @@ def stress(
     recovered, median_s and worst_s from the fault to the first inner step after it, median of each phase),
     left_out (kind: reason).
 
-    With --worlds nothing is launched: replicas with a tiny model carry out the outer sync in real processes over
-    real groups, and one of them takes one fault (kill, stop or comms) at a point, rank and outer step that are drawn
-    from the seed. A world passes if all replicas finish with the state that a computation in float64 expects, and no
-    survivor has lost a token. With averaged gradients that computation is one process with the whole batch; no survivor
-    may train a micro-batch twice, and no calm step may have a quorum. Only --first_seed, --repeat, --out, --keep and
-    --json apply; results are written to OUT/worlds.jsonl, or with --nccl_like OUT/worlds_nccl_like.jsonl.
-
     With --transfers one to three joiners fetch a state from one to three donors at the same time, all in real
     processes, and one fault comes after a number of bytes that is drawn from the seed. A trial passes if every
     joiner ends with exactly the state and header of a donor, or, if none is left that could give it, with a failure
@@ -223,15 +200,8 @@ def stress(
     Exit code 0: all passed; 1: one failed; 2: wrong use; 130: interrupted.
     """
     folder = out or Path("outputs") / time.strftime("stress-%Y%m%d-%H%M%S")
-    if (bool(worlds), bool(transfers), bool(durable)).count(True) > 1:
-        raise click.UsageError("--worlds, --transfers and --durable are tests of their own: ask for one of them")
-    if nccl_like and not worlds:
-        raise click.UsageError("--nccl_like needs --worlds")
-    if worlds:
-        families = [family for name in worlds for family in (GRADIENT_FAMILIES if name == GRADIENTS else (name,))]
-        return _stress_worlds(
-            families, range(first_seed, first_seed + repeats), folder, keep=keep, nccl_like=nccl_like, as_json=as_json
-        )
+    if transfers and durable:
+        raise click.UsageError("--transfers and --durable are tests of their own: ask for one of them")
     if transfers:
         troubles = tuple(TRANSFER_FAULTS) if ALL in transfers else transfers
         return _stress_transfers(troubles, range(first_seed, first_seed + repeats), folder, as_json=as_json)
@@ -305,27 +275,14 @@ def _run(seed: int, kinds: Sequence[str], gap_steps: int, target: Target, folder
     return Result(seed=seed, faults=plan.listed, outcome=outcome)
 
 
-def _stress_worlds(
-    families: Sequence[str], seeds: Sequence[int], folder: Path, *, keep: bool, nccl_like: bool, as_json: bool
-) -> int:
-    # These import torch, which --help does not need.
-    from scripts.faults.sync import trials as worlds
-
-    def make(family: str, seed: int) -> Trial:
-        return worlds.make(family, seed, folder, keep=keep, nccl_like=nccl_like)
-
-    results = worlds.NCCL_LIKE_RESULTS if nccl_like else worlds.RESULTS
-    trials, interrupted = repeat(families, seeds, folder / results, make=make, on_trial=_print_trial)
-    return _conclude(trials, "families", "worlds", folder, interrupted=interrupted, as_json=as_json)
-
-
 def _stress_transfers(troubles: Sequence[str], seeds: Sequence[int], folder: Path, *, as_json: bool) -> int:
+    # The harnesses import torch, which --help does not need.
     from scripts.faults.transfer import harness as transfers
 
     trials, interrupted = repeat(
         troubles, seeds, folder / transfers.RESULTS, make=transfers.make, on_trial=_print_trial
     )
-    return _conclude(trials, "troubles", "trials", folder, interrupted=interrupted, as_json=as_json)
+    return _conclude(trials, folder, interrupted=interrupted, as_json=as_json)
 
 
 def _stress_durable(troubles: Sequence[str], seeds: Sequence[int], folder: Path, *, keep: bool, as_json: bool) -> int:
@@ -335,7 +292,7 @@ def _stress_durable(troubles: Sequence[str], seeds: Sequence[int], folder: Path,
         return harness.make(trouble, seed, folder, keep=keep)
 
     trials, interrupted = repeat(troubles, seeds, folder / harness.RESULTS, make=make, on_trial=_print_trial)
-    return _conclude(trials, "troubles", "trials", folder, interrupted=interrupted, as_json=as_json)
+    return _conclude(trials, folder, interrupted=interrupted, as_json=as_json)
 
 
 def _print_trial(trial: Trial) -> None:
@@ -344,16 +301,14 @@ def _print_trial(trial: Trial) -> None:
         click.echo(f"  {reason}", err=True)
 
 
-def _conclude(
-    trials: Sequence[Trial], groups: str, noun: str, folder: Path, *, interrupted: bool, as_json: bool
-) -> int:
+def _conclude(trials: Sequence[Trial], folder: Path, *, interrupted: bool, as_json: bool) -> int:
     """Print the trials' results and return the exit code."""
-    summary = sum_up(trials, groups)
+    summary = sum_up(trials)
     if as_json:
         click.echo(json.dumps(summary | {"interrupted": interrupted, "folder": str(folder)}))
     else:
-        for name, figures in summary[groups].items():
-            click.echo(f"{name}: {figures['passed']} of {figures['runs']} {noun} passed")
+        for name, figures in summary["troubles"].items():
+            click.echo(f"{name}: {figures['passed']} of {figures['runs']} trials passed")
         click.echo(f"results: {folder}")
     if interrupted:
         return INTERRUPTED

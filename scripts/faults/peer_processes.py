@@ -21,11 +21,11 @@ class PeerFailed(RuntimeError):
     """A donor or a joiner failed, or is gone."""
 
 
-def peer_context(module: str) -> ForkServerContext:
-    """Starts processes that have a module loaded already, and torch with it."""
+def peer_context(*modules: str) -> ForkServerContext:
+    """Starts processes that have these modules loaded already, and torch with them."""
     # Fork alone would copy the threads' locks of this process; the server has none.
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([module])
+    context.set_forkserver_preload(list(modules))
     return context
 
 

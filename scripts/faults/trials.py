@@ -81,8 +81,8 @@ def repeat(
     return finished, False
 
 
-def sum_up(trials: Sequence[Trial], kinds: str) -> dict[str, Any]:
-    """Return a JSON summary, with the figures of each kind under ``kinds``."""
+def sum_up(trials: Sequence[Trial]) -> dict[str, Any]:
+    """Return a JSON summary, with the figures of each kind under ``troubles``."""
     by_kind: dict[str, list[Trial]] = {}
     for trial in trials:
         by_kind.setdefault(trial.kind, []).append(trial)
@@ -90,7 +90,7 @@ def sum_up(trials: Sequence[Trial], kinds: str) -> dict[str, Any]:
         "runs": len(trials),
         "passed": sum(not trial.reasons for trial in trials),
         "failed": {trial.name: [trial.fault, *trial.reasons] for trial in trials if trial.reasons},
-        kinds: {
+        "troubles": {
             kind: {
                 "runs": len(of_kind),
                 "passed": sum(not trial.reasons for trial in of_kind),

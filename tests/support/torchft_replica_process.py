@@ -18,7 +18,7 @@ from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState, Sync
 from elastic_train.peer_ckpt.shards import export_tensors, load_tensors
 from elastic_train.replica.engines.torchft.engine import SyncHooks, TorchftEngine
 from elastic_train.replica.engines.torchft.manager import ReplicaManager
-from scripts.faults.sync import world
+from scripts.faults.peer_processes import peer_context
 from tests.support.torchft_replicas import member
 
 Arrays = dict[str, np.ndarray]
@@ -33,7 +33,7 @@ class ReplicaProcess:
     """The test's end of it."""
 
     def __init__(self, address: str, slot: int, config: DilocoConfig) -> None:
-        context = world.context()
+        context = peer_context(__name__, "torch._dynamo")
         self._connection, child_connection = context.Pipe()
         self.process = context.Process(target=_serve, args=(child_connection, address, slot, config), daemon=True)
         self.process.start()

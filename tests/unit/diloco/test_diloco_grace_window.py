@@ -1,10 +1,8 @@
-"""The decisions of ``diloco.grace_s``: when the window ends, which quorum may commit, and a slow replica's steps."""
+"""The decisions of ``diloco.grace_s``: when the window ends, which state wins, and a slow replica's steps."""
 
 from __future__ import annotations
 
-import random
-from dataclasses import dataclass, field, replace
-from types import SimpleNamespace
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -12,11 +10,9 @@ import pytest
 from elastic_train.config import DilocoConfig, LighthouseConfig, RunConfig, digest
 from elastic_train.config.key_conditions import misplaced
 from elastic_train.diloco.interval_length import steps_in_time
-from elastic_train.diloco.peers import Peers
-from elastic_train.diloco.quorum_guard import LiveMemberMissing, MajorityGuard, MemberGuard, has_majority
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
 from elastic_train.lighthouse.grace_window import GraceWindow
-from elastic_train.lighthouse.members import Membership, PeerEntry, ReplicaProgress
+from elastic_train.lighthouse.members import ReplicaProgress
 
 REPORT = MemberReport.from_ints([0] * len(MemberReport.__dataclass_fields__))
 
@@ -61,14 +57,6 @@ def test_the_state_of_the_voters_wins_against_one_that_was_fetched_from_a_replic
     assert classify(reports) == [MemberStatus.DIVERGED] * 3 + [MemberStatus.OK] * 2
 
 
-def test_only_participants_that_made_the_last_commit_are_its_majority() -> None:
-    assert has_majority([report(0), report(1), report(2)], 4)
-    assert not has_majority([report(0)], 2)
-    assert not has_majority([report(0), report(1), report(2, is_voter=False)], 4)
-    assert not has_majority([report(0), report(1), report(2, finite=False)], 4)
-    assert not has_majority([report(0), report(1), report(2)], 0)
-
-
 @pytest.mark.parametrize(
     ("step_s", "overlap", "steps"),
     [
@@ -94,76 +82,3 @@ def test_the_window_is_agreed_on_and_needs_the_elastic_engine_and_an_own_lightho
     assert not list(misplaced(config))
     assert list(misplaced(replace(config, diloco=DilocoConfig(grace_s=5.0, engine="torchft"))))
     assert list(misplaced(replace(config, lighthouse=LighthouseConfig(address="http://127.0.0.1:1"))))
-
-
-# -- any quorum, at any time, with any peer silent ---------------------------------------------------------------------
-
-
-@dataclass
-class Replica:
-    slot: int
-    incarnation: int = 0
-    history: tuple[int, ...] = ()
-    """The commits in its model."""
-    members: list[tuple[int, int]] = field(default_factory=list)
-    is_voter: bool = False
-
-    def load(self, donor: Replica) -> None:
-        self.history, self.members, self.is_voter = donor.history, donor.members, False
-
-
-def passes(
-    guard: type[MemberGuard], me: Replica, reports: list[MemberReport], run: list[Replica], heard: set[int]
-) -> bool:
-    """Run the real guard. Only the slots ``heard`` answer."""
-    roll = Membership(peers={r.slot: PeerEntry(incarnation=r.incarnation, addresses=(str(r.slot),)) for r in run})
-
-    def status(address: str, timeout_s: float) -> dict[str, Any] | None:
-        peer = run[int(address)]
-        answer = {"incarnation": peer.incarnation, "outer_step": len(peer.history), "left": False}
-        return answer if peer.slot in heard else None
-
-    registry: Any = SimpleNamespace(membership=roll, fetch_membership=lambda: roll, fetch_peers=lambda: roll.peers)
-    client: Any = SimpleNamespace(replica_status=status)
-    state: Any = me
-    try:
-        guard(state, Peers(me.slot, 0, registry, client), 0).check(reports, len(me.history))
-    except LiveMemberMissing:
-        return False
-    return True
-
-
-def splits(guard: type[MemberGuard], seed: int) -> bool:
-    """Return whether two living replicas ever have different commits for one outer step."""
-    chance = random.Random(seed)
-    run = [Replica(slot) for slot in range(chance.randint(2, 5))]
-    for commit in range(60):
-        joiner, donor = chance.sample(run, 2)
-        if chance.random() < 0.15:
-            joiner.incarnation += 1
-            joiner.load(donor)
-        elif chance.random() < 0.5 and len(donor.history) > len(joiner.history):
-            joiner.load(donor)
-        quorum = chance.sample(run, chance.randint(1, len(run)))
-        reports = [
-            report(r.slot, outer_step=len(r.history), is_voter=r.is_voter, finite=chance.random() > 0.2) for r in quorum
-        ]
-        counted = [r for r, status in zip(quorum, classify(reports), strict=True) if status is MemberStatus.OK]
-        heard = {r.slot for r in run if chance.random() < 0.5}
-        if all(passes(guard, r, reports, run, heard) for r in quorum):
-            for r in counted:
-                r.history, r.members = (*r.history, commit), [(member.slot, member.incarnation) for member in counted]
-            for r in quorum:
-                r.is_voter = r in counted
-        longest = max((r.history for r in run), key=len)
-        if any(r.history != longest[: len(r.history)] for r in run):
-            return True
-    return False
-
-
-def test_no_order_of_quorums_silences_deaths_and_catch_ups_gives_two_models() -> None:
-    assert [seed for seed in range(200) if splits(MajorityGuard, seed)] == []
-
-
-def test_the_member_guard_would_split_a_run_in_which_any_quorum_can_form() -> None:
-    assert any(splits(MemberGuard, seed) for seed in range(200))

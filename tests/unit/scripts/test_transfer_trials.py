@@ -128,7 +128,7 @@ def test_recorded_trials_are_not_run_again(tmp_path: Path) -> None:
     again = Trials(path)
     assert (again.get("stop", 1), again.get("flip", 0)) == (finished[3], None)
     again.close()
-    summary = sum_up(finished, "troubles")
+    summary = sum_up(finished)
     assert (summary["runs"], summary["passed"]) == (4, 3)
     assert summary["failed"] == {"kill 1": [str(PLAN), "joiner 0 did not end"]}
     assert summary["troubles"]["stop"]["joiners"] == 4
@@ -157,7 +157,7 @@ def test_the_command_tells_what_failed(
     ("arguments", "complaint"),
     [
         (["--transfers", "rain"], "no troubles are called rain"),
-        (["--transfers", "kill", "--worlds", "plain"], "ask for one"),
+        (["--transfers", "kill", "--durable", "all"], "ask for one"),
     ],
 )
 def test_wrong_use_of_the_command_is_refused(arguments: list[str], complaint: str) -> None:

@@ -1,4 +1,4 @@
-"""The Lighthouse of a world, in a process of its own, so that it can be killed and started again."""
+"""The Lighthouse of a benchmark, in a process of its own."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from torchft.coordination import LighthouseServer
 
 from elastic_train.orchestrator.addresses import ReservedPort
 from elastic_train.process_setup import redirect_output
-from scripts.faults.sync.spec import HOST
+
+HOST = "127.0.0.1"
 
 _JOIN_TIMEOUT_MS = 60_000
 _TICK_MS = 20
@@ -20,7 +21,7 @@ _START_S = 20.0
 
 
 class Lighthouse:
-    """Listens from when it is made; always at the same address."""
+    """Listens from when it is made."""
 
     def __init__(self, context: Any, log: Path, heartbeat_timeout_ms: int) -> None:
         self._context = context
@@ -34,18 +35,10 @@ class Lighthouse:
     def url(self) -> str:
         return f"http://{HOST}:{self._port}"
 
-    def kill_and_start(self) -> None:
-        """Restart the Lighthouse, which loses its state."""
-        self._kill()
-        self._start()
-
     def end(self) -> None:
-        self._kill()
-        self._reserved_port.close()
-
-    def _kill(self) -> None:
         self._process.kill()
         self._process.join()
+        self._reserved_port.close()
 
     def _start(self) -> None:
         self._process = self._context.Process(

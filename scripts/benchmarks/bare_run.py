@@ -1,0 +1,254 @@
+"""Replicas of one rank that run the real outer sync in real processes, without a controller, a model or data."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import secrets
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+import torch
+import torch.distributed as dist
+from torch import nn
+from torchft.coordination import LighthouseClient
+from torchft.manager import REPLICA_ID_KEY, Manager
+
+from elastic_train.clock import SystemClock
+from elastic_train.config import DilocoConfig
+from elastic_train.diloco.connections import Connections
+from elastic_train.diloco.elastic import ElasticEngine
+from elastic_train.diloco.outer_state import flatten
+from elastic_train.diloco.quorum import QuorumRequest, await_members
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.settings import EngineSettings
+from elastic_train.events import EventWriter, Record, read_all
+from elastic_train.exchange.reconfigurable_group import Group
+from elastic_train.exchange.store import open_store
+from elastic_train.lighthouse.actor import HeartbeatRelay
+from elastic_train.lighthouse.registry import RegistryServer
+from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.peer_ckpt.shards import load_optimizer
+from elastic_train.peer_ckpt.shared_memory import SharedMemory
+from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.process_setup import redirect_output
+from elastic_train.replica.engines.manager import ManagerAddress, RegistryHeartbeat, ended_among
+from elastic_train.replica.sync_events import SyncEvents
+from elastic_train.storage.line_file import LineFile
+from scripts.benchmarks.lighthouse_process import HOST, Lighthouse
+from scripts.testbed import children
+
+_LOG = "events.jsonl"
+_PARAMETER_NUMEL = 5_000_000
+_TIMEOUT_S = 60.0
+_FOREVER_S = 3600.0
+_RETRIES = 36000
+_HEARTBEAT_S = 0.1
+_RELAYED_MS = 300
+"""The Lighthouse's heartbeat timeout behind a relay."""
+_POLL_S = 0.1
+
+
+@dataclass(frozen=True, kw_only=True)
+class BareSettings:
+    """Settings of all replicas."""
+
+    diloco: DilocoConfig
+    steps: int
+    numel: int
+    folder: Path
+    heartbeat_timeout_ms: int
+    snapshots: int = 2
+
+
+class BareHooks:
+    """``TrainerHooks`` with AdamW's moments, and without data."""
+
+    def __init__(self, numel: int) -> None:
+        sizes = [min(_PARAMETER_NUMEL, numel - start) for start in range(0, numel, _PARAMETER_NUMEL)]
+        self.model = nn.ParameterList(torch.zeros(size) for size in sizes)
+        gradient = torch.randn(sizes[0], generator=torch.Generator().manual_seed(os.getpid()))
+        for parameter in self.model:
+            parameter.grad = gradient[: parameter.numel()]
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), fused=True)
+
+    def on_fault_point(self, point: str) -> None: ...
+
+    def on_alive(self) -> None: ...
+
+    def on_wait(self) -> None: ...
+
+    def on_quorum_wait(self) -> None: ...
+
+    def drop_state(self) -> None: ...
+
+    def load_positions(self, snapshot: Snapshot, *, included: bool) -> None: ...
+
+    def spare_checkpoint(self, path: str, loss: float) -> None: ...
+
+    def checkpoint_until(self, outer_step: int) -> str | None:
+        return None
+
+    def progress(self) -> torch.Tensor:
+        return torch.zeros(1, 1, dtype=torch.int64)
+
+    def counters(self) -> dict[str, Any]:
+        return {}
+
+    def moments(self) -> Mapping[str, torch.Tensor]:
+        states = (self.optimizer.state[parameter] for parameter in self.model)
+        return {f"{index}.{key}": value for index, state in enumerate(states) for key, value in state.items()}
+
+    def load_state(self, snapshot: Snapshot) -> None:
+        states: list[dict[str, Any]] = [{} for _ in self.model]
+        for name, tensor in snapshot.sections["inner"].items():
+            index, key = name.split(".")
+            states[int(index)][key] = tensor
+        load_optimizer(self.optimizer, states)
+
+
+@dataclass(frozen=True, kw_only=True)
+class BareReplica:
+    """A process's identity, and the addresses that it needs."""
+
+    settings: BareSettings
+    slot: int
+    incarnation: int
+    lighthouse: str
+    registry: str
+    token: str
+
+    def open_log(self) -> Callable[..., None]:
+        """Send this process's output to a file. Return a function that logs an event with its fields."""
+        redirect_output(self.settings.folder / f"replica_{self.slot}.log")
+        log, source = LineFile(self.settings.folder / _LOG), {"replica": self.slot, "incarnation": self.incarnation}
+        return lambda event, **fields: log.append({"t": time.time(), "event": event, **source, **fields})
+
+    def make_engine(self, hooks: BareHooks, *, joining: bool = False, memory_path: str | None = None) -> ElasticEngine:
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        settings, store = self.settings, open_store(HOST, timedelta(seconds=_TIMEOUT_S))
+        dist.init_process_group("gloo", store=dist.PrefixStore("replica", store), rank=0, world_size=1)
+        replica_group, group = ReplicaGroup(_TIMEOUT_S), Group(connect_s=_TIMEOUT_S, timeout_s=_TIMEOUT_S)
+        memory = None if memory_path is None else SharedMemory(memory_path)
+        events = EventWriter(settings.folder / _LOG, SystemClock(), replica=self.slot, incarnation=self.incarnation)
+        connections = Connections(
+            EngineSettings(
+                largest_step=1.0,
+                slot=self.slot,
+                incarnation=self.incarnation,
+                host=HOST,
+                registry=self.registry,
+                token=self.token,
+                config_digest=0,
+                watchdog_s=_TIMEOUT_S,
+                snapshots=settings.snapshots,
+            ),
+            config=settings.diloco,
+            replica_group=replica_group,
+            group=group,
+            make_quorum_request=partial(self._make_quorum_request, store, group),
+            hooks=hooks,
+            sync_events=SyncEvents(events, replica_group),
+            memory=memory,
+        )
+        allocate = None if memory is None else memory.allocate
+        fragments = flatten(
+            [hooks.model], device=torch.device("cpu"), pin_memory=False, allocate=allocate, blank=joining
+        )
+        schedule = OuterSchedule(steps=settings.steps, sync_every=settings.diloco.sync_every)
+        return ElasticEngine(connections, schedule=schedule, fragments=fragments, hooks=hooks)
+
+    def _make_quorum_request(self, store: dist.TCPStore, group: Group) -> QuorumRequest:
+        """Create a Manager that never heals, and start the replica's heartbeats."""
+        diloco = self.settings.diloco
+        connect = timedelta(seconds=diloco.connect_timeout_s)
+        manager = Manager(
+            pg=group,
+            load_state_dict=None,
+            state_dict=None,
+            min_replica_size=1,
+            use_async_quorum=True,
+            timeout=timedelta(seconds=_TIMEOUT_S),
+            quorum_timeout=timedelta(seconds=_FOREVER_S),
+            connect_timeout=connect,
+            rank=0,
+            world_size=1,
+            store_addr=store.host,
+            store_port=store.port,
+            lighthouse_addr=self.lighthouse,
+            replica_id=f"replica_{self.slot}",
+            hostname=HOST,
+            heartbeat_interval=timedelta(seconds=_HEARTBEAT_S if diloco.grace_s is None else _FOREVER_S),
+            port=0,
+            init_sync=False,
+            quorum_retries=_RETRIES,
+        )
+        registry, run = RegistryClient(self.registry, self.token), store.get(REPLICA_ID_KEY).decode().partition(":")[2]
+        address = ManagerAddress(slot=self.slot, rank=0, ranks=1, lighthouse=self.lighthouse, host=HOST, run=run)
+        heartbeat = RegistryHeartbeat(registry, address, self.incarnation, self.settings.heartbeat_timeout_ms)
+        if diloco.grace_s is not None:
+            heartbeat.start()
+        # At once, so that the first quorum includes this replica.
+        LighthouseClient(self.lighthouse, connect_timeout=connect).heartbeat(address.replica_id, connect)
+        ended = partial(ended_among, registry)
+        rendezvous = partial(await_members, rank=0, ended=ended, timeout_s=diloco.timeout_s, prepared=group.prepared)
+        return QuorumRequest(manager, rendezvous, heartbeat.stop)
+
+
+class BareRun:
+    """The replicas' processes with their Lighthouse and registry, until ``stack`` is closed."""
+
+    def __init__(self, settings: BareSettings, stack: ExitStack) -> None:
+        self._settings = settings
+        self.context = multiprocessing.get_context("forkserver")
+        # The first optimizer of a process imports Dynamo, which would delay each joiner by a second.
+        self.context.set_forkserver_preload([__name__, "torch._dynamo"])
+        self._token = secrets.token_hex()
+        self._registry = stack.enter_context(closing(RegistryServer(HOST, 0, self._token)))
+        grace_s = settings.diloco.grace_s
+        timeout_ms = settings.heartbeat_timeout_ms if grace_s is None else _RELAYED_MS
+        self._lighthouse = Lighthouse(self.context, settings.folder / "lighthouse.log", timeout_ms)
+        stack.callback(self._lighthouse.end)
+        if grace_s is not None:
+            stack.callback(HeartbeatRelay.with_grace(self._lighthouse.url, self._registry, timeout_ms, grace_s).close)
+        self._processes: dict[int, Any] = {}
+        stack.callback(lambda: children.end(list(self._processes.values()), ()))
+
+    def start(self, slot: int, incarnation: int, target: Callable[..., None], *arguments: object) -> None:
+        """Call ``target`` with a ``BareReplica`` and the arguments, in a process that must live until it is killed."""
+        replica = BareReplica(
+            settings=self._settings,
+            slot=slot,
+            incarnation=incarnation,
+            lighthouse=self._lighthouse.url,
+            registry=self._registry.url,
+            token=self._token,
+        )
+        self._processes[slot] = self.context.Process(target=target, args=(replica, *arguments), daemon=True)
+        self._processes[slot].start()
+
+    def kill(self, slot: int, incarnation: int) -> None:
+        children.end([self._processes.pop(slot)], ())
+        RegistryClient(self._registry.url, self._token).report_ended(slot, incarnation)
+
+    def events(self) -> list[Record]:
+        return read_all(self._settings.folder / _LOG)
+
+    def await_event(self, name: str, within_s: float, **fields: int) -> Record:
+        """Return the first event with these fields. Raise if it is late, or if a replica has ended."""
+        deadline, wanted = time.monotonic() + within_s, {"event": name, **fields}
+        while time.monotonic() < deadline and all(process.is_alive() for process in self._processes.values()):
+            for event in self.events():
+                if wanted.items() <= event.items():
+                    return event
+            time.sleep(_POLL_S)
+        logs = "\n".join(log.read_text()[-1500:] for log in sorted(self._settings.folder.glob("replica_*.log")))
+        raise click.ClickException(f"no {wanted} came. The replicas' logs end with:\n{logs}")
