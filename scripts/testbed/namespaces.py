@@ -60,6 +60,15 @@ class HostNetwork:
         for name in self._ends(index):
             _run("tc", "-n", name, "filter", "del", "dev", _device(index), "ingress")
 
+    @contextmanager
+    def partitioned(self) -> Iterator[None]:
+        """Silently drop all packets between the hosts, within the block. Each still reaches the one in the middle."""
+        _set_forwarding(self.middle.name, is_on=False)
+        try:
+            yield
+        finally:
+            _set_forwarding(self.middle.name, is_on=True)
+
     def lose(self, index: int, part: float) -> None:
         """Lose that part of the packets to a host, and of those from it."""
         bound = round(2**32 * part)
@@ -103,7 +112,7 @@ def host_network(hosts: int) -> Iterator[HostNetwork]:
     ends = tuple(Node(name=f"{run}-{index}", host=f"10.77.{index}.2") for index in range(hosts))
     with _namespaces(middle.name, *(end.name for end in ends)):
         _run("ip", "-n", middle.name, "address", "add", f"{_MIDDLE}/32", "dev", "lo")
-        _run(*command_in(middle.name), "sysctl", "-qw", "net.ipv4.ip_forward=1")
+        _set_forwarding(middle.name, is_on=True)
         for index, end in enumerate(ends):
             _join(middle.name, f"10.77.{index}.1", end, _device(index))
             _run("ip", "-n", end.name, "route", "add", "default", "via", f"10.77.{index}.1")
@@ -180,6 +189,10 @@ def _join(middle: str, host: str, end: Node, device: str) -> None:
     for name, address in ((middle, host), (end.name, end.host)):
         _run("ip", "-n", name, "address", "add", f"{address}/24", "dev", device)
         _run("ip", "-n", name, "link", "set", device, "up")
+
+
+def _set_forwarding(name: str, *, is_on: bool) -> None:
+    _run(*command_in(name), "sysctl", "-qw", f"net.ipv4.ip_forward={int(is_on)}")
 
 
 def _shape(name: str, device: str, mbit: float) -> None:

@@ -22,7 +22,14 @@ from tests.support import own_model, ssh
 from tests.support.event_logs import check_invariants, named, newest_commit
 from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
-from tests.support.whole_runs import LEISURELY, inject, wait_for_joint_commit
+from tests.support.whole_runs import (
+    LEISURELY,
+    LOGS_SAMPLES,
+    as_flags,
+    inject,
+    stop_with_one_model,
+    wait_for_joint_commit,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -212,6 +219,28 @@ def test_a_bad_link_costs_time_and_a_replica_that_is_cut_off_ends_itself_and_com
     run.process.send_signal(signal.SIGTERM)
     assert run.wait(END_S) == 130, run.tail()
     check_invariants(run)
+
+
+@pytest.mark.timeout(2 * END_S)
+def test_replicas_that_reach_the_controller_but_not_each_other_keep_one_model(
+    network: HostNetwork, launch: OnHosts
+) -> None:
+    timeouts = dict.fromkeys(("diloco.timeout_s", "diloco.connect_timeout_s", "peer_ckpt.idle_timeout_s"), 3)
+    run = launch(*as_flags(timeouts), "--diloco.max_retries", "1", *LOGS_SAMPLES)
+    wait_for_joint_commit(run)
+
+    with network.partitioned():
+        # Both live, so neither goes on. Then one gives up, and only its end lets the other commit.
+        alone = run.wait_for_event("sync_committed", END_S, lambda event: len(event["participants"]) == 1)
+        failure = run.wait_for_event("failure_detected", END_S)
+        assert (failure["replica"], failure["cause"]) == (1 - alone["replica"], "comm_error")
+        assert {event["replica"] for event in named(run, "sync_retried") if event["t"] < alone["t"]} == {0, 1}
+        assert named(run, "heal_finished") == []
+
+    wait_for_joint_commit(run, run.wait_for_event("joined", END_S)["seq"])
+    stop_with_one_model(run)
+    assert {event["replica"] for event in named(run, "failure_detected")} == {failure["replica"]}
+    assert named(run, "allocation_lost") == []
 
 
 @pytest.mark.extended

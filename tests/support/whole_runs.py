@@ -1,17 +1,20 @@
 """Flags, faults and waits for tests that start ``elastic-train run``."""
 
 import json
+import signal
 import subprocess
 import sys
 from collections.abc import Mapping
 from typing import Any
 
 from scripts.testbed.launched_run import LaunchedRun
-from tests.support.event_logs import check_invariants, named
+from tests.support.event_logs import check_invariants, named, newest_commit
 from tests.support.paths import ROOT
 
 LEISURELY = ("--diloco.sync_every", "3", "--debug.min_step_s", "0.4")
 """For runs that train while a test waits for something else: frequent syncs, and little use of the cores."""
+
+LOGS_SAMPLES = ("--training.dataloader.log_samples", "true")
 
 _COMMIT_S = 300
 
@@ -50,3 +53,16 @@ def check_samples(run: LaunchedRun) -> tuple[int, dict[str, Any]]:
     completed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
     assert completed.stdout, completed.stderr
     return completed.returncode, json.loads(completed.stdout.splitlines()[-1])
+
+
+def stop_with_one_model(run: LaunchedRun) -> None:
+    """Stop a run that ``LOGS_SAMPLES``. It must never have split, and have trained each sample once."""
+    run.process.send_signal(signal.SIGTERM)
+    assert run.wait(_COMMIT_S) == 130, run.tail()
+    check_invariants(run)
+    assert named(run, "run_split", "run_restored") == named(run, "fenced", cause="split") == []
+    last = named(run, "sync_committed", outer_step=newest_commit(run))
+    assert len({commit["anchor_hash"] for commit in last}) == 1
+    code, report = check_samples(run)
+    assert (code, report["failed"]) == (0, [])
+    assert report["runs"][0]["outer_step"] == last[0]["outer_step"]

@@ -50,6 +50,8 @@ def test_hosts_reach_each_other_and_the_middle_unless_a_link_is_cut(network: Hos
         network.cut(0)
         assert [arrived(first, second, 1), arrived(middle, first, 1), arrived(second, middle, 1)] == [0, 0, 1]
         network.mend(0)
+        with network.partitioned():
+            assert [arrived(first, second, 1), arrived(middle, first, 1), arrived(second, middle, 1)] == [0, 1, 1]
         assert [arrived(first, second, 1), arrived(middle, first, 1), arrived(second, middle, 1)] == [1, 1, 1]
 
 
