@@ -60,6 +60,7 @@ STATUS_FIELDS = {
     "subject": "model, data and starting weights",
     "fences": "the times that a replica was excluded from the average",
     "spikes": "the spikes of the loss in all replicas together",
+    "splits": "the times that living replicas committed different models at one outer step",
 }
 """The fields of the status whose names do not say enough."""
 
