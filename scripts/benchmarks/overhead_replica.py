@@ -10,6 +10,7 @@ import multiprocessing
 import os
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -190,20 +191,22 @@ class _Bench:
             faults=FaultPlan((), replica=slot, rank=0, announce=lambda spec: None, supervisor_pid=0),
             drain_request=DrainRequest(),
         )
-        elastic = self._trainer.engine
+        elastic = self._trainer.loop.engine
         context = replace(self._trainer.context, incarnation=replace(incarnation, lighthouse=lighthouses[1]))
         self._store = dist.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False)
         builder = TorchftBuilder()
         torchft = builder.build(
             context,
             self._trainer.state,
-            self._trainer.callbacks,
+            self._trainer.loop.callbacks,
             group=builder.make_group(context),
             store=self._store,
             restored=None,
         )
         self._engines: dict[str, OuterSync] = {ELASTIC: elastic, STOCK: torchft, PLAIN: _alone(context.schedule)}
-        self._batches = self._trainer.batch_generator(self._trainer.dataloader)
+        # The block lasts as long as the process.
+        self._training = ExitStack()
+        self._training.enter_context(self._trainer.training(self._trainer.dataloader))
 
     def enter(self) -> None:
         for arm in (ELASTIC, STOCK):
@@ -211,17 +214,17 @@ class _Bench:
 
     def train_interval(self, arm: str) -> Stretch:
         """Train one interval, and sync."""
-        trainer, engine = self._trainer, self._engines[arm]
-        trainer.engine = engine
+        loop, engine = self._trainer.loop, self._engines[arm]
+        loop.engine = engine
         began = time.monotonic()
         while not engine.due:
-            trainer.run_inner_step(self._batches)
+            loop.run_inner_step()
         trained = time.monotonic()
         sync = engine.sync()
         if arm != PLAIN:
             if not sync.committed:
                 raise RuntimeError(f"a sync of {arm} did not commit: {sync}")
-            trainer.apply_sync(sync)
+            loop.apply_sync(sync)
             # Otherwise the copy of the moments would overlap with the next interval's first step.
             engine.before_optimizer()
         return Stretch(trained - began, sync.wait_s, time.monotonic() - trained - sync.wait_s)

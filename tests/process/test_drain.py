@@ -93,15 +93,17 @@ def test_a_replica_that_joins_during_the_last_write_leaves_too(launch: Launch) -
     # Or the joiner could have the state before the signal arrives.
     os.kill(donor, signal.SIGSTOP)
     os.kill(joiner, signal.SIGKILL)
-    run.wait_for_event("procs_started", END_S, lambda event: event["incarnation"] == 1)
+    # One that is still starting would not join any more.
+    run.wait_for_event("replica_state", END_S, lambda event: (event["incarnation"], event["to"]) == (1, "JOINING"))
     run.process.send_signal(signal.SIGINT)
-    run.wait_for_event("drain_started", END_S)
+    first = run.wait_for_event("drain_started", END_S)
     os.kill(donor, signal.SIGCONT)
     left = run.wait_for_event("replica_left", END_S, lambda event: event["replica"] == 1)
     in_the_way.unlink()
     assert run.wait(END_S) == 130, run.tail()
 
-    assert [event["within_s"] for event in named(run, "drain_started", replica=1)] == [0]
+    assert named(run, "drain_started", replica=1) == [first]
+    assert named(run, "first_step", incarnation=1) == []
     (saved,) = named(run, "checkpoint_saved")
     assert saved["outer_step"] == newest_commit(run) >= left["outer_step"]
     assert len(named(run, "failure_detected")) == 1

@@ -133,11 +133,11 @@ def test_bad_gradients_change_no_step_and_the_last_replica_trains_for_the_retire
         "diloco.sync_every": 5,
         "recovery.restarts_in_place": 0,
         "recovery.reallocations": 0,
-        "faults.at": ["1.0@8:exception"],
+        "faults.at": ["1.0@8:kill"],
     }
     run, alone = start(launch, common | replicas, own_server=True), start_alone(launch, common)
 
-    # Its data may have caused the exception, so the batch may shrink until that replica is retired.
+    # Neither failure points to the data. A lone survivor would be spared such data for good.
     run.wait_for_event(
         "sync_committed", END_S, lambda c: c["participants"] == [0] and c["all_tokens"] == c.get("commits", 1) * 6 * 64
     )
@@ -146,7 +146,7 @@ def test_bad_gradients_change_no_step_and_the_last_replica_trains_for_the_retire
     check_invariants(run)
     check_success(alone)
     assert {step: curve(run)[step] for step in range(1, 8)} == pytest.approx(curve(alone), rel=1e-4)
-    assert [(e["replica"], e["cause"]) for e in named(run, "failure_detected")] == [(2, "non_finite"), (1, "exception")]
+    assert [(e["replica"], e["cause"]) for e in named(run, "failure_detected")] == [(2, "non_finite"), (1, "signal")]
     assert [e["text"] for e in named(run, "note") if "not finite" in e["text"]] == [
         f"the gradients of step {step} were not finite, and are computed again" for step in (2, 4)
     ]

@@ -131,8 +131,17 @@ class Replica:
     """A trainer of one rank with its engine. Its inner steps add what the test says to each parameter."""
 
     largest_step = 1.0
+    snapshots = 2
 
-    def __init__(self, slot: int, lighthouse: FakeLighthouse, registry: str, config: DilocoConfig, steps: int) -> None:
+    def __init__(
+        self,
+        slot: int,
+        lighthouse: FakeLighthouse,
+        registry: str,
+        config: DilocoConfig,
+        steps: int,
+        incarnation: int = 0,
+    ) -> None:
         self.slot = slot
         self.parameters = [nn.Parameter(torch.arange(float(size))) for size in SIZES[: config.fragments]]
         self.moment = torch.full((2,), float(slot))
@@ -143,16 +152,18 @@ class Replica:
         self.sync_events = RecordedEvents()
         self.spared: list[tuple[str, float]] = []
         self.followed: list[bool] = []
+        self.drops = 0
+        self.position = [0] * len(TOKENS)
+        """Stands for the data positions: by slot, the commits that have its samples."""
         self.group = Group(connect_s=TIMEOUT_S, timeout_s=config.timeout_s)
         self.quorum_request = LighthouseRequest(slot, lighthouse, self.group)
-        modules = [nn.ParameterList([parameter]) for parameter in self.parameters]
         self.registry_client = RegistryClient(registry, TOKEN)
         hooks: Any = self
         sync_events: Any = self.sync_events
-        connections = Connections(
+        self.connections = Connections(
             EngineSettings(
                 slot=slot,
-                incarnation=0,
+                incarnation=incarnation,
                 host=HOST,
                 registry=registry,
                 token=TOKEN,
@@ -160,6 +171,7 @@ class Replica:
                 transfers=TransferSettings(timeout_s=TIMEOUT_S),
                 watchdog_s=TIMEOUT_S,
                 largest_step=self.largest_step,
+                snapshots=self.snapshots,
             ),
             config=config,
             replica_group=Alone(),
@@ -169,12 +181,14 @@ class Replica:
             sync_events=sync_events,
             registry=self.registry_client,
         )
-        self.engine = ElasticEngine(
-            connections,
-            schedule=OuterSchedule(steps=steps, sync_every=config.sync_every, fragments=config.fragments),
-            fragments=flatten(modules, device=CPU, pin_memory=False),
-            hooks=hooks,
-        )
+        schedule = OuterSchedule(steps=steps, sync_every=config.sync_every, fragments=config.fragments)
+        self.engine = self.make_engine(self.connections, schedule)
+
+    def make_engine(self, connections: Connections, schedule: OuterSchedule) -> ElasticEngine:
+        hooks: Any = self
+        modules = [nn.ParameterList([parameter]) for parameter in self.parameters]
+        fragments = flatten(modules, device=CPU, pin_memory=False)
+        return ElasticEngine(connections, schedule=schedule, fragments=fragments, hooks=hooks)
 
     # What the engine asks of a trainer.
 
@@ -184,7 +198,12 @@ class Replica:
 
     def on_alive(self) -> None: ...
 
+    def on_wait(self) -> None: ...
+
     def on_quorum_wait(self) -> None: ...
+
+    def drop_state(self) -> None:
+        self.drops += 1
 
     def progress(self) -> torch.Tensor:
         return torch.full((1, 4), 10**self.slot, dtype=torch.int64)
@@ -193,10 +212,11 @@ class Replica:
         return {"exp_avg": self.moment}
 
     def counters(self) -> dict[str, Any]:
-        return {}
+        return {"position": list(self.position)}
 
     def load_state(self, snapshot: Snapshot) -> None:
         load_tensors(self.moments().items(), snapshot.sections[INNER])
+        self.position = list(snapshot.header["extra"]["position"])
 
     def load_positions(self, snapshot: Snapshot, *, included: bool) -> None:
         self.followed.append(included)
@@ -221,6 +241,8 @@ class Replica:
 
     def sync(self) -> Sync:
         sync = self.engine.sync()
+        for slot in sync.participants:
+            self.position[slot] += 1
         self.engine.settled()
         # As a trainer's next step does.
         self.engine.before_optimizer()
@@ -250,8 +272,11 @@ class Replica:
 class World:
     """A run's replicas. Those of a cold start have entered it."""
 
-    def __init__(self, replicas: int, config: DilocoConfig = CONFIG, *, steps: int = 100) -> None:
-        self.config, self.steps = config, steps
+    def __init__(
+        self, replicas: int, config: DilocoConfig = CONFIG, *, steps: int = 100, replica_class: type[Replica] = Replica
+    ) -> None:
+        self.config, self.steps, self._replica_class = config, steps, replica_class
+        self._dead: set[int] = set()
         self.lighthouse = FakeLighthouse()
         self.registry = RegistryServer(HOST, 0, TOKEN)
         self._pool = ThreadPoolExecutor(len(TOKENS))
@@ -264,9 +289,23 @@ class World:
         self.lighthouse.expect(*range(replicas))
 
     def add(self) -> Replica:
-        replica = Replica(len(self.replicas), self.lighthouse, self.registry.url, self.config, self.steps)
+        replica = self._replica_class(len(self.replicas), self.lighthouse, self.registry.url, self.config, self.steps)
         self.replicas.append(replica)
         return replica
+
+    def kill(self, slot: int) -> None:
+        """End a replica of the cold start between two syncs. Its peers learn of that from the registry."""
+        self._dead.add(slot)
+        self.replicas[slot].close()
+        with contextlib.closing(RegistryClient(self.registry.url, TOKEN)) as registry:
+            registry.report_ended(slot, 0)
+        self.lighthouse.expect(*set(range(len(self.replicas))) - self._dead)
+
+    def restart(self, slot: int) -> Replica:
+        """Return the next incarnation of a killed replica. It has not joined yet."""
+        self._dead.remove(slot)
+        self.replicas[slot] = self._replica_class(slot, self.lighthouse, self.registry.url, self.config, self.steps, 1)
+        return self.replicas[slot]
 
     def each(self, act: Callable[[Replica], T], among: Sequence[Replica] | None = None) -> list[T]:
         """Have replicas act at the same time; their results, or the first failure."""
@@ -281,7 +320,8 @@ class World:
 
     def close(self) -> None:
         for replica in self.replicas:
-            replica.close()
+            if replica.slot not in self._dead:
+                replica.close()
         self.registry.close()
         self._pool.shutdown()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -11,9 +12,10 @@ from torch import nn
 from elastic_train.diloco.commit import YesVote
 from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.engine import StateSource, Sync
-from elastic_train.diloco.healing import Healer
+from elastic_train.diloco.healing import CannotCatchUp, Healer
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.outer_state import flatten
+from elastic_train.diloco.peer_endpoint import NO_STATE
 from elastic_train.diloco.peers import DonorOffer
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
@@ -83,7 +85,9 @@ class Rank:
 
     def on_fault_point(self, point: str) -> None: ...
 
-    def on_alive(self) -> None:
+    def on_alive(self) -> None: ...
+
+    def on_wait(self) -> None:
         self.lives += 1
 
     def on_quorum_wait(self) -> None: ...
@@ -160,6 +164,9 @@ class FakePeers:
         donor = Donor(slot=slot, incarnation=incarnation, address="")
         return Fetched(snapshot=snapshot, primary=donor, donors={donor: size}, refetched=0)
 
+    def has_reached(self, at_least: int, among: Collection[int] | None = None) -> bool:
+        return any(offer.outer_step >= at_least and (among is None or offer.slots[0] in among) for offer in self.offers)
+
     def find_confirming_donor(self, offer: DonorOffer) -> Member | None:
         asked = (member for member in offer.donors if self.now.get(member) == (offer.outer_step, offer.state_hash))
         return next(asked, None)
@@ -205,9 +212,11 @@ class Replica:
         self.publisher = SnapshotPublisher(hooks, self.fragments, hooks, memory=memory)
         peers: Any = self.fake_peers
         sync_events: Any = self.sync_events
+        self.peer_endpoint: Any = SimpleNamespace(loading=NO_STATE)
         self.healer = Healer(
             replica_group=self.replica_group,
             peers=peers,
+            peer_endpoint=self.peer_endpoint,
             committed_state=self.committed_state,
             interval=self.interval,
             publisher=self.publisher,
@@ -231,7 +240,7 @@ class Replica:
     def add_offer(self, snapshot: Snapshot | Exception, source: DonorOffer) -> None:
         self.fake_peers.offers[source] = snapshot
 
-    def catch_up(self, source: DonorOffer, voted: YesVote | None = None) -> Sync | None:
+    def catch_up(self, source: DonorOffer, voted: YesVote | None = None) -> Sync | CannotCatchUp | None:
         return self.healer.catch_up(source, voted)
 
     def everything(self) -> tuple[Any, ...]:
@@ -248,8 +257,13 @@ class Replica:
         )
 
 
-def donor_at(outer_step: int, *, slot: int = DONOR, first: float = 100.0) -> tuple[DonorOffer, Snapshot]:
-    """A peer of one rank and what it shows; each fragment has an outer step behind it."""
+def donor_at(
+    outer_step: int, *, slot: int = DONOR, first: float = 100.0, joint_fragment: int | None = None
+) -> tuple[DonorOffer, Snapshot]:
+    """A peer of one rank and what it shows; each fragment has an outer step behind it.
+
+    The slot of ``FakePeers`` took part in that of ``joint_fragment``.
+    """
     replica = Replica(first=first)
     for index, fragment in enumerate(replica.fragments):
         fragment.candidate.anchor.copy_(fragment.committed.anchor + 10 * (index + 1))
@@ -257,7 +271,8 @@ def donor_at(outer_step: int, *, slot: int = DONOR, first: float = 100.0) -> tup
         part = fragment.candidate.hash()
         state_hash = combine([replica.committed_state.rank_hash_with(index, part)])
         at = outer_step - len(SIZES) + 1 + index
-        replica.committed_state.commit(at, index, candidate_hash=part, state_hash=state_hash, members=[(slot, 0)])
+        members = [Member(slot, 0), *[Member(FakePeers.slot, 0)] * (index == joint_fragment)]
+        replica.committed_state.commit(at, index, candidate_hash=part, state_hash=state_hash, members=members)
     state = DonorOffer(outer_step=outer_step, state_hash=replica.committed_state.state_hash, donors=((slot, 0),))
     return state, replica.publish(outer_step)
 

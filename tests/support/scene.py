@@ -120,6 +120,7 @@ class FakeSlot:
     """Whether it has a periodic checkpoint under way."""
     writes: bool = True
     has_left: bool = False
+    is_healing: bool = False
     state: ReplicaState = ReplicaState.RUNNING
     drain_requests: list[float] = field(default_factory=list)
     saves: int = 0
@@ -130,9 +131,19 @@ class FakeSlot:
 
     async def drain(self, within_s: float) -> None:
         self.drain_requests.append(within_s)
+        if self.slot not in self.run.run_attempt.holders:
+            self.state = ReplicaState.DRAINING
+            return
         self.has_left = self.leaves and not self.is_slow
         self.state = ReplicaState.DRAINING if self.is_slow or self.is_busy else ReplicaState.STOPPED
         self.run.run_attempt.leaving.add(self.slot)
+
+    def get_state(self) -> None:
+        """End a joiner's heal. One that was asked to leave does so at once."""
+        self.is_healing = False
+        self.run.run_attempt.holders.add(self.slot)
+        if self.drain_requests:
+            self.has_left, self.state = True, ReplicaState.STOPPED
 
     async def save(self, *, full: bool) -> bool:
         assert full
@@ -180,7 +191,7 @@ class FakeActorGroup:
         self.calls.append("prepare_data")
         await self.has_data.wait()
 
-    async def train(self) -> TrainEnd | ReplicaFailure:
+    async def train(self, late: bool = False) -> TrainEnd | ReplicaFailure:
         self.calls.append("train")
         if isinstance(ending := await self._endings.get(), ReplicaActorLost):
             raise ending

@@ -89,8 +89,8 @@ class Member:
     def _pass(self, point: str) -> None:
         self.on_fault_point(point)
 
-    def _check(self, reports: list[MemberReport]) -> None:
-        self.guard(reports)
+    def _check(self, attempt: AttemptResult) -> None:
+        self.guard(attempt.reports)
 
     @property
     def fragment(self) -> int:

@@ -164,7 +164,7 @@ class World:
             attempt_log=self.attempt_logs[slot],
             peers=self,  # type: ignore[arg-type]
             on_fault_point=self.points[slot, rank].append,
-            on_alive=self._is_alive,
+            on_wait=self._is_alive,
             doubt_timeout_s=self.doubt_timeout_s,
         )
         return protocol.run(self.attempt(slot, rank), self.parts.get((slot, rank), rank))

@@ -7,16 +7,17 @@ import pytest
 import torch
 from torch import nn
 
-from elastic_train.diloco.committed_state import CommittedState
+from elastic_train.diloco.committed_state import CommitId, CommittedState, contradicts
 from elastic_train.diloco.outer_state import flatten
 from elastic_train.diloco.quorum import Quorum
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import OUTER
+from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.shards import StateMismatch, combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from tests.support.replica_groups import Alone, on_each_rank, together
 
-MEMBERS = [(0, 3), (2, 0)]
+MEMBERS = [Member(0, 3), Member(2, 0)]
 
 
 def committed_state_of(*sizes: int, replica_group: ReplicaGroup | None = None, first: float = 0.0) -> CommittedState:
@@ -93,17 +94,43 @@ def test_a_commit_gives_the_predicted_rank_hash(fragment: int) -> None:
     assert committed_state.rank_hash == foreseen
     assert set(committed_state.fragments[fragment].committed.anchor.tolist()) == {5.0}
     assert committed_state.fragments[1 - fragment].committed is other
-    assert (committed_state.state_hash, committed_state.history, committed_state.members) == (-9, {4: -9}, MEMBERS)
+    history = {0: CommitId(4, -9), 2: CommitId(4, -9)}
+    assert (committed_state.state_hash, committed_state.history, committed_state.members) == (-9, history, MEMBERS)
     assert committed_state.is_sound()
 
 
-def test_only_the_last_outer_steps_are_remembered() -> None:
+def test_the_last_commit_of_each_slot_is_remembered_however_old() -> None:
     committed_state = committed_state_of(3, 2)
+    committed_state.commit(1, 0, candidate_hash=0, state_hash=-9, members=[Member(5, 0)])
 
-    hashes = {step: commit(committed_state, step, step % 2, float(step)) for step in range(1, 12)}
+    hashes = {step: commit(committed_state, step, step % 2, float(step)) for step in range(2, 13)}
 
-    assert committed_state.history == {step: hashes[step] for step in range(4, 12)}
+    assert committed_state.history == {0: CommitId(12, hashes[12]), 2: CommitId(12, hashes[12]), 5: CommitId(1, -9)}
     assert len(set(hashes.values())) == 11
+
+
+@pytest.mark.parametrize(
+    ("own", "later", "expected"),
+    [
+        pytest.param("", "3c", False, id="before the first commit"),
+        pytest.param("2b 2b", "2b 4d", False, id="left behind"),
+        pytest.param("2b 2b", "3c 4d", False, id="a commit that it has missed"),
+        pytest.param("2b 2b", "2b 2b 3c", False, id="a joiner went on"),
+        pytest.param("2b 1a", "1a 4d", True, id="its own commit is missing"),
+        pytest.param("2b 2b", "2x 4d", True, id="another hash"),
+        pytest.param("2b 2b 1a", "3c 3c 2x", True, id="a third slot made another commit"),
+        pytest.param("2b", "3c 1x", True, id="an earlier commit that it never had"),
+    ],
+)
+def test_a_history_contradicts_a_later_one_that_does_not_descend_from_it(own: str, later: str, expected: bool) -> None:
+    """Each slot has an outer step and a letter for its hash."""
+    history, later_history = (
+        {slot: CommitId(int(step), ord(letter)) for slot, (step, letter) in enumerate(text.split())}
+        for text in (own, later)
+    )
+    outer_step = max((commit.outer_step for commit in history.values()), default=0)
+
+    assert contradicts(history, outer_step, later_history) is expected
 
 
 @pytest.mark.parametrize("kind", ["anchor", "momentum"])
@@ -161,7 +188,7 @@ def test_the_header_names_the_state_and_its_outer_step() -> None:
         "outer_step": 1,
         "rank_hash": committed_state.rank_hash,
         "state_hash": state_hash,
-        "history": {"1": state_hash},
+        "history": {"0": [1, state_hash], "2": [1, state_hash]},
         "members": [[0, 3], [2, 0]],
         "quorum_count": [0, 0, 0],
         "recent": [],

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import queue
 import threading
 from dataclasses import replace
 
@@ -12,7 +11,10 @@ import torch
 
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco import fencing
+from elastic_train.diloco.committed_state import CommitId
 from elastic_train.diloco.engine import NonFinite, Outlier, Sync, SyncKind
+from elastic_train.diloco.peers import Peers
+from elastic_train.diloco.quorum_guard import MemberGuard
 from elastic_train.diloco.recent_syncs import LossSpike
 from tests.support.elastic_world import (
     CONFIG,
@@ -27,21 +29,34 @@ def train_sick(replica: Replica, steps: int = CONFIG.sync_every) -> None:
     replica.train(1.0, steps=steps)
 
 
-def notes_of(replica: Replica) -> list[str]:
+def await_reports() -> None:
     for thread in threading.enumerate():
         if thread.name == "last good checkpoint":
             thread.join(TIMEOUT_S)
-    return [note for _, note in replica.sync_events.of("note")]
 
 
-def test_a_fenced_replica_that_no_peer_heals_logs_and_raises(monkeypatch: pytest.MonkeyPatch) -> None:
+def notes_of(replica: Replica) -> list[str]:
+    await_reports()
+    return [call[-1] for call in replica.sync_events.of("note", "note_once")]
+
+
+@pytest.mark.parametrize("snapshots", [1, 2])
+def test_a_fenced_replica_that_no_peer_heals_goes_back_to_its_commit_or_raises(
+    snapshots: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Replica, "snapshots", snapshots)
     with world(3) as run:
         run.interval()
         broken = run.replicas[1]
+        committed = broken.values(), broken.anchor_hash()
         for replica in run.replicas:
             replica.train(1.0)
         broken.parameters[0].data[2] = math.nan
-        monkeypatch.setattr(broken.engine._healer, "heal_from_any", lambda at_least, among: None)
+        monkeypatch.setattr(broken.engine._healer, "heal_from_any", lambda at_least, among, has_state: None)
+        if snapshots == 2:
+            assert run.each(Replica.sync)[1] == Sync(kind=SyncKind.HEALED, outer_step=1)
+            assert (broken.values(), broken.anchor_hash(), broken.drops) == (*committed, 0)
+            return
 
         def sync(replica: Replica) -> str:
             if replica is not broken:
@@ -53,6 +68,7 @@ def test_a_fenced_replica_that_no_peer_heals_logs_and_raises(monkeypatch: pytest
         message = run.each(sync)[1]
 
         assert "no peer's state healed it" in message
+        assert broken.drops == 1
         assert broken.sync_events.of("on_fenced", "on_heal_failed") == [
             ("on_fenced", "non_finite", 1, None),
             ("on_heal_failed", "non_finite", message),
@@ -76,6 +92,57 @@ def test_a_replica_with_non_finite_parameters_heals_in_place() -> None:
         assert bool(torch.isfinite(broken.parameters[0]).all())
         # It has the moments of its primary donor.
         assert broken.moment[0] in (0.0, 2.0)
+
+
+@pytest.mark.parametrize("own_commits", [1, 2])
+def test_a_replica_on_another_branch_is_fenced_and_takes_its_donors_data_positions(
+    own_commits: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With one commit it is behind and tries to catch up. With two it meets the other branch in a quorum."""
+    with world(3) as run:
+        run.interval()
+        *majority, stray = run.replicas
+        with monkeypatch.context() as broken:
+            broken.setattr(MemberGuard, "check", lambda *_: None)
+            broken.setattr(Peers, "find_newest", lambda *_: None)
+            broken.setattr(Peers, "find_donors", lambda *_: None)
+            for branch, commits in (([stray], own_commits), (majority, 2)):
+                run.lighthouse.expect(*(replica.slot for replica in branch))
+                for _ in range(commits):
+                    run.each(lambda replica: replica.until_committed(replica.slot + 1.0), branch)
+        assert stray.position == [1, 1, 1 + own_commits]
+
+        meeting = run.replicas if own_commits == 2 else [stray]
+        run.lighthouse.expect(0, 1, 2)
+        for replica in meeting:
+            replica.train(1.0)
+        healed = run.each(Replica.sync, meeting)[-1]
+
+        assert healed.kind is SyncKind.HEALED
+        assert stray.sync_events.of("on_fenced", "on_caught_up") == [("on_fenced", "split", 1 + own_commits, None)]
+        assert stray.drops == 1
+        # So it reads the samples of its branch again.
+        assert stray.position == [healed.outer_step, healed.outer_step, 1]
+
+
+def test_a_replica_whose_predecessor_is_in_the_donors_commit_drops_its_local_updates(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with world(2) as run:
+        run.interval()
+        ahead, behind = run.replicas
+        # What a successor is left with if it healed from a peer that had missed the slot's last commit.
+        monkeypatch.setattr(MemberGuard, "check", lambda *_: None)
+        ahead.engine._committed_state.history[1] = CommitId(2, 77)
+        run.lighthouse.expect(0)
+        ahead.until_committed()
+        run.lighthouse.expect()
+        behind.train(1.0)
+
+        assert behind.sync() == Sync(kind=SyncKind.HEALED, outer_step=2)
+
+        assert behind.sync_events.of("on_fenced", "on_caught_up") == [("on_fenced", "behind", 1)]
+        assert (behind.values(), behind.position, behind.drops) == (ahead.values(), ahead.position, 0)
 
 
 def test_non_finite_parameters_on_all_replicas_raise_with_a_remedy() -> None:
@@ -251,13 +318,12 @@ def test_a_replica_gives_up_after_three_recent_fences(
 
 
 @pytest.mark.parametrize("checkpoint", ["checkpoint of 3", "checkpoint of 4", None])
-def test_a_loss_spike_is_logged_once_and_no_sync_waits_for_the_disk(
+def test_each_replica_reports_a_loss_spike_once_and_no_sync_waits_for_the_disk(
     monkeypatch: pytest.MonkeyPatch, checkpoint: str | None
 ) -> None:
-    synced, lookups = threading.Event(), queue.SimpleQueue[threading.Thread]()
+    synced = threading.Event()
 
     def checkpoint_until(_: Replica, outer_step: int) -> str | None:
-        lookups.put(threading.current_thread())
         assert synced.wait(TIMEOUT_S)
         if checkpoint is None:
             raise OSError("Stale file handle")
@@ -270,12 +336,12 @@ def test_a_loss_spike_is_logged_once_and_no_sync_waits_for_the_disk(
                 replica.train(1.0, loss=loss)
             run.each(Replica.sync)
         synced.set()
-        lookups.get(timeout=TIMEOUT_S).join(TIMEOUT_S)
+        await_reports()
 
         spike = LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=3)
         call = [replica.sync_events.of("on_loss_spike", "on_fenced") for replica in run.replicas]
-        assert call == [[("on_loss_spike", 5, 10, spike, checkpoint)], []]
-        assert [replica.spared for replica in run.replicas] == [[(checkpoint, 3.0)] if checkpoint else [], []]
+        assert call == [[("on_loss_spike", 5, 10, spike, checkpoint)]] * 2
+        assert [replica.spared for replica in run.replicas] == [[(checkpoint, 3.0)] if checkpoint else []] * 2
 
 
 def test_a_commit_that_left_a_member_out_asks_for_a_new_group(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -140,6 +140,8 @@ def test_a_joiner_is_no_member_before_its_group_is_connected(monkeypatch: pytest
             joiner.quorum_request, "send", lambda _: states.extend(joiner.group.prepared.states.values())
         )
         joiner.engine.join()
+        assert states == []
+        joiner.engine.settled()
     assert states == [PreparedState.READY]
 
 

@@ -8,8 +8,10 @@ import pytest
 import torch
 
 from elastic_train.diloco.commit import YesVote
+from elastic_train.diloco.committed_state import CommitId, history_in
 from elastic_train.diloco.contribution import Contribution
 from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind
+from elastic_train.diloco.healing import CannotCatchUp
 from elastic_train.diloco.peers import DonorOffer
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
@@ -107,10 +109,9 @@ def test_a_catch_up_does_not_go_through_the_steps_that_remain() -> None:
 @pytest.mark.parametrize("fragment", [0, 1])
 def test_a_catch_up_does_not_carry_a_contribution_that_the_donor_committed(fragment: int) -> None:
     replica = Replica()
-    source, snapshot = donor_at(LAST - 2)
+    source, snapshot = donor_at(LAST - 2, joint_fragment=fragment)
     replica.add_offer(snapshot, source)
-    step, state_hash = list(snapshot.header["history"].items())[fragment]
-    voted = YesVote(int(step), state_hash, contribution(replica, fragment))
+    voted = YesVote(*history_in(snapshot.header)[FakePeers.slot], contribution(replica, fragment))
     # Trained beside the sync, so no part of what was brought to it.
     replica.train(4)
 
@@ -134,8 +135,8 @@ def test_a_catch_up_carries_a_contribution_that_the_donor_did_not_commit(other: 
     replica = Replica()
     source, snapshot = donor_at(LAST - 2)
     replica.add_offer(snapshot, source)
-    step, state_hash = next(iter(snapshot.header["history"].items()))
-    voted = (int(step), state_hash + 1) if other == "hash" else (int(step) - 5, state_hash)
+    step, state_hash = history_in(snapshot.header)[DONOR]
+    voted = (step, state_hash + 1) if other == "hash" else (step - 5, state_hash)
 
     sync = replica.catch_up(source, YesVote(*voted, contribution(replica, 0)))
 
@@ -147,10 +148,9 @@ def test_a_catch_up_carries_a_contribution_that_the_donor_did_not_commit(other: 
 
 def test_a_catch_up_to_the_last_outer_step_leaves_no_pending_tokens() -> None:
     replica = Replica()
-    source, snapshot = donor_at(LAST)
+    source, snapshot = donor_at(LAST, joint_fragment=0)
     replica.add_offer(snapshot, source)
-    step, state_hash = next(iter(snapshot.header["history"].items()))
-    voted = YesVote(int(step), state_hash, contribution(replica, 0))
+    voted = YesVote(*history_in(snapshot.header)[FakePeers.slot], contribution(replica, 0))
     replica.train(4)
 
     sync = replica.catch_up(source, voted)
@@ -159,6 +159,23 @@ def test_a_catch_up_to_the_last_outer_step_leaves_no_pending_tokens() -> None:
     assert sync.tokens == OWN_TOKENS + 4
     assert learned(replica) == [0.0, 0.0]
     assert [replica.interval.pending_tokens_of(index) for index in range(2)] == [0, 0]
+
+
+@pytest.mark.parametrize("reason", CannotCatchUp)
+def test_a_catch_up_that_would_lose_or_repeat_samples_changes_nothing(reason: CannotCatchUp) -> None:
+    replica, is_split = Replica(), reason is CannotCatchUp.SPLIT
+    # Either the replica has a commit that the donor lacks, or the donor has one that this slot's predecessor made.
+    source, snapshot = donor_at(LAST - 2, joint_fragment=None if is_split else 0)
+    if is_split:
+        replica.interval.begin(1)
+        replica.committed_state.history = {FakePeers.slot: CommitId(1, 77)}
+    replica.add_offer(snapshot, source)
+    before = replica.everything()
+
+    assert replica.catch_up(source) is reason
+
+    assert replica.everything() == before
+    assert replica.sync_events.calls == []
 
 
 def test_a_catch_up_retires_the_replicas_own_snapshots() -> None:

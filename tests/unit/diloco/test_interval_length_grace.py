@@ -37,7 +37,7 @@ class Joiner:
 
 @pytest.fixture
 def joiner(monkeypatch: pytest.MonkeyPatch) -> Joiner:
-    monkeypatch.setattr(interval_length, "time", clock := ManualClock())
+    monkeypatch.setattr(interval_length, "runtime", clock := ManualClock())
     return Joiner(clock)
 
 

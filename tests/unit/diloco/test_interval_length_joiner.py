@@ -1,9 +1,11 @@
 """After which inner step a joiner stops, to be at the sync when its peers are."""
 
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
+from elastic_train.diloco import interval_length
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.interval_length import JoinerTiming
 from elastic_train.diloco.schedule import OuterSchedule
@@ -22,10 +24,11 @@ def train(arrives_at, *, step_s=1.0, peer_step_s=1.0):
         asked.append(now := clock.monotonic() - began)
         return max(0.0, arrives_at(now) - now), peer_step_s
 
-    timing = JoinerTiming(interval, Alone(), SimpleNamespace(fetch_time_to_sync=fetch_time_to_sync), clock.monotonic)
-    while not (interval.full or (interval.done and timing.ask_if_peers_arrive_soon())):
-        clock.advance(step_s)
-        interval.add(Trained(tokens=1, seconds=step_s))
+    timing = JoinerTiming(interval, Alone(), SimpleNamespace(fetch_time_to_sync=fetch_time_to_sync))
+    with mock.patch.object(interval_length, "runtime", clock):
+        while not (interval.full or (interval.done and timing.ask_if_peers_arrive_soon())):
+            clock.advance(step_s)
+            interval.add(Trained(tokens=1, seconds=step_s))
     return clock.monotonic() - began, len(asked)
 
 

@@ -83,12 +83,23 @@ def test_a_replica_without_a_state_is_no_donor(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     peer_endpoint.register()
     peers = world.peers()
-    assert peers.live_outer_step(SLOT, INCARNATION, -1) == -1
+    assert peers.may_commit_elsewhere((), (), 0) is None
     assert peers.find_newest(0) is None
 
     peer_endpoint.set_state(0, -77)
 
     assert peers.find_newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=0, state_hash=-77)
+
+
+def test_a_joiner_is_waited_for_while_it_loads_a_later_state(world: World) -> None:
+    peer_endpoint = world.peer_endpoint()
+    peer_endpoint.register()
+    peer_endpoint.loading = 4
+    peers = world.peers()
+
+    assert [peers.may_commit_elsewhere((), (), outer_step) for outer_step in (3, 4)] == [SLOT, None]
+    peer_endpoint.leave()
+    assert peers.may_commit_elsewhere((), (), 3) is None
 
 
 def test_peers_see_the_state_that_was_set_last(world: World) -> None:
@@ -213,11 +224,11 @@ def test_a_replica_that_left_is_a_donor_but_not_a_live_peer(world: World) -> Non
     peer_endpoint.register()
     peer_endpoint.set_state(3, 30)
     peers = world.peers()
-    assert peers.live_outer_step(SLOT, INCARNATION, 3) == 3
+    assert peers.may_commit_elsewhere((), (), 3) == SLOT
 
     peer_endpoint.leave()
 
-    assert peers.live_outer_step(SLOT, INCARNATION, 3) is None
+    assert peers.may_commit_elsewhere((), (), 3) is None
     assert peers.find_newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=3, state_hash=30)
 
 

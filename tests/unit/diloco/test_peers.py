@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply, AttemptState
-from elastic_train.diloco.peer_endpoint import status_of
+from elastic_train.diloco.peer_endpoint import NO_STATE, status_of
 from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers, PeerState
 from elastic_train.diloco.settings import TransferSettings
-from elastic_train.lighthouse.members import ReplicaProgress
+from elastic_train.lighthouse.members import Member, ReplicaProgress
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import Fetched, PeerClient, TransferFailed
@@ -236,26 +236,37 @@ def test_a_member_that_does_not_answer_is_not_waited_for_whatever_it_reported(wo
     assert world.peers().still_training([(3, 0)]) == []
 
 
-def test_the_live_outer_step_is_known_only_of_the_incarnation_that_answers(world: World) -> None:
-    replica = world.add(0, 4, incarnation=1)
-    peers = world.peers()
+@pytest.mark.parametrize("silence", ["no answer", "another incarnation", "malformed", "not registered"])
+def test_a_silent_member_may_commit_elsewhere_until_it_is_known_dead(world: World, silence: str) -> None:
+    peers, members = world.peers(), [Member(0, 1), Member(ME, 0)]
+    if silence != "not registered":
+        replica = world.add(0, NO_STATE, incarnation=1)
+        assert peers.may_commit_elsewhere({ME}, members, 4) is None
+        if silence == "no answer":
+            replica.server.close()
+        replica.nonsense = {"incarnation": 2} if silence == "another incarnation" else {"loading": None}
 
-    assert [peers.live_outer_step(0, 1, at_least) for at_least in (3, 4, 5)] == [4, 4, None]
-    assert peers.live_outer_step(0, 0, 4) is None
-    assert peers.live_outer_step(0, 2, 4) is None
-    assert peers.live_outer_step(1, 1, 4) is None
-    # Another one has the port by now, and the registry does not know it yet.
-    replica.incarnation = 2
-    assert peers.live_outer_step(0, 1, 4) is None
-    replica.server.close()
-    assert peers.live_outer_step(0, 1, 4) is None
+    assert peers.may_commit_elsewhere({ME}, members, 4) == 0
+    assert peers.may_commit_elsewhere({ME}, members, 4, only_members=True) == 0
+    assert peers.may_commit_elsewhere({0, ME}, members, 4) is None
+    world.registry_client.report_ended(0, 1)
+    wait_until(lambda: peers.may_commit_elsewhere({ME}, members, 4) is None)
+
+
+@pytest.mark.parametrize("outer_step", [3, 4, 5])
+def test_any_living_holder_may_commit_elsewhere_unless_only_members_count(world: World, outer_step: int) -> None:
+    world.add(0, outer_step)
+    peers, members = world.peers(), [Member(ME, 0)]
+
+    assert peers.may_commit_elsewhere({ME}, members, 4) == 0
+    assert peers.may_commit_elsewhere({ME}, members, 4, only_members=True) is None
 
 
 def test_a_peer_that_left_counts_as_live_only_for_replicas_without_its_last_commit(world: World) -> None:
     replica = world.add(0, 4)
     replica.left = True
 
-    assert [world.peers().live_outer_step(0, 0, at_least) for at_least in (3, 4)] == [4, None]
+    assert [world.peers().may_commit_elsewhere({ME}, (), outer_step) for outer_step in (3, 4)] == [0, None]
     assert newest(world.peers()) == (0, 4)
 
 

@@ -84,7 +84,7 @@ class Joiner(FakePeers):
         others["alive"]()
         return fetched
 
-    def has_reached(self, at_least: int) -> bool:
+    def has_reached(self, at_least: int, among: object = None) -> bool:
         return self.outer_step >= at_least
 
     def fetch_progress(self) -> Mapping[int, ReplicaProgress]:

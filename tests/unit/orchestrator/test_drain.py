@@ -89,36 +89,53 @@ def test_the_last_write_does_not_wait_for_a_periodic_one(tmp_path: Path, busy, s
     assert scene.saves == saves
 
 
-def test_a_joiner_that_gets_the_state_during_the_write_does_not_train_on(tmp_path: Path) -> None:
-    scene = DrainScene(tmp_path, 4, 4)
-    (donor, joiner), scene.joiners = scene.slots, {1}
-    save = donor.save
+@pytest.mark.parametrize("state", [ReplicaState.JOINING, ReplicaState.HEALING, ReplicaState.RUNNING])
+def test_a_joiner_is_asked_to_leave_before_any_holder(tmp_path: Path, state: ReplicaState) -> None:
+    scene = DrainScene(tmp_path, 4, 4, 0)
+    (donor, joiner, starting), scene.joiners = scene.slots, {1, 2}
+    joiner.state, starting.state, leave = state, ReplicaState.STARTING, donor.drain
 
-    async def give_and_save(*, full: bool) -> bool:
-        scene.run.run_attempt.holders.add(1)
-        while not joiner.drain_requests:
-            await asyncio.sleep(0)
-        return await save(full=full)
+    async def give_and_leave(within_s: float) -> None:
+        assert joiner.drain_requests == [drain._HEALING_S]
+        assert scene.run.run_attempt.is_closing
+        await leave(within_s)
 
-    donor.save = give_and_save
+    donor.drain = give_and_leave
     scene.drain()
-    assert (joiner.drain_requests, scene.saves) == ([0.0], [1, 0])
+    assert (starting.drain_requests, scene.saves) == ([], [1, 0, 0])
+
+
+def test_a_draining_holder_that_heals_in_place_is_waited_for_and_writes(tmp_path: Path) -> None:
+    scene = DrainScene(tmp_path, 4, 4)
+    (donor, fenced), reports = scene.slots, iter([False, False, True])
+    donor.writes = False
+
+    async def drop_the_state(within_s: float) -> None:
+        fenced.drain_requests.append(within_s)
+        fenced.state, fenced.is_healing = ReplicaState.DRAINING, True
+        scene.run.run_attempt.holders.discard(1)
+
+    fenced.drain = drop_the_state
+    scene.on_merge = lambda: donor.saves and next(reports, False) and fenced.get_state()
+    scene.drain()
+    assert (scene.saves, scene.run.run_attempt.stored_step) == ([1, 1], 4)
 
 
 @pytest.mark.parametrize("donor_dies", ["before the drain", "in the write"])
 def test_a_joiner_writes_if_it_is_the_last_holder(tmp_path: Path, donor_dies) -> None:
     scene = DrainScene(tmp_path, 4, 4)
     donor, scene.joiners = scene.slots[0], {0, 1} if donor_dies == "before the drain" else {1}
-    donor.writes, scene.slots[1].state = False, ReplicaState.HEALING
+    donor.writes, scene.slots[1].state, scene.slots[1].is_healing = False, ReplicaState.HEALING, True
     reports = iter([False, False, True])
 
     def on_merge() -> None:
         if (donor.saves or donor_dies == "before the drain") and next(reports, False):
-            scene.run.run_attempt.holders.add(1)
+            scene.slots[1].get_state()
 
     scene.on_merge = on_merge
     scene.drain()
-    assert (scene.slots[1].drain_requests, scene.saves[1]) == ([0.0], 1)
+    within_s = 0.0 if donor_dies == "before the drain" else drain._HEALING_S
+    assert (scene.slots[1].drain_requests, scene.saves[1]) == ([within_s], 1)
     assert "could not be written" not in scene.notes
     assert ("the replicas leave now" in scene.notes) == (donor_dies == "before the drain")
 
@@ -127,7 +144,7 @@ def test_a_joiner_writes_if_it_is_the_last_holder(tmp_path: Path, donor_dies) ->
 def test_a_joiner_without_a_donor_does_not_hold_up_the_end(tmp_path: Path, monkeypatch, cause) -> None:
     monkeypatch.setattr(drain, "_HEALING_S", 0.001 if cause == "its time is over" else 2 * END_S)
     scene = DrainScene(tmp_path, 4, 0)
-    scene.joiners, scene.slots[1].state = {0, 1}, ReplicaState.HEALING
+    scene.joiners, scene.slots[1].state, scene.slots[1].is_healing = {0, 1}, ReplicaState.HEALING, True
     scene.run.run_attempt.is_state_lost = cause == "it has had its time"
     scene.run.run_attempt.saved_step = 4 if cause == "the storage has the last commit" else 0
     scene.drain()
@@ -138,7 +155,7 @@ def test_a_holder_that_leaves_later_takes_its_turn_in_the_retries(tmp_path: Path
     monkeypatch.setattr(last_state, "_FIRST_PAUSE_S", 0.001)
     scene = DrainScene(tmp_path, 4, 4)
     scene.joiners, scene.slots[0].refusals = {1}, 1000
-    scene.run.log.subscribe(lambda event: "is full" in event["text"] and scene.run.run_attempt.holders.add(1))
+    scene.run.log.subscribe(lambda event: "is full" in event["text"] and scene.slots[1].get_state())
     scene.drain()
     assert (scene.saves[1], scene.run.run_attempt.stored_step) == (1, 4)
 
@@ -330,7 +347,6 @@ def test_the_write_does_not_wait_for_a_replica_that_the_majority_has_left_out(
 
     monkeypatch.setattr(first, "drain", commit_and_leave)
     monkeypatch.setattr(asyncio, "sleep", watchdog)
-    monkeypatch.setattr(Drain, "_stop_joiners", lambda _: asyncio.Event().wait())
     scene.drain()
     assert (bool(pauses), scene.saves) == (waits, [0, 1, 0])
 

@@ -60,6 +60,42 @@ def test_replica_that_reaches_the_last_step_has_finished_even_during_a_drain(tmp
     play(scenario)
 
 
+@pytest.mark.parametrize("drops_state", [False, True])
+def test_draining_replica_that_heals_in_place_is_a_holder_until_it_drops_its_state(
+    tmp_path: Path, drops_state: bool
+) -> None:
+    async def scenario() -> None:
+        scene = SlotScene(tmp_path)
+        await scene.start_training()
+        slot, holders = scene.slot, scene.run.run_attempt.holders
+        await slot.drain(1.0)
+        if drops_state:
+            await scene.deliver("state_dropped", outer_step=2)
+        await scene.deliver("heal_started", donors=[1], outer_step=3)
+        assert (slot.state, slot.is_healing, 0 in holders) == (ReplicaState.DRAINING, True, not drops_state)
+        await scene.deliver("heal_finished", donors=[1], outer_step=3, bytes=1, duration_s=0.1)
+        assert (slot.state, slot.is_healing, 0 in holders) == (ReplicaState.DRAINING, False, True)
+
+    play(scenario)
+
+
+def test_no_joiner_begins_to_train_once_the_others_were_asked_to_leave(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        scene = SlotScene(tmp_path)
+        task, start = await scene.start_training(), scene.actors.start
+
+        async def start_during_a_drain(incarnation: Any) -> None:
+            scene.run.draining = scene.run.run_attempt.is_closing = True
+            await start(incarnation)
+
+        scene.actors.start = start_during_a_drain
+        scene.actors.end_training(KILLED)
+        assert ((await task).state, scene.slot.has_left) == (ReplicaState.STOPPED, False)
+        assert [scene.actors.calls.count(call) for call in ("start", "train")] == [2, 1]
+
+    play(scenario)
+
+
 def test_replica_that_fails_during_a_drain_is_not_restarted(tmp_path: Path) -> None:
     async def scenario() -> None:
         scene = SlotScene(tmp_path)

@@ -69,6 +69,8 @@ class Rank:
 
     def on_alive(self) -> None: ...
 
+    def on_wait(self) -> None: ...
+
     def publish(self, snapshot: Snapshot) -> None: ...
 
     def counters(self) -> dict[str, Any]:
@@ -93,7 +95,12 @@ def heal_from_memory(anchor_device: str) -> Copied:
     rank, peers = Rank(file, anchor_device, seed=1), FakePeers()
     offer = DonorOffer(outer_step=1, state_hash=before.committed_state.state_hash, donors=((DONOR, 0),))
     peers.offers[offer], peers.now[DONOR, 0] = AssertionError("nothing is fetched"), (1, offer.state_hash)
-    parts: dict[str, Any] = {"peers": peers, "hooks": rank, "sync_events": HealEvents()}
+    parts: dict[str, Any] = {
+        "peers": peers,
+        "peer_endpoint": SimpleNamespace(),
+        "hooks": rank,
+        "sync_events": HealEvents(),
+    }
     healer = Healer(
         replica_group=Alone(),
         committed_state=rank.committed_state,

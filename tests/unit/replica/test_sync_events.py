@@ -113,7 +113,24 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
         lambda sync_events: sync_events.on_loss_spike(
             5, 100, LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=3), None
         ),
-        [{"event": "loss_spiked", "outer_step": 5, "inner_step": 100, "loss": 7.0, "usual_loss": 3.0}],
+        [
+            {
+                "event": "loss_spiked",
+                "outer_step": 5,
+                "inner_step": 100,
+                "loss": 7.0,
+                "usual_loss": 3.0,
+                "once": ["loss_spiked", 5],
+            }
+        ],
+    ),
+    "note of all replicas": (
+        lambda sync_events: sync_events.note_once("topic", 5, "text"),
+        [{"event": "note", "text": "text", "once": ["topic", 5]}],
+    ),
+    "state dropped": (
+        lambda sync_events: sync_events.on_state_dropped(5),
+        [{"event": "state_dropped", "outer_step": 5}],
     ),
     "caught up": (
         lambda sync_events: sync_events.on_caught_up(5, 320, 1),

@@ -22,7 +22,7 @@ def waited(monkeypatch, *, outage=(0.0, 0.0), read_s=0.0, dies_at=0.0):
         sleep(outage[1] - now if outage[0] <= now < outage[1] else read_s)
         return {"other": math.floor(min(outage[0] if outage[0] <= now < outage[1] + 3 else now, dies_at) / 2)}
 
-    monkeypatch.setattr(unfinished, "time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
+    monkeypatch.setattr(unfinished, "runtime", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
     monkeypatch.setattr(unfinished, "pulses", pulses)
     unfinished.await_writers(Path("checkpoint"), 0, own_pulse=Path("own"), pulse_s=2.0)
     return now

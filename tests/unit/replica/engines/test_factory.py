@@ -123,7 +123,7 @@ def open_trainer(config, run_dir, resume=None):
 def train(config, run_dir, resume=None):
     """Return each step's gradient norm before clipping."""
     with open_trainer(config, run_dir, resume) as trainer:
-        assert trainer.run() is TrainResult.FINISHED
+        assert trainer.loop.run() is TrainResult.FINISHED
     return [step["grad_norm"] for step in read_all(run_dir / "metrics.jsonl")]
 
 

@@ -1,0 +1,127 @@
+"""Engines for averaged gradients in threads, in the world of ``elastic_world``, with a real model and optimizer."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from elastic_train.config import DilocoConfig
+from elastic_train.diloco.connections import Connections
+from elastic_train.diloco.engine import Sync
+from elastic_train.diloco.gradients.engine import GradientEngine
+from elastic_train.diloco.gradients.hooks import PassResult
+from elastic_train.diloco.gradients.model_state import ModelState
+from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch
+from elastic_train.diloco.interval import Trained
+from elastic_train.diloco.schedule import OuterSchedule
+from tests.support.elastic_world import CONFIG, Replica, World
+
+GRADIENTS = replace(CONFIG, averaging="gradients", max_retries=4)
+SHAPE = BatchShape(replicas=3, passes=2, pass_tokens=8)
+MAX_NORM = 0.5
+"""Some steps exceed it."""
+
+_WIDTH = 6
+_MASKED = -100
+
+
+def make_model() -> tuple[nn.Module, torch.optim.Optimizer]:
+    """Return the same model in every call."""
+    model, generator = nn.Sequential(nn.Linear(_WIDTH, 8), nn.Tanh(), nn.Linear(8, _WIDTH)), torch.Generator()
+    for parameter in model.parameters():
+        nn.init.normal_(parameter, std=0.3, generator=generator)
+    # With the usual epsilon, rounding would decide the direction of the smallest gradients.
+    return model, torch.optim.AdamW(model.parameters(), lr=0.01, eps=1e-3, weight_decay=0.1, fused=True)
+
+
+def sample(slot: int, position: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return inputs and labels of the micro-batch that follows ``position`` others in a slot's data."""
+    inputs = torch.randn(SHAPE.pass_tokens, _WIDTH, generator=torch.Generator().manual_seed(1000 * slot + position))
+    labels = inputs.argmax(1)
+    labels[: (slot + position) % SHAPE.pass_tokens] = _MASKED
+    return inputs, labels
+
+
+class GradientReplica(Replica):
+    """``StepHooks`` of one rank, with its engine. ``position`` counts the micro-batches of each slot."""
+
+    engine: Any
+
+    def make_engine(self, connections: Connections, schedule: OuterSchedule) -> Any:
+        self.model, self.optimizer = make_model()
+        self.trained: list[tuple[int, MicroBatch]] = []
+        """Each pass, with its step."""
+        hooks: Any = self
+        return GradientEngine(
+            connections,
+            schedule=replace(schedule, gradient_steps=schedule.steps),
+            state=ModelState([self.model], [self.optimizer]),
+            shape=SHAPE,
+            hooks=hooks,
+            layout_digest=0,
+        )
+
+    def train(self, micro_batch: MicroBatch) -> PassResult:  # type: ignore[override]
+        inputs, labels = sample(micro_batch.slot, self.position[micro_batch.slot] + micro_batch.number)
+        loss = nn.functional.cross_entropy(self.model(inputs), labels, reduction="sum") / SHAPE.tokens
+        loss.backward()
+        self.trained.append((self.engine.next_step, micro_batch))
+        return PassResult(loss.detach(), int((labels != _MASKED).sum()))
+
+    def progress(self, slots: Collection[int]) -> torch.Tensor:  # type: ignore[override]
+        return torch.tensor([[SHAPE.passes * (slot in slots)] for slot in range(SHAPE.replicas)])
+
+    def take_expert_counts(self) -> torch.Tensor:
+        return torch.zeros(0, dtype=torch.int64)
+
+    def clip(self) -> torch.Tensor:
+        return nn.utils.clip_grad_norm_(self.model.parameters(), MAX_NORM)
+
+    def optimize(self, outer_step: int, expert_counts: torch.Tensor | None) -> None:
+        self.optimizer.step()
+
+    def load_counters(self, counters: Mapping[str, Any]) -> None:
+        self.position = list(counters["position"])
+
+    def advance_data(self, progress: torch.Tensor) -> None:
+        self.position = [count + more for count, (more,) in zip(self.position, progress.tolist(), strict=True)]
+
+    def has_room_for(self, size: int) -> bool:
+        return True
+
+    def do_nothing(self, *arguments: object) -> None: ...
+
+    log_step = log_commit = rewind = retire = do_nothing
+
+    def interrupts_at(self, outer_step: int) -> bool:
+        return False
+
+    def is_draining(self) -> bool:
+        return False
+
+    def until_step(self, step: int) -> list[Sync]:
+        """Train as the loop does, and return the commits."""
+        engine, commits = self.engine, []
+        while engine.outer_step < step:
+            if not engine.due:
+                engine.run_step(list)
+                engine.step_ended(Trained(tokens=0, seconds=0.0))
+            if (sync := engine.sync()).committed:
+                self.advance_data(sync.progress)
+                commits.append(sync)
+            engine.settled()
+        return commits
+
+
+@contextlib.contextmanager
+def gradient_world(steps: int, config: DilocoConfig = GRADIENTS) -> Iterator[World]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GLOO_SOCKET_IFNAME", "lo")
+        with contextlib.closing(World(SHAPE.replicas, config, steps=steps, replica_class=GradientReplica)) as run:
+            yield run

@@ -1,0 +1,83 @@
+"""Averaged gradients between replicas that die and return, against one process of plain PyTorch in float64."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import pytest
+import torch
+from torch import nn
+
+from tests.support.gradient_world import MAX_NORM, SHAPE, GradientReplica, gradient_world, make_model, sample
+from tests.support.waiting import wait_until
+
+ALL = range(SHAPE.replicas)
+
+
+def check_against_one_process(replica: GradientReplica, slots_of_steps: Iterable[Sequence[int]]) -> None:
+    """``slots_of_steps`` has for each step the slots whose data it trains on."""
+    model, optimizer = make_model()
+    model.double()
+    position = [0] * SHAPE.replicas
+    for slots in slots_of_steps:
+        parts = [sample(slot, position[slot] + number) for slot in slots for number in range(SHAPE.passes)]
+        inputs, labels = map(torch.cat, zip(*parts, strict=True))
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(inputs.double()), labels).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), MAX_NORM)
+        optimizer.step()
+        position = [count + SHAPE.passes * (slot in slots) for slot, count in enumerate(position)]
+
+    assert replica.position == position
+    for own, expected in zip(replica.model.parameters(), model.parameters(), strict=True):
+        torch.testing.assert_close(own, expected.float(), rtol=0.0, atol=1e-6)
+        moments = {key: moment.float() for key, moment in optimizer.state[expected].items()}
+        torch.testing.assert_close(replica.optimizer.state[own], moments, rtol=1e-4, atol=1e-7)
+
+
+def test_a_run_with_a_death_and_a_return_equals_one_process_without_faults() -> None:
+    steps = 12
+    with gradient_world(steps) as run:
+        run.each(lambda replica: replica.until_step(2))
+        survivors = run.replicas[0], run.replicas[2]
+        run.kill(1)
+
+        commits, _ = run.each(lambda replica: replica.until_step(4), survivors)
+
+        assert [sync.participants for sync in commits] == [(0, 2)] * 2
+        joiner = run.restart(1)
+        run.lighthouse.expect(*ALL)
+
+        def go_on(replica: GradientReplica) -> None:
+            if replica is joiner:
+                replica.engine.join()
+                replica.engine.settled()
+            else:
+                wait_until(lambda: replica.connections.peers.awaits_quorum_outside([(0, 0), (2, 0)]))
+            replica.until_step(steps)
+
+        run.each(go_on)
+
+        assert len({replica.anchor_hash() for replica in run.replicas}) == 1
+        for replica in run.replicas:
+            check_against_one_process(replica, [ALL] * steps)
+            # A survivor keeps its gradients when an attempt fails.
+            assert len(set(replica.trained)) == len(replica.trained)
+
+
+@pytest.mark.parametrize("is_suspect", [False, True])
+def test_a_lone_survivor_trains_for_retired_replicas_unless_their_data_may_be_deadly(is_suspect: bool) -> None:
+    with gradient_world(4) as run:
+        run.each(lambda replica: replica.until_step(2))
+        survivor = run.replicas[2]
+        if is_suspect:
+            survivor.registry_client.report_suspect(0, 0)
+        for slot in (0, 1):
+            run.kill(slot)
+            survivor.registry_client.report_retired(slot)
+        wait_until(lambda: len(survivor.connections.peers.retired) == 2)
+
+        survivor.until_step(4)
+
+        check_against_one_process(survivor, [ALL] * 2 + [[2] if is_suspect else ALL] * 2)
+        assert [call[1:3] for call in survivor.sync_events.of("note_once")] == [("smaller batch", 2)] * is_suspect
