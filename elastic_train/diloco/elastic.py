@@ -632,8 +632,7 @@ class ElasticEngine(OuterSync):
         cause = commit_result.reason if attempt.error is None else str(attempt.error)
         self._sync_events.on_retry(self.outer_step + 1, failures, cause, duration_s)
         # Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state.
-        quorum_rank = attempt.quorum.rank if attempt.quorum is not None else self._settings.slot
-        if self._replica_group.any(failures > self._config.max_retries + quorum_rank):
+        if self._replica_group.any(failures > self._config.max_retries + self._settings.slot):
             raise SyncFailed(f"{failures} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
         # The next quorum may come without a wait. An orphan would spoil each attempt, until its peers give up.
         self._hooks.on_quorum_wait()
@@ -673,7 +672,7 @@ class ElasticEngine(OuterSync):
         """Load the outer state of peers that are ahead. Return None if the transfer failed."""
         # No quorum may wait for the transfer.
         self._peer_endpoint.set_at_sync(False)
-        caught_up = self._healer.catch_up(offer, self._last_vote)
+        caught_up = self._healer.catch_up(offer, self._last_vote, self._config.merge_alpha)
         if caught_up is CannotCatchUp.SPLIT:
             return self._fencing.handle_split(offer.outer_step, offer.slots)
         if caught_up is CannotCatchUp.PREDECESSOR:

@@ -106,9 +106,11 @@ class Fencing:
                         "diverged; lower optimizer.lr or lengthen lr_scheduler.warmup_steps"
                     )
                 return self._heal_in_place("non_finite", NonFinite, attempt.outer_step, donors)
-            case _:
-                # The members compare the hashes of commits, which no damage to memory changes.
+            case _ if self._committed_state.history:
+                # The members compare the hashes of commits, which no later damage to memory changes.
                 return self.handle_split(attempt.outer_step, donors)
+            case _:
+                return self._heal_in_place("diverged", Diverged, attempt.outer_step, donors)
 
     def handle_split(self, outer_step: int, donors: Sequence[int]) -> Sync:
         """Give up a branch that ``donors`` do not have. Their data positions have its samples trained again."""

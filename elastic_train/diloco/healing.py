@@ -104,11 +104,14 @@ class Healer:
             if self._replica_group.broadcast_bool(runtime.monotonic() > deadline):
                 return None
 
-    def catch_up(self, offer: DonorOffer, last_vote: YesVote | None) -> Sync | CannotCatchUp | None:
+    def catch_up(
+        self, offer: DonorOffer, last_vote: YesVote | None, merge_alpha: float = 0.0
+    ) -> Sync | CannotCatchUp | None:
         """Load the outer state of peers that are ahead, and carry this replica's local updates over.
 
         Args:
             last_vote: if the donors committed its candidate, their state includes its contribution.
+            merge_alpha: how much of the local updates then stays, if inner steps have overlapped with that vote.
 
         Returns:
             None if the transfer failed on any rank. Unless it returns a ``Sync``, the state is as it was.
@@ -129,8 +132,12 @@ class Healer:
         count = len(self._committed_state.fragments)
         # A fragment's local updates matter only if it syncs again before the run ends.
         fragments_to_sync = {step % count for step in range(offer.outer_step, interval.schedule.outer_steps)[:count]}
-        included_fragments = {included.fragment} if included is not None else set()
-        self._adopt(snapshot, carried=fragments_to_sync - included_fragments)
+        if included is not None and included.stored is None:
+            self._adopt(snapshot, carried=fragments_to_sync - {included.fragment})
+        else:
+            self._adopt(snapshot, carried=fragments_to_sync)
+            if included is not None:
+                self._committed_state.fragments[included.fragment].write_parameters(merge_alpha)
         self._hooks.load_positions(snapshot, included=included is not None)
         before = interval.pending_tokens
         if included is not None:

@@ -28,7 +28,7 @@ class ReplicaBroken(RuntimeError):
 class Broadcast:
     """A pending broadcast from rank 0."""
 
-    def __init__(self, values: torch.Tensor, work: dist.Work | None) -> None:
+    def __init__(self, values: torch.Tensor | list[int], work: dist.Work | None = None) -> None:
         self._values = values
         self._work = work
 
@@ -41,7 +41,7 @@ class Broadcast:
         if self._work is not None:
             with _broken_if_it_fails():
                 self._work.wait()
-        return [int(value) for value in self._values.tolist()]
+        return self._values if isinstance(self._values, list) else self._values.tolist()
 
 
 class ReplicaGroup:
@@ -95,9 +95,9 @@ class ReplicaGroup:
     def broadcast(self, values: Sequence[int]) -> Broadcast:
         """Start broadcasting rank 0's ``report`` of int64. On other ranks, ``report`` gives only the length."""
         self._check()
-        tensor = torch.tensor(values, dtype=torch.int64)
         if self.ranks == 1:
-            return Broadcast(tensor, None)
+            return Broadcast(list(map(int, values)))
+        tensor = torch.tensor(values, dtype=torch.int64)
         with _broken_if_it_fails():
             return Broadcast(tensor, dist.broadcast(tensor, src=0, group=self._group, async_op=True))
 

@@ -84,8 +84,8 @@ def spare_orphans_if_needed(
     run_attempt.leaving.add(holder.slot)
 
     def is_safe() -> bool:
-        # With averaged gradients it may have made steps that it has not logged. Only its peers have those too.
-        is_further = run.config.diloco.traits.averages_gradients and not run_attempt.holders - run_attempt.leaving
+        # It may have made commits of which the controller has not heard. Only a member has those too.
+        is_further = not run_attempt.holders & run_attempt.members - run_attempt.leaving
         return run_attempt.is_safe(outer_step + is_further)
 
     async def wait_until_safe() -> None:
@@ -110,19 +110,19 @@ async def wait_for_orphan_writes(run: RunContext, run_attempt: RunAttempt) -> No
     watch = watch_orphans(folder, run.clock)
     while await from_storage(watch.poll_alive) or run.clock.monotonic() < run_attempt.expect_orphans_until:
         await asyncio.sleep(POLL_S)
-    info = await from_storage(_newest_in, folder)
+    info = await from_storage(newest_in, folder)
     if info is not None and info.restores == run_attempt.number:
         run_attempt.orphans_checkpoint = info
         if info.full and run.config.diloco.traits.is_resumable:
             run_attempt.saved_step = max(run_attempt.saved_step, info.outer_step)
 
 
-def _newest_in(folder: Location) -> CheckpointInfo | None:
+def newest_in(folder: Location) -> CheckpointInfo | None:
     """Return the info of the newest checkpoint; None if there is none, or it cannot be read."""
     try:
         return next((read_manifest(path).info for path in step_folders(folder)), None)
     except (CorruptCheckpoint, OSError, StoreRefused) as error:
-        logger.warning("cannot tell whether orphans have written their last commit: %s", error)
+        logger.warning("cannot read the newest checkpoint: %s", error)
         return None
 
 

@@ -140,9 +140,13 @@ class OrchestrationManager:
         return done.pop().result()
 
     async def _wait_for_slots(self, slots: dict[asyncio.Task[SlotEnd], ReplicaSlot]) -> RunResult:
-        """Wait for the slots to end. After the first has finished training, the others get a deadline."""
-        loop = asyncio.get_running_loop()
-        running = set(slots)
+        """Wait for the slots to end, and have the last state written.
+
+        After the first has finished training, the others get a deadline. They are ended only once that state is
+        written, since they must go on if the finished ones are lost.
+        """
+        loop, config = asyncio.get_running_loop(), self._run.config
+        running, min_replicas = set(slots), config.lighthouse.min_replicas
         finish_by: float | None = None
         slot_end: SlotEnd | None = None
         while running:
@@ -155,21 +159,24 @@ class OrchestrationManager:
                 if slot_end.state is ReplicaState.FAILED:
                     self._run.log.emit("run_degraded", live=self._count_live_others(None))
             running -= done
-            if running and any(slot.finished for slot in self._slots):
-                await self._merge_all()
-                finish_by = finish_by or loop.time() + self._run.config.finish_s
-                # A replica that is not in the run any more finds no donor.
-                overdue = loop.time() >= finish_by
-                for task in list(running):
-                    # The task of a slot that has ended is about to return.
-                    if not slots[task].state.is_end and (overdue or slots[task].state not in _IN_THE_RUN):
-                        task.cancel()
-                        running.discard(task)
-                        slots[task].apply(Trigger.PEERS_FINISHED)
-        finished = [slot for slot in self._slots if slot.finished]
-        if await write_last_state(self._run, finished, full=not self._run.config.checkpoint.last_save_model_only):
-            await self._run.evaluations.evaluate_end(finished)
-            return RunResult(status="succeeded")
+            if not any(slot.finished for slot in self._slots):
+                continue
+            await self._merge_all()
+            finish_by = finish_by or loop.time() + config.finish_s
+            if loop.time() < finish_by and any(slots[task].state in _IN_THE_RUN for task in running):
+                continue
+            finished = [slot for slot in self._slots if slot.finished]
+            if await write_last_state(self._run, finished, full=not config.checkpoint.last_save_model_only):
+                # The task of a slot that has ended is about to return.
+                for task in [task for task in running if not slots[task].state.is_end]:
+                    task.cancel()
+                    slots[task].apply(Trigger.PEERS_FINISHED)
+                await self._run.evaluations.evaluate_end(finished)
+                return RunResult(status="succeeded")
+            await asyncio.gather(*(slot.give_up_final_state() for slot in finished))
+            finish_by = None
+            if sum(slots[task].finished or not slots[task].state.is_end for task in running) < min_replicas:
+                break
         if slot_end is not None and slot_end.cause is not None:
             return RunResult(status="failed", cause=slot_end.cause, reason=f"no replica is left: {slot_end.reason}")
         return RunResult(status="failed", cause="exception", reason="no replica could write the last state")

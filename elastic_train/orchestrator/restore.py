@@ -19,7 +19,7 @@ from elastic_train.config.engines import resumable_engines_text
 from elastic_train.futures import cancel_all, from_storage
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.drain import ask_to_leave, wait_for_joiners
-from elastic_train.orchestrator.last_state import wait_for_orphan_writes
+from elastic_train.orchestrator.last_state import newest_in, wait_for_orphan_writes
 from elastic_train.orchestrator.restart_policy import RunFailure, Stop, decide_restore
 from elastic_train.orchestrator.resume import newest_checkpoint
 from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, StartBarrier
@@ -61,8 +61,9 @@ class Restorer:
             restore_request = await self._wait_until_lost(run_attempt)
             healthy_s = run.clock.monotonic() - began
             await self._save_last_commit(run_attempt)
-            if (written := run_attempt.orphans_checkpoint) is not None and written.step >= run.config.training.steps:
-                text = f"ranks without a ReplicaActor have trained to the end, and have written step {written.step}"
+            written = await from_storage(newest_in, location(run.config.checkpoint.folder, run.folder.path))
+            if written is not None and written.step >= run.config.training.steps:
+                text = f"the replicas were lost after the last step, and have written step {written.step}"
                 run.log.emit("note", text=text)
                 return RunResult(status="succeeded")
             checkpoint, no_checkpoint_reason = await from_storage(
@@ -146,9 +147,9 @@ class Restorer:
         while run_attempt.holders and not self._is_ending():
             await asyncio.sleep(_POLL_S)
         await wait_for_orphan_writes(self._run, run_attempt)
-        if self._is_ending():
-            # The manager ends the run, and cancels this task.
-            await asyncio.Event().wait()
+        # The manager ends the run and cancels this task, unless the replicas that have finished are lost.
+        while self._is_ending():
+            await asyncio.sleep(_POLL_S)
 
     def _is_ending(self) -> bool:
         at_its_end = any(slot.finished for slot in self._slots) or all(slot.state.is_end for slot in self._slots)

@@ -126,6 +126,8 @@ class RunAttempt:
     """The highest quorum id that this attempt's replicas have reported."""
     holders: set[int] = field(default_factory=set)
     """Slots that hold the run's state and can act as donors."""
+    members: set[int] = field(default_factory=set)
+    """Slots whose state is that of the start or of a commit of their own. A joiner's may be far behind."""
     is_state_lost: bool = False
     """Whether no holder is left, and the joiners have had their time to become one."""
     is_closing: bool = False
@@ -170,9 +172,9 @@ class RunAttempt:
         return max([self.stored_step, *staying]) >= outer_step
 
     def orphans_wrote(self, outer_step: int, *, full: bool) -> bool:
-        """Return whether that commit was found on storage: the ``full`` state, or at least the parameters."""
+        """Return whether that commit or a later one is on storage: the ``full`` state, or at least the parameters."""
         info = self.orphans_checkpoint
-        return info is not None and info.outer_step == outer_step and (info.full or not full)
+        return info is not None and info.outer_step >= outer_step and (info.full or not full)
 
     def request_restore(self, restore_request: RestoreRequest) -> None:
         """Request the next run attempt. ``wait_until_ended`` returns if it is granted."""

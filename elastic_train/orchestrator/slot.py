@@ -227,6 +227,12 @@ class ReplicaSlot:
             raise NotWritten(save_result.write_error)
         return save_result.failure is None
 
+    async def give_up_final_state(self) -> None:
+        """End a finished replica that was lost before it could write, so that its peers go on without it."""
+        self.finished = False
+        self._run_attempt.holders.discard(self.slot)
+        await self.shut_down(0.0, wait_until_dead=True)
+
     async def finish_write(self) -> None:
         """After training, wait for a periodic checkpoint under way, unless the storage has a later one."""
         is_wanted = (self.has_left or self.finished) and self.outer_step > self._run_attempt.stored_step
@@ -360,6 +366,7 @@ class ReplicaSlot:
             self._run.log.emit("note", text=text)
             return await self._join(actor_group, late=True)
         run_attempt.holders.add(self.slot)
+        run_attempt.members.add(self.slot)
         await run_attempt.barrier.arrive(self.slot)
         self.apply(Trigger.RELEASED)
         return await actor_group.train()
@@ -433,6 +440,8 @@ class ReplicaSlot:
             return
         if name in _HAS_OUTER_STEP:
             self._run_attempt.outer_steps[self.slot] = event["outer_step"]
+            members = self._run_attempt.members
+            (members.add if name == "sync_committed" else members.discard)(self.slot)
         if name == "checkpoint_saved" and event.get("resumable"):
             self._run_attempt.saved_step = max(self._run_attempt.saved_step, event["outer_step"])
         if name == "state_dropped":

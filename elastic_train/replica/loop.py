@@ -308,8 +308,8 @@ class TrainingLoop:
         self.check_drain()
         sync = self.engine.sync()
         self.apply_sync(sync)
-        # Stay for one more sync if work was carried over, so that it is not lost.
-        stays = sync.carried > 0 or not sync.may_leave
+        # Stay for one more sync if work was carried over, so that it is not lost, or if no inner step is left.
+        stays = sync.carried > 0 or not sync.may_leave or self.step == self.context.schedule.steps
         return stays or not self.context.replica_group.broadcast_bool(self._drain_request.is_requested)
 
     def _run_inner_steps(self, after_step: Callable[[], None]) -> None:

@@ -128,6 +128,7 @@ class LastCommitWriter:
             save: writes a full checkpoint, or with False the parameters only. It raises ``NotWritten``.
         """
         self._context = context
+        self._outer_step = outer_step
         self._step = step
         self._save = save
         has_finished = outer_step == context.schedule.outer_steps
@@ -194,6 +195,7 @@ class LastCommitWriter:
             if info.restores > restores or step < own_step:
                 return info.restores > restores
             # One from before the last restore was passed over as damaged, or came too late.
-            if info.restores == restores and (info.full or not self._full or step > own_step):
+            is_same = info.outer_step == self._outer_step and (info.full or not self._full)
+            if info.restores == restores and (is_same or info.outer_step > self._outer_step):
                 return True
         return False

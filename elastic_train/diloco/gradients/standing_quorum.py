@@ -166,8 +166,8 @@ class QuorumOpener:
         if cause is not None:
             self._connections.sync_events.on_retry(outer_step + 1, self.failures, cause, duration_s)
         # Attempts fail on all replicas at once. They give up in turn, so that one keeps the run's state.
-        quorum_rank = attempt.quorum.rank if attempt.quorum is not None else self._connections.settings.slot
-        if self._replica_group.any(self.failures > self._connections.config.max_retries + quorum_rank):
+        slot = self._connections.settings.slot
+        if self._replica_group.any(self.failures > self._connections.config.max_retries + slot):
             raise SyncFailed(
                 f"{self.failures} attempts at outer step {outer_step + 1} failed, the last: {attempt.error}"
             )

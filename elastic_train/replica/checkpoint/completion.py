@@ -118,6 +118,8 @@ def _commit_by_manifest(target: StorePath, info: CheckpointInfo, files: Files, o
 def _is_valid_and_current(info: CheckpointInfo, path: Location, on_progress: Callable[[], None]) -> bool:
     """Return whether the checkpoint that is there is valid, and not of an earlier history."""
     try:
-        return check(path, on_progress).info.restores >= info.restores
+        stored = check(path, on_progress).info
     except CorruptCheckpoint:
         return False
+    # With fragments, a run's last step has several outer steps.
+    return (stored.restores, stored.outer_step) >= (info.restores, info.outer_step)

@@ -73,6 +73,7 @@ class Pulse:
         """Beat during the block, of which several may overlap."""
         with self._changed:
             self._holders += 1
+            self._changed.notify_all()
             if not self._has_thread:
                 self._has_thread = True
                 runtime.Thread(target=self._beat, name="write pulse", daemon=True).start()
