@@ -1,0 +1,126 @@
+"""An event loop for asyncio's own tasks, locks and timeouts, in a simulated process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import itertools
+import traceback
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any
+
+from greenlet import GreenletExit
+
+from scripts.explore.kernel import KERNEL, Process
+from scripts.explore.threads import in_thread
+
+
+class _Task(asyncio.Task[Any]):
+    """A task whose place in a set does not depend on its address."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], loop: EventLoop, number: int) -> None:
+        self._number = number
+        super().__init__(coroutine, loop=loop)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+class _Handle:
+    __slots__ = ("arguments", "callback", "context")
+
+    def __init__(self, callback: Any, arguments: tuple[Any, ...], context: contextvars.Context | None) -> None:
+        self.callback, self.arguments, self.context = callback, arguments, context
+
+    def cancel(self) -> None:
+        self.callback = None
+
+
+class EventLoop(asyncio.AbstractEventLoop):
+    """Runs its callbacks in their order, and takes no time for them."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._ready = deque[_Handle]()
+        self._is_due = False
+        self._numbers = itertools.count(process.pid << 20)
+        self._tasks: list[_Task] = []
+        KERNEL.on_close.append(self._unwind)
+
+    def time(self) -> float:
+        return KERNEL.now
+
+    def call_soon(self, callback: Any, *arguments: Any, context: contextvars.Context | None = None) -> Any:
+        self._ready.append(handle := _Handle(callback, arguments, context))
+        if not self._is_due:
+            self._is_due = True
+            KERNEL.at(KERNEL.now, self._run, None, self._process)
+        return handle
+
+    call_soon_threadsafe = call_soon
+
+    def call_at(self, when: float, callback: Any, *arguments: Any, context: contextvars.Context | None = None) -> Any:
+        handle = _Handle(callback, arguments, context)
+        KERNEL.at(max(when, KERNEL.now), self._on_timer, handle, self._process)
+        return handle
+
+    def call_later(self, delay: float, callback: Any, *arguments: Any, context: Any = None) -> Any:
+        return self.call_at(KERNEL.now + delay, callback, *arguments, context=context)
+
+    def create_future(self) -> asyncio.Future[Any]:
+        return asyncio.Future(loop=self)
+
+    def create_task(self, coro: Any, **_: object) -> asyncio.Task[Any]:
+        self._tasks.append(task := _Task(coro, self, next(self._numbers)))
+        return task
+
+    def run_in_executor(self, executor: object, func: Callable[..., Any], *arguments: Any) -> asyncio.Future[Any]:
+        return asyncio.wrap_future(in_thread(func, *arguments), loop=self)
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        """Ignore a task's error that was never retrieved. When that is noticed depends on the garbage collector."""
+
+    def get_debug(self) -> bool:
+        return False
+
+    def is_closed(self) -> bool:
+        return False
+
+    def _on_timer(self, handle: _Handle) -> None:
+        if handle.callback is not None:
+            self._ready.append(handle)
+            if not self._is_due:
+                self._run(None)
+
+    def _run(self, _: None) -> None:
+        self._is_due, ready = True, self._ready
+        asyncio._set_running_loop(self)
+        try:
+            while ready and self._process.runs and not KERNEL.is_over:
+                if (handle := ready.popleft()).callback is None:
+                    continue
+                if handle.context is None:
+                    handle.callback(*handle.arguments)
+                else:
+                    handle.context.run(handle.callback, *handle.arguments)
+        except Exception:
+            KERNEL.on_crash(traceback.format_exc())
+        finally:
+            asyncio._set_running_loop(None)
+        self._is_due = bool(ready)
+        if ready:
+            KERNEL.at(KERNEL.now, self._run, None, self._process)
+
+    def _unwind(self) -> None:
+        asyncio._set_running_loop(self)
+        while self._tasks:
+            if (task := self._tasks.pop()).done():
+                continue
+            coroutine: Any = task.get_coro()
+            # A ``finally`` may await again.
+            while coroutine.cr_frame is not None:
+                with suppress(Exception, GreenletExit, asyncio.CancelledError):
+                    coroutine.close()
+        asyncio._set_running_loop(None)

@@ -1,0 +1,192 @@
+"""Makes the faults of a schedule strike when they are due."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Protocol
+
+from elastic_train.config import RunConfig
+from elastic_train.config.fault_spec import FaultSpec
+from elastic_train.replica.fault_injection import InjectedError
+from scripts.explore.kernel import KERNEL, Process
+from scripts.explore.promises import Promises, Replica
+from scripts.explore.ranks import Rank
+from scripts.explore.schedule import BAD_UPDATES, CONTROLLER, ON_LINKS, Fault, Kind
+from scripts.explore.stand_ins.disk import DISK
+from scripts.explore.stand_ins.hosts import processes_on
+from scripts.explore.stand_ins.network import NETWORK
+
+_IN_FLIGHT_S = 2e-3
+_MARGIN_S = 1.0
+"""A pause that ends so long before a timeout may still exceed it, with the step or the heartbeat before it."""
+
+
+class Run(Protocol):
+    """What faults reach of the run that is under way."""
+
+    config: RunConfig
+    controller: Process
+
+    def drain(self, slot: int) -> None: ...
+
+    def interrupt(self) -> None: ...
+
+
+class Target(Protocol):
+    run: Run
+    promises: Promises
+
+    def log(self, text: str) -> None: ...
+
+
+class FaultInjector:
+    def __init__(self, faults: Sequence[Fault], target: Target) -> None:
+        self._faults = faults
+        self._target = target
+        self._waiting = [index for index, fault in enumerate(faults) if fault.outer_step is not None]
+        self._armed: list[int] = []
+        self._ranks: dict[tuple[int, int], Rank] = {}
+        """The newest, by slot and number."""
+        self._held_up_s: dict[Replica, float] = {}
+        self._delays: dict[Rank, float] = {}
+        self.struck: list[Fault] = []
+        self.over_at = 0.0
+        """When the last fault so far ends."""
+
+    def on_rank(self, rank: Rank) -> None:
+        self._ranks[rank.incarnation.slot, rank.number] = rank
+
+    def on_outer_step(self, outer_step: int) -> None:
+        for index in [index for index in self._waiting if (self._faults[index].outer_step or 0) <= outer_step]:
+            self._waiting.remove(index)
+            self._make_due(index)
+
+    def on_point(self, rank: Rank, point: str) -> None:
+        """Let the faults strike that wait for this point. It does not return in a process that they stop."""
+        for index in list(self._armed):
+            fault = self._faults[index]
+            if (fault.point, fault.watched) != (point, rank.incarnation.slot):
+                continue
+            if fault.watched == fault.slot and fault.rank != rank.number and not point.startswith("heal"):
+                continue
+            self._armed.remove(index)
+            if point == "voted":
+                KERNEL.after(KERNEL.chance.random() * _IN_FLIGHT_S, self._strike, index, KERNEL.system)
+            else:
+                self._strike(index)
+        if not rank.process.runs:
+            KERNEL.block(None, 0.0)
+
+    def take_delay(self, rank: Rank) -> float:
+        """Return how much longer the rank's next pass takes."""
+        return self._delays.pop(rank, 0.0)
+
+    def _make_due(self, index: int) -> None:
+        fault = self._faults[index]
+        if fault.point and not fault.delay_s:
+            self._armed.append(index)
+        else:
+            KERNEL.after(fault.delay_s, self._armed.append if fault.point else self._strike, index, KERNEL.system)
+
+    def _strike(self, index: int) -> None:
+        fault = self._faults[index]
+        self._target.log(f"FAULT {fault}")
+        self.struck.append(fault)
+        self.over_at = max(self.over_at, KERNEL.now + fault.seconds)
+        if not self._strike_run(fault) and (rank := self._ranks.get((fault.slot, fault.rank))) is not None:
+            self._strike_replica(fault, rank, self._target.promises.replica_of(rank))
+        if index + 1 < len(self._faults) and self._faults[index + 1].outer_step is None:
+            self._make_due(index + 1)
+
+    def _strike_run(self, fault: Fault) -> bool:
+        """Return False if it is the fault of one replica."""
+        run = self._target.run
+        lighthouses = [
+            process for process in processes_on(run.controller.host) if process.name.startswith("lighthouse")
+        ]
+        match fault.kind:
+            case Kind.DRAIN:
+                run.drain(fault.slot)
+            case Kind.INTERRUPT:
+                run.interrupt()
+            case Kind.KILL_CONTROLLER:
+                run.controller.kill()
+            case Kind.PAUSE_CONTROLLER:
+                run.controller.pause(fault.seconds)
+            case Kind.KILL_LIGHTHOUSE:
+                for process in lighthouses:
+                    process.kill()
+            case Kind.PAUSE_LIGHTHOUSE:
+                for process in lighthouses:
+                    process.pause(fault.seconds)
+            case Kind.STALL_DISK:
+                DISK.stalled_until = max(DISK.stalled_until, KERNEL.now + fault.seconds)
+            case Kind.FILL_DISK:
+                DISK.full_until = max(DISK.full_until, KERNEL.now + fault.seconds)
+            case _:
+                return False
+        return True
+
+    def _strike_replica(self, fault: Fault, rank: Rank, replica: Replica) -> None:
+        recovery, host = self._target.run.config.recovery, rank.process.host
+        replica.is_struck |= fault.kind in (Kind.KILL, Kind.EXCEPTION, Kind.LOSE_HOST, *BAD_UPDATES)
+        match fault.kind:
+            case Kind.KILL:
+                rank.process.kill()
+            case Kind.EXCEPTION:
+                self._target.promises.may_shrink = True
+                rank.in_next_pass.append(_raise)
+            case Kind.PAUSE:
+                self._hold_up(replica, fault.seconds, recovery.silence_timeout_s)
+                rank.process.pause(fault.seconds)
+            case Kind.SLOW:
+                self._hold_up(replica, fault.seconds, recovery.hang_timeout_s)
+                self._delays[rank] = self._delays.get(rank, 0.0) + fault.seconds
+            case Kind.KILL_ACTOR:
+                KERNEL.processes[rank.incarnation.resources.supervisor_pid].kill()
+            case Kind.PAUSE_HOST:
+                self._hold_up(replica, fault.seconds, recovery.host_timeout_s)
+                for process in processes_on(host):
+                    process.pause(fault.seconds)
+                if self._held_up_s[replica] > recovery.isolation_timeout_s:
+                    KERNEL.after(
+                        recovery.host_timeout_s, partial(setattr, replica, "is_written_off"), True, KERNEL.system
+                    )
+            case Kind.LOSE_HOST:
+                self._lose_host(host)
+            case Kind.PREEMPT:
+                if rank.drain_request.warn() and host != self._target.run.controller.host:
+                    self.over_at = max(self.over_at, KERNEL.now + 1.5 * recovery.preemption_grace_s)
+                    KERNEL.after(1.5 * recovery.preemption_grace_s, self._lose_host, host, KERNEL.system)
+            case Kind.NAN | Kind.GARBAGE | Kind.BITFLIP:
+                rank.in_next_pass.append(partial(rank.faults._act, FaultSpec.parse(f"0.0@0:{fault.kind}")))
+            case _:
+                self._break_links(fault, host)
+
+    def _hold_up(self, replica: Replica, seconds: float, timeout_s: float) -> None:
+        self._held_up_s[replica] = self._held_up_s.get(replica, 0.0) + seconds
+        replica.is_held_up = True
+        replica.is_struck |= self._held_up_s[replica] > timeout_s - _MARGIN_S
+
+    def _lose_host(self, host: str) -> None:
+        for replica in self._target.promises.replicas.values():
+            replica.is_struck |= any(rank.process.host == host for rank in replica.ranks.values())
+        NETWORK.lost_hosts.add(host)
+        for process in processes_on(host):
+            process.kill()
+
+    def _break_links(self, fault: Fault, host: str) -> None:
+        assert fault.kind in ON_LINKS
+        peers = [rank.process.host for (slot, _), rank in self._ranks.items() if slot in fault.peers]
+        for peer in dict.fromkeys([*peers, *[self._target.run.controller.host] * (CONTROLLER in fault.peers)]):
+            if fault.kind in (Kind.CUT, Kind.MUTE):
+                NETWORK.cut(host, peer, fault.seconds)
+            if fault.kind in (Kind.CUT, Kind.DEAFEN):
+                NETWORK.cut(peer, host, fault.seconds)
+            if fault.kind is Kind.LOSE_ANSWERS:
+                NETWORK.lose(peer, host, fault.seconds)
+
+
+def _raise() -> None:
+    raise InjectedError("injected")

@@ -1,0 +1,221 @@
+"""Checks the promises of ``docs/design.md`` on the weights of every state that a rank gets."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import numpy as np
+
+from elastic_train.diloco.engine import Sync, SyncKind
+from scripts.explore.kernel import KERNEL
+from scripts.explore.ranks import Rank
+from scripts.explore.schedule import Settings
+from scripts.explore.stand_ins.model import FIRST_WEIGHT, HALF, MOMENTUM, Batches, Sample, rows_of
+
+
+class Broken(Exception):
+    """A promise does not hold."""
+
+    def __init__(self, promise: str, text: str) -> None:
+        super().__init__(text)
+        self.promise = promise
+
+
+class _Averaged(NamedTuple):
+    """When a sample's gradient entered the model, and with how many others."""
+
+    outer_step: int
+    batch: int
+
+
+@dataclass(eq=False, kw_only=True)
+class State:
+    """A model with its data positions."""
+
+    number: int
+    outer_step: int
+    counted: tuple[int, ...]
+    """The samples that the positions count, by shard."""
+    parent: State | None
+    averaged: Mapping[Sample, _Averaged]
+
+    def __str__(self) -> str:
+        return f"outer step {self.outer_step} (model {self.number})"
+
+    def descends_from(self, other: State) -> bool:
+        state: State | None = self
+        while state is not None and state.outer_step > other.outer_step:
+            state = state.parent
+        return state is other
+
+
+@dataclass(eq=False)
+class Replica:
+    """One incarnation."""
+
+    ranks: dict[int, Rank] = field(default_factory=dict)
+    states: dict[int, State] = field(default_factory=dict)
+    """By rank."""
+    is_struck: bool = False
+    """Whether a fault has killed or damaged a part of it, or held it up for longer than its watchdog allows."""
+    lost: tuple[State, float] | None = None
+    """The last state that it has lost, and when."""
+    is_held_up: bool = False
+    """Whether a fault has paused or slowed a part of it."""
+    is_written_off: bool = False
+    """Whether its lease has run out while its host was paused. It ends itself as soon as it runs again."""
+
+    def __str__(self) -> str:
+        return f"replica {self.ranks[min(self.ranks)]}".partition("/")[0]
+
+    @property
+    def held(self) -> State | None:
+        """The state that it could serve or write."""
+        size = next(iter(self.ranks.values())).incarnation.config.orchestrator.procs_per_replica
+        if len(self.states) < size or not all(rank.process.is_alive for rank in self.ranks.values()):
+            return None
+        return max(self.states.values(), key=lambda state: state.outer_step)
+
+    @property
+    def is_in_the_run(self) -> bool:
+        return not self.is_written_off and not any(rank.process.is_orphan for rank in self.ranks.values())
+
+
+class Promises:
+    """Each method raises ``Broken``."""
+
+    def __init__(
+        self, settings: Settings, batches: Batches, stored_step: Callable[[], int], unnoticed_s: float
+    ) -> None:
+        """
+        Args:
+            stored_step: returns the outer step of the newest checkpoint.
+            unnoticed_s: how long the controller may not know of a fault.
+        """
+        self._unnoticed_s = unnoticed_s
+        self._settings = settings
+        self._batches = batches
+        self._stored_step = stored_step
+        self._states: dict[tuple[int, tuple[int, ...], bytes], State] = {}
+        self.replicas: dict[tuple[object, int, int], Replica] = {}
+        self.may_shrink = not settings.constant_batch
+        """Whether a step with averaged gradients may lack a replica's batch."""
+        self._has_lost_updates = False
+
+    @property
+    def count(self) -> int:
+        """Of the different states so far."""
+        return len(self._states)
+
+    def replica_of(self, rank: Rank) -> Replica:
+        incarnation = rank.incarnation
+        replica = self.replicas.setdefault((incarnation.run_dir, incarnation.slot, incarnation.number), Replica())
+        replica.ranks[rank.number] = rank
+        return replica
+
+    def on_sync(self, rank: Rank, sync: Sync | None) -> State:
+        assert rank.loop is not None
+        replica, engine, positions = self.replica_of(rank), rank.loop.engine, rank.loop.state.dataloader.committed
+        before = replica.states.get(rank.number)
+        is_commit = sync is not None and sync.committed
+        if sync is not None and sync.kind is SyncKind.POSTPONED and before is not None:
+            return before
+        if sync is not None and sync.progress is not None:
+            positions = positions.plus(sync.progress)
+        self._has_lost_updates |= (
+            engine.outer_step > 0 if sync is None else len(sync.participants) < self._settings.replicas
+        )
+        rows, counted = rows_of(engine.successor), tuple(row[3] for row in positions.to_list())
+        key = (engine.successor.outer_step, counted, rows[:, FIRST_WEIGHT:].tobytes())
+        is_new = key not in self._states
+        if is_new:
+            self._states[key] = self._new_state(key[0], counted, before if is_commit else None)
+        state = replica.states[rank.number] = self._states[key]
+        if is_new:
+            self._check_samples(state, rows)
+            self._check_gradients(state, rows)
+        if is_commit and state.outer_step > self._settings.gradient_steps and not abs(rows[0, 0]) < 1:
+            self._check_damage(replica, state)
+        if replica.is_in_the_run:
+            self._check_one_model(replica, state)
+        return state
+
+    def on_state_lost(self, replica: Replica, state: State, how: str) -> None:
+        """Check that a replica which no fault has struck does not take the run's newest state along."""
+        self._has_lost_updates, replica.lost = True, (state, KERNEL.now)
+        if replica.is_struck or any(self._seems_to_have(other, state, replica) for other in self.replicas.values()):
+            return
+        if self._stored_step() < state.outer_step:
+            raise Broken("no_commit_is_lost", f"{replica} {how}, and no other and no checkpoint has its {state}")
+
+    def _seems_to_have(self, other: Replica, state: State, loser: Replica) -> bool:
+        """Return whether the run may rely on another replica for a state."""
+        held = other.held
+        if other.is_struck and other.lost is not None and KERNEL.now < other.lost[1] + self._unnoticed_s:
+            held = held or other.lost[0]
+        # The end of a ReplicaActor is its replica's failure, after which peers in doubt may commit that step anew.
+        missed = int(other.is_in_the_run and not loser.is_in_the_run)
+        return other is not loser and held is not None and held.outer_step >= state.outer_step - missed
+
+    def _new_state(self, outer_step: int, counted: tuple[int, ...], parent: State | None) -> State:
+        # A joiner that follows averaged gradients may complete a step before any participant does.
+        parent = parent or next(self._possible_parents(outer_step, counted), None)
+        averaged = {} if parent is None else dict(parent.averaged)
+        if parent is not None and outer_step <= self._settings.gradient_steps:
+            batch = [
+                Sample(shard, number)
+                for shard, (start, stop) in enumerate(zip(parent.counted, counted, strict=True))
+                for number in range(start, stop)
+            ]
+            averaged |= dict.fromkeys(batch, _Averaged(outer_step, len(batch)))
+        return State(number=len(self._states), outer_step=outer_step, counted=counted, parent=parent, averaged=averaged)
+
+    def _possible_parents(self, outer_step: int, counted: tuple[int, ...]) -> Iterator[State]:
+        for state in reversed(self._states.values()):
+            if state.outer_step == outer_step - 1 and all(map(int.__le__, state.counted, counted)):
+                yield state
+
+    def _check_one_model(self, replica: Replica, state: State) -> None:
+        for other in self.replicas.values():
+            held = other.held if other is not replica and other.is_in_the_run else None
+            if held is not None and not (state.descends_from(held) or held.descends_from(state)):
+                raise Broken("one_model", f"{replica} has {state}, and {other} lives with {held}")
+
+    def _check_samples(self, state: State, rows: np.ndarray) -> None:
+        """Check that the model has each sample that its positions count, once, and no other."""
+        counted = {Sample(shard, number) for shard, count in enumerate(state.counted) for number in range(count)}
+        by_row = [Counter([*state.averaged, *self._batches.trained_in(row)]) for row in rows]
+        for learned in by_row:
+            if twice := [sample for sample, times in learned.items() if times > 1]:
+                raise Broken("each_sample_once", f"{state} has learned {twice} more than once")
+            if uncounted := learned.keys() - counted:
+                raise Broken("each_sample_once", f"{state} has learned {sorted(uncounted)}, which it will read again")
+        # A fragment gets a sample at its own next sync, unless the replica has lost its local updates by then.
+        is_complete = state.outer_step == self._settings.outer_steps and not self._has_lost_updates
+        learned_by = set.intersection if is_complete else set.union
+        if missing := counted - learned_by(*map(set, by_row)):
+            raise Broken("each_sample_once", f"{state} counts {sorted(missing)}, and has not learned them")
+
+    def _check_gradients(self, state: State, rows: np.ndarray) -> None:
+        """Compare the first half of each row with what SGD with momentum makes of the samples, in closed form."""
+        settings, expected = self._settings, np.zeros(HALF)
+        steps = min(state.outer_step, settings.gradient_steps)
+        for sample, (outer_step, batch) in state.averaged.items():
+            if sample not in self._batches.gradient_weights:
+                raise Broken("each_sample_once", f"{state} counts {sample}, which no replica has trained")
+            moved = (1 - MOMENTUM ** (steps - outer_step + 1)) / (1 - MOMENTUM)
+            expected[self._batches.gradient_weights[sample]] = moved / batch
+        if np.abs(rows[:, FIRST_WEIGHT:HALF] - expected[FIRST_WEIGHT:]).max() > 1e-4:
+            raise Broken("as_without_faults", f"{state} is not what plain SGD makes of its samples")
+        readers = settings.replicas * settings.ranks
+        by_reader = {sum(state.counted[reader::readers]) for reader in range(readers)}
+        if state.outer_step <= settings.gradient_steps and not self.may_shrink and by_reader != {steps}:
+            raise Broken("as_without_faults", f"{state} has other samples than a run without faults: {state.counted}")
+
+    def _check_damage(self, replica: Replica, state: State) -> None:
+        # With averaged gradients a lone replica cannot tell damage to its weights, and passes it on to DiLoCo.
+        if not self._settings.gradient_steps:
+            raise Broken("no_bad_update", f"{replica} has committed a bad update in {state}")

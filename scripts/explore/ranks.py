@@ -1,0 +1,177 @@
+"""The process of a simulated rank: the product's actor and loop around the model's stand-in."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, ClassVar, Protocol
+
+import torch
+
+from elastic_train.diloco.engine import Sync
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.events import Record
+from elastic_train.replica.drain_request import DrainRequest
+from elastic_train.replica.engines.factory import make_engine_builder
+from elastic_train.replica.fault_injection import FaultPlan
+from elastic_train.replica.health.heartbeat import Heartbeat
+from elastic_train.replica.incarnation import Incarnation, TrainEnd
+from elastic_train.replica.loop import TrainingLoop
+from elastic_train.replica.rank_context import RankContext, schedule_of
+from elastic_train.replica.sync_events import SyncEvents
+from elastic_train.replica.trainer_actor import PreparedRank, TrainerActor
+from scripts.explore.kernel import KERNEL
+from scripts.explore.stand_ins.actors import ActorProcess, this_process
+from scripts.explore.stand_ins.collectives import DISTRIBUTED, connect_store, open_store
+from scripts.explore.stand_ins.hosts import SegmentEvents
+from scripts.explore.stand_ins.model import Batches, Trainer
+from scripts.explore.threads import sleep
+
+_HOST = torch.device("cpu")
+
+
+class Observer(Protocol):
+    """What the world learns of its ranks, and tells them."""
+
+    batches: Batches
+
+    def on_rank(self, rank: Rank) -> None: ...
+
+    def on_point(self, rank: Rank, point: str) -> None: ...
+
+    def on_sync(self, rank: Rank, sync: Sync | None) -> None:
+        """Check a state before the loop applies it; None: the one that the rank starts with."""
+
+    def on_state_dropped(self, rank: Rank) -> None: ...
+
+    def build_s(self) -> float: ...
+
+    def step_s(self, rank: Rank) -> float: ...
+
+
+class Rank(TrainerActor):
+    """The product's actor, but for how it prepares its process and builds its model."""
+
+    observer: ClassVar[Observer]
+    drain_requests: ClassVar[dict[ActorProcess, _DrainRequest]] = {}
+
+    def __init__(self, incarnation: Incarnation, replica_actor: Any) -> None:
+        super().__init__(incarnation, replica_actor)
+        self.process = this_process()
+        self.incarnation = incarnation
+        self.number = self._rank
+        self.drain_request = current_request()
+        self.loop: TrainingLoop | None = None
+        self.faults = _Faults(self)
+        self.in_next_pass: list[Callable[[], object]] = []
+        """What faults do to its computation."""
+        self.has_begun = False
+        """Whether its loop has been started."""
+        self.on_must_leave: Callable[[float], object] = lambda within_s: None
+        self.observer.on_rank(self)
+        self.drain_request.on_request = self.on_must_leave
+
+    def __str__(self) -> str:
+        return f"{self.incarnation.slot}.{self.incarnation.number}" + f"/{self.number}" * bool(self.number)
+
+    def _prepare(self) -> PreparedRank:
+        return PreparedRank(port=open_store(self.incarnation.host).port if self.number == 0 else 0, archive="")
+
+    def _build(self, port: int) -> None:
+        incarnation, config, observer = self.incarnation, self.incarnation.config, self.observer
+        events = _Events(self)
+        heartbeat = Heartbeat(incarnation.heartbeat_file(self.number))
+        builder = make_engine_builder(config.diloco)
+        builder.prepare(incarnation, events)
+        sleep(observer.build_s())
+        store = connect_store(f"{incarnation.hosts[0]}:{port}", config.comm.init_timeout_seconds)
+        DISTRIBUTED.init_process_group(store, self.number, config.orchestrator.procs_per_replica)
+        replica_group = ReplicaGroup(config.comm.init_timeout_seconds)
+        context = RankContext(
+            incarnation=incarnation,
+            device=_HOST,
+            schedule=schedule_of(incarnation),
+            replica_group=replica_group,
+            heartbeat=heartbeat,
+            sync_events=SyncEvents(events, replica_group),
+            faults=self.faults,
+        )
+        trainer = Trainer(context, observer.batches, lambda: observer.step_s(self), self._on_pass)
+        self.loop = _Loop(self, trainer, builder, events=events, drain_request=self.drain_request)
+        self._trainer: Any = _Closing(self.loop)
+
+    def _on_pass(self) -> None:
+        while self.in_next_pass:
+            self.in_next_pass.pop()()
+
+
+class _Closing:
+    """What the actor needs of an ``ElasticTrainer``."""
+
+    def __init__(self, loop: TrainingLoop) -> None:
+        self.loop, self.context, self.close = loop, loop.context, loop.close
+
+
+class _Loop(TrainingLoop):
+    def __init__(self, rank: Rank, *arguments: Any, **options: Any) -> None:
+        self._rank = rank
+        super().__init__(*arguments, **options)
+
+    def run(self, late: bool = False) -> TrainEnd:
+        self._rank.has_begun = True
+        return super().run(late)
+
+    def _enter(self) -> bool:
+        self._rank.observer.on_sync(self._rank, None)
+        return super()._enter()
+
+    def apply_sync(self, sync: Sync) -> None:
+        self._rank.observer.on_sync(self._rank, sync)
+        super().apply_sync(sync)
+
+    def _drop_state(self) -> None:
+        self._rank.observer.on_state_dropped(self._rank)
+        super()._drop_state()
+
+
+class _Faults(FaultPlan):
+    """Tells the world of each fault point."""
+
+    def __init__(self, rank: Rank) -> None:
+        super().__init__((), replica=0, rank=0, announce=lambda spec: None, supervisor_pid=0)
+        self._rank = rank
+
+    def fire_due(self, point: str, step: int) -> None:
+        self._rank.observer.on_point(self._rank, point)
+
+
+class _Events(SegmentEvents):
+    """Makes a fault point of each event."""
+
+    def __init__(self, rank: Rank) -> None:
+        incarnation = rank.incarnation
+        path = incarnation.segment_paths.events
+        super().__init__(path, "", replica=incarnation.slot, incarnation=incarnation.number, rank=rank.number)
+        self._rank = rank
+
+    def emit(self, event: str, /, **fields: Any) -> Record:
+        record = super().emit(event, **fields)
+        self._rank.observer.on_point(self._rank, event)
+        return record
+
+
+class _DrainRequest(DrainRequest):
+    """Tells the world of each request, which an orphan makes too."""
+
+    on_request: Callable[[float], object] = staticmethod(lambda within_s: None)
+
+    def request(self, within_s: float) -> None:
+        super().request(within_s)
+        self.on_request(within_s)
+
+
+def current_request() -> _DrainRequest:
+    """As ``drain_request.current_request``, for the running process."""
+    if (request := Rank.drain_requests.get(this_process())) is None:
+        request = Rank.drain_requests[this_process()] = _DrainRequest()
+        KERNEL.on_close.append(Rank.drain_requests.clear)
+    return request

@@ -1,0 +1,354 @@
+"""A schedule: the settings of a run and the faults that hit it, drawn from one seed."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, fields, replace
+from enum import StrEnum
+from functools import cache
+from typing import Any
+
+from elastic_train.config import RunConfig
+from elastic_train.config.load import load_config
+from scripts.testbed.launched_run import ROOT
+
+SHORT_TIMEOUTS = {
+    "diloco.timeout_s": "3",
+    "diloco.connect_timeout_s": "1",
+    "diloco.max_retries": "4",
+    "lighthouse.heartbeat_timeout_ms": "1000",
+    "lighthouse.silence_timeout_s": "3",
+    "orchestrator.drain_timeout_s": "3",
+    "orchestrator.finish_timeout_s": "6",
+    "peer_ckpt.idle_timeout_s": "1",
+    "peer_ckpt.timeout_s": "6",
+    "recovery.hang_timeout_s": "12",
+    "recovery.host_timeout_s": "1.5",
+    "recovery.isolation_timeout_s": "4.5",
+    "recovery.preemption_grace_s": "2",
+    "recovery.silence_timeout_s": "8",
+    "recovery.stop_timeout_s": "1",
+}
+"""Most schedules have these, as a second of waiting costs about as much to simulate as a second of training."""
+
+
+class Kind(StrEnum):
+    KILL = "kill"
+    """Of a rank."""
+    EXCEPTION = "exception"
+    PAUSE = "pause"
+    """Of a rank, with all its threads."""
+    SLOW = "slow"
+    """One step takes longer."""
+    KILL_ACTOR = "kill_actor"
+    PAUSE_HOST = "pause_host"
+    LOSE_HOST = "lose_host"
+    CUT = "cut"
+    """Between a replica and its ``peers``, in both directions."""
+    MUTE = "mute"
+    """Only from the replica to them."""
+    DEAFEN = "deafen"
+    """Only from them to the replica."""
+    LOSE_ANSWERS = "lose_answers"
+    """What they send to the replica is lost, and its connections are reset."""
+    DRAIN = "drain"
+    PREEMPT = "preempt"
+    """A rank gets SIGTERM, and its host is taken away after the grace period."""
+    INTERRUPT = "interrupt"
+    """Of the whole run, which is then resumed."""
+    KILL_LIGHTHOUSE = "kill_lighthouse"
+    PAUSE_LIGHTHOUSE = "pause_lighthouse"
+    KILL_CONTROLLER = "kill_controller"
+    PAUSE_CONTROLLER = "pause_controller"
+    STALL_DISK = "stall_disk"
+    FILL_DISK = "fill_disk"
+    NAN = "nan"
+    GARBAGE = "garbage"
+    BITFLIP = "bitflip"
+
+    def __repr__(self) -> str:
+        return f"Kind.{self.name}"
+
+
+CONTROLLER_HOST = "controller"
+CONTROLLER = -1
+"""Among a fault's ``peers``: the host of the controller, the Lighthouse and the registry."""
+ON_LINKS = (Kind.CUT, Kind.MUTE, Kind.DEAFEN, Kind.LOSE_ANSWERS)
+ON_HOSTS = (*ON_LINKS, Kind.PAUSE_HOST, Kind.LOSE_HOST)
+BAD_UPDATES = (Kind.NAN, Kind.GARBAGE, Kind.BITFLIP)
+_LASTING = (
+    *ON_LINKS, Kind.PAUSE, Kind.SLOW, Kind.PAUSE_HOST, Kind.PAUSE_LIGHTHOUSE, Kind.PAUSE_CONTROLLER, Kind.STALL_DISK,
+    Kind.FILL_DISK,
+)  # fmt: skip
+POINTS = ("step", "quorum", "reduce", "vote", "voted", "commit", "snapshot", "heal_started", "heal_finished")
+"""The product's fault points, the moment at which a vote is on its way, and two events."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fault:
+    kind: Kind
+    slot: int = 0
+    rank: int = 0
+    seconds: float = 0.0
+    """How long it lasts."""
+    peers: tuple[int, ...] = ()
+    outer_step: int | None = None
+    """It is due once a replica has this outer step; None: once the fault before it has struck."""
+    delay_s: float = 0.0
+    """It is due so much later."""
+    point: str = ""
+    """Once it is due, it waits until the replica ``watched`` passes this point; empty: it strikes at once."""
+    watched: int = 0
+
+    def __repr__(self) -> str:
+        return _short_repr(self)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Settings:
+    replicas: int = 2
+    ranks: int = 1
+    hosts: int = 1
+    """Of each replica; 0: all run on the controller's."""
+    steps: int = 8
+    sync_every: int = 2
+    fragments: int = 1
+    overlap_steps: int = 0
+    compression: str = "none"
+    interval: str = "steps"
+    grace_s: float | None = None
+    gradient_steps: int = 0
+    constant_batch: bool = True
+    checkpoint_interval: int = 0
+    restarts: int = 5
+    """In place. With none, a replica is retired after its second failure."""
+    snapshots: int = 2
+    shared_memory: bool = False
+    prepare_groups: bool = False
+    standby: bool = False
+    has_default_timeouts: bool = False
+    step_s: float = 0.05
+    build_s: float = 0.05
+    chunk_s: float = 0.02
+
+    def __repr__(self) -> str:
+        return _short_repr(self)
+
+    @property
+    def outer_steps(self) -> int:
+        syncs = (self.steps - self.gradient_steps) * self.fragments // self.sync_every
+        return self.gradient_steps + (syncs + self.fragments - 1 if syncs else 0)
+
+    def config(self) -> RunConfig:
+        config = _base_config(self.has_default_timeouts, averages_gradients=self.gradient_steps > 0)
+        training, readers = config.training, self.replicas * self.ranks
+        return replace(
+            config,
+            orchestrator=replace(
+                config.orchestrator,
+                replicas=self.replicas,
+                procs_per_replica=self.ranks,
+                hosts_per_replica=max(1, self.hosts),
+            ),
+            lighthouse=replace(config.lighthouse, host=CONTROLLER_HOST),
+            scheduler=replace(config.scheduler, kind="ssh" if self.hosts else "local"),
+            training=replace(
+                training,
+                steps=self.steps,
+                seq_len=1,
+                local_batch_size=1,
+                dataloader=replace(training.dataloader, virtual_shards=2 * readers),
+            ),
+            diloco=replace(
+                config.diloco,
+                gradient_steps=self.gradient_steps if 0 < self.gradient_steps < self.steps else None,
+                merge_alpha=default_merge_alpha() if self.overlap_steps else 0.0,
+                **self._named("sync_every fragments overlap_steps compression interval grace_s constant_batch"),
+                prepare_groups=self.prepare_groups,
+            ),
+            checkpoint=replace(
+                config.checkpoint, enable=self.checkpoint_interval > 0, interval=self.checkpoint_interval or 500
+            ),
+            recovery=replace(
+                config.recovery,
+                restarts_in_place=self.restarts,
+                reallocations=2 if self.restarts else 1,
+                standby=self.standby,
+            ),
+            peer_ckpt=replace(config.peer_ckpt, **self._named("snapshots shared_memory")),
+        )
+
+    def _named(self, names: str) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in names.split()}
+
+
+@dataclass(frozen=True)
+class Schedule:
+    seed: int
+    """Of the order of threads and messages."""
+    settings: Settings
+    faults: tuple[Fault, ...]
+
+
+def _short_repr(value: Any) -> str:
+    changed = (field.name for field in fields(value) if getattr(value, field.name) != field.default)
+    return f"{type(value).__name__}({', '.join(f'{name}={getattr(value, name)!r}' for name in changed)})"
+
+
+def _load(**overrides: str) -> RunConfig:
+    overrides |= {"validation.enable": "false", "orchestrator.tls": "false", "debug.seed": "0", "debug.min_step_s": "0"}
+    return load_config(ROOT / "configs" / "llama3_tiny.toml", overrides, {}).config
+
+
+@cache
+def _base_config(has_default_timeouts: bool, *, averages_gradients: bool) -> RunConfig:
+    timeouts = {} if has_default_timeouts else SHORT_TIMEOUTS
+    return _load(**timeouts, **{"diloco.averaging": "gradients" if averages_gradients else "updates"})
+
+
+@cache
+def default_merge_alpha() -> float:
+    """Return what a config gets that sets only ``diloco.overlap_steps``."""
+    return _load(**{"diloco.overlap_steps": "1"}).diloco.merge_alpha
+
+
+def draw(seed: int) -> Schedule:
+    chance = random.Random(seed)
+    settings = _draw_settings(chance)
+    faults = _FaultDrawer(chance, settings).draw()
+    return Schedule(seed, settings, tuple(faults))
+
+
+def _draw_settings(chance: random.Random) -> Settings:
+    def one_in(count: int) -> bool:
+        return chance.randrange(count) == 0
+
+    replicas = chance.choices(range(1, 9), (6, 50, 34, 6, 2, 0.7, 0.6, 0.7))[0]
+    ranks = chance.choice((2, 2, 2, 3)) if replicas <= 3 and one_in(10) else 1
+    settings = Settings(
+        replicas=replicas,
+        ranks=ranks,
+        hosts=0 if one_in(4) else ranks if one_in(2) else 1,
+        sync_every=chance.choice((1, 1, 2, 3)),
+        restarts=0 if one_in(6) else 5,
+        snapshots=1 if one_in(8) else 2,
+        shared_memory=one_in(10),
+        prepare_groups=one_in(6),
+        standby=one_in(8),
+        has_default_timeouts=one_in(50),
+        step_s=chance.choice((0.02, 0.05, 0.15)),
+        build_s=chance.choice((0.01, 0.05, 0.3)),
+        chunk_s=chance.choice((0.0, 0.02, 0.2)),
+        compression=chance.choice(("bf16", "int8", "int4")) if one_in(6) else "none",
+    )
+    gradient_steps = chance.randint(2, 5) if one_in(3) else 0
+    if gradient_steps:
+        settings = replace(settings, gradient_steps=gradient_steps, constant_batch=not one_in(4), compression="none")
+    syncs = 0 if gradient_steps and not one_in(3) else 2 if gradient_steps else chance.randint(2, 4)
+    if syncs:
+        fragments, overlap_steps = 2 if one_in(5) else 1, int(one_in(5))
+        interval = max(settings.sync_every, overlap_steps + 1)
+        settings = replace(
+            settings,
+            fragments=fragments,
+            overlap_steps=overlap_steps,
+            sync_every=interval * fragments,
+            interval="time" if one_in(8) else "steps",
+            grace_s=chance.choice((0.3, 1.0)) if one_in(2 if replicas > 2 else 8) else None,
+        )
+    steps = gradient_steps + syncs * settings.sync_every // settings.fragments
+    return replace(settings, steps=steps, checkpoint_interval=max(1, steps // 3) if one_in(4) else 0)
+
+
+class _FaultDrawer:
+    """Draws single faults of a few kinds, and chains that lead where single faults hardly get."""
+
+    def __init__(self, chance: random.Random, settings: Settings) -> None:
+        self._chance = chance
+        self._settings = settings
+        self._slots = range(settings.replicas)
+        kinds = [kind for kind in Kind if settings.hosts or kind not in ON_HOSTS]
+        # With few kinds at a time, one is not always cut short by another.
+        self._kinds = [Kind.KILL, *chance.sample(kinds, chance.randint(1, 4))]
+        self._scale = 2.0 if settings.has_default_timeouts else 1.0
+
+    def draw(self) -> list[Fault]:
+        chance, settings = self._chance, self._settings
+        chains: list[Callable[[], Iterator[Fault]]] = [self._single] * 8
+        if settings.replicas > 1:
+            chains += [self._alternating_pauses, self._struck_heal, self._struck_heal]
+            chains += [self._doubt] * 3 if settings.hosts else []
+        faults: list[Fault] = []
+        for _ in range(chance.choice((1, 1, 2, 2, 3))):
+            first, *rest = chance.choice(chains)()
+            if not faults or chance.random() < 0.5:
+                # Mostly early, so that the run has time left to show what follows.
+                first = replace(first, outer_step=min(chance.randrange(settings.outer_steps) for _ in range(2)))
+            faults += [first, *rest]
+        # Of several updates with garbage, the protocol takes the least.
+        garbage = [fault for fault in faults if fault.kind is Kind.GARBAGE]
+        return [
+            replace(fault, kind=Kind.NAN) if any(fault is more for more in garbage[1:]) else fault for fault in faults
+        ]
+
+    def _fault(self, kind: Kind, slot: int, **given: Any) -> Fault:
+        chance = self._chance
+        others = [CONTROLLER, *(other for other in self._slots if other != slot)]
+        drawn = {
+            "rank": chance.randrange(self._settings.ranks),
+            "seconds": self._seconds() if kind in _LASTING else 0.0,
+            "peers": tuple(chance.sample(others, chance.randint(1, len(others)))) if kind in ON_LINKS else (),
+            "watched": slot if given.get("point") else 0,
+        }
+        return Fault(kind=kind, slot=slot, **drawn | given)
+
+    def _seconds(self) -> float:
+        """Return a duration below all timeouts, between them, or beyond most."""
+        longest = self._chance.choices((0.5, 2.0, 8.0, 30.0), (12, 9, 3.6, 0.4))[0]
+        return round(self._chance.uniform(0.2, 1.0) * longest * self._scale, 2)
+
+    def _single(self) -> Iterator[Fault]:
+        chance = self._chance
+        slot, kind = chance.choice(self._slots), chance.choice(self._kinds)
+        if chance.random() < 0.4:
+            yield self._fault(kind, slot, delay_s=round(chance.random() * 2 * self._settings.step_s, 3))
+        else:
+            watched = slot if chance.random() < 0.7 else chance.choice(self._slots)
+            yield self._fault(kind, slot, point=chance.choice(POINTS[:-2]), watched=watched)
+
+    def _alternating_pauses(self) -> Iterator[Fault]:
+        """Each of two replicas is silent while the other runs."""
+        chance = self._chance
+        first, second = chance.sample(self._slots, 2)
+        seconds = round(chance.choice((0.2, 0.2, 0.95)) * chance.uniform(7.0, 8.0) * self._scale, 2)
+        yield self._fault(Kind.PAUSE, first, seconds=seconds, point=chance.choice(POINTS[:-2]))
+        yield self._fault(chance.choice((Kind.PAUSE, Kind.KILL)), second, seconds=seconds, delay_s=seconds - 0.01)
+
+    def _struck_heal(self) -> Iterator[Fault]:
+        """A replica heals, and meanwhile something happens to it or to its donor."""
+        chance = self._chance
+        joiner, donor = chance.sample(self._slots, 2)
+        yield self._fault(chance.choice((Kind.KILL, Kind.KILL, *BAD_UPDATES)), joiner, point=chance.choice(POINTS[:-2]))
+        for _ in range(chance.randint(1, 2)):
+            kind, slot = chance.choice(self._kinds), chance.choice((joiner, donor))
+            yield self._fault(kind, slot, point=chance.choice(POINTS[-2:]), watched=joiner)
+
+    def _doubt(self) -> Iterator[Fault]:
+        """One replica's vote does not reach some peers. It may commit, serve a joiner, and die."""
+        chance = self._chance
+        voter, *others = chance.sample(self._slots, len(self._slots))
+        joiner = others.pop() if len(others) > 1 and chance.random() < 0.6 else None
+        if joiner is not None:
+            yield self._fault(Kind.KILL, joiner)
+        unreached = tuple(others if joiner is not None else chance.sample(others, chance.randint(1, len(others))))
+        kind = chance.choice((Kind.MUTE, Kind.MUTE, Kind.CUT))
+        yield self._fault(kind, voter, peers=unreached, point="vote", seconds=round(self._seconds() + 1.0, 2))
+        if joiner is None:
+            yield self._fault(
+                chance.choice(self._kinds), chance.choice((voter, *others)), delay_s=round(chance.random() * 0.3, 3)
+            )
+            return
+        point = chance.choice(("heal_finished", "heal_finished", "heal_started"))
+        yield self._fault(Kind.KILL, voter, point=point, watched=joiner)
+        yield self._fault(Kind.PAUSE, joiner, seconds=round(chance.uniform(1.0, 3.0), 2))

@@ -1,0 +1,285 @@
+"""A model whose weights show which samples it has learned, and its trainer.
+
+Each layer is one row of weights, and each rank has a row of its own as its shard. Training a batch moves one weight of
+each row, which ``Batches`` has given it. In the first half of a row that is the weight of those samples, and follows
+SGD with momentum: there the replicas average gradients. In the second half it is a new weight each time that they are
+trained. So a weight there is not 0 if and only if that training has entered the model, whatever DiLoCo's outer step,
+overlap and compression make of its size.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from itertools import count, islice
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import nn
+
+from elastic_train.config import DilocoConfig
+from elastic_train.data.loader import Batch, ElasticDataLoader
+from elastic_train.data.position import ShardPosition
+from elastic_train.data.shards.opening import Samples, ShardSamples
+from elastic_train.diloco.engine import OuterSync
+from elastic_train.diloco.outer_state import FlatFragment
+from elastic_train.diloco.recent_syncs import RecentSyncs
+from elastic_train.replica.checkpoint.content import OuterContent
+from elastic_train.replica.checkpoint.storage import Checkpoint
+from elastic_train.replica.loop import StepResult
+from elastic_train.replica.rank_context import RankContext
+from elastic_train.replica.training_state import StepCounters, TrainingState, load_moments, moments
+from scripts.explore.kernel import KERNEL
+from scripts.explore.stand_ins import disk
+from scripts.explore.stand_ins.collectives import DISTRIBUTED
+from scripts.explore.threads import sleep
+
+ROW = 1024
+HALF = ROW // 2
+FIRST_WEIGHT = 1
+"""The weight before it is the one that injected faults damage."""
+MOMENTUM = 0.5
+_LABEL = torch.zeros(1, dtype=torch.int64)
+
+
+def layers_of(config: DilocoConfig) -> int:
+    """Return one layer for each fragment. With averaged gradients a joiner should get more than one piece."""
+    return config.fragments if config.fragments > 1 else 1 + config.traits.averages_gradients
+
+
+class Sample(NamedTuple):
+    shard: int
+    number: int
+
+
+class Batches:
+    """Which samples each weight stands for, in all replicas of a schedule."""
+
+    def __init__(self) -> None:
+        self.samples_of: dict[int, tuple[Sample, ...]] = {}
+        self.gradient_weights: dict[Sample, int] = {}
+        self._trainings = 0
+
+    def weight_of_gradient(self, sample: Sample) -> int:
+        weight = self.gradient_weights.setdefault(sample, FIRST_WEIGHT + len(self.gradient_weights))
+        assert weight < HALF, "a row is too short for this schedule"
+        return weight
+
+    def weight_of_training(self, samples: tuple[Sample, ...]) -> int:
+        weight, self._trainings = HALF + self._trainings, self._trainings + 1
+        assert weight < ROW, "a row is too short for this schedule"
+        self.samples_of[weight] = samples
+        return weight
+
+    def trained_in(self, row: np.ndarray) -> list[Sample]:
+        """Return the samples of all trainings that have entered a row."""
+        return [sample for weight in row[HALF:].nonzero()[0] for sample in self.samples_of[HALF + weight]]
+
+
+def open_source(source: Any, tokenizer: object, **_: object) -> ShardSamples:
+    """Open endless data, of which each sample is its own shard and number."""
+
+    def samples(shard: int, position: ShardPosition) -> Samples:
+        for number in count(position.samples):
+            yield (
+                ({"input": torch.tensor([shard, number])}, _LABEL),
+                ShardPosition(document=number + 1, samples=number + 1),
+            )
+
+    return ShardSamples(samples=samples, filled=source.shards, tokens=1 << 20)
+
+
+class _Model(nn.Module):
+    def __init__(self, layers: int) -> None:
+        super().__init__()
+        self.layers = nn.ModuleDict({str(number): nn.Module() for number in range(layers)})
+        for layer in self.layers.values():
+            layer.row = nn.Parameter(torch.zeros(ROW))
+
+
+class _Optimizer:
+    """SGD with momentum and a rate of 1. It is also the container of the optimizers and of their schedules."""
+
+    def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
+        self.param_groups = [{"params": list(parameters), "lr": 1.0}]
+        self.state: dict[nn.Parameter, dict[str, torch.Tensor]] = defaultdict(dict)
+        for parameter in self.param_groups[0]["params"]:
+            self.state[parameter]["momentum"] = torch.zeros(ROW)
+        self._hooks: list[Callable[[], None]] = []
+
+    def __iter__(self) -> Iterator[_Optimizer]:
+        yield self
+
+    def register_step_pre_hook(self, hook: Callable[[], None]) -> None:
+        self._hooks.append(hook)
+
+    def step(self, training: int | None = None) -> None:
+        """Follow the gradients, or else move the weight of one of DiLoCo's trainings."""
+        for hook in self._hooks:
+            hook()
+        for parameter in self.param_groups[0]["params"]:
+            momentum = self.state[parameter]["momentum"]
+            if training is not None:
+                parameter.data.numpy()[training] += 1.0
+                momentum.numpy()[training] += 1.0
+            elif parameter.grad is not None:
+                parameter.data.sub_(momentum.mul_(MOMENTUM).add_(parameter.grad))
+
+
+class _Schedulers:
+    """A constant rate, which only counts its steps."""
+
+    def __init__(self) -> None:
+        self._state = {"last_epoch": 0}
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(())
+
+    def state_dict(self) -> dict[str, int]:
+        return self._state
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self._state = state
+
+    def step(self) -> None:
+        self._state = {"last_epoch": self._state["last_epoch"] + 1}
+
+    def get_metrics(self) -> dict[str, float]:
+        return {}
+
+
+class Trainer:
+    """Implements ``loop.ModelTrainer``, and ``StepParts`` for averaged gradients."""
+
+    counts_data = True
+    passes = 1
+
+    def __init__(
+        self, context: RankContext, batches: Batches, step_s: Callable[[], float], on_pass: Callable[[], None]
+    ) -> None:
+        """``step_s`` returns how long the next pass takes, and ``on_pass`` is called after that time."""
+        config, ranks = context.config, context.replica_group.ranks
+        self.context = context
+        self.step_parts: Any = self
+        self._weights = batches
+        self._step_s = step_s
+        self._on_pass = on_pass
+        self._batches: Iterator[Batch] = iter(())
+        self._fsdp = DISTRIBUTED.new_group(backend="gloo", timeout=timedelta(seconds=config.comm.train_timeout_seconds))
+        model = _Model(layers_of(config.diloco))
+        self._parameters = list(model.parameters())
+        self._optimizer = _Optimizer(self._parameters)
+        # The garbage collector does not see through a tensor's hooks.
+        KERNEL.on_close.append(lambda: [(p._post_accumulate_grad_hooks or {}).clear() for p in self._parameters])
+        loader = ElasticDataLoader.Config(
+            virtual_shards=config.training.dataloader.virtual_shards,
+            replica=context.incarnation.slot,
+            replicas=config.orchestrator.replicas,
+        )
+        self.state = TrainingState(
+            model_parts=[model],
+            optimizers=self._optimizer,
+            lr_schedulers=_Schedulers(),
+            dataloader=ElasticDataLoader(
+                loader, dp_world_size=ranks, dp_rank=context.rank, tokenizer=None, seq_len=1, local_batch_size=1
+            ),
+            counters=StepCounters(),
+            is_loaded=not context.incarnation.joining,
+        )
+
+    def load_initial_weights(self) -> None:
+        """Do nothing: they are 0."""
+
+    def warm_up(self) -> None:
+        sleep(self._step_s() * KERNEL.chance.random())
+
+    def make_evaluator(self, *_: object) -> None:
+        return None
+
+    @contextmanager
+    def training(self, batches: Iterable[Batch]) -> Iterator[Callable[[], None]]:
+        self._batches = iter(batches)
+        yield lambda: None
+
+    def run_step(self, engine: OuterSync) -> StepResult:
+        before = self.state.counters.ntokens_seen
+        engine.run_step(self._train_step)
+        return StepResult((self.state.counters.ntokens_seen - before) * self.context.replica_group.ranks, None, None)
+
+    def on_first_step(self) -> None:
+        """Do nothing: no step compiles."""
+
+    def _train_step(self) -> None:
+        samples = self._compute(next(self._batches))
+        own = self._weights.weight_of_training(samples) if self.context.rank == 0 else 0
+        self._optimizer.step(self._fsdp.start("training", own)()[0])
+        self.state.lr_schedulers.step()
+
+    def _compute(self, batch: Batch) -> tuple[Sample, ...]:
+        """Take the time of a pass, and return the samples of all ranks."""
+        sleep(self._step_s())
+        self._on_pass()
+        self.state.counters.ntokens_seen += 1
+        return tuple(self._fsdp.start("pass", Sample(*batch[0]["input"][0].tolist()))())
+
+    # -- as StepParts
+
+    def read(self, batches: Iterable[Batch]) -> list[list[Batch]]:
+        return [list(islice(batches, 1))]
+
+    def run_pass(self, batches: Sequence[Batch], divisor: torch.Tensor) -> None:
+        weights = [self._weights.weight_of_gradient(sample) for sample in self._compute(batches[0])]
+        for parameter in self._parameters:
+            if parameter.grad is None:
+                parameter.grad = torch.zeros(ROW)
+            parameter.grad.numpy()[weights] -= 1 / int(divisor)
+            # A weight that is not finite spoils the gradient.
+            parameter.grad.numpy()[0] += 0 * parameter.data.numpy()[0]
+
+    def clip(self) -> torch.Tensor:
+        return torch.ones(())
+
+    def log(self, *_: object) -> None:
+        """Do nothing: it has no metrics."""
+
+
+# -- the content of a checkpoint
+
+
+def rows_of(engine: OuterSync) -> np.ndarray:
+    """Return a copy of the committed weights, ``[layers, ROW]``."""
+    return torch.cat([*engine.anchor().values()]).view(-1, ROW).numpy().copy()
+
+
+def copy_full_state(state: TrainingState, engine: OuterSync, *_: object) -> dict[str, Any]:
+    return {
+        "rows": rows_of(engine),
+        "outer_momentum": {name: tensor.numpy().copy() for name, tensor in engine.momentum().items()},
+        "moments": {name: tensor.numpy().copy() for name, tensor in moments(state.optimizers).items()},
+        "counters": state.export_counters(),
+    }
+
+
+def copy_parameters(model_parts: Sequence[nn.Module], dtype: object) -> dict[str, Any]:
+    return {"rows": np.stack([parameter.data.numpy() for parameter in model_parts[0].parameters()])}
+
+
+def load_checkpoint(
+    checkpoint: Checkpoint, state: TrainingState, diloco: DilocoConfig, *, averages_gradients: bool = False
+) -> OuterContent:
+    stored, info = disk.load(checkpoint.path, DISTRIBUTED.get_rank()), checkpoint.info
+    for parameter, row in zip(state.model_parts[0].parameters(), stored["rows"], strict=True):
+        parameter.data.copy_(torch.from_numpy(row))
+    load_moments(state.optimizers, {name: torch.from_numpy(array) for name, array in stored["moments"].items()})
+    state.load_counters(stored["counters"])
+    momentum = {name: torch.from_numpy(array) for name, array in stored["outer_momentum"].items()}
+    recent = RecentSyncs.resumed(diloco.fragments, info.outer_step, info.losses)
+    return OuterContent(momentum=momentum, anchor=None, recent=recent)
+
+
+def fill_fragments(fragments: Sequence[FlatFragment], model_parts: object, outer: OuterContent) -> None:
+    for name, momentum in outer.momentum.items():
+        fragments[int(name)].committed.momentum.copy_(momentum)

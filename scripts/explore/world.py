@@ -1,0 +1,422 @@
+"""Plays one schedule: the product's controller on simulated hosts, resumed as a user would until the run is done."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import shutil
+import tempfile
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+
+from elastic_train.clock import SystemClock
+from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.diloco.engine import Sync
+from elastic_train.events import EventLog, Record
+from elastic_train.orchestrator.manager import OrchestrationManager
+from elastic_train.orchestrator.orphan_wait import await_orphans
+from elastic_train.orchestrator.resume import newest_checkpoint
+from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
+from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
+from elastic_train.orchestrator.run_folder import RunFolder
+from elastic_train.orchestrator.scheduler.local import LocalScheduler
+from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint, read_manifest
+from elastic_train.replica.checkpoint.storage import Checkpoint, step_folders
+from elastic_train.storage.line_file import encode_line
+from scripts.explore.faults import FaultInjector
+from scripts.explore.kernel import DEFECTS, KERNEL, Process
+from scripts.explore.promises import Broken, Promises
+from scripts.explore.ranks import Rank
+from scripts.explore.schedule import BAD_UPDATES, CONTROLLER_HOST, Fault, Kind, Schedule, Settings
+from scripts.explore.seams import stand_ins
+from scripts.explore.stand_ins.actors import ActorProcess
+from scripts.explore.stand_ins.disk import DISK, DiskPath
+from scripts.explore.stand_ins.hosts import RemoteScheduler
+from scripts.explore.stand_ins.http import Request
+from scripts.explore.stand_ins.model import Batches
+from scripts.explore.stand_ins.network import NETWORK
+from scripts.explore.threads import Event, sleep
+
+_LONGEST_REQUEST_S = 11.0
+"""A registration, or a guard's question to a silent peer after two to the registry."""
+_COMMAND_S = 1.0
+"""From the end of a run until the next command looks at its folder."""
+_MEMORY = Path("/dev/shm")
+_UNTOLD = ("t", "seq", "event", "rank", "pids", "created", "traceback", "sources", "path", "run_dir", "config_digest")
+
+
+class _Steps(NamedTuple):
+    step: int
+    outer_step: int
+
+
+class Violation(NamedTuple):
+    promise: str
+    text: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    schedule: Schedule
+    violations: list[Violation]
+    struck: list[Fault]
+    """The faults that came to pass. One that waits for a point may wait in vain."""
+    events: list[Record]
+    seconds: float
+    """On the virtual clock."""
+    trace: list[tuple[float, str | Record]]
+
+    @property
+    def broken_promise(self) -> str | None:
+        """The first one."""
+        return self.violations[0].promise if self.violations else None
+
+    def lines(self) -> list[str]:
+        return [f"{at:9.4f} {entry if isinstance(entry, str) else _describe(entry)}" for at, entry in self.trace]
+
+
+def _describe(event: Record) -> str:
+    fields = " ".join(f"{name}={value}" for name, value in event.items() if name not in _UNTOLD and value is not None)
+    return f"log: {event['event']} {fields}"
+
+
+class Run:
+    """One ``elastic-train run``."""
+
+    def __init__(self, settings: Settings, config: RunConfig, folder: DiskPath, checkpoint: Checkpoint | None) -> None:
+        self.config = config
+        self.folder = RunFolder(folder)
+        self.controller = ActorProcess("controller", CONTROLLER_HOST)
+        self.events: list[Record] = []
+        self.result: RunResult | None = None
+        self.ended = Event()
+        self.controller.on_exit.append(self.ended.set)
+        self._settings = settings
+        self.checkpoint = checkpoint
+        self._signals = ShutdownSignals()
+        self._is_interrupted = False
+
+    def start(self, on_event: Callable[[Record], None]) -> None:
+        # The command has made and read the folder before there is anything to strike.
+        events: Any = self.events
+        log = EventLog(Path(self.folder.events), SystemClock(), events)
+        log.subscribe(on_event)
+        self.controller.loop.create_task(self._control(log))
+
+    def drain(self, slot: int) -> None:
+        self.controller.loop.create_task(self._manager._answer({"op": "drain", "replica": slot}))
+
+    def interrupt(self) -> None:
+        """Press Ctrl-C, but only once: a second time gives the last commit up."""
+        if not self._is_interrupted:
+            self._is_interrupted = True
+            self.controller.loop.call_soon(self._signals.interrupt)
+
+    async def _control(self, log: EventLog) -> None:
+        settings, metrics = self._settings, list[Any]()
+        context = RunContext(
+            config=self.config,
+            folder=_Folder(self.folder.path),
+            log=log,
+            metrics=metrics,
+            clock=SystemClock(),
+            scheduler=RemoteScheduler(settings.hosts) if settings.hosts else LocalScheduler(CONTROLLER_HOST),
+            run_attempt=RunAttempt(barrier=StartBarrier(settings.replicas), checkpoint=self.checkpoint),
+            on_metrics=[],
+        )
+        self._manager = OrchestrationManager(context, "explore")
+        try:
+            self.result = await self._manager.run(self._signals)
+        except EnvironmentProblem as problem:
+            self.result = RunResult(status="failed", reason=str(problem))
+        except Exception:
+            logging.getLogger("elastic_train").exception("the controller has failed")
+        self.controller.kill(0)
+
+
+class _Folder(RunFolder):
+    def announce_controller(self, socket: object) -> None:
+        """Do nothing: no command looks for it."""
+
+
+class World(logging.Handler):
+    """Also the ``Observer`` of the ranks, and the handler of the product's log."""
+
+    def __init__(self, schedule: Schedule, folder: Path, *, stops: bool) -> None:
+        super().__init__()
+        self._schedule = schedule
+        self._settings = schedule.settings
+        self._config = schedule.settings.config()
+        self._folder = folder
+        self._stops = stops
+        self.batches = Batches()
+        unnoticed_s = self._config.recovery.host_timeout_s + 1.0
+        self.promises = Promises(schedule.settings, self.batches, lambda: self._stored().outer_step, unnoticed_s)
+        self._injector = FaultInjector(schedule.faults, self)
+        self._runs: list[Run] = []
+        self._trace: list[tuple[float, str | Record]] = []
+        self._violations: list[Violation] = []
+        self._progress_at = 0.0
+        self._voting: set[Rank] = set()
+        self._read_until = -1
+        self._unreported: dict[int | None, int] = {}
+
+    def play(self) -> Outcome:
+        KERNEL.begin(self._schedule.seed)
+        DISK.reset()
+        KERNEL.on_crash = partial(self._violate, "no_crash")
+        Rank.observer, Request.chunk_s = self, self._settings.chunk_s
+        KERNEL.spawn(self._run_to_the_end, Process("user", CONTROLLER_HOST))
+        KERNEL.after(0.0, self._watch_progress)
+        try:
+            KERNEL.run()
+        finally:
+            seconds, KERNEL.is_over = KERNEL.now, True
+            KERNEL.close()
+            NETWORK.reset()
+            del Rank.observer
+        return Outcome(
+            schedule=self._schedule,
+            violations=self._violations,
+            struck=self._injector.struck,
+            events=[event for run in self._runs for event in run.events],
+            seconds=seconds,
+            trace=self._trace,
+        )
+
+    def log(self, text: str) -> None:
+        if not KERNEL.is_over:
+            self._trace.append((KERNEL.now, text))
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if KERNEL.is_over:
+            return
+        error = record.exc_info[1] if record.exc_info else None
+        self.log(f"{KERNEL.process.name}: {record.getMessage().replace(str(self._folder), '')} {error or ''}")
+        if isinstance(error, DEFECTS) or record.msg == "the controller has failed":
+            self._violate("no_crash", self.format(record))
+
+    # -- the user
+
+    @property
+    def run(self) -> Run:
+        return self._runs[-1]
+
+    def _run_to_the_end(self) -> None:
+        checkpoint = None
+        while True:
+            folder, faults_before = self._folder / f"run_{len(self._runs)}", len(self._injector.struck)
+            is_calm = KERNEL.now > self._injector.over_at
+            folder.mkdir()
+            self._runs.append(run := Run(self._settings, self._config, DiskPath(folder), checkpoint))
+            self._progress_at, self._read_until, self._unreported = KERNEL.now, -1, {}
+            run.start(self._on_event)
+            run.ended.wait()
+            self.log(f"the run has ended: {run.result}")
+            if run.result is not None and run.result.status == "succeeded":
+                break
+            if is_calm and len(self._injector.struck) == faults_before:
+                self._violate("progress", f"a run without faults has ended: {run.result}")
+            (folder / "events.jsonl").write_bytes(b"".join(map(encode_line, run.events)))
+            sleep(_COMMAND_S)
+            await_orphans(self._config, run.folder.path, self.log, SystemClock(), sleep)
+            if self._stored().step == self._settings.steps:
+                break
+            with suppress(EnvironmentProblem):
+                paths = step_folders(run.folder.path / self._config.checkpoint.folder)
+                checkpoint = newest_checkpoint(self._config, run.folder.path, paths).checkpoint
+        saved = [event["outer_step"] for event in run.events if event["event"] == "checkpoint_saved"]
+        if self._stored() < (self._settings.steps, max(saved, default=0)):
+            self._violate("no_commit_is_lost", "the run has succeeded, and its last state is in no checkpoint")
+        KERNEL.is_over = True
+
+    def _stored(self) -> _Steps:
+        """Return the steps of the newest checkpoint that a resume of the present run would find."""
+        infos = [self.run.checkpoint.info] if self.run.checkpoint else []
+        for path in step_folders(Path(self.run.folder.path) / self._config.checkpoint.folder):
+            with suppress(CorruptCheckpoint):
+                infos.append(read_manifest(path).info)
+        return max((_Steps(info.step, info.outer_step) for info in infos), default=_Steps(0, 0))
+
+    # -- the ranks
+
+    def build_s(self) -> float:
+        return self._settings.build_s * (0.5 + KERNEL.chance.random())
+
+    def step_s(self, rank: Rank) -> float:
+        return self._settings.step_s * KERNEL.chance.uniform(0.8, 1.2) + self._injector.take_delay(rank)
+
+    def on_rank(self, rank: Rank) -> None:
+        self._injector.on_rank(rank)
+        self.promises.replica_of(rank)
+        rank.on_must_leave = partial(self._expect_to_leave, rank)
+        rank.process.on_sent = partial(self._on_sent, rank)
+        rank.process.on_exit.append(partial(self._lose_state, rank, "has ended"))
+
+    def on_point(self, rank: Rank, point: str) -> None:
+        if point == "vote":
+            self._voting.add(rank)
+        self._injector.on_point(rank, point)
+
+    def on_sync(self, rank: Rank, sync: Sync | None) -> None:
+        count = self.promises.count
+        with self._checking():
+            state = self.promises.on_sync(rank, sync)
+            self.log(f"{rank} {'begins with' if sync is None else sync.kind.value + ':'} {state} {state.counted}")
+            self._injector.on_outer_step(state.outer_step)
+        if self.promises.count > count:
+            self._progress_at = KERNEL.now
+
+    def on_state_dropped(self, rank: Rank) -> None:
+        self._lose_state(rank, "has dropped its state")
+
+    def _on_sent(self, rank: Rank) -> None:
+        if rank in self._voting:
+            self._voting.remove(rank)
+            self._injector.on_point(rank, "voted")
+
+    def _lose_state(self, rank: Rank, how: str) -> None:
+        replica = self.promises.replica_of(rank)
+        states, is_whole = dict(replica.states), len(replica.states) == self._settings.ranks
+        replica.states.pop(rank.number, None)
+        is_of_this_run = rank.incarnation.run_dir == self.run.folder.path
+        if is_whole and is_of_this_run and not KERNEL.is_over:
+            with self._checking():
+                self.promises.on_state_lost(replica, min(states.values(), key=lambda state: state.outer_step), how)
+
+    # -- the checks of the log and of time
+
+    def _on_event(self, event: Record) -> None:
+        if KERNEL.is_over:
+            return
+        self._trace.append((KERNEL.now, event))
+        self._check_reports(event)
+        match event["event"]:
+            case "failure_detected" if event["cause"] == "exception" and "InjectedError" not in event["error"]:
+                self._violate("no_crash", event.get("traceback") or event["error"])
+            case "failure_detected" if self._is_harmless() and event["cause"] != "preempted":
+                self._violate("progress", f"replica {event['replica']} has failed without a cause: {event['error']}")
+            case "run_split" if not self._may_differ_by_damage(event["outer_step"]):
+                self._violate("one_model", "the controller has seen two models")
+            case "fenced" if event["cause"] == "split":
+                self._violate("one_model", f"replica {event['replica']} has found itself on another branch")
+
+    def _may_differ_by_damage(self, outer_step: int) -> bool:
+        """Return whether a replica may have logged a hash of weights that its memory has just damaged."""
+        is_damaged = any(fault.kind in BAD_UPDATES for fault in self._injector.struck)
+        return is_damaged and outer_step <= self._settings.gradient_steps
+
+    def _expect_to_leave(self, rank: Rank, within_s: float) -> None:
+        """Check that a drain or a lost controller ends every wait, at the latest when its present round is over."""
+        diloco = self._config.diloco
+        round_s = max(diloco.timeout_s + diloco.connect_timeout_s, _LONGEST_REQUEST_S) + diloco.connect_timeout_s
+
+        def check(_: None) -> None:
+            replica = self.promises.replica_of(rank)
+            if rank.loop is None or rank.loop.has_stopped or not rank.has_begun:
+                return
+            if all(other.process.is_alive for other in replica.ranks.values()) and not replica.is_held_up:
+                self._violate("waits_end", f"{replica} still trains or waits {round_s:g} s after it had to leave")
+
+        if not KERNEL.is_over:
+            KERNEL.after(within_s + round_s, check, None, KERNEL.system)
+
+    def _check_reports(self, event: Record) -> None:
+        """Check that the data of a commit is reported by each replica that reports the commit, which may be last."""
+        if event["event"] == "data_read":
+            self._read_until = max(self._read_until, event["outer_step"])
+        elif event["event"] == "run_restored":
+            self._read_until, self._unreported = event["outer_step"], {}
+        elif (outer_step := self._unreported.pop(event.get("replica"), -1)) > self._read_until:
+            self._violate(
+                "reports", f"replica {event['replica']} has left the data of outer step {outer_step} to another"
+            )
+        if event["event"] == "sync_committed":
+            self._unreported[event["replica"]] = event["outer_step"]
+
+    def _is_harmless(self) -> bool:
+        """Return whether the faults so far have only made replicas wait, for less than any timeout."""
+        faults, config = self._injector.struck, self._config
+        limit_s = min(config.diloco.timeout_s, config.recovery.silence_timeout_s) - 1.0
+        only_waits = all(fault.kind in (Kind.PAUSE, Kind.SLOW, Kind.STALL_DISK, Kind.FILL_DISK) for fault in faults)
+        return only_waits and sum(fault.seconds for fault in faults) < limit_s
+
+    def _watch_progress(self, _: None) -> None:
+        config = self._config
+        # A wait may end by one timeout after the other.
+        limit_s = 3 * (config.peer_ckpt.timeout_s + config.recovery.hang_timeout_s) + config.recovery.backoff_max_s
+        due_at = max(self._progress_at, self._injector.over_at) + limit_s
+        if KERNEL.now >= due_at:
+            self._violate("progress", f"no commit for {limit_s:g} s after the last fault")
+            KERNEL.is_over = True
+        KERNEL.at(due_at, self._watch_progress, None, KERNEL.system)
+
+    @contextmanager
+    def _checking(self) -> Iterator[None]:
+        try:
+            yield
+        except Broken as broken:
+            self._violate(broken.promise, str(broken))
+
+    def _violate(self, promise: str, text: str) -> None:
+        if not KERNEL.is_over:
+            text = text.replace(str(self._folder), "")
+            self.log(f"VIOLATION of {promise}: {text}")
+            self._violations.append(Violation(promise, text))
+            KERNEL.is_over = self._stops
+
+
+class Simulator:
+    """Plays schedules one after the other, within ``simulator()``."""
+
+    def __init__(self, folder: Path, logger: logging.Logger) -> None:
+        self._folder = folder
+        self._logger = logger
+
+    def play(self, schedule: Schedule, *, stops_at_violation: bool = True) -> Outcome:
+        self._folder.mkdir()
+        world = World(schedule, self._folder, stops=stops_at_violation)
+        self._logger.addHandler(world)
+        try:
+            return world.play()
+        finally:
+            self._logger.removeHandler(world)
+            del world
+            # Only here: a finalizer that ran within a schedule would make it depend on the ones before.
+            gc.collect()
+            KERNEL.close()
+            shutil.rmtree(self._folder)
+
+
+@contextmanager
+def simulator(log_level: int = logging.ERROR) -> Iterator[Simulator]:
+    """Put the stand-ins in place for the block. Traces get the product's log from ``log_level`` on."""
+    logger, threads = logging.getLogger("elastic_train"), torch.get_num_threads()
+    level, propagates = logger.level, logger.propagate
+    with (
+        stand_ins(),
+        warnings.catch_warnings(),
+        tempfile.TemporaryDirectory(dir=_MEMORY if _MEMORY.is_dir() else None) as folder,
+    ):
+        logger.setLevel(log_level)
+        logger.propagate = False
+        torch.set_num_threads(1)
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+        gc.disable()
+        gc.freeze()
+        try:
+            yield Simulator(Path(folder) / "schedule", logger)
+        finally:
+            gc.unfreeze()
+            gc.enable()
+            torch.set_num_threads(threads)
+            logger.setLevel(level)
+            logger.propagate = propagates
