@@ -22,6 +22,7 @@ _EPOCH = 1.8e9
 class Event:
     def __init__(self) -> None:
         self._is_set = False
+        self._sets = 0
         self._waiters: Waiters = []
 
     def is_set(self) -> bool:
@@ -29,16 +30,18 @@ class Event:
 
     def set(self) -> None:
         self._is_set = True
+        self._sets += 1
         KERNEL.wake(self._waiters)
 
     def clear(self) -> None:
         self._is_set = False
 
     def wait(self, timeout: float | None = None) -> bool:
+        sets = self._sets
         if not self._is_set and timeout != 0:
             KERNEL.block(self._waiters, timeout)
         # A thread that ``set`` has woken may find it cleared again.
-        return self._is_set or timeout is None
+        return self._is_set or self._sets > sets
 
 
 class RLock:
@@ -171,12 +174,16 @@ class ThreadPoolExecutor:
     def __init__(self, max_workers: int, thread_name_prefix: str = "", initializer: object = None) -> None:
         assert max_workers == 1
         self._last: Future[Any] | None = None
+        self._is_shut_down = False
 
     def submit(self, work: Callable[..., T], *arguments: Any) -> Future[T]:
+        if self._is_shut_down:
+            raise RuntimeError("cannot schedule new futures after shutdown")
         self._last = in_thread(work, *arguments, after=self._last)
         return self._last
 
     def shutdown(self, wait: bool = True) -> None:
+        self._is_shut_down = True
         if wait and self._last is not None:
             self._last.exception()
 

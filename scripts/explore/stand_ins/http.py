@@ -18,6 +18,8 @@ from scripts.explore.kernel import KERNEL, Process
 from scripts.explore.stand_ins.network import NETWORK, Answer
 from scripts.explore.threads import Future, sleep
 
+_IDLE_S = 10.0
+_PING_S = 5.0
 _CONNECT_S = 5.0
 _FIRST_PAUSE_S = 0.1
 _LONGEST_PAUSE_S = 2.0
@@ -88,22 +90,26 @@ class TokenServer:
         host = KERNEL.process.host
         self.address = f"http://{host}:{NETWORK.listen(host, port, self)}"
         self._respond = respond
+        self._is_closed = False
 
-    def serve(self, request: Request) -> Request:
+    def serve(self, request: Request) -> Request | None:
+        """Return None if the connection ends without a response."""
         try:
-            self._respond(request)
+            if not self._is_closed:
+                self._respond(request)
         except BadRequest as error:
             request.refuse(HTTPStatus.BAD_REQUEST, str(error))
         except OSError:
-            pass
-        return request
+            return None
+        return None if self._is_closed else request
 
     def close(self) -> None:
+        self._is_closed = True
         NETWORK.close(self.address)
 
 
 class Connection:
-    def __init__(self, address: str, token: str, *, idle_s: float = 60.0, tls: object = None) -> None:
+    def __init__(self, address: str, token: str, *, idle_s: float = _IDLE_S, tls: object = None) -> None:
         self._address = address
         self._idle_s = idle_s
         self._pending = Answer()
@@ -127,6 +133,8 @@ class Connection:
             process, server = NETWORK.listener(self._address)
             self._pending = NETWORK.request(process, partial(server.serve, Request(target, body)), blocks=True)
             response = self._pending.wait(min(self._idle_s, deadline - KERNEL.now))
+            if response is None:
+                raise ConnectionResetError("the server has closed the connection")
             if response.status != HTTPStatus.OK:
                 raise RequestRefused(f"{self._address}{target} is refused: {response.reason()}")
             yield response
@@ -135,7 +143,7 @@ class Connection:
 
 
 class Link:
-    """As ``registry_link.Link``. It sends no pings, so a link that is cut only delays its calls."""
+    """As ``registry_link.Link``. Its pings are no messages: it looks whether one would be answered."""
 
     def __init__(
         self, url: str, token: str, tls: object, *, on_changes: Callable[[Any, bool], Iterable[Call]], outage: object
@@ -163,8 +171,12 @@ class Link:
 
     def close(self) -> None:
         self._is_closed = True
+        if self._end is not None:
+            self._end.broken.set(None)
 
     def on_changes(self, end: _LinkEnd, changes: Any) -> None:
+        if self._is_closed:
+            end.broken.set(None)
         if end.is_broken:
             return
         is_first = self._end is not end
@@ -191,7 +203,9 @@ class Link:
                 process, server = NETWORK.listener(self._url)
                 end = _LinkEnd(self, process)
                 try:
-                    NETWORK.call(process, partial(server.serve, Request(LINK_ROUTE, None, end)), _CONNECT_S)
+                    if not NETWORK.call(process, partial(server.serve, Request(LINK_ROUTE, None, end)), _CONNECT_S):
+                        raise ConnectionResetError("the server has closed the connection")
+                    KERNEL.after(_PING_S, end.ping, False)
                     end.broken.wait(None)
                 finally:
                     end.broken.set(None)
@@ -205,6 +219,7 @@ class Link:
                 pause_s = _FIRST_PAUSE_S
                 sleep(0.0)
             self._end = None
+        self._fail(list(self._calls), ConnectionAbortedError("this side has closed the link"))
 
     def _fail(self, futures: Iterable[Future[Any]], error: OSError) -> None:
         self._end = None
@@ -232,6 +247,15 @@ class _LinkEnd:
         """End the connection on the server's side."""
         self.version = -2
         NETWORK.send_for(self._server_process.host, self.link.process, self.broken.set)
+
+    def ping(self, was_silent: bool) -> None:
+        """End the connection on the client's side if the server is silent twice in a row."""
+        server = self._server_process
+        is_silent = not (server.runs and NETWORK.connects(self.link.process.host, server.host))
+        if is_silent and was_silent:
+            self.broken.set(None)
+        elif not self.is_broken:
+            KERNEL.after(_PING_S, self.ping, is_silent)
 
     def send_call(self, call: Call, future: Future[Any] | None) -> None:
         NETWORK.send(self.link.process, self._server_process, self._serve, (call, future), self.break_off)

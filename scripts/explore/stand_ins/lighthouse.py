@@ -18,7 +18,6 @@ from scripts.explore.threads import Future, ThreadPoolExecutor, sleep
 
 _RETRY_S = 0.5
 _MANAGER_KEY = "manager_addr"
-_RARE_HEARTBEATS_S = 3600.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,6 +47,7 @@ class LighthouseServer:
     ) -> None:
         self._host = KERNEL.process.host
         self._port = NETWORK.listen(self._host, int(bind.rpartition(":")[2]), self)
+        self._started_at = KERNEL.now
         self._min_replicas = min_replicas
         self._join_timeout_s = join_timeout_ms / 1000
         self._tick_s = quorum_tick_ms / 1000
@@ -84,9 +84,10 @@ class LighthouseServer:
 
     def _healthy(self) -> set[str]:
         # A Manager's own heartbeats are no messages: there would be more of them than of all others.
-        for manager in _ManagerServer.beating:
-            heard_at = min(NETWORK.heard_at(manager.process, self._host), manager.closed_at)
-            self._heartbeats[manager.replica_id] = max(heard_at, self._heartbeats.get(manager.replica_id, heard_at))
+        for manager in _ManagerServer.beating.get(self.address(), ()):
+            # So a restarted Lighthouse knows a replica only from its next heartbeat on.
+            if (heard_at := manager.last_heartbeat(self._host)) >= max(self._started_at, manager.started_at):
+                self._heartbeats[manager.replica_id] = max(heard_at, self._heartbeats.get(manager.replica_id, heard_at))
         return {name for name, at in self._heartbeats.items() if KERNEL.now - at < self._heartbeat_timeout_s}
 
     def _form_quorum(self) -> None:
@@ -121,17 +122,21 @@ class LighthouseClient:
             sleep(_RETRY_S / 5)
 
     def heartbeat(self, replica_id: str, timeout: timedelta) -> None:
-        process, server = NETWORK.listener(self._address)
-        if process is KERNEL.process:
-            server.heartbeat(replica_id)
-        else:
-            NETWORK.call(process, partial(server.heartbeat, replica_id), timeout.total_seconds())
+        try:
+            process, server = NETWORK.listener(self._address)
+            if process is KERNEL.process:
+                server.heartbeat(replica_id)
+            else:
+                NETWORK.call(process, partial(server.heartbeat, replica_id), timeout.total_seconds())
+        except ConnectionError as error:
+            raise RuntimeError(f"{self._address}: {error}") from error
 
     def _is_up(self) -> bool:
         try:
-            return NETWORK.listener(self._address).process.is_alive
+            process = NETWORK.listener(self._address).process
         except OSError:
             return False
+        return process.is_alive and NETWORK.connects(KERNEL.process.host, process.host)
 
 
 def is_responding(address: str, timeout_s: float) -> bool:
@@ -144,18 +149,24 @@ def is_responding(address: str, timeout_s: float) -> bool:
 class _ManagerServer:
     """In rank 0. It asks the Lighthouse once all ranks have asked, and again until that answers."""
 
-    beating: list[_ManagerServer] = []  # noqa: RUF012
+    beating: dict[str, list[_ManagerServer]] = {}  # noqa: RUF012
+    """By the address of their Lighthouse."""
 
     def __init__(self, address: ManagerAddress, store_address: str, heartbeat_s: float) -> None:
         self.process = KERNEL.process
         self.replica_id = address.replica_id
-        self.closed_at = float("inf")
+        self.started_at, self.closed_at = KERNEL.now, float("inf")
         self._address = address
         self._store_address = store_address
         self._waiting: list[Answer] = []
-        if heartbeat_s < _RARE_HEARTBEATS_S:
-            self.beating.append(self)
-            KERNEL.on_close.append(self.beating.clear)
+        self._heartbeat_s = heartbeat_s
+        self.beating.setdefault(address.lighthouse, []).append(self)
+        KERNEL.on_close.append(self.beating.clear)
+
+    def last_heartbeat(self, host: str) -> float:
+        """Return when a heartbeat last reached ``host``; before ``started_at`` if none has."""
+        heard_at = min(NETWORK.heard_at(self.process, host), self.closed_at)
+        return self.started_at + (heard_at - self.started_at) // self._heartbeat_s * self._heartbeat_s
 
     def quorum(self, step: int, commit_failures: int) -> Quorum | None:
         """Return None once it is shut down."""
@@ -216,7 +227,8 @@ class Manager:
 
     def shutdown(self, wait: bool) -> None:
         if self._address.rank == 0:
-            self._server.closed_at = KERNEL.now
+            self._server.closed_at = min(self._server.closed_at, KERNEL.now)
+        self._executor.shutdown(wait)
 
     def _ask(self, *, step: int, commit_failures: int) -> SimpleNamespace:
         ask = partial(self._server.quorum, step, commit_failures)
