@@ -260,7 +260,8 @@ class LoopHooks(Protocol):
     def on_wait(self) -> None:
         """Record that the trainer's thread waits for a peer or a service. It raises if the replica must leave instead.
 
-        Every such wait calls this or ``on_quorum_wait`` in each of its rounds, on all ranks together.
+        Every such wait calls this or ``on_quorum_wait`` in each of its rounds, on all ranks together. A collective
+        and the reading of a batch are no such waits: they have their own timeouts.
         """
 
     def on_quorum_wait(self) -> None:

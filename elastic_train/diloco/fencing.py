@@ -169,5 +169,5 @@ class Fencing:
         excess: Excess | None = None,
     ) -> Sync:
         """Replace this replica's invalid state with a peer's, without a restart."""
-        heal = partial(self._heal, at_least, among, error is not Diverged)
+        heal = partial(self._heal, at_least, among, cause != "diverged")
         return self._heals.run(cause, error, self._interval.outer_step, heal, excess)

@@ -433,8 +433,8 @@ def _check_in(
         if pause_s >= _LONG_PAUSE_S and (dead := ended(quorum.replica_ids)):
             raise QuorumFailed(f"{', '.join(dead)} ended before the group was set up")
         if runtime.monotonic() > deadline:
-            missing = [member for member in quorum.replica_ids if not store.check([f"{counter}/{member}"])]
-            raise QuorumFailed(f"{', '.join(missing)} did not come within diloco.connect_timeout_s = {timeout_s:g}")
+            missing = ", ".join(member for member in quorum.replica_ids if not store.check([f"{counter}/{member}"]))
+            raise QuorumFailed(f"{missing or 'a member'} did not come within diloco.connect_timeout_s = {timeout_s:g}")
         pause.wait(pause_s)
         pause_s = min(2 * pause_s, max(_LONG_PAUSE_S, count * _PAUSE_PER_MEMBER_S))
         if (now_present := store.add(counter, 0)) > present:

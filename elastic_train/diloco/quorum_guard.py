@@ -10,8 +10,8 @@ committed it. So a replica stops being one when it loads a state, abstains, or a
 dead peer may have committed that one, and passed it to a joiner. A quorum may commit k + 1 in these cases:
 
 1. Every registered replica is accounted for.
-2. Without ``diloco.grace_s``: a voter takes part, and every member of commit k is accounted for. So no quorum waits for
-   a joiner.
+2. With DiLoCo and no ``diloco.grace_s``: a voter takes part, and every member of commit k is accounted for. So no
+   quorum waits for a joiner.
 3. With ``diloco.grace_s``: the participants include voters that are more than half of the members of commit k.
 
 Take two attempts at k + 1. Without a grace window each includes every living voter, and two majorities share one too.

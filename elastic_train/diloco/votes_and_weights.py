@@ -84,7 +84,7 @@ class MemberReport(IntRecord):
     rereads: bool = False
     """It was fenced as an outlier on some of this data, which may have been the cause."""
     is_voter: bool = False
-    """It committed its outer step itself, and none of its attempts can have committed since (``quorum_guard``)."""
+    """As in ``quorum_guard``. With averaged gradients it says only that the state is not a copy of a peer's."""
 
 
 class MemberStatus(Enum):

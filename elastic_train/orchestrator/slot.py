@@ -444,7 +444,7 @@ class ReplicaSlot:
             (members.add if name == "sync_committed" else members.discard)(self.slot)
         if name == "checkpoint_saved" and event.get("resumable"):
             self._run_attempt.saved_step = max(self._run_attempt.saved_step, event["outer_step"])
-        if name == "state_dropped":
+        if name in ("state_dropped", "failure_detected"):
             self._run_attempt.holders.discard(self.slot)
         elif name == "first_step":
             self._run.standby_gate.on_start_ended(self.slot)

@@ -55,7 +55,7 @@ def main(arguments: list[str] | None = None) -> int:
     with planted(options.bug):
         result = _search(options) if options.replay is None else _replay(options.replay, shrinks=not options.whole)
     if options.json:
-        print(json.dumps(result, indent=1))
+        print(json.dumps(result))
     elif options.replay is None:
         _print_search(result, f" --bug {options.bug}" if options.bug else "")
     else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from typing import Protocol
@@ -12,7 +13,7 @@ from elastic_train.replica.fault_injection import InjectedError
 from scripts.explore.kernel import KERNEL, Process
 from scripts.explore.promises import Promises, Replica
 from scripts.explore.ranks import Rank
-from scripts.explore.schedule import BAD_UPDATES, CONTROLLER, ON_LINKS, Fault, Kind
+from scripts.explore.schedule import BAD_UPDATES, CONTROLLER, ON_LINKS, POINTS, SYNC_POINTS, Fault, Kind
 from scripts.explore.stand_ins.disk import DISK
 from scripts.explore.stand_ins.hosts import processes_on
 from scripts.explore.stand_ins.network import NETWORK
@@ -46,10 +47,12 @@ class FaultInjector:
         self._target = target
         self._waiting = [index for index, fault in enumerate(faults) if fault.outer_step is not None]
         self._armed: list[int] = []
+        self._passes = Counter[int]()
         self._ranks: dict[tuple[int, int], Rank] = {}
         """The newest, by slot and number."""
         self._held_up_s: dict[Replica, float] = {}
         self._delays: dict[Rank, float] = {}
+        """How long each is held up at its next point."""
         self.struck: list[Fault] = []
         self.over_at = 0.0
         """When the last fault so far ends."""
@@ -64,30 +67,34 @@ class FaultInjector:
 
     def on_point(self, rank: Rank, point: str) -> None:
         """Let the faults strike that wait for this point. It does not return in a process that they stop."""
+        if point not in POINTS:
+            return
         for index in list(self._armed):
             fault = self._faults[index]
             if (fault.point, fault.watched) != (point, rank.incarnation.slot):
                 continue
-            if fault.watched == fault.slot and fault.rank != rank.number and not point.startswith("heal"):
+            if fault.watched == fault.slot and fault.rank != rank.number and point in SYNC_POINTS:
+                continue
+            self._passes[index] += 1
+            if self._passes[index] <= fault.skips:
                 continue
             self._armed.remove(index)
             if point == "voted":
                 KERNEL.after(KERNEL.chance.random() * _IN_FLIGHT_S, self._strike, index, KERNEL.system)
             else:
                 self._strike(index)
-        if not rank.process.runs:
-            KERNEL.block(None, 0.0)
-
-    def take_delay(self, rank: Rank) -> float:
-        """Return how much longer the rank's next pass takes."""
-        return self._delays.pop(rank, 0.0)
+        if rank in self._delays or not rank.process.runs:
+            delay_s = self._delays.pop(rank, 0.0)
+            self.over_at = max(self.over_at, KERNEL.now + delay_s)
+            KERNEL.block(None, delay_s)
 
     def _make_due(self, index: int) -> None:
         fault = self._faults[index]
-        if fault.point and not fault.delay_s:
-            self._armed.append(index)
+        act = self._armed.append if fault.point else self._strike
+        if fault.delay_s or not (fault.point or fault.outer_step is None):
+            KERNEL.after(fault.delay_s, act, index, KERNEL.system)
         else:
-            KERNEL.after(fault.delay_s, self._armed.append if fault.point else self._strike, index, KERNEL.system)
+            act(index)
 
     def _strike(self, index: int) -> None:
         fault = self._faults[index]
@@ -114,6 +121,7 @@ class FaultInjector:
                 run.controller.kill()
             case Kind.PAUSE_CONTROLLER:
                 run.controller.pause(fault.seconds)
+                self._target.promises.controller_runs_at = self.over_at
             case Kind.KILL_LIGHTHOUSE:
                 for process in lighthouses:
                     process.kill()
@@ -160,6 +168,9 @@ class FaultInjector:
                     self.over_at = max(self.over_at, KERNEL.now + 1.5 * recovery.preemption_grace_s)
                     KERNEL.after(1.5 * recovery.preemption_grace_s, self._lose_host, host, KERNEL.system)
             case Kind.NAN | Kind.GARBAGE | Kind.BITFLIP:
+                # With DiLoCo only a flipped bit hits the commit itself.
+                damages_commit = fault.kind is Kind.BITFLIP or self._target.run.config.diloco.traits.averages_gradients
+                self._target.promises.may_drop_states |= damages_commit
                 rank.in_next_pass.append(partial(rank.faults._act, FaultSpec.parse(f"0.0@0:{fault.kind}")))
             case _:
                 self._break_links(fault, host)

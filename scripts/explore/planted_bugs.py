@@ -126,16 +126,6 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "lost_host_is_dead_at_once": (
         Change("orchestrator.slot_hosts.SlotHosts.release", "self._isolated_in_s() if wait_until_dead else 0.0", "0.0"),
     ),
-    "end_is_never_reported": (
-        Change("orchestrator.slot_hosts.SlotHosts._report_end", "if self._run.registry and", "if False and"),
-    ),
-    "healer_is_no_holder": (
-        Change(
-            "orchestrator.slot.ReplicaSlot._on_event",
-            'if name == "state_dropped"',
-            'if name in ("state_dropped", "heal_started")',
-        ),
-    ),
 }
 
 

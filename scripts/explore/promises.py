@@ -15,6 +15,8 @@ from scripts.explore.ranks import Rank
 from scripts.explore.schedule import Settings
 from scripts.explore.stand_ins.model import FIRST_WEIGHT, HALF, MOMENTUM, Batches, Sample, rows_of
 
+_ROUNDING = 1e-4
+
 
 class Broken(Exception):
     """A promise does not hold."""
@@ -39,6 +41,7 @@ class State:
     outer_step: int
     counted: tuple[int, ...]
     """The samples that the positions count, by shard."""
+    rows: np.ndarray
     parent: State | None
     averaged: Mapping[Sample, _Averaged]
 
@@ -61,6 +64,10 @@ class Replica:
     """By rank."""
     is_struck: bool = False
     """Whether a fault has killed or damaged a part of it, or held it up for longer than its watchdog allows."""
+    is_given_up: bool = False
+    """Whether the controller counts its host as lost. What it commits after that may be lost with it."""
+    commit: Sync | None = None
+    """The last in which it took part."""
     lost: tuple[State, float] | None = None
     """The last state that it has lost, and when."""
     is_held_up: bool = False
@@ -103,6 +110,10 @@ class Promises:
         self.replicas: dict[tuple[object, int, int], Replica] = {}
         self.may_shrink = not settings.constant_batch
         """Whether a step with averaged gradients may lack a replica's batch."""
+        self.may_drop_states = settings.snapshots == 1
+        """Whether a replica may have a reason to give its state up before the next has arrived."""
+        self.controller_runs_at = 0.0
+        """When the last pause of the controller ends."""
         self._has_lost_updates = False
 
     @property
@@ -124,6 +135,8 @@ class Promises:
         if sync is not None and sync.kind is SyncKind.POSTPONED and before is not None:
             return before
         if sync is not None and sync.progress is not None:
+            replica.commit = sync
+            replica.is_struck |= replica.is_given_up
             positions = positions.plus(sync.progress)
         self._has_lost_updates |= (
             engine.outer_step > 0 if sync is None else len(sync.participants) < self._settings.replicas
@@ -132,11 +145,12 @@ class Promises:
         key = (engine.successor.outer_step, counted, rows[:, FIRST_WEIGHT:].tobytes())
         is_new = key not in self._states
         if is_new:
-            self._states[key] = self._new_state(key[0], counted, before if is_commit else None)
+            self._states[key] = self._new_state(key[0], counted, rows, before if is_commit else None)
         state = replica.states[rank.number] = self._states[key]
         if is_new:
-            self._check_samples(state, rows)
-            self._check_gradients(state, rows)
+            self._check_samples(state)
+            self._check_updates(state)
+            self._check_gradients(state)
         if is_commit and state.outer_step > self._settings.gradient_steps and not abs(rows[0, 0]) < 1:
             self._check_damage(replica, state)
         if replica.is_in_the_run:
@@ -151,16 +165,41 @@ class Promises:
         if self._stored_step() < state.outer_step:
             raise Broken("no_commit_is_lost", f"{replica} {how}, and no other and no checkpoint has its {state}")
 
+    def on_state_dropped(self, replica: Replica) -> None:
+        if replica.states and not self.may_drop_states:
+            raise Broken("no_commit_is_lost", f"{replica} has dropped a sound state before it had another")
+
+    def on_doubt_aborted(self, rank: Rank, outer_step: int) -> None:
+        """Check that two survivors of a vote do not disagree."""
+        for other in self.replicas.values():
+            has_committed = other.commit is not None and other.commit.outer_step == outer_step
+            if (
+                has_committed
+                and rank.incarnation.slot in other.commit.participants
+                and other.held
+                and other.is_in_the_run
+            ):
+                raise Broken(
+                    "one_model", f"replica {rank} has aborted outer step {outer_step}, which {other} has committed"
+                )
+
     def _seems_to_have(self, other: Replica, state: State, loser: Replica) -> bool:
         """Return whether the run may rely on another replica for a state."""
         held = other.held
-        if other.is_struck and other.lost is not None and KERNEL.now < other.lost[1] + self._unnoticed_s:
+        if (
+            other.is_struck
+            and other.lost is not None
+            and KERNEL.now < max(other.lost[1], self.controller_runs_at) + self._unnoticed_s
+        ):
             held = held or other.lost[0]
         # The end of a ReplicaActor is its replica's failure, after which peers in doubt may commit that step anew.
         missed = int(other.is_in_the_run and not loser.is_in_the_run)
-        return other is not loser and held is not None and held.outer_step >= state.outer_step - missed
+        steps = [rank.loaded_step for rank in other.ranks.values() if rank.process.is_alive]
+        return (
+            other is not loser and max([-1 if held is None else held.outer_step, *steps]) >= state.outer_step - missed
+        )
 
-    def _new_state(self, outer_step: int, counted: tuple[int, ...], parent: State | None) -> State:
+    def _new_state(self, outer_step: int, counted: tuple[int, ...], rows: np.ndarray, parent: State | None) -> State:
         # A joiner that follows averaged gradients may complete a step before any participant does.
         parent = parent or next(self._possible_parents(outer_step, counted), None)
         averaged = {} if parent is None else dict(parent.averaged)
@@ -171,7 +210,14 @@ class Promises:
                 for number in range(start, stop)
             ]
             averaged |= dict.fromkeys(batch, _Averaged(outer_step, len(batch)))
-        return State(number=len(self._states), outer_step=outer_step, counted=counted, parent=parent, averaged=averaged)
+        return State(
+            number=len(self._states),
+            outer_step=outer_step,
+            counted=counted,
+            rows=rows,
+            parent=parent,
+            averaged=averaged,
+        )
 
     def _possible_parents(self, outer_step: int, counted: tuple[int, ...]) -> Iterator[State]:
         for state in reversed(self._states.values()):
@@ -184,10 +230,10 @@ class Promises:
             if held is not None and not (state.descends_from(held) or held.descends_from(state)):
                 raise Broken("one_model", f"{replica} has {state}, and {other} lives with {held}")
 
-    def _check_samples(self, state: State, rows: np.ndarray) -> None:
+    def _check_samples(self, state: State) -> None:
         """Check that the model has each sample that its positions count, once, and no other."""
         counted = {Sample(shard, number) for shard, count in enumerate(state.counted) for number in range(count)}
-        by_row = [Counter([*state.averaged, *self._batches.trained_in(row)]) for row in rows]
+        by_row = [Counter([*state.averaged, *self._batches.trained_in(row)]) for row in state.rows]
         for learned in by_row:
             if twice := [sample for sample, times in learned.items() if times > 1]:
                 raise Broken("each_sample_once", f"{state} has learned {twice} more than once")
@@ -196,10 +242,22 @@ class Promises:
         # A fragment gets a sample at its own next sync, unless the replica has lost its local updates by then.
         is_complete = state.outer_step == self._settings.outer_steps and not self._has_lost_updates
         learned_by = set.intersection if is_complete else set.union
+        # Four bits may round an update to 0. Error feedback then sends it with a later one.
+        if self._settings.compression == "int4":
+            return
         if missing := counted - learned_by(*map(set, by_row)):
             raise Broken("each_sample_once", f"{state} counts {sorted(missing)}, and has not learned them")
 
-    def _check_gradients(self, state: State, rows: np.ndarray) -> None:
+    def _check_updates(self, state: State) -> None:
+        """Check that no update of DiLoCo is averaged a second time, where the settings let the weights show that."""
+        settings = self._settings
+        if state.parent is None or settings.outer_momentum or settings.overlap_steps or settings.compression != "none":
+            return
+        before, after = state.parent.rows[:, HALF:], state.rows[:, HALF:]
+        if (np.abs(after - before)[before != 0] > _ROUNDING).any():
+            raise Broken("each_sample_once", f"{state} has an update again that the state before it had")
+
+    def _check_gradients(self, state: State) -> None:
         """Compare the first half of each row with what SGD with momentum makes of the samples, in closed form."""
         settings, expected = self._settings, np.zeros(HALF)
         steps = min(state.outer_step, settings.gradient_steps)
@@ -208,7 +266,7 @@ class Promises:
                 raise Broken("each_sample_once", f"{state} counts {sample}, which no replica has trained")
             moved = (1 - MOMENTUM ** (steps - outer_step + 1)) / (1 - MOMENTUM)
             expected[self._batches.gradient_weights[sample]] = moved / batch
-        if np.abs(rows[:, FIRST_WEIGHT:HALF] - expected[FIRST_WEIGHT:]).max() > 1e-4:
+        if np.abs(state.rows[:, FIRST_WEIGHT:HALF] - expected[FIRST_WEIGHT:]).max() > _ROUNDING:
             raise Broken("as_without_faults", f"{state} is not what plain SGD makes of its samples")
         readers = settings.replicas * settings.ranks
         by_reader = {sum(state.counted[reader::readers]) for reader in range(readers)}

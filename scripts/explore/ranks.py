@@ -43,9 +43,11 @@ class Observer(Protocol):
 
     def on_state_dropped(self, rank: Rank) -> None: ...
 
+    def on_doubt_aborted(self, rank: Rank, outer_step: int) -> None: ...
+
     def build_s(self) -> float: ...
 
-    def step_s(self, rank: Rank) -> float: ...
+    def step_s(self) -> float: ...
 
 
 class Rank(TrainerActor):
@@ -64,6 +66,8 @@ class Rank(TrainerActor):
         self.faults = _Faults(self)
         self.in_next_pass: list[Callable[[], object]] = []
         """What faults do to its computation."""
+        self.loaded_step = -1
+        """Of a peer's state that has arrived, until the loop applies it."""
         self.has_begun = False
         """Whether its loop has been started."""
         self.on_must_leave: Callable[[float], object] = lambda within_s: None
@@ -95,7 +99,7 @@ class Rank(TrainerActor):
             sync_events=SyncEvents(events, replica_group),
             faults=self.faults,
         )
-        trainer = Trainer(context, observer.batches, lambda: observer.step_s(self), self._on_pass)
+        trainer = Trainer(context, observer.batches, observer.step_s, self._on_pass)
         self.loop = _Loop(self, trainer, builder, events=events, drain_request=self.drain_request)
         self._trainer: Any = _Closing(self.loop)
 
@@ -126,6 +130,7 @@ class _Loop(TrainingLoop):
 
     def apply_sync(self, sync: Sync) -> None:
         self._rank.observer.on_sync(self._rank, sync)
+        self._rank.loaded_step = -1
         super().apply_sync(sync)
 
     def _drop_state(self) -> None:
@@ -155,6 +160,10 @@ class _Events(SegmentEvents):
 
     def emit(self, event: str, /, **fields: Any) -> Record:
         record = super().emit(event, **fields)
+        if event in ("heal_finished", "caught_up"):
+            self._rank.loaded_step = fields["outer_step"]
+        elif event == "doubt_settled" and fields["outcome"] == "abort":
+            self._rank.observer.on_doubt_aborted(self._rank, fields["outer_step"])
         self._rank.observer.on_point(self._rank, event)
         return record
 

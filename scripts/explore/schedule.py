@@ -40,7 +40,7 @@ class Kind(StrEnum):
     PAUSE = "pause"
     """Of a rank, with all its threads."""
     SLOW = "slow"
-    """One step takes longer."""
+    """One thread is held up at its next point, as by a slow step. The others answer meanwhile."""
     KILL_ACTOR = "kill_actor"
     PAUSE_HOST = "pause_host"
     LOSE_HOST = "lose_host"
@@ -81,8 +81,11 @@ _LASTING = (
     *ON_LINKS, Kind.PAUSE, Kind.SLOW, Kind.PAUSE_HOST, Kind.PAUSE_LIGHTHOUSE, Kind.PAUSE_CONTROLLER, Kind.STALL_DISK,
     Kind.FILL_DISK,
 )  # fmt: skip
-POINTS = ("step", "quorum", "reduce", "vote", "voted", "commit", "snapshot", "heal_started", "heal_finished")
-"""The product's fault points, the moment at which a vote is on its way, and two events."""
+SYNC_POINTS = ("step", "quorum", "reduce", "vote", "voted", "commit", "snapshot")
+"""The product's fault points, and the moment at which a vote is on its way."""
+HEAL_POINTS = ("heal_started", "heal_finished")
+POINTS = (*SYNC_POINTS, *HEAL_POINTS, "fenced")
+"""The others are events."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,6 +103,8 @@ class Fault:
     point: str = ""
     """Once it is due, it waits until the replica ``watched`` passes this point; empty: it strikes at once."""
     watched: int = 0
+    skips: int = 0
+    """How often that replica passes the point unharmed."""
 
     def __repr__(self) -> str:
         return _short_repr(self)
@@ -116,6 +121,8 @@ class Settings:
     fragments: int = 1
     overlap_steps: int = 0
     compression: str = "none"
+    outer_momentum: float = 0.0
+    """Without it, overlap and compression, a weight must stay as the commit that first moved it has left it."""
     interval: str = "steps"
     grace_s: float | None = None
     gradient_steps: int = 0
@@ -165,7 +172,8 @@ class Settings:
                 gradient_steps=self.gradient_steps if 0 < self.gradient_steps < self.steps else None,
                 merge_alpha=default_merge_alpha() if self.overlap_steps else 0.0,
                 **self._named("sync_every fragments overlap_steps compression interval grace_s constant_batch"),
-                prepare_groups=self.prepare_groups,
+                **self._named("prepare_groups outer_momentum"),
+                outer_nesterov=self.outer_momentum > 0,
             ),
             checkpoint=replace(
                 config.checkpoint, enable=self.checkpoint_interval > 0, interval=self.checkpoint_interval or 500
@@ -231,6 +239,7 @@ def _draw_settings(chance: random.Random) -> Settings:
         ranks=ranks,
         hosts=0 if one_in(4) else ranks if one_in(2) else 1,
         sync_every=chance.choice((1, 1, 2, 3)),
+        outer_momentum=0.9 if one_in(3) else 0.0,
         restarts=0 if one_in(6) else 5,
         snapshots=1 if one_in(8) else 2,
         shared_memory=one_in(10),
@@ -279,6 +288,7 @@ class _FaultDrawer:
         if settings.replicas > 1:
             chains += [self._alternating_pauses, self._struck_heal, self._struck_heal]
             chains += [self._doubt] * 3 if settings.hosts else []
+            chains += [self._missed_vote] * 2 if settings.hosts and settings.gradient_steps else []
         faults: list[Fault] = []
         for _ in range(chance.choice((1, 1, 2, 2, 3))):
             first, *rest = chance.choice(chains)()
@@ -315,40 +325,59 @@ class _FaultDrawer:
             yield self._fault(kind, slot, delay_s=round(chance.random() * 2 * self._settings.step_s, 3))
         else:
             watched = slot if chance.random() < 0.7 else chance.choice(self._slots)
-            yield self._fault(kind, slot, point=chance.choice(POINTS[:-2]), watched=watched)
+            yield self._fault(kind, slot, point=chance.choice(SYNC_POINTS), watched=watched)
 
     def _alternating_pauses(self) -> Iterator[Fault]:
         """Each of two replicas is silent while the other runs."""
         chance = self._chance
         first, second = chance.sample(self._slots, 2)
         seconds = round(chance.choice((0.2, 0.2, 0.95)) * chance.uniform(7.0, 8.0) * self._scale, 2)
-        yield self._fault(Kind.PAUSE, first, seconds=seconds, point=chance.choice(POINTS[:-2]))
+        yield self._fault(Kind.PAUSE, first, seconds=seconds, point=chance.choice(SYNC_POINTS))
         yield self._fault(chance.choice((Kind.PAUSE, Kind.KILL)), second, seconds=seconds, delay_s=seconds - 0.01)
 
     def _struck_heal(self) -> Iterator[Fault]:
         """A replica heals, and meanwhile something happens to it or to its donor."""
         chance = self._chance
         joiner, donor = chance.sample(self._slots, 2)
-        yield self._fault(chance.choice((Kind.KILL, Kind.KILL, *BAD_UPDATES)), joiner, point=chance.choice(POINTS[:-2]))
+        yield self._fault(chance.choice((Kind.KILL, Kind.KILL, *BAD_UPDATES)), joiner, point=chance.choice(SYNC_POINTS))
         for _ in range(chance.randint(1, 2)):
-            kind, slot = chance.choice(self._kinds), chance.choice((joiner, donor))
-            yield self._fault(kind, slot, point=chance.choice(POINTS[-2:]), watched=joiner)
+            kind = chance.choice((*self._kinds, Kind.DRAIN, Kind.INTERRUPT, Kind.KILL_CONTROLLER, Kind.SLOW))
+            slot = chance.choice((joiner, donor))
+            yield self._fault(kind, slot, point=chance.choice(HEAL_POINTS), watched=joiner)
+
+    def _missed_vote(self) -> Iterator[Fault]:
+        """A joiner that follows averaged gradients misses the end of a step, perhaps of its heal's last."""
+        chance = self._chance
+        joiner, *donors = chance.sample(self._slots, len(self._slots))
+        yield self._fault(Kind.KILL, joiner)
+        skips = chance.randrange(3)
+        yield self._fault(Kind.LOSE_ANSWERS, joiner, peers=tuple(donors), point="vote", skips=skips, seconds=0.01)
+        if chance.random() < 0.7:
+            yield self._fault(chance.choice(self._kinds), donors[0], point="fenced", watched=joiner)
 
     def _doubt(self) -> Iterator[Fault]:
         """One replica's vote does not reach some peers. It may commit, serve a joiner, and die."""
         chance = self._chance
         voter, *others = chance.sample(self._slots, len(self._slots))
         joiner = others.pop() if len(others) > 1 and chance.random() < 0.6 else None
-        if joiner is not None:
+        dies_first = joiner is not None and chance.random() < 0.3
+        if joiner is not None and dies_first:
             yield self._fault(Kind.KILL, joiner)
         unreached = tuple(others if joiner is not None else chance.sample(others, chance.randint(1, len(others))))
         kind = chance.choice((Kind.MUTE, Kind.MUTE, Kind.CUT))
-        yield self._fault(kind, voter, peers=unreached, point="vote", seconds=round(self._seconds() + 1.0, 2))
+        yield self._fault(
+            kind,
+            voter,
+            peers=unreached,
+            point=chance.choice(("vote",) * 4 + ("reduce",)),
+            seconds=round(self._seconds() + 1.0, 2),
+        )
         if joiner is None:
             yield self._fault(
                 chance.choice(self._kinds), chance.choice((voter, *others)), delay_s=round(chance.random() * 0.3, 3)
             )
             return
-        point = chance.choice(("heal_finished", "heal_finished", "heal_started"))
-        yield self._fault(Kind.KILL, voter, point=point, watched=joiner)
-        yield self._fault(Kind.PAUSE, joiner, seconds=round(chance.uniform(1.0, 3.0), 2))
+        if not dies_first:
+            yield self._fault(Kind.KILL, joiner, point="commit")
+        yield self._fault(Kind.KILL, voter, point="heal_finished", watched=joiner)
+        yield self._fault(chance.choice((Kind.PAUSE, Kind.SLOW)), joiner, seconds=round(chance.uniform(1.0, 3.0), 2))

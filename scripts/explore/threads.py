@@ -132,6 +132,10 @@ class Future(concurrent.futures.Future[T]):
         self._state, self._result, self._exception = "PENDING", None, None
         self._waiters, self._done_callbacks = [], []
 
+    def is_settled(self) -> bool:
+        """As ``done``, but a cancelled one counts only once its turn has come."""
+        return self._state in ("FINISHED", "CANCELLED_AND_NOTIFIED")
+
 
 class Finished(NamedTuple):
     done: set[Future[Any]]
@@ -143,8 +147,8 @@ def wait(futures: Iterable[Future[Any]], timeout: float | None = None) -> Finish
     deadline = None if timeout is None else KERNEL.now + timeout
     for future in futures:
         with future._condition:
-            future._condition.wait_for(future.done, None if deadline is None else deadline - KERNEL.now)
-    done = {future for future in futures if future.done()}
+            future._condition.wait_for(future.is_settled, None if deadline is None else deadline - KERNEL.now)
+    done = {future for future in futures if future.is_settled()}
     return Finished(done, set(futures) - done)
 
 
@@ -156,6 +160,7 @@ def in_thread(work: Callable[..., T], *arguments: Any, after: Future[Any] | None
         if after is not None:
             wait([after])
         if not future.set_running_or_notify_cancel():
+            future._condition.notify_all()
             return
         try:
             result = work(*arguments)
@@ -185,7 +190,8 @@ class ThreadPoolExecutor:
     def shutdown(self, wait: bool = True) -> None:
         self._is_shut_down = True
         if wait and self._last is not None:
-            self._last.exception()
+            with self._last._condition:
+                self._last._condition.wait_for(self._last.is_settled)
 
     def __enter__(self) -> Self:
         return self

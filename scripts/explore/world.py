@@ -33,7 +33,7 @@ from elastic_train.replica.checkpoint.storage import Checkpoint, step_folders
 from elastic_train.storage.line_file import encode_line
 from scripts.explore.faults import FaultInjector
 from scripts.explore.kernel import DEFECTS, KERNEL, Process
-from scripts.explore.promises import Broken, Promises
+from scripts.explore.promises import Broken, Promises, Replica
 from scripts.explore.ranks import Rank
 from scripts.explore.schedule import BAD_UPDATES, CONTROLLER_HOST, Fault, Kind, Schedule, Settings
 from scripts.explore.seams import stand_ins
@@ -251,8 +251,8 @@ class World(logging.Handler):
     def build_s(self) -> float:
         return self._settings.build_s * (0.5 + KERNEL.chance.random())
 
-    def step_s(self, rank: Rank) -> float:
-        return self._settings.step_s * KERNEL.chance.uniform(0.8, 1.2) + self._injector.take_delay(rank)
+    def step_s(self) -> float:
+        return self._settings.step_s * KERNEL.chance.uniform(0.8, 1.2)
 
     def on_rank(self, rank: Rank) -> None:
         self._injector.on_rank(rank)
@@ -276,7 +276,13 @@ class World(logging.Handler):
             self._progress_at = KERNEL.now
 
     def on_state_dropped(self, rank: Rank) -> None:
+        with self._checking():
+            self.promises.on_state_dropped(self.promises.replica_of(rank))
         self._lose_state(rank, "has dropped its state")
+
+    def on_doubt_aborted(self, rank: Rank, outer_step: int) -> None:
+        with self._checking():
+            self.promises.on_doubt_aborted(rank, outer_step)
 
     def _on_sent(self, rank: Rank) -> None:
         if rank in self._voting:
@@ -299,6 +305,9 @@ class World(logging.Handler):
             return
         self._trace.append((KERNEL.now, event))
         self._check_reports(event)
+        if event["event"] == "failure_detected" and event["cause"] == "host_lost":
+            key = (self.run.folder.path, event["replica"], event["incarnation"])
+            self.promises.replicas.get(key, Replica()).is_given_up = True
         match event["event"]:
             case "failure_detected" if event["cause"] == "exception" and "InjectedError" not in event["error"]:
                 self._violate("no_crash", event.get("traceback") or event["error"])

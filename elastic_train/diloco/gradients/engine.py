@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import cache, partial
 from typing import Any, NamedTuple
 
@@ -345,7 +346,6 @@ class GradientEngine(OuterSync):
         if self._changes_to_diloco(outer_step):
             text = f"the replicas change to DiLoCo after step {self.next_step - 1}"
             self._sync_events.note_once("change to DiLoCo", outer_step, text)
-            self._close_for_diloco()
             self._successor = self._build_successor(blank=False)
             self._successor.open_membership()
         return sync
@@ -412,31 +412,42 @@ class GradientEngine(OuterSync):
     def _heal(self, kept: _KeptState | None = None) -> Sync | None:
         """Follow the peers until this replica has their state. Return None if no piece came in time, or it gave up.
 
-        With a ``kept`` state it goes on with that instead, also as soon as no peer is ahead any more.
+        With a ``kept`` state it goes on with that as soon as no peer is ahead any more, and has it after any error.
+
+        Raises:
+            SyncFailed: instead of None, with a ``kept`` state.
         """
         self._donor.withdraw()
-        self._has_committed = False
+        self._has_committed, self._opener.failures = False, 0
         self._runner.discard()
         self._commit_log.restart(self._outer_step, ())
         if kept is None:
             self._hooks.drop_state()
             self._connections.endpoint.set_state(NO_STATE, 0)
+            try:
+                return self._load_from_peers(None)
+            except SyncFailed:
+                return None
         healed = None
         try:
             healed = self._load_from_peers(kept)
         finally:
-            # Also for a replica that must leave, which may have to write its state.
-            if healed is None and kept is not None:
-                healed = self._return_to(kept)
-        return healed
+            if healed is None:
+                self._return_to(kept)
+        if healed is None:
+            slot, outer_step = self._slot, self._outer_step
+            self._sync_events.on_heal_started([slot], outer_step)
+            self._sync_events.on_heal_finished(slot, {slot: 0}, outer_step, 0.0, self._state.hash(), StateSource.MEMORY)
+        return healed or Sync(kind=SyncKind.HEALED, outer_step=self._outer_step)
 
     def _load_from_peers(self, kept: _KeptState | None) -> Sync | None:
+        """Return None if no peer is ahead of the ``kept`` state any more. Raises SyncFailed."""
         heal = PiecewiseHeal(self._connections, self._state, self._hooks)
         try:
             while not heal.is_complete and not self._changes_to_diloco(heal.outer_step):
                 self._hooks.on_wait()
                 if heal.check_overdue():
-                    return None
+                    raise SyncFailed("no piece of a peer's state came within peer_ckpt.timeout_s")
                 began = runtime.monotonic()
                 met = self._quorum or self._open_while_healing(heal, kept)
                 heal.deadline += runtime.monotonic() - began
@@ -449,36 +460,36 @@ class GradientEngine(OuterSync):
                     heal.outer_step = met.outer_step
                 else:
                     self._fetch_from_stopped(heal, met)
-        except SyncFailed:
-            return None
         finally:
             heal.cancel()
         if not self._changes_to_diloco(heal.outer_step):
             return self._adopt(heal.outer_step, heal.finish())
-        if kept is None:
-            self._close_for_diloco()
-        successor = self._build_successor(blank=True)
-        if (healed := successor.join_from(self._schedule.diloco_from, has_state=kept is not None)) is not None:
-            self._close_for_diloco()
+        successor, diloco_from = self._build_successor(blank=True), self._schedule.diloco_from
+        if (healed := successor.join_from(diloco_from, has_state=kept is not None)) is not None:
             self._successor = successor
+        elif self._replica_group.broadcast_bool(self._connections.peers.has_reached(diloco_from)):
+            raise SyncFailed("no state of DiLoCo came within peer_ckpt.timeout_s")
         return healed
 
     def _open_while_healing(self, heal: PiecewiseHeal, kept: _KeptState | None) -> StandingQuorum | PeerState:
         if kept is None:
             return self._opener.open_as_joiner(heal.outer_step, self._make_report)
         # It is a participant again in the first quorum that has no later state.
-        return self._opener.open(self._outer_step, lambda: kept.report, frozenset())
+        retired = self._replica_group.broadcast_int(len(self._connections.peers.retired))
+        return self._opener.open(self._outer_step, lambda: replace(kept.report, retired=retired), frozenset())
 
-    def _return_to(self, kept: _KeptState) -> Sync:
+    def _return_to(self, kept: _KeptState) -> None:
+        """It makes no collective call, as an error may have brought only this rank here."""
         self._end_quorum(is_intact=False)
+        if self._connections.endpoint.server.make_snapshot is None:
+            # DiLoCo was to take over.
+            self._runner = StepRunner(self._connections, self._state, self._hooks, self._shape)
+            self._connections.endpoint.server.make_snapshot = self._donor.make_snapshot
         self._runner.abandon()
-        slot, outer_step = self._slot, kept.report.outer_step
-        self._sync_events.on_heal_started([slot], outer_step)
         self._state.load(WHOLE, kept.tensors)
         self._hooks.load_counters(kept.header["extra"])
-        self._sync_events.on_heal_finished(slot, {slot: 0}, outer_step, 0.0, self._state.hash(), StateSource.MEMORY)
         self._retired, self._opener.members = (), []
-        return self._adopt(outer_step, kept.header)
+        self._adopt(kept.report.outer_step, kept.header)
 
     def _follow_step(self, heal: PiecewiseHeal, quorum: StandingQuorum) -> None:
         """Take part in one attempt with zeros, and apply its mean to the pieces that have arrived."""
@@ -541,18 +552,15 @@ class GradientEngine(OuterSync):
         return self._build_diloco is not None and outer_step >= self._schedule.diloco_from
 
     def _build_successor(self, *, blank: bool) -> ElasticEngine:
-        """Build DiLoCo's engine on the same connections."""
+        """Free this engine's memory, and build DiLoCo's on the same connections."""
         assert self._build_diloco is not None
         self._end_quorum(is_intact=True)
         if self._connections.is_member:
             self._connections.request.rebuild_group(broken=True)
-        return self._build_diloco(blank)
-
-    def _close_for_diloco(self) -> None:
-        """Free this engine's memory."""
         self._donor.close()
         self._connections.endpoint.server.make_snapshot = None
         self._runner.mean.close()
+        return self._build_diloco(blank)
 
 
 def _common_retired(quorum: StandingQuorum) -> int:
