@@ -256,7 +256,7 @@ class Manager:
         try:
             self._group.configure(
                 f"{quorum.store_address}/torchft/{quorum.quorum_id}/{rank}",
-                self._address.replica_id,
+                self._address.replica_id.partition(":")[0],
                 quorum.replica_rank,
                 len(slots),
                 quorum.quorum_id,
