@@ -23,9 +23,11 @@ from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.outer_state import flatten
 from elastic_train.diloco.quorum import Quorum, QuorumRequest
+from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.settings import EngineSettings, TransferSettings
 from elastic_train.diloco.snapshot_publisher import INNER
+from elastic_train.exchange.communicator import Library
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
@@ -132,6 +134,7 @@ class Replica:
 
     largest_step = 1.0
     snapshots = 2
+    library: Library | None = None
 
     def __init__(
         self,
@@ -141,6 +144,7 @@ class Replica:
         config: DilocoConfig,
         steps: int,
         incarnation: int = 0,
+        replica_group: ReplicaGroup | None = None,
     ) -> None:
         self.slot = slot
         self.parameters = [nn.Parameter(torch.arange(float(size))) for size in SIZES[: config.fragments]]
@@ -155,7 +159,7 @@ class Replica:
         self.drops = 0
         self.position = [0] * len(TOKENS)
         """Stands for the data positions: by slot, the commits that have its samples."""
-        self.group = Group(connect_s=TIMEOUT_S, timeout_s=config.timeout_s)
+        self.group = Group(connect_s=TIMEOUT_S, timeout_s=config.timeout_s, library=self.library)
         self.quorum_request = LighthouseRequest(slot, lighthouse, self.group)
         self.registry_client = RegistryClient(registry, TOKEN)
         hooks: Any = self
@@ -174,7 +178,7 @@ class Replica:
                 snapshots=self.snapshots,
             ),
             config=config,
-            replica_group=Alone(),
+            replica_group=replica_group or Alone(),
             group=self.group,
             make_quorum_request=lambda: self.quorum_request,
             hooks=hooks,
