@@ -12,14 +12,16 @@ from __future__ import annotations
 import argparse
 import json
 import logging
+import math
 import sys
+from collections.abc import Callable
 from typing import Any
 
 _SHRUNK = 3
 """Failures that a search shrinks."""
 
 
-def _count(least: int) -> Any:
+def _count(least: int) -> Callable[[str], int]:
     def parse(text: str) -> int:
         if not text.isdecimal() or int(text) < least:
             raise argparse.ArgumentTypeError(f"{text!r} is no whole number of at least {least}")
@@ -28,12 +30,20 @@ def _count(least: int) -> Any:
     return parse
 
 
+def _seconds(text: str) -> float:
+    if not 0 < (seconds := float(text)) < math.inf:
+        raise argparse.ArgumentTypeError(f"{text!r} is no time above 0")
+    return seconds
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m scripts.explore", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--first_seed", type=_count(0), default=0, help="the first seed to play (default: 0)")
-    parser.add_argument("--seconds", type=float, help="stop after about this time (default: 60, without --schedules)")
+    parser.add_argument(
+        "--seconds", type=_seconds, help="stop after about this time (default: 60, without --schedules)"
+    )
     parser.add_argument("--schedules", type=_count(1), help="stop after so many seeds")
     parser.add_argument("--failures", type=_count(1), default=10, help="stop after about so many (default: 10)")
     parser.add_argument("--jobs", type=_count(1), default=1, help="processes, each on one core (default: 1)")

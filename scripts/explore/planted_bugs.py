@@ -40,12 +40,11 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     ),
     "half_is_a_majority": (Change("diloco.quorum_guard.is_majority", "members < 2 * voters", "members <= 2 * voters"),),
     # The vote.
-    "own_yes_commits": (
-        Change(
-            "diloco.commit.CommitProtocol._exchange_votes",
-            "return [], None\n    return",
-            "return [], VoteResult.PASSED\n    return",
-        ),
+    "different_candidates_pass": (
+        Change("diloco.votes_and_weights.count_votes", "else VoteResult.MISMATCH", "else VoteResult.PASSED"),
+    ),
+    "incomplete_replica_votes_yes": (
+        Change("diloco.commit.CommitProtocol.run", "if not all(rank.is_complete for rank in ranks) or", "if"),
     ),
     "bad_update_takes_part": (Change("diloco.votes_and_weights.classify", "if report.slot in outliers", "if False"),),
     "behind_takes_part": (

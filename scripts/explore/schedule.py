@@ -21,6 +21,7 @@ SHORT_TIMEOUTS = {
     "lighthouse.silence_timeout_s": "3",
     "orchestrator.drain_timeout_s": "3",
     "orchestrator.finish_timeout_s": "6",
+    "orchestrator.start_timeout_s": "20",
     "peer_ckpt.idle_timeout_s": "1",
     "peer_ckpt.timeout_s": "6",
     "recovery.hang_timeout_s": "12",
@@ -264,7 +265,7 @@ def _draw_settings(chance: random.Random) -> Settings:
             overlap_steps=overlap_steps,
             sync_every=interval * fragments,
             interval="time" if one_in(8) else "steps",
-            grace_s=chance.choice((0.3, 1.0)) if one_in(2 if replicas > 2 else 8) else None,
+            grace_s=chance.choice((0.3, 1.0)) if one_in(2 if replicas > 2 else 4) else None,
         )
     steps = gradient_steps + syncs * settings.sync_every // settings.fragments
     return replace(settings, steps=steps, checkpoint_interval=max(1, steps // 3) if one_in(4) else 0)
@@ -340,10 +341,12 @@ class _FaultDrawer:
         chance = self._chance
         joiner, donor = chance.sample(self._slots, 2)
         yield self._fault(chance.choice((Kind.KILL, Kind.KILL, *BAD_UPDATES)), joiner, point=chance.choice(SYNC_POINTS))
-        for _ in range(chance.randint(1, 2)):
+        points = chance.choice(
+            (["heal_started"], ["heal_finished"], ["heal_finished", ""], ["snapshot"], ["step"], HEAL_POINTS)
+        )
+        for point in points:
             kind = chance.choice((*self._kinds, Kind.DRAIN, Kind.INTERRUPT, Kind.KILL_CONTROLLER, Kind.SLOW))
-            slot = chance.choice((joiner, donor))
-            yield self._fault(kind, slot, point=chance.choice(HEAL_POINTS), watched=joiner)
+            yield self._fault(kind, chance.choice((joiner, donor)), point=point, watched=joiner if point else 0)
 
     def _missed_vote(self) -> Iterator[Fault]:
         """A joiner that follows averaged gradients misses the end of a step, perhaps of its heal's last."""
@@ -364,6 +367,11 @@ class _FaultDrawer:
         if joiner is not None and dies_first:
             yield self._fault(Kind.KILL, joiner)
         unreached = tuple(others if joiner is not None else chance.sample(others, chance.randint(1, len(others))))
+        if joiner is None and chance.random() < 0.1:
+            # Its host counts as lost, while its peers wait to hear from it.
+            seconds = round(chance.uniform(4.0, 7.0) * self._scale**2, 2)
+            yield self._fault(Kind.MUTE, voter, peers=(*unreached, CONTROLLER), point="vote", seconds=seconds)
+            return
         kind = chance.choice((Kind.MUTE, Kind.MUTE, Kind.CUT))
         yield self._fault(
             kind,

@@ -131,6 +131,7 @@ EVERYWHERE: dict[str, object] = {
     "machine_limits.usable_memory": lambda: SimpleNamespace(available=1 << 30),
     # The disk.
     "data.shards.opening.open_source": model.open_source,
+    # They would ask the real folder for its room.
     "replica.checkpoint.disk_space.lack_of_room": _nothing,
     "replica.checkpoint.disk_space.room_warning": _nothing,
     "replica.checkpoint.tensor_files.TensorFiles": disk.TensorFiles,
@@ -169,14 +170,18 @@ IN_ONE_MODULE: dict[str, object] = {
 }
 
 
+def import_product() -> None:
+    """Import all that a simulated run uses. A module that came later would keep the real parts."""
+    for module in pkgutil.walk_packages(elastic_train.diloco.__path__, "elastic_train.diloco."):
+        importlib.import_module(module.name)
+    for name in ("orchestrator.manager", "replica.orphan", "replica.engines.elastic.builder"):
+        importlib.import_module(f"elastic_train.{name}")
+
+
 @cache
 def _places() -> list[tuple[object, str, object]]:
     """Return each owner of a name with its stand-in. A name that the product has lost is an error."""
-    for module in pkgutil.walk_packages(elastic_train.diloco.__path__, "elastic_train.diloco."):
-        importlib.import_module(module.name)
-    importlib.import_module("elastic_train.orchestrator.manager")
-    importlib.import_module("elastic_train.replica.orphan")
-    importlib.import_module("elastic_train.replica.engines.elastic.builder")
+    import_product()
     by_id = {id(pkgutil.resolve_name(f"elastic_train.{name}")): stand_in for name, stand_in in EVERYWHERE.items()}
     modules = [module for name, module in sys.modules.items() if name.startswith("elastic_train.")]
     places: list[tuple[object, str, object]] = [

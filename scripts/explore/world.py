@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
@@ -106,8 +107,8 @@ class Run:
 
     def start(self, on_event: Callable[[Record], None]) -> None:
         # The command has made and read the folder before there is anything to strike.
-        events: Any = self.events
-        log = EventLog(Path(self.folder.events), SystemClock(), events)
+        file: Any = SimpleNamespace(append=self.events.append)
+        log = EventLog(Path(self.folder.events), SystemClock(), file)
         log.subscribe(on_event)
         self.controller.loop.create_task(self._control(log))
 
@@ -236,6 +237,11 @@ class World(logging.Handler):
         saved = [event["outer_step"] for event in run.events if event["event"] == "checkpoint_saved"]
         if self._stored() < (self._settings.steps, max(saved, default=0)):
             self._violate("no_commit_is_lost", "the run has succeeded, and its last state is in no checkpoint")
+        # The orphans of an earlier run must end too.
+        while any(
+            rank.process.is_alive for replica in self.promises.replicas.values() for rank in replica.ranks.values()
+        ):
+            sleep(_COMMAND_S)
         KERNEL.is_over = True
 
     def _stored(self) -> _Steps:
@@ -361,7 +367,10 @@ class World(logging.Handler):
     def _watch_progress(self, _: None) -> None:
         config = self._config
         # A wait may end by one timeout after the other.
-        limit_s = 3 * (config.peer_ckpt.timeout_s + config.recovery.hang_timeout_s) + config.recovery.backoff_max_s
+        limit_s = (
+            3 * (config.peer_ckpt.timeout_s + config.recovery.hang_timeout_s) + config.orchestrator.start_timeout_s
+        )
+        limit_s += config.recovery.backoff_max_s
         due_at = max(self._progress_at, self._injector.over_at) + limit_s
         if KERNEL.now >= due_at:
             self._violate("progress", f"no commit for {limit_s:g} s after the last fault")

@@ -48,10 +48,11 @@ COMMANDS = {
     "large_state": "bench_scale",
     "many_replicas": "bench_replicas --replicas 4 --replicas 64 --kills 0",
     "data": "bench_data --scale 0.5",
+    "simulator": "explore --seconds 60",
 }
 """What follows ``python -m scripts.`` for each name."""
 
-_NOT_KEPT = ("run_dir", "folder", "picture", "recoveries", "joins")
+_NOT_KEPT = ("run_dir", "folder", "picture", "recoveries", "joins", "events")
 """Paths of this machine, and long lists that the other figures sum up."""
 
 

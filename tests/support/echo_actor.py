@@ -58,8 +58,8 @@ async def use_actors(
         assert [await receiver.recv() for _ in range(3)] == [0, 1, 2]
 
         kill(await killed.run.call_one(own_pid), 9)
-        # Monarch lets such a call wait for ever, and the stand-in fails it. Neither gives the actor's own error.
+        # Such a call waits for ever, so the product must watch the process.
         await asyncio.wait({hanging}, timeout=_ANSWER_S)
-        assert not hanging.done() or not isinstance(hanging.exception(), ActorError | None)
+        assert not hanging.done()
         hanging.cancel()
         return int(await left.run.call_one(own_pid))

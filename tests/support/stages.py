@@ -10,6 +10,7 @@ import functools
 import gc
 import multiprocessing
 import threading
+import traceback
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
@@ -24,7 +25,7 @@ from elastic_train import runtime
 from elastic_train.exchange import store
 from elastic_train.replica.health.process_watch import ProcessId
 from scripts.explore.kernel import KERNEL, Process
-from scripts.explore.seams import stand_ins
+from scripts.explore.seams import import_product, stand_ins
 from scripts.explore.stand_ins.actors import ActorProcess, this_process
 from scripts.explore.stand_ins.collectives import DISTRIBUTED
 from scripts.explore.stand_ins.disk import DISK, DiskPath
@@ -105,6 +106,29 @@ class Simulated(Real):
     is_real = False
 
     def run(self, body: Callable[[], None]) -> None:
+        """Fork first: a thread that another test has left would meet the stand-ins too."""
+        import_product()
+        reader, writer = multiprocessing.Pipe(duplex=False)
+
+        def run_in_child() -> None:
+            try:
+                self._run_here(body)
+            except BaseException:
+                writer.send(traceback.format_exc())
+            else:
+                writer.send(None)
+
+        child = multiprocessing.get_context("fork").Process(target=run_in_child)
+        child.start()
+        try:
+            assert reader.poll(4 * LONG_S), "the simulation hangs"
+            failure = reader.recv()
+        finally:
+            child.kill()
+            child.join()
+        assert failure is None, failure
+
+    def _run_here(self, body: Callable[[], None]) -> None:
         outcomes: list[BaseException | None] = []
 
         def play() -> None:

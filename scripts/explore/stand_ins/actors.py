@@ -18,8 +18,6 @@ from scripts.explore.stand_ins.network import NETWORK
 from scripts.explore.threads import Future, SimpleQueue
 
 _START_S = 0.02
-_SUPERVISION_S = 0.5
-"""From the end of a process until the calls to it fail."""
 
 
 class ActorProcess(Process):
@@ -33,20 +31,6 @@ class ActorProcess(Process):
         self.outlives_parent = False
         self.is_orphan = False
         self.orphan_waiters: Waiters = []
-        self.unanswered: dict[Reply, Process] = {}
-        """The calls to its actors, with their callers."""
-        self.on_exit.append(lambda: KERNEL.after(_SUPERVISION_S, self._fail_calls, None, KERNEL.system))
-
-    def settle(self, reply: Reply, outcome: tuple[Any, Exception | None]) -> None:
-        """Complete a call, in its caller."""
-        result, error = outcome
-        if self.unanswered.pop(reply, None) is not None:
-            reply.future.set_result(result) if error is None else reply.future.set_exception(error)
-
-    def _fail_calls(self, _: None) -> None:
-        for reply, caller in self.unanswered.items():
-            error = RuntimeError(f"supervision: the process {self.name} has ended: Killed(sig=9)")
-            NETWORK.send_for(self.host, caller, partial(self.settle, reply), (None, error))
 
     def on_parent_ended(self) -> None:
         self.is_orphan = True
@@ -104,9 +88,7 @@ class _Actor:
         self._instance = self._kind(*arguments)
 
     def call(self, name: str, arguments: Sequence[Any], reply: Reply | None) -> None:
-        """A call to a dead process is never answered."""
-        if reply is not None and self.process.is_alive:
-            self.process.unanswered[reply] = KERNEL.process
+        """A call to a process that dies is never answered."""
         serve = partial(self._serve, _method_of(self._kind, name), arguments, KERNEL.process, reply)
         NETWORK.send(KERNEL.process, self.process, self.process.loop.call_soon, serve)
 
@@ -114,8 +96,10 @@ class _Actor:
         def answer(result: Any = None, error: Exception | None = None) -> None:
             if reply is None:
                 return
-            outcome = (result, None if error is None else ActorError(error))
-            NETWORK.send(self.process, caller, partial(self.process.settle, reply), outcome)
+            if error is None:
+                NETWORK.send(self.process, caller, reply.future.set_result, result)
+            else:
+                NETWORK.send(self.process, caller, reply.future.set_exception, ActorError(error))
 
         async def run_coroutine() -> None:
             try:

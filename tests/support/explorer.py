@@ -1,0 +1,20 @@
+"""A process of its own for the fault simulator. It replaces parts of the product, which other tests' threads may use."""
+
+from __future__ import annotations
+
+import multiprocessing
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+SEEDS_OF_MAKE_TEST = range(500)
+SEEDS_OF_CI = range(2500)
+"""About one minute on a fast core, and about five."""
+
+
+@pytest.fixture(scope="module")
+def in_own_process() -> Iterator[Callable[..., Any]]:
+    """Return a function that calls a test module's function in that process."""
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        yield lambda function, *arguments: pool.apply(function, arguments)

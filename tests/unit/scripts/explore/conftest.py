@@ -1,0 +1,3 @@
+from tests.support.explorer import in_own_process
+
+__all__ = ["in_own_process"]

@@ -1,0 +1,62 @@
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from scripts.explore.__main__ import main
+from scripts.explore.schedule import Kind
+from scripts.testbed.launched_run import ROOT
+from tests.support.explorer import SEEDS_OF_CI, SEEDS_OF_MAKE_TEST
+
+
+def explore(*flags, **environment):
+    command = [sys.executable, "-m", "scripts.explore", "--json", *map(str, flags)]
+    done = subprocess.run(command, cwd=ROOT, env=os.environ | environment, capture_output=True, text=True, check=False)
+    assert done.stdout, done.stderr
+    return done.returncode, json.loads(done.stdout)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        SEEDS_OF_MAKE_TEST,
+        *(
+            pytest.param(SEEDS_OF_CI[start : start + 1000], marks=pytest.mark.slow)
+            for start in range(len(SEEDS_OF_MAKE_TEST), len(SEEDS_OF_CI), 1000)
+        ),
+    ],
+    ids=str,
+)
+def test_no_schedule_breaks_a_promise(seeds):
+    code, result = explore("--first_seed", seeds.start, "--schedules", len(seeds))
+
+    assert result["failures"] == []
+    assert (code, result["schedules"], result["violations"], result["next_seed"]) == (0, len(seeds), 0, seeds.stop)
+    assert set(result["faults"]) == set(Kind)
+    reached = {"doubt_settled", "caught_up", "fenced", "run_restored", "run_resumed", "replica_left", "lighthouse_lost"}
+    assert reached <= set(result["events"])
+
+
+@pytest.mark.slow
+def test_a_failure_is_shrunk_and_replays_from_its_seed_in_any_process():
+    bug = ("--bug", "heal_keeps_the_read_position")
+    code, found = explore(*bug, "--seconds", 60, "--failures", 1, "--jobs", 2)
+    first = found["failures"][0]
+    replays = [explore(*bug, "--replay", first["seed"], PYTHONHASHSEED=str(number)) for number in (1, 2)]
+
+    assert (code, first["promise"]) == (1, "each_sample_once")
+    assert replays[0] == replays[1]
+    code, replay = replays[0]
+    assert (code, replay["schedule"]) == (1, first["shrunk"])
+    assert "VIOLATION of each_sample_once" in replay["trace"][-1]
+
+
+@pytest.mark.parametrize("flags", ["--schedules 0", "--jobs x", "--first_seed -1", "--seconds nan", "--bug none_such"])
+def test_a_wrong_flag_is_refused(flags, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        main(flags.split())
+
+    assert flags.split()[1] in capsys.readouterr().err

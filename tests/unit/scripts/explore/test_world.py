@@ -1,0 +1,76 @@
+import logging
+from dataclasses import replace
+
+import pytest
+
+from scripts.explore.planted_bugs import planted
+from scripts.explore.schedule import Fault, Kind, Schedule, Settings, draw
+from scripts.explore.shrink import shrink
+from scripts.explore.world import simulator
+
+pytestmark = pytest.mark.slow
+
+TWO_STALLS = Schedule(
+    0,
+    Settings(steps=60, sync_every=5, step_s=0.1, has_default_timeouts=True),
+    (
+        Fault(kind=Kind.PAUSE, slot=1, seconds=13.0, outer_step=1),
+        Fault(kind=Kind.PAUSE, slot=0, seconds=13.0, delay_s=12.99),
+    ),
+)
+
+
+def play(schedule, bug=None, stops=True):
+    with planted(bug), simulator() as playing:
+        return playing.play(schedule, stops_at_violation=stops)
+
+
+def traces_in_both_orders(seeds):
+    with simulator(logging.INFO) as playing:
+        return [{seed: playing.play(draw(seed)).lines() for seed in order} for order in (seeds, reversed(seeds))]
+
+
+def shrunk(schedule, bug):
+    with planted(bug), simulator() as playing:
+        return shrink(playing, playing.play(schedule))
+
+
+def named(outcome, name):
+    return [event for event in outcome.events if event["event"] == name]
+
+
+def test_a_trace_does_not_depend_on_the_schedules_before_it(in_own_process):
+    forwards, backwards = in_own_process(traces_in_both_orders, range(40))
+
+    assert forwards == backwards
+    assert len({tuple(lines) for lines in forwards.values()}) == 40
+
+
+def test_two_stalls_with_the_default_timeouts_leave_one_model(in_own_process):
+    outcome = in_own_process(play, TWO_STALLS)
+
+    assert (outcome.violations, len(outcome.struck)) == ([], 2)
+    assert {tuple(event["participants"]) for event in named(outcome, "sync_committed")} == {(0, 1)}
+
+
+def test_a_run_that_splits_finds_that_out_and_trains_the_lost_samples_again(in_own_process):
+    outcome = in_own_process(
+        play, replace(TWO_STALLS, settings=replace(TWO_STALLS.settings, steps=120)), "silence_proves_absence", False
+    )
+
+    assert {violation.promise for violation in outcome.violations} == {"one_model"}
+    assert len(named(outcome, "run_split")) == 1
+    assert [event["cause"] for event in named(outcome, "fenced")] == ["split"]
+    assert named(outcome, "run_finished")[-1]["status"] == "succeeded"
+    assert named(outcome, "sync_committed")[-1]["participants"] == [0, 1]
+
+
+def test_shrinking_leaves_the_fault_that_matters_and_the_plain_settings(in_own_process):
+    settings = Settings(replicas=3, ranks=2, standby=True, compression="bf16", steps=16)
+    kill = Fault(kind=Kind.KILL, slot=1, rank=1, outer_step=2)
+    faults = (Fault(kind=Kind.STALL_DISK, seconds=1.0, outer_step=0), kill, Fault(kind=Kind.SLOW, seconds=0.2))
+
+    outcome = in_own_process(shrunk, Schedule(0, settings, faults), "heal_keeps_the_read_position")
+
+    assert outcome.broken_promise == "each_sample_once"
+    assert (outcome.schedule.settings, outcome.schedule.faults) == (Settings(steps=16), (replace(kill, rank=0),))
