@@ -114,7 +114,10 @@ class DilocoConfig:
     """Port of each replica's torchft manager; 0: any free port."""
 
     max_retries: Count = 10
-    """Consecutive failed syncs that a replica tolerates before it restarts."""
+    """Consecutive failed syncs that a replica tolerates before it restarts.
+
+    The replicas restart in turn, so that one keeps the state: each tolerates one more than the one before it.
+    """
 
     @property
     def traits(self) -> EngineTraits:

@@ -631,8 +631,8 @@ class ElasticEngine(OuterSync):
         """Log a failed attempt. Raise if it was the last allowed, or if the replica must leave."""
         cause = commit_result.reason if attempt.error is None else str(attempt.error)
         self._sync_events.on_retry(self.outer_step + 1, failures, cause, duration_s)
-        # Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state.
-        if self._replica_group.any(failures > self._config.max_retries + self._settings.slot):
+        turn = self._guard.turn_to_give_up(self._settings.slot)
+        if self._replica_group.any(failures > self._config.max_retries + turn):
             raise SyncFailed(f"{failures} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
         # The next quorum may come without a wait. An orphan would spoil each attempt, until its peers give up.
         self._hooks.on_quorum_wait()

@@ -82,6 +82,14 @@ class MemberGuard:
         absent = sum(not self._peers.is_dead(*member) for member in self._absent(reports))
         return absent > 0 and 2 * (absent + sum(report.slot < slot for report in reports)) > absent + len(reports)
 
+    def turn_to_give_up(self, slot: int) -> int:
+        """Return how many more attempts than ``diloco.max_retries`` may fail for this replica.
+
+        Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state.
+        """
+        slots = sorted(member.slot for member in self._last_commit.members)
+        return slots.index(slot) if slot in slots else len(slots) + slot
+
     def wait_reason(self) -> str:
         """Return why the quorum has not formed yet, for the log."""
         slots = " ".join(map(str, self._peers.still_training(self._absent(()), confirm=False)))

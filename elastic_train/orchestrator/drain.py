@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 
 from elastic_train.events import Record
@@ -20,8 +21,8 @@ _HEALING_S = 10.0
 It does not grow with the state. If the last holder has died and this time passes, the run loses its commits since the
 last checkpoint.
 """
-
-
+_JOINERS_ANSWER_S = 1.0
+"""How long a silent joiner may delay the holders' drain. That time is missing for the last write."""
 _MAY_GET_THE_STATE = frozenset({ReplicaState.JOINING, ReplicaState.HEALING, ReplicaState.RUNNING})
 
 
@@ -40,6 +41,8 @@ class Drain:
         """The newest ``sync_committed`` since the drain began."""
         self._written_step = 0
         """The outer step that the drain has written. The event that tells of it may be late."""
+        self._commits_until = -math.inf
+        """Monotonic time until which the drain waits for replicas that may commit again."""
 
     async def run(self, training: asyncio.Future[RunResult]) -> None:
         """Return when the last commit is written, or no replica is left that could write it.
@@ -102,8 +105,11 @@ class Drain:
         if run.config.diloco.grace_s is not None:
             run.log.subscribe(self._on_event)
         await ask_to_leave(run.run_attempt, self._slots, within_s)
-        deadline = run.clock.monotonic() + within_s + run.config.recovery.hang_timeout_s
-        while any(map(self._may_commit, self._holders())) and run.clock.monotonic() < deadline:
+        self._commits_until = run.clock.monotonic() + within_s + run.config.recovery.hang_timeout_s
+        await self._wait_for_last_commit()
+
+    async def _wait_for_last_commit(self) -> None:
+        while any(map(self._may_commit, self._holders())) and self._run.clock.monotonic() < self._commits_until:
             await asyncio.sleep(_POLL_S)
 
     def _on_event(self, event: Record) -> None:
@@ -141,6 +147,8 @@ class Drain:
         is_noted = False
         while True:
             await self._wait_for_joiner()
+            # A joiner that has become a holder since may still sync the work that it has carried over.
+            await self._wait_for_last_commit()
             holders = self._holders()
             outer_step = max((slot.outer_step for slot in holders), default=0)
             if outer_step <= self._stored_step or self._is_finishing(training):
@@ -206,9 +214,14 @@ async def ask_to_leave(run_attempt: RunAttempt, slots: Sequence[ReplicaSlot], wi
     """
     run_attempt.is_closing = True
     joiners = [slot for slot in slots if slot.slot not in run_attempt.holders and slot.state in _MAY_GET_THE_STATE]
-    await asyncio.gather(*(slot.drain(_HEALING_S) for slot in joiners))
-    holders = [slot for slot in slots if slot.slot in run_attempt.holders and not (slot.has_left or slot.state.is_end)]
-    await asyncio.gather(*(slot.drain(within_s) for slot in holders))
+    asking_joiners = asyncio.gather(*(slot.drain(_HEALING_S) for slot in joiners))
+    try:
+        await asyncio.wait({asking_joiners}, timeout=_JOINERS_ANSWER_S)
+        holders = (slot for slot in slots if slot.slot in run_attempt.holders)
+        asking_holders = (slot.drain(within_s) for slot in holders if not (slot.has_left or slot.state.is_end))
+        await asyncio.gather(asking_joiners, *asking_holders)
+    finally:
+        asking_joiners.cancel()
 
 
 def _stopped(slots: Sequence[ReplicaSlot]) -> list[ReplicaSlot]:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.engines import resumable_engines_text
+from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.futures import cancel_all, from_storage
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.drain import ask_to_leave, wait_for_joiners
@@ -27,7 +28,7 @@ from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint
-from elastic_train.replica.checkpoint.storage import Checkpoint, check, step_folders
+from elastic_train.replica.checkpoint.storage import Checkpoint, check, checkpoint_path, step_folders
 from elastic_train.storage.store_path import StoreRefused, location
 
 logger = logging.getLogger(__name__)
@@ -61,9 +62,7 @@ class Restorer:
             restore_request = await self._wait_until_lost(run_attempt)
             healthy_s = run.clock.monotonic() - began
             await self._save_last_commit(run_attempt)
-            written = await from_storage(newest_in, location(run.config.checkpoint.folder, run.folder.path))
-            if written is not None and written.step >= run.config.training.steps:
-                text = f"the replicas were lost after the last step, and have written step {written.step}"
+            if (text := await from_storage(_written_end, run.config, run.folder.path, run_attempt)) is not None:
                 run.log.emit("note", text=text)
                 return RunResult(status="succeeded")
             checkpoint, no_checkpoint_reason = await from_storage(
@@ -142,13 +141,19 @@ class Restorer:
         """Wait until the replicas that still hold the state have left, and one of them has written it."""
         if not self._run.config.diloco.traits.is_resumable:
             return
-        if run_attempt.holders:
-            await ask_to_leave(run_attempt, self._slots, 0.0)
-        while run_attempt.holders and not self._is_ending():
-            await asyncio.sleep(_POLL_S)
+        await self._let_holders_leave(run_attempt)
         await wait_for_orphan_writes(self._run, run_attempt)
+        # A joiner may have got the state from an orphan.
+        await self._merge_all()
+        await self._let_holders_leave(run_attempt)
         # The manager ends the run and cancels this task, unless the replicas that have finished are lost.
         while self._is_ending():
+            await asyncio.sleep(_POLL_S)
+
+    async def _let_holders_leave(self, run_attempt: RunAttempt) -> None:
+        if run_attempt.holders and not run_attempt.is_closing:
+            await ask_to_leave(run_attempt, self._slots, 0.0)
+        while run_attempt.holders and not self._is_ending():
             await asyncio.sleep(_POLL_S)
 
     def _is_ending(self) -> bool:
@@ -178,6 +183,8 @@ class Restorer:
         def is_held() -> bool:
             return bool(run_attempt.holders) or any(slot.finished for slot in self._slots)
 
+        # An orphan is a donor until it ends.
+        await wait_for_orphan_writes(self._run, run_attempt)
         return not await wait_for_joiners(self._run, self._slots, self._merge_all, is_held)
 
     def _begin_attempt(self, checkpoint: Checkpoint) -> None:
@@ -193,6 +200,27 @@ class Restorer:
             quorums_before=max(previous.quorums_before, previous.highest_quorum_id),
         )
         previous.end()
+
+
+def _written_end(config: RunConfig, run_dir: Path, run_attempt: RunAttempt) -> str | None:
+    """Return a note if the attempt's replicas have left a valid checkpoint of the last step."""
+    folder = location(config.checkpoint.folder, run_dir)
+    info = newest_in(folder)
+    if info is None or info.step < config.training.steps or info.restores != run_attempt.number:
+        return None
+    try:
+        check(checkpoint_path(folder, info.step))
+    except (CorruptCheckpoint, StoreRefused) as problem:
+        logger.warning("%s", problem)
+        return None
+    schedule, first = OuterSchedule.of(config), run_attempt.checkpoint
+    if first is not None:
+        schedule = schedule.resumed_at(first.info.outer_step, first.info.step)
+    text = f"the replicas were lost after the last step, and have written step {info.step}"
+    if info.outer_step < schedule.outer_steps:
+        # Only the lost replicas had those updates, so a restore could not make up for them.
+        text += f", without the last updates of {schedule.outer_steps - info.outer_step} of the fragments"
+    return text
 
 
 def last_checkpoint(

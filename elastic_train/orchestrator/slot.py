@@ -231,7 +231,11 @@ class ReplicaSlot:
         """End a finished replica that was lost before it could write, so that its peers go on without it."""
         self.finished = False
         self._run_attempt.holders.discard(self.slot)
+        self._run.log.emit(
+            "note", text=f"replica {self.slot} has finished, and was lost before it wrote the last state"
+        )
         await self.shut_down(0.0, wait_until_dead=True)
+        self._hosts.retire()
 
     async def finish_write(self) -> None:
         """After training, wait for a periodic checkpoint under way, unless the storage has a later one."""

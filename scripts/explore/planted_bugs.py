@@ -39,6 +39,7 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
         Change(_GUARD, '(outer_step if status["left"] else -1)', '(1 << 30 if status["left"] else -1)'),
     ),
     "half_is_a_majority": (Change("diloco.quorum_guard.is_majority", "members < 2 * voters", "members <= 2 * voters"),),
+    "all_give_up_together": (Change("diloco.quorum_guard.MemberGuard.turn_to_give_up", "slots.index(slot)", "0"),),
     # The vote.
     "different_candidates_pass": (
         Change("diloco.votes_and_weights.count_votes", "else VoteResult.MISMATCH", "else VoteResult.PASSED"),
@@ -72,6 +73,9 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     ),
     "catch_up_drops_local_updates": (
         Change("diloco.healing.Healer.catch_up", "carried=fragments_to_sync)", "carried=())"),
+    ),
+    "catch_up_carries_one_fragment": (
+        Change("diloco.healing.Healer.catch_up", "carried=fragments_to_sync)", "carried=fragments_to_sync & {0})"),
     ),
     "joiner_skips_missed_steps": (
         Change("diloco.gradients.piecewise_heal.PiecewiseHeal.poll", "in fetch.backlog:", "in ():"),

@@ -138,9 +138,7 @@ class Promises:
             replica.commit = sync
             replica.is_struck |= replica.is_given_up
             positions = positions.plus(sync.progress)
-        self._has_lost_updates |= (
-            engine.outer_step > 0 if sync is None else len(sync.participants) < self._settings.replicas
-        )
+        self._has_lost_updates |= engine.outer_step > 0 if sync is None else self._loses_updates(sync)
         rows, counted = rows_of(engine.successor), tuple(row[3] for row in positions.to_list())
         key = (engine.successor.outer_step, counted, rows[:, FIRST_WEIGHT:].tobytes())
         is_new = key not in self._states
@@ -182,6 +180,12 @@ class Promises:
                 raise Broken(
                     "one_model", f"replica {rank} has aborted outer step {outer_step}, which {other} has committed"
                 )
+
+    def _loses_updates(self, sync: Sync) -> bool:
+        """Return whether a replica's local updates are replaced, or miss a fragment's last sync."""
+        settings = self._settings
+        is_last = sync.committed and sync.outer_step > settings.outer_steps - settings.fragments
+        return sync.kind is SyncKind.HEALED or (is_last and len(sync.participants) < settings.replicas)
 
     def _seems_to_have(self, other: Replica, state: State, loser: Replica) -> bool:
         """Return whether the run may rely on another replica for a state."""

@@ -288,6 +288,7 @@ class _FaultDrawer:
         chains: list[Callable[[], Iterator[Fault]]] = [self._single] * 8
         if settings.replicas > 1:
             chains += [self._alternating_pauses, self._struck_heal, self._struck_heal]
+            chains += [self._partition] if settings.hosts else []
             chains += [self._doubt] * 3 if settings.hosts else []
             chains += [self._missed_vote] * 2 if settings.hosts and settings.gradient_steps else []
         faults: list[Fault] = []
@@ -335,6 +336,13 @@ class _FaultDrawer:
         seconds = round(chance.choice((0.2, 0.2, 0.95)) * chance.uniform(7.0, 8.0) * self._scale, 2)
         yield self._fault(Kind.PAUSE, first, seconds=seconds, point=chance.choice(SYNC_POINTS))
         yield self._fault(chance.choice((Kind.PAUSE, Kind.KILL)), second, seconds=seconds, delay_s=seconds - 0.01)
+
+    def _partition(self) -> Iterator[Fault]:
+        """A replica reaches the controller but no peer, perhaps for longer than the retries last."""
+        chance = self._chance
+        slot, *others = chance.sample(self._slots, len(self._slots))
+        seconds = round(chance.choice((0.1, 0.1, 1.0)) * chance.uniform(10.0, 16.0) * self._scale, 2)
+        yield self._fault(Kind.CUT, slot, peers=tuple(others), seconds=seconds, point=chance.choice(SYNC_POINTS))
 
     def _struck_heal(self) -> Iterator[Fault]:
         """A replica heals, and meanwhile something happens to it or to its donor."""

@@ -36,7 +36,7 @@ from scripts.explore.faults import FaultInjector
 from scripts.explore.kernel import DEFECTS, KERNEL, Process
 from scripts.explore.promises import Broken, Promises, Replica
 from scripts.explore.ranks import Rank
-from scripts.explore.schedule import BAD_UPDATES, CONTROLLER_HOST, Fault, Kind, Schedule, Settings
+from scripts.explore.schedule import BAD_UPDATES, CONTROLLER, CONTROLLER_HOST, ON_LINKS, Fault, Kind, Schedule, Settings
 from scripts.explore.seams import stand_ins
 from scripts.explore.stand_ins.actors import ActorProcess
 from scripts.explore.stand_ins.disk import DISK, DiskPath
@@ -224,8 +224,12 @@ class World(logging.Handler):
             self.log(f"the run has ended: {run.result}")
             if run.result is not None and run.result.status == "succeeded":
                 break
-            if is_calm and len(self._injector.struck) == faults_before:
+            if self._has_stored_damage(run):
+                KERNEL.is_over = True
+            elif is_calm and len(self._injector.struck) == faults_before:
                 self._violate("progress", f"a run without faults has ended: {run.result}")
+            elif self._has_only_partitions():
+                self._violate("progress", f"a partition between replicas has ended the run: {run.result}")
             (folder / "events.jsonl").write_bytes(b"".join(map(encode_line, run.events)))
             sleep(_COMMAND_S)
             await_orphans(self._config, run.folder.path, self.log, SystemClock(), sleep)
@@ -234,15 +238,33 @@ class World(logging.Handler):
             with suppress(EnvironmentProblem):
                 paths = step_folders(run.folder.path / self._config.checkpoint.folder)
                 checkpoint = newest_checkpoint(self._config, run.folder.path, paths).checkpoint
-        saved = [event["outer_step"] for event in run.events if event["event"] == "checkpoint_saved"]
-        if self._stored() < (self._settings.steps, max(saved, default=0)):
-            self._violate("no_commit_is_lost", "the run has succeeded, and its last state is in no checkpoint")
+        self._check_last_checkpoint(run)
         # The orphans of an earlier run must end too.
         while any(
             rank.process.is_alive for replica in self.promises.replicas.values() for rank in replica.ranks.values()
         ):
             sleep(_COMMAND_S)
         KERNEL.is_over = True
+
+    def _has_stored_damage(self, run: Run) -> bool:
+        """Return whether the run has failed on a checkpoint of weights that were damaged after their last check."""
+        has_resumed = len(self._runs) > 1 or any(event["event"] == "run_restored" for event in run.events)
+        is_damaged = any(fault.kind in BAD_UPDATES for fault in self._injector.struck)
+        has_diverged = run.result is not None and run.result.cause == "non_finite"
+        return self._settings.gradient_steps > 0 and is_damaged and has_resumed and has_diverged
+
+    def _has_only_partitions(self) -> bool:
+        """Return whether the faults so far have left all processes alive, and their links to the controller."""
+        return all(fault.kind in ON_LINKS and CONTROLLER not in fault.peers for fault in self._injector.struck)
+
+    def _check_last_checkpoint(self, run: Run) -> None:
+        """Check that it has the last commit. A run that was lost between the fragments' last syncs must say so."""
+        settings = self._settings
+        has_succeeded = run.result is not None and run.result.status == "succeeded"
+        says_so = any("without the last updates" in event["text"] for event in run.events if event["event"] == "note")
+        missed_syncs = 0 if has_succeeded and not says_so else settings.fragments - 1
+        if self._stored() < (settings.steps, settings.outer_steps - missed_syncs):
+            self._violate("no_commit_is_lost", "the run has ended, and its last state is in no checkpoint")
 
     def _stored(self) -> _Steps:
         """Return the steps of the newest checkpoint that a resume of the present run would find."""
@@ -319,6 +341,8 @@ class World(logging.Handler):
                 self._violate("no_crash", event.get("traceback") or event["error"])
             case "failure_detected" if self._is_harmless() and event["cause"] != "preempted":
                 self._violate("progress", f"replica {event['replica']} has failed without a cause: {event['error']}")
+            case "run_restored" if self._has_only_partitions():
+                self._violate("progress", "a partition between replicas has taken the run back to a checkpoint")
             case "run_split" if not self._may_differ_by_damage(event["outer_step"]):
                 self._violate("one_model", "the controller has seen two models")
             case "fenced" if event["cause"] == "split":

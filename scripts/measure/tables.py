@@ -156,6 +156,15 @@ def _faults(figures: Figures) -> str:
     )
 
 
+def _simulator(figures: Figures) -> str:
+    search = figures["simulator"]
+    return (
+        f"One core plays {search['schedules_per_core_minute']:,} schedules a minute (`simulator`). A schedule has "
+        f"{sum(search['faults'].values()) / search['schedules']:.1f} faults on average, and lasts "
+        f"{search['virtual_s'] / search['schedules']:.0f} s on the virtual clock."
+    )
+
+
 def _overhead(figures: Figures) -> str:
     overhead = figures["overhead"]
     interval_s = overhead["sync_every"] * overhead["step_s_plain"]
@@ -255,6 +264,7 @@ _BLOCKS: Mapping[str, Callable[[Figures], str]] = {
     "goodput": _goodput,
     "time_to_loss": _time_to_loss,
     "faults": _faults,
+    "simulator": _simulator,
     "overhead": _overhead,
     "sync": _sync,
     "scale": _scale,

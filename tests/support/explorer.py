@@ -1,4 +1,4 @@
-"""A process of its own for the fault simulator. It replaces parts of the product, which other tests' threads may use."""
+"""A process of its own for the fault simulator, which replaces parts of the product that other tests use."""
 
 from __future__ import annotations
 

@@ -165,9 +165,8 @@ class QuorumOpener:
         self.failures += 1
         if cause is not None:
             self._connections.sync_events.on_retry(outer_step + 1, self.failures, cause, duration_s)
-        # Attempts fail on all replicas at once. They give up in turn, so that one keeps the run's state.
-        slot = self._connections.settings.slot
-        if self._replica_group.any(self.failures > self._connections.config.max_retries + slot):
+        turn = self._guard.turn_to_give_up(self._connections.settings.slot)
+        if self._replica_group.any(self.failures > self._connections.config.max_retries + turn):
             raise SyncFailed(
                 f"{self.failures} attempts at outer step {outer_step + 1} failed, the last: {attempt.error}"
             )
