@@ -170,7 +170,7 @@ IN_ONE_MODULE: dict[str, object] = {
 }
 
 
-def import_product() -> None:
+def _import_product() -> None:
     """Import all that a simulated run uses. A module that came later would keep the real parts."""
     for module in pkgutil.walk_packages(elastic_train.diloco.__path__, "elastic_train.diloco."):
         importlib.import_module(module.name)
@@ -181,7 +181,7 @@ def import_product() -> None:
 @cache
 def _places() -> list[tuple[object, str, object]]:
     """Return each owner of a name with its stand-in. A name that the product has lost is an error."""
-    import_product()
+    _import_product()
     by_id = {id(pkgutil.resolve_name(f"elastic_train.{name}")): stand_in for name, stand_in in EVERYWHERE.items()}
     modules = [module for name, module in sys.modules.items() if name.startswith("elastic_train.")]
     places: list[tuple[object, str, object]] = [

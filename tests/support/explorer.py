@@ -13,7 +13,7 @@ SEEDS_OF_CI = range(2500)
 """About one minute on a fast core, and about five."""
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def in_own_process() -> Iterator[Callable[..., Any]]:
     """Return a function that calls a test module's function in that process."""
     with multiprocessing.get_context("spawn").Pool(1) as pool:

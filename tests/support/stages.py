@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 import functools
 import gc
+import inspect
 import multiprocessing
 import threading
-import traceback
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
@@ -25,7 +25,7 @@ from elastic_train import runtime
 from elastic_train.exchange import store
 from elastic_train.replica.health.process_watch import ProcessId
 from scripts.explore.kernel import KERNEL, Process
-from scripts.explore.seams import import_product, stand_ins
+from scripts.explore.seams import stand_ins
 from scripts.explore.stand_ins.actors import ActorProcess, this_process
 from scripts.explore.stand_ins.collectives import DISTRIBUTED
 from scripts.explore.stand_ins.disk import DISK, DiskPath
@@ -106,29 +106,6 @@ class Simulated(Real):
     is_real = False
 
     def run(self, body: Callable[[], None]) -> None:
-        """Fork first: a thread that another test has left would meet the stand-ins too."""
-        import_product()
-        reader, writer = multiprocessing.Pipe(duplex=False)
-
-        def run_in_child() -> None:
-            try:
-                self._run_here(body)
-            except BaseException:
-                writer.send(traceback.format_exc())
-            else:
-                writer.send(None)
-
-        child = multiprocessing.get_context("fork").Process(target=run_in_child)
-        child.start()
-        try:
-            assert reader.poll(4 * LONG_S), "the simulation hangs"
-            failure = reader.recv()
-        finally:
-            child.kill()
-            child.join()
-        assert failure is None, failure
-
-    def _run_here(self, body: Callable[[], None]) -> None:
         outcomes: list[BaseException | None] = []
 
         def play() -> None:
@@ -221,12 +198,26 @@ def on_both_stages(test: Callable[..., None] | None = None, *, is_slow: bool = F
         return functools.partial(on_both_stages, is_slow=is_slow)
 
     @functools.wraps(test)
-    def run(stage: type[Real], **arguments: Any) -> None:
-        instance = stage()
-        instance.run(lambda: test(stage=instance, **arguments))
+    def run(stage: type[Real], in_own_process: Callable[..., None], **arguments: Any) -> None:
+        # A thread that another test has left would meet the stand-ins too.
+        if stage.is_real:
+            _play(stage, run, arguments)
+        else:
+            in_own_process(_play, stage, run, arguments)
 
+    signature, fixture = inspect.signature(test), inspect.Parameter("in_own_process", inspect.Parameter.KEYWORD_ONLY)
+    run.__signature__ = signature.replace(parameters=[*signature.parameters.values(), fixture])
     real = pytest.param(Real, marks=[pytest.mark.slow] if is_slow else [])
     return pytest.mark.parametrize("stage", [real, Simulated], ids=["real", "stand_in"])(run)
+
+
+def _play(stage: type[Real], test: Callable[..., None], arguments: dict[str, Any]) -> None:
+    instance = stage()
+    try:
+        instance.run(lambda: test.__wrapped__(stage=instance, **arguments))
+    except pytest.fail.Exception as failure:
+        # Only an ``Exception`` comes back from another process.
+        raise AssertionError(str(failure)) from failure
 
 
 def start(work: Callable[..., Any], *arguments: Any) -> runtime.Future[Any]:

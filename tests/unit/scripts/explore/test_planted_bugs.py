@@ -7,8 +7,7 @@ from scripts.explore.schedule import draw
 from scripts.explore.world import simulator
 from tests.support.explorer import SEEDS_OF_CI
 
-CAUGHT_BY = {
-}
+CAUGHT_BY = {}
 """The promise that each bug breaks, and a seed that shows it. The seed only saves time: the others follow it."""
 
 
