@@ -291,6 +291,7 @@ class _FaultDrawer:
             chains += [self._partition] if settings.hosts else []
             chains += [self._doubt] * 3 if settings.hosts else []
             chains += [self._missed_vote] * 2 if settings.hosts and settings.gradient_steps else []
+            chains += [self._straggler] * 6 if settings.grace_s and settings.replicas > 2 else []
         faults: list[Fault] = []
         for _ in range(chance.choice((1, 1, 2, 2, 3))):
             first, *rest = chance.choice(chains)()
@@ -343,6 +344,12 @@ class _FaultDrawer:
         slot, *others = chance.sample(self._slots, len(self._slots))
         seconds = round(chance.choice((0.1, 0.1, 1.0)) * chance.uniform(10.0, 16.0) * self._scale, 2)
         yield self._fault(Kind.CUT, slot, peers=tuple(others), seconds=seconds, point=chance.choice(SYNC_POINTS))
+
+    def _straggler(self) -> Iterator[Fault]:
+        """A replica just misses the grace window, and catches up while the run still has syncs left."""
+        chance, settings = self._chance, self._settings
+        seconds = round((settings.grace_s or 0.0) + chance.uniform(0.1, 0.4) + settings.step_s, 2)
+        yield self._fault(Kind.SLOW, chance.choice(self._slots), seconds=seconds, point="step")
 
     def _struck_heal(self) -> Iterator[Fault]:
         """A replica heals, and meanwhile something happens to it or to its donor."""

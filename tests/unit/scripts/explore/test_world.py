@@ -74,3 +74,49 @@ def test_shrinking_leaves_the_fault_that_matters_and_the_plain_settings(in_own_p
 
     assert outcome.broken_promise == "each_sample_once"
     assert (outcome.schedule.settings, outcome.schedule.faults) == (Settings(steps=16), (replace(kill, rank=0),))
+
+
+def test_a_joiner_that_gets_the_state_from_an_orphan_spares_the_run_a_restore(in_own_process):
+    settings = Settings(steps=4, sync_every=1, checkpoint_interval=1, step_s=0.15, build_s=0.01, chunk_s=0.0)
+    faults = (Fault(kind=Kind.DRAIN, slot=1, outer_step=1, delay_s=0.063), Fault(kind=Kind.KILL_ACTOR, delay_s=0.181))
+
+    outcome = in_own_process(play, Schedule(32995, settings, faults))
+
+    assert (outcome.violations, named(outcome, "run_restored")) == ([], [])
+    assert (named(outcome, "heal_finished")[0]["replica"], named(outcome, "heal_finished")[0]["donors"]) == (1, [0])
+
+
+def test_an_interrupt_waits_for_the_commit_of_a_joiner_that_has_caught_up(in_own_process):
+    faults = (
+        Fault(kind=Kind.KILL, slot=1, outer_step=0, point="quorum", watched=1),
+        Fault(kind=Kind.INTERRUPT, point="step", watched=1),
+    )
+
+    outcome = in_own_process(play, Schedule(33855, Settings(steps=4, sync_every=1, build_s=0.3), faults))
+
+    assert outcome.violations == []
+    assert named(outcome, "sync_committed")[-1]["participants"] == [1]
+    assert named(outcome, "checkpoint_saved")[-1]["replica"] == 1
+
+
+def test_a_silent_joiner_does_not_hold_up_the_drain_of_its_donor(in_own_process):
+    faults = (
+        Fault(kind=Kind.KILL, slot=1, outer_step=1, point="step", watched=1),
+        Fault(kind=Kind.PAUSE_HOST, slot=1, point="heal_started", watched=1, seconds=9.0),
+        Fault(kind=Kind.INTERRUPT, delay_s=0.1),
+    )
+
+    outcome = in_own_process(play, Schedule(0, Settings(steps=200, has_default_timeouts=True, chunk_s=0.2), faults))
+
+    joiner, donor = named(outcome, "drain_started")
+    assert (outcome.violations, joiner["replica"], donor["replica"]) == ([], 1, 0)
+    assert donor["t"] - joiner["t"] == pytest.approx(1.0, abs=0.1)
+
+
+def test_a_run_that_is_lost_between_the_last_syncs_of_its_fragments_says_what_it_lacks(in_own_process):
+    settings = Settings(replicas=1, steps=4, sync_every=4, fragments=2)
+
+    outcome = in_own_process(play, Schedule(0, settings, (Fault(kind=Kind.KILL_ACTOR, outer_step=1, point="commit"),)))
+
+    assert (outcome.violations, named(outcome, "run_finished")[0]["status"]) == ([], "succeeded")
+    assert named(outcome, "note")[-1]["text"].endswith("written step 4, without the last updates of 1 of the fragments")
