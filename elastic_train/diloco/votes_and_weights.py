@@ -119,9 +119,11 @@ def classify(reports: Sequence[MemberReport]) -> list[MemberStatus]:
     compatible = [report for report in reports if (report.config_digest, report.layout_digest) == common_digests]
     newest = max(report.outer_step for report in compatible)
     newest_rows = [report for report in compatible if report.outer_step == newest]
-    # A voter has seen its state agree with its peers'. Before the first commit one may have begun with a damaged one.
-    voters = [r for r in newest_rows if r.is_voter] or [r for r in newest_rows if r.finite] or newest_rows
-    state = majority([report.state_hash for report in voters], [report.slot for report in voters])
+    # A voter has seen its state agree with its peers'.
+    voters = [report for report in newest_rows if report.is_voter] or newest_rows
+    # Before the first commit a replica may have begun with a damaged state, which must not win a tie.
+    voters = sorted(voters, key=lambda report: (not (report.finite or report.is_voter), report.slot))
+    state = majority([report.state_hash for report in voters], range(len(voters)))
 
     def status_of(report: MemberReport) -> MemberStatus:
         if (report.config_digest, report.layout_digest) != common_digests:

@@ -35,7 +35,7 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
         ),
     ),
     "guard_ignores_a_transfer": (Change(_GUARD, 'status["loading"] > outer_step', "False"),),
-    "guard_ignores_who_has_left": (
+    "guard_ignores_drained_replicas": (
         Change(_GUARD, '(outer_step if status["left"] else -1)', '(1 << 30 if status["left"] else -1)'),
     ),
     "half_is_a_majority": (Change("diloco.quorum_guard.is_majority", "members < 2 * voters", "members <= 2 * voters"),),

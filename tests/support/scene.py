@@ -77,6 +77,7 @@ class SlotScene(Scene):
         barrier = self.run.run_attempt.barrier
         await asyncio.gather(barrier.arrive(1), barrier.open_when_ready(END_S, min_slots=2))
         self.run.run_attempt.holders.add(1)
+        self.run.run_attempt.members.add(1)
         await until(lambda: "train" in self.actors.calls)
         return task
 

@@ -120,7 +120,7 @@ def test_a_replica_on_another_branch_is_fenced_and_takes_its_donors_data_positio
 
         assert healed.kind is SyncKind.HEALED
         assert stray.sync_events.of("on_fenced", "on_caught_up") == [("on_fenced", "split", 1 + own_commits, None)]
-        assert stray.drops == 1
+        assert stray.drops == 0, "its branch is the run's only model if the donors die meanwhile"
         # So it reads the samples of its branch again.
         assert stray.position == [healed.outer_step, healed.outer_step, 1]
 

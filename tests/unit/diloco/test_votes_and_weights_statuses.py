@@ -128,6 +128,10 @@ def test_non_finite_members_count_in_the_majority_for_an_anchor() -> None:
     assert classify(reports) == [NON_FINITE, NON_FINITE, DIVERGED]
 
 
+def test_a_non_finite_member_that_has_committed_nothing_loses_a_tie_between_anchors() -> None:
+    assert classify([member(0, finite=False, state=9), member(1)]) == [DIVERGED, OK]
+
+
 @pytest.mark.parametrize("other", [member(0, outer_step=9, config=2), member(0, outer_step=9, layout=2)])
 def test_another_config_or_model_is_foreign_whatever_its_step(other: MemberReport) -> None:
     reports = [other, member(1), member(2, outer_step=6), member(3)]
