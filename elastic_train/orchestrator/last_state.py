@@ -85,8 +85,8 @@ def spare_orphans_if_needed(
 
     def is_safe() -> bool:
         # It may have made commits of which the controller has not heard. Only a member has those too.
-        is_further = not run_attempt.holders & run_attempt.members - run_attempt.leaving
-        return run_attempt.is_safe(outer_step + is_further)
+        staying_members = run_attempt.holders & run_attempt.members - run_attempt.leaving
+        return bool(staying_members) and run_attempt.is_safe(outer_step)
 
     async def wait_until_safe() -> None:
         while not is_safe():

@@ -4,7 +4,8 @@
     python -m scripts.explore --schedules 1000000 --jobs 32
     python -m scripts.explore --replay 1234
 
-It exits with 1 if a promise is broken. A seed gives the same schedule and the same trace for as long as the code stays.
+It exits with 1 if a promise is broken. Ctrl-C ends a search after some seconds, with its result so far and exit code
+130. A seed gives the same schedule and the same trace for as long as the code stays.
 """
 
 from __future__ import annotations
@@ -13,12 +14,16 @@ import argparse
 import json
 import logging
 import math
+import signal
 import sys
 from collections.abc import Callable
 from typing import Any
 
 _SHRUNK = 3
 """Failures that a search shrinks."""
+_LEGEND = """\
+Each line begins with its virtual time. 1.2/3 is replica 1, incarnation 2, rank 3; rank 0 is left out. A state is its
+outer step, a number that only equal models share, and the samples that it counts in each shard."""
 
 
 def _count(least: int) -> Callable[[str], int]:
@@ -57,6 +62,8 @@ def _parser() -> argparse.ArgumentParser:
 def main(arguments: list[str] | None = None) -> int:
     parser = _parser()
     options = parser.parse_args(arguments)
+    if options.whole and options.replay is None:
+        parser.error("--whole needs --replay")
     # After the flags, as this imports torch.
     from scripts.explore.planted_bugs import BUGS, planted
 
@@ -69,8 +76,8 @@ def main(arguments: list[str] | None = None) -> int:
     elif options.replay is None:
         _print_search(result, f" --bug {options.bug}" if options.bug else "")
     else:
-        print(result["schedule"], *result["trace"], sep="\n")
-    return int(result["violations"] > 0)
+        print(result["schedule"], _LEGEND, *result["trace"], sep="\n")
+    return 1 if result["violations"] else 130 if result.get("interrupted") else 0
 
 
 def _search(options: argparse.Namespace) -> dict[str, Any]:
@@ -86,6 +93,7 @@ def _search(options: argparse.Namespace) -> dict[str, Any]:
     return {
         "schedules": findings.schedules,
         "violations": len(failures),
+        "interrupted": findings.is_interrupted,
         "first_seed": options.first_seed,
         "next_seed": options.first_seed + findings.schedules,
         "schedules_per_core_minute": round(60 * findings.schedules / findings.cpu_s) if findings.cpu_s else None,
@@ -128,4 +136,6 @@ def _print_search(result: dict[str, Any], flags: str) -> None:
 
 
 if __name__ == "__main__":
+    # Outside a search Ctrl-C ends the process: the simulated threads would take an exception for a fault.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
     sys.exit(main())

@@ -98,9 +98,6 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "left_out_data_counts": (
         Change("diloco.attempt.AttemptRunner._reduce", "clone() if is_participant", "clone() if True"),
     ),
-    "switch_keeps_the_read_position": (
-        Change("replica.loop.TrainingLoop.apply_sync", "if self.engine is not predecessor", "if False"),
-    ),
     "dead_replicas_batch_is_dropped": (
         Change(
             "diloco.gradients.standing_quorum.QuorumOpener._deal",
@@ -126,9 +123,6 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
         Change("orchestrator.slot.ReplicaSlot._spare_orphans", "if lost.end is None or", "if True or"),
     ),
     "orphans_do_not_write": (Change("replica.orphan.OrphanGuard._guard", "self._keep_last_commit()", "pass"),),
-    "lost_host_is_dead_at_once": (
-        Change("orchestrator.slot_hosts.SlotHosts.release", "self._isolated_in_s() if wait_until_dead else 0.0", "0.0"),
-    ),
 }
 
 

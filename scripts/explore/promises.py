@@ -38,6 +38,8 @@ class State:
     """A model with its data positions."""
 
     number: int
+    shard: int
+    """The rank with compression, and else 0. An attempt that fails on one rank costs only its error feedback."""
     outer_step: int
     counted: tuple[int, ...]
     """The samples that the positions count, by shard."""
@@ -106,7 +108,7 @@ class Promises:
         self._settings = settings
         self._batches = batches
         self._stored_step = stored_step
-        self._states: dict[tuple[int, tuple[int, ...], bytes], State] = {}
+        self._states: dict[tuple[int, int, tuple[int, ...], bytes], State] = {}
         self.replicas: dict[tuple[object, int, int], Replica] = {}
         self.may_shrink = not settings.constant_batch
         """Whether a step with averaged gradients may lack a replica's batch."""
@@ -140,10 +142,11 @@ class Promises:
             positions = positions.plus(sync.progress)
         self._has_lost_updates |= engine.outer_step > 0 if sync is None else self._loses_updates(sync)
         rows, counted = rows_of(engine.successor), tuple(row[3] for row in positions.to_list())
-        key = (engine.successor.outer_step, counted, rows[:, FIRST_WEIGHT:].tobytes())
+        shard = 0 if self._settings.compression == "none" else rank.number
+        key = (shard, engine.successor.outer_step, counted, rows[:, FIRST_WEIGHT:].tobytes())
         is_new = key not in self._states
         if is_new:
-            self._states[key] = self._new_state(key[0], counted, rows, before if is_commit else None)
+            self._states[key] = self._new_state(shard, key[1], counted, rows, before if is_commit else None)
         state = replica.states[rank.number] = self._states[key]
         if is_new:
             self._check_samples(state)
@@ -203,9 +206,11 @@ class Promises:
             other is not loser and max([-1 if held is None else held.outer_step, *steps]) >= state.outer_step - missed
         )
 
-    def _new_state(self, outer_step: int, counted: tuple[int, ...], rows: np.ndarray, parent: State | None) -> State:
+    def _new_state(
+        self, shard: int, outer_step: int, counted: tuple[int, ...], rows: np.ndarray, parent: State | None
+    ) -> State:
         # A joiner that follows averaged gradients may complete a step before any participant does.
-        parent = parent or next(self._possible_parents(outer_step, counted), None)
+        parent = parent or next(self._possible_parents(shard, outer_step, counted), None)
         averaged = {} if parent is None else dict(parent.averaged)
         if parent is not None and outer_step <= self._settings.gradient_steps:
             batch = [
@@ -216,6 +221,7 @@ class Promises:
             averaged |= dict.fromkeys(batch, _Averaged(outer_step, len(batch)))
         return State(
             number=len(self._states),
+            shard=shard,
             outer_step=outer_step,
             counted=counted,
             rows=rows,
@@ -223,14 +229,18 @@ class Promises:
             averaged=averaged,
         )
 
-    def _possible_parents(self, outer_step: int, counted: tuple[int, ...]) -> Iterator[State]:
+    def _possible_parents(self, shard: int, outer_step: int, counted: tuple[int, ...]) -> Iterator[State]:
         for state in reversed(self._states.values()):
-            if state.outer_step == outer_step - 1 and all(map(int.__le__, state.counted, counted)):
+            if (state.shard, state.outer_step) == (shard, outer_step - 1) and all(
+                map(int.__le__, state.counted, counted)
+            ):
                 yield state
 
     def _check_one_model(self, replica: Replica, state: State) -> None:
         for other in self.replicas.values():
             held = other.held if other is not replica and other.is_in_the_run else None
+            if held is not None and held.shard != state.shard:
+                held = other.states[state.shard]
             if held is not None and not (state.descends_from(held) or held.descends_from(state)):
                 raise Broken("one_model", f"{replica} has {state}, and {other} lives with {held}")
 

@@ -403,4 +403,7 @@ class _FaultDrawer:
         if not dies_first:
             yield self._fault(Kind.KILL, joiner, point="commit")
         yield self._fault(Kind.KILL, voter, point="heal_finished", watched=joiner)
-        yield self._fault(chance.choice((Kind.PAUSE, Kind.SLOW)), joiner, seconds=round(chance.uniform(1.0, 3.0), 2))
+        seconds = round(chance.uniform(1.5, 4.0), 2)
+        yield self._fault(chance.choice((Kind.PAUSE, Kind.SLOW)), joiner, seconds=seconds)
+        # If its peers go on without it, they must not have finished when it is back.
+        yield self._fault(Kind.SLOW, others[0], point="commit", seconds=seconds)

@@ -139,7 +139,7 @@ EVERYWHERE: dict[str, object] = {
     "replica.health.input_watch.InputWatch": _Idle,
     "replica.health.input_watch.input_folders": _nothing,
     # The model.
-    "replica.accelerator_checks.rounding_of": lambda *_: "as on all replicas",
+    "replica.accelerator_checks.rounding_of": lambda *_: "the same rounding",
     "replica.checkpoint.content.copy_full_state": model.copy_full_state,
     "replica.checkpoint.content.copy_parameters": model.copy_parameters,
     "replica.checkpoint.content.estimated_bytes": lambda *_: 0,

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import itertools
 import multiprocessing
+import signal
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -30,6 +31,7 @@ class Findings:
     """Of the runs' logs, by name. They show what the faults have led to."""
     virtual_s: float = 0.0
     cpu_s: float = 0.0
+    is_interrupted: bool = False
 
     def add(self, other: Findings) -> None:
         self.schedules += other.schedules
@@ -45,19 +47,30 @@ _BATCH = 20
 
 
 def search(first_seed: int, *, schedules: int | None, seconds: float | None, jobs: int, failures: int) -> Findings:
-    """Play the seeds from ``first_seed`` on without a gap, until so many schedules, seconds or failures are reached."""
+    """Play the seeds from ``first_seed`` on without a gap, until so many schedules, seconds or failures, or SIGINT."""
     stop = first_seed + (1 << 62 if schedules is None else schedules)
     batches = (range(seed, min(seed + _BATCH, stop)) for seed in range(first_seed, stop, _BATCH))
     deadline, findings = None if seconds is None else time.monotonic() + seconds, Findings()
 
     def goes_on() -> bool:
-        return len(findings.failures) < failures and (deadline is None or time.monotonic() < deadline)
+        has_time = deadline is None or time.monotonic() < deadline
+        return has_time and len(findings.failures) < failures and not findings.is_interrupted
 
+    # A KeyboardInterrupt would hit one of the simulated threads, as a fault that no seed replays.
+    handler = signal.signal(signal.SIGINT, lambda *_: setattr(findings, "is_interrupted", True))
+    try:
+        _play_batches(batches, findings, jobs, goes_on)
+    finally:
+        signal.signal(signal.SIGINT, handler)
+    return findings
+
+
+def _play_batches(batches: Iterator[range], findings: Findings, jobs: int, goes_on: Callable[[], bool]) -> None:
     if jobs == 1:
         with simulator() as playing:
             while goes_on() and (batch := next(batches, None)) is not None:
                 findings.add(play_all(playing, batch))
-        return findings
+        return
     with multiprocessing.get_context("fork").Pool(jobs) as pool:
         # Each process has a batch in hand, and one waiting.
         pending = [pool.apply_async(_play_batch, (batch,)) for batch in itertools.islice(batches, 2 * jobs)]
@@ -65,7 +78,6 @@ def search(first_seed: int, *, schedules: int | None, seconds: float | None, job
             findings.add(pending.pop(0).get())
             if goes_on() and (batch := next(batches, None)) is not None:
                 pending.append(pool.apply_async(_play_batch, (batch,)))
-    return findings
 
 
 def play_all(playing: Simulator, seeds: Iterable[int]) -> Findings:

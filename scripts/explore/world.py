@@ -254,8 +254,11 @@ class World(logging.Handler):
         return self._settings.gradient_steps > 0 and is_damaged and has_resumed and has_diverged
 
     def _has_only_partitions(self) -> bool:
-        """Return whether the faults so far have left all processes alive, and their links to the controller."""
-        return all(fault.kind in ON_LINKS and CONTROLLER not in fault.peers for fault in self._injector.struck)
+        """Return whether the faults so far have only parted replicas of DiLoCo, of which one must then go on."""
+        faults = self._injector.struck
+        are_partitions = all(fault.kind in ON_LINKS and CONTROLLER not in fault.peers for fault in faults)
+        # With averaged gradients a joiner is in the quorum, so the last holder's attempts fail too.
+        return are_partitions and not self._settings.gradient_steps
 
     def _check_last_checkpoint(self, run: Run) -> None:
         """Check that it has the last commit. A run that was lost between the fragments' last syncs must say so."""

@@ -1,12 +1,16 @@
 import json
 import os
+import signal
 import subprocess
 import sys
+from unittest.mock import patch
 
 import pytest
 
 from scripts.explore.__main__ import main
 from scripts.explore.schedule import Kind
+from scripts.explore.search import search
+from scripts.explore.world import World
 from scripts.testbed.launched_run import ROOT
 from tests.support.explorer import SEEDS_OF_CI, SEEDS_OF_MAKE_TEST
 
@@ -16,6 +20,15 @@ def explore(*flags, **environment):
     done = subprocess.run(command, cwd=ROOT, env=os.environ | environment, capture_output=True, text=True, check=False)
     assert done.stdout, done.stderr
     return done.returncode, json.loads(done.stdout)
+
+
+def interrupted_search():
+    def step_s(world):
+        signal.raise_signal(signal.SIGINT)
+        return 0.05
+
+    with patch.object(World, "step_s", step_s):
+        return search(0, schedules=100, seconds=None, jobs=1, failures=1)
 
 
 @pytest.mark.timeout(900)
@@ -52,6 +65,13 @@ def test_a_failure_is_shrunk_and_replays_from_its_seed_in_any_process():
     code, replay = replays[0]
     assert (code, replay["schedule"]) == (1, first["shrunk"])
     assert "VIOLATION of each_sample_once" in replay["trace"][-1]
+
+
+@pytest.mark.slow
+def test_an_interrupt_ends_a_search_with_its_result_and_is_no_fault(in_own_process):
+    findings = in_own_process(interrupted_search)
+
+    assert (findings.is_interrupted, findings.schedules, findings.failures) == (True, 20, [])
 
 
 @pytest.mark.parametrize("flags", ["--schedules 0", "--jobs x", "--first_seed -1", "--seconds nan", "--bug none_such"])

@@ -7,7 +7,38 @@ from scripts.explore.schedule import draw
 from scripts.explore.world import simulator
 from tests.support.explorer import SEEDS_OF_CI
 
-CAUGHT_BY = {}
+CAUGHT_BY = {
+    "silence_proves_absence": ("one_model", 441),
+    "guard_asks_no_joiner": ("one_model", 472),
+    "guard_ignores_a_transfer": ("one_model", 360),
+    "guard_ignores_drained_replicas": ("one_model", 273),
+    "half_is_a_majority": ("one_model", 838),
+    "all_give_up_together": ("progress", 293),
+    "different_candidates_pass": ("one_model", 3),
+    "incomplete_replica_votes_yes": ("no_crash", 27),
+    "bad_update_takes_part": ("no_bad_update", 15),
+    "behind_takes_part": ("no_commit_is_lost", 36),
+    "doubt_aborts": ("one_model", 20),
+    "doubt_takes_silence_for_death": ("one_model", 105),
+    "doubter_stays_a_voter": ("one_model", 472),
+    "behind_drops_its_state": ("no_commit_is_lost", 464),
+    "outlier_drops_its_state": ("no_commit_is_lost", 24),
+    "catch_up_carries_a_counted_update": ("each_sample_once", 22),
+    "catch_up_drops_local_updates": ("each_sample_once", 6),
+    "catch_up_carries_one_fragment": ("each_sample_once", 6),
+    "joiner_skips_missed_steps": ("each_sample_once", 30),
+    "joiner_lacks_the_moments": ("as_without_faults", 0),
+    "lighthouse_wait_ignores_drains": ("waits_end", 175),
+    "overlap_is_thrown_away": ("each_sample_once", 4),
+    "heal_keeps_the_read_position": ("each_sample_once", 2),
+    "left_out_data_counts": ("each_sample_once", 15),
+    "dead_replicas_batch_is_dropped": ("as_without_faults", 0),
+    "one_slot_reports": ("reports", 0),
+    "drained_replica_does_not_write": ("no_commit_is_lost", 13),
+    "interrupt_does_not_write": ("no_commit_is_lost", 46),
+    "orphans_are_not_spared": ("no_commit_is_lost", 57),
+    "orphans_do_not_write": ("no_commit_is_lost", 57),
+}
 """The promise that each bug breaks, and a seed that shows it. The seed only saves time: the others follow it."""
 
 
