@@ -21,8 +21,8 @@ What it runs on:
 - ``ranks``: a rank's actor and loop around that model
 - ``seams``: where each stand-in replaces a part of the product
 
-A new fault needs a ``schedule.Kind``, its place in the groups of kinds below that class, and a case in ``faults``. A new
-setting needs a field of ``schedule.Settings``. Give a new rule of the protocol an entry in ``planted_bugs.BUGS`` that
-takes it out, find a seed with ``--bug NAME --failures 1``, and enter that in ``test_planted_bugs.py``. If the search
-finds none, add a chain of faults to ``schedule``.
+A new fault needs a ``schedule.Kind``, its place in the groups of kinds below that class, and a case in ``faults``. A
+new setting needs a field of ``schedule.Settings``. Give a new rule of the protocol an entry in ``planted_bugs.BUGS``
+that takes it out, find a seed with ``--bug NAME --failures 1``, and enter that in ``test_planted_bugs.py``. If the
+search finds none, add a chain of faults to ``schedule``.
 """

@@ -23,7 +23,7 @@ CAUGHT_BY = {
     "doubter_stays_a_voter": ("one_model", 472),
     "behind_drops_its_state": ("no_commit_is_lost", 464),
     "outlier_drops_its_state": ("no_commit_is_lost", 24),
-    "catch_up_carries_a_counted_update": ("each_sample_once", 22),
+    "catch_up_carries_a_counted_update": ("each_sample_once", 496),
     "catch_up_drops_local_updates": ("each_sample_once", 6),
     "catch_up_carries_one_fragment": ("each_sample_once", 6),
     "joiner_skips_missed_steps": ("each_sample_once", 30),
