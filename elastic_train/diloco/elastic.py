@@ -29,9 +29,9 @@ from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.connections import Connections
 from elastic_train.diloco.contribution import Contribution, ContributionBuilder, StoredGradient
-from elastic_train.diloco.engine import NoPeerState, OuterSync, StateSource, Sync, SyncFailed, SyncKind, TrainerHooks
+from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind, TrainerHooks
 from elastic_train.diloco.fencing import Fencing
-from elastic_train.diloco.healing import CannotCatchUp, Healer
+from elastic_train.diloco.healing import CannotCatchUp, Healer, report_own_heal
 from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.interval_length import EmptyInterval, GraceTiming, JoinerTiming, steps_until_sync
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
@@ -652,7 +652,9 @@ class ElasticEngine(OuterSync):
             self._peer_endpoint.set_state(NO_STATE, 0)
         healed = self._healer.heal_from_any(at_least, among, has_state=has_state)
         if healed is None and has_state:
-            healed = self._heal_from_own_commit()
+            self.rewind()
+            whole_hash = self._publisher.newest.header["whole_hash"]
+            healed = report_own_heal(self._sync_events, self._settings.slot, self.outer_step, whole_hash)
         if healed is not None:
             self._discard_contribution()
             self._join_is_due = True
@@ -660,13 +662,6 @@ class ElasticEngine(OuterSync):
                 if feedback is not None:
                     feedback.reset()
         return healed
-
-    def _heal_from_own_commit(self) -> Sync:
-        slot, whole_hash = self._settings.slot, self._publisher.newest.header["whole_hash"]
-        self._sync_events.on_heal_started([slot], self.outer_step)
-        self.rewind()
-        self._sync_events.on_heal_finished(slot, {slot: 0}, self.outer_step, 0.0, whole_hash, StateSource.MEMORY)
-        return Sync(kind=SyncKind.HEALED, outer_step=self.outer_step)
 
     def _catch_up(self, offer: DonorOffer) -> Sync | None:
         """Load the outer state of peers that are ahead. Return None if the transfer failed."""

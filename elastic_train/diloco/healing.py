@@ -43,6 +43,13 @@ class CannotCatchUp(Enum):
     """It has samples of the slot's previous incarnation, which this one has read again."""
 
 
+def report_own_heal(sync_events: SyncListener, slot: int, outer_step: int, rank_hash: int) -> Sync:
+    """Report that a replica which no donor has healed is back at its own last commit. All ranks must call this."""
+    sync_events.on_heal_started([slot], outer_step)
+    sync_events.on_heal_finished(slot, {slot: 0}, outer_step, 0.0, rank_hash, StateSource.MEMORY)
+    return Sync(kind=SyncKind.HEALED, outer_step=outer_step)
+
+
 class Healer:
     """Heals one rank or catches it up. All ranks of a replica call each method together."""
 

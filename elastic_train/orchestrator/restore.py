@@ -16,7 +16,6 @@ from pathlib import Path
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.engines import resumable_engines_text
-from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.futures import cancel_all, from_storage
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.drain import ask_to_leave, wait_for_joiners
@@ -29,6 +28,7 @@ from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import Checkpoint, check, checkpoint_path, step_folders
+from elastic_train.replica.incarnation import schedule_of
 from elastic_train.storage.store_path import StoreRefused, location
 
 logger = logging.getLogger(__name__)
@@ -213,9 +213,7 @@ def _written_end(config: RunConfig, run_dir: Path, run_attempt: RunAttempt) -> s
     except (CorruptCheckpoint, StoreRefused) as problem:
         logger.warning("%s", problem)
         return None
-    schedule, first = OuterSchedule.of(config), run_attempt.checkpoint
-    if first is not None:
-        schedule = schedule.resumed_at(first.info.outer_step, first.info.step)
+    schedule = schedule_of(config, run_attempt.checkpoint)
     text = f"the replicas were lost after the last step, and have written step {info.step}"
     if info.outer_step < schedule.outer_steps:
         # Only the lost replicas had those updates, so a restore could not make up for them.

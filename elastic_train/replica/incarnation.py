@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
+from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.process_setup import rank_log_path
 from elastic_train.replica.checkpoint.storage import Checkpoint, StepFolder
 from elastic_train.replica.health.failure import ReplicaFailure
@@ -203,6 +204,12 @@ class SegmentPaths:
     def sizes(self) -> SegmentOffsets:
         """The sizes of both files in bytes."""
         return SegmentOffsets(_size(self.events), _size(self.metrics))
+
+
+def schedule_of(config: RunConfig, resume: Checkpoint | None) -> OuterSchedule:
+    """Return the schedule of a run, from the checkpoint on that it resumes."""
+    schedule = OuterSchedule.of(config)
+    return schedule if resume is None else schedule.resumed_at(resume.info.outer_step, resume.info.step)
 
 
 def heartbeat_path(run_dir: Path, slot: int, number: int, rank: int) -> Path:

@@ -39,9 +39,3 @@ class RankContext:
     @property
     def checkpoint_folder(self) -> Location:
         return location(self.config.checkpoint.folder, self.incarnation.run_dir)
-
-
-def schedule_of(incarnation: Incarnation) -> OuterSchedule:
-    """Return the schedule of the run, from the checkpoint on that it resumes."""
-    schedule, resume = OuterSchedule.of(incarnation.config), incarnation.resume
-    return schedule if resume is None else schedule.resumed_at(resume.info.outer_step, resume.info.step)

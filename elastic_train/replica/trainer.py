@@ -33,10 +33,10 @@ from elastic_train.replica.engines.factory import make_engine_builder
 from elastic_train.replica.evaluation.evaluator import Evaluator
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
-from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.incarnation import Incarnation, schedule_of
 from elastic_train.replica.loop import StepResult, TrainingLoop
 from elastic_train.replica.own_code import archive
-from elastic_train.replica.rank_context import RankContext, schedule_of
+from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.rank_setup import check_vocabulary, set_environment
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import defer_traces_folder
@@ -95,7 +95,7 @@ class ElasticTrainer(Trainer):
         self.context = RankContext(
             incarnation=incarnation,
             device=self.device,
-            schedule=schedule_of(incarnation),
+            schedule=schedule_of(incarnation.config, incarnation.resume),
             replica_group=replica_group,
             heartbeat=heartbeat,
             sync_events=SyncEvents(events, replica_group),

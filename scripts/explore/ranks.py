@@ -14,9 +14,9 @@ from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.engines.factory import make_engine_builder
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat
-from elastic_train.replica.incarnation import Incarnation, TrainEnd
+from elastic_train.replica.incarnation import Incarnation, TrainEnd, schedule_of
 from elastic_train.replica.loop import TrainingLoop
-from elastic_train.replica.rank_context import RankContext, schedule_of
+from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.trainer_actor import PreparedRank, TrainerActor
 from scripts.explore.kernel import KERNEL
@@ -93,7 +93,7 @@ class Rank(TrainerActor):
         context = RankContext(
             incarnation=incarnation,
             device=_HOST,
-            schedule=schedule_of(incarnation),
+            schedule=schedule_of(config, incarnation.resume),
             replica_group=replica_group,
             heartbeat=heartbeat,
             sync_events=SyncEvents(events, replica_group),

@@ -28,7 +28,6 @@ from elastic_train.diloco.engine import (
     NonFinite,
     NoPeerState,
     OuterSync,
-    StateSource,
     Sync,
     SyncFailed,
     SyncKind,
@@ -42,6 +41,7 @@ from elastic_train.diloco.gradients.piecewise_heal import PiecewiseHeal
 from elastic_train.diloco.gradients.shares import BatchShape
 from elastic_train.diloco.gradients.standing_quorum import QuorumOpener, StandingQuorum
 from elastic_train.diloco.gradients.step import AveragedStep, Objection, StepOutcome, StepRunner
+from elastic_train.diloco.healing import report_own_heal
 from elastic_train.diloco.int_record import float_bits, float_of
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.peer_endpoint import NO_STATE
@@ -401,44 +401,43 @@ class GradientEngine(OuterSync):
         """Heal in place after missing a step. That is no fault of this replica's host, so it does not count."""
         self._sync_events.on_fenced("behind", self._outer_step)
         self._log_last_commit()
-        tensors, kept = self._state.tensors(), None
+        tensors = self._state.tensors()
         size = sum(tensor.nbytes for tensor in tensors.values())
         if report.finite and self._replica_group.all(self._hooks.has_room_for(size)):
-            kept = _KeptState(report, self._make_header(), export_tensors(tensors.items()))
-        if (healed := self._heal(kept)) is None:
+            return self._heal_or_go_on(_KeptState(report, self._make_header(), export_tensors(tensors.items())))
+        if (healed := self._heal()) is None:
             self._heals.give_up("heal_failed", NoPeerState, "this replica has missed a step, and no peer healed it")
         return healed
 
-    def _heal(self, kept: _KeptState | None = None) -> Sync | None:
-        """Follow the peers until this replica has their state. Return None if no piece came in time, or it gave up.
+    def _heal(self) -> Sync | None:
+        """Drop the state, and follow the peers until this replica has theirs. Return None if that fails."""
+        self._stop_training()
+        self._hooks.drop_state()
+        self._connections.endpoint.set_state(NO_STATE, 0)
+        try:
+            return self._load_from_peers(None)
+        except SyncFailed:
+            return None
 
-        With a ``kept`` state it goes on with that as soon as no peer is ahead any more, and has it after any error.
+    def _heal_or_go_on(self, kept: _KeptState) -> Sync:
+        """Follow the peers until this replica has their state, or go on with ``kept`` once none is ahead of that.
 
-        Raises:
-            SyncFailed: instead of None, with a ``kept`` state.
+        After any error the replica has the kept state, so that it can still write it.
         """
-        self._donor.withdraw()
-        self._has_committed, self._opener.failures = False, 0
-        self._runner.discard()
-        self._commit_log.restart(self._outer_step, ())
-        if kept is None:
-            self._hooks.drop_state()
-            self._connections.endpoint.set_state(NO_STATE, 0)
-            try:
-                return self._load_from_peers(None)
-            except SyncFailed:
-                return None
+        self._stop_training()
         healed = None
         try:
             healed = self._load_from_peers(kept)
         finally:
             if healed is None:
                 self._return_to(kept)
-        if healed is None:
-            slot, outer_step = self._slot, self._outer_step
-            self._sync_events.on_heal_started([slot], outer_step)
-            self._sync_events.on_heal_finished(slot, {slot: 0}, outer_step, 0.0, self._state.hash(), StateSource.MEMORY)
-        return healed or Sync(kind=SyncKind.HEALED, outer_step=self._outer_step)
+        return healed or report_own_heal(self._sync_events, self._slot, self._outer_step, self._state.hash())
+
+    def _stop_training(self) -> None:
+        self._donor.withdraw()
+        self._has_committed, self._opener.failures = False, 0
+        self._runner.discard()
+        self._commit_log.restart(self._outer_step, ())
 
     def _load_from_peers(self, kept: _KeptState | None) -> Sync | None:
         """Return None if no peer is ahead of the ``kept`` state any more. Raises SyncFailed."""

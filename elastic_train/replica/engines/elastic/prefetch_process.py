@@ -35,9 +35,8 @@ from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.tls import tls_of
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
-from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.incarnation import Incarnation, schedule_of
 from elastic_train.replica.memory_files import keeps_memory
-from elastic_train.replica.rank_context import schedule_of
 from elastic_train.replica.startup.rank_proxy import end_with
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.throw_away_step import builds_slowly
@@ -170,4 +169,4 @@ def _prefetch(
         moment_lifetime=_MOMENT_INTERVALS * config.diloco.fragments,
         has_second_state=config.diloco.anchor_device != "device" or config.peer_ckpt.snapshots > 1,
         timeout_s=config.peer_ckpt.timeout_s,
-    ).run(schedule_of(incarnation).diloco_from)
+    ).run(schedule_of(incarnation.config, incarnation.resume).diloco_from)
