@@ -120,7 +120,8 @@ _RUN = {
         "two living replicas have committed different models at one outer step; once for each split",
         {"outer_step": "", "replicas": "the two slots", "hashes": "their `anchor_hash`"},
         console=("the run has split",),
-        remedy="See the cause [`split`](#causes).",
+        remedy="Look up the [cause](#causes) of the `fenced` that follows: with averaged gradients, damaged memory "
+        "shows this way too.",
     ),
     "control": EventType(
         "the controller received a request, such as `elastic-train inject`",
@@ -301,8 +302,7 @@ _SYNC = {
         "it is excluded from the average and takes a peer's state in place, and the events of a joiner follow; "
         "alone, it trains the interval again",
         {
-            "cause": "`non_finite`, `diverged`, `outlier`, `split`, or `behind`: its peers have averaged gradients "
-            "without it",
+            "cause": "`non_finite`, `diverged`, `outlier`, `split`, or `behind`: its peers have committed without it",
             "outer_step": "its own",
             "norm": "of an outlier's update: the Euclidean norm or the largest element, whichever was further out",
             "usual_norm": "what `norm` was compared with",
@@ -401,7 +401,7 @@ _JOINER = {
             "state_hash": "",
             "rank_hashes": "each equals the `state_hash` of the primary's same rank; from memory no donor writes one",
         },
-        console=("has its state from", "has lost its donors"),
+        console=("has its state from", "got no state from a peer"),
     ),
     "heal_failed": EventType(
         "it got no state, and fails",

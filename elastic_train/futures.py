@@ -61,7 +61,7 @@ async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
 
 
 def in_daemon_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> runtime.Future[T]:
-    """Start work that may wait for storage for ever. An executor's thread would keep the process from ending."""
+    """Start work that may wait for ever. An executor's thread would keep the process from ending."""
     future = runtime.Future[T]()
     future.set_running_or_notify_cancel()
 
@@ -71,7 +71,7 @@ def in_daemon_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) ->
         except BaseException as error:
             future.set_exception(error)
 
-    runtime.Thread(target=run, name="storage", daemon=True).start()
+    runtime.Thread(target=run, name=getattr(work, "__name__", None), daemon=True).start()
     return future
 
 

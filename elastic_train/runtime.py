@@ -11,13 +11,13 @@ import time as _time
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from queue import Empty, SimpleQueue
 from random import Random, SystemRandom
-from threading import Condition, Event, Lock, RLock, Thread, Timer, current_thread, local
+from threading import Condition, Event, Lock, RLock, Thread, Timer, current_thread
 from time import monotonic, sleep
 from time import time as now
 
 __all__ = [
     "Condition", "Empty", "Event", "Future", "Lock", "RLock", "Random", "SimpleQueue", "Thread", "ThreadPoolExecutor",
-    "Timer", "boot_time", "chance", "current_thread", "local", "monotonic", "now", "sleep", "token_hex", "wait",
+    "Timer", "boot_time", "chance", "current_thread", "monotonic", "now", "sleep", "token_hex", "wait",
 ]  # fmt: skip
 
 chance: Random = SystemRandom()

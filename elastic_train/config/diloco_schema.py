@@ -117,6 +117,7 @@ class DilocoConfig:
     """Consecutive failed syncs that a replica tolerates before it restarts.
 
     The replicas restart in turn, so that one keeps the state: each tolerates one more than the one before it.
+    A joiner, which is the likely cause, tolerates half as many.
     """
 
     @property

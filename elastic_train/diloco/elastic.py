@@ -631,8 +631,8 @@ class ElasticEngine(OuterSync):
         """Log a failed attempt. Raise if it was the last allowed, or if the replica must leave."""
         cause = commit_result.reason if attempt.error is None else str(attempt.error)
         self._sync_events.on_retry(self.outer_step + 1, failures, cause, duration_s)
-        turn = self._guard.turn_to_give_up(self._settings.slot)
-        if self._replica_group.any(failures > self._config.max_retries + turn):
+        tolerated = self._guard.tolerated_failures(self._settings.slot, self._config.max_retries)
+        if self._replica_group.any(failures > tolerated):
             raise SyncFailed(f"{failures} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
         # The next quorum may come without a wait. An orphan would spoil each attempt, until its peers give up.
         self._hooks.on_quorum_wait()

@@ -85,6 +85,8 @@ class Fencing:
         self._heal = heal
         self._heals = HealsInPlace(sync_events)
         self._mismatches = 0
+        self._stale_fences = 0
+        """Only a heal that has timed out leads to a second one."""
 
     def on_commit(self) -> None:
         self._mismatches = 0
@@ -119,7 +121,8 @@ class Fencing:
     def handle_stale_reads(self, outer_step: int, donors: Sequence[int]) -> Sync:
         """Drop local updates on samples that ``donors`` have already. That is no fault of this replica's host."""
         self._sync_events.on_fenced("behind", self._interval.outer_step)
-        if (healed := self._heal(outer_step, donors, True)) is None:
+        self._stale_fences += 1
+        if self._stale_fences > _MAX_HEALS or (healed := self._heal(outer_step, donors, True)) is None:
             self._heals.give_up("heal_failed", NoPeerState, "this replica has missed a sync, and no peer healed it")
         return healed
 

@@ -111,9 +111,7 @@ class Healer:
             if self._replica_group.broadcast_bool(runtime.monotonic() > deadline):
                 return None
 
-    def catch_up(
-        self, offer: DonorOffer, last_vote: YesVote | None, merge_alpha: float = 0.0
-    ) -> Sync | CannotCatchUp | None:
+    def catch_up(self, offer: DonorOffer, last_vote: YesVote | None, merge_alpha: float) -> Sync | CannotCatchUp | None:
         """Load the outer state of peers that are ahead, and carry this replica's local updates over.
 
         Args:

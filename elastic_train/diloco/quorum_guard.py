@@ -68,8 +68,11 @@ class MemberGuard:
 
     def _find_missing(self, attempt: AttemptResult, voters: int) -> int | None:
         """Return the slot of a replica that is not accounted for, but must be."""
+        return self._find_unaccounted(attempt, only_members=voters > 0)
+
+    def _find_unaccounted(self, attempt: AttemptResult, *, only_members: bool) -> int | None:
         present, members = {report.slot for report in attempt.reports}, self._last_commit.members
-        return self._peers.may_commit_elsewhere(present, members, attempt.outer_step, only_members=voters > 0)
+        return self._peers.may_commit_elsewhere(present, members, attempt.outer_step, only_members=only_members)
 
     def still_training(self, reports: Sequence[MemberReport]) -> list[int]:
         """Return the slots of absent members that have not reached the sync yet."""
@@ -82,13 +85,17 @@ class MemberGuard:
         absent = sum(not self._peers.is_dead(*member) for member in self._absent(reports))
         return absent > 0 and 2 * (absent + sum(report.slot < slot for report in reports)) > absent + len(reports)
 
-    def turn_to_give_up(self, slot: int) -> int:
-        """Return how many more attempts than ``diloco.max_retries`` may fail for this replica.
+    def tolerated_failures(self, slot: int, max_retries: int) -> int:
+        """Return how many attempts in a row may fail for this replica, given ``diloco.max_retries``.
 
-        Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state.
+        Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state. A joiner is first
+        while a member lives: the members have synced without it, so it is the likely cause.
         """
-        slots = sorted(member.slot for member in self._last_commit.members)
-        return slots.index(slot) if slot in slots else len(slots) + slot
+        members = self._last_commit.members
+        if slot in (slots := sorted(member.slot for member in members)):
+            return max_retries + slots.index(slot)
+        member_lives = self._rank == 0 and not all(self._peers.is_dead(*member) for member in members)
+        return max_retries // 2 if member_lives else max_retries + slot
 
     def wait_reason(self) -> str:
         """Return why the quorum has not formed yet, for the log."""
@@ -110,15 +117,17 @@ class HolderGuard(MemberGuard):
     """The guard with averaged gradients. It passes over no replica with a state, as that one could not catch up."""
 
     def _find_missing(self, attempt: AttemptResult, voters: int) -> int | None:
-        return super()._find_missing(attempt, voters=0)
+        return self._find_unaccounted(attempt, only_members=False)
 
 
 class MajorityGuard(MemberGuard):
     """The guard with ``diloco.grace_s``. A quorum needs a majority of the last commit, or else every living replica."""
 
     def _find_missing(self, attempt: AttemptResult, voters: int) -> int | None:
+        if is_majority(voters, len(self._last_commit.members)):
+            return None
         # A majority of the others may have committed, passed that to a joiner, and died.
-        return None if is_majority(voters, len(self._last_commit.members)) else super()._find_missing(attempt, voters=0)
+        return self._find_unaccounted(attempt, only_members=False)
 
     def still_training(self, reports: Sequence[MemberReport]) -> list[int]:
         """Return the absent slots that have not reached the sync, silent ones too; none once a majority has."""

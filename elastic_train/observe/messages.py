@@ -30,7 +30,7 @@ _CAUSES: Mapping[str, str] = {
     "start_timeout": "not started in time",
     "heal_failed": "no donor available",
     "diverged": "parameters differ from the others'",
-    "behind": "it has missed a step",
+    "behind": "its peers have committed without it",
     "non_finite": "values are not finite",
     "outlier": "its update is far larger than usual",
     "split": "the run had split into two models",
@@ -222,7 +222,7 @@ def split_message(split: Split) -> str:
     """Describe a split of the run."""
     return (
         f"the run has split: {slots(split.replicas)} committed different models at outer step {split.outer_step}; "
-        "this is a bug, so please report it with events.jsonl"
+        "unless one of them is now excluded for damaged parameters, this is a bug: please report it with events.jsonl"
     )
 
 
@@ -403,7 +403,7 @@ def _transfer_progress(event: Record, run_state: RunState) -> str:
 
 def _heal_finished(event: Record, run_state: RunState) -> str:
     if is_own_state(event):
-        return f"replica {event['replica']} has lost its donors, and goes on from its own last commit"
+        return f"replica {event['replica']} got no state from a peer, and goes on from its own last commit"
     text = f"replica {event['replica']} has its state from {origin(event.get('source', ''), event['donors'])}"
     if event.get("bytes") and "duration_s" in event:
         text += f": {size(event['bytes'])} in {seconds(event['duration_s'])}"

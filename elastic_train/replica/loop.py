@@ -97,14 +97,15 @@ class TrainingLoop:
         self._drain_request = drain_request
         self.context = context = trainer.context
         self.state = state = trainer.state
-        self._tokens_trained = 0
+        self.tokens_trained = 0
+        """By this incarnation, in the inner steps that have ended."""
         self.step_s = 0.0
         """Mean duration of an inner step in the last interval."""
         self.is_orphan = False
         """Whether a rank of this replica has lost the controller."""
         self.has_stopped = False
         """Whether ``run`` has returned, with the state of the last commit if it has any."""
-        self._evaluator = trainer.make_evaluator(drain_request, lambda: self._tokens_trained > 0)
+        self._evaluator = trainer.make_evaluator(drain_request, lambda: self.tokens_trained > 0)
         self._lost_evaluation = 0
         """The controller's request (``MAKE_UP``), as all ranks know it."""
         self._checkpointer = Checkpointer(context, state, is_orphan=lambda: self.is_orphan)
@@ -191,7 +192,7 @@ class TrainingLoop:
             context.heartbeat.record_progress(Phase.IDLE)
             return gave_up or TrainResult.LEFT
         lost_no_token = context.config.diloco.traits.retries_syncs
-        context.sync_events.on_finished(self.step, self.outer_step, self._tokens_trained if lost_no_token else None)
+        context.sync_events.on_finished(self.step, self.outer_step, self.tokens_trained if lost_no_token else None)
         context.heartbeat.record_progress(Phase.IDLE)
         return TrainResult.FINISHED
 
@@ -355,7 +356,7 @@ class TrainingLoop:
     def run_inner_step(self) -> None:
         """Train one inner step. The engine sets its number."""
         context, state = self.context, self.state
-        began, has_trained = runtime.monotonic(), self._tokens_trained > 0
+        began, has_trained = runtime.monotonic(), self.tokens_trained > 0
         state.counters.step = step = self.engine.next_step
         move_lr_to(state.lr_schedulers, step - 1)
         state.dataloader.set_step(step)
@@ -364,7 +365,7 @@ class TrainingLoop:
 
         lr, labels_before = largest_lr(state.optimizers, state.model_parts), state.dataloader.labels
         tokens, loss, grad_norm = self._trainer.run_step(self.engine)
-        self._tokens_trained += tokens
+        self.tokens_trained += tokens
 
         # A replica that trains the batches of others too takes longer.
         min_step_s = context.config.debug.min_step_s * tokens / tokens_of_step(context.config)

@@ -130,7 +130,6 @@ class ElasticTrainer(Trainer):
             )
         self._data_ranks = len(set(batch_ranks)) * self.parallel_dims.cp
         self._garbage = GarbageCollector(self.gc_handler)
-        self._tokens_trained = 0
         self._tokens_before_step = 0
         self._batches: Iterator[Any] = iter(())
         self._losses: list[torch.Tensor] = []
@@ -214,7 +213,6 @@ class ElasticTrainer(Trainer):
                 "lower training.steps or add data"
             ) from error
         tokens = self._step_tokens
-        self._tokens_trained += tokens
         self._tokens_before_step = self.ntokens_seen
         # A rank's loss is only its share of the replica's mean, so scale it by the number of data ranks.
         loss = torch.stack(self._losses).sum() * self._data_ranks if self._losses else None
@@ -255,7 +253,7 @@ class ElasticTrainer(Trainer):
                 "replica": self.context.incarnation.slot,
                 "incarnation": self.context.incarnation.number,
                 "outer_step": self.loop.outer_step,
-                "tokens": self._tokens_trained + self._step_tokens,
+                "tokens": self.loop.tokens_trained + self._step_tokens,
                 **record,
             }
         )

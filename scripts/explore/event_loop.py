@@ -23,9 +23,15 @@ class _Task(asyncio.Task[Any]):
     def __init__(self, coroutine: Coroutine[Any, Any, Any], loop: EventLoop, number: int) -> None:
         self._number = number
         super().__init__(coroutine, loop=loop)
+        self.add_done_callback(_report_defect)
 
     def __hash__(self) -> int:
         return self._number
+
+
+def _report_defect(task: asyncio.Task[Any]) -> None:
+    if not task.cancelled():
+        KERNEL.report_defect(task.exception())
 
 
 class _Handle:
@@ -80,7 +86,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         return asyncio.wrap_future(in_thread(func, *arguments), loop=self)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Ignore a task's error that was never retrieved. When that is noticed depends on the garbage collector."""
+        """Do nothing, as the garbage collector decides when this is called. A task reports its defect as it ends."""
 
     def get_debug(self) -> bool:
         return False

@@ -13,7 +13,7 @@ from elastic_train.replica.fault_injection import InjectedError
 from scripts.explore.kernel import KERNEL, Process
 from scripts.explore.promises import Promises, Replica
 from scripts.explore.ranks import Rank
-from scripts.explore.schedule import BAD_UPDATES, CONTROLLER, ON_LINKS, POINTS, SYNC_POINTS, Fault, Kind
+from scripts.explore.schedule import CONTROLLER, ON_LINKS, POINTS, SYNC_POINTS, Fault, Kind
 from scripts.explore.stand_ins.disk import DISK
 from scripts.explore.stand_ins.hosts import processes_on
 from scripts.explore.stand_ins.network import NETWORK
@@ -50,7 +50,6 @@ class FaultInjector:
         self._passes = Counter[int]()
         self._ranks: dict[tuple[int, int], Rank] = {}
         """The newest, by slot and number."""
-        self._held_up_s: dict[Replica, float] = {}
         self._delays: dict[Rank, float] = {}
         """How long each is held up at its next point."""
         self.struck: list[Fault] = []
@@ -86,6 +85,8 @@ class FaultInjector:
         if rank in self._delays or not rank.process.runs:
             delay_s = self._delays.pop(rank, 0.0)
             self.over_at = max(self.over_at, KERNEL.now + delay_s)
+            if delay_s:
+                self._hold_up(rank, delay_s, self._target.run.config.recovery.hang_timeout_s)
             KERNEL.block(None, delay_s)
 
     def _make_due(self, index: int) -> None:
@@ -108,7 +109,7 @@ class FaultInjector:
 
     def _strike_run(self, fault: Fault) -> bool:
         """Return False if it is the fault of one replica."""
-        run = self._target.run
+        run, promises = self._target.run, self._target.promises
         lighthouses = [
             process for process in processes_on(run.controller.host) if process.name.startswith("lighthouse")
         ]
@@ -121,7 +122,7 @@ class FaultInjector:
                 run.controller.kill()
             case Kind.PAUSE_CONTROLLER:
                 run.controller.pause(fault.seconds)
-                self._target.promises.controller_runs_at = self.over_at
+                promises.controller_runs_at = max(promises.controller_runs_at, KERNEL.now + fault.seconds)
             case Kind.KILL_LIGHTHOUSE:
                 for process in lighthouses:
                     process.kill()
@@ -138,7 +139,8 @@ class FaultInjector:
 
     def _strike_replica(self, fault: Fault, rank: Rank, replica: Replica) -> None:
         recovery, host = self._target.run.config.recovery, rank.process.host
-        replica.is_struck |= fault.kind in (Kind.KILL, Kind.EXCEPTION, Kind.LOSE_HOST, *BAD_UPDATES)
+        if fault.kind in (Kind.KILL, Kind.EXCEPTION):
+            replica.strike()
         match fault.kind:
             case Kind.KILL:
                 rank.process.kill()
@@ -146,18 +148,17 @@ class FaultInjector:
                 self._target.promises.may_shrink = True
                 rank.in_next_pass.append(_raise)
             case Kind.PAUSE:
-                self._hold_up(replica, fault.seconds, recovery.silence_timeout_s)
+                self._hold_up(rank, fault.seconds, recovery.silence_timeout_s)
                 rank.process.pause(fault.seconds)
             case Kind.SLOW:
-                self._hold_up(replica, fault.seconds, recovery.hang_timeout_s)
                 self._delays[rank] = self._delays.get(rank, 0.0) + fault.seconds
             case Kind.KILL_ACTOR:
                 KERNEL.processes[rank.incarnation.resources.supervisor_pid].kill()
             case Kind.PAUSE_HOST:
-                self._hold_up(replica, fault.seconds, recovery.host_timeout_s)
+                self._hold_up(rank, fault.seconds, recovery.host_timeout_s)
                 for process in processes_on(host):
                     process.pause(fault.seconds)
-                if self._held_up_s[replica] > recovery.isolation_timeout_s:
+                if replica.held_up_until - replica.held_up_since > recovery.isolation_timeout_s:
                     KERNEL.after(
                         recovery.host_timeout_s, partial(setattr, replica, "is_written_off"), True, KERNEL.system
                     )
@@ -168,6 +169,7 @@ class FaultInjector:
                     self.over_at = max(self.over_at, KERNEL.now + 1.5 * recovery.preemption_grace_s)
                     KERNEL.after(1.5 * recovery.preemption_grace_s, self._lose_host, host, KERNEL.system)
             case Kind.NAN | Kind.GARBAGE | Kind.BITFLIP:
+                replica.is_damaged = True
                 # With DiLoCo only a flipped bit hits the commit itself.
                 damages_commit = fault.kind is Kind.BITFLIP or self._target.run.config.diloco.traits.averages_gradients
                 self._target.promises.may_drop_states |= damages_commit
@@ -175,14 +177,18 @@ class FaultInjector:
             case _:
                 self._break_links(fault, host)
 
-    def _hold_up(self, replica: Replica, seconds: float, timeout_s: float) -> None:
-        self._held_up_s[replica] = self._held_up_s.get(replica, 0.0) + seconds
-        replica.is_held_up = True
-        replica.is_struck |= self._held_up_s[replica] > timeout_s - _MARGIN_S
+    def _hold_up(self, rank: Rank, seconds: float, timeout_s: float) -> None:
+        replica = self._target.promises.replica_of(rank)
+        if KERNEL.now > replica.held_up_until + _MARGIN_S:
+            replica.held_up_since = KERNEL.now
+        replica.held_up_until = max(replica.held_up_until, KERNEL.now + seconds)
+        if replica.held_up_until - replica.held_up_since > timeout_s - _MARGIN_S:
+            replica.strike(until=replica.held_up_until + _MARGIN_S)
 
     def _lose_host(self, host: str) -> None:
         for replica in self._target.promises.replicas.values():
-            replica.is_struck |= any(rank.process.host == host for rank in replica.ranks.values())
+            if any(rank.process.host == host for rank in replica.ranks.values()):
+                replica.strike()
         NETWORK.lost_hosts.add(host)
         for process in processes_on(host):
             process.kill()

@@ -6,6 +6,8 @@ the order of the threads differs between seeds and is the same for one seed.
 
 from __future__ import annotations
 
+import asyncio
+import concurrent.futures
 import itertools
 import random
 import traceback
@@ -15,7 +17,10 @@ from typing import Any, NoReturn
 
 from greenlet import GreenletExit, getcurrent, greenlet
 
-DEFECTS = (AssertionError, AttributeError, IndexError, KeyError, NameError, TypeError, ValueError)
+DEFECTS = (
+    ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError, ValueError,
+    asyncio.InvalidStateError, concurrent.futures.InvalidStateError,
+)  # fmt: skip
 """No fault may raise these, also where the product handles any exception."""
 
 _JITTER_S = 1e-4
@@ -149,7 +154,7 @@ class Kernel:
             raise GreenletExit
         task = getcurrent()
         if task is self.main:
-            raise RuntimeError(f"a blocking call holds up the event loop of {self.process.name}")
+            raise AssertionError(f"a blocking call holds up the event loop of {self.process.name}")
         if waiters is not None:
             waiters.append((task, task.turn))
         if timeout_s is not None:
@@ -181,6 +186,11 @@ class Kernel:
                 call(argument)
             elif process.is_alive:
                 process.deferred.append((call, argument))
+
+    def report_defect(self, error: BaseException | None) -> None:
+        """Count an error as a crash if no fault may raise it, whether or not the product gets to see it."""
+        if isinstance(error, DEFECTS):
+            self.on_crash("".join(traceback.format_exception(error)))
 
     def close(self) -> None:
         """Unwind all threads, so that none of their code runs in the next schedule."""

@@ -24,6 +24,7 @@ class Change(NamedTuple):
 
 
 _GUARD = "diloco.peers.Peers.may_commit_elsewhere"
+_POLICY = "orchestrator.restart_policy.decide"
 _SILENCE = 'if status is None or status["incarnation"] != incarnation:\n            return slot'
 
 BUGS: Mapping[str, tuple[Change, ...]] = {
@@ -31,7 +32,9 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "silence_proves_absence": (Change(_GUARD, _SILENCE, _SILENCE.replace("return slot", "continue")),),
     "guard_asks_no_joiner": (
         Change(
-            "diloco.quorum_guard.MemberGuard._find_missing", "only_members=voters > 0", "only_members=bool(members)"
+            "diloco.quorum_guard.MemberGuard._find_missing",
+            "only_members=voters > 0",
+            "only_members=bool(self._last_commit.members)",
         ),
     ),
     "guard_ignores_a_transfer": (Change(_GUARD, 'status["loading"] > outer_step', "False"),),
@@ -39,7 +42,7 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
         Change(_GUARD, '(outer_step if status["left"] else -1)', '(1 << 30 if status["left"] else -1)'),
     ),
     "half_is_a_majority": (Change("diloco.quorum_guard.is_majority", "members < 2 * voters", "members <= 2 * voters"),),
-    "all_give_up_together": (Change("diloco.quorum_guard.MemberGuard.turn_to_give_up", "slots.index(slot)", "0"),),
+    "all_give_up_together": (Change("diloco.quorum_guard.MemberGuard.tolerated_failures", "slots.index(slot)", "0"),),
     # The vote.
     "different_candidates_pass": (
         Change("diloco.votes_and_weights.count_votes", "else VoteResult.MISMATCH", "else VoteResult.PASSED"),
@@ -113,6 +116,12 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
         ),
     ),
     # The controller.
+    "a_failure_stops_the_run": (Change(_POLICY, 'failure.cause == "config_error"', "True"),),
+    "a_failure_restores_all": (
+        Change(_POLICY, "return RestartInPlace(delay_s)", "return RequestRestore(failure.cause, failure.error)"),
+    ),
+    "a_failure_retires": (Change(_POLICY, "spent > recovery.restarts_in_place + recovery.reallocations", "spent"),),
+    "lost_run_is_not_restored": (Change(f"{_POLICY}_restore", "failure.outer_step is None", "True"),),
     "drained_replica_does_not_write": (
         Change("orchestrator.last_state.save_unless_safe", "if is_needed():\n        with", "if False:\n        with"),
     ),

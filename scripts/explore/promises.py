@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -64,21 +65,33 @@ class Replica:
     ranks: dict[int, Rank] = field(default_factory=dict)
     states: dict[int, State] = field(default_factory=dict)
     """By rank."""
-    is_struck: bool = False
-    """Whether a fault has killed or damaged a part of it, or held it up for longer than its watchdog allows."""
+    struck_until: float = -1.0
+    """Until when a fault may cost it its state: for good after a kill, and after a long pause until that is noticed."""
     is_given_up: bool = False
     """Whether the controller counts its host as lost. What it commits after that may be lost with it."""
     commit: Sync | None = None
     """The last in which it took part."""
     lost: tuple[State, float] | None = None
     """The last state that it has lost, and when."""
-    is_held_up: bool = False
-    """Whether a fault has paused or slowed a part of it."""
+    is_damaged: bool = False
+    """Whether it has a bad update that no heal has replaced."""
+    has_failed: bool = False
+    """Whether the controller has logged its failure."""
+    held_up_since: float = -1.0
+    held_up_until: float = -math.inf
+    """The last time for which faults have paused or slowed a part of it, with hardly a break."""
     is_written_off: bool = False
     """Whether its lease has run out while its host was paused. It ends itself as soon as it runs again."""
 
     def __str__(self) -> str:
         return f"replica {self.ranks[min(self.ranks)]}".partition("/")[0]
+
+    @property
+    def is_struck(self) -> bool:
+        return self.is_damaged or KERNEL.now <= self.struck_until
+
+    def strike(self, until: float = math.inf) -> None:
+        self.struck_until = max(self.struck_until, until)
 
     @property
     def held(self) -> State | None:
@@ -138,8 +151,12 @@ class Promises:
             return before
         if sync is not None and sync.progress is not None:
             replica.commit = sync
-            replica.is_struck |= replica.is_given_up
+            if replica.is_given_up:
+                replica.strike()
             positions = positions.plus(sync.progress)
+        # With averaged gradients a heal may end at the replica's own state, which no other has checked.
+        if sync is not None and sync.kind is SyncKind.HEALED and not self._settings.gradient_steps:
+            replica.is_damaged &= any(other.in_next_pass for other in replica.ranks.values())
         self._has_lost_updates |= engine.outer_step > 0 if sync is None else self._loses_updates(sync)
         rows, counted = rows_of(engine.successor), tuple(row[3] for row in positions.to_list())
         shard = 0 if self._settings.compression == "none" else rank.number
@@ -161,10 +178,18 @@ class Promises:
     def on_state_lost(self, replica: Replica, state: State, how: str) -> None:
         """Check that a replica which no fault has struck does not take the run's newest state along."""
         self._has_lost_updates, replica.lost = True, (state, KERNEL.now)
+        if replica.is_struck and not any(rank.process.is_alive for rank in replica.ranks.values()):
+            replica.strike()
         if replica.is_struck or any(self._seems_to_have(other, state, replica) for other in self.replicas.values()):
             return
         if self._stored_step() < state.outer_step:
             raise Broken("no_commit_is_lost", f"{replica} {how}, and no other and no checkpoint has its {state}")
+
+    def on_failure_detected(self, replica: Replica, cause: str) -> None:
+        replica.has_failed = True
+        replica.is_given_up |= cause == "host_lost"
+        if replica.is_struck:
+            replica.strike()
 
     def on_state_dropped(self, replica: Replica) -> None:
         if replica.states and not self.may_drop_states:
@@ -268,7 +293,7 @@ class Promises:
         if state.parent is None or settings.outer_momentum or settings.overlap_steps or settings.compression != "none":
             return
         before, after = state.parent.rows[:, HALF:], state.rows[:, HALF:]
-        if (np.abs(after - before)[before != 0] > _ROUNDING).any():
+        if not (np.abs(after - before)[before != 0] <= _ROUNDING).all():
             raise Broken("each_sample_once", f"{state} has an update again that the state before it had")
 
     def _check_gradients(self, state: State) -> None:
@@ -280,7 +305,7 @@ class Promises:
                 raise Broken("each_sample_once", f"{state} counts {sample}, which no replica has trained")
             moved = (1 - MOMENTUM ** (steps - outer_step + 1)) / (1 - MOMENTUM)
             expected[self._batches.gradient_weights[sample]] = moved / batch
-        if np.abs(state.rows[:, FIRST_WEIGHT:HALF] - expected[FIRST_WEIGHT:]).max() > _ROUNDING:
+        if not np.abs(state.rows[:, FIRST_WEIGHT:HALF] - expected[FIRST_WEIGHT:]).max() <= _ROUNDING:
             raise Broken("as_without_faults", f"{state} is not what plain SGD makes of its samples")
         readers = settings.replicas * settings.ranks
         by_reader = {sum(state.counted[reader::readers]) for reader in range(readers)}

@@ -226,10 +226,16 @@ def sleep(seconds: float) -> None:
     KERNEL.block(None, seconds)
 
 
+class Timer:
+    def __init__(self, *_: object) -> None:
+        raise AssertionError("runtime.Timer has no stand-in, as only the files of logs and W&B use it")
+
+
 RUNTIME: Mapping[str, object] = {
     **{
         kind.__name__: kind for kind in (Condition, Event, Future, Lock, RLock, SimpleQueue, Thread, ThreadPoolExecutor)
     },
+    "Timer": Timer,
     "boot_time": monotonic,
     "chance": KERNEL.chance,
     "current_thread": getcurrent,

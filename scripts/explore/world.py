@@ -97,6 +97,8 @@ class Run:
         self.folder = RunFolder(folder)
         self.controller = ActorProcess("controller", CONTROLLER_HOST)
         self.events: list[Record] = []
+        self._written = 0
+        """How many of the events the disk has taken."""
         self.result: RunResult | None = None
         self.ended = Event()
         self.controller.on_exit.append(self.ended.set)
@@ -107,10 +109,15 @@ class Run:
 
     def start(self, on_event: Callable[[Record], None]) -> None:
         # The command has made and read the folder before there is anything to strike.
-        file: Any = SimpleNamespace(append=self.events.append)
+        file: Any = SimpleNamespace(append=self._append)
         log = EventLog(Path(self.folder.events), SystemClock(), file)
         log.subscribe(on_event)
         self.controller.loop.create_task(self._control(log))
+
+    def write_log(self) -> None:
+        """Leave the events in the folder. Those that waited for the disk are lost with a killed controller."""
+        written = self.events if self.result is not None else self.events[: self._written]
+        Path(self.folder.events).write_bytes(b"".join(map(encode_line, written)))
 
     def drain(self, slot: int) -> None:
         self.controller.loop.create_task(self._manager._answer({"op": "drain", "replica": slot}))
@@ -120,6 +127,11 @@ class Run:
         if not self._is_interrupted:
             self._is_interrupted = True
             self.controller.loop.call_soon(self._signals.interrupt)
+
+    def _append(self, event: Record) -> None:
+        self.events.append(event)
+        if DISK.takes_writes:
+            self._written = len(self.events)
 
     async def _control(self, log: EventLog) -> None:
         settings, metrics = self._settings, list[Any]()
@@ -230,7 +242,9 @@ class World(logging.Handler):
                 self._violate("progress", f"a run without faults has ended: {run.result}")
             elif self._has_only_partitions():
                 self._violate("progress", f"a partition between replicas has ended the run: {run.result}")
-            (folder / "events.jsonl").write_bytes(b"".join(map(encode_line, run.events)))
+            elif run.result is not None and run.result.status == "failed":
+                self._check_failed_run(run)
+            run.write_log()
             sleep(_COMMAND_S)
             await_orphans(self._config, run.folder.path, self.log, SystemClock(), sleep)
             if self._stored().step == self._settings.steps:
@@ -245,6 +259,33 @@ class World(logging.Handler):
         ):
             sleep(_COMMAND_S)
         KERNEL.is_over = True
+
+    def _check_failed_run(self, run: Run) -> None:
+        """Check that neither a replica nor a restore could have taken it on."""
+        restores = self._restores()
+        self._check_no_survivor(restores, "has failed")
+        has_begun = any(rank.has_begun and rank.incarnation.restores == restores for rank in self._ranks_of_run())
+        if has_begun and restores < self._config.recovery.restores and self._stored().outer_step:
+            self._violate("progress", f"the run has failed though it could go back to a checkpoint: {run.result}")
+
+    def _check_no_survivor(self, restores: int, what_happened: str) -> None:
+        """Check that each replica of a run attempt has failed, was drained, or has no state that could go on."""
+        drained = {fault.slot for fault in self._injector.struck if fault.kind in (Kind.DRAIN, Kind.PREEMPT)}
+        for rank in self._ranks_of_run():
+            replica, incarnation, loop = self.promises.replica_of(rank), rank.incarnation, rank.loop
+            if incarnation.restores != restores or loop is None or not (rank.has_begun and loop.has_state):
+                continue
+            is_excused = replica.has_failed or replica.is_struck or incarnation.slot in drained
+            if not is_excused and loop.outer_step >= self._stored().outer_step:
+                self._violate("progress", f"the run {what_happened} though {replica} could have trained on")
+
+    def _restores(self) -> int:
+        """Return the number of the newest run attempt that has started a rank."""
+        return max((rank.incarnation.restores for rank in self._ranks_of_run()), default=0)
+
+    def _ranks_of_run(self) -> list[Rank]:
+        replicas = (replica for key, replica in self.promises.replicas.items() if key[0] == self.run.folder.path)
+        return [rank for replica in replicas for rank in replica.ranks.values()]
 
     def _has_stored_damage(self, run: Run) -> bool:
         """Return whether the run has failed on a checkpoint of weights that were damaged after their last check."""
@@ -336,9 +377,9 @@ class World(logging.Handler):
             return
         self._trace.append((KERNEL.now, event))
         self._check_reports(event)
-        if event["event"] == "failure_detected" and event["cause"] == "host_lost":
+        if event["event"] == "failure_detected":
             key = (self.run.folder.path, event["replica"], event["incarnation"])
-            self.promises.replicas.get(key, Replica()).is_given_up = True
+            self.promises.on_failure_detected(self.promises.replicas.get(key, Replica()), event["cause"])
         match event["event"]:
             case "failure_detected" if event["cause"] == "exception" and "InjectedError" not in event["error"]:
                 self._violate("no_crash", event.get("traceback") or event["error"])
@@ -346,10 +387,19 @@ class World(logging.Handler):
                 self._violate("progress", f"replica {event['replica']} has failed without a cause: {event['error']}")
             case "run_restored" if self._has_only_partitions():
                 self._violate("progress", "a partition between replicas has taken the run back to a checkpoint")
+            case "run_restored":
+                self._check_no_survivor(self._restores() - 1, "has gone back to a checkpoint")
+            case "replica_retired" if self._has_restarts_left(event["replica"]):
+                self._violate("progress", f"replica {event['replica']} was retired with restarts left")
             case "run_split" if not self._may_differ_by_damage(event["outer_step"]):
                 self._violate("one_model", "the controller has seen two models")
             case "fenced" if event["cause"] == "split":
                 self._violate("one_model", f"replica {event['replica']} has found itself on another branch")
+
+    def _has_restarts_left(self, slot: int) -> bool:
+        recovery = self._config.recovery
+        failures = sum(event["event"] == "failure_detected" and event["replica"] == slot for event in self.run.events)
+        return failures < recovery.same_error_limit and failures <= recovery.restarts_in_place + recovery.reallocations
 
     def _may_differ_by_damage(self, outer_step: int) -> bool:
         """Return whether a replica may have logged a hash of weights that its memory has just damaged."""
@@ -361,15 +411,15 @@ class World(logging.Handler):
         diloco = self._config.diloco
         round_s = max(diloco.timeout_s + diloco.connect_timeout_s, _LONGEST_REQUEST_S) + diloco.connect_timeout_s
 
-        def check(_: None) -> None:
+        def check(asked_at: float) -> None:
             replica = self.promises.replica_of(rank)
             if rank.loop is None or rank.loop.has_stopped or not rank.has_begun:
                 return
-            if all(other.process.is_alive for other in replica.ranks.values()) and not replica.is_held_up:
+            if all(other.process.is_alive for other in replica.ranks.values()) and replica.held_up_until < asked_at:
                 self._violate("waits_end", f"{replica} still trains or waits {round_s:g} s after it had to leave")
 
         if not KERNEL.is_over:
-            KERNEL.after(within_s + round_s, check, None, KERNEL.system)
+            KERNEL.after(within_s + round_s, check, KERNEL.now, KERNEL.system)
 
     def _check_reports(self, event: Record) -> None:
         """Check that the data of a commit is reported by each replica that reports the commit, which may be last."""

@@ -241,7 +241,7 @@ class Replica:
         self.fake_peers.offers[source] = snapshot
 
     def catch_up(self, source: DonorOffer, voted: YesVote | None = None) -> Sync | CannotCatchUp | None:
-        return self.healer.catch_up(source, voted)
+        return self.healer.catch_up(source, voted, merge_alpha=0.0)
 
     def everything(self) -> tuple[Any, ...]:
         """What must be the same where nothing was taken over."""

@@ -489,6 +489,8 @@ class GradientEngine(OuterSync):
         self._hooks.load_counters(kept.header["extra"])
         self._retired, self._opener.members = (), []
         self._adopt(kept.report.outer_step, kept.header)
+        # A replica that leaves now stays a donor.
+        self._donor.offer(self._outer_step)
 
     def _follow_step(self, heal: PiecewiseHeal, quorum: StandingQuorum) -> None:
         """Take part in one attempt with zeros, and apply its mean to the pieces that have arrived."""

@@ -165,8 +165,10 @@ class QuorumOpener:
         self.failures += 1
         if cause is not None:
             self._connections.sync_events.on_retry(outer_step + 1, self.failures, cause, duration_s)
-        turn = self._guard.turn_to_give_up(self._connections.settings.slot)
-        if self._replica_group.any(self.failures > self._connections.config.max_retries + turn):
+        tolerated = self._guard.tolerated_failures(
+            self._connections.settings.slot, self._connections.config.max_retries
+        )
+        if self._replica_group.any(self.failures > tolerated):
             raise SyncFailed(
                 f"{self.failures} attempts at outer step {outer_step + 1} failed, the last: {attempt.error}"
             )

@@ -229,7 +229,9 @@ class RunCollector(Collector):
             "elastic_train_loss_spikes", "Spikes of the loss in all replicas together", value=len(learning.spikes)
         )
         yield CounterMetricFamily(
-            "elastic_train_splits", "Times that the run had two models, which is a bug", value=learning.split_count
+            "elastic_train_splits",
+            "Times that the run had two models, by a bug or damaged memory",
+            value=learning.split_count,
         )
         yield CounterMetricFamily(
             "elastic_train_faults_injected", "Injected faults", value=len(history.run_state.faults)

@@ -22,6 +22,7 @@ from elastic_train.config import (
     load_config,
 )
 from elastic_train.config.keys import changed, value_text
+from elastic_train.config.merge_alpha import MERGE_ALPHA
 from elastic_train.config.model.files import initial_path
 from elastic_train.config.model.schema import is_wrapped
 from elastic_train.data.holdout import TooFewDocuments
@@ -56,6 +57,16 @@ class Point:
     """The same for real training: no injected faults, and length, seed and folder as the config file has them."""
     left_open: tuple[str, ...] = ()
     """The keys that a run chooses by itself."""
+    has_chosen_alpha: bool = False
+    """Whether its ``diloco.merge_alpha`` is one that it was given for its overlap."""
+
+    def without_chosen_alpha(self) -> Point:
+        if not self.has_chosen_alpha:
+            return self
+        config, to_use = (
+            replace(one, diloco=replace(one.diloco, merge_alpha=0.0)) for one in (self.config, self.to_use)
+        )
+        return replace(self, config=config, to_use=to_use, has_chosen_alpha=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,6 +91,17 @@ class Grid:
             if not key.startswith("job.")
         ]
         return hashlib.sha256("\n".join(texts).encode()).hexdigest()[:16]
+
+    def without_chosen_alpha(self) -> Grid:
+        """Return the grid that the releases made whose ``diloco.merge_alpha`` was 0 unless it was set."""
+        if not any(point.has_chosen_alpha for point in self.points):
+            return self
+        note = (
+            f"{MERGE_ALPHA} = 0.0, with which this sweep was begun: that discards what the overlapped steps learn, "
+            "and a sweep with another --out keeps half of it"
+        )
+        notes = (*(other for other in self.notes if not other.startswith(MERGE_ALPHA)), note)
+        return replace(self, points=tuple(point.without_chosen_alpha() for point in self.points), notes=notes)
 
 
 def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) -> Grid:
@@ -117,6 +139,7 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
                 config=_with_seed(loaded.config),
                 to_use=to_use,
                 left_open=loaded.left_open,
+                has_chosen_alpha=loaded.config.diloco.merge_alpha > 0 and MERGE_ALPHA not in loaded.named,
             )
         )
     if problems:

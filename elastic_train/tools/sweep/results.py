@@ -37,6 +37,7 @@ from elastic_train.tools.sweep.grid import Grid, Point
 
 LEAST_WINDOW = 0.1
 """Part of a run's tokens over which the training loss is averaged at least."""
+_MANIFEST = "sweep.json"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -208,6 +209,14 @@ def _shares(history: RunHistory, began: float, ended: float) -> dict[str, float]
     return {name: seconds / total if total > 0 else 0.0 for name, seconds in spent.items()}
 
 
+def holds_sweep(path: Path, grid: Grid) -> bool:
+    """Return whether a folder is that of this grid."""
+    try:
+        return bool(json.loads((path / _MANIFEST).read_bytes())["digest"] == grid.digest)
+    except (OSError, ValueError, KeyError, TypeError):
+        return False
+
+
 class SweepFolder:
     """The folder of one grid."""
 
@@ -217,11 +226,15 @@ class SweepFolder:
             EnvironmentProblem: the folder belongs to another grid, or cannot be written.
         """
         self.path = path
-        self._manifest = path / "sweep.json"
+        self._manifest = path / _MANIFEST
         try:
             path.mkdir(parents=True, exist_ok=True)
             if self._manifest.exists():
-                self._check(grid)
+                if not holds_sweep(path, grid):
+                    raise EnvironmentProblem(
+                        f"{path} holds another sweep (see {_MANIFEST}): repeat that one as it was, or choose "
+                        "another --out"
+                    )
             elif any(path.iterdir()):
                 raise EnvironmentProblem(f"{path} is not empty and holds no sweep: choose another --out")
             else:
@@ -267,17 +280,6 @@ class SweepFolder:
 
     def _runs(self, point: Point) -> list[Path]:
         return sorted(path for path in self._point_folder(point).glob("run-*") if path.is_dir())
-
-    def _check(self, grid: Grid) -> None:
-        try:
-            digest = json.loads(self._manifest.read_bytes())["digest"]
-        except (ValueError, KeyError, TypeError):
-            digest = None
-        if digest != grid.digest:
-            raise EnvironmentProblem(
-                f"{self.path} holds another sweep (see {self._manifest.name}): repeat that one as it was, or choose "
-                "another --out"
-            )
 
     def _write_manifest(self, grid: Grid) -> None:
         described = {

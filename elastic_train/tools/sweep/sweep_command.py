@@ -20,7 +20,7 @@ from elastic_train.tools.sweep import plot
 from elastic_train.tools.sweep import recommendation as report
 from elastic_train.tools.sweep.grid import Grid
 from elastic_train.tools.sweep.recommendation import Recommendation, SweepSetting, recommend
-from elastic_train.tools.sweep.results import SweepFolder, Trial, read_trial
+from elastic_train.tools.sweep.results import SweepFolder, Trial, holds_sweep, read_trial
 from elastic_train.tools.sweep.runner import INTERRUPTED, SweepResult, job_environments, run_missing, runs_that_fit
 
 _LEAST_WIDTH = 120
@@ -41,6 +41,7 @@ def sweep(grid: Grid, *, out: Path | None, jobs: int | None, tolerance: float, a
         EnvironmentProblem: the folder or this machine is unusable.
     """
     errors = Console(stderr=True)
+    grid = as_begun(grid, out)
     folder = SweepFolder(out or _folder_of(grid), grid)
     for note in grid.notes:
         errors.print(Text(f"note: {note}"), soft_wrap=True)
@@ -51,6 +52,12 @@ def sweep(grid: Grid, *, out: Path | None, jobs: int | None, tolerance: float, a
     if missing:
         errors.print(Text(_resume_hint(missing, sweep_result, folder)), soft_wrap=True)
     return INTERRUPTED if sweep_result.interrupted else int(bool(missing))
+
+
+def as_begun(grid: Grid, out: Path | None) -> Grid:
+    """Return the grid with the mathematics of its runs so far, which an earlier release may have made."""
+    earlier = grid.without_chosen_alpha()
+    return earlier if holds_sweep(out or _folder_of(earlier), earlier) else grid
 
 
 def _print_results(

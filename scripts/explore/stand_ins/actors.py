@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import traceback
 from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import cache, partial
 from types import SimpleNamespace
@@ -13,7 +12,7 @@ from typing import Any
 import monarch.actor
 
 from scripts.explore.event_loop import EventLoop
-from scripts.explore.kernel import DEFECTS, KERNEL, Process, Waiters
+from scripts.explore.kernel import KERNEL, Process, Waiters
 from scripts.explore.stand_ins.network import NETWORK
 from scripts.explore.threads import Future, SimpleQueue
 
@@ -46,8 +45,6 @@ def this_process() -> ActorProcess:
 
 class ActorError(monarch.actor.ActorError):
     def __init__(self, exception: BaseException) -> None:
-        if isinstance(exception, DEFECTS):
-            KERNEL.on_crash("".join(traceback.format_exception(exception)))
         self.exception, self.message = exception, "A remote actor call has failed."
         self.exception_formatted = repr(exception)
 
@@ -94,6 +91,7 @@ class _Actor:
 
     def _serve(self, method: Any, arguments: Sequence[Any], caller: Process, reply: Reply | None) -> None:
         def answer(result: Any = None, error: Exception | None = None) -> None:
+            KERNEL.report_defect(error)
             if reply is None:
                 return
             if error is None:

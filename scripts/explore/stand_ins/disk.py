@@ -27,6 +27,10 @@ class Disk:
     def reset(self) -> None:
         self.stalled_until = self.full_until = 0.0
 
+    @property
+    def takes_writes(self) -> bool:
+        return KERNEL.now >= max(self.stalled_until, self.full_until)
+
     def access(self) -> None:
         while KERNEL.now < self.stalled_until:
             sleep(self.stalled_until - KERNEL.now)

@@ -17,10 +17,12 @@ _JITTER_S = 2e-3
 class _Link:
     """One direction between two hosts."""
 
-    __slots__ = ("cut_since", "cut_until", "last_at", "loses_until")
+    __slots__ = ("cut_since", "cut_until", "last_at", "last_at_by_pair", "loses_until")
 
     def __init__(self) -> None:
         self.last_at = self.cut_since = self.cut_until = self.loses_until = -1.0
+        self.last_at_by_pair: dict[tuple[Process, Process], float] = {}
+        """When the last message between two processes arrives. Those of other pairs may overtake it."""
 
 
 class Listener(NamedTuple):
@@ -66,6 +68,7 @@ class Network:
     def reset(self) -> None:
         self._links: dict[tuple[str, str], _Link] = {}
         self._listeners: dict[str, Listener] = {}
+        self._outlive_sender: dict[tuple[Process, Process], bool] = {}
         self._ports = itertools.count(1024)
         self.lost_hosts: set[str] = set()
         """They send nothing, not even the end of a connection."""
@@ -129,7 +132,9 @@ class Network:
         link = self._link(source.host, target.host)
         if on_lost is not None and link.loses_until > KERNEL.now:
             deliver = on_lost
-        KERNEL.at(self._arrival(link), self._arrive, (source, target, deliver, message), KERNEL.system)
+        KERNEL.at(
+            self._arrival(link, (source, target)), self._arrive, (source, target, deliver, message), KERNEL.system
+        )
 
     def send_for(self, host: str, target: Process, deliver: Callable[[Any], object], message: Any = None) -> None:
         """As ``send``, for what a host's operating system says of a process that has ended."""
@@ -170,14 +175,25 @@ class Network:
             link = self._links[source, target] = _Link()
         return link
 
-    def _arrival(self, link: _Link) -> float:
+    def _arrival(self, link: _Link, pair: tuple[Process, Process] | None = None) -> float:
+        """Return a time after the earlier messages of a pair of processes; without one, after all on the link."""
         at = max(KERNEL.now, link.cut_until) + _LATENCY_S + KERNEL.chance.random() * _JITTER_S
-        link.last_at = at = max(at, link.last_at)
+        if pair is None:
+            at = max(at, link.last_at)
+        else:
+            link.last_at_by_pair[pair] = at = max(at, link.last_at_by_pair.get(pair, at))
+        link.last_at = max(at, link.last_at)
         return at
+
+    def _outlives_sender(self, source: Process, target: Process) -> bool:
+        """Return whether what a dead process has sent to another still arrives, as it may have reached its kernel."""
+        if (source, target) not in self._outlive_sender:
+            self._outlive_sender[source, target] = KERNEL.chance.random() < 0.5
+        return self._outlive_sender[source, target] and source.host not in self.lost_hosts
 
     def _arrive(self, envelope: tuple[Process, Process, Callable[[Any], object], Any]) -> None:
         source, target, deliver, message = envelope
-        if not source.is_alive:
+        if not (source.is_alive or self._outlives_sender(source, target)):
             return
         if target.runs and not target.deferred:
             KERNEL.process = target

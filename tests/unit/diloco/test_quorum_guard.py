@@ -7,11 +7,17 @@ from elastic_train.lighthouse.members import Member
 
 
 @pytest.mark.parametrize(
-    ("members", "turns"),
-    [([], {0: 0, 1: 1, 63: 63}), ([63, 62], {62: 0, 63: 1}), ([1], {1: 0, 0: 1, 2: 3})],
-    ids=["before the first commit", "two survivors", "with joiners"],
+    ("members", "dead", "tolerated"),
+    [
+        ([], [], {0: 10, 1: 11, 63: 73}),
+        ([63, 62], [], {62: 10, 63: 11}),
+        ([1, 3], [3], {1: 10, 0: 5, 2: 5}),
+        ([1], [1], {0: 10, 2: 12}),
+    ],
+    ids=["before the first commit", "two survivors", "joiners beside a member", "joiners alone"],
 )
-def test_replicas_give_up_in_the_order_of_the_last_commit(members, turns):
-    guard = MemberGuard(SimpleNamespace(members=[Member(slot, 0) for slot in members]), None, rank=0)
+def test_joiners_give_up_first_and_the_others_in_turn(members, dead, tolerated):
+    peers = SimpleNamespace(is_dead=lambda slot, incarnation: slot in dead)
+    guard = MemberGuard(SimpleNamespace(members=[Member(slot, 0) for slot in members]), peers, rank=0)
 
-    assert {slot: guard.turn_to_give_up(slot) for slot in turns} == turns
+    assert {slot: guard.tolerated_failures(slot, 10) for slot in tolerated} == tolerated

@@ -154,7 +154,7 @@ def test_a_replica_that_goes_back_to_its_own_commit_is_not_its_own_donor() -> No
         ]
     )
     assert messages.event_message(back, run_state) == (
-        "replica 1 has lost its donors, and goes on from its own last commit"
+        "replica 1 got no state from a peer, and goes on from its own last commit"
     )
     assert "confirmed by replica 0" in str(messages.event_message(back | {"donors": [0]}, run_state))
     assert [(recovery.source, recovery.donors) for recovery in run_state.recoveries] == [("peers", (0,))]

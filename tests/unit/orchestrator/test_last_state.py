@@ -84,8 +84,8 @@ def test_a_run_whose_orphans_have_trained_to_the_end_has_succeeded(tmp_path: Pat
     assert asyncio.run(restorer.supervise()).status == "succeeded"
 
 
-@pytest.mark.parametrize(("stored", "waits"), [(1, True), (2, False)])
-def test_a_drain_waits_for_a_holder_that_was_cut_off(tmp_path: Path, monkeypatch, stored: int, waits: bool) -> None:
+@pytest.mark.parametrize("stored", [1, 2], ids=["a known commit is not stored", "all known commits are stored"])
+def test_a_drain_waits_for_a_holder_that_was_cut_off(tmp_path: Path, monkeypatch, stored: int) -> None:
     run, waited = context_in(tmp_path), []
     run.run_attempt.outer_steps[0], run.run_attempt.saved_step = 2, stored
     monkeypatch.setattr(drain, "wait_for_orphan_writes", lambda *_: waited.append(True) or nothing())
@@ -94,7 +94,7 @@ def test_a_drain_waits_for_a_holder_that_was_cut_off(tmp_path: Path, monkeypatch
         await drain.Drain(run, [], nothing).run(asyncio.Future())
 
     asyncio.run(play())
-    assert bool(waited) == waits
+    assert waited == [True]
 
 
 @pytest.mark.parametrize("wait", ["for orphans", "for a checkpoint"])

@@ -98,9 +98,8 @@ class ElasticBuilder(EngineBuilder):
         """Build the elastic engine. The replica becomes a member later, in ``open_membership``."""
         incarnation, config = context.incarnation, context.config
         if self._prefetch is not None:
-            self._prefetch.finish(
-                config.peer_ckpt.idle_timeout_s, partial(context.heartbeat.record_progress, Phase.BUILD)
-            )
+            on_progress = partial(context.heartbeat.record_progress, Phase.BUILD)
+            self._prefetch.finish(config.peer_ckpt.idle_timeout_s, on_progress, callbacks.is_draining)
         hooks = ElasticAdapter(context, state, callbacks)
         schedule = context.schedule
         if schedule.diloco_from == schedule.first:

@@ -68,17 +68,18 @@ class PrefetchProcess:
             if self.pid == 0:
                 _run(work, child_link, rank_pid)
 
-    def finish(self, silence_s: float, on_progress: Callable[[], None]) -> None:
+    def finish(self, silence_s: float, on_progress: Callable[[], None], is_cancelled: Callable[[], bool]) -> None:
         """Let the process complete its transfer, and wait for its end. Kill it once it shows no progress.
 
         Args:
             on_progress: called whenever the process shows progress.
+            is_cancelled: asked as often. The process is killed once it holds.
         """
         with self._link:
             self._link.settimeout(silence_s)
             try:
                 self._link.shutdown(socket.SHUT_WR)
-                while self._link.recv(1 << 12):
+                while not is_cancelled() and self._link.recv(1 << 12):
                     on_progress()
             except OSError as error:
                 logger.warning("the prefetch is given up: %s", error)

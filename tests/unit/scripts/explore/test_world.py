@@ -4,7 +4,7 @@ from dataclasses import replace
 import pytest
 
 from scripts.explore.planted_bugs import planted
-from scripts.explore.schedule import Fault, Kind, Schedule, Settings, draw
+from scripts.explore.schedule import CONTROLLER, Fault, Kind, Schedule, Settings, draw
 from scripts.explore.shrink import shrink
 from scripts.explore.world import simulator
 
@@ -97,6 +97,20 @@ def test_an_interrupt_waits_for_the_commit_of_a_joiner_that_has_caught_up(in_own
     assert outcome.violations == []
     assert named(outcome, "sync_committed")[-1]["participants"] == [1]
     assert named(outcome, "checkpoint_saved")[-1]["replica"] == 1
+
+
+def test_an_interrupt_waits_for_a_replica_whose_commits_the_controller_has_not_heard_of(in_own_process):
+    faults = (
+        Fault(kind=Kind.CUT, seconds=1.7, peers=(CONTROLLER,), outer_step=1, delay_s=0.05),
+        Fault(kind=Kind.INTERRUPT, outer_step=3, point="step"),
+    )
+    settings = Settings(replicas=1, steps=40, sync_every=1, gradient_steps=40, step_s=0.15)
+
+    outcome = in_own_process(play, Schedule(0, settings, faults))
+
+    assert outcome.violations == []
+    assert named(outcome, "run_restored")[0]["outer_step"] >= 4
+    assert not any("nothing was committed" in note["text"] for note in named(outcome, "note"))
 
 
 def test_a_silent_joiner_does_not_hold_up_the_drain_of_its_donor(in_own_process):

@@ -19,6 +19,7 @@ from elastic_train.tools.sweep import runner
 from elastic_train.tools.sweep.grid import make_grid
 from elastic_train.tools.sweep.results import SweepFolder
 from elastic_train.tools.sweep.runner import Launch, Launcher, job_environments, runs_that_fit
+from elastic_train.tools.sweep.sweep_command import as_begun
 from tests.support import walkthrough
 
 ONE_JOB: list[dict[str, str]] = [{}]
@@ -131,6 +132,30 @@ def test_point_that_cannot_start_stops_the_sweep(grid, folder, console, monkeypa
     with pytest.raises(EnvironmentProblem, match=r"^no$"):
         runner.run_missing(grid, folder, ONE_JOB, console)
     assert len(list(folder.path.glob("*/run-1.log"))) == 1
+
+
+@pytest.mark.parametrize("names_folder", [True, False])
+def test_a_sweep_that_was_begun_without_a_merge_goes_on_without_one(tmp_path, grid, names_folder):
+    def overlapping(**flags):
+        flags |= {"diloco.overlap_steps": "1,2", "job.dump_folder": str(tmp_path)}
+        return make_grid(tmp_path / "small.toml", flags, {})
+
+    def alphas(grid):
+        return [(point.config.diloco.merge_alpha, point.to_use.diloco.merge_alpha) for point in grid.points]
+
+    begun = overlapping(**{"diloco.merge_alpha": "0"})
+    path = tmp_path / f"sweep-small-{begun.digest[:8]}"
+    out = path if names_folder else None
+    assert alphas(as_begun(overlapping(), out)) == [(0.5, 0.5), (0.5, 0.5)]
+    SweepFolder(path, begun)
+
+    again = as_begun(overlapping(), out)
+
+    assert (again.digest, alphas(again)) == (begun.digest, [(0, 0), (0, 0)])
+    assert [note for note in again.notes if "merge_alpha" in note] == [again.notes[-1]]
+    assert "with which this sweep was begun" in again.notes[-1]
+    named = overlapping(**{"diloco.merge_alpha": "0.5"})
+    assert as_begun(named, out) == named
 
 
 def test_a_folder_takes_no_other_sweep(tmp_path, grid, folder):

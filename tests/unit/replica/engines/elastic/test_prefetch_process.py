@@ -26,12 +26,23 @@ def test_the_rank_waits_for_the_work_and_hears_of_its_progress() -> None:
 
     process = PrefetchProcess(work)
     os.close(done_out)
-    process.finish(TIMEOUT_S, lambda: os.write(heard_out, b"x"))
+    process.finish(TIMEOUT_S, lambda: os.write(heard_out, b"x"), lambda: False)
 
     assert os.read(done_in, 2) == b"x"
     assert not psutil.pid_exists(process.pid)
     for descriptor in (heard_in, heard_out, done_in):
         os.close(descriptor)
+
+
+def test_a_drain_ends_a_transfer_that_makes_progress() -> None:
+    def work(built: threading.Event, alive: Callable[[], None]) -> None:
+        while True:
+            alive()
+
+    process, heard = PrefetchProcess(work), []
+    process.finish(TIMEOUT_S, lambda: heard.append(True), lambda: bool(heard))
+
+    assert (heard, psutil.pid_exists(process.pid)) == ([True], False)
 
 
 @pytest.mark.parametrize("end", ["raises", "is killed", "stops"])
@@ -44,7 +55,7 @@ def test_a_process_that_fails_is_no_progress_and_no_failure_of_the_rank(
         os.kill(os.getpid(), signal.SIGKILL if end == "is killed" else signal.SIGSTOP)
 
     process = PrefetchProcess(work)
-    process.finish(0.1 if end == "stops" else TIMEOUT_S, lambda: pytest.fail("it showed no progress"))
+    process.finish(0.1 if end == "stops" else TIMEOUT_S, lambda: pytest.fail("it showed no progress"), lambda: False)
 
     assert not psutil.pid_exists(process.pid)
     assert ("given up" in caplog.text) == (end == "stops")
