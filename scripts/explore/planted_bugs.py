@@ -122,6 +122,9 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     ),
     "a_failure_retires": (Change(_POLICY, "spent > recovery.restarts_in_place + recovery.reallocations", "spent"),),
     "lost_run_is_not_restored": (Change(f"{_POLICY}_restore", "failure.outer_step is None", "True"),),
+    "lost_host_is_dead_at_once": (
+        Change("orchestrator.slot_hosts.SlotHosts._isolated_in_s", "if self._silent_since is None", "if True"),
+    ),
     "drained_replica_does_not_write": (
         Change("orchestrator.last_state.save_unless_safe", "if is_needed():\n        with", "if False:\n        with"),
     ),

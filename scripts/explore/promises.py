@@ -75,6 +75,8 @@ class Replica:
     """The last state that it has lost, and when."""
     is_damaged: bool = False
     """Whether it has a bad update that no heal has replaced."""
+    was_behind: bool = False
+    """Whether a peer has ended with a later state. If that one is in a checkpoint, the run goes back to it."""
     has_failed: bool = False
     """Whether the controller has logged its failure."""
     held_up_since: float = -1.0
@@ -178,6 +180,8 @@ class Promises:
     def on_state_lost(self, replica: Replica, state: State, how: str) -> None:
         """Check that a replica which no fault has struck does not take the run's newest state along."""
         self._has_lost_updates, replica.lost = True, (state, KERNEL.now)
+        for other in self.replicas.values():
+            other.was_behind |= min((own.outer_step for own in other.states.values()), default=0) < state.outer_step
         if replica.is_struck and not any(rank.process.is_alive for rank in replica.ranks.values()):
             replica.strike()
         if replica.is_struck or any(self._seems_to_have(other, state, replica) for other in self.replicas.values()):

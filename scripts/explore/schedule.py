@@ -382,10 +382,13 @@ class _FaultDrawer:
         if joiner is not None and dies_first:
             yield self._fault(Kind.KILL, joiner)
         unreached = tuple(others if joiner is not None else chance.sample(others, chance.randint(1, len(others))))
-        if joiner is None and chance.random() < 0.1:
-            # Its host counts as lost, while its peers wait to hear from it.
+        if joiner is None and chance.random() < (0.7 if self._settings.has_default_timeouts else 0.1):
+            # Its host counts as lost, while a peer waits to hear from it. Short timeouts leave little time between.
             seconds = round(chance.uniform(4.0, 7.0) * self._scale**2, 2)
-            yield self._fault(Kind.MUTE, voter, peers=(*unreached, CONTROLLER), point="vote", seconds=seconds)
+            yield self._fault(
+                Kind.LOSE_ANSWERS, others[0], peers=(voter,), point="vote", watched=voter, seconds=seconds
+            )
+            yield self._fault(chance.choice((Kind.MUTE, Kind.CUT)), voter, peers=(CONTROLLER,), seconds=seconds)
             return
         kind = chance.choice((Kind.MUTE, Kind.MUTE, Kind.CUT))
         yield self._fault(

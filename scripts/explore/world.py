@@ -269,14 +269,13 @@ class World(logging.Handler):
             self._violate("progress", f"the run has failed though it could go back to a checkpoint: {run.result}")
 
     def _check_no_survivor(self, restores: int, what_happened: str) -> None:
-        """Check that each replica of a run attempt has failed, was drained, or has no state that could go on."""
+        """Check that each replica of a run attempt has failed, was drained, or lacked the newest state."""
         drained = {fault.slot for fault in self._injector.struck if fault.kind in (Kind.DRAIN, Kind.PREEMPT)}
         for rank in self._ranks_of_run():
             replica, incarnation, loop = self.promises.replica_of(rank), rank.incarnation, rank.loop
             if incarnation.restores != restores or loop is None or not (rank.has_begun and loop.has_state):
                 continue
-            is_excused = replica.has_failed or replica.is_struck or incarnation.slot in drained
-            if not is_excused and loop.outer_step >= self._stored().outer_step:
+            if not (replica.has_failed or replica.is_struck or replica.was_behind or incarnation.slot in drained):
                 self._violate("progress", f"the run {what_happened} though {replica} could have trained on")
 
     def _restores(self) -> int:

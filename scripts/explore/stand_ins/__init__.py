@@ -9,5 +9,7 @@
 - ``disk``: a folder that stalls or fills up, and a checkpoint's files
 - ``model``: weights that show which samples they have learned
 
-``tests/unit/scripts/explore/test_stand_ins_*.py`` run the same tests on each and on its real counterpart.
+``tests/unit/scripts/explore/test_stand_ins_*.py`` run the same tests on each and on its real counterpart. The faults of
+links and the scheduler have none in one process: ``test_stand_ins_network.py`` holds the first to what TCP does, and
+``tests/process/test_hosts.py`` has both for real.
 """

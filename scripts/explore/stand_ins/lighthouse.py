@@ -53,7 +53,8 @@ class LighthouseServer:
         self._tick_s = quorum_tick_ms / 1000
         self._heartbeat_timeout_s = heartbeat_timeout_ms / 1000
         self._heartbeats: dict[str, float] = {}
-        self._requests: dict[str, _Request] = {}
+        self._requests: dict[str, list[_Request]] = {}
+        """By replica. The last counts, and all get its answer: an earlier incarnation's may come late."""
         self._last: list[str] | None = None
         self._quorum_id = 0
         self._is_ticking = False
@@ -69,7 +70,7 @@ class LighthouseServer:
 
     def quorum(self, member: QuorumMember, caller: Process) -> Quorum:
         self.heartbeat(member.replica_id)
-        request = self._requests[member.replica_id] = _Request(member, KERNEL.now, caller)
+        self._requests.setdefault(member.replica_id, []).append(request := _Request(member, KERNEL.now, caller))
         self._form_quorum()
         if self._requests and not self._is_ticking:
             self._is_ticking = True
@@ -93,7 +94,7 @@ class LighthouseServer:
     def _form_quorum(self) -> None:
         healthy = self._healthy()
         names = sorted(healthy & self._requests.keys())
-        requests = [self._requests[name] for name in names]
+        requests = [self._requests[name][-1] for name in names]
         if self._last is None or not set(self._last) <= set(names):
             if len(names) < self._min_replicas or len(names) <= len(healthy) // 2:
                 return
@@ -102,14 +103,14 @@ class LighthouseServer:
                 return
         self._quorum_id += names != self._last or any(request.member.commit_failures for request in requests)
         self._last, quorum = names, Quorum(self._quorum_id, [request.member for request in requests])
-        for request in requests:
-            request.answer.set(quorum)
+        for name in names:
+            for request in self._requests.pop(name):
+                request.answer.set(quorum)
         # A request that was left out is made again, unless its caller is gone.
-        self._requests = {
-            name: request for name, request in self._requests.items() if name not in names and request.caller.is_alive
-        }
-        for request in self._requests.values():
-            request.joined_at = KERNEL.now
+        left_out, self._requests = self._requests, {}
+        for name, own_requests in left_out.items():
+            if again := [request for request in own_requests if request.caller.is_alive]:
+                self._requests[name], again[-1].joined_at = again, KERNEL.now
 
 
 class LighthouseClient:

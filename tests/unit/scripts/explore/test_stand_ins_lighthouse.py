@@ -92,6 +92,16 @@ def test_a_quorum_waits_for_a_replica_with_a_heartbeat(stage):
 
 
 @on_both_stages
+def test_two_requests_of_one_replica_both_get_the_quorum(stage):
+    lighthouse = Lighthouse(stage)
+    (first, second), (successor,) = lighthouse.members(2), lighthouse.replica(0)
+    ask(first, successor)
+    assert [first.wait(SHORT_S), successor.wait(SHORT_S)] == [False, False]
+    ask(second)
+    assert first.result().replica_ids == successor.result().replica_ids == second.result().replica_ids
+
+
+@on_both_stages
 def test_a_replica_without_heartbeats_is_dropped_after_the_timeout(stage):
     lighthouse = Lighthouse(stage, heartbeat_timeout_ms=500)
     (survivor,), began = lighthouse.replica(0), runtime.monotonic()
