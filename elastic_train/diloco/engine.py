@@ -45,6 +45,14 @@ class Outlier(RuntimeError):
     """This replica's updates are far larger than is usual, and healing in place did not help."""
 
 
+class NonFiniteUpdate(SyncFailed, NonFinite):
+    """This replica gives up at a step that no peer can make for it, and still has its sound last commit."""
+
+
+class RepeatedOutlier(SyncFailed, Outlier):
+    """As ``NonFiniteUpdate``, for an update that was far too large twice."""
+
+
 class IncompatibleReplica(RuntimeError):
     """This replica's config, or the shapes of its parameters, differ from those of the majority."""
 

@@ -10,7 +10,16 @@ from elastic_train.diloco.attempt import AttemptResult, NonFiniteMean
 from elastic_train.diloco.commit import CommitResult
 from elastic_train.diloco.committed_state import CommittedState
 from elastic_train.diloco.contribution import ContributionBuilder
-from elastic_train.diloco.engine import Diverged, NonFinite, NoPeerState, Outlier, Sync, SyncListener
+from elastic_train.diloco.engine import (
+    Diverged,
+    NonFinite,
+    NonFiniteUpdate,
+    NoPeerState,
+    Outlier,
+    RepeatedOutlier,
+    Sync,
+    SyncListener,
+)
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.votes_and_weights import Excess, MemberStatus
@@ -103,7 +112,8 @@ class Fencing:
                 return self._heal_in_place("outlier", Outlier, attempt.outer_step, donors, attempt.excess)
             case MemberStatus.NON_FINITE:
                 if not donors:
-                    raise NonFinite(
+                    error = NonFiniteUpdate if self._is_sound() else NonFinite
+                    raise error(
                         f"no replica's parameters are finite at step {self._interval.next_step - 1}: the training has "
                         "diverged; lower optimizer.lr or lengthen lr_scheduler.warmup_steps"
                     )
@@ -135,7 +145,7 @@ class Fencing:
         if self._contribution_builder.repeated_outer_step == outer_step:
             self._heals.give_up(
                 "outlier",
-                Outlier,
+                RepeatedOutlier,
                 f"this replica's update is {excess.ratio:.3g} times the usual size although it trained the interval "
                 "twice, and no peer can heal it: check its host's memory, then resume from a checkpoint",
             )

@@ -20,7 +20,7 @@ import torch
 from elastic_train import runtime, titan_fixes
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.data.loader import Batch
-from elastic_train.diloco.engine import NonFinite, NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
+from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.replica_group import ReplicaBroken
 from elastic_train.events import EventWriter
@@ -33,6 +33,7 @@ from elastic_train.replica.engines.builder import EngineBuilder, LoopCallbacks
 from elastic_train.replica.evaluation.evaluator import Evaluator
 from elastic_train.replica.evaluation.turns import MAKE_UP
 from elastic_train.replica.health.error_text import one_line
+from elastic_train.replica.health.exception_causes import of_exception
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.incarnation import GaveUp, TrainEnd, TrainResult
@@ -290,8 +291,7 @@ class TrainingLoop:
             if not (may_give_up and self.context.config.diloco.traits.retries_syncs):
                 raise
             logger.exception("this replica gives up")
-            text, trace = one_line(error), traceback.format_exc()
-            cause = "non_finite" if isinstance(error, NonFinite) else "comm_error"
+            cause, text, trace = of_exception(error), one_line(error), traceback.format_exc()
             gave_up = GaveUp(ReplicaFailure(cause=cause, rank=0, step=self.step, error=text, traceback=trace))
         else:
             return None

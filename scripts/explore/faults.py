@@ -169,9 +169,9 @@ class FaultInjector:
                     self.over_at = max(self.over_at, KERNEL.now + 1.5 * recovery.preemption_grace_s)
                     KERNEL.after(1.5 * recovery.preemption_grace_s, self._lose_host, host, KERNEL.system)
             case Kind.NAN | Kind.GARBAGE | Kind.BITFLIP:
-                replica.is_damaged = True
                 # With DiLoCo only a flipped bit hits the commit itself.
                 damages_commit = fault.kind is Kind.BITFLIP or self._target.run.config.diloco.traits.averages_gradients
+                replica.is_damaged |= damages_commit
                 self._target.promises.may_drop_states |= damages_commit
                 rank.in_next_pass.append(partial(rank.faults._act, FaultSpec.parse(f"0.0@0:{fault.kind}")))
             case _:

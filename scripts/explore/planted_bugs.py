@@ -71,6 +71,9 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "outlier_drops_its_state": (
         Change("diloco.elastic.ElasticEngine._heal", "has_state = is_sound and", "has_state = False and"),
     ),
+    "lone_nan_takes_the_commit_along": (
+        Change("diloco.fencing.Fencing.handle_left_out", "NonFiniteUpdate if self._is_sound() else", ""),
+    ),
     "catch_up_carries_a_counted_update": (
         Change("diloco.healing.Healer.catch_up", "included = last_vote.contribution", "pass"),
     ),

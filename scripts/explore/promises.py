@@ -74,9 +74,9 @@ class Replica:
     lost: tuple[State, float] | None = None
     """The last state that it has lost, and when."""
     is_damaged: bool = False
-    """Whether it has a bad update that no heal has replaced."""
+    """Whether a fault has damaged its last commit, and no heal has replaced that."""
     was_behind: bool = False
-    """Whether a peer has ended with a later state. If that one is in a checkpoint, the run goes back to it."""
+    """Whether it had no state when it was asked to leave, or an earlier one than a peer that has ended."""
     has_failed: bool = False
     """Whether the controller has logged its failure."""
     held_up_since: float = -1.0
@@ -87,6 +87,11 @@ class Replica:
 
     def __str__(self) -> str:
         return f"replica {self.ranks[min(self.ranks)]}".partition("/")[0]
+
+    @property
+    def run_attempt(self) -> tuple[object, int]:
+        incarnation = next(iter(self.ranks.values())).incarnation
+        return incarnation.run_dir, incarnation.restores
 
     @property
     def is_struck(self) -> bool:
@@ -132,6 +137,8 @@ class Promises:
         self.controller_runs_at = 0.0
         """When the last pause of the controller ends."""
         self._has_lost_updates = False
+        self._lost_steps = Counter[tuple[object, int]]()
+        """The latest outer step with which a replica has ended, by run attempt."""
 
     @property
     def count(self) -> int:
@@ -167,6 +174,7 @@ class Promises:
         if is_new:
             self._states[key] = self._new_state(shard, key[1], counted, rows, before if is_commit else None)
         state = replica.states[rank.number] = self._states[key]
+        self._note_if_behind(replica)
         if is_new:
             self._check_samples(state)
             self._check_updates(state)
@@ -180,8 +188,9 @@ class Promises:
     def on_state_lost(self, replica: Replica, state: State, how: str) -> None:
         """Check that a replica which no fault has struck does not take the run's newest state along."""
         self._has_lost_updates, replica.lost = True, (state, KERNEL.now)
+        self._lost_steps[replica.run_attempt] = max(self._lost_steps[replica.run_attempt], state.outer_step)
         for other in self.replicas.values():
-            other.was_behind |= min((own.outer_step for own in other.states.values()), default=0) < state.outer_step
+            self._note_if_behind(other)
         if replica.is_struck and not any(rank.process.is_alive for rank in replica.ranks.values()):
             replica.strike()
         if replica.is_struck or any(self._seems_to_have(other, state, replica) for other in self.replicas.values()):
@@ -212,6 +221,10 @@ class Promises:
                 raise Broken(
                     "one_model", f"replica {rank} has aborted outer step {outer_step}, which {other} has committed"
                 )
+
+    def _note_if_behind(self, replica: Replica) -> None:
+        lost_step = self._lost_steps[replica.run_attempt]
+        replica.was_behind |= any(state.outer_step < lost_step for state in replica.states.values())
 
     def _loses_updates(self, sync: Sync) -> bool:
         """Return whether a replica's local updates are replaced, or miss a fragment's last sync."""

@@ -376,9 +376,14 @@ class World(logging.Handler):
             return
         self._trace.append((KERNEL.now, event))
         self._check_reports(event)
-        if event["event"] == "failure_detected":
-            key = (self.run.folder.path, event["replica"], event["incarnation"])
-            self.promises.on_failure_detected(self.promises.replicas.get(key, Replica()), event["cause"])
+        if event["event"] in ("failure_detected", "drain_started"):
+            replica = self.promises.replicas.get(
+                (self.run.folder.path, event["replica"], event["incarnation"]), Replica()
+            )
+            if event["event"] == "failure_detected":
+                self.promises.on_failure_detected(replica, event["cause"])
+            else:
+                replica.was_behind |= not replica.states
         match event["event"]:
             case "failure_detected" if event["cause"] == "exception" and "InjectedError" not in event["error"]:
                 self._violate("no_crash", event.get("traceback") or event["error"])

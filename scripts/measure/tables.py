@@ -159,7 +159,8 @@ def _faults(figures: Figures) -> str:
 def _simulator(figures: Figures) -> str:
     search = figures["simulator"]
     return (
-        f"One core plays {search['schedules_per_core_minute']:,} schedules a minute (`simulator`). A schedule has "
+        f"The [simulator](design.md#what-the-simulator-proves) plays {search['schedules_per_core_minute']:,} "
+        "schedules a minute on one core (`simulator`). A schedule has "
         f"{sum(search['faults'].values()) / search['schedules']:.1f} faults on average, and lasts "
         f"{search['virtual_s'] / search['schedules']:.0f} s on the virtual clock."
     )

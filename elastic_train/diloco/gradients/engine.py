@@ -26,6 +26,7 @@ from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import (
     Diverged,
     NonFinite,
+    NonFiniteUpdate,
     NoPeerState,
     OuterSync,
     Sync,
@@ -54,10 +55,6 @@ from elastic_train.peer_ckpt.shards import combine, export_tensors, hash_tensors
 _POLL_S = 0.01
 _RETRY_S = 0.2
 _ADVICE = "lower optimizer.lr or lengthen lr_scheduler.warmup_steps"
-
-
-class NonFiniteGradients(SyncFailed, NonFinite):
-    """This replica gives up at a step, and still has the sound state of the one before."""
 
 
 class _KeptState(NamedTuple):
@@ -256,7 +253,7 @@ class GradientEngine(OuterSync):
         if self._replica_group.all(self._state.has_finite_gradients()):
             return
         if self._retrained_step == self._outer_step:
-            raise NonFiniteGradients(
+            raise NonFiniteUpdate(
                 f"this replica's gradients of step {self.next_step} were not finite twice: if its peers fail alike, "
                 f"the training has diverged; {_ADVICE}"
             )

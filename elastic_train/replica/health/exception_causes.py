@@ -35,14 +35,14 @@ def of_exception(error: BaseException, *, proven: bool = False) -> str:
         return "exception" if proven else "config_error"
     if isinstance(error, NoPeerState | StateMismatch):
         return "heal_failed"
-    if isinstance(error, SyncFailed | ReplicaBroken | RegistryUnreachable | dist.DistError):
-        return "comm_error"
-    if isinstance(error, Diverged | IncompatibleReplica):
-        return "diverged"
     if isinstance(error, NonFinite):
         return "non_finite"
     if isinstance(error, Outlier):
         return "outlier"
+    if isinstance(error, SyncFailed | ReplicaBroken | RegistryUnreachable | dist.DistError):
+        return "comm_error"
+    if isinstance(error, Diverged | IncompatibleReplica):
+        return "diverged"
     text = f"{type(error).__name__}: {error}"
     if isinstance(error, torch.AcceleratorError | AcceleratorMissing) or _DEVICE_WORDS.search(text):
         return "device_error"

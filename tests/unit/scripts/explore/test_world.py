@@ -78,12 +78,14 @@ def test_shrinking_leaves_the_fault_that_matters_and_the_plain_settings(in_own_p
 
 def test_a_joiner_that_gets_the_state_from_an_orphan_spares_the_run_a_restore(in_own_process):
     settings = Settings(steps=4, sync_every=1, checkpoint_interval=1, step_s=0.15, build_s=0.01, chunk_s=0.0)
-    faults = (Fault(kind=Kind.DRAIN, slot=1, outer_step=1, delay_s=0.063), Fault(kind=Kind.KILL_ACTOR, delay_s=0.181))
+    faults = (Fault(kind=Kind.DRAIN, slot=1, outer_step=1, delay_s=0.063), Fault(kind=Kind.KILL_ACTOR, delay_s=0.3))
 
-    outcome = in_own_process(play, Schedule(32995, settings, faults))
+    # In some the joiner comes too late for the orphan.
+    outcomes = [in_own_process(play, Schedule(seed, settings, faults)) for seed in range(20)]
 
-    assert (outcome.violations, named(outcome, "run_restored")) == ([], [])
-    assert (named(outcome, "heal_finished")[0]["replica"], named(outcome, "heal_finished")[0]["donors"]) == (1, [0])
+    assert [outcome.violations for outcome in outcomes] == [[]] * 20
+    ways = {(len(named(outcome, "heal_finished")), len(named(outcome, "run_restored"))) for outcome in outcomes}
+    assert ways == {(1, 0), (0, 1)}
 
 
 def test_an_interrupt_waits_for_the_commit_of_a_joiner_that_has_caught_up(in_own_process):
@@ -111,6 +113,17 @@ def test_an_interrupt_waits_for_a_replica_whose_commits_the_controller_has_not_h
     assert outcome.violations == []
     assert named(outcome, "run_restored")[0]["outer_step"] >= 4
     assert not any("nothing was committed" in note["text"] for note in named(outcome, "note"))
+
+
+@pytest.mark.parametrize(("kind", "cause"), [(Kind.NAN, "non_finite"), (Kind.GARBAGE, "outlier")])
+def test_a_lone_replica_with_bad_updates_writes_its_commit_and_the_run_goes_on_from_that(in_own_process, kind, cause):
+    faults = [Fault(kind=kind, outer_step=2, point="step", skips=skips) for skips in range(1 + (kind is Kind.GARBAGE))]
+
+    outcome = in_own_process(play, Schedule(0, Settings(replicas=1, steps=4, sync_every=1), tuple(faults)))
+
+    assert (outcome.violations, [event["cause"] for event in named(outcome, "failure_detected")]) == ([], [cause])
+    assert [event["outer_step"] for event in named(outcome, "run_restored")] == [2]
+    assert [event["status"] for event in named(outcome, "run_finished")] == ["succeeded"]
 
 
 def test_a_silent_joiner_does_not_hold_up_the_drain_of_its_donor(in_own_process):
