@@ -134,6 +134,8 @@ class ReplicaSlot:
             self.is_healing = False
             if outcome is TrainResult.FINISHED:
                 self.finished = True
+                # No watchdog looks after it any more, so its death would show only when it is to write.
+                self._run_attempt.leaving.add(self.slot)
                 self.apply(Trigger.FINISHED)
                 return SlotEnd(state=self.state)
             if not isinstance(outcome, ReplicaFailure):

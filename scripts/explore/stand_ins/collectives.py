@@ -120,6 +120,7 @@ class _Pairs:
             return self.is_aborted or not missing or not self.closed.isdisjoint(missing)
 
         if not KERNEL.wait_for(self._waiters, is_over, timeout_s):
+            self.abort()
             raise RuntimeError("gloo: timed out waiting for a peer")
         if self.is_aborted or any(rank not in parts for rank in ranks):
             raise RuntimeError("gloo: connection closed by peer")

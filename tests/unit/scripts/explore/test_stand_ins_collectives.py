@@ -129,6 +129,8 @@ def exchange_until_a_rank_ends():
     if rank == 0:
         with pytest.raises(ReplicaBroken, match=r"(?i)timed out"):
             hasty.barrier()
+        with pytest.raises(ReplicaBroken):
+            hasty.broadcast([1]).wait()
     group.barrier()
     if rank == 0:
         began = runtime.monotonic()

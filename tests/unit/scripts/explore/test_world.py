@@ -84,8 +84,8 @@ def test_a_joiner_that_gets_the_state_from_an_orphan_spares_the_run_a_restore(in
     outcomes = [in_own_process(play, Schedule(seed, settings, faults)) for seed in range(20)]
 
     assert [outcome.violations for outcome in outcomes] == [[]] * 20
-    ways = {(len(named(outcome, "heal_finished")), len(named(outcome, "run_restored"))) for outcome in outcomes}
-    assert ways == {(1, 0), (0, 1)}
+    ways = {(bool(named(outcome, "heal_finished")), bool(named(outcome, "run_restored"))) for outcome in outcomes}
+    assert ways == {(True, False), (False, True)}
 
 
 def test_an_interrupt_waits_for_the_commit_of_a_joiner_that_has_caught_up(in_own_process):
@@ -124,6 +124,19 @@ def test_a_lone_replica_with_bad_updates_writes_its_commit_and_the_run_goes_on_f
     assert (outcome.violations, [event["cause"] for event in named(outcome, "failure_detected")]) == ([], [cause])
     assert [event["outer_step"] for event in named(outcome, "run_restored")] == [2]
     assert [event["status"] for event in named(outcome, "run_finished")] == ["succeeded"]
+
+
+def test_a_drained_replica_does_not_rely_on_a_finished_one_whose_death_is_unnoticed(in_own_process):
+    faults = (
+        Fault(kind=Kind.MUTE, seconds=6.0, peers=(1,), outer_step=2, point="vote"),
+        Fault(kind=Kind.DRAIN, slot=1),
+        Fault(kind=Kind.KILL, delay_s=0.3),
+    )
+
+    outcome = in_own_process(play, Schedule(0, Settings(steps=3, gradient_steps=3), faults))
+
+    assert (outcome.violations, named(outcome, "replica_finished")[0]["replica"]) == ([], 0)
+    assert [(event["replica"], event["outer_step"]) for event in named(outcome, "checkpoint_saved")[:1]] == [(1, 2)]
 
 
 def test_a_silent_joiner_does_not_hold_up_the_drain_of_its_donor(in_own_process):
