@@ -162,6 +162,8 @@ class Restorer:
 
     def _restore_request_for(self, subject: str = "the state") -> RestoreRequest | None:
         """Return a request that says why ``subject`` was lost; None if that is not known yet."""
+        if any(slot.is_failing for slot in self._slots):
+            return None
         lost = f"no replica holds {subject} any more"
         last_failure = max(
             (slot.last_failure for slot in self._slots if slot.last_failure is not None),

@@ -84,6 +84,8 @@ class ReplicaSlot:
         """The last incarnation that was drained by the user, not by a preemption."""
         self._incarnation_number = -1
         self._failures: list[Failure] = []
+        self._failed_in = -1
+        """The last incarnation whose failure was logged."""
         self._injected_in = -1
         """The last incarnation in which a fault was injected."""
         self._run_attempt = run.run_attempt
@@ -102,6 +104,12 @@ class ReplicaSlot:
     @property
     def last_failure(self) -> Failure | None:
         return self._failures[-1] if self._failures else None
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether its replica's failure is in the log, but is not ``last_failure`` yet, as its ranks still end."""
+        is_in_the_run = self.state in (ReplicaState.JOINING, ReplicaState.HEALING, ReplicaState.RUNNING)
+        return self._failed_in == self._incarnation_number and is_in_the_run and not self.has_left
 
     async def run(self) -> SlotEnd:
         """Restart the replica until it has trained to the end, or the policy gives up."""
@@ -450,6 +458,8 @@ class ReplicaSlot:
             (members.add if name == "sync_committed" else members.discard)(self.slot)
         if name == "checkpoint_saved" and event.get("resumable"):
             self._run_attempt.saved_step = max(self._run_attempt.saved_step, event["outer_step"])
+        if name == "failure_detected":
+            self._failed_in = self._incarnation_number
         if name in ("state_dropped", "failure_detected"):
             self._run_attempt.holders.discard(self.slot)
         elif name == "first_step":

@@ -32,6 +32,7 @@ from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.engines.factory import make_engine_builder
 from elastic_train.replica.evaluation.evaluator import Evaluator
 from elastic_train.replica.fault_injection import FaultPlan
+from elastic_train.replica.health.exception_causes import is_non_finite_loss
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
 from elastic_train.replica.incarnation import Incarnation, schedule_of
 from elastic_train.replica.loop import StepResult, TrainingLoop
@@ -212,6 +213,11 @@ class ElasticTrainer(Trainer):
                 f"the dataset ended at step {self.step} of {self.context.schedule.steps}: "
                 "lower training.steps or add data"
             ) from error
+        except RuntimeError as error:
+            # The next sync fences this replica. Unlike a restart, that keeps its last commit.
+            if not (is_non_finite_loss(error) and self.context.config.diloco.traits.retries_syncs):
+                raise
+            logger.warning("the loss of step %d is not finite", self.step)
         tokens = self._step_tokens
         self._tokens_before_step = self.ntokens_seen
         # A rank's loss is only its share of the replica's mean, so scale it by the number of data ranks.

@@ -22,8 +22,9 @@ from typing import Any
 _SHRUNK = 3
 """Failures that a search shrinks."""
 _LEGEND = """\
-Each line begins with its virtual time. 1.2/3 is replica 1, incarnation 2, rank 3; rank 0 is left out. A state is its
-outer step, a number that only equal models share, and the samples that it counts in each shard."""
+Values that the schedule omits are the defaults in schedule.py: two replicas, slot 0, rank 0. Each line begins with its
+virtual time. 1.2/3 is replica 1, incarnation 2, rank 3 (rank 0 is left out); its process is replica_1_2_*. A state is
+its outer step, a number that only equal models share, and the samples that it counts in each shard."""
 
 
 def _count(least: int) -> Callable[[str], int]:
@@ -64,6 +65,8 @@ def main(arguments: list[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     if options.whole and options.replay is None:
         parser.error("--whole needs --replay")
+    if options.replay is not None and (options.seconds or options.schedules):
+        parser.error("--replay plays one seed, so it takes neither --seconds nor --schedules")
     # After the flags, as this imports torch.
     from scripts.explore.planted_bugs import BUGS, planted
 
@@ -76,7 +79,7 @@ def main(arguments: list[str] | None = None) -> int:
     elif options.replay is None:
         _print_search(result, f" --bug {options.bug}" if options.bug else "")
     else:
-        print(result["schedule"], _LEGEND, *result["trace"], sep="\n")
+        print(result["schedule"], _LEGEND, *result["trace"], f"violations: {result['violations']}", sep="\n")
     return 1 if result["violations"] else 130 if result.get("interrupted") else 0
 
 

@@ -128,6 +128,9 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "lost_host_is_dead_at_once": (
         Change("orchestrator.slot_hosts.SlotHosts._isolated_in_s", "if self._silent_since is None", "if True"),
     ),
+    "loss_is_judged_before_its_cause": (
+        Change("orchestrator.restore.Restorer._restore_request_for", "slot.is_failing", "False"),
+    ),
     "drained_replica_does_not_write": (
         Change("orchestrator.last_state.save_unless_safe", "if is_needed():\n        with", "if False:\n        with"),
     ),

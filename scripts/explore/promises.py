@@ -83,7 +83,7 @@ class Replica:
     held_up_until: float = -math.inf
     """The last time for which faults have paused or slowed a part of it, with hardly a break."""
     is_written_off: bool = False
-    """Whether its lease has run out while its host was paused. It ends itself as soon as it runs again."""
+    """Whether its lease has run out during a pause, or its run has ended. It ends itself as soon as it finds out."""
 
     def __str__(self) -> str:
         return f"replica {self.ranks[min(self.ranks)]}".partition("/")[0]

@@ -228,6 +228,8 @@ class World(logging.Handler):
         while True:
             folder, faults_before = self._folder / f"run_{len(self._runs)}", len(self._injector.struck)
             is_calm = KERNEL.now > self._injector.over_at
+            for replica in self.promises.replicas.values():
+                replica.is_written_off = True
             folder.mkdir()
             self._runs.append(run := Run(self._settings, self._config, DiskPath(folder), checkpoint))
             self._progress_at, self._read_until, self._unreported = KERNEL.now, -1, {}
@@ -261,9 +263,13 @@ class World(logging.Handler):
         KERNEL.is_over = True
 
     def _check_failed_run(self, run: Run) -> None:
-        """Check that neither a replica nor a restore could have taken it on."""
+        """Check its cause, and that neither a replica nor a restore could have taken it on."""
         restores = self._restores()
         self._check_no_survivor(restores, "has failed")
+        causes = {event["cause"] for event in run.events if event["event"] == "failure_detected"}
+        has_dropped = any(event["event"] == "state_dropped" for event in run.events)
+        if run.result.cause == "heal_failed" and "heal_failed" not in causes and not has_dropped:
+            self._violate("reports", f"the run names a cause that no replica had: {run.result}")
         has_begun = any(rank.has_begun and rank.incarnation.restores == restores for rank in self._ranks_of_run())
         if has_begun and restores < self._config.recovery.restores and self._stored().outer_step:
             self._violate("progress", f"the run has failed though it could go back to a checkpoint: {run.result}")
@@ -365,6 +371,12 @@ class World(logging.Handler):
         states, is_whole = dict(replica.states), len(replica.states) == self._settings.ranks
         replica.states.pop(rank.number, None)
         is_of_this_run = rank.incarnation.run_dir == self.run.folder.path
+        is_paused = any(
+            not other.process.runs and other.process.stopped_at < KERNEL.now for other in replica.ranks.values()
+        )
+        if is_paused and (replica.is_given_up or not replica.is_in_the_run):
+            # It could not write, and had to be dead before its peers went on.
+            replica.strike()
         if is_whole and is_of_this_run and not KERNEL.is_over:
             with self._checking():
                 self.promises.on_state_lost(replica, min(states.values(), key=lambda state: state.outer_step), how)

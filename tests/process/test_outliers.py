@@ -30,6 +30,19 @@ def test_garbage_in_one_rank_is_fenced_and_its_replica_heals(launch: Launch) -> 
     assert (participants[2], participants[20]) == ([1], [0, 1])
 
 
+def test_a_lone_replica_whose_loss_is_not_finite_goes_on_from_its_last_commit(launch: Launch) -> None:
+    run = launch(
+        "llama3_tiny.toml", "--orchestrator.replicas", "1", "--training.steps", "20", "--diloco.sync_every", "5",
+        "--metrics.log_freq", "1", "--checkpoint.enable", "false", "--faults.at", '["0.0@12:nan"]',
+    )  # fmt: skip
+    assert run.wait(280) == 0, run.tail()
+
+    check_invariants(run)
+    failure, restored = named(run, "failure_detected", "run_restored")
+    assert (failure["cause"], restored["inner_step"]) == ("non_finite", 10)
+    assert [event["outer_step"] for event in named(run, "sync_committed")] == [1, 2, 3, 4]
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.extended
 def test_a_spike_in_the_first_sync_of_a_resume_names_its_checkpoint(launch: Launch, tmp_path: Path) -> None:

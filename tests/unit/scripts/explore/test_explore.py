@@ -74,9 +74,20 @@ def test_an_interrupt_ends_a_search_with_its_result_and_is_no_fault(in_own_proce
     assert (findings.is_interrupted, findings.schedules, findings.failures) == (True, 20, [])
 
 
-@pytest.mark.parametrize("flags", ["--schedules 0", "--jobs x", "--first_seed -1", "--seconds nan", "--bug none_such"])
-def test_a_wrong_flag_is_refused(flags, capsys):
+@pytest.mark.parametrize(
+    ("flags", "said"),
+    [
+        ("--schedules 0", "'0' is no whole number of at least 1"),
+        ("--jobs x", "'x' is no whole number"),
+        ("--first_seed -1", "'-1' is no whole number"),
+        ("--seconds nan", "'nan' is no time"),
+        ("--bug none_such", "there is no bug 'none_such'"),
+        ("--whole", "--whole needs --replay"),
+        ("--replay 3 --seconds 5", "--replay plays one seed"),
+    ],
+)
+def test_a_wrong_flag_is_refused(flags, said, capsys):
     with pytest.raises(SystemExit, match="2"):
         main(flags.split())
 
-    assert flags.split()[1] in capsys.readouterr().err
+    assert said in capsys.readouterr().err
