@@ -7,7 +7,7 @@ import os
 import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import click
@@ -22,8 +22,20 @@ WORKLOADS = {
     "sync": ("--diloco.sync_every", "1"),
     "gradients": ("--diloco.averaging", "gradients"),
 }
-_FIXED = ("--training.steps", "1000000", "--debug.min_step_s", "0", "--validation.enable", "false")
+_FIXED = (
+    "--orchestrator.replicas",
+    "2",
+    "--recovery.standby",
+    "false",
+    "--training.steps",
+    "1000000",
+    "--debug.min_step_s",
+    "0",
+    "--validation.enable",
+    "false",
+)
 _START_S = 300.0
+_TURN_S = 0.25
 _WARM_STEPS = 50
 
 
@@ -36,7 +48,7 @@ _WARM_STEPS = 50
 @FLAGS
 def bench_against(other: Path, config: str, rounds: int, seconds: int, as_json: bool, flags: tuple[str, ...]) -> int:
     """OTHER is a checkout of another commit, as `git worktree add OTHER COMMIT` makes it. It and this one each train a
-    whole run at the same time, on a core of their own, and change cores from round to round. So any added work shows,
+    whole run at the same time, on a core of their own, and swap cores several times a second. So any added work shows,
     also that of the controller.
 
     \b
@@ -60,7 +72,6 @@ def bench_against(other: Path, config: str, rounds: int, seconds: int, as_json: 
                 own_s, other_s = _time_steps((ROOT, other), cores, config, (*_FIXED, *workload, *flags), seconds)
                 click.echo(f"round {number}, {name}: {1e3 * own_s:.2f} ms here, {1e3 * other_s:.2f} ms there", err=True)
                 ratios[name].append(own_s / other_s)
-            cores.reverse()
     except TimeoutError as error:
         click.echo(str(error), err=True)
         return FAILED
@@ -82,8 +93,19 @@ def _time_steps(
         for run in runs:
             run.wait_for_event("sync_committed", _START_S, lambda event: event["inner_step"] >= _WARM_STEPS)
         began = time.time()
-        time.sleep(seconds)
+        _take_turns(runs, cores, seconds)
         return [step_s(run.events(), began) for run in runs]
+
+
+def _take_turns(runs: Sequence[LaunchedRun], cores: Sequence[int], seconds: float) -> None:
+    """Let the runs change cores again and again. A virtual machine's cores can differ by a tenth, for minutes."""
+    threads_by_run = [[thread.id for process in run.processes() for thread in process.threads()] for run in runs]
+    for turn in range(round(seconds / _TURN_S)):
+        for number, threads in enumerate(threads_by_run):
+            for thread in threads:
+                with suppress(ProcessLookupError):
+                    os.sched_setaffinity(thread, {cores[(number + turn) % len(cores)]})
+        time.sleep(_TURN_S)
 
 
 def step_s(events: Sequence[Record], since: float) -> float:
