@@ -270,7 +270,9 @@ class World(logging.Handler):
         has_dropped = any(event["event"] == "state_dropped" for event in run.events)
         if run.result.cause == "heal_failed" and "heal_failed" not in causes and not has_dropped:
             self._violate("reports", f"the run names a cause that no replica had: {run.result}")
+        # An attempt that cannot start is not repeated. It may have timed out before it had a rank.
         has_begun = any(rank.has_begun and rank.incarnation.restores == restores for rank in self._ranks_of_run())
+        has_begun &= run.result.cause != "start_timeout"
         if has_begun and restores < self._config.recovery.restores and self._stored().outer_step:
             self._violate("progress", f"the run has failed though it could go back to a checkpoint: {run.result}")
 
