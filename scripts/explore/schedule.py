@@ -361,7 +361,12 @@ class _FaultDrawer:
         )
         for point in points:
             kind = chance.choice((*self._kinds, Kind.DRAIN, Kind.INTERRUPT, Kind.KILL_CONTROLLER, Kind.SLOW))
-            yield self._fault(kind, chance.choice((joiner, donor)), point=point, watched=joiner if point else 0)
+            slot = chance.choice((joiner, donor))
+            yield self._fault(kind, slot, point=point, watched=joiner if point else 0)
+            if (kind, slot) == (Kind.DRAIN, donor):
+                # So the donor lives on with its last commit, while the joiner trains with an earlier one.
+                yield Fault(kind=Kind.SLOW, slot=joiner, seconds=0.5)
+                yield Fault(kind=Kind.STALL_DISK, seconds=2.0)
 
     def _missed_vote(self) -> Iterator[Fault]:
         """A joiner that follows averaged gradients misses the end of a step, perhaps of its heal's last."""
