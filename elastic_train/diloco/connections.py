@@ -19,7 +19,7 @@ from elastic_train.diloco.quorum import QuorumNumbering, QuorumRequest
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.settings import EngineSettings
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.lighthouse.members import JoinStage, Member
+from elastic_train.lighthouse.members import JoinStage
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
@@ -69,7 +69,7 @@ class Connections:
         self.group_planner = group_planner or GroupPlanner(
             group.prepared,
             registry,
-            member=Member(settings.slot, settings.incarnation),
+            member=settings.member,
             rank=replica_group.rank,
             host=settings.host,
             is_enabled=config.prepare_groups,

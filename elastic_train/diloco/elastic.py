@@ -258,6 +258,10 @@ class ElasticEngine(OuterSync):
         if self.outer_step == self._interval.schedule.outer_steps:
             # A peer that retries the last sync must not wait for this replica. It fetches the state instead.
             self._connections.close_membership()
+        if self._interval.pending_tokens or self._config.fragments > 1:
+            # No report has covered these steps yet. A NaN in their moments would return with each heal and restore.
+            for moment in self._hooks.moments().values():
+                moment.nan_to_num_(0.0, 0.0, 0.0)
         self._publisher.publish(self._committed_state.header(self.outer_step))
         self._peer_endpoint.set_state(self.outer_step, self._committed_state.state_hash)
         if self._joins_when_settled:
@@ -631,7 +635,7 @@ class ElasticEngine(OuterSync):
         """Log a failed attempt. Raise if it was the last allowed, or if the replica must leave."""
         cause = commit_result.reason if attempt.error is None else str(attempt.error)
         self._sync_events.on_retry(self.outer_step + 1, failures, cause, duration_s)
-        tolerated = self._guard.tolerated_failures(self._settings.slot, self._config.max_retries)
+        tolerated = self._guard.tolerated_failures(self._settings.member, self._config.max_retries)
         if self._replica_group.any(failures > tolerated):
             raise SyncFailed(f"{failures} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
         # The next quorum may come without a wait. An orphan would spoil each attempt, until its peers give up.

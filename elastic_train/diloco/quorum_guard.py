@@ -85,17 +85,17 @@ class MemberGuard:
         absent = sum(not self._peers.is_dead(*member) for member in self._absent(reports))
         return absent > 0 and 2 * (absent + sum(report.slot < slot for report in reports)) > absent + len(reports)
 
-    def tolerated_failures(self, slot: int, max_retries: int) -> int:
+    def tolerated_failures(self, own: Member, max_retries: int) -> int:
         """Return how many attempts in a row may fail for this replica, given ``diloco.max_retries``.
 
         Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state. A joiner is first
         while a member lives: the members have synced without it, so it is the likely cause.
         """
-        members = self._last_commit.members
-        if slot in (slots := sorted(member.slot for member in members)):
-            return max_retries + slots.index(slot)
+        members = sorted(self._last_commit.members)
+        if own in members:
+            return max_retries + members.index(own)
         member_lives = self._rank == 0 and not all(self._peers.is_dead(*member) for member in members)
-        return max_retries // 2 if member_lives else max_retries + slot
+        return max_retries // 2 if member_lives else max_retries + own.slot
 
     def wait_reason(self) -> str:
         """Return why the quorum has not formed yet, for the log."""

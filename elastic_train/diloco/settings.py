@@ -8,6 +8,7 @@ import torch
 
 from elastic_train.config import PeerCkptConfig
 from elastic_train.config.derived import PIECE_BYTES
+from elastic_train.lighthouse.members import Member
 from elastic_train.net.tls import Tls
 
 
@@ -55,3 +56,7 @@ class EngineSettings:
     """The highest quorum number displayed before this run attempt."""
     largest_step: float
     """About the most that an inner step moves one number of the model, in learning rates."""
+
+    @property
+    def member(self) -> Member:
+        return Member(self.slot, self.incarnation)

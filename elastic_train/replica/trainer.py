@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -217,7 +218,8 @@ class ElasticTrainer(Trainer):
             # The next sync fences this replica. Unlike a restart, that keeps its last commit.
             if not (is_non_finite_loss(error) and self.context.config.diloco.traits.retries_syncs):
                 raise
-            logger.warning("the loss of step %d is not finite", self.step)
+            # Other pipeline stages have logged the step, which may take all ranks.
+            self.metrics_processor.log(self.step, math.nan, math.nan, math.nan)
         tokens = self._step_tokens
         self._tokens_before_step = self.ntokens_seen
         # A rank's loss is only its share of the replica's mean, so scale it by the number of data ranks.

@@ -42,7 +42,7 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
         Change(_GUARD, '(outer_step if status["left"] else -1)', '(1 << 30 if status["left"] else -1)'),
     ),
     "half_is_a_majority": (Change("diloco.quorum_guard.is_majority", "members < 2 * voters", "members <= 2 * voters"),),
-    "all_give_up_together": (Change("diloco.quorum_guard.MemberGuard.tolerated_failures", "slots.index(slot)", "0"),),
+    "all_give_up_together": (Change("diloco.quorum_guard.MemberGuard.tolerated_failures", "members.index(own)", "0"),),
     # The vote.
     "different_candidates_pass": (
         Change("diloco.votes_and_weights.count_votes", "else VoteResult.MISMATCH", "else VoteResult.PASSED"),
@@ -73,6 +73,9 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     ),
     "lone_nan_takes_the_commit_along": (
         Change("diloco.fencing.Fencing.handle_left_out", "NonFiniteUpdate if self._is_sound() else", ""),
+    ),
+    "snapshot_keeps_a_nan": (
+        Change("diloco.elastic.ElasticEngine.settled", "moment.nan_to_num_(0.0, 0.0, 0.0)", "pass"),
     ),
     "catch_up_carries_a_counted_update": (
         Change("diloco.healing.Healer.catch_up", "included = last_vote.contribution", "pass"),

@@ -41,6 +41,8 @@ def test_a_lone_replica_whose_loss_is_not_finite_goes_on_from_its_last_commit(la
     failure, restored = named(run, "failure_detected", "run_restored")
     assert (failure["cause"], restored["inner_step"]) == ("non_finite", 10)
     assert [event["outer_step"] for event in named(run, "sync_committed")] == [1, 2, 3, 4]
+    losses = [(step["step"], step["loss"] is None) for step in run.metrics() if step["step"] == 15]
+    assert losses == [(15, True), (15, False)]
 
 
 @pytest.mark.timeout(600)

@@ -166,7 +166,7 @@ class QuorumOpener:
         if cause is not None:
             self._connections.sync_events.on_retry(outer_step + 1, self.failures, cause, duration_s)
         tolerated = self._guard.tolerated_failures(
-            self._connections.settings.slot, self._connections.config.max_retries
+            self._connections.settings.member, self._connections.config.max_retries
         )
         if self._replica_group.any(self.failures > tolerated):
             raise SyncFailed(

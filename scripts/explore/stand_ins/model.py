@@ -123,8 +123,12 @@ class _Optimizer:
         for parameter in self.param_groups[0]["params"]:
             momentum = self.state[parameter]["momentum"]
             if training is not None:
-                parameter.data.numpy()[training] += 1.0
-                momentum.numpy()[training] += 1.0
+                weights, own_moments = parameter.data.numpy(), momentum.numpy()
+                weights[training] += 1.0
+                own_moments[training] += 1.0
+                # As with Adam, a NaN in a weight or in its moment spoils the other.
+                if np.isnan(weights[0] + own_moments[0]):
+                    weights[0] = own_moments[0] = np.nan
             elif parameter.grad is not None:
                 parameter.data.sub_(momentum.mul_(MOMENTUM).add_(parameter.grad))
 

@@ -9,10 +9,10 @@ from elastic_train.lighthouse.members import Member
 @pytest.mark.parametrize(
     ("members", "dead", "tolerated"),
     [
-        ([], [], {0: 10, 1: 11, 63: 73}),
-        ([63, 62], [], {62: 10, 63: 11}),
-        ([1, 3], [3], {1: 10, 0: 5, 2: 5}),
-        ([1], [1], {0: 10, 2: 12}),
+        ([], [], {(0, 0): 10, (1, 0): 11, (63, 0): 73}),
+        ([63, 62], [], {(62, 0): 10, (63, 0): 11}),
+        ([1, 3], [3], {(1, 0): 10, (0, 1): 5, (3, 1): 5}),
+        ([1], [1], {(0, 1): 10, (1, 1): 11}),
     ],
     ids=["before the first commit", "two survivors", "joiners beside a member", "joiners alone"],
 )
@@ -20,4 +20,4 @@ def test_joiners_give_up_first_and_the_others_in_turn(members, dead, tolerated):
     peers = SimpleNamespace(is_dead=lambda slot, incarnation: slot in dead)
     guard = MemberGuard(SimpleNamespace(members=[Member(slot, 0) for slot in members]), peers, rank=0)
 
-    assert {slot: guard.tolerated_failures(slot, 10) for slot in tolerated} == tolerated
+    assert {own: guard.tolerated_failures(Member(*own), 10) for own in tolerated} == tolerated

@@ -39,7 +39,12 @@ from elastic_train.replica.checkpoint.content import OuterContent, fill_fragment
 from elastic_train.replica.engines.builder import EngineBuilder, LoopCallbacks
 from elastic_train.replica.engines.elastic.adapter import ElasticAdapter
 from elastic_train.replica.engines.elastic.gradient_adapter import GradientAdapter
-from elastic_train.replica.engines.elastic.prefetch_process import PrefetchProcess, start_prefetch
+from elastic_train.replica.engines.elastic.prefetch_process import (
+    PrefetchProcess,
+    finish_on_all_ranks,
+    prefetches,
+    start_prefetch,
+)
 from elastic_train.replica.engines.manager import (
     ManagerAddress,
     RegistryHeartbeat,
@@ -49,7 +54,6 @@ from elastic_train.replica.engines.manager import (
     make_manager,
     send_heartbeat,
 )
-from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.titan.muon import Muon
@@ -97,9 +101,8 @@ class ElasticBuilder(EngineBuilder):
     ) -> OuterSync:
         """Build the elastic engine. The replica becomes a member later, in ``open_membership``."""
         incarnation, config = context.incarnation, context.config
-        if self._prefetch is not None:
-            on_progress = partial(context.heartbeat.record_progress, Phase.BUILD)
-            self._prefetch.finish(config.peer_ckpt.idle_timeout_s, on_progress, callbacks.is_draining)
+        if incarnation.joining and prefetches(config):
+            finish_on_all_ranks(self._prefetch, context, callbacks.is_draining)
         hooks = ElasticAdapter(context, state, callbacks)
         schedule = context.schedule
         if schedule.diloco_from == schedule.first:

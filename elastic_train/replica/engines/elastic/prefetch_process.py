@@ -31,12 +31,15 @@ from elastic_train.diloco.prefetch import Prefetcher
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.settings import TransferSettings
 from elastic_train.events import EventWriter
+from elastic_train.futures import in_daemon_thread
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.tls import tls_of
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
+from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.incarnation import Incarnation, schedule_of
 from elastic_train.replica.memory_files import keeps_memory
+from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.startup.rank_proxy import end_with
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.throw_away_step import builds_slowly
@@ -46,6 +49,7 @@ logger = logging.getLogger(__name__)
 NAME = "prefetch"
 """The process name, as ``ps`` shows it."""
 
+_POLL_S = 0.2
 _MOMENT_INTERVALS = 4
 """How long moments stay usable. They outlast the outer states that a prefetch brings, so it fetches them once.
 
@@ -107,6 +111,22 @@ def start_prefetch(incarnation: Incarnation, events: EventWriter) -> PrefetchPro
     except OSError as error:
         logger.warning("the state is fetched after the build, as no process could be made for it: %s", error)
         return None
+
+
+def finish_on_all_ranks(
+    prefetch: PrefetchProcess | None, context: RankContext, is_draining: Callable[[], bool]
+) -> None:
+    """Wait until no rank's prefetch runs any more. A drain, of which only rank 0 hears, ends them all."""
+    cancelled, finishing = runtime.Event(), []
+    if prefetch is not None:
+        on_progress = partial(context.heartbeat.record_progress, Phase.BUILD)
+        silence_s = context.config.peer_ckpt.idle_timeout_s
+        finishing.append(in_daemon_thread(prefetch.finish, silence_s, on_progress, cancelled.is_set))
+    while context.replica_group.any(bool(runtime.wait(finishing, _POLL_S).not_done)):
+        if context.replica_group.broadcast_bool(is_draining()):
+            cancelled.set()
+    for finished in finishing:
+        finished.result()
 
 
 def _run(work: Work, link: socket.socket, rank_pid: int) -> NoReturn:

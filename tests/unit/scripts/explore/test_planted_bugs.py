@@ -24,6 +24,7 @@ CAUGHT_BY = {
     "behind_drops_its_state": ("no_commit_is_lost", 1259),
     "outlier_drops_its_state": ("no_commit_is_lost", 24),
     "lone_nan_takes_the_commit_along": ("no_commit_is_lost", 373),
+    "snapshot_keeps_a_nan": ("progress", 2034),
     "catch_up_carries_a_counted_update": ("each_sample_once", 142),
     "catch_up_drops_local_updates": ("each_sample_once", 6),
     "catch_up_carries_one_fragment": ("each_sample_once", 6),

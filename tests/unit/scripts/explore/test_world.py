@@ -139,6 +139,15 @@ def test_a_drained_replica_does_not_rely_on_a_finished_one_whose_death_is_unnoti
     assert [(event["replica"], event["outer_step"]) for event in named(outcome, "checkpoint_saved")[:1]] == [(1, 2)]
 
 
+def test_a_nan_beside_an_overlapped_sync_does_not_spoil_that_commit(in_own_process):
+    settings = Settings(replicas=1, steps=9, sync_every=3, overlap_steps=2)
+
+    outcome = in_own_process(play, Schedule(0, settings, (Fault(kind=Kind.NAN, outer_step=1, point="step", skips=1),)))
+
+    assert (outcome.violations, [event["outer_step"] for event in named(outcome, "run_restored")]) == ([], [2])
+    assert [event["status"] for event in named(outcome, "run_finished")] == ["succeeded"]
+
+
 def test_a_silent_joiner_does_not_hold_up_the_drain_of_its_donor(in_own_process):
     faults = (
         Fault(kind=Kind.KILL, slot=1, outer_step=1, point="step", watched=1),

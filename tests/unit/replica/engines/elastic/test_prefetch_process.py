@@ -5,13 +5,14 @@ import signal
 import threading
 from collections.abc import Callable
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import psutil
 import pytest
 
 from elastic_train.config import RunConfig
-from elastic_train.replica.engines.elastic.prefetch_process import PrefetchProcess, prefetches
+from elastic_train.replica.engines.elastic.prefetch_process import PrefetchProcess, finish_on_all_ranks, prefetches
 
 TIMEOUT_S = 30.0
 
@@ -34,15 +35,21 @@ def test_the_rank_waits_for_the_work_and_hears_of_its_progress() -> None:
         os.close(descriptor)
 
 
-def test_a_drain_ends_a_transfer_that_makes_progress() -> None:
+def test_a_drain_of_rank_0_ends_another_ranks_transfer_that_makes_progress() -> None:
     def work(built: threading.Event, alive: Callable[[], None]) -> None:
         while True:
             alive()
 
-    process, heard = PrefetchProcess(work), []
-    process.finish(TIMEOUT_S, lambda: heard.append(True), lambda: bool(heard))
+    process, heard = PrefetchProcess(work), threading.Event()
+    context = SimpleNamespace(
+        config=RunConfig(),
+        heartbeat=SimpleNamespace(record_progress=lambda phase: heard.set()),
+        replica_group=SimpleNamespace(any=bool, broadcast_bool=lambda own: heard.is_set()),
+    )
 
-    assert (heard, psutil.pid_exists(process.pid)) == ([True], False)
+    finish_on_all_ranks(process, context, is_draining=lambda: False)
+
+    assert (heard.is_set(), psutil.pid_exists(process.pid)) == (True, False)
 
 
 @pytest.mark.parametrize("end", ["raises", "is killed", "stops"])
