@@ -122,6 +122,7 @@ class FakeSlot:
     writes: bool = True
     has_left: bool = False
     is_healing: bool = False
+    is_failing: bool = False
     state: ReplicaState = ReplicaState.RUNNING
     drain_requests: list[float] = field(default_factory=list)
     saves: int = 0
