@@ -11,6 +11,7 @@ from elastic_train.diloco.engine import SyncFailed
 from elastic_train.diloco.gradients.standing_quorum import QuorumOpener, classify_states
 from elastic_train.diloco.peer_endpoint import NO_STATE
 from elastic_train.diloco.votes_and_weights import MemberReport
+from elastic_train.lighthouse.members import Member
 
 SOUND, FLIPPED, HUGE, NAN = (7, 1, 0.5), (7, 2, 0.5), (7, 3, 1e4), (7, 4, math.inf)
 JOINER, OLD = (NO_STATE, 0, 0.0), (6, 5, 0.1)
@@ -67,7 +68,7 @@ def test_a_joiner_gives_up_first_and_the_holders_in_turn_also_without_a_group(sl
         config=DilocoConfig(max_retries=4),
         replica_group=SimpleNamespace(rank=0, any=bool),
         peers=None,
-        settings=SimpleNamespace(slot=slot),
+        settings=SimpleNamespace(member=Member(slot, 0)),
         sync_events=SimpleNamespace(note=notes.append),
     )
     joiner, holder = (QuorumOpener(connections, SimpleNamespace(on_quorum_wait=list), None, 100) for _ in range(2))
