@@ -151,7 +151,8 @@ class Restorer:
             await asyncio.sleep(_POLL_S)
 
     async def _let_holders_leave(self, run_attempt: RunAttempt) -> None:
-        if run_attempt.holders and not run_attempt.is_closing:
+        # Also without a holder: a joiner may yet get the state of a replica that has given up, and train on with it.
+        if not run_attempt.is_closing:
             await ask_to_leave(run_attempt, self._slots, 0.0)
         while run_attempt.holders and not self._is_ending():
             await asyncio.sleep(_POLL_S)

@@ -148,6 +148,16 @@ def test_a_nan_beside_an_overlapped_sync_does_not_spoil_that_commit(in_own_proce
     assert [event["status"] for event in named(outcome, "run_finished")] == ["succeeded"]
 
 
+def test_no_joiner_trains_on_while_a_restore_waits_for_its_backoff(in_own_process):
+    settings = Settings(steps=4, gradient_steps=4, chunk_s=0.0)
+    cuts = [Fault(kind=Kind.CUT, slot=1, seconds=tenths / 10, peers=(0,), outer_step=2) for tenths in range(148, 160)]
+
+    outcomes = [in_own_process(play, Schedule(0, settings, (cut,))) for cut in cuts]
+
+    assert [outcome.violations for outcome in outcomes] == [[]] * len(cuts)
+    assert 2 in {len(named(outcome, "run_restored")) for outcome in outcomes}
+
+
 def test_a_silent_joiner_does_not_hold_up_the_drain_of_its_donor(in_own_process):
     faults = (
         Fault(kind=Kind.KILL, slot=1, outer_step=1, point="step", watched=1),
