@@ -13,8 +13,11 @@ SEEDS_OF_CI = range(2500)
 """About one minute on a fast core, and about five."""
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def in_own_process() -> Iterator[Callable[..., Any]]:
-    """Return a function that calls a test module's function in that process."""
+    """Return a function that calls a test module's function in that process.
+
+    It ends with the module, as a later process test would take it for one that a run has left behind.
+    """
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         yield lambda function, *arguments: pool.apply(function, arguments)
