@@ -18,7 +18,7 @@ from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, P
 from scripts.testbed.launched_run import ROOT, LaunchedRun
 
 WORKLOADS = {
-    "step": ("--diloco.sync_every", "50"),
+    "step": ("--diloco.sync_every", "20"),
     "sync": ("--diloco.sync_every", "1"),
     "gradients": ("--diloco.averaging", "gradients"),
 }
@@ -53,7 +53,7 @@ def bench_against(other: Path, config: str, rounds: int, seconds: int, as_json: 
 
     \b
     The time of a step here over that in OTHER, as mean and standard error over the rounds:
-    step        with DiLoCo and a sync every 50 steps
+    step        with DiLoCo and a sync every 20 steps
     sync        with DiLoCo and a sync after every step
     gradients   with averaged gradients
 
