@@ -255,14 +255,13 @@ class ElasticEngine(OuterSync):
             self._sync_events.on_wait_ended()
 
     def settled(self) -> None:
-        if self.outer_step == self._interval.schedule.outer_steps:
+        is_last = self.outer_step == self._interval.schedule.outer_steps
+        if is_last:
             # A peer that retries the last sync must not wait for this replica. It fetches the state instead.
             self._connections.close_membership()
-        if self._interval.pending_tokens or self._config.fragments > 1:
-            # No report has covered these steps yet. A NaN in their moments would return with each heal and restore.
-            for moment in self._hooks.moments().values():
-                moment.nan_to_num_(0.0, 0.0, 0.0)
-        self._publisher.publish(self._committed_state.header(self.outer_step))
+        # A report shows a NaN, but none covers overlapped or carried steps, other fragments, or a late last interval.
+        has_unreported_steps = self._interval.pending_tokens > 0 or self._config.fragments > 1 or is_last
+        self._publisher.publish(self._committed_state.header(self.outer_step), checks_moments=has_unreported_steps)
         self._peer_endpoint.set_state(self.outer_step, self._committed_state.state_hash)
         if self._joins_when_settled:
             # Only now, so that a joiner which must leave during these waits has a state to leave with.

@@ -10,6 +10,7 @@ computed into spare memory.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -25,6 +26,8 @@ from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import combine, hash_tensors
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Loan, Snapshot
+
+logger = logging.getLogger(__name__)
 
 _HOST = torch.device("cpu")
 
@@ -98,12 +101,13 @@ class SnapshotPublisher:
         self._newest: runtime.Future[Snapshot] | None = None
         self._loans: list[_Lent] = []
 
-    def publish(self, header: Mapping[str, Any]) -> None:
+    def publish(self, header: Mapping[str, Any], *, checks_moments: bool = False) -> None:
         """Start publishing the current state, which must not change until :meth:`wait_until_copied` returns.
 
         Args:
             header: identifies the state: outer_step, rank_hash, state_hash, history. The publisher adds the trainer's
                 counters and a hash over rank_hash and the moments.
+            checks_moments: if one is not finite, the snapshot gets those of a new optimizer.
         """
         self.wait_until_published()
         buffer_set = self._buffer_sets.pop(1 if self._keep_if_read(self._buffer_sets[0].snapshot) else 0)
@@ -116,7 +120,7 @@ class SnapshotPublisher:
         self._is_published.clear()
         self._thread = runtime.Thread(
             target=self._make_snapshot,
-            args=(buffer_set, full_header, moments, self._newest),
+            args=(buffer_set, full_header, moments, self._newest, checks_moments),
             name="snapshot",
             daemon=True,
         )
@@ -246,6 +250,7 @@ class SnapshotPublisher:
         header: Mapping[str, Any],
         moments: Mapping[str, torch.Tensor],
         future: runtime.Future[Snapshot],
+        checks_moments: bool,
     ) -> None:
         device = next((tensor.device for tensor in moments.values() if tensor.device.type != "cpu"), _HOST)
         try:
@@ -253,6 +258,8 @@ class SnapshotPublisher:
                 inner, outer = self._copy(buffer_set, moments)
             self._copied.set()
             # The trainer may change the moments from here on.
+            if checks_moments:
+                _reset_unless_finite(inner)
             full_header = {**header, "whole_hash": combine([header["rank_hash"], hash_tensors(inner)])}
             buffer_set.snapshot = Snapshot(full_header, {INNER: inner, OUTER: outer})
             self._published.append(buffer_set.snapshot)
@@ -294,6 +301,16 @@ class SnapshotPublisher:
             else:
                 buffers[name] = torch.empty(shape, dtype=dtype, pin_memory=self._fragments[0].pin_memory)
         return buffers[name]
+
+
+def _reset_unless_finite(moments: Mapping[str, torch.Tensor]) -> None:
+    """Keep a NaN from returning with each heal and restore. The live moments keep it, so the replica is fenced."""
+    if all(moment.sum().isfinite() for moment in moments.values()):
+        return
+    logger.warning("the inner optimizer's moments are not finite: the snapshot has those of a new optimizer")
+    # Also the counts of steps. Without its bias correction, Adam's next steps would be several times too large.
+    for moment in moments.values():
+        moment.zero_()
 
 
 def full_hash(rank_hash: int, moments: Mapping[str, torch.Tensor]) -> int:

@@ -28,6 +28,7 @@ from elastic_train.diloco.engine import OuterSync
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.replica.checkpoint.content import OuterContent
+from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.loop import StepResult
 from elastic_train.replica.rank_context import RankContext
@@ -258,11 +259,13 @@ def rows_of(engine: OuterSync) -> np.ndarray:
     return torch.cat([*engine.anchor().values()]).view(-1, ROW).numpy().copy()
 
 
-def copy_full_state(state: TrainingState, engine: OuterSync, *_: object) -> dict[str, Any]:
+def copy_full_state(
+    state: TrainingState, engine: OuterSync, diloco: DilocoConfig, copies: HostCopies
+) -> dict[str, Any]:
     return {
         "rows": rows_of(engine),
         "outer_momentum": {name: tensor.numpy().copy() for name, tensor in engine.momentum().items()},
-        "moments": {name: tensor.numpy().copy() for name, tensor in moments(state.optimizers).items()},
+        "moments": {name: copies.of(tensor).numpy() for name, tensor in moments(state.optimizers).items()},
         "counters": state.export_counters(),
     }
 

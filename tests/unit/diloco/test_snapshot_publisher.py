@@ -121,6 +121,20 @@ def test_a_snapshot_has_moments_outer_state_counters_and_hash(publishing: Publis
     assert publishing.rank.points == ["snapshot"]
 
 
+@pytest.mark.parametrize("number", [1.0, float("nan"), float("-inf")])
+def test_moments_that_are_not_finite_are_served_as_those_of_a_new_optimizer(publishing: Publishing, number) -> None:
+    publishing.rank.exp_avg[1, 1] = number
+    live = hash_tensors(publishing.rank.moments())
+
+    publishing.publisher.publish(HEADER, checks_moments=True)
+
+    snapshot = publishing.publisher.newest
+    new = hash_tensors({"0.0.exp_avg": torch.zeros(2, 3), "0.0.step": torch.tensor(0.0)})
+    assert hash_tensors(snapshot.sections[INNER]) == (live if number == 1.0 else new)
+    assert snapshot.header["whole_hash"] == combine([-7, hash_tensors(snapshot.sections[INNER])])
+    assert hash_tensors(publishing.rank.moments()) == live
+
+
 def test_the_trainer_waits_for_the_copy_before_it_changes_the_moments(publishing: Publishing) -> None:
     rank, go, changed = publishing.rank, threading.Event(), threading.Event()
 

@@ -1,8 +1,11 @@
 import logging
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
+from elastic_train.diloco.gradients.engine import GradientEngine
+from elastic_train.diloco.gradients.model_state import WHOLE
 from scripts.explore.planted_bugs import planted
 from scripts.explore.schedule import CONTROLLER, Fault, Kind, Schedule, Settings, draw
 from scripts.explore.shrink import shrink
@@ -21,7 +24,7 @@ TWO_STALLS = Schedule(
 
 
 def play(schedule, bug=None, stops=True):
-    with planted(bug), simulator() as playing:
+    with planted(bug), simulator(logging.WARNING) as playing:
         return playing.play(schedule, stops_at_violation=stops)
 
 
@@ -33,6 +36,19 @@ def traces_in_both_orders(seeds):
 def shrunk(schedule, bug):
     with planted(bug), simulator() as playing:
         return shrink(playing, playing.play(schedule))
+
+
+def steps_served_on_leaving(schedule):
+    """Return the outer step of the state that each replica's server has for a joiner, when the replica has left."""
+    served, leave = {}, GradientEngine.leave
+
+    def leave_and_ask(engine):
+        leave(engine)
+        snapshot = engine._connections.endpoint.server.make_snapshot(engine.outer_step, WHOLE.section, "joiner", 0.0)
+        served[engine._slot] = snapshot and snapshot.header["outer_step"]
+
+    with patch.object(GradientEngine, "leave", leave_and_ask):
+        return served, play(schedule)
 
 
 def named(outcome, name):
@@ -148,6 +164,15 @@ def test_a_nan_beside_an_overlapped_sync_does_not_spoil_that_commit(in_own_proce
     assert [event["status"] for event in named(outcome, "run_finished")] == ["succeeded"]
 
 
+def test_a_late_replica_does_not_finish_with_a_nan_in_its_snapshot(in_own_process):
+    faults = (Fault(kind=Kind.NAN, outer_step=2, point="step"), Fault(kind=Kind.SLOW, seconds=1.0, point="step"))
+
+    outcome = in_own_process(play, Schedule(0, Settings(replicas=3, grace_s=0.3, steps=6), faults))
+
+    assert (outcome.violations, [event["replica"] for event in named(outcome, "caught_up")]) == ([], [0])
+    assert any("the snapshot has those of a new optimizer" in line for line in outcome.lines())
+
+
 def test_no_joiner_trains_on_while_a_restore_waits_for_its_backoff(in_own_process):
     settings = Settings(steps=4, gradient_steps=4, chunk_s=0.0)
     cuts = [Fault(kind=Kind.CUT, slot=1, seconds=tenths / 10, peers=(0,), outer_step=2) for tenths in range(148, 160)]
@@ -156,6 +181,18 @@ def test_no_joiner_trains_on_while_a_restore_waits_for_its_backoff(in_own_proces
 
     assert [outcome.violations for outcome in outcomes] == [[]] * len(cuts)
     assert 2 in {len(named(outcome, "run_restored")) for outcome in outcomes}
+
+
+def test_a_replica_that_leaves_while_it_catches_up_serves_the_state_that_it_has_kept(in_own_process):
+    faults = (
+        Fault(kind=Kind.KILL, slot=1, outer_step=1),
+        Fault(kind=Kind.LOSE_ANSWERS, slot=1, peers=(0,), point="vote", watched=1, skips=1, seconds=0.01),
+        Fault(kind=Kind.INTERRUPT, point="fenced", watched=1),
+    )
+
+    served, outcome = in_own_process(steps_served_on_leaving, Schedule(0, Settings(steps=9, gradient_steps=9), faults))
+
+    assert (outcome.violations, served[1]) == ([], named(outcome, "fenced")[0]["outer_step"])
 
 
 def test_a_silent_joiner_does_not_hold_up_the_drain_of_its_donor(in_own_process):
