@@ -68,6 +68,8 @@ class CompileStore:
         self._handles: dict[_SlotArchive, ReplicaActorHandle] = {}
         self._untried: dict[int, set[str]] = {}
         """By slot: the archives of an incarnation that has not made a step yet."""
+        self._uncommitted_slots: set[int] = set()
+        """Slots whose incarnation has made a step with archives, and no commit yet. Only a sync shows a NaN."""
         self._suspect_slots: set[int] = set()
         """Slots whose next start is without archives."""
         self._proven: set[str] = set()
@@ -83,6 +85,7 @@ class CompileStore:
         """Send the hosts of a prepared incarnation the archives that its ranks lack. The next call finds a lost one."""
         discard = slot in self._suspect_slots
         self._suspect_slots.discard(slot)
+        self._uncommitted_slots.discard(slot)
         self._untried[slot] = set()
         await asyncio.gather(*(self._supply(slot, handle, discard) for handle in handles))
 
@@ -120,13 +123,17 @@ class CompileStore:
             # A rank packs only after a step.
             self._proven.add(event["archive"])
             self._announced.put_nowait(_Announcement(handle, event["archive"], event["serial"]))
-        elif event["event"] == "first_step":
-            self._proven |= self._untried.pop(slot, set())
+        elif event["event"] == "first_step" and (tried := self._untried.pop(slot, None)):
+            self._proven |= tried
+            self._uncommitted_slots.add(slot)
+        elif event["event"] == "sync_committed":
+            self._uncommitted_slots.discard(slot)
         elif event["event"] == "failure_detected":
-            untried = self._untried.pop(slot, None)
+            untried = self._untried.pop(slot, set())
             # A checksum does not show that the code in an archive runs on this host.
-            if untried and event["cause"] in _MAY_BE_THE_CACHE and event.get("signal") not in _FROM_OUTSIDE:
-                logger.warning("replica %d failed before its first step, so it starts without compile archives", slot)
+            has_crashed = untried and event["cause"] in _MAY_BE_THE_CACHE and event.get("signal") not in _FROM_OUTSIDE
+            if has_crashed or (slot in self._uncommitted_slots and event["cause"] == "non_finite"):
+                logger.warning("replica %d failed soon after its start, so it starts without compile archives", slot)
                 self._suspect_slots.add(slot)
                 for name in untried - self._proven:
                     self._drop(name)
