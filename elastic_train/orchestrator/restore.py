@@ -60,29 +60,40 @@ class Restorer:
                 return run_result
             began = run.clock.monotonic()
             restore_request = await self._wait_until_lost(run_attempt)
-            healthy_s = run.clock.monotonic() - began
-            await self._save_last_commit(run_attempt)
-            if (text := await from_storage(_written_end, run.config, run.folder.path, run_attempt)) is not None:
-                run.log.emit("note", text=text)
-                return RunResult(status="succeeded")
-            checkpoint, no_checkpoint_reason = await from_storage(
-                last_checkpoint, run.config, run.folder.path, self._resumed_checkpoint
-            )
-            failure = RunFailure(
-                cause=restore_request.cause,
-                reason=restore_request.reason,
-                outer_step=checkpoint.info.outer_step if checkpoint is not None else None,
-                no_checkpoint_reason=no_checkpoint_reason,
-                healthy_s=healthy_s,
-            )
-            decision = decide_restore(failure, self._history, recovery=run.config.recovery, jitter=run.jitter.random())
-            if isinstance(decision, Stop):
-                return RunResult(status="failed", cause=decision.cause, reason=decision.reason)
-            assert checkpoint is not None, "without one the decision is to stop"
-            self._history.append(failure)
-            run.log.emit("note", text=f"{restore_request.reason}: all replicas begin again from {checkpoint.path}")
-            await asyncio.sleep(decision.delay_s)
-            self._begin_attempt(checkpoint)
+            run_result = await self._restore(run_attempt, restore_request, healthy_s=run.clock.monotonic() - began)
+            if run_result is not None:
+                return run_result
+
+    async def _restore(self, run_attempt: RunAttempt, request: RestoreRequest, *, healthy_s: float) -> RunResult | None:
+        """Begin the next run attempt from the newest checkpoint. Return the run's result if it ends instead."""
+        run = self._run
+        await self._save_last_commit(run_attempt)
+        saved_step = run_attempt.saved_step
+        if (text := await from_storage(_written_end, run.config, run.folder.path, run_attempt)) is not None:
+            run.log.emit("note", text=text)
+            return RunResult(status="succeeded")
+        checkpoint, no_checkpoint_reason = await from_storage(
+            last_checkpoint, run.config, run.folder.path, self._resumed_checkpoint
+        )
+        failure = RunFailure(
+            cause=request.cause,
+            reason=request.reason,
+            outer_step=checkpoint.info.outer_step if checkpoint is not None else None,
+            no_checkpoint_reason=no_checkpoint_reason,
+            healthy_s=healthy_s,
+        )
+        decision = decide_restore(failure, self._history, recovery=run.config.recovery, jitter=run.jitter.random())
+        if isinstance(decision, Stop):
+            return RunResult(status="failed", cause=decision.cause, reason=decision.reason)
+        assert checkpoint is not None, "without one the decision is to stop"
+        run.log.emit("note", text=f"{request.reason}: all replicas begin again from {checkpoint.path}")
+        await asyncio.sleep(decision.delay_s)
+        if run_attempt.holders or run_attempt.saved_step > saved_step:
+            # A joiner has got the state meanwhile. Its checkpoint is newer, and may replace the chosen one.
+            return await self._restore(run_attempt, request, healthy_s=healthy_s)
+        self._history.append(failure)
+        self._begin_attempt(checkpoint)
+        return None
 
     async def _open_barrier(self, run_attempt: RunAttempt) -> RunResult | None:
         """Open the start barrier. Return the run's result if the attempt cannot start."""
@@ -141,16 +152,16 @@ class Restorer:
         """Wait until the replicas that still hold the state have left, and one of them has written it."""
         if not self._run.config.diloco.traits.is_resumable:
             return
-        await self._let_holders_leave(run_attempt)
+        await self._let_replicas_leave(run_attempt)
         await wait_for_orphan_writes(self._run, run_attempt)
         # A joiner may have got the state from an orphan.
         await self._merge_all()
-        await self._let_holders_leave(run_attempt)
+        await self._let_replicas_leave(run_attempt)
         # The manager ends the run and cancels this task, unless the replicas that have finished are lost.
         while self._is_ending():
             await asyncio.sleep(_POLL_S)
 
-    async def _let_holders_leave(self, run_attempt: RunAttempt) -> None:
+    async def _let_replicas_leave(self, run_attempt: RunAttempt) -> None:
         # Also without a holder: a joiner may yet get the state of a replica that has given up, and train on with it.
         if not run_attempt.is_closing:
             await ask_to_leave(run_attempt, self._slots, 0.0)

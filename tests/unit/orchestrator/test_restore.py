@@ -124,6 +124,36 @@ def test_all_replicas_restart_from_the_newest_checkpoint(tmp_path: Path) -> None
     play(scenario)
 
 
+@pytest.mark.parametrize("has_written", [True, False])
+def test_a_commit_that_a_joiner_gets_after_the_choice_of_a_checkpoint_is_restored(tmp_path: Path, has_written) -> None:
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+        scene.write_checkpoint(1)
+        restoring, first = scene.start_restorer(), await scene.begin()
+
+        def write_and_leave() -> None:
+            scene.write_checkpoint(2)
+            first.saved_step = 2
+            first.holders.clear()
+
+        def get_the_state(event: Any) -> None:
+            if event["event"] == "note" and not first.saved_step:
+                first.holders.add(1)
+                if has_written:
+                    write_and_leave()
+
+        scene.run.log.subscribe(get_the_state)
+        scene.fail_all()
+        if not has_written:
+            await until(lambda: bool(first.holders), within_s=END_S)
+            write_and_leave()
+        await wait_until_ended(first)
+        assert scene.run.run_attempt.checkpoint.info.outer_step == 2
+        restoring.cancel()
+
+    play(scenario)
+
+
 def test_a_late_survivor_does_not_go_on_from_before_the_newest_checkpoint(tmp_path: Path) -> None:
     async def scenario() -> None:
         scene = RestoreScene(tmp_path)
