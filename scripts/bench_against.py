@@ -6,11 +6,12 @@ import json
 import os
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import click
+import psutil
 
 from elastic_train.events import Record
 from scripts.benchmarks.comparisons import mean_of
@@ -97,9 +98,15 @@ def _time_steps(
         return [step_s(run.events(), began) for run in runs]
 
 
+def _threads(run: LaunchedRun) -> Iterator[int]:
+    for process in run.processes():
+        with suppress(psutil.NoSuchProcess):
+            yield from (thread.id for thread in process.threads())
+
+
 def _take_turns(runs: Sequence[LaunchedRun], cores: Sequence[int], seconds: float) -> None:
     """Let the runs change cores again and again. A virtual machine's cores can differ by a tenth, for minutes."""
-    threads_by_run = [[thread.id for process in run.processes() for thread in process.threads()] for run in runs]
+    threads_by_run = [list(_threads(run)) for run in runs]
     for turn in range(round(seconds / _TURN_S)):
         for number, threads in enumerate(threads_by_run):
             for thread in threads:

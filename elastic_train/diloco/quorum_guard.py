@@ -95,7 +95,7 @@ class MemberGuard:
         if own in members:
             return max_retries + members.index(own)
         member_lives = self._rank == 0 and not all(self._peers.is_dead(*member) for member in members)
-        return max_retries // 2 if member_lives else max_retries + own.slot
+        return tolerated_by_joiner(max_retries) if member_lives else max_retries + own.slot
 
     def wait_reason(self) -> str:
         """Return why the quorum has not formed yet, for the log."""
@@ -138,6 +138,11 @@ class MajorityGuard(MemberGuard):
 
     def _absent(self, reports: Sequence[MemberReport]) -> list[Member]:
         return _needed(self._peers.fetch_progress(), reports)
+
+
+def tolerated_by_joiner(max_retries: int) -> int:
+    """Return how many attempts in a row may fail for a joiner, given ``diloco.max_retries``."""
+    return max_retries // 2
 
 
 def is_majority(voters: int, members: int) -> bool:

@@ -55,8 +55,8 @@ class Drain:
         has_drained = await self._drain(training)
         # A replica that is cut off may have made commits of which the controller has not heard.
         await wait_for_orphan_writes(run, run_attempt)
-        last_outer_step, written = max(run_attempt.outer_steps.values(), default=0), run_attempt.orphans_checkpoint
-        if not has_drained or (written is not None and written.outer_step >= last_outer_step):
+        last_outer_step = max(run_attempt.outer_steps.values(), default=0)
+        if not has_drained or run_attempt.orphans_wrote(last_outer_step, full=False):
             return
         if last_outer_step <= run_attempt.first_outer_step:
             self._note("nothing was committed since the run began, so there is nothing to write")

@@ -21,7 +21,7 @@ from elastic_train.diloco.gradients.shares import BatchShape, Share, deal
 from elastic_train.diloco.peer_endpoint import NO_STATE
 from elastic_train.diloco.peers import NO_PEER, PeerState
 from elastic_train.diloco.quorum import FAST_POLL_S, QuorumWaiter
-from elastic_train.diloco.quorum_guard import HolderGuard, LiveMemberMissing
+from elastic_train.diloco.quorum_guard import HolderGuard, LiveMemberMissing, tolerated_by_joiner
 from elastic_train.diloco.replica_group import ReplicaBroken
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
 from elastic_train.lighthouse.members import Member
@@ -155,7 +155,7 @@ class QuorumOpener:
     def count_failure_as_joiner(self, attempt: AttemptResult) -> None:
         """Count a failed attempt. A joiner may be the cause, so it raises SyncFailed long before its peers would."""
         self.failures += 1
-        if self.failures > self._connections.config.max_retries // 2:
+        if self.failures > tolerated_by_joiner(self._connections.config.max_retries):
             text = f"{self.failures} attempts failed while this replica healed, the last: {attempt.error}"
             self._connections.sync_events.note(text)
             raise SyncFailed(text)

@@ -12,7 +12,7 @@ import torch
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco import fencing
 from elastic_train.diloco.committed_state import CommitId
-from elastic_train.diloco.engine import NonFinite, Outlier, Sync, SyncKind
+from elastic_train.diloco.engine import NonFinite, NoPeerState, Outlier, Sync, SyncKind
 from elastic_train.diloco.peers import Peers
 from elastic_train.diloco.quorum_guard import MemberGuard
 from elastic_train.diloco.recent_syncs import LossSpike
@@ -38,6 +38,17 @@ def await_reports() -> None:
 def notes_of(replica: Replica) -> list[str]:
     await_reports()
     return [call[-1] for call in replica.sync_events.of("note", "note_once")]
+
+
+def test_a_replica_whose_heals_leave_it_behind_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    with world(1) as run:
+        (replica,), own_commit = run.replicas, Sync(kind=SyncKind.HEALED, outer_step=0)
+        fences = replica.engine._fencing
+        monkeypatch.setattr(fences, "_heal", lambda *_: own_commit)
+
+        assert [fences.handle_stale_reads(1, [1]) for _ in range(2)] == [own_commit] * 2
+        with pytest.raises(NoPeerState, match="has missed a sync"):
+            fences.handle_stale_reads(1, [1])
 
 
 @pytest.mark.parametrize("snapshots", [1, 2])
