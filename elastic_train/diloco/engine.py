@@ -301,7 +301,7 @@ class TrainerHooks(LoopHooks, Protocol):
         """
 
     def moments(self) -> Mapping[str, torch.Tensor]:
-        """Return this rank's live shards of the inner optimizer by name. The next inner step changes them."""
+        """Return this rank's live shards of the inner optimizer, as ``<parameter>.<key>``. Each step changes them."""
 
     def load_state(self, snapshot: Snapshot) -> None:
         """Load a peer's moments, counters and data positions. Reassign the data of the header's retired slots.

@@ -11,6 +11,7 @@ computed into spare memory.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -100,6 +101,8 @@ class SnapshotPublisher:
         """The live tensors that the newest snapshot is made of."""
         self._newest: runtime.Future[Snapshot] | None = None
         self._loans: list[_Lent] = []
+        self._checks_moments = False
+        """Stays true until a check finds them finite: the live ones keep a NaN, until a fence replaces them."""
 
     def publish(self, header: Mapping[str, Any], *, checks_moments: bool = False) -> None:
         """Start publishing the current state, which must not change until :meth:`wait_until_copied` returns.
@@ -107,9 +110,10 @@ class SnapshotPublisher:
         Args:
             header: identifies the state: outer_step, rank_hash, state_hash, history. The publisher adds the trainer's
                 counters and a hash over rank_hash and the moments.
-            checks_moments: if one is not finite, the snapshot gets those of a new optimizer.
+            checks_moments: whether they may have a NaN, which must not return with each heal and restore.
         """
         self.wait_until_published()
+        self._checks_moments |= checks_moments
         buffer_set = self._buffer_sets.pop(1 if self._keep_if_read(self._buffer_sets[0].snapshot) else 0)
         self._buffer_sets.append(buffer_set)
         self._clear(buffer_set)
@@ -120,7 +124,7 @@ class SnapshotPublisher:
         self._is_published.clear()
         self._thread = runtime.Thread(
             target=self._make_snapshot,
-            args=(buffer_set, full_header, moments, self._newest, checks_moments),
+            args=(buffer_set, full_header, moments, self._newest),
             name="snapshot",
             daemon=True,
         )
@@ -250,7 +254,6 @@ class SnapshotPublisher:
         header: Mapping[str, Any],
         moments: Mapping[str, torch.Tensor],
         future: runtime.Future[Snapshot],
-        checks_moments: bool,
     ) -> None:
         device = next((tensor.device for tensor in moments.values() if tensor.device.type != "cpu"), _HOST)
         try:
@@ -258,8 +261,8 @@ class SnapshotPublisher:
                 inner, outer = self._copy(buffer_set, moments)
             self._copied.set()
             # The trainer may change the moments from here on.
-            if checks_moments:
-                _reset_unless_finite(inner)
+            if self._checks_moments:
+                self._checks_moments = _reset_non_finite(inner)
             full_header = {**header, "whole_hash": combine([header["rank_hash"], hash_tensors(inner)])}
             buffer_set.snapshot = Snapshot(full_header, {INNER: inner, OUTER: outer})
             self._published.append(buffer_set.snapshot)
@@ -303,14 +306,19 @@ class SnapshotPublisher:
         return buffers[name]
 
 
-def _reset_unless_finite(moments: Mapping[str, torch.Tensor]) -> None:
-    """Keep a NaN from returning with each heal and restore. The live moments keep it, so the replica is fenced."""
-    if all(moment.sum().isfinite() for moment in moments.values()):
-        return
-    logger.warning("the inner optimizer's moments are not finite: the snapshot has those of a new optimizer")
-    # Also the counts of steps. Without its bias correction, Adam's next steps would be several times too large.
-    for moment in moments.values():
-        moment.zero_()
+def _reset_non_finite(moments: Mapping[str, torch.Tensor]) -> bool:
+    """Zero the optimizer's state of each parameter that has a NaN in it. Return whether there was one.
+
+    The other parameters keep theirs: ranks with copies of one must treat it alike, and cannot confer in this thread.
+    """
+    spoiled = {name.rpartition(".")[0] for name, moment in moments.items() if not math.isfinite(moment.sum())}
+    if spoiled:
+        logger.warning("the moments of %d parameters are not finite, and are reset in the snapshot", len(spoiled))
+    for name, moment in moments.items():
+        # Also the count of steps. Without its bias correction, Adam's next steps would be several times too large.
+        if name.rpartition(".")[0] in spoiled:
+            moment.zero_()
+    return bool(spoiled)
 
 
 def full_hash(rank_hash: int, moments: Mapping[str, torch.Tensor]) -> int:

@@ -69,7 +69,7 @@ class CompileStore:
         self._untried: dict[int, set[str]] = {}
         """By slot: the archives of an incarnation that has not made a step yet."""
         self._uncommitted_slots: set[int] = set()
-        """Slots whose incarnation has made a step with archives, and no commit yet. Only a sync shows a NaN."""
+        """Slots whose incarnation has made a step with archives, and no commit of one. Only a sync shows a NaN."""
         self._suspect_slots: set[int] = set()
         """Slots whose next start is without archives."""
         self._proven: set[str] = set()
@@ -126,7 +126,7 @@ class CompileStore:
         elif event["event"] == "first_step" and (tried := self._untried.pop(slot, None)):
             self._proven |= tried
             self._uncommitted_slots.add(slot)
-        elif event["event"] == "sync_committed":
+        elif event["event"] == "sync_committed" and event["tokens"]:
             self._uncommitted_slots.discard(slot)
         elif event["event"] == "failure_detected":
             untried = self._untried.pop(slot, set())

@@ -83,14 +83,15 @@ class Restorer:
             healthy_s=healthy_s,
         )
         decision = decide_restore(failure, self._history, recovery=run.config.recovery, jitter=run.jitter.random())
+        if checkpoint is not None and not isinstance(decision, Stop):
+            run.log.emit("note", text=f"{request.reason}: all replicas begin again from {checkpoint.path}")
+            await asyncio.sleep(decision.delay_s)
+        if run.config.diloco.traits.is_resumable and (run_attempt.holders or run_attempt.saved_step > saved_step):
+            # A joiner has got the state meanwhile. Its checkpoint is newer, and may replace the chosen one.
+            return await self._restore(run_attempt, request, healthy_s=healthy_s)
         if isinstance(decision, Stop):
             return RunResult(status="failed", cause=decision.cause, reason=decision.reason)
         assert checkpoint is not None, "without one the decision is to stop"
-        run.log.emit("note", text=f"{request.reason}: all replicas begin again from {checkpoint.path}")
-        await asyncio.sleep(decision.delay_s)
-        if run_attempt.holders or run_attempt.saved_step > saved_step:
-            # A joiner has got the state meanwhile. Its checkpoint is newer, and may replace the chosen one.
-            return await self._restore(run_attempt, request, healthy_s=healthy_s)
         self._history.append(failure)
         self._begin_attempt(checkpoint)
         return None

@@ -74,7 +74,7 @@ BUGS: Mapping[str, tuple[Change, ...]] = {
     "lone_nan_takes_the_commit_along": (
         Change("diloco.fencing.Fencing.handle_left_out", "NonFiniteUpdate if self._is_sound() else", ""),
     ),
-    "snapshot_keeps_a_nan": (Change("diloco.elastic.ElasticEngine.settled", "=has_unreported_steps", "=False"),),
+    "snapshot_keeps_a_nan": (Change("diloco.snapshot_publisher._reset_non_finite", "moment.zero_()", "pass"),),
     "catch_up_carries_a_counted_update": (
         Change("diloco.healing.Healer.catch_up", "included = last_vote.contribution", "pass"),
     ),

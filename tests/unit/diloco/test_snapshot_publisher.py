@@ -121,18 +121,21 @@ def test_a_snapshot_has_moments_outer_state_counters_and_hash(publishing: Publis
     assert publishing.rank.points == ["snapshot"]
 
 
-@pytest.mark.parametrize("number", [1.0, float("nan"), float("-inf")])
-def test_moments_that_are_not_finite_are_served_as_those_of_a_new_optimizer(publishing: Publishing, number) -> None:
+@pytest.mark.parametrize("number", [float("nan"), float("-inf")])
+def test_the_optimizers_state_of_a_parameter_is_reset_if_it_is_not_finite(publishing: Publishing, number) -> None:
     publishing.rank.exp_avg[1, 1] = number
-    live = hash_tensors(publishing.rank.moments())
+    sound = {"0.1.exp_avg": torch.ones(2), "0.1.step": torch.tensor(4.0)}
+    live = {**publishing.rank.moments(), **sound}
+    publishing.rank.moments, live_hash = lambda: live, hash_tensors(live)
 
     publishing.publisher.publish(HEADER, checks_moments=True)
+    snapshots = [publishing.publisher.newest, publishing.publish(outer_step=4)]
 
-    snapshot = publishing.publisher.newest
-    new = hash_tensors({"0.0.exp_avg": torch.zeros(2, 3), "0.0.step": torch.tensor(0.0)})
-    assert hash_tensors(snapshot.sections[INNER]) == (live if number == 1.0 else new)
-    assert snapshot.header["whole_hash"] == combine([-7, hash_tensors(snapshot.sections[INNER])])
-    assert hash_tensors(publishing.rank.moments()) == live
+    served_hash = hash_tensors({"0.0.exp_avg": torch.zeros(2, 3), "0.0.step": torch.tensor(0.0), **sound})
+    for snapshot in snapshots:
+        assert hash_tensors(snapshot.sections[INNER]) == served_hash
+        assert snapshot.header["whole_hash"] == combine([-7, served_hash])
+    assert hash_tensors(live) == live_hash
 
 
 def test_the_trainer_waits_for_the_copy_before_it_changes_the_moments(publishing: Publishing) -> None:

@@ -120,27 +120,28 @@ def test_a_lost_host_and_a_damaged_archive_leave_the_last_one(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("failure", "events", "is_kept"),
     [
-        ({"cause": "signal", "signal": "SIGILL"}, [], False),
-        ({"cause": "exception"}, [], False),
-        ({"cause": "device_error"}, [], False),
-        ({"cause": "hang"}, [], False),
-        ({"cause": "exception"}, ["first_step"], True),
-        ({"cause": "non_finite"}, ["first_step"], False),
-        ({"cause": "non_finite"}, ["first_step", "sync_committed"], True),
-        ({"cause": "signal", "signal": "SIGTERM"}, [], True),
-        ({"cause": "signal", "signal": "SIGKILL"}, [], True),
-        ({"cause": "heal_failed"}, [], True),
+        ({"cause": "signal", "signal": "SIGILL"}, {}, False),
+        ({"cause": "exception"}, {}, False),
+        ({"cause": "device_error"}, {}, False),
+        ({"cause": "hang"}, {}, False),
+        ({"cause": "exception"}, {"first_step": {}}, True),
+        ({"cause": "non_finite"}, {"first_step": {}}, False),
+        ({"cause": "non_finite"}, {"first_step": {}, "sync_committed": {"tokens": 0}}, False),
+        ({"cause": "non_finite"}, {"first_step": {}, "sync_committed": {"tokens": 8}}, True),
+        ({"cause": "signal", "signal": "SIGTERM"}, {}, True),
+        ({"cause": "signal", "signal": "SIGKILL"}, {}, True),
+        ({"cause": "heal_failed"}, {}, True),
     ],
 )
 def test_an_archive_is_withheld_from_one_start_if_it_may_have_ended_a_rank(
-    tmp_path: Path, failure: dict[str, str], events: list[str], is_kept: bool
+    tmp_path: Path, failure: dict[str, str], events: dict, is_kept: bool
 ) -> None:
     async def scenario() -> None:
         run = Run(tmp_path / "run")
         await run.compile(0, await run.start(0), 5)
         host = await run.start(1)
-        for event in events:
-            run.log.emit(event, replica=1)
+        for event, fields in events.items():
+            run.log.emit(event, replica=1, **fields)
         run.log.emit("failure_detected", replica=1, **failure)
         await run.start(1, on=host)
         await run.store.flush()

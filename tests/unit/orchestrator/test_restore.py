@@ -154,6 +154,27 @@ def test_a_commit_that_a_joiner_gets_after_the_choice_of_a_checkpoint_is_restore
     play(scenario)
 
 
+def test_a_run_does_not_fail_for_want_of_a_checkpoint_that_a_joiner_has_just_written(tmp_path, monkeypatch) -> None:
+    async def scenario() -> None:
+        scene = RestoreScene(tmp_path)
+
+        def search_while_it_writes(*arguments: Any) -> Any:
+            found = last_checkpoint(*arguments)
+            if not first.saved_step:
+                scene.write_checkpoint(2)
+                first.saved_step = 2
+            return found
+
+        monkeypatch.setattr("elastic_train.orchestrator.restore.last_checkpoint", search_while_it_writes)
+        restoring, first = scene.start_restorer(), await scene.begin()
+        scene.fail_all()
+        await wait_until_ended(first)
+        assert scene.run.run_attempt.checkpoint.info.outer_step == 2
+        restoring.cancel()
+
+    play(scenario)
+
+
 def test_a_late_survivor_does_not_go_on_from_before_the_newest_checkpoint(tmp_path: Path) -> None:
     async def scenario() -> None:
         scene = RestoreScene(tmp_path)

@@ -170,7 +170,7 @@ def test_a_late_replica_does_not_finish_with_a_nan_in_its_snapshot(in_own_proces
     outcome = in_own_process(play, Schedule(0, Settings(replicas=3, grace_s=0.3, steps=6), faults))
 
     assert (outcome.violations, [event["replica"] for event in named(outcome, "caught_up")]) == ([], [0])
-    assert any("the snapshot has those of a new optimizer" in line for line in outcome.lines())
+    assert any("are reset in the snapshot" in line for line in outcome.lines())
 
 
 def test_no_joiner_trains_on_while_a_restore_waits_for_its_backoff(in_own_process):
