@@ -28,7 +28,7 @@ class ReplicaState(StrEnum):
 
     @property
     def is_end(self) -> bool:
-        """True for the states that a replica never leaves."""
+        """True for the final states. A replica leaves one only if it is lost while it writes the run's last state."""
         return self in END_STATES
 
 
@@ -86,6 +86,7 @@ def _build_table() -> Mapping[tuple[ReplicaState, Trigger], ReplicaState]:
         (s.HEALING, t.HEAL_STARTED): s.HEALING,
         **{(s.DRAINING, trigger): s.DRAINING for trigger in (t.HEAL_STARTED, t.HEAL_FINISHED, t.JOINED)},
         (s.DRAINING, t.DRAINED): s.STOPPED,
+        (s.SUCCEEDED, t.FAILED): s.BACKOFF,
         (s.BACKOFF, t.RESTART): s.STARTING,
         (s.BACKOFF, t.REALLOCATE): s.PENDING,
         (s.BACKOFF, t.RETIRE): s.FAILED,

@@ -7,6 +7,7 @@ cause once, and ends the incarnation on all hosts. It reports the end to the reg
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Protocol
@@ -202,6 +203,12 @@ class ReplicaActorGroup:
             handle.kill()
         return bool(self._survivors)
 
+    async def orphan_ranks_after_a_loss(self) -> None:
+        """Watch an idle replica. Otherwise the orphans of one host would wait in vain for the other ranks to write."""
+        with contextlib.suppress(ReplicaActorLost):
+            await self._wait_for_all([handle.raise_when_lost() for handle in self._handles])
+        self.orphan_surviving_ranks()
+
     async def close_survivors(self) -> None:
         """End the ranks of the surviving actors after one actor was lost."""
         await self._close(self._survivors, 0.0)
@@ -223,6 +230,9 @@ class ReplicaActorGroup:
 
     async def _require_all(self) -> None:
         """Raise if an actor is lost, before idle ranks begin collectives that would not match those of its orphans."""
+        if self._lost is not None:
+            # It stays the cause, also after the survivors were killed.
+            await self._lost.call(self._lost.actor.process_id)
         await self._wait_for_all([handle.call(handle.actor.process_id) for handle in self._handles])
 
     async def _forward_warning(self) -> None:
@@ -264,7 +274,7 @@ class ReplicaActorGroup:
             await asyncio.wait(replies, return_when=asyncio.FIRST_EXCEPTION)
             for handle, reply in zip(self._handles, replies, strict=True):
                 if reply.done() and isinstance(lost := reply.exception(), ReplicaActorLost):
-                    self._lost = handle
+                    self._lost = self._lost or handle
                     raise lost
         finally:
             await cancel_all(replies)

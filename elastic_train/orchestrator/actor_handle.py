@@ -8,7 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVarTuple
+from typing import Any, NoReturn, TypeVarTuple
 
 from monarch.actor import ActorError, Channel, PortReceiver
 
@@ -102,6 +102,11 @@ class ReplicaActorHandle:
     def last_heartbeat_at(self) -> float | None:
         """Monotonic time of the remote host's last heartbeat; None for the local host."""
         return None if self._host_monitor is None else self._host_monitor.last_heartbeat_at
+
+    async def raise_when_lost(self) -> NoReturn:
+        """Wait until its process has ended, and raise ``ReplicaActorLost``."""
+        await asyncio.wait({self._gone})
+        raise self._loss()
 
     async def call(self, endpoint: Endpoint[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call an endpoint of ``self.actor`` and return its result, without a timeout.

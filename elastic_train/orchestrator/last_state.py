@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-from elastic_train.futures import first_of, from_storage
+from elastic_train.futures import cancel_all, first_of, from_storage
 from elastic_train.orchestrator.run_attempt import RunAttempt, RunAttemptEnded
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo, CorruptCheckpoint, read_manifest
@@ -37,6 +37,8 @@ class StateHolder(Protocol):
     def outer_step(self) -> int: ...
 
     async def save(self, *, full: bool) -> bool: ...
+
+    async def watch_while_idle(self) -> None: ...
 
 
 async def save_unless_safe(run: RunContext, run_attempt: RunAttempt, holder: StateHolder) -> None:
@@ -137,6 +139,7 @@ async def write_last_state(
     try:
         while turns and is_needed():
             holder = turns.popleft()
+            watching = [asyncio.ensure_future(other.watch_while_idle()) for other in turns]
             try:
                 if await holder.save(full=full):
                     return True
@@ -149,6 +152,8 @@ async def write_last_state(
                     run.log.emit("note", text=f"{error}. {_advice(run)}")
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+            finally:
+                await cancel_all(watching)
         return False
     except asyncio.CancelledError:
         if run.retries_last_state and run.draining:

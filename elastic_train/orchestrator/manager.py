@@ -173,9 +173,13 @@ class OrchestrationManager:
                     slots[task].apply(Trigger.PEERS_FINISHED)
                 await self._run.evaluations.evaluate_end(finished)
                 return RunResult(status="succeeded")
-            await asyncio.gather(*(slot.give_up_final_state() for slot in finished))
-            finish_by = None
-            if sum(slots[task].finished or not slots[task].state.is_end for task in running) < min_replicas:
+            others = {slots[task] for task in running}.difference(finished)
+            restarts = {asyncio.ensure_future(slot.run_after_lost_end()): slot for slot in finished}
+            self._supervising += restarts
+            slots, running, finish_by = slots | restarts, running.union(restarts), None
+            if self._run.draining and sum(slot.finished or not slot.state.is_end for slot in others) < min_replicas:
+                # None restarts, so the others would wait for a quorum in vain.
+                await asyncio.wait(restarts)
                 break
         if slot_end is not None and slot_end.cause is not None:
             return RunResult(status="failed", cause=slot_end.cause, reason=f"no replica is left: {slot_end.reason}")

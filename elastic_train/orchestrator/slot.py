@@ -34,7 +34,7 @@ from elastic_train.orchestrator.slot_hosts import SlotHosts
 from elastic_train.orchestrator.standbys import StandbyKeeper
 from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.replica.health.failure import ASKED_TO_LEAVE, PREEMPTED, ReplicaFailure
-from elastic_train.replica.incarnation import Incarnation, TrainEnd, TrainResult
+from elastic_train.replica.incarnation import Incarnation, TrainEnd, TrainResult, schedule_of
 
 logger = logging.getLogger(__name__)
 
@@ -86,6 +86,7 @@ class ReplicaSlot:
         self._failures: list[Failure] = []
         self._failed_in = -1
         """The last incarnation whose failure was logged."""
+        self._failure_in_save: ReplicaFailure | ReplicaActorLost | None = None
         self._injected_in = -1
         """The last incarnation in which a fault was injected."""
         self._run_attempt = run.run_attempt
@@ -142,6 +143,9 @@ class ReplicaSlot:
             self.is_healing = False
             if outcome is TrainResult.FINISHED:
                 self.finished = True
+                # Its last events may be lost with its host.
+                schedule = schedule_of(self._run.config, self._run_attempt.checkpoint)
+                self._run_attempt.outer_steps[self.slot] = schedule.outer_steps
                 # No watchdog looks after it any more, so its death would show only when it is to write.
                 self._run_attempt.leaving.add(self.slot)
                 self.apply(Trigger.FINISHED)
@@ -229,23 +233,31 @@ class ReplicaSlot:
             save_result = await self._hosts.actor_group.save(full)
         except ReplicaActorLost as error:
             logger.warning("replica %d could not write its state: %s", self.slot, error)
+            self._failure_in_save = error
             if (sparing := self._spare_orphans(error)) is not None:
                 await sparing
             return self._run_attempt.orphans_wrote(self.outer_step, full=full)
         await self.merge_events()
         if save_result.write_error is not None:
             raise NotWritten(save_result.write_error)
+        self._failure_in_save = save_result.failure
         return save_result.failure is None
 
-    async def give_up_final_state(self) -> None:
-        """End a finished replica that was lost before it could write, so that its peers go on without it."""
-        self.finished = False
-        self._run_attempt.holders.discard(self.slot)
+    async def watch_while_idle(self) -> None:
+        """While another replica writes: if this one loses an actor, let all its ranks write as orphans."""
+        if self._hosts.actor_group is not None:
+            await self._hosts.actor_group.orphan_ranks_after_a_loss()
+
+    async def run_after_lost_end(self) -> SlotEnd:
+        """As ``run``, for a finished replica whose ``save`` has returned False. That is a failure like any other."""
+        failure, self.finished = self._failure_in_save, False
+        assert failure is not None
         self._run.log.emit(
             "note", text=f"replica {self.slot} has finished, and was lost before it wrote the last state"
         )
-        await self.shut_down(0.0, wait_until_dead=True)
-        self._hosts.retire()
+        if isinstance(failure, ReplicaActorLost):
+            failure = self._log_failure(self._hosts.abandon_actor_group(failure))
+        return await self._handle_failure(failure) or await self.run()
 
     async def finish_write(self) -> None:
         """After training, wait for a periodic checkpoint under way, unless the storage has a later one."""

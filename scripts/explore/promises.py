@@ -76,7 +76,7 @@ class Replica:
     is_damaged: bool = False
     """Whether a fault has damaged its last commit, and no heal has replaced that."""
     was_behind: bool = False
-    """Whether it had no state when it was asked to leave, or an earlier one than a peer that has ended."""
+    """Whether it had no state when it was asked to leave, or one that lacks a commit of a peer that has ended."""
     has_failed: bool = False
     """Whether the controller has logged its failure."""
     held_up_since: float = -1.0
@@ -137,8 +137,8 @@ class Promises:
         self.controller_runs_at = 0.0
         """When the last pause of the controller ends."""
         self._has_lost_updates = False
-        self._lost_steps = Counter[tuple[object, int]]()
-        """The latest outer step with which a replica has ended, by run attempt."""
+        self._lost_states: dict[tuple[object, int], State] = {}
+        """The latest state with which a replica has ended, by run attempt."""
 
     @property
     def count(self) -> int:
@@ -188,7 +188,8 @@ class Promises:
     def on_state_lost(self, replica: Replica, state: State, how: str) -> None:
         """Check that a replica which no fault has struck does not take the run's newest state along."""
         self._has_lost_updates, replica.lost = True, (state, KERNEL.now)
-        self._lost_steps[replica.run_attempt] = max(self._lost_steps[replica.run_attempt], state.outer_step)
+        if state.outer_step >= self._lost_states.get(replica.run_attempt, state).outer_step:
+            self._lost_states[replica.run_attempt] = state
         for other in self.replicas.values():
             self._note_if_behind(other)
         if replica.is_struck and not any(rank.process.is_alive for rank in replica.ranks.values()):
@@ -223,8 +224,11 @@ class Promises:
                 )
 
     def _note_if_behind(self, replica: Replica) -> None:
-        lost_step = self._lost_steps[replica.run_attempt]
-        replica.was_behind |= any(state.outer_step < lost_step for state in replica.states.values())
+        if (lost := self._lost_states.get(replica.run_attempt)) is not None:
+            replica.was_behind |= any(
+                not state.descends_from(lost) if state.shard == lost.shard else state.outer_step < lost.outer_step
+                for state in replica.states.values()
+            )
 
     def _loses_updates(self, sync: Sync) -> bool:
         """Return whether a replica's local updates are replaced, or miss a fragment's last sync."""

@@ -299,6 +299,8 @@ class _FaultDrawer:
                 # Mostly early, so that the run has time left to show what follows.
                 first = replace(first, outer_step=min(chance.randrange(settings.outer_steps) for _ in range(2)))
             faults += [first, *rest]
+        if chance.random() < 0.06:
+            faults += self._struck_end()
         # Of several updates with garbage, the protocol takes the least.
         garbage = [fault for fault in faults if fault.kind is Kind.GARBAGE]
         return [
@@ -367,6 +369,14 @@ class _FaultDrawer:
                 # So the donor lives on with its last commit, while the joiner trains with an earlier one.
                 yield Fault(kind=Kind.SLOW, slot=joiner, seconds=0.5)
                 yield Fault(kind=Kind.STALL_DISK, seconds=2.0)
+
+    def _struck_end(self) -> Iterator[Fault]:
+        """Some replicas, or all, are struck while the run writes its last state."""
+        chance, settings = self._chance, self._settings
+        yield Fault(kind=Kind.STALL_DISK, seconds=round(chance.uniform(0.1, 1.5), 2), outer_step=settings.outer_steps)
+        kinds = (*self._kinds, Kind.KILL, Kind.KILL_ACTOR, Kind.LOSE_HOST if settings.hosts else Kind.KILL)
+        for slot in self._slots[: chance.choice((1, settings.replicas, settings.replicas))]:
+            yield self._fault(chance.choice(kinds), slot, delay_s=round(chance.uniform(0.001, 0.2), 3))
 
     def _missed_vote(self) -> Iterator[Fault]:
         """A joiner that follows averaged gradients misses the end of a step, perhaps of its heal's last."""

@@ -466,8 +466,8 @@ class World(logging.Handler):
             3 * (config.peer_ckpt.timeout_s + config.recovery.hang_timeout_s) + config.orchestrator.start_timeout_s
         )
         limit_s += config.recovery.backoff_max_s
-        # An orphan learns only by its group's timeout that the host of another rank is lost.
-        limit_s += config.comm.init_timeout_seconds if self._settings.hosts > 1 else 0.0
+        # An orphan learns only by its group's timeout that the host of another rank is lost. They write in turn.
+        limit_s += config.comm.init_timeout_seconds * self._settings.replicas if self._settings.hosts > 1 else 0.0
         due_at = max(self._progress_at, self._injector.over_at) + limit_s
         if KERNEL.now >= due_at:
             self._violate("progress", f"no commit for {limit_s:g} s after the last fault")

@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from scripts.check_samples import faults, read_run
+from scripts.testbed.launched_run import process_of_rank
 from tests.process.conftest import Launch
 from tests.support.event_logs import check_invariants, named
 
@@ -48,6 +49,29 @@ def test_all_replicas_go_back_to_the_last_checkpoint_together(launch: Launch) ->
 
     check_invariants(run)
     # What was drawn after the checkpoint was drawn again, and counts once.
+    assert faults(read_run(run.run_dir)) == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(2 * END_S)
+def test_a_run_whose_only_replica_dies_before_it_has_written_the_end_goes_back(launch: Launch) -> None:
+    flags = ["--orchestrator.replicas", "1", "--checkpoint.enable", "true", "--checkpoint.interval", "12"]
+    run = launch("llama3_tiny.toml", *FLAGS, *flags, "--debug.min_step_s", "0.3")
+    run.wait_for_event("checkpoint_saved", END_S)
+    folder = run.run_dir / "checkpoint"
+    aside = folder.rename(run.run_dir / "aside")
+    folder.touch()
+    run.wait_for_event("note", END_S, lambda event: "the write is retried" in event["text"])
+    rank = process_of_rank(run.events(), 0, 0).pid
+    os.kill(rank, signal.SIGSTOP)
+    folder.unlink()
+    aside.rename(folder)
+    os.kill(rank, signal.SIGKILL)
+    assert run.wait(END_S) == 0, run.tail()
+
+    assert [event["inner_step"] for event in named(run, "run_restored", "checkpoint_saved")] == [12, 12, STEPS]
+    assert [event["incarnation"] for event in named(run, "replica_finished")] == [0, 1]
+    check_invariants(run)
     assert faults(read_run(run.run_dir)) == []
 
 

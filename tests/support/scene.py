@@ -156,6 +156,9 @@ class FakeSlot:
             self.run.run_attempt.saved_step = self.outer_step
         return self.writes
 
+    async def watch_while_idle(self) -> None:
+        """Do nothing: it has one host."""
+
 
 class FakeActorGroup:
     """The ReplicaActors of a replica. The test decides when and how its training and its standbys end."""

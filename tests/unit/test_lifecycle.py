@@ -37,6 +37,7 @@ TABLE = """
     DRAINING HEAL_FINISHED DRAINING
     DRAINING JOINED        DRAINING
     DRAINING DRAINED       STOPPED
+    SUCCEEDED FAILED       BACKOFF
     BACKOFF  RESTART       STARTING
     BACKOFF  REALLOCATE    PENDING
     BACKOFF  RETIRE        FAILED
@@ -99,7 +100,7 @@ def test_illegal_transition_can_be_pickled() -> None:
 
 
 @given(st.lists(st.sampled_from(Trigger)))
-def test_no_sequence_leaves_an_end(triggers: list[Trigger]) -> None:
+def test_only_the_failure_of_a_finished_replica_leaves_an_end(triggers: list[Trigger]) -> None:
     lifecycle = ReplicaLifecycle()
     for trigger in triggers:
         before = lifecycle.state
@@ -107,7 +108,7 @@ def test_no_sequence_leaves_an_end(triggers: list[Trigger]) -> None:
         try:
             assert lifecycle.apply(trigger) == (before, lifecycle.state)
             assert legal
-            assert not before.is_end
+            assert not before.is_end or (before, trigger) == (ReplicaState.SUCCEEDED, Trigger.FAILED)
         except IllegalTransition:
             assert not legal
             assert lifecycle.state is before

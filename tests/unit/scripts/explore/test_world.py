@@ -155,6 +155,31 @@ def test_a_drained_replica_does_not_rely_on_a_finished_one_whose_death_is_unnoti
     assert [(event["replica"], event["outer_step"]) for event in named(outcome, "checkpoint_saved")[:1]] == [(1, 2)]
 
 
+@pytest.mark.parametrize("kind", [Kind.KILL, Kind.LOSE_HOST])
+@pytest.mark.parametrize("delay_s", [0.013, 0.3], ids=["before its last events have come", "in its write"])
+def test_a_run_goes_back_if_its_finished_replica_is_lost(in_own_process, kind, delay_s):
+    settings = Settings(replicas=1, steps=8, sync_every=4, checkpoint_interval=4)
+    faults = (Fault(kind=Kind.STALL_DISK, seconds=0.8, outer_step=2), Fault(kind=kind, delay_s=delay_s))
+
+    outcome = in_own_process(play, Schedule(0, settings, faults))
+
+    assert (outcome.violations, [event["outer_step"] for event in named(outcome, "run_restored")]) == ([], [1])
+    assert [event["status"] for event in named(outcome, "run_finished")] == ["succeeded"]
+
+
+def test_an_idle_replica_that_loses_one_actor_writes_the_end_on_all_its_hosts(in_own_process):
+    faults = (
+        Fault(kind=Kind.STALL_DISK, seconds=1.5, outer_step=4),
+        Fault(kind=Kind.LOSE_HOST, rank=1, delay_s=0.1),
+        Fault(kind=Kind.KILL_ACTOR, slot=1, rank=1, delay_s=0.3),
+    )
+
+    outcome = in_own_process(play, Schedule(0, Settings(ranks=2, hosts=2), faults))
+
+    assert (outcome.violations, named(outcome, "run_restored")) == ([], [])
+    assert [event["status"] for event in named(outcome, "run_finished")] == ["succeeded"]
+
+
 def test_a_nan_beside_an_overlapped_sync_does_not_spoil_that_commit(in_own_process):
     settings = Settings(replicas=1, steps=9, sync_every=3, overlap_steps=2)
 
