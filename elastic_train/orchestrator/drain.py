@@ -73,25 +73,28 @@ class Drain:
             await self._wait_for_joiner()
         if not run.run_attempt.barrier.is_open or not self._holders():
             return False
-        if not any(slot.finished for slot in self._slots):
-            # Neither a run that gives up nor a lone joiner may get a further quorum.
-            await self._leave(run.config.orchestrator.drain_timeout_s if run.is_interrupted and had_holder else 0.0)
-        elif run.is_interrupted and not training.done():
+        if run.is_interrupted and self._is_finishing(training):
             self._note("interrupted: the last state is not written yet; interrupt once more to give it up")
-        await self._write_newest(training)
-        if self._is_finishing(training):
-            await asyncio.wait({training})
-            if training.cancelled():
-                return False
-            if training.exception() is None:
-                if training.result().status == "succeeded":
-                    return False
-                # The finished replicas are lost. Those that have left still hold an earlier commit.
-                run.run_attempt.holders.difference_update(slot.slot for slot in self._slots if slot.finished)
+        while not await self._wait_for_end(training):
+            if not any(slot.finished for slot in self._slots):
+                # Neither a run that gives up nor a lone joiner may get a further quorum.
+                await self._leave(run.config.orchestrator.drain_timeout_s if run.is_interrupted and had_holder else 0.0)
             await self._write_newest(training)
-        if run.is_interrupted:
-            await run.evaluations.evaluate_end(_stopped(self._holders()), run.run_attempt.first_outer_step)
-        return True
+            if not self._is_finishing(training):
+                if run.is_interrupted:
+                    await run.evaluations.evaluate_end(_stopped(self._holders()), run.run_attempt.first_outer_step)
+                return True
+        return False
+
+    async def _wait_for_end(self, training: asyncio.Future[RunResult]) -> bool:
+        """Return whether finished replicas have ended the run. If they are lost, others may hold an earlier commit."""
+        if not self._is_finishing(training):
+            return False
+        while self._is_finishing(training):
+            await asyncio.wait({training}, timeout=_POLL_S)
+        if not training.done():
+            return False
+        return training.cancelled() or (training.exception() is None and training.result().status == "succeeded")
 
     async def _leave(self, within_s: float) -> None:
         """Ask the replicas to leave, and wait for those that may commit again, up to a timeout."""

@@ -146,7 +146,7 @@ class OrchestrationManager:
         written, since they must go on if the finished ones are lost.
         """
         loop, config = asyncio.get_running_loop(), self._run.config
-        running, min_replicas = set(slots), config.lighthouse.min_replicas
+        running = set(slots)
         finish_by: float | None = None
         slot_end: SlotEnd | None = None
         while running:
@@ -173,14 +173,9 @@ class OrchestrationManager:
                     slots[task].apply(Trigger.PEERS_FINISHED)
                 await self._run.evaluations.evaluate_end(finished)
                 return RunResult(status="succeeded")
-            others = {slots[task] for task in running}.difference(finished)
             restarts = {asyncio.ensure_future(slot.run_after_lost_end()): slot for slot in finished}
             self._supervising += restarts
             slots, running, finish_by = slots | restarts, running.union(restarts), None
-            if self._run.draining and sum(slot.finished or not slot.state.is_end for slot in others) < min_replicas:
-                # None restarts, so the others would wait for a quorum in vain.
-                await asyncio.wait(restarts)
-                break
         if slot_end is not None and slot_end.cause is not None:
             return RunResult(status="failed", cause=slot_end.cause, reason=f"no replica is left: {slot_end.reason}")
         return RunResult(status="failed", cause="exception", reason="no replica could write the last state")

@@ -50,8 +50,14 @@ class DrainScene(Scene):
                 assert not draining.done()
                 if isinstance(training_ends, Exception):
                     training.set_exception(training_ends)
-                else:
+                elif training_ends == "succeeded":
                     training.set_result(RunResult(status=training_ends))
+                else:
+                    for replica in [replica for replica in self.slots if replica.finished]:
+                        replica.finished, replica.state = False, ReplicaState.STOPPED
+                        self.run.run_attempt.holders.discard(replica.slot)
+                    if training_ends == "failed":
+                        training.set_result(RunResult(status=training_ends))
             await asyncio.wait_for(draining, END_S)
 
         play(scenario)
@@ -160,12 +166,13 @@ def test_a_holder_that_leaves_later_takes_its_turn_in_the_retries(tmp_path: Path
     assert (scene.saves[1], scene.run.run_attempt.stored_step) == (1, 4)
 
 
-def test_drained_replica_writes_if_the_finished_one_dies_in_its_write(tmp_path: Path) -> None:
+@pytest.mark.parametrize("training_ends", ["failed", "never"])
+def test_drained_replica_writes_if_the_finished_one_dies_in_its_write(tmp_path: Path, training_ends: str) -> None:
     scene = DrainScene(tmp_path, 3, 4)
     left, finished = scene.slots
     left.has_left, left.state = True, ReplicaState.STOPPED
     finished.finished, finished.writes = True, False
-    scene.drain(training_ends="failed")
+    scene.drain(training_ends=training_ends)
     assert (scene.saves, scene.run.run_attempt.stored_step) == ([1, 0], 3)
     assert "the last committed state could not be written" in scene.notes
 
@@ -202,7 +209,7 @@ def test_a_full_disk_is_tried_again_in_turn_with_growing_pauses(
     async def pause(seconds: float) -> None:
         pauses.append(seconds)
 
-    monkeypatch.setattr(last_state, "asyncio", SimpleNamespace(sleep=pause, CancelledError=asyncio.CancelledError))
+    monkeypatch.setattr(last_state, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": pause}))
     scene.slots[1].refusals, scene.slots[2].refusals = 3, 100
     scene.drain()
 

@@ -333,7 +333,7 @@ def test_a_released_run_with_overlap_may_go_on_with_a_merge_alpha_of_zero(call, 
     run = unpack_run(release, tmp_path / "stored")
     text = (run / "config.toml").read_text().replace("/data/example", str(run.parent))
     text = text.replace("\noverlap_steps = 0\n", "\noverlap_steps = 2\n")
-    if (run / "tokenizer").is_dir():
+    if release == "571285d":
         # The embedded one differs between versions of Python.
         text = text.replace('\nhf_assets_path = ""\n', f'\nhf_assets_path = "{run / "tokenizer"}"\n')
     (run / "config.toml").write_text(text)

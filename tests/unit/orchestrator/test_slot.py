@@ -10,6 +10,7 @@ import pytest
 from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
 from elastic_train.data.sources import Source
+from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator import last_state
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
@@ -416,10 +417,8 @@ def test_orphans_of_an_actor_lost_in_the_last_write_get_time_to_finish(tmp_path:
     play(scenario)
 
 
-@pytest.mark.parametrize(("written_step", "full", "is_saved"), [(2, False, True), (2, True, False), (1, False, False)])
-def test_the_final_weights_count_also_if_orphans_wrote_them(
-    tmp_path: Path, orphans, written_step, full, is_saved
-) -> None:
+@pytest.mark.parametrize(("missing", "full", "is_saved"), [(0, False, True), (0, True, False), (1, False, False)])
+def test_the_final_weights_count_also_if_orphans_wrote_them(tmp_path: Path, orphans, missing, full, is_saved) -> None:
     async def scenario() -> None:
         scene = SlotScene(tmp_path)
         task = await scene.start_training()
@@ -428,9 +427,10 @@ def test_the_final_weights_count_also_if_orphans_wrote_them(
             raise lost_by("signal")
 
         scene.actors.on_save = write
-        scene.actors.emit("sync_committed", outer_step=2)
+        # The events of its commits were lost.
         scene.actors.end_training(TrainResult.FINISHED)
         await task
+        written_step = OuterSchedule.of(scene.run.config).outer_steps - missing
         saving = asyncio.ensure_future(scene.slot.save(full=full))
         await until(lambda: bool(orphans))
         scene.run.run_attempt.orphans_checkpoint = CheckpointInfo(

@@ -167,6 +167,20 @@ def test_a_run_goes_back_if_its_finished_replica_is_lost(in_own_process, kind, d
     assert [event["status"] for event in named(outcome, "run_finished")] == ["succeeded"]
 
 
+def test_an_interrupt_has_a_late_replica_write_if_the_finished_ones_are_lost(in_own_process):
+    faults = (
+        Fault(kind=Kind.SLOW, slot=2, seconds=8.0, outer_step=3, point="step", watched=2),
+        Fault(kind=Kind.STALL_DISK, seconds=1.0, outer_step=4),
+        Fault(kind=Kind.INTERRUPT, delay_s=0.3),
+        *(Fault(kind=Kind.LOSE_HOST, slot=slot, delay_s=0.1) for slot in (0, 1)),
+    )
+
+    outcome = in_own_process(play, Schedule(0, Settings(replicas=3, grace_s=0.3), faults))
+
+    assert (outcome.violations, named(outcome, "run_finished")[0]["status"]) == ([], "interrupted")
+    assert [(event["replica"], event["outer_step"]) for event in named(outcome, "checkpoint_saved")[:1]] == [(2, 3)]
+
+
 def test_an_idle_replica_that_loses_one_actor_writes_the_end_on_all_its_hosts(in_own_process):
     faults = (
         Fault(kind=Kind.STALL_DISK, seconds=1.5, outer_step=4),
