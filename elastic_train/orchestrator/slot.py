@@ -109,8 +109,8 @@ class ReplicaSlot:
     @property
     def is_failing(self) -> bool:
         """Whether its replica's failure is in the log, but is not ``last_failure`` yet, as its ranks still end."""
-        is_in_the_run = self.state in (ReplicaState.JOINING, ReplicaState.HEALING, ReplicaState.RUNNING)
-        return self._failed_in == self._incarnation_number and is_in_the_run and not self.has_left
+        handled_in = self._failures[-1].incarnation if self._failures else -1
+        return handled_in < self._failed_in == self._incarnation_number and not self.state.is_end
 
     async def run(self) -> SlotEnd:
         """Restart the replica until it has trained to the end, or the policy gives up."""

@@ -264,6 +264,29 @@ def test_last_holder_writes_before_it_restarts_for_failed_syncs(tmp_path: Path) 
     play(scenario)
 
 
+def test_a_replica_that_dies_in_its_last_write_is_failing_until_its_cause_is_known(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        scene, seen = SlotScene(tmp_path), []
+        task = await scene.start_training()
+
+        async def die() -> SaveResult:
+            scene.actors.emit("failure_detected", **KILLED.fields())
+            await scene.slot.merge_events()
+            seen.append((scene.slot.is_failing, scene.slot.last_failure))
+            return SaveResult(failure=KILLED)
+
+        scene.actors.on_save = die
+        scene.run.run_attempt.holders.discard(1)
+        scene.actors.emit("sync_committed", outer_step=2)
+        scene.actors.end_training(GaveUp(ReplicaFailure(cause="comm_error", rank=0, step=9, error="no quorum")))
+        await until(lambda: scene.slot.last_failure is not None)
+        assert (seen, scene.slot.is_failing) == ([(True, None)], False)
+        task.cancel()
+        await asyncio.wait({task})
+
+    play(scenario)
+
+
 @pytest.mark.parametrize("reason", ["nothing new", "torchft"])
 def test_leaving_replica_writes_no_state_that_is_old_or_not_resumable(tmp_path: Path, reason: str) -> None:
     torchft = dataclasses.replace(CONFIG.diloco, engine="torchft")

@@ -205,15 +205,20 @@ def _make_quorum_request(
     heartbeat = RegistryHeartbeat(registry, address, incarnation.number, config.lighthouse.heartbeat_timeout_ms)
     if address.rank == 0 and config.relays_heartbeats:
         heartbeat.start()
-    return QuorumRequest(
-        make_manager(
+    try:
+        manager = make_manager(
             address,
             config=config.diloco,
             min_replicas=config.lighthouse.min_replicas,
             store=store,
             group=group,
             heartbeat_s=heartbeat_period_s(config),
-        ),
+        )
+    except (RuntimeError, TimeoutError) as error:
+        # The Lighthouse may have gone since it answered. That must not count as a fault of the code or the data.
+        raise dist.DistNetworkError(f"torchft's Manager could not be set up: {error}") from error
+    return QuorumRequest(
+        manager,
         partial(
             await_members,
             rank=address.rank,

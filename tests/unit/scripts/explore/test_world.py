@@ -1,3 +1,4 @@
+import itertools
 import logging
 from dataclasses import replace
 from unittest.mock import patch
@@ -6,6 +7,7 @@ import pytest
 
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.model_state import WHOLE
+from elastic_train.replica.engines.elastic import builder
 from scripts.explore.planted_bugs import planted
 from scripts.explore.schedule import CONTROLLER, Fault, Kind, Schedule, Settings, draw
 from scripts.explore.shrink import shrink
@@ -49,6 +51,20 @@ def steps_served_on_leaving(schedule):
 
     with patch.object(GradientEngine, "leave", leave_and_ask):
         return served, play(schedule)
+
+
+def play_with_a_failing_manager(schedule, number):
+    """Play it as if the Lighthouse were gone just when the Manager of that number is built."""
+    with simulator() as playing:
+        make_manager, numbers = builder.make_manager, itertools.count()
+
+        def make_or_fail(*arguments, **options):
+            if next(numbers) == number:
+                raise RuntimeError("transport error")
+            return make_manager(*arguments, **options)
+
+        with patch.object(builder, "make_manager", make_or_fail):
+            return playing.play(schedule)
 
 
 def named(outcome, name):
@@ -192,6 +208,15 @@ def test_an_idle_replica_that_loses_one_actor_writes_the_end_on_all_its_hosts(in
 
     assert (outcome.violations, named(outcome, "run_restored")) == ([], [])
     assert [event["status"] for event in named(outcome, "run_finished")] == ["succeeded"]
+
+
+def test_a_joiner_that_cannot_build_its_manager_fails_with_a_comm_error(in_own_process):
+    schedule = Schedule(0, Settings(steps=40), (Fault(kind=Kind.KILL, slot=1, outer_step=1),))
+
+    outcome = in_own_process(play_with_a_failing_manager, schedule, 2)
+
+    causes = [event["cause"] for event in named(outcome, "failure_detected")]
+    assert (outcome.violations, causes) == ([], ["signal", "comm_error"])
 
 
 def test_a_nan_beside_an_overlapped_sync_does_not_spoil_that_commit(in_own_process):
