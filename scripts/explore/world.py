@@ -100,6 +100,8 @@ class Run:
         self._written = 0
         """How many of the events the disk has taken."""
         self.result: RunResult | None = None
+        self.stored_at_stop: _Steps | None = None
+        """What the folder had when the last slot was stopped. A paused host may write while it is released."""
         self.ended = Event()
         self.controller.on_exit.append(self.ended.set)
         self._settings = settings
@@ -273,7 +275,8 @@ class World(logging.Handler):
         # An attempt that cannot start is not repeated. It may have timed out before it had a rank.
         has_begun = any(rank.has_begun and rank.incarnation.restores == restores for rank in self._ranks_of_run())
         has_begun &= run.result.cause != "start_timeout"
-        if has_begun and restores < self._config.recovery.restores and self._stored().outer_step:
+        stored = run.stored_at_stop or self._stored()
+        if has_begun and restores < self._config.recovery.restores and stored.outer_step:
             self._violate("progress", f"the run has failed though it could go back to a checkpoint: {run.result}")
 
     def _check_no_survivor(self, restores: int, what_happened: str) -> None:
@@ -407,6 +410,8 @@ class World(logging.Handler):
                 self._violate("progress", "a partition between replicas has taken the run back to a checkpoint")
             case "run_restored":
                 self._check_no_survivor(self._restores() - 1, "has gone back to a checkpoint")
+            case "replica_state" if event["to"] == "STOPPED":
+                self.run.stored_at_stop = self._stored()
             case "replica_retired" if self._has_restarts_left(event["replica"]):
                 self._violate("progress", f"replica {event['replica']} was retired with restarts left")
             case "run_split" if not self._may_differ_by_damage(event["outer_step"]):
