@@ -73,6 +73,8 @@ class Replica:
     """The last in which it took part."""
     lost: tuple[State, float] | None = None
     """The last state that it has lost, and when."""
+    has_dropped: bool = False
+    """Whether it has given a state up to make room for a peer's."""
     is_damaged: bool = False
     """Whether a fault has damaged its last commit, and no heal has replaced that."""
     was_behind: bool = False
@@ -206,6 +208,7 @@ class Promises:
             replica.strike()
 
     def on_state_dropped(self, replica: Replica) -> None:
+        replica.has_dropped = True
         if replica.states and not self.may_drop_states:
             raise Broken("no_commit_is_lost", f"{replica} has dropped a sound state before it had another")
 
@@ -240,7 +243,7 @@ class Promises:
         """Return whether the run may rely on another replica for a state."""
         held = other.held
         if (
-            other.is_struck
+            (other.is_struck or other.has_dropped)
             and other.lost is not None
             and KERNEL.now < max(other.lost[1], self.controller_runs_at) + self._unnoticed_s
         ):

@@ -137,7 +137,7 @@ class Run:
 
     async def _control(self, log: EventLog) -> None:
         settings, metrics = self._settings, list[Any]()
-        context = RunContext(
+        self.context = RunContext(
             config=self.config,
             folder=_Folder(self.folder.path),
             log=log,
@@ -147,7 +147,7 @@ class Run:
             run_attempt=RunAttempt(barrier=StartBarrier(settings.replicas), checkpoint=self.checkpoint),
             on_metrics=[],
         )
-        self._manager = OrchestrationManager(context, "explore")
+        self._manager = OrchestrationManager(self.context, "explore")
         try:
             self.result = await self._manager.run(self._signals)
         except EnvironmentProblem as problem:
@@ -272,9 +272,9 @@ class World(logging.Handler):
         has_dropped = any(event["event"] == "state_dropped" for event in run.events)
         if run.result.cause == "heal_failed" and "heal_failed" not in causes and not has_dropped:
             self._violate("reports", f"the run names a cause that no replica had: {run.result}")
-        # An attempt that cannot start is not repeated. It may have timed out before it had a rank.
+        # An attempt that cannot start is not repeated. It may have ended before it had a rank.
         has_begun = any(rank.has_begun and rank.incarnation.restores == restores for rank in self._ranks_of_run())
-        has_begun &= run.result.cause != "start_timeout"
+        has_begun &= run.context.run_attempt.number == restores
         stored = run.stored_at_stop or self._stored()
         if has_begun and restores < self._config.recovery.restores and stored.outer_step:
             self._violate("progress", f"the run has failed though it could go back to a checkpoint: {run.result}")
