@@ -260,8 +260,9 @@ def rows_of(engine: OuterSync) -> np.ndarray:
 
 
 def copy_full_state(
-    state: TrainingState, engine: OuterSync, diloco: DilocoConfig, copies: HostCopies
+    state: TrainingState, engine: OuterSync, diloco: DilocoConfig, copies: HostCopies | None
 ) -> dict[str, Any]:
+    copies = copies or HostCopies()
     return {
         "rows": rows_of(engine),
         "outer_momentum": {name: tensor.numpy().copy() for name, tensor in engine.momentum().items()},
