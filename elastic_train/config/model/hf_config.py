@@ -373,7 +373,7 @@ def _checked(config: Mapping[str, Any], entry: str, field: str) -> Any:
     if (kind == "bool" and isinstance(value, bool)) or (field == "score_func" and value in ("softmax", "sigmoid")):
         return value
     if isinstance(value, int | float) and not isinstance(value, bool):
-        if kind == "int" and isinstance(value, int) and value >= 0:
+        if kind == "int" and isinstance(value, int) and 0 <= value <= sys.maxsize:
             return value
         if kind == "float" and 0 < value < sys.float_info.max:
             return float(value)

@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from elastic_train.config.model.flavors import FLAVORS
@@ -62,6 +62,7 @@ PLAIN = (
     st.dictionaries(st.sampled_from(ENTRIES), PLAIN, max_size=2),
     st.dictionaries(st.sampled_from(ROPE_ENTRIES), PLAIN, max_size=2),
 )
+@example(CONFIGS[0], {"max_position_embeddings": 10**400}, {})
 def test_fuzz_any_entries_give_keys_or_a_reason(config: Any, changes: Any, rope: Any) -> None:
     with suppress(ValueError):
         keys = keys_of(config | {"rope_scaling": (config["rope_scaling"] or {}) | rope} | changes)
