@@ -1,6 +1,7 @@
 """The runs that the releases stored go on under the present one."""
 
 import json
+import platform
 import re
 from collections import defaultdict
 from collections.abc import Iterable
@@ -65,10 +66,12 @@ def test_the_second_releases_run_goes_on_with_that_releases_samples_and_losses(l
     # As its user wrote it: without the outer optimizer's keys, for which a new run would get other values.
     config = tmp_path / "own.toml"
     config.write_text(re.sub(r"(?m)^outer_.*\n", "", (stored / "config.toml").read_text()))
+    # It had the embedded tokenizer of this Python. With another, its user is told to name the run's copy.
+    tokenizer = "" if platform.python_version() == "3.11.7" else str(stored / "tokenizer")
 
     run = launch(
         str(config), "--resume", str(stored), "--training.dataset", str(stored.parent / "data"),
-        "--faults.at", "[]", "--debug.min_step_s", "0",
+        "--faults.at", "[]", "--debug.min_step_s", "0", *(["--model.hf_assets_path", tokenizer] if tokenizer else []),
     )  # fmt: skip
     assert run.wait(END_S) == 0, run.tail()
 
