@@ -74,7 +74,7 @@ class Replica:
     lost: tuple[State, float] | None = None
     """The last state that it has lost, and when."""
     has_dropped: bool = False
-    """Whether it has given a state up to make room for a peer's."""
+    """Whether it has given its state up to make room for a peer's, and has none yet."""
     is_damaged: bool = False
     """Whether a fault has damaged its last commit, and no heal has replaced that."""
     was_behind: bool = False
@@ -176,6 +176,7 @@ class Promises:
         if is_new:
             self._states[key] = self._new_state(shard, key[1], counted, rows, before if is_commit else None)
         state = replica.states[rank.number] = self._states[key]
+        replica.has_dropped = False
         self._note_if_behind(replica)
         if is_new:
             self._check_samples(state)

@@ -274,10 +274,18 @@ class World(logging.Handler):
             self._violate("reports", f"the run names a cause that no replica had: {run.result}")
         # An attempt that cannot start is not repeated. It may have ended before it had a rank.
         has_begun = any(rank.has_begun and rank.incarnation.restores == restores for rank in self._ranks_of_run())
-        has_begun &= run.context.run_attempt.number == restores
-        stored = run.stored_at_stop or self._stored()
+        has_begun &= run.result.cause != "start_timeout" and not self._has_failed_before_a_rank(run)
+        was_paused = any(fault.kind in (Kind.PAUSE, Kind.PAUSE_HOST) for fault in self._injector.struck)
+        stored = run.stored_at_stop if was_paused and run.stored_at_stop else self._stored()
         if has_begun and restores < self._config.recovery.restores and stored.outer_step:
             self._violate("progress", f"the run has failed though it could go back to a checkpoint: {run.result}")
+
+    def _has_failed_before_a_rank(self, run: Run) -> bool:
+        """Return whether the newest run attempt has no rank, and one of its replicas has failed."""
+        failed = (event for event in run.events if event["event"] == "failure_detected")
+        return run.context.run_attempt.number > self._restores() and any(
+            (run.folder.path, event["replica"], event["incarnation"]) not in self.promises.replicas for event in failed
+        )
 
     def _check_no_survivor(self, restores: int, what_happened: str) -> None:
         """Check that each replica of a run attempt has failed, was drained, or lacked the newest state."""
