@@ -28,7 +28,7 @@ class ReplicaState(StrEnum):
 
     @property
     def is_end(self) -> bool:
-        """True for the final states. A replica leaves one only if it is lost while it writes the run's last state."""
+        """True for the final states. Only SUCCEEDED can be left, by a replica that is lost in the last write."""
         return self in END_STATES
 
 

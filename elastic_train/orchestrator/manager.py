@@ -149,13 +149,14 @@ class OrchestrationManager:
         running = set(slots)
         finish_by: float | None = None
         slot_end: SlotEnd | None = None
-        while running:
+        stop: SlotEnd | None = None
+        while running and (stop is None or any(slot.finished for slot in self._slots)):
             timeout = None if finish_by is None else _POLL_S
             done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 slot_end = task.result()
-                if slot_end.stops_run and not any(slot.finished for slot in self._slots):
-                    return RunResult(status="failed", cause=slot_end.cause, reason=slot_end.reason)
+                if slot_end.stops_run:
+                    stop = stop or slot_end
                 if slot_end.state is ReplicaState.FAILED:
                     self._run.log.emit("run_degraded", live=self._count_live_others(None))
             running -= done
@@ -173,9 +174,11 @@ class OrchestrationManager:
                     slots[task].apply(Trigger.PEERS_FINISHED)
                 await self._run.evaluations.evaluate_end(finished)
                 return RunResult(status="succeeded")
-            restarts = {asyncio.ensure_future(slot.run_after_lost_end()): slot for slot in finished}
+            restarts = {slot.restart_after_lost_end(): slot for slot in finished}
             self._supervising += restarts
             slots, running, finish_by = slots | restarts, running.union(restarts), None
+        if stop is not None:
+            return RunResult(status="failed", cause=stop.cause, reason=stop.reason)
         if slot_end is not None and slot_end.cause is not None:
             return RunResult(status="failed", cause=slot_end.cause, reason=f"no replica is left: {slot_end.reason}")
         return RunResult(status="failed", cause="exception", reason="no replica could write the last state")

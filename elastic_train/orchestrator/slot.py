@@ -248,8 +248,8 @@ class ReplicaSlot:
         if self._hosts.actor_group is not None:
             await self._hosts.actor_group.orphan_ranks_after_a_loss()
 
-    async def run_after_lost_end(self) -> SlotEnd:
-        """As ``run``, for a finished replica whose ``save`` has returned False. That is a failure like any other."""
+    def restart_after_lost_end(self) -> asyncio.Task[SlotEnd]:
+        """Start ``run`` anew for a finished replica whose ``save`` has returned False: a failure like any other."""
         failure, self.finished = self._failure_in_save, False
         assert failure is not None
         self._run.log.emit(
@@ -257,7 +257,13 @@ class ReplicaSlot:
         )
         if isinstance(failure, ReplicaActorLost):
             failure = self._log_failure(self._hosts.abandon_actor_group(failure))
-        return await self._handle_failure(failure) or await self.run()
+        # At once, so that replicas that were lost together count each other as alive.
+        self.apply(Trigger.FAILED)
+
+        async def restart(failure: ReplicaFailure) -> SlotEnd:
+            return await self._handle_failure(failure) or await self.run()
+
+        return asyncio.create_task(restart(failure))
 
     async def finish_write(self) -> None:
         """After training, wait for a periodic checkpoint under way, unless the storage has a later one."""

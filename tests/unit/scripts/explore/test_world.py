@@ -7,6 +7,8 @@ import pytest
 
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.model_state import WHOLE
+from elastic_train.orchestrator import slot as slot_module
+from elastic_train.orchestrator.restart_policy import decide
 from elastic_train.replica.engines.elastic import builder
 from scripts.explore.planted_bugs import planted
 from scripts.explore.schedule import CONTROLLER, Fault, Kind, Schedule, Settings, draw
@@ -65,6 +67,19 @@ def play_with_a_failing_manager(schedule, number):
 
         with patch.object(builder, "make_manager", make_or_fail):
             return playing.play(schedule)
+
+
+def play_and_list_decisions(schedule, wrong_config_in=None):
+    """Also return each failed slot with its count of living others. One slot's failures count as config errors."""
+    decided = []
+
+    def record(failure, history, **facts):
+        decided.append((failure.slot, facts["live"]))
+        cause = "config_error" if failure.slot == wrong_config_in else failure.cause
+        return decide(replace(failure, cause=cause), history, **facts)
+
+    with patch.object(slot_module, "decide", record):
+        return decided, play(schedule)
 
 
 def named(outcome, name):
@@ -181,6 +196,34 @@ def test_a_run_goes_back_if_its_finished_replica_is_lost(in_own_process, kind, d
 
     assert (outcome.violations, [event["outer_step"] for event in named(outcome, "run_restored")]) == ([], [1])
     assert [event["status"] for event in named(outcome, "run_finished")] == ["succeeded"]
+
+
+def test_finished_replicas_that_are_lost_together_count_each_other_as_alive(in_own_process):
+    faults = (
+        Fault(kind=Kind.STALL_DISK, seconds=1.0, outer_step=4),
+        *(Fault(kind=Kind.KILL, slot=slot, delay_s=0.1) for slot in (0, 1)),
+    )
+
+    decided, outcome = in_own_process(play_and_list_decisions, Schedule(0, Settings(checkpoint_interval=4), faults))
+
+    assert (outcome.violations, sorted(decided)) == ([], [(0, 1), (1, 1)])
+
+
+@pytest.mark.parametrize(("lost", "end"), [((), ("succeeded", None)), ((0, 1), ("failed", "config_error"))])
+def test_a_late_replicas_config_error_ends_the_run_only_if_the_finished_ones_are_lost(in_own_process, lost, end):
+    faults = (
+        Fault(kind=Kind.SLOW, slot=2, seconds=8.0, outer_step=3, point="step", watched=2),
+        Fault(kind=Kind.STALL_DISK, seconds=2.0, outer_step=4),
+        Fault(kind=Kind.KILL, slot=2, delay_s=0.3),
+        *(Fault(kind=Kind.KILL, slot=slot, delay_s=0.5) for slot in lost),
+    )
+    schedule = Schedule(0, Settings(replicas=3, grace_s=0.3, checkpoint_interval=4), faults)
+
+    decided, outcome = in_own_process(play_and_list_decisions, schedule, 2)
+
+    assert [slot for slot, _ in decided] == [2, *lost]
+    assert [(event["status"], event.get("cause")) for event in named(outcome, "run_finished")][:1] == [end]
+    assert named(outcome, "run_restored") == []
 
 
 def test_an_interrupt_has_a_late_replica_write_if_the_finished_ones_are_lost(in_own_process):
