@@ -77,8 +77,10 @@ class Replica:
     """Whether it has given its state up to make room for a peer's, and has none yet."""
     is_damaged: bool = False
     """Whether a fault has damaged its last commit, and no heal has replaced that."""
+    must_leave: bool = False
+    """Whether the controller has logged its drain."""
     was_behind: bool = False
-    """Whether it had no state when it was asked to leave, or one that lacks a commit of a peer that has ended."""
+    """Whether it lacks a commit of a peer that has ended. Or lacked that, or any state, since it had to leave."""
     has_failed: bool = False
     """Whether the controller has logged its failure."""
     held_up_since: float = -1.0
@@ -177,6 +179,7 @@ class Promises:
             self._states[key] = self._new_state(shard, key[1], counted, rows, before if is_commit else None)
         state = replica.states[rank.number] = self._states[key]
         replica.has_dropped = False
+        replica.was_behind &= replica.must_leave
         self._note_if_behind(replica)
         if is_new:
             self._check_samples(state)
@@ -208,6 +211,10 @@ class Promises:
         if replica.is_struck:
             replica.strike()
 
+    def on_drain_started(self, replica: Replica) -> None:
+        replica.must_leave = True
+        replica.was_behind |= not replica.states
+
     def on_state_dropped(self, replica: Replica) -> None:
         replica.has_dropped = True
         if replica.states and not self.may_drop_states:
@@ -230,7 +237,8 @@ class Promises:
     def _note_if_behind(self, replica: Replica) -> None:
         if (lost := self._lost_states.get(replica.run_attempt)) is not None:
             replica.was_behind |= any(
-                not state.descends_from(lost) if state.shard == lost.shard else state.outer_step < lost.outer_step
+                state.outer_step < lost.outer_step
+                or (state is not lost and (state.shard, state.outer_step) == (lost.shard, lost.outer_step))
                 for state in replica.states.values()
             )
 

@@ -101,7 +101,7 @@ class Run:
         """How many of the events the disk has taken."""
         self.result: RunResult | None = None
         self.stored_at_stop: _Steps | None = None
-        """What the folder had when the last slot was stopped. A paused host may write while it is released."""
+        """What the folder had when the last slot stopped, if a replica was paused then. It may write on its release."""
         self.ended = Event()
         self.controller.on_exit.append(self.ended.set)
         self._settings = settings
@@ -275,14 +275,13 @@ class World(logging.Handler):
         # An attempt that cannot start is not repeated. It may have ended before it had a rank.
         has_begun = any(rank.has_begun and rank.incarnation.restores == restores for rank in self._ranks_of_run())
         has_begun &= run.result.cause != "start_timeout" and not self._has_failed_before_a_rank(run)
-        was_paused = any(fault.kind in (Kind.PAUSE, Kind.PAUSE_HOST) for fault in self._injector.struck)
-        stored = run.stored_at_stop if was_paused and run.stored_at_stop else self._stored()
+        stored = run.stored_at_stop or self._stored()
         if has_begun and restores < self._config.recovery.restores and stored.outer_step:
             self._violate("progress", f"the run has failed though it could go back to a checkpoint: {run.result}")
 
     def _has_failed_before_a_rank(self, run: Run) -> bool:
-        """Return whether the newest run attempt has no rank, and one of its replicas has failed."""
-        failed = (event for event in run.events if event["event"] == "failure_detected")
+        """Return whether the newest run attempt has no rank, and the last failure is of one of its replicas."""
+        failed = [event for event in run.events if event["event"] == "failure_detected"][-1:]
         return run.context.run_attempt.number > self._restores() and any(
             (run.folder.path, event["replica"], event["incarnation"]) not in self.promises.replicas for event in failed
         )
@@ -408,7 +407,7 @@ class World(logging.Handler):
             if event["event"] == "failure_detected":
                 self.promises.on_failure_detected(replica, event["cause"])
             else:
-                replica.was_behind |= not replica.states
+                self.promises.on_drain_started(replica)
         match event["event"]:
             case "failure_detected" if event["cause"] == "exception" and "InjectedError" not in event["error"]:
                 self._violate("no_crash", event.get("traceback") or event["error"])
@@ -419,13 +418,18 @@ class World(logging.Handler):
             case "run_restored":
                 self._check_no_survivor(self._restores() - 1, "has gone back to a checkpoint")
             case "replica_state" if event["to"] == "STOPPED":
-                self.run.stored_at_stop = self._stored()
+                self.run.stored_at_stop = self._stored() if self._is_a_replica_paused() else None
             case "replica_retired" if self._has_restarts_left(event["replica"]):
                 self._violate("progress", f"replica {event['replica']} was retired with restarts left")
             case "run_split" if not self._may_differ_by_damage(event["outer_step"]):
                 self._violate("one_model", "the controller has seen two models")
             case "fenced" if event["cause"] == "split":
                 self._violate("one_model", f"replica {event['replica']} has found itself on another branch")
+
+    def _is_a_replica_paused(self) -> bool:
+        """Return whether one is, or was until so lately that the controller cannot have heard from it."""
+        since = KERNEL.now - self._config.recovery.host_timeout_s
+        return any(self.promises.replica_of(rank).held_up_until > since for rank in self._ranks_of_run())
 
     def _has_restarts_left(self, slot: int) -> bool:
         recovery = self._config.recovery
