@@ -340,6 +340,11 @@ _SYNC = {
         },
         console=("saved to",),
     ),
+    "checkpoint_found": EventType(
+        "the run ends, and its newest checkpoint has no `checkpoint_saved`, as when the writer died first",
+        {"outer_step": "", "inner_step": "", "path": "", "resumable": "false if it holds only the weights"},
+        console=("found in",),
+    ),
     "data_read": EventType(
         "the run starts, or an outer step was committed; logged once for all replicas",
         {

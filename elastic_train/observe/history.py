@@ -110,7 +110,7 @@ class RunHistory:
             self._add_commit(event)
         elif name == "sync_retried":
             self._count_retry(event["outer_step"], event["replica"])
-        elif name == "checkpoint_saved":
+        elif name in ("checkpoint_saved", "checkpoint_found"):
             self.outer_steps.mark_checkpoint(event["outer_step"])
         elif name == "run_restored":
             self.outer_steps.rewind(event["outer_step"])

@@ -213,7 +213,7 @@ class _Holders:
                 self._alone, self._orphans = {}, set()
                 # The releases without this field killed the ranks of a dead ReplicaActor.
                 self._orphans_write = "step_tokens" in event
-            case "checkpoint_saved" if event.get("resumable", True):
+            case "checkpoint_saved" | "checkpoint_found" if event.get("resumable", True):
                 self._stored = max(self._stored, event["outer_step"])
             case "sync_committed" | "caught_up" | "heal_finished" if _key(event) not in self._ended:
                 self._steps[_key(event)] = event["outer_step"]

@@ -530,6 +530,9 @@ _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "checkpoint_saved": lambda e, state: (
         f"outer step {e['outer_step']} saved to {vocabulary.relative_path(e['path'], state)}"
     ),
+    "checkpoint_found": lambda e, state: (
+        f"outer step {e['outer_step']} found in {vocabulary.relative_path(e['path'], state)}"
+    ),
     "validated": _validated,
     "data_repeats": lambda e, _: f"{e['source']} begins its second epoch: its data repeats from here on",
     "fault_injected": _fault_injected,

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.orchestrator.last_state import wait_for_orphan_writes, write_last_state
+from elastic_train.orchestrator.last_state import log_unreported_checkpoint, wait_for_orphan_writes, write_last_state
 from elastic_train.orchestrator.run_attempt import RunAttempt
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
@@ -63,7 +63,9 @@ class Drain:
         elif not run.config.diloco.traits.is_resumable:
             self._note(f'with diloco.engine = "{run.config.diloco.engine}" there is no state to go on from')
         elif last_outer_step > self._stored_step:
-            self._note("the last committed state could not be written; logs/ says why")
+            found_step = await log_unreported_checkpoint(run, self._stored_step)
+            if last_outer_step > found_step:
+                self._note("the last committed state could not be written; logs/ says why")
 
     async def _drain(self, training: asyncio.Future[RunResult]) -> bool:
         """Return False if no replica held a state, or the run came to its end by itself."""

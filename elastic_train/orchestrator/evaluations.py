@@ -261,6 +261,11 @@ class Evaluations:
                 logger.warning("replica %d could not evaluate the last state: %s", holder.slot, error)
         self._report(newest, "every replica that was asked has died")
 
+    def give_up_end(self, outer_step: int) -> None:
+        """Say that the last state stays without an evaluation, unless it has one: only a checkpoint holds it."""
+        if self._enabled and outer_step not in self._ledger.evaluated:
+            self._report(outer_step, "every replica that had it has died")
+
     def _report_superseded(self) -> None:
         for outer_step, slot in self._ledger.drop_superseded().items():
             self._report(outer_step, f"replica {slot} was lost, and a later outer step stands in for it")

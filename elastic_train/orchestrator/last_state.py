@@ -13,7 +13,7 @@ from elastic_train.futures import cancel_all, first_of, from_storage
 from elastic_train.orchestrator.run_attempt import RunAttempt, RunAttemptEnded
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo, CorruptCheckpoint, read_manifest
-from elastic_train.replica.checkpoint.storage import NotWritten, step_folders
+from elastic_train.replica.checkpoint.storage import NotWritten, checkpoint_path, step_folders
 from elastic_train.replica.orphan_mark import NOTICE_S, POLL_S, watch_orphans
 from elastic_train.replica.startup.rank_proxy import OWNERLESS_S
 from elastic_train.storage.store_path import Location, StoreRefused, location
@@ -117,6 +117,33 @@ async def wait_for_orphan_writes(run: RunContext, run_attempt: RunAttempt) -> No
         run_attempt.orphans_checkpoint = info
         if info.full and run.config.diloco.traits.is_resumable:
             run_attempt.saved_step = max(run_attempt.saved_step, info.outer_step)
+
+
+async def log_unreported_checkpoint(run: RunContext, reported_step: int) -> int:
+    """Log the newest checkpoint if its writer has not, as that may have died first. Return the newest's outer step.
+
+    Args:
+        reported_step: the outer step of the newest checkpoint that the log names, or that the run began from.
+    """
+    run_attempt, folder = run.run_attempt, location(run.config.checkpoint.folder, run.folder.path)
+    try:
+        info = await asyncio.wait_for(from_storage(newest_in, folder), run.config.recovery.stop_timeout_s)
+    except TimeoutError:
+        logger.warning("cannot read the newest checkpoint: the storage stalls")
+        info = None
+    if info is None or info.outer_step <= reported_step:
+        return reported_step
+    if info.restores != run_attempt.number and info.outer_step != run_attempt.first_outer_step:
+        # A restore has passed it over: it is damaged, or of an abandoned history.
+        return reported_step
+    run.log.emit(
+        "checkpoint_found",
+        outer_step=info.outer_step,
+        inner_step=info.step,
+        path=str(checkpoint_path(folder, info.step)),
+        resumable=info.full and run.config.diloco.traits.is_resumable,
+    )
+    return info.outer_step
 
 
 def newest_in(folder: Location) -> CheckpointInfo | None:

@@ -17,7 +17,7 @@ from elastic_train.lifecycle import ReplicaState, Trigger
 from elastic_train.orchestrator.control_socket import ControlServer, Reply, Request
 from elastic_train.orchestrator.drain import Drain
 from elastic_train.orchestrator.host_changes import HostChanges
-from elastic_train.orchestrator.last_state import write_last_state
+from elastic_train.orchestrator.last_state import log_unreported_checkpoint, write_last_state
 from elastic_train.orchestrator.lighthouse_supervisor import LighthouseSupervisor
 from elastic_train.orchestrator.random_faults import random_faults
 from elastic_train.orchestrator.restore import Restorer
@@ -47,6 +47,7 @@ class OrchestrationManager:
     def __init__(self, run: RunContext, name: str) -> None:
         self._run = run
         self._name = name
+        self._first_outer_step = run.run_attempt.first_outer_step
         self._run_state = RunState()
         run.log.subscribe(self._run_state.apply)
         run.on_metrics.append(self._run_state.apply_metrics)
@@ -75,7 +76,7 @@ class OrchestrationManager:
             await self._control.start()
             self._run.folder.announce_controller(self._control.socket)
             run_result = await self._train_or_drain(signals)
-            await first_of(asyncio.gather(*(slot.finish_write() for slot in self._slots)), signals.wait_for_second())
+            await first_of(self._finish_writes(), signals.wait_for_second())
         except EnvironmentProblem as problem:
             run_result = RunResult(status="failed", cause="config_error", reason=str(problem))
             raise
@@ -182,6 +183,12 @@ class OrchestrationManager:
         if slot_end is not None and slot_end.cause is not None:
             return RunResult(status="failed", cause=slot_end.cause, reason=f"no replica is left: {slot_end.reason}")
         return RunResult(status="failed", cause="exception", reason="no replica could write the last state")
+
+    async def _finish_writes(self) -> None:
+        await asyncio.gather(*(slot.finish_write() for slot in self._slots))
+        await self._merge_all()
+        reported = self._run_state.checkpoint
+        await log_unreported_checkpoint(self._run, self._first_outer_step if reported is None else reported.outer_step)
 
     async def _shut_down(self, grace_s: float) -> None:
         await cancel_all(self._background)

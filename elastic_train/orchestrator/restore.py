@@ -26,7 +26,7 @@ from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, S
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.slot import ReplicaSlot
-from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint
+from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo, CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import Checkpoint, check, checkpoint_path, step_folders
 from elastic_train.replica.incarnation import schedule_of
 from elastic_train.storage.store_path import StoreRefused, location
@@ -69,8 +69,9 @@ class Restorer:
         run = self._run
         await self._save_last_commit(run_attempt)
         saved_step = run_attempt.saved_step
-        if (text := await from_storage(_written_end, run.config, run.folder.path, run_attempt)) is not None:
-            run.log.emit("note", text=text)
+        if (end := await from_storage(_written_end, run.config, run.folder.path, run_attempt)) is not None:
+            run.log.emit("note", text=_describe_written_end(end, run.config, run_attempt))
+            run.evaluations.give_up_end(end.outer_step)
             return RunResult(status="succeeded")
         checkpoint, no_checkpoint_reason = await from_storage(
             last_checkpoint, run.config, run.folder.path, self._resumed_checkpoint
@@ -217,8 +218,8 @@ class Restorer:
         previous.end()
 
 
-def _written_end(config: RunConfig, run_dir: Path, run_attempt: RunAttempt) -> str | None:
-    """Return a note if the attempt's replicas have left a valid checkpoint of the last step."""
+def _written_end(config: RunConfig, run_dir: Path, run_attempt: RunAttempt) -> CheckpointInfo | None:
+    """Return the info of a valid checkpoint of the last step, if the attempt's replicas have left one."""
     folder = location(config.checkpoint.folder, run_dir)
     info = newest_in(folder)
     if info is None or info.step < config.training.steps or info.restores != run_attempt.number:
@@ -228,8 +229,12 @@ def _written_end(config: RunConfig, run_dir: Path, run_attempt: RunAttempt) -> s
     except (CorruptCheckpoint, StoreRefused) as problem:
         logger.warning("%s", problem)
         return None
+    return info
+
+
+def _describe_written_end(info: CheckpointInfo, config: RunConfig, run_attempt: RunAttempt) -> str:
     schedule = schedule_of(config, run_attempt.checkpoint)
-    text = f"the replicas were lost after the last step, and have written step {info.step}"
+    text = f"the replicas were lost after the last step, but have written step {info.step}"
     if info.outer_step < schedule.outer_steps:
         # Only the lost replicas had those updates, so a restore could not make up for them.
         text += f", without the last updates of {schedule.outer_steps - info.outer_step} of the fragments"

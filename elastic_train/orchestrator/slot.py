@@ -253,7 +253,7 @@ class ReplicaSlot:
         failure, self.finished = self._failure_in_save, False
         assert failure is not None
         self._run.log.emit(
-            "note", text=f"replica {self.slot} has finished, and was lost before it wrote the last state"
+            "note", text=f"replica {self.slot} has finished, and was lost before it confirmed the last write"
         )
         if isinstance(failure, ReplicaActorLost):
             failure = self._log_failure(self._hosts.abandon_actor_group(failure))

@@ -116,13 +116,13 @@ class CheckpointRecord:
 
     @classmethod
     def of(cls, t: float, event: Record) -> Self:
-        """Read a checkpoint_saved event, or one of a run that begins from a checkpoint."""
+        """Read an event of a saved or found checkpoint, or of a run that begins from a checkpoint."""
         return cls(
             t=t,
             outer_step=event["outer_step"],
             path=event.get("path", ""),
             inner_step=event.get("inner_step"),
-            resumable=event.get("resumable") if event["event"] == "checkpoint_saved" else True,
+            resumable=True if event["event"] == "run_restored" else event.get("resumable"),
         )
 
 

@@ -436,6 +436,8 @@ class RunState:
     def _on_checkpoint_saved(self, t: float, event: Record) -> None:
         self.checkpoint = CheckpointRecord.of(t, event)
 
+    _on_checkpoint_found = _on_checkpoint_saved
+
     def _on_validated(self, t: float, event: Record) -> None:
         self.learning.on_validated(t, event)
         slot, is_current = self._enter_incarnation(event)

@@ -6,6 +6,16 @@
 
 It exits with 1 if a promise is broken. Ctrl-C ends a search after some seconds, with its result so far and exit code
 130. A seed gives the same schedule and the same trace for as long as the code stays.
+
+A violation names what is broken. The promises of docs/design.md are, in their order: one_model, no_commit_is_lost,
+each_sample_once, progress, as_without_faults. It also checks waits_end (after a drain or a lost controller),
+no_bad_update (is committed), reports (of the log are whole and true) and no_crash.
+
+The faults are kills, exceptions, pauses, slow steps, lost hosts, links that are cut in one or both directions, lost
+answers, drains, preemptions, interrupts, a dead or paused Lighthouse or controller, a stalled or full disk, and bad
+updates. scripts/explore/schedule.py explains each Kind, and the fields of Fault and Settings.
+
+A search prints how often each fault and event came to pass, and virtual_s: the schedules' length on the virtual clock.
 """
 
 from __future__ import annotations

@@ -417,6 +417,8 @@ class World(logging.Handler):
                 self._violate("progress", "a partition between replicas has taken the run back to a checkpoint")
             case "run_restored":
                 self._check_no_survivor(self._restores() - 1, "has gone back to a checkpoint")
+            case "run_finished" if event["status"] == "succeeded" and self._lacks_last_checkpoint():
+                self._violate("reports", "the run has succeeded, and its log does not name the last checkpoint")
             case "replica_state" if event["to"] == "STOPPED":
                 self.run.stored_at_stop = self._stored() if self._is_a_replica_paused() else None
             case "replica_retired" if self._has_restarts_left(event["replica"]):
@@ -425,6 +427,14 @@ class World(logging.Handler):
                 self._violate("one_model", "the controller has seen two models")
             case "fenced" if event["cause"] == "split":
                 self._violate("one_model", f"replica {event['replica']} has found itself on another branch")
+
+    def _lacks_last_checkpoint(self) -> bool:
+        """Return whether the log names no checkpoint of the last step, though the controller had time to look."""
+        names = ("checkpoint_saved", "checkpoint_found", "run_restored")
+        steps = [event["inner_step"] for event in self.run.events if event["event"] in names]
+        kinds = (Kind.STALL_DISK, Kind.PAUSE_CONTROLLER)
+        held_up_s = sum(fault.seconds for fault in self._injector.struck if fault.kind in kinds)
+        return self._settings.steps not in steps and held_up_s < self._config.recovery.stop_timeout_s
 
     def _is_a_replica_paused(self) -> bool:
         """Return whether one is, or was until so lately that the controller cannot have heard from it."""

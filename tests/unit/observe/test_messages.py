@@ -124,6 +124,7 @@ def test_every_shown_event_has_a_message() -> None:
         "drain_started": {"within_s": 60.0},
         "replica_left": {"inner_step": 20, "outer_step": 1},
         "checkpoint_saved": {"outer_step": 1, "path": "p", "duration_s": 0.1},
+        "checkpoint_found": {"outer_step": 1, "path": "p"},
         "validated": {"outer_step": 1, "inner_step": 20, "loss": None},
         "fault_injected": {"kind": "kill", "point": "step"},
         "control": {"request": "inject", "rank": 0, "kind": "kill"},

@@ -97,8 +97,9 @@ def test_a_run_without_failures_says_so() -> None:
     ("resumable", "line"),
     [(True, "last checkpoint: step-40 (step 40)"), (False, "final weights: step-40 (step 40, not resumable)")],
 )
-def test_weights_are_not_called_a_checkpoint(resumable: bool, line: str) -> None:
-    saved = event(1.0, "checkpoint_saved", outer_step=2, inner_step=40, path="step-40", resumable=resumable)
+@pytest.mark.parametrize("name", ["checkpoint_saved", "checkpoint_found"])
+def test_weights_are_not_called_a_checkpoint(resumable: bool, line: str, name: str) -> None:
+    saved = event(1.0, name, outer_step=2, inner_step=40, path="step-40", resumable=resumable)
     assert line in summary_lines(RunState.of([saved, event(2.0, "run_finished", status="succeeded")]))
 
 

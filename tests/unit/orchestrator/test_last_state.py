@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -11,7 +12,7 @@ import pytest
 from elastic_train.events import read_all
 from elastic_train.futures import cancel_all
 from elastic_train.orchestrator import drain, last_state, restore
-from elastic_train.orchestrator.last_state import wait_for_orphan_writes
+from elastic_train.orchestrator.last_state import log_unreported_checkpoint, wait_for_orphan_writes
 from elastic_train.orchestrator.run_attempt import RestoreRequest
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.completion import finish
@@ -62,26 +63,58 @@ def test_the_ranks_of_the_other_hosts_get_their_time_from_the_end_of_their_actor
     assert run.run_attempt.expect_orphans_until > lost_at + last_state.OWNERLESS_S
 
 
-@pytest.mark.parametrize("is_written", [False, True])
-def test_a_drain_calls_the_last_commit_unwritten_only_if_no_orphan_wrote_it(tmp_path: Path, is_written: bool) -> None:
-    run = context_in(tmp_path)
+@pytest.mark.parametrize("writer", [None, "an orphan", "a rank that died before its event"])
+def test_a_drain_calls_the_last_commit_unwritten_only_if_no_one_wrote_it(tmp_path: Path, writer: str | None) -> None:
+    run, is_written = context_in(tmp_path), writer is not None
     run.run_attempt.outer_steps[0] = 2
     if is_written:
         orphans_write(run, 20)
+    if writer != "an orphan":
+        run.run_attempt.expect_orphans_until = 0.0
     draining: Any = drain.Drain(run, [], nothing)
     draining._drain = lambda _: asyncio.sleep(0, True)
     asyncio.run(draining.run(None))
-    notes = [event["text"] for event in read_all(run.folder.events)]
+    notes = [event.get("text", "") for event in read_all(run.folder.events)]
     assert any("could not be written" in text for text in notes) != is_written
+
+
+@pytest.mark.parametrize(
+    ("reported", "attempt", "restored_from", "is_logged"),
+    [(1, 0, None, True), (2, 0, None, False), (1, 1, 1, False), (0, 1, 2, True)],
+    ids=["unreported", "reported", "passed over by a restore", "unreported and restored"],
+)
+def test_the_log_gets_a_checkpoint_that_no_writer_has_reported(tmp_path, reported, attempt, restored_from, is_logged):
+    run = context_in(tmp_path)
+    orphans_write(run, 20, full=False)
+    run.run_attempt.number = attempt
+    run.run_attempt.checkpoint = restored_from and SimpleNamespace(info=SimpleNamespace(outer_step=restored_from))
+
+    assert asyncio.run(log_unreported_checkpoint(run, reported)) == (2 if is_logged else reported)
+
+    logged = [(event["event"], event["path"], event["resumable"]) for event in read_all(run.folder.events)]
+    assert logged == [("checkpoint_found", str(run.folder.path / "checkpoint" / "step-20"), False)] * is_logged
+
+
+def test_the_search_for_an_unreported_checkpoint_gives_up_on_stalled_storage(tmp_path: Path, monkeypatch) -> None:
+    run, back = context_in(tmp_path), threading.Event()
+    run.config = replace(run.config, recovery=replace(run.config.recovery, stop_timeout_s=0.01))
+    orphans_write(run, 20)
+    newest_in = last_state.newest_in
+    monkeypatch.setattr(last_state, "newest_in", lambda folder: (back.wait(END_S), newest_in(folder))[1])
+
+    assert asyncio.run(log_unreported_checkpoint(run, 1)) == 1
+    back.set()
 
 
 def test_a_run_whose_orphans_have_trained_to_the_end_has_succeeded(tmp_path: Path) -> None:
     run = context_in(tmp_path)
+    run.config = replace(run.config, validation=replace(run.config.validation, enable=True))
     orphans_write(run, run.config.training.steps, full=False)
     restorer: Any = restore.Restorer(run, [], nothing)
     restorer._open_barrier, restorer._is_ending = lambda _: nothing(), lambda: False
     run.run_attempt.request_restore(RestoreRequest(cause="signal", reason="its ReplicaActor is dead"))
     assert asyncio.run(restorer.supervise()).status == "succeeded"
+    assert read_all(run.folder.events)[-1]["text"].startswith("outer step 2 was not evaluated")
 
 
 @pytest.mark.parametrize("stored", [1, 2], ids=["a known commit is not stored", "all known commits are stored"])
