@@ -20,7 +20,7 @@ from elastic_train.orchestrator.host_changes import HostChanges
 from elastic_train.orchestrator.last_state import log_unreported_checkpoint, write_last_state
 from elastic_train.orchestrator.lighthouse_supervisor import LighthouseSupervisor
 from elastic_train.orchestrator.random_faults import random_faults
-from elastic_train.orchestrator.restore import Restorer
+from elastic_train.orchestrator.restore import Restorer, accept_written_end
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
 from elastic_train.orchestrator.run_start import log_start
@@ -175,6 +175,8 @@ class OrchestrationManager:
                     slots[task].apply(Trigger.PEERS_FINISHED)
                 await self._run.evaluations.evaluate_end(finished)
                 return RunResult(status="succeeded")
+            if stop is not None and await accept_written_end(self._run):
+                return RunResult(status="succeeded")
             restarts = {slot.restart_after_lost_end(): slot for slot in finished}
             self._supervising += restarts
             slots, running, finish_by = slots | restarts, running.union(restarts), None
@@ -186,7 +188,6 @@ class OrchestrationManager:
 
     async def _finish_writes(self) -> None:
         await asyncio.gather(*(slot.finish_write() for slot in self._slots))
-        await self._merge_all()
         reported = self._run_state.checkpoint
         await log_unreported_checkpoint(self._run, self._first_outer_step if reported is None else reported.outer_step)
 

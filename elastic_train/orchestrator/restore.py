@@ -69,9 +69,7 @@ class Restorer:
         run = self._run
         await self._save_last_commit(run_attempt)
         saved_step = run_attempt.saved_step
-        if (end := await from_storage(_written_end, run.config, run.folder.path, run_attempt)) is not None:
-            run.log.emit("note", text=_describe_written_end(end, run.config, run_attempt))
-            run.evaluations.give_up_end(end.outer_step)
+        if await accept_written_end(run):
             return RunResult(status="succeeded")
         checkpoint, no_checkpoint_reason = await from_storage(
             last_checkpoint, run.config, run.folder.path, self._resumed_checkpoint
@@ -218,6 +216,21 @@ class Restorer:
         previous.end()
 
 
+async def accept_written_end(run: RunContext) -> bool:
+    """Return whether lost replicas have written the last step, and log that."""
+    info = await from_storage(_written_end, run.config, run.folder.path, run.run_attempt)
+    if info is None:
+        return False
+    schedule = schedule_of(run.config, run.run_attempt.checkpoint)
+    text = f"the replicas were lost after the last step, but have written step {info.step}"
+    if info.outer_step < schedule.outer_steps:
+        # Only the lost replicas had those updates, so a restore could not make up for them.
+        text += f", without the last updates of {schedule.outer_steps - info.outer_step} of the fragments"
+    run.log.emit("note", text=text)
+    run.evaluations.give_up_end(info.outer_step)
+    return True
+
+
 def _written_end(config: RunConfig, run_dir: Path, run_attempt: RunAttempt) -> CheckpointInfo | None:
     """Return the info of a valid checkpoint of the last step, if the attempt's replicas have left one."""
     folder = location(config.checkpoint.folder, run_dir)
@@ -230,15 +243,6 @@ def _written_end(config: RunConfig, run_dir: Path, run_attempt: RunAttempt) -> C
         logger.warning("%s", problem)
         return None
     return info
-
-
-def _describe_written_end(info: CheckpointInfo, config: RunConfig, run_attempt: RunAttempt) -> str:
-    schedule = schedule_of(config, run_attempt.checkpoint)
-    text = f"the replicas were lost after the last step, but have written step {info.step}"
-    if info.outer_step < schedule.outer_steps:
-        # Only the lost replicas had those updates, so a restore could not make up for them.
-        text += f", without the last updates of {schedule.outer_steps - info.outer_step} of the fragments"
-    return text
 
 
 def last_checkpoint(

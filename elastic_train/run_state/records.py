@@ -122,7 +122,7 @@ class CheckpointRecord:
             outer_step=event["outer_step"],
             path=event.get("path", ""),
             inner_step=event.get("inner_step"),
-            resumable=True if event["event"] == "run_restored" else event.get("resumable"),
+            resumable=event.get("resumable") if event["event"] in ("checkpoint_saved", "checkpoint_found") else True,
         )
 
 

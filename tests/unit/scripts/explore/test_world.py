@@ -7,12 +7,15 @@ import pytest
 
 from elastic_train.diloco.gradients.engine import GradientEngine
 from elastic_train.diloco.gradients.model_state import WHOLE
+from elastic_train.events import EventWriter
 from elastic_train.orchestrator import slot as slot_module
 from elastic_train.orchestrator.restart_policy import decide
 from elastic_train.replica.engines.elastic import builder
+from scripts.explore.kernel import KERNEL
 from scripts.explore.planted_bugs import planted
 from scripts.explore.schedule import CONTROLLER, Fault, Kind, Schedule, Settings, draw
 from scripts.explore.shrink import shrink
+from scripts.explore.threads import sleep
 from scripts.explore.world import simulator
 
 pytestmark = pytest.mark.slow
@@ -80,6 +83,20 @@ def play_and_list_decisions(schedule, wrong_config_in=None):
 
     with patch.object(slot_module, "decide", record):
         return decided, play(schedule)
+
+
+def play_with_a_writer_that_dies_before_its_event(schedule, wrong_config_in):
+    emit = EventWriter.emit
+
+    def emit_or_die(writer, event, /, **fields):
+        if event == "checkpoint_saved":
+            for rank in [process for process in KERNEL.processes.values() if process.name.startswith("replica_")]:
+                rank.kill()
+            sleep(1.0)
+        return emit(writer, event, **fields)
+
+    with patch.object(EventWriter, "emit", emit_or_die):
+        return play_and_list_decisions(schedule, wrong_config_in)[1]
 
 
 def named(outcome, name):
@@ -224,6 +241,22 @@ def test_a_late_replicas_config_error_ends_the_run_only_if_the_finished_ones_are
     assert [slot for slot, _ in decided] == [2, *lost]
     assert [(event["status"], event.get("cause")) for event in named(outcome, "run_finished")][:1] == [end]
     assert named(outcome, "run_restored") == []
+
+
+@pytest.mark.parametrize("wrong_config_in", [None, 2])
+def test_a_run_succeeds_with_a_last_checkpoint_whose_writer_dies_before_its_event(in_own_process, wrong_config_in):
+    faults = (
+        Fault(kind=Kind.SLOW, slot=2, seconds=8.0, outer_step=3, point="step", watched=2),
+        Fault(kind=Kind.STALL_DISK, seconds=2.0, outer_step=4),
+        Fault(kind=Kind.KILL, slot=2, delay_s=0.3),
+    )
+    schedule = Schedule(0, Settings(replicas=3, grace_s=0.3), faults)
+
+    outcome = in_own_process(play_with_a_writer_that_dies_before_its_event, schedule, wrong_config_in)
+
+    assert (outcome.violations, named(outcome, "checkpoint_saved")) == ([], [])
+    assert [event["inner_step"] for event in named(outcome, "checkpoint_found")] == [8]
+    assert [event["status"] for event in named(outcome, "run_finished")] == ["succeeded"]
 
 
 def test_an_interrupt_has_a_late_replica_write_if_the_finished_ones_are_lost(in_own_process):
