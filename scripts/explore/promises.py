@@ -80,7 +80,9 @@ class Replica:
     must_leave: bool = False
     """Whether the controller has logged its drain."""
     was_behind: bool = False
-    """Whether it lacks a commit of a peer that has ended. Or lacked that, or any state, since it had to leave."""
+    """Whether it lacks a commit of a peer that has ended. From its drain on: whether it did, or seemed to."""
+    caught_up_at: float | None = None
+    """When it last ceased to be behind."""
     has_failed: bool = False
     """Whether the controller has logged its failure."""
     held_up_since: float = -1.0
@@ -179,7 +181,8 @@ class Promises:
             self._states[key] = self._new_state(shard, key[1], counted, rows, before if is_commit else None)
         state = replica.states[rank.number] = self._states[key]
         replica.has_dropped = False
-        replica.was_behind &= replica.must_leave
+        if replica.was_behind and not replica.must_leave:
+            replica.was_behind, replica.caught_up_at = False, KERNEL.now
         self._note_if_behind(replica)
         if is_new:
             self._check_samples(state)
@@ -213,7 +216,9 @@ class Promises:
 
     def on_drain_started(self, replica: Replica) -> None:
         replica.must_leave = True
-        replica.was_behind |= not replica.states
+        at = replica.caught_up_at
+        seems_behind = at is not None and KERNEL.now < max(at, self.controller_runs_at) + self._unnoticed_s
+        replica.was_behind |= seems_behind or not replica.states
 
     def on_state_dropped(self, replica: Replica) -> None:
         replica.has_dropped = True
