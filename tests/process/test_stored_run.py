@@ -17,7 +17,6 @@ from tests.support.releases import SECOND, THIRD, unpack_run
 
 END_S = 200
 STORED_AT, SYNC_EVERY = 340, 20
-IS_RELEASES_PYTHON = platform.python_version() == "3.11.7"
 
 
 def common_fields(records: Iterable[Record]) -> dict[str, set[str]]:
@@ -30,7 +29,6 @@ def common_fields(records: Iterable[Record]) -> dict[str, set[str]]:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not IS_RELEASES_PYTHON, reason="the stored run's data is the standard library of Python 3.11.7")
 def test_the_first_releases_run_resumes_with_its_own_config(launch: Launch, stored_run: Path) -> None:
     end = STORED_AT + SYNC_EVERY
     run = launch(
@@ -69,7 +67,7 @@ def test_the_second_releases_run_goes_on_with_that_releases_samples_and_losses(l
     config = tmp_path / "own.toml"
     config.write_text(re.sub(r"(?m)^outer_.*\n", "", (stored / "config.toml").read_text()))
     # It had the embedded tokenizer of this Python. With another, its user is told to name the run's copy.
-    tokenizer = "" if IS_RELEASES_PYTHON else str(stored / "tokenizer")
+    tokenizer = "" if platform.python_version() == "3.11.7" else str(stored / "tokenizer")
 
     run = launch(
         str(config), "--resume", str(stored), "--training.dataset", str(stored.parent / "data"),
