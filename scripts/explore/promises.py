@@ -216,8 +216,7 @@ class Promises:
 
     def on_drain_started(self, replica: Replica) -> None:
         replica.must_leave = True
-        at = replica.caught_up_at
-        seems_behind = at is not None and KERNEL.now < max(at, self.controller_runs_at) + self._unnoticed_s
+        seems_behind = replica.caught_up_at is not None and self._may_be_unnoticed(replica.caught_up_at)
         replica.was_behind |= seems_behind or not replica.states
 
     def on_state_dropped(self, replica: Replica) -> None:
@@ -239,6 +238,10 @@ class Promises:
                     "one_model", f"replica {rank} has aborted outer step {outer_step}, which {other} has committed"
                 )
 
+    def _may_be_unnoticed(self, at: float) -> bool:
+        """Return whether the controller may not know yet what happened at that time."""
+        return KERNEL.now < max(at, self.controller_runs_at) + self._unnoticed_s
+
     def _note_if_behind(self, replica: Replica) -> None:
         if (lost := self._lost_states.get(replica.run_attempt)) is not None:
             replica.was_behind |= any(
@@ -256,11 +259,7 @@ class Promises:
     def _seems_to_have(self, other: Replica, state: State, loser: Replica) -> bool:
         """Return whether the run may rely on another replica for a state."""
         held = other.held
-        if (
-            (other.is_struck or other.has_dropped)
-            and other.lost is not None
-            and KERNEL.now < max(other.lost[1], self.controller_runs_at) + self._unnoticed_s
-        ):
+        if (other.is_struck or other.has_dropped) and other.lost is not None and self._may_be_unnoticed(other.lost[1]):
             held = held or other.lost[0]
         # The end of a ReplicaActor is its replica's failure, after which peers in doubt may commit that step anew.
         missed = int(other.is_in_the_run and not loser.is_in_the_run)

@@ -28,6 +28,11 @@ TWO_STALLS = Schedule(
         Fault(kind=Kind.PAUSE, slot=0, seconds=13.0, delay_s=12.99),
     ),
 )
+LATE_REPLICA_DIES_IN_THE_LAST_WRITE = (
+    Fault(kind=Kind.SLOW, slot=2, seconds=8.0, outer_step=3, point="step", watched=2),
+    Fault(kind=Kind.STALL_DISK, seconds=2.0, outer_step=4),
+    Fault(kind=Kind.KILL, slot=2, delay_s=0.3),
+)
 
 
 def play(schedule, bug=None, stops=True):
@@ -228,12 +233,7 @@ def test_finished_replicas_that_are_lost_together_count_each_other_as_alive(in_o
 
 @pytest.mark.parametrize(("lost", "end"), [((), ("succeeded", None)), ((0, 1), ("failed", "config_error"))])
 def test_a_late_replicas_config_error_ends_the_run_only_if_the_finished_ones_are_lost(in_own_process, lost, end):
-    faults = (
-        Fault(kind=Kind.SLOW, slot=2, seconds=8.0, outer_step=3, point="step", watched=2),
-        Fault(kind=Kind.STALL_DISK, seconds=2.0, outer_step=4),
-        Fault(kind=Kind.KILL, slot=2, delay_s=0.3),
-        *(Fault(kind=Kind.KILL, slot=slot, delay_s=0.5) for slot in lost),
-    )
+    faults = (*LATE_REPLICA_DIES_IN_THE_LAST_WRITE, *(Fault(kind=Kind.KILL, slot=slot, delay_s=0.5) for slot in lost))
     schedule = Schedule(0, Settings(replicas=3, grace_s=0.3, checkpoint_interval=4), faults)
 
     decided, outcome = in_own_process(play_and_list_decisions, schedule, 2)
@@ -245,12 +245,7 @@ def test_a_late_replicas_config_error_ends_the_run_only_if_the_finished_ones_are
 
 @pytest.mark.parametrize("wrong_config_in", [None, 2])
 def test_a_run_succeeds_with_a_last_checkpoint_whose_writer_dies_before_its_event(in_own_process, wrong_config_in):
-    faults = (
-        Fault(kind=Kind.SLOW, slot=2, seconds=8.0, outer_step=3, point="step", watched=2),
-        Fault(kind=Kind.STALL_DISK, seconds=2.0, outer_step=4),
-        Fault(kind=Kind.KILL, slot=2, delay_s=0.3),
-    )
-    schedule = Schedule(0, Settings(replicas=3, grace_s=0.3), faults)
+    schedule = Schedule(0, Settings(replicas=3, grace_s=0.3), LATE_REPLICA_DIES_IN_THE_LAST_WRITE)
 
     outcome = in_own_process(play_with_a_writer_that_dies_before_its_event, schedule, wrong_config_in)
 
