@@ -151,6 +151,7 @@ class OrchestrationManager:
         finish_by: float | None = None
         slot_end: SlotEnd | None = None
         stop: SlotEnd | None = None
+        has_lost_writers = False
         while running and (stop is None or any(slot.finished for slot in self._slots)):
             timeout = None if finish_by is None else _POLL_S
             done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
@@ -175,12 +176,13 @@ class OrchestrationManager:
                     slots[task].apply(Trigger.PEERS_FINISHED)
                 await self._run.evaluations.evaluate_end(finished)
                 return RunResult(status="succeeded")
-            if stop is not None and await accept_written_end(self._run):
-                return RunResult(status="succeeded")
+            has_lost_writers = True
             restarts = {slot.restart_after_lost_end(): slot for slot in finished}
             self._supervising += restarts
             slots, running, finish_by = slots | restarts, running.union(restarts), None
         if stop is not None:
+            if has_lost_writers and await accept_written_end(self._run):
+                return RunResult(status="succeeded")
             return RunResult(status="failed", cause=stop.cause, reason=stop.reason)
         if slot_end is not None and slot_end.cause is not None:
             return RunResult(status="failed", cause=slot_end.cause, reason=f"no replica is left: {slot_end.reason}")

@@ -1,5 +1,6 @@
 import itertools
 import logging
+import re
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -28,11 +29,15 @@ TWO_STALLS = Schedule(
         Fault(kind=Kind.PAUSE, slot=0, seconds=13.0, delay_s=12.99),
     ),
 )
-LATE_REPLICA_DIES_IN_THE_LAST_WRITE = (
-    Fault(kind=Kind.SLOW, slot=2, seconds=8.0, outer_step=3, point="step", watched=2),
-    Fault(kind=Kind.STALL_DISK, seconds=2.0, outer_step=4),
-    Fault(kind=Kind.KILL, slot=2, delay_s=0.3),
-)
+
+
+def late_replica_dies(*, after_s):
+    """Return faults that kill replica 2 so long after the others' last commit, and hold the last write up till then."""
+    return (
+        Fault(kind=Kind.SLOW, slot=2, seconds=8.0, outer_step=3, point="step", watched=2),
+        Fault(kind=Kind.STALL_DISK, seconds=after_s + 1.7, outer_step=4),
+        Fault(kind=Kind.KILL, slot=2, delay_s=after_s),
+    )
 
 
 def play(schedule, bug=None, stops=True):
@@ -95,7 +100,7 @@ def play_with_a_writer_that_dies_before_its_event(schedule, wrong_config_in):
 
     def emit_or_die(writer, event, /, **fields):
         if event == "checkpoint_saved":
-            for rank in [process for process in KERNEL.processes.values() if process.name.startswith("replica_")]:
+            for rank in [process for process in KERNEL.processes.values() if re.match(r"replica_\d", process.name)]:
                 rank.kill()
             sleep(1.0)
         return emit(writer, event, **fields)
@@ -233,7 +238,7 @@ def test_finished_replicas_that_are_lost_together_count_each_other_as_alive(in_o
 
 @pytest.mark.parametrize(("lost", "end"), [((), ("succeeded", None)), ((0, 1), ("failed", "config_error"))])
 def test_a_late_replicas_config_error_ends_the_run_only_if_the_finished_ones_are_lost(in_own_process, lost, end):
-    faults = (*LATE_REPLICA_DIES_IN_THE_LAST_WRITE, *(Fault(kind=Kind.KILL, slot=slot, delay_s=0.5) for slot in lost))
+    faults = (*late_replica_dies(after_s=0.3), *(Fault(kind=Kind.KILL, slot=slot, delay_s=0.5) for slot in lost))
     schedule = Schedule(0, Settings(replicas=3, grace_s=0.3, checkpoint_interval=4), faults)
 
     decided, outcome = in_own_process(play_and_list_decisions, schedule, 2)
@@ -244,12 +249,16 @@ def test_a_late_replicas_config_error_ends_the_run_only_if_the_finished_ones_are
 
 
 @pytest.mark.parametrize("wrong_config_in", [None, 2])
-def test_a_run_succeeds_with_a_last_checkpoint_whose_writer_dies_before_its_event(in_own_process, wrong_config_in):
-    schedule = Schedule(0, Settings(replicas=3, grace_s=0.3), LATE_REPLICA_DIES_IN_THE_LAST_WRITE)
+@pytest.mark.parametrize("late_s", [0.3, 6.8], ids=["one dies before the write", "one dies during it"])
+def test_a_run_succeeds_with_a_last_checkpoint_whose_writer_dies_before_its_event(
+    in_own_process, wrong_config_in, late_s
+):
+    schedule = Schedule(0, Settings(replicas=3, grace_s=0.3), late_replica_dies(after_s=late_s))
 
     outcome = in_own_process(play_with_a_writer_that_dies_before_its_event, schedule, wrong_config_in)
 
     assert (outcome.violations, named(outcome, "checkpoint_saved")) == ([], [])
+    assert any("but have written step 8" in event["text"] for event in named(outcome, "note"))
     assert [event["inner_step"] for event in named(outcome, "checkpoint_found")] == [8]
     assert [event["status"] for event in named(outcome, "run_finished")] == ["succeeded"]
 
