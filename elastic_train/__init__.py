@@ -21,10 +21,12 @@
 - ``events``: writing and reading the event log
 - ``lifecycle``: the state machine of a replica
 - ``storage``: files on disks that fill up or stall, and on object stores
+- ``tensors``: copies and hashes of a rank's part of the model
 - ``device``: access to the CPU or accelerator
 - ``host_kernels``: the outer sync's fused loops over host memory
 - ``kernel_compiler``: how numba compiles and caches them
 - ``titan_fixes``: patches torchtitan for the installed torch and device; import it first
+- ``release``: the version, with its commit, and a digest of the code
 - ``runtime``: the one source of time, threads and randomness
 - ``clock``: time as an argument
 - ``futures``: helpers for asyncio tasks, and for Monarch's futures and endpoints
@@ -33,8 +35,6 @@
 - ``system_calls``: pidfds and files in memory, on every build of Python
 - ``number_flags``: float flags that must be finite
 """
-
-__version__ = "0.1.0"
 
 # Every process of a run imports this file, so a name's module loads at its first use. Type checkers read __init__.pyi.
 _MODULES = {
@@ -50,6 +50,10 @@ __all__ = list(_MODULES)
 
 
 def __getattr__(name: str) -> object:
+    if name == "__version__":
+        from elastic_train.release import full_version
+
+        return full_version()
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
@@ -58,4 +62,4 @@ def __getattr__(name: str) -> object:
 
 
 def __dir__() -> list[str]:
-    return [*globals(), *_MODULES]
+    return [*globals(), *_MODULES, "__version__"]

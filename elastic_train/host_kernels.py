@@ -122,7 +122,7 @@ def _row_key(offset: int) -> np.uint64:
 
 @kernel("i8(i4[::1], i8)")
 def hash_sum(words: Words, start: int) -> int:
-    """Return what words add to their tensor's hash (``peer_ckpt/tensor_hash.py``), given the first one's offset."""
+    """Return what words add to their tensor's hash (``tensors/hashes.py``), given the first one's offset."""
     total = np.uint64(0)
     while words.size:
         keys = KEYS[start % ROW :]

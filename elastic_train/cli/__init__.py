@@ -32,7 +32,6 @@ from typing import Any
 import click
 from click.exceptions import NoArgsIsHelpError
 
-from elastic_train import __version__
 from elastic_train.cli import caller, model_commands, plan_commands, run_commands, train_commands
 from elastic_train.cli.console import ignore_write_errors, prepare_streams
 from elastic_train.cli.init_command import init
@@ -41,6 +40,7 @@ from elastic_train.cli.suggestions import PROGRAM, unknown_command, unknown_flag
 from elastic_train.cli.train_commands import INTERRUPTED
 from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.orchestrator import monarch_client
+from elastic_train.release import full_version
 from elastic_train.storage.store_path import StoreRefused
 
 WRONG_CONFIG = 2
@@ -78,6 +78,13 @@ class _GroupedCommands(click.Group):
                 formatter.write_dl([(name.ljust(width), self.commands[name].get_short_help_str(80)) for name in names])
 
 
+def _on_version(context: click.Context, _: click.Parameter, given: bool) -> None:
+    # click's own option wants the version at import, and in a checkout that would run git before every command.
+    if given:
+        click.echo(f"{PROGRAM}, version {full_version()}")
+        context.exit()
+
+
 @click.group(
     cls=_GroupedCommands,
     context_settings=_CONTEXT,
@@ -89,7 +96,14 @@ class _GroupedCommands(click.Group):
         *model_commands.COMMANDS,
     ],
 )
-@click.version_option(__version__, prog_name=PROGRAM)
+@click.option(
+    "--version",
+    is_flag=True,
+    expose_value=False,
+    is_eager=True,
+    callback=_on_version,
+    help="Show the version.",
+)
 def cli() -> None:
     """Train one LLM on many machines, and keep training when some of them fail.
 

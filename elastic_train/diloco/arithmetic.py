@@ -24,8 +24,7 @@ from elastic_train.diloco.compress import FLOAT32, Codec, make_codec
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import Difference, OuterState
 from elastic_train.host_kernels import NOTHING, Floats, in_parallel
-from elastic_train.peer_ckpt.shards import combine
-from elastic_train.peer_ckpt.tensor_hash import hash_sum
+from elastic_train.tensors.hashes import combine, hash_sum
 
 _PROBE_NUMEL = 4099
 """Numbers in the probe: more than two rows, and no whole number of blocks."""

@@ -25,7 +25,7 @@ from elastic_train.diloco.peers import Peers
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.votes_and_weights import Vote, VoteChoice, VoteResult, count_votes, minority
 from elastic_train.exchange.communicator import ExchangeError
-from elastic_train.peer_ckpt.shards import combine
+from elastic_train.tensors.hashes import combine
 
 _RESOLUTIONS = (Resolution.COMMIT, Resolution.ABORT, Resolution.TIMED_OUT)
 _NOT_YET = -1

@@ -11,8 +11,8 @@ from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import OUTER
 from elastic_train.lighthouse.members import Member
-from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.tensors.hashes import combine
 
 
 class CommitId(NamedTuple):

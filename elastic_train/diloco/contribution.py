@@ -21,8 +21,8 @@ from elastic_train.diloco.peers import Peers
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.settings import EngineSettings
 from elastic_train.diloco.votes_and_weights import MemberReport, UpdateSize
-from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
+from elastic_train.tensors.hashes import combine
 
 
 @dataclass(frozen=True, kw_only=True)

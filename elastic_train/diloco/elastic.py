@@ -53,8 +53,8 @@ from elastic_train.diloco.votes_and_weights import (
     weighted_mean,
 )
 from elastic_train.lighthouse.members import JoinStage, Member
-from elastic_train.peer_ckpt.shards import hash_text
 from elastic_train.peer_ckpt.snapshot import Loan
+from elastic_train.tensors.hashes import hash_text
 
 
 class ElasticEngine(OuterSync):

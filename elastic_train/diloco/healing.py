@@ -26,8 +26,9 @@ from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublis
 from elastic_train.diloco.state_fetcher import StateFetcher
 from elastic_train.diloco.state_in_memory import StateInMemory, StatePart, have_moments, have_outer
 from elastic_train.peer_ckpt.client import Fetched
-from elastic_train.peer_ckpt.shards import StateMismatch, combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.tensors.hashes import combine
+from elastic_train.tensors.shards import StateMismatch
 
 logger = logging.getLogger(__name__)
 

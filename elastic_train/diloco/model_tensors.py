@@ -12,7 +12,7 @@ import torch
 import xxhash
 from torch import nn
 
-from elastic_train.peer_ckpt.shards import local
+from elastic_train.tensors.shards import local
 
 NamedTensors = list[tuple[str, torch.Tensor]]
 TensorLayout = tuple[tuple[str, tuple[int, ...], str], ...]

@@ -22,8 +22,8 @@ from elastic_train.diloco.model_tensors import layout_of, persistent_buffers, sy
 from elastic_train.diloco.votes_and_weights import UpdateSize
 from elastic_train.host_kernels import BLOCK, Floats, in_parallel
 from elastic_train.peer_ckpt.client import Allocate
-from elastic_train.peer_ckpt.shards import StateMismatch, combine, local
-from elastic_train.peer_ckpt.tensor_hash import hash_sum
+from elastic_train.tensors.hashes import combine, hash_sum
+from elastic_train.tensors.shards import StateMismatch, local
 
 T = TypeVar("T")
 

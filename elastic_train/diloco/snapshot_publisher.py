@@ -24,9 +24,9 @@ from elastic_train.diloco.outer_state import FlatFragment, OuterState
 from elastic_train.peer_ckpt.client import Destination
 from elastic_train.peer_ckpt.layout import TensorSpec
 from elastic_train.peer_ckpt.server import PeerServer
-from elastic_train.peer_ckpt.shards import combine, hash_tensors
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Loan, Snapshot
+from elastic_train.tensors.hashes import combine, hash_tensors
 
 logger = logging.getLogger(__name__)
 

@@ -18,8 +18,8 @@ from elastic_train.diloco.snapshot_publisher import INNER, OUTER
 from elastic_train.futures import in_daemon_thread
 from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.client import Destination, Fetched, TransferFailed, Unwanted
-from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.tensors.hashes import combine
 
 logger = logging.getLogger(__name__)
 

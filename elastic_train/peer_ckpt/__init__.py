@@ -7,8 +7,6 @@
 - ``layout``: the wire format: manifest and chunks
 - ``chunk_stream``: receives and verifies chunks from one donor
 - ``channel``: sends chunks over a process group instead of HTTP
-- ``shards``: exports, loads and hashes a rank's tensors
-- ``tensor_hash``: a hash that every device computes alike
 - ``shared_memory``: keeps a snapshot in memory across a restart
 
 To change only how the bytes move, implement a ``Channel``. A connection requests one from its donor, and later chunks

@@ -21,8 +21,8 @@ import xxhash
 
 from elastic_train.net.bounded_json import parse_json
 from elastic_train.net.http_client import HttpResponse
-from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.tensors.shards import raw_bytes
 
 CHUNK_BYTES = 32 << 20
 """Maximum chunk size. A chunk is fetched again if its donor fails in the middle."""

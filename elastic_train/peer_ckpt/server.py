@@ -25,9 +25,9 @@ from elastic_train.peer_ckpt.layout import (
     encode_manifest,
     spans,
 )
-from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Retired, Snapshot
+from elastic_train.tensors.shards import raw_bytes
 
 Status = Callable[[str, frozenset[int]], Mapping[str, Any]]
 """Returns this rank's status, given an attempt ("" for none) and the slots known to be dead in it."""

@@ -14,7 +14,7 @@ from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.device import Device
 from elastic_train.diloco.arithmetic import probe
-from elastic_train.peer_ckpt.shards import hash_text
+from elastic_train.tensors.hashes import hash_text
 
 FREE_WITHIN_S = 30.0
 _POLL_S = 0.1

@@ -74,7 +74,7 @@ class FaultPlan:
         # The ReplicaActor imports this module, and must start without torch.
         import torch
 
-        from elastic_train.peer_ckpt.shards import local
+        from elastic_train.tensors.shards import local
 
         def abort_groups() -> None:
             for abort in aborts:

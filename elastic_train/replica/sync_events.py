@@ -16,9 +16,9 @@ from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.events import EventWriter
-from elastic_train.peer_ckpt.shards import combine_hashes
 from elastic_train.replica.health.error_text import first_line
 from elastic_train.replica.health.wait_log import WaitLog
+from elastic_train.tensors.hashes import combine_hashes
 
 PROGRESS_S = 1.0
 """Minimum time between two progress events of a transfer."""

@@ -27,7 +27,6 @@ from elastic_train.data.sources import DataError
 from elastic_train.diloco.engine import OuterSync
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.events import EventWriter
-from elastic_train.peer_ckpt.shards import combine
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.engines.factory import make_engine_builder
@@ -53,6 +52,7 @@ from elastic_train.replica.wrapped.model import WrappedModel
 from elastic_train.storage.line_file import LineFile
 from elastic_train.storage.relay import RelayedLines
 from elastic_train.storage.store_path import location
+from elastic_train.tensors.hashes import combine
 
 logger = logging.getLogger(__name__)
 

@@ -16,8 +16,8 @@ from torch import nn
 
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.position import PositionTable
-from elastic_train.peer_ckpt.shards import StateMismatch, load_optimizer, local, raw_bytes
 from elastic_train.replica.titan.lr_schedule import lr_step, set_lr_step
+from elastic_train.tensors.shards import StateMismatch, load_optimizer, local, raw_bytes
 
 if TYPE_CHECKING:
     from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer

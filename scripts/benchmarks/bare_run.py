@@ -36,13 +36,13 @@ from elastic_train.exchange.store import open_store
 from elastic_train.lighthouse.actor import HeartbeatRelay
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.peer_ckpt.shards import load_optimizer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica.engines.manager import ManagerAddress, RegistryHeartbeat, ended_among
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.storage.line_file import LineFile
+from elastic_train.tensors.shards import load_optimizer
 from scripts.benchmarks.lighthouse_process import HOST, Lighthouse
 from scripts.testbed import children
 

@@ -40,9 +40,9 @@ from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import ErrorFeedback, Reducer
 from elastic_train.diloco.votes_and_weights import MemberReport, averaging_weights
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.replica.memory_files import MemoryFiles
+from elastic_train.tensors.shards import raw_bytes
 from scripts.benchmarks.torchft_sync import TorchftReplica
 from scripts.testbed import children
 

@@ -28,11 +28,11 @@ from torchtitan.trainer import Trainer
 
 from elastic_train.config import RunConfig
 from elastic_train.diloco.model_tensors import synced_tensors
-from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.engines.manager import listen_at
 from elastic_train.replica.engines.torchft.transport import MeteredHTTPTransport
 from elastic_train.replica.titan.lr_schedule import lr_step, set_lr_step
 from elastic_train.replica.titan.translate import translate
+from elastic_train.tensors.shards import local
 from scripts.benchmarks.baseline_trainer import BaselineTrainer, in_order_of_run
 from scripts.benchmarks.checkpoint_progress import RESUMED, TRAINED
 from scripts.faults.faulted_run import make_target

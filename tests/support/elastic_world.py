@@ -31,8 +31,8 @@ from elastic_train.exchange.communicator import Library
 from elastic_train.exchange.reconfigurable_group import Group
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.peer_ckpt.shards import load_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.tensors.shards import load_tensors
 from tests.support.replica_groups import Alone
 from tests.support.sync_fakes import RecordedEvents
 

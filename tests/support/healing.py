@@ -23,9 +23,10 @@ from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublis
 from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched
 from elastic_train.peer_ckpt.layout import Layout
-from elastic_train.peer_ckpt.shards import combine, load_tensors, tensor_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.tensors.hashes import combine
+from elastic_train.tensors.shards import load_tensors, tensor_bytes
 from tests.support.replica_groups import Alone
 
 TIMEOUT_S = 30.0

@@ -15,9 +15,9 @@ from torch import nn
 
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState, Sync
-from elastic_train.peer_ckpt.shards import export_tensors, load_tensors
 from elastic_train.replica.engines.torchft.engine import SyncHooks, TorchftEngine
 from elastic_train.replica.engines.torchft.manager import ReplicaManager
+from elastic_train.tensors.shards import export_tensors, load_tensors
 from scripts.faults.peer_processes import peer_context
 from tests.support.torchft_replicas import member
 

@@ -28,12 +28,12 @@ from torchtitan.models.common.moe import MoE
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import load_config
-from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.compilation.compiler_fixes import adapt_compiler
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.throw_away_step import throw_away_step
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.training_state import load_moments, moments
+from elastic_train.tensors.shards import local
 from tests.support.paths import CONFIGS
 
 CONFIG = CONFIGS / "llama3_tiny.toml"

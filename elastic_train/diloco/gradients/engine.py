@@ -50,7 +50,8 @@ from elastic_train.diloco.peers import PeerState
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus
 from elastic_train.lighthouse.members import Member
-from elastic_train.peer_ckpt.shards import combine, export_tensors, hash_tensors, hash_text
+from elastic_train.tensors.hashes import combine, hash_tensors, hash_text
+from elastic_train.tensors.shards import export_tensors
 
 _POLL_S = 0.01
 _RETRY_S = 0.2

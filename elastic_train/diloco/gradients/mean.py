@@ -21,7 +21,7 @@ from elastic_train.diloco.buckets import BUFFERS, run_stages, working_device
 from elastic_train.diloco.compress import BLOCK
 from elastic_train.diloco.outer_state import Difference
 from elastic_train.diloco.reduce import Bucket, Reducer
-from elastic_train.peer_ckpt.shards import local
+from elastic_train.tensors.shards import local
 
 
 class _Range(NamedTuple):

@@ -16,7 +16,8 @@ import torch
 from torch import nn
 
 from elastic_train.diloco.model_tensors import persistent_buffers
-from elastic_train.peer_ckpt.shards import StateMismatch, hash_tensors, load_optimizer, load_tensors, local
+from elastic_train.tensors.hashes import hash_tensors
+from elastic_train.tensors.shards import StateMismatch, load_optimizer, load_tensors, local
 
 PARTS = 4096
 """A piece is a range of these equal parts of the model, so that it also fits the ranks of other pipeline stages."""

@@ -26,7 +26,7 @@ from elastic_train.diloco.peers import DonorOffer, Peers, Progress, by_slot
 from elastic_train.futures import in_daemon_thread
 from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.client import Donor, Fetched, TransferFailed
-from elastic_train.peer_ckpt.shards import hash_tensors
+from elastic_train.tensors.hashes import hash_tensors
 
 logger = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from elastic_train.diloco.recent_syncs import WINDOW
 from elastic_train.diloco.reduce import Reducer
 from elastic_train.diloco.votes_and_weights import OUTLIER_RATIO
 from elastic_train.exchange.communicator import ExchangeError
-from elastic_train.peer_ckpt.shards import combine
+from elastic_train.tensors.hashes import combine
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 import click
 from jinja2 import Environment, StrictUndefined
 
-from elastic_train import __version__
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.keys import without_values
@@ -26,6 +25,7 @@ from elastic_train.observe.report.reported_run import Run, with_distinct_labels
 from elastic_train.observe.report.style import Picture
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, RATE
+from elastic_train.release import full_version
 from elastic_train.run_state.records import Recovery
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.storage.line_file import to_json_value
@@ -305,7 +305,7 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
         failed=len(run_state.recoveries),
         seconds=messages.seconds,
         made_at=messages.date_and_time(made_at),
-        version=__version__,
+        version=full_version(),
     )
 
 

@@ -36,7 +36,6 @@ from elastic_train.diloco.outer_state import FlatFragment, split
 from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import OUTER
-from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.host_copies import HostCopies, SnapshotPosition
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
@@ -44,6 +43,7 @@ from elastic_train.replica.titan.lr_schedule import set_lr_step
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.training_state import TrainingState
 from elastic_train.storage.store_path import Location
+from elastic_train.tensors.shards import local
 
 Flat = Mapping[str, torch.Tensor]
 """A float32 tensor for each fragment, by its number (``OuterSync.anchor``)."""

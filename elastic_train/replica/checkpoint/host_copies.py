@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import torch
 
 from elastic_train.diloco.snapshot_publisher import INNER
-from elastic_train.peer_ckpt.shards import local
 from elastic_train.peer_ckpt.snapshot import Loan
+from elastic_train.tensors.shards import local
 
 _STAGING_BYTES = 32 << 20
 

@@ -20,13 +20,13 @@ from elastic_train.data.mixing import names_of
 from elastic_train.diloco.engine import OuterSync, Sync
 from elastic_train.diloco.int_record import float_bits, float_of
 from elastic_train.diloco.model_tensors import synced_tensors
-from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.compilation.cache import compiles
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.evaluation.batches import EvaluationAborted, HeldOutData
 from elastic_train.replica.evaluation.turns import evaluating_slot, is_due
 from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts
 from elastic_train.replica.rank_context import RankContext
+from elastic_train.tensors.shards import local
 
 if TYPE_CHECKING:
     from torchtitan.components.validate import Validator

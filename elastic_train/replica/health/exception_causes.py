@@ -12,8 +12,8 @@ from elastic_train.data.sources import DataError
 from elastic_train.diloco.engine import Diverged, IncompatibleReplica, NonFinite, NoPeerState, Outlier, SyncFailed
 from elastic_train.diloco.replica_group import ReplicaBroken
 from elastic_train.lighthouse.registry_client import RegistryUnreachable
-from elastic_train.peer_ckpt.shards import StateMismatch
 from elastic_train.replica.accelerator_checks import AcceleratorMissing
+from elastic_train.tensors.shards import StateMismatch
 
 _DATA_LIBRARIES = ("datasets", "pyarrow", "huggingface_hub")
 _COMM_WORDS = re.compile(

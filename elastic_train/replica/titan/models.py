@@ -34,9 +34,9 @@ from torchtitan.protocols.model_spec import ModelSpec
 from torchtitan.protocols.module import Module
 
 from elastic_train.config.model.flavors import Shape
-from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.titan.cpu_kernels import mask_documents, use_cpu_kernels
 from elastic_train.replica.titan.families import family_spec
+from elastic_train.tensors.shards import local
 
 Initialiser = Callable[[torch.Tensor], object]
 

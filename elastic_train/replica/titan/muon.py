@@ -20,8 +20,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor, Shard
 
-from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.titan.rounding import generator_for, in_float32
+from elastic_train.tensors.shards import local
 
 Fusion = tuple[int, ...]
 """The rows that each of several fused projections has in turn: (1, 1) for two that alternate."""

@@ -15,7 +15,7 @@ import xxhash
 from torch.distributed.tensor import DTensor
 from torch.optim.adam import adam
 
-from elastic_train.peer_ckpt.shards import local
+from elastic_train.tensors.shards import local
 
 _PIECE = 1 << 24
 """Numbers of a tensor that are in float32 at once."""

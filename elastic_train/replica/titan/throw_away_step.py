@@ -13,8 +13,8 @@ from torchtitan.trainer import Trainer
 from elastic_train.config import RunConfig
 from elastic_train.config.model.parameter_count import total
 from elastic_train.config.model.schema import shape_of
-from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.titan.models import routing_evenly
+from elastic_train.tensors.shards import local
 
 _LARGE_NUMEL = 10_000_000
 """Parameters of a rank."""

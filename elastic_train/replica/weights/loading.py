@@ -17,7 +17,6 @@ from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
 
 from elastic_train.config import ConfigError
 from elastic_train.config.model.hf_config import IncompatibleWeights
-from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.content import (
     OUTER_ANCHOR,
     error_summary,
@@ -38,6 +37,7 @@ from elastic_train.replica.weights.hf_folder import (
 )
 from elastic_train.replica.weights.translation import Translation
 from elastic_train.storage.store_path import Location
+from elastic_train.tensors.shards import local
 
 _ROWS_AT_ONCE = 4096
 

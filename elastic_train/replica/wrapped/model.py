@@ -29,7 +29,6 @@ from torchtitan.protocols.model_spec import ModelSpec
 from elastic_train.config import ModelConfig
 from elastic_train.config.model.schema import TRANSFORMERS
 from elastic_train.diloco.model_tensors import synced_tensors
-from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.titan.loss import Prediction
 from elastic_train.replica.titan.models import shard_slices, sum_without_scaling
 from elastic_train.replica.wrapped.from_transformers import (
@@ -39,6 +38,7 @@ from elastic_train.replica.wrapped.from_transformers import (
     separates_documents,
 )
 from elastic_train.replica.wrapped.modules import empty_module, layer_list, new_module, own_logits, seeded_on_host
+from elastic_train.tensors.shards import local
 
 PREFIX = "module."
 """Of the module's own names in a checkpoint. Without it they could collide with the checkpoint's sections."""

@@ -22,8 +22,8 @@ import torch
 
 from elastic_train.peer_ckpt.client import Donor, PeerClient, TransferFailed
 from elastic_train.peer_ckpt.server import PeerServer
-from elastic_train.peer_ckpt.shards import hash_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.tensors.hashes import hash_tensors
 from scripts.faults.peer_processes import PeerFailed, answer_of, child_setup, peer_context
 from scripts.faults.transfer.scenario import INNER, MIB, OUTER, OUTER_STEP, DonorState, JoinerResult, Plan, draw, judge
 from scripts.faults.trials import Trial

@@ -12,6 +12,7 @@ from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.keys import keys, sections
 from elastic_train.observe import live  # noqa: F401 - imported later, it would keep a stand-in of summary_lines
 from elastic_train.orchestrator.run_end import RunResult
+from elastic_train.release import full_version
 from tests.support import walkthrough
 
 HEAVY = ("torch", "torchft", "torchtitan", "monarch", "datasets", "tokenizers", "numpy", "rich")
@@ -424,7 +425,7 @@ def test_a_folder_without_a_run_cannot_be_watched(call, tmp_path, command_name):
 
 
 def test_version_flag_prints_the_version(call):
-    assert call("--version") == (0, "elastic-train, version 0.1.0\n", "")
+    assert call("--version") == (0, f"elastic-train, version {full_version()}\n", "")
 
 
 def test_unreadable_file_is_reported_in_one_line(call, tmp_path):

@@ -14,9 +14,9 @@ from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_collectives import PeerGroup
 from elastic_train.diloco.reduce import ErrorFeedback, Reducer
 from elastic_train.exchange.reconfigurable_group import Group
-from elastic_train.peer_ckpt.shards import hash_tensors
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.replica.memory_files import MemoryFiles
+from elastic_train.tensors.hashes import hash_tensors
 from scripts.testbed.simulated_device.runtime import copied_bytes
 from tests.support.peer_groups import members
 

@@ -16,7 +16,7 @@ from elastic_train.diloco.quorum import Quorum
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.votes_and_weights import MemberStatus, Vote, VoteChoice, classify
 from elastic_train.exchange.communicator import ExchangeError
-from elastic_train.peer_ckpt.shards import combine
+from elastic_train.tensors.hashes import combine
 from tests.support.replica_groups import together
 from tests.support.reports import NEWEST, REPORT
 

@@ -13,8 +13,9 @@ from elastic_train.diloco.quorum import Quorum
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.snapshot_publisher import OUTER
 from elastic_train.lighthouse.members import Member
-from elastic_train.peer_ckpt.shards import StateMismatch, combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.tensors.hashes import combine
+from elastic_train.tensors.shards import StateMismatch
 from tests.support.replica_groups import Alone, on_each_rank, together
 
 MEMBERS = [Member(0, 3), Member(2, 0)]

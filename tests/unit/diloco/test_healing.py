@@ -18,10 +18,10 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER
 from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.client import TransferFailed, Unwanted
-from elastic_train.peer_ckpt.shards import combine, hash_tensors
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.system_calls import memfd_create
+from elastic_train.tensors.hashes import combine, hash_tensors
 from tests.support.healing import (
     DONOR,
     LAST,

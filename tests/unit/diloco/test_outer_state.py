@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 from torch import nn
 
 from elastic_train.diloco.outer_state import FlatFragment, OuterState, flatten
-from elastic_train.peer_ckpt.shards import StateMismatch, combine
+from elastic_train.tensors.hashes import combine
+from elastic_train.tensors.shards import StateMismatch
 from tests.support.allocations import Allocations
 
 CPU = torch.device("cpu")

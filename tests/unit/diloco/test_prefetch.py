@@ -18,10 +18,11 @@ from elastic_train.diloco.snapshot_publisher import INNER, OUTER
 from elastic_train.diloco.state_in_memory import StateInMemory, StatePart
 from elastic_train.lighthouse.members import Member, ReplicaProgress
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, TransferFailed
-from elastic_train.peer_ckpt.shards import combine, tensor_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.system_calls import memfd_create
+from elastic_train.tensors.hashes import combine
+from elastic_train.tensors.shards import tensor_bytes
 from tests.support.healing import DONOR, TIMEOUT_S, FakePeers, HealEvents, Replica, donor_at, flip, holds
 from tests.support.mutations import changed, fuzz
 from tests.support.replica_groups import Alone, on_each_rank, together

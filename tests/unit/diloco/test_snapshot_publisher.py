@@ -13,10 +13,10 @@ from elastic_train.diloco.outer_state import FlatFragment, flatten
 from elastic_train.diloco.snapshot_publisher import INNER, OUTER, SnapshotPublisher, full_hash
 from elastic_train.peer_ckpt.client import Donor, PeerClient
 from elastic_train.peer_ckpt.server import PeerServer
-from elastic_train.peer_ckpt.shards import combine, hash_tensors
 from elastic_train.peer_ckpt.shared_memory import SharedMemory, read_index
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.system_calls import memfd_create
+from elastic_train.tensors.hashes import combine, hash_tensors
 
 HOST = "127.0.0.1"
 TOKEN = "0123456789abcdef"

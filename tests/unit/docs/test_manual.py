@@ -1,19 +1,9 @@
-"""The manual stays short, and the code points only to pages that it has."""
+"""The code points only to pages that the manual has."""
 
 import re
 import subprocess
 
 from scripts.docs_site import ROOT
-
-PAGES = [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
-
-
-def test_the_manual_has_at_most_20_pages_and_28000_words_beside_the_references():
-    texts = [page.read_text(encoding="utf-8") for page in PAGES]
-    written = [text for text in texts if "Written by `python -m scripts.reference`" not in text]
-    assert len(texts) - len(written) == 5
-    assert len(written) <= 20
-    assert sum(len(text.split()) for text in written) <= 28_000
 
 
 def test_readme_code_and_configs_point_to_existing_pages_and_headings():

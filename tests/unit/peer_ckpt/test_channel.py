@@ -29,8 +29,8 @@ from elastic_train.peer_ckpt.chunk_stream import ChunkStream
 from elastic_train.peer_ckpt.client import Donor, Fetched, PeerClient, TransferFailed
 from elastic_train.peer_ckpt.layout import Chunk
 from elastic_train.peer_ckpt.server import PeerServer
-from elastic_train.peer_ckpt.shards import hash_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.tensors.hashes import hash_tensors
 from scripts.testbed.fault_proxy import FaultProxy, NetworkFault
 from tests.support.identities import TOKEN, identity
 from tests.support.programs import running

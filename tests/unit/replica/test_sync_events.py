@@ -11,8 +11,8 @@ from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.event_types import EVENTS
 from elastic_train.events import EventWriter
-from elastic_train.peer_ckpt.shards import combine_hashes
 from elastic_train.replica.sync_events import SyncEvents
+from elastic_train.tensors.hashes import combine_hashes
 from tests.support.clocks import ManualClock
 
 NOW = 1000.5

@@ -17,10 +17,10 @@ from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersCon
 
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.position import ShardPosition
-from elastic_train.peer_ckpt.shards import StateMismatch
 from elastic_train.replica.engines.torchft.engine import SyncHooks
 from elastic_train.replica.engines.torchft.state import export_state, load_state
 from elastic_train.replica.training_state import StepCounters, TrainingState, largest_lr, load_moments, moments
+from elastic_train.tensors.shards import StateMismatch
 from tests.support.char_tokenizer import CharTokenizer
 from tests.support.torchft_replicas import lighthouse, member
 

@@ -32,7 +32,6 @@ from elastic_train.lighthouse.members import JoinStage, Member
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.outage import OutageLogger
 from elastic_train.net.tls import tls_of
-from elastic_train.peer_ckpt.shards import local
 from elastic_train.peer_ckpt.shared_memory import open_memory
 from elastic_train.replica.accelerator_checks import rounding_of
 from elastic_train.replica.checkpoint.content import OuterContent, fill_fragments
@@ -58,6 +57,7 @@ from elastic_train.replica.incarnation import Incarnation
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.training_state import TrainingState
+from elastic_train.tensors.shards import local
 
 logger = logging.getLogger(__name__)
 

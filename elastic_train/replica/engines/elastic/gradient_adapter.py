@@ -15,7 +15,6 @@ from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.gradients.hooks import PassResult
 from elastic_train.diloco.gradients.shares import BatchShape, MicroBatch
 from elastic_train.machine_limits import usable_memory
-from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.engines.builder import LoopCallbacks
 from elastic_train.replica.engines.elastic.adapter import LoopAdapter
 from elastic_train.replica.evaluation.turns import is_due
@@ -23,6 +22,7 @@ from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.titan.lr_schedule import move_lr_to
 from elastic_train.replica.training_state import TrainingState
+from elastic_train.tensors.shards import local
 
 
 class _SlotStep(NamedTuple):

@@ -35,14 +35,8 @@ from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.diloco.outer_optimizer import PLAIN_MEAN, OuterOptimizer
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.peer_ckpt.shards import (
-    combine_hashes,
-    export_optimizer,
-    export_tensors,
-    hash_tensors,
-    load_optimizer,
-    load_tensors,
-)
+from elastic_train.tensors.hashes import combine_hashes, hash_tensors
+from elastic_train.tensors.shards import export_optimizer, export_tensors, load_optimizer, load_tensors
 
 logger = logging.getLogger(__name__)
 

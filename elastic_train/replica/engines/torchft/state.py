@@ -10,9 +10,9 @@ import xxhash
 from torch import nn
 
 from elastic_train.diloco.model_tensors import synced_tensors
-from elastic_train.peer_ckpt.shards import export_optimizer, export_tensors, load_optimizer, load_tensors, raw_bytes
 from elastic_train.replica.engines.torchft.engine import TorchftEngine
 from elastic_train.replica.training_state import TrainingState
+from elastic_train.tensors.shards import export_optimizer, export_tensors, load_optimizer, load_tensors, raw_bytes
 
 
 def export_state(state: TrainingState, engine: TorchftEngine) -> dict[str, Any]:

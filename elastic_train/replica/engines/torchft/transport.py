@@ -21,7 +21,7 @@ from torchft.checkpointing._serialization import _streaming_load
 
 from elastic_train import runtime
 from elastic_train.net.tls import Tls
-from elastic_train.peer_ckpt.shards import tensor_bytes
+from elastic_train.tensors.shards import tensor_bytes
 
 logger = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from typing import Any
 
 from packaging.utils import canonicalize_name
 
-from elastic_train import __version__
 from elastic_train.machine_limits import usable_cores, usable_memory
+from elastic_train.release import full_version
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.storage.line_file import to_json_value
 from elastic_train.storage.store_path import without_secrets
@@ -78,7 +78,7 @@ class DeviceReport:
         self._secrets = sorted(lines, key=len, reverse=True)
         requirements = versions.read_requirements()
         self.content: Figures = {
-            "elastic_train": __version__,
+            "elastic_train": full_version(),
             "failed": [],
             "complete": False,
             "checks": {},

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from elastic_train.diloco.gradients.model_state import PARTS, ModelState, Piece
-from elastic_train.peer_ckpt.shards import StateMismatch
+from elastic_train.tensors.shards import StateMismatch
 
 
 def trained_state(seed):

@@ -15,7 +15,6 @@ from elastic_train.config.keys import keys
 from elastic_train.diloco.engine import OuterSync, Sync, SyncKind
 from elastic_train.events import EventWriter, read_all
 from elastic_train.orchestrator.resume import newest_checkpoint, resume_notes
-from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.content import copy_full_state, load_checkpoint
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import training_identity
@@ -26,6 +25,7 @@ from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.incarnation import TrainResult
 from elastic_train.replica.trainer import ElasticTrainer
 from elastic_train.storage.line_file import LineFile
+from elastic_train.tensors.shards import local
 from elastic_train.tools.planning.memory import memory_of
 from tests.support.checkpoints import Writer
 from tests.support.event_logs import named

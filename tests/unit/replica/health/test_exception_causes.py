@@ -10,9 +10,9 @@ from elastic_train.diloco.engine import Diverged, IncompatibleReplica, NonFinite
 from elastic_train.diloco.replica_group import ReplicaBroken
 from elastic_train.event_types import CAUSES
 from elastic_train.lighthouse.registry_client import RegistryUnreachable
-from elastic_train.peer_ckpt.shards import StateMismatch
 from elastic_train.replica.fault_injection import InjectedError
 from elastic_train.replica.health.exception_causes import is_io_error, of_exception
+from elastic_train.tensors.shards import StateMismatch
 
 CONNECTION_CLOSED = "[gloo/transport/tcp/pair.cc:534] Connection closed by peer [127.0.0.1]:9"
 

@@ -5,19 +5,15 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from hypothesis import given
-from hypothesis import strategies as st
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
-from elastic_train.peer_ckpt.shards import (
+from elastic_train.tensors.shards import (
     StateMismatch,
-    combine_hashes,
     export_optimizer,
     export_tensors,
-    hash_tensors,
     load_optimizer,
     load_tensors,
     local,
@@ -198,61 +194,6 @@ def test_local_is_a_view(mesh: dist.DeviceMesh) -> None:
     local(sharded)[0] = 7
 
     assert sharded.full_tensor().tolist() == [7, 0, 0]
-
-
-TENSORS = st.dictionaries(
-    st.text("abc.", min_size=1, max_size=4),
-    st.tuples(
-        st.lists(st.integers(-(2**63), 2**63 - 1), min_size=1, max_size=3),
-        st.sampled_from([torch.float32, torch.bfloat16, torch.int64, torch.uint8]),
-    ).map(lambda drawn: torch.tensor(drawn[0]).view(drawn[1])),
-    min_size=1,
-    max_size=3,
-)
-
-
-@given(tensors=TENSORS, data=st.data())
-def test_every_bit_counts_in_the_hash(tensors: dict[str, torch.Tensor], data: st.DataObject) -> None:
-    before = hash_tensors(tensors)
-    name = data.draw(st.sampled_from(sorted(tensors)))
-    content = tensors[name].view(torch.uint8)
-    offset = data.draw(st.integers(0, content.numel() - 1))
-
-    content[offset] ^= 1 << data.draw(st.integers(0, 7))
-
-    assert hash_tensors(tensors) != before
-
-
-@given(TENSORS)
-def test_the_hash_depends_on_content_alone(tensors: dict[str, torch.Tensor]) -> None:
-    again = {name: tensors[name].clone() for name in reversed(tensors)}
-
-    assert hash_tensors(again) == hash_tensors(tensors)
-    assert -(2**63) <= hash_tensors(tensors) < 2**63
-
-
-def test_the_hash_knows_names_and_strides() -> None:
-    matrix = torch.arange(6.0).reshape(2, 3)
-
-    assert hash_tensors({"a": matrix}) != hash_tensors({"b": matrix})
-    assert hash_tensors({"a": matrix.T}) == hash_tensors({"a": matrix.T.contiguous()})
-    assert hash_tensors({"a": matrix.T}) != hash_tensors({"a": matrix})
-
-
-def test_scalars_and_empty_shards_have_hashes() -> None:
-    """A rank's part of a parameter with fewer rows than there are ranks is empty."""
-    assert hash_tensors({"a": torch.tensor(1.0)}) != hash_tensors({"a": torch.tensor(2.0)})
-    assert hash_tensors({"a": torch.empty(0, 4)}) != hash_tensors({})
-
-
-HASHES = st.integers(-(2**63), 2**63 - 1)
-
-
-@given(st.lists(HASHES, min_size=2, max_size=8, unique=True))
-def test_a_replicas_hash_depends_on_the_order_of_its_ranks(hashes: list[int]) -> None:
-    assert combine_hashes(hashes) != combine_hashes(hashes[::-1])
-    assert combine_hashes(hashes) == combine_hashes(tuple(hashes))
-    assert combine_hashes(hashes) != combine_hashes(hashes[:-1])
 
 
 def test_tensor_bytes_counts_tensors_at_any_depth() -> None:

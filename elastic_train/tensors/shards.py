@@ -1,4 +1,4 @@
-"""Exports, loads and hashes one rank's shards of a model and its optimizers.
+"""Exports and loads one rank's shards of a model and its optimizers.
 
 Everything is local (``DTensor.to_local``). ``Module.state_dict`` is avoided because its hooks may run collectives.
 Exports are clones on the host, so training may keep mutating its tensors.
@@ -10,10 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
-import xxhash
 from torch.distributed.tensor import DTensor
-
-from elastic_train.peer_ckpt.tensor_hash import hash_sum
 
 Tensors = dict[str, torch.Tensor]
 
@@ -130,33 +127,3 @@ def tensor_bytes(state: object) -> int:
 def raw_bytes(tensor: torch.Tensor) -> memoryview:
     """The bytes of a host tensor, without a copy if it is contiguous."""
     return tensor.detach().reshape(-1).view(torch.uint8).numpy().data
-
-
-def combine(hashes: Iterable[int]) -> int:
-    """One signed 64-bit hash of several, in their order (xxh3). Each counts modulo 2^64."""
-    digest = xxhash.xxh3_64()
-    for value in hashes:
-        digest.update((value % 2**64).to_bytes(8, "big"))
-    return int.from_bytes(digest.digest(), "big", signed=True)
-
-
-def combine_hashes(rank_hashes: Iterable[int]) -> str:
-    """One hash for a replica, from the hashes of its ranks in rank order, as the log shows it."""
-    return hash_text(combine(rank_hashes))
-
-
-def hash_text(value: int) -> str:
-    """A signed 64-bit hash as the log shows it."""
-    return f"{value & (2**64 - 1):016x}"
-
-
-def hash_tensors(tensors: Mapping[str, torch.Tensor]) -> int:
-    """Signed 64-bit hash of the names and the bytes of this rank's part of tensors, the same on every device."""
-    shards = {name: local(tensors[name].detach()) for name in sorted(tensors)}
-    # All are queued before an accelerator is waited for.
-    sums = [hash_sum(shard) for shard in shards.values()]
-    return combine(
-        value
-        for (name, shard), total in zip(shards.items(), sums, strict=True)
-        for value in (xxhash.xxh3_64_intdigest(name.encode()), shard.nbytes, int(total))
-    )

@@ -7,16 +7,49 @@ The keys are odd, so every change of one word shows. Other accidental changes ar
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from functools import cache
 
 import torch
+import xxhash
 from torch.nn.functional import pad
 
 from elastic_train import host_kernels
 from elastic_train.host_kernels import KEYS, ROW, ROW_KEY_FACTORS
+from elastic_train.tensors.shards import local
 
 _AT_ONCE = 1 << 22
 """Words that an accelerator multiplies in one operation. Each takes 16 bytes meanwhile."""
+
+
+def hash_tensors(tensors: Mapping[str, torch.Tensor]) -> int:
+    """Signed 64-bit hash of the names and the bytes of this rank's part of tensors, the same on every device."""
+    shards = {name: local(tensors[name].detach()) for name in sorted(tensors)}
+    # All are queued before an accelerator is waited for.
+    sums = [hash_sum(shard) for shard in shards.values()]
+    return combine(
+        value
+        for (name, shard), total in zip(shards.items(), sums, strict=True)
+        for value in (xxhash.xxh3_64_intdigest(name.encode()), shard.nbytes, int(total))
+    )
+
+
+def combine(hashes: Iterable[int]) -> int:
+    """One signed 64-bit hash of several, in their order (xxh3). Each counts modulo 2^64."""
+    digest = xxhash.xxh3_64()
+    for value in hashes:
+        digest.update((value % 2**64).to_bytes(8, "big"))
+    return int.from_bytes(digest.digest(), "big", signed=True)
+
+
+def combine_hashes(rank_hashes: Iterable[int]) -> str:
+    """One hash for a replica, from the hashes of its ranks in rank order, as the log shows it."""
+    return hash_text(combine(rank_hashes))
+
+
+def hash_text(value: int) -> str:
+    """A signed 64-bit hash as the log shows it."""
+    return f"{value & (2**64 - 1):016x}"
 
 
 def hash_sum(tensor: torch.Tensor, start: int = 0) -> torch.Tensor:
