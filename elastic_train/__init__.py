@@ -32,7 +32,7 @@
 - ``futures``: helpers for asyncio tasks, and for Monarch's futures and endpoints
 - ``process_setup``: output redirection and the DNS timeout
 - ``machine_limits``: the cores and memory that this process may use
-- ``system_calls``: pidfds and files in memory, on every build of Python
+- ``system_calls``: ending with the parent, pidfds and files in memory, on every build of Python
 - ``number_flags``: float flags that must be finite
 """
 

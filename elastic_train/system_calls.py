@@ -1,8 +1,8 @@
-"""Linux's pidfds and files in memory, on every build of Python.
+"""Linux's calls for processes and files in memory, on every build of Python.
 
-A Python that was built against old headers, as conda-forge's is, lacks these functions whatever the kernel can do. They
-then go by their numbers, since glibc wraps pidfds only from 2.36 on, and musl not at all. A rank's proxy imports this
-module, so it imports almost nothing.
+No Python has prctl. One that was built against old headers, as conda-forge's is, also lacks pidfds and files in memory,
+whatever the kernel can do. They then go by their numbers, since glibc wraps pidfds only from 2.36 on, and musl not at
+all. A rank's proxy imports this module, so it imports almost nothing.
 """
 
 from __future__ import annotations
@@ -11,18 +11,55 @@ import ctypes
 import errno
 import os
 import re
+import select
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 # These two have one number on all architectures.
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
 _MEMFD_CREATE = {"x86_64": 319, "aarch64": 279}
 _MFD_CLOEXEC = 1
+_PR_SET_PDEATHSIG = 1
+_PR_SET_NAME = 15
+_PR_SET_CHILD_SUBREAPER = 36
 
 # Loaded now: a fork or a signal handler should not enter the dynamic linker.
-_syscall = ctypes.CDLL(None, use_errno=True).syscall
+_libc = ctypes.CDLL(None, use_errno=True)
+_syscall, _prctl = _libc.syscall, _libc.prctl
 _syscall.restype = ctypes.c_long
+
+
+def end_with(parent: int, death_signal: int = signal.SIGKILL) -> None:
+    """Let the kernel signal this process when its parent ends, or at once if it has ended already.
+
+    To the kernel, the parent is the *thread* that started this process. So that thread must live as long as this
+    process is needed.
+
+    Args:
+        parent: the parent's pid, read while it was alive.
+    """
+    _call(_prctl, _PR_SET_PDEATHSIG, death_signal, 0, 0, 0)
+    if os.getppid() != parent:
+        os.kill(os.getpid(), death_signal)
+
+
+def adopt_orphans() -> None:
+    """Become the parent of each descendant whose own parent ends."""
+    _call(_prctl, _PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def set_process_name(name: str) -> None:
+    """Set the name that ``ps`` and psutil show, of at most 15 bytes. Only the main thread can."""
+    _call(_prctl, _PR_SET_NAME, name.encode(), 0, 0, 0)
+
+
+def readable(descriptors: Collection[int], timeout_s: float | None) -> list[int]:
+    """Wait until some of the descriptors are readable or closed, and return those; none after the timeout."""
+    poller = select.poll()
+    for descriptor in descriptors:
+        poller.register(descriptor, select.POLLIN)
+    return [descriptor for descriptor, _ in poller.poll(None if timeout_s is None else timeout_s * 1000)]
 
 
 def pidfd_open(pid: int) -> int:
@@ -32,7 +69,7 @@ def pidfd_open(pid: int) -> int:
         ProcessLookupError: there is no such process.
     """
     native: Callable[[int], int] | None = getattr(os, "pidfd_open", None)
-    return native(pid) if native else _call(_PIDFD_OPEN, pid, 0)
+    return native(pid) if native else _call(_syscall, _PIDFD_OPEN, pid, 0)
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
@@ -44,7 +81,7 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
     if native := getattr(signal, "pidfd_send_signal", None):
         native(pidfd, number)
     else:
-        _call(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
+        _call(_syscall, _PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
 
 
 def memfd_create(name: str) -> int:
@@ -54,7 +91,7 @@ def memfd_create(name: str) -> int:
         return native(name, _MFD_CLOEXEC)
     if (machine := os.uname().machine) not in _MEMFD_CREATE:
         raise OSError(errno.ENOSYS, f"this Python lacks it, and its number on {machine} is unknown")
-    return _call(_MEMFD_CREATE[machine], os.fsencode(name), _MFD_CLOEXEC)
+    return _call(_syscall, _MEMFD_CREATE[machine], os.fsencode(name), _MFD_CLOEXEC)
 
 
 def small_memory_file(name: str) -> int:
@@ -91,11 +128,9 @@ def refused_call() -> str:
     return ""
 
 
-def _call(*arguments: int | bytes) -> int:
-    # syscall(2) reads each argument as a long, and ctypes would pass an int.
-    result: int = _syscall(
-        *(argument if isinstance(argument, bytes) else ctypes.c_long(argument) for argument in arguments)
-    )
+def _call(function: Callable[..., int], *arguments: int | bytes) -> int:
+    # syscall(2) and prctl(2) read each argument as a long, and ctypes would pass an int.
+    result = function(*(argument if isinstance(argument, bytes) else ctypes.c_long(argument) for argument in arguments))
     if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))

@@ -14,7 +14,7 @@ import sys
 from elastic_train import cli
 from elastic_train.cli import caller
 from elastic_train.cli.train_commands import INTERRUPTED
-from elastic_train.replica.startup.rank_proxy import end_with
+from elastic_train.system_calls import end_with
 
 
 def main() -> None:

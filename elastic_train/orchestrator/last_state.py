@@ -15,7 +15,7 @@ from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo, CorruptCheckpoint, read_manifest
 from elastic_train.replica.checkpoint.storage import NotWritten, checkpoint_path, step_folders
 from elastic_train.replica.orphan_mark import NOTICE_S, POLL_S, watch_orphans
-from elastic_train.replica.startup.rank_proxy import OWNERLESS_S
+from elastic_train.replica.startup.rank_parent import OWNERLESS_S
 from elastic_train.storage.store_path import Location, StoreRefused, location
 
 logger = logging.getLogger(__name__)

@@ -48,8 +48,8 @@ from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.log_segments import keep_segments
 from elastic_train.replica.own_code.archive import CODE_FILE
+from elastic_train.replica.startup.fork_folder import server_socket
 from elastic_train.replica.startup.fork_supervisor import ForkSupervisor, rank_modules
-from elastic_train.replica.startup.rank_proxy import server_socket
 from elastic_train.replica.startup.warm_start import serving_if_slow
 from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.storage.relay import Relay, RelayedLines

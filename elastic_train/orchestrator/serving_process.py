@@ -16,9 +16,8 @@ from typing import Any, NoReturn
 
 from elastic_train import runtime
 from elastic_train.replica.health.failure import EXIT_STATUS_TIMEOUT_S
-from elastic_train.replica.startup.rank_proxy import end_with
 from elastic_train.replica.startup.warm_start import bootstrap_command
-from elastic_train.system_calls import kernel_keeps_exit_status
+from elastic_train.system_calls import end_with, kernel_keeps_exit_status
 
 
 def serving_command(python: str = "", *, warm: bool) -> Any:

@@ -40,8 +40,8 @@ from elastic_train.replica.incarnation import (
 )
 from elastic_train.replica.log_segments import Segment, SegmentEvents, if_ranks_can_open
 from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
+from elastic_train.replica.startup.fork_folder import is_importing
 from elastic_train.replica.startup.rank_launch import Procs, Standby, StandbyState, take_furthest
-from elastic_train.replica.startup.rank_proxy import is_importing
 from elastic_train.replica.trainer_actor import TrainerActor
 
 logger = logging.getLogger(__name__)

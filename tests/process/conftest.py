@@ -8,8 +8,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from elastic_train.replica.startup.fork_folder import SERVER_VARIABLE
 from elastic_train.replica.startup.fork_supervisor import ForkSupervisor
-from elastic_train.replica.startup.rank_proxy import SERVER_VARIABLE
 from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.support.waiting import wait_until

@@ -43,7 +43,7 @@ def test_no_module_has_more_than_800_lines():
 
 def test_one_module_opens_stores_and_one_ties_a_process_to_its_parent():
     # A plain TCPStore listens on all addresses, and a plain prctl misses a parent that has ended already.
-    for text, module in (("is_master=True", "store"), ("_PR_SET_PDEATHSIG", "rank_proxy")):
+    for text, module in (("is_master=True", "store"), (".prctl", "system_calls")):
         assert [path.stem for path in MODULES if text in path.read_text()] == [module]
 
 

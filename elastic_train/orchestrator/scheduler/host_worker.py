@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import ctypes
 import logging
 import os
 import re
@@ -45,13 +44,11 @@ from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch
 from elastic_train.replica.lease import descendants_but_ranks, is_relay, rank_parents
 from elastic_train.replica.log_segments import keep_segments
 from elastic_train.replica.startup.fork_supervisor import ForkSupervisor
-from elastic_train.replica.startup.rank_proxy import end_with, readable
 from elastic_train.replica.startup.warm_start import is_serving, serving_if_slow
-from elastic_train.system_calls import pidfd_open, refused_call
+from elastic_train.system_calls import adopt_orphans, end_with, pidfd_open, readable, refused_call
 
 logger = logging.getLogger(__name__)
 
-_PR_SET_CHILD_SUBREAPER = 36
 _PORT_ATTEMPTS = 100
 _ORPHANS_POLL_S = 0.2
 _LAST_LINES_S = 2.0
@@ -117,8 +114,8 @@ def _serve(options: argparse.Namespace) -> int:
     os.environ.update(accelerators.share(options.position, options.procs) | accelerators.allocator(os.environ))
     # Preemption sends SIGTERM to every process. The ranks handle it; the others must live until the ranks leave.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    # Adopt orphans, so that no process on the host escapes the cleanup.
-    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+    # No process on the host may escape the cleanup.
+    adopt_orphans()
     port = reserved.number
     forks = ForkSupervisor({}, accelerators=bool(accelerators.ids))
     worker = os.fork()
@@ -276,12 +273,6 @@ def _kill_descendants() -> None:
             process.kill()
         except psutil.NoSuchProcess:
             continue
-
-
-def _prctl(option: int, value: int) -> None:
-    if ctypes.CDLL(None, use_errno=True).prctl(option, value, 0, 0, 0) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
 
 
 if __name__ == "__main__":

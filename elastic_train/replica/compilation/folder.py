@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from elastic_train.replica.compilation.archive import stored_serial
-from elastic_train.replica.startup.rank_proxy import server_socket
+from elastic_train.replica.startup.fork_folder import server_socket
 from elastic_train.storage.atomic_file import write_atomically
 
 logger = logging.getLogger(__name__)

@@ -8,6 +8,7 @@ fork becomes the rank's parent, and forks the rank itself.
 - ``rank_proxy``: represents a forked rank to Monarch
 - ``fork_server``: imports the libraries once per host, and forks the ranks
 - ``fork_supervisor``: starts and restarts the fork server
+- ``fork_folder``: where processes find the fork server
 - ``rank_parent``: reports how a rank ended, and ends it after its proxy
 - ``warm_start``: forks Monarch's own processes on a host where Python starts slowly
 """

@@ -28,9 +28,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NoReturn
 
+from elastic_train.replica.startup.fork_folder import SERVER_VARIABLE
 from elastic_train.replica.startup.rank_main import run_here
 from elastic_train.replica.startup.rank_parent import fork_rank, reply
-from elastic_train.replica.startup.rank_proxy import NOT_FORKED_VARIABLE, SERVER_VARIABLE, end_with
+from elastic_train.replica.startup.rank_proxy import NOT_FORKED_VARIABLE
+from elastic_train.system_calls import end_with
 
 logger = logging.getLogger(__name__)
 

@@ -22,7 +22,7 @@ from typing import Self
 from elastic_train import runtime
 from elastic_train.config import RunConfig
 from elastic_train.config.model.schema import TRANSFORMERS
-from elastic_train.replica.startup.rank_proxy import GIVEN_UP, SERVER_VARIABLE
+from elastic_train.replica.startup.fork_folder import GIVEN_UP, SERVER_VARIABLE
 
 logger = logging.getLogger(__name__)
 

@@ -20,7 +20,8 @@ from monarch.actor import Channel, this_host
 from elastic_train import runtime
 from elastic_train.futures import result, within
 from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch, end_all, is_alive
-from elastic_train.replica.startup.rank_proxy import OWNER_VARIABLE, exit_file
+from elastic_train.replica.startup.fork_folder import exit_file
+from elastic_train.replica.startup.rank_proxy import OWNER_VARIABLE
 from elastic_train.replica.startup.warm_start import bootstrap_command, is_serving
 from elastic_train.replica.trainer_actor import DrainActor, PreloadActor, ProcessActor
 

@@ -13,14 +13,9 @@ import sys
 from types import FrameType
 
 from elastic_train.replica import drain_request
+from elastic_train.replica.startup.fork_folder import server_socket
 from elastic_train.replica.startup.rank_parent import fork_rank
-from elastic_train.replica.startup.rank_proxy import (
-    NOT_FORKED_VARIABLE,
-    NotForked,
-    run_forked,
-    run_without_server,
-    server_socket,
-)
+from elastic_train.replica.startup.rank_proxy import NOT_FORKED_VARIABLE, NotForked, run_forked, run_without_server
 
 
 def main() -> None:

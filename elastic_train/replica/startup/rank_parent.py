@@ -7,7 +7,6 @@ it shows no more progress. Any other rank is killed at once.
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import select
@@ -17,17 +16,18 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from elastic_train.replica.startup.rank_proxy import end_with, exit_file, readable
-from elastic_train.system_calls import kernel_keeps_exit_status, pidfd_open
+from elastic_train.replica.startup.fork_folder import exit_file
+from elastic_train.system_calls import end_with, kernel_keeps_exit_status, pidfd_open, readable, set_process_name
 
 NAME = "rank parent"
 """The process name, by which the lease and the host's worker tell what they must spare."""
+OWNERLESS_S = 5.0
+"""How long a proxy outlives its ReplicaActor. Its rank is then an orphan, unless the successor has killed it."""
 
 _SILENCE_S = 60.0
 """An orphan shows progress every second. A stopped one, or one that holds the GIL, cannot end itself."""
 _ZOMBIE_S = 1.0
 """How long a dead rank stays a zombie, if nothing else can tell its status to the ReplicaActor."""
-_PR_SET_NAME = 15
 
 _parent: socket.socket | None = None
 """In a rank: its end of the connection to its parent."""
@@ -73,7 +73,7 @@ def reply(proxy: socket.socket, **fields: object) -> None:
 
 
 def _supervise(rank_pid: int, proxy: socket.socket, child: socket.socket) -> NoReturn:
-    ctypes.CDLL(None).prctl(_PR_SET_NAME, NAME.encode(), 0, 0, 0)
+    set_process_name(NAME)
     pidfd = pidfd_open(rank_pid)
     reply(proxy, pid=rank_pid)
     if pidfd not in readable([pidfd, proxy.fileno()], None):

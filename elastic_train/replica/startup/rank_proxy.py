@@ -7,7 +7,6 @@ rank's status. The rank's parent ends it after its proxy. The proxy imports almo
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import resource
@@ -24,53 +23,24 @@ from typing import Any, BinaryIO, NoReturn
 
 from elastic_train import runtime
 from elastic_train.process_setup import current_folder
-from elastic_train.system_calls import pidfd_open, pidfd_send_signal
+from elastic_train.replica.startup.fork_folder import is_gone
+from elastic_train.replica.startup.rank_parent import OWNERLESS_S
+from elastic_train.system_calls import end_with, pidfd_open, pidfd_send_signal, readable
 
-SERVER_VARIABLE = "ELASTIC_TRAIN_FORK_SERVER"
-"""Holds the path of the fork server's socket, in all processes that may start ranks."""
 NOT_FORKED_VARIABLE = "ELASTIC_TRAIN_NOT_FORKED"
 """Holds the reason why a rank was not forked."""
 OWNER_VARIABLE = "ELASTIC_TRAIN_OWNER"
 """Holds the pid of a rank's ReplicaActor."""
-
-GIVEN_UP = "given_up"
-"""A file of this name beside the socket says that no further server is started."""
-
-OWNERLESS_S = 5.0
-"""How long a proxy outlives its ReplicaActor. Its rank is then an orphan, unless the successor has killed it."""
 
 _IMPORT_S = 120.0
 """Timeout for the server's imports on a busy machine."""
 _REPLY_TIMEOUT_S = 20.0
 _POLL_S = 0.02
 _FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-_PR_SET_PDEATHSIG = 1
 
 
 class NotForked(Exception):
     """The fork server did not provide a process; the message has the reason."""
-
-
-def server_socket() -> Path | None:
-    """Return where this host's fork server listens once it is ready; None if there is no server."""
-    path = os.environ.get(SERVER_VARIABLE)
-    return Path(path) if path else None
-
-
-def is_importing() -> bool:
-    """Return whether there is a fork server that is not ready yet."""
-    server = server_socket()
-    return server is not None and not _is_gone(server) and not server.exists()
-
-
-def _is_gone(server: Path) -> bool:
-    return not server.parent.exists() or server.with_name(GIVEN_UP).exists()
-
-
-def exit_file(pid: int) -> Path | None:
-    """Return the file for a forked rank's wait status. It is written only if the ReplicaActor created it."""
-    server = server_socket()
-    return None if server is None else server.with_name(f"{pid}.exit")
 
 
 def run_forked(server: Path) -> NoReturn:
@@ -132,28 +102,6 @@ def _outlives_owner(rank_pidfd: int) -> bool:
     return not readable([rank_pidfd], OWNERLESS_S)
 
 
-def readable(descriptors: Collection[int], timeout_s: float | None) -> list[int]:
-    """Wait until some of the descriptors are readable or closed, and return those; none after the timeout."""
-    poller = select.poll()
-    for descriptor in descriptors:
-        poller.register(descriptor, select.POLLIN)
-    return [descriptor for descriptor, _ in poller.poll(None if timeout_s is None else timeout_s * 1000)]
-
-
-def end_with(parent: int, death_signal: int = signal.SIGKILL) -> None:
-    """Let the kernel kill this process when its parent ends.
-
-    Args:
-        parent: the parent's pid, read while it was alive.
-        death_signal: the signal that this process gets.
-    """
-    if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, death_signal, 0, 0, 0) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
-    if os.getppid() != parent:
-        os.kill(os.getpid(), death_signal)
-
-
 def _connect(server: Path) -> socket.socket:
     """Wait until the server has imported everything."""
     deadline = runtime.monotonic() + _IMPORT_S
@@ -164,7 +112,7 @@ def _connect(server: Path) -> socket.socket:
             connection.connect(str(server))
         except OSError as error:
             connection.close()
-            if _is_gone(server):
+            if is_gone(server):
                 raise NotForked("there is no fork server on this host any more") from error
             if runtime.monotonic() > deadline:
                 raise NotForked(f"the fork server was not ready within {_IMPORT_S:g} s") from error

@@ -24,8 +24,7 @@ from typing import Any, NoReturn
 import psutil
 
 from elastic_train import runtime
-from elastic_train.replica.startup.rank_proxy import end_with
-from elastic_train.system_calls import pidfd_open, pidfd_send_signal
+from elastic_train.system_calls import end_with, pidfd_open, pidfd_send_signal
 
 VARIABLE = "ELASTIC_TRAIN_WARM_START"
 """Holds the server's folder, in all processes of a host that has one."""

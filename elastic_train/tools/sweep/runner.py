@@ -24,9 +24,9 @@ from rich.text import Text
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.orchestrator.visible_devices import Accelerators
-from elastic_train.replica.startup.rank_proxy import end_with
 from elastic_train.run_state.run_log import RunLog
 from elastic_train.run_state.state import RunState
+from elastic_train.system_calls import end_with
 from elastic_train.tools.planning.memory import memory_of
 from elastic_train.tools.sweep.grid import Grid, Point
 from elastic_train.tools.sweep.results import SweepFolder

@@ -13,7 +13,7 @@ import pytest
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.health.process_watch import ProcessId
-from elastic_train.replica.startup.rank_proxy import SERVER_VARIABLE
+from elastic_train.replica.startup.fork_folder import SERVER_VARIABLE
 from tests.support.programs import running
 
 END_S = 20

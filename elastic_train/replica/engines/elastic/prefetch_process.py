@@ -40,9 +40,9 @@ from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.incarnation import Incarnation, schedule_of
 from elastic_train.replica.memory_files import keeps_memory
 from elastic_train.replica.rank_context import RankContext
-from elastic_train.replica.startup.rank_proxy import end_with
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.throw_away_step import builds_slowly
+from elastic_train.system_calls import end_with
 
 logger = logging.getLogger(__name__)
 

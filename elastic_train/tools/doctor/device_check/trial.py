@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.clock import Clock
-from elastic_train.replica.startup.rank_proxy import end_with
+from elastic_train.system_calls import end_with
 from elastic_train.tools.doctor.device_check.process_tree import ProcessTree
 
 Figures = dict[str, Any]

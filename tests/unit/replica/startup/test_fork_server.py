@@ -17,15 +17,10 @@ import pytest
 
 from elastic_train.replica.health import process_watch
 from elastic_train.replica.health.process_watch import ProcessId
+from elastic_train.replica.startup.fork_folder import SERVER_VARIABLE, exit_file, is_importing
 from elastic_train.replica.startup.fork_server import driver_files
 from elastic_train.replica.startup.fork_supervisor import ForkSupervisor
-from elastic_train.replica.startup.rank_proxy import (
-    NOT_FORKED_VARIABLE,
-    OWNER_VARIABLE,
-    SERVER_VARIABLE,
-    exit_file,
-    is_importing,
-)
+from elastic_train.replica.startup.rank_proxy import NOT_FORKED_VARIABLE, OWNER_VARIABLE
 from elastic_train.system_calls import pidfd_open
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
