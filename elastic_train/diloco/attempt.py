@@ -227,14 +227,14 @@ class BackgroundAttempt:
         self,
         request: QuorumRequest,
         peer_group: PeerGroup,
-        run_attempt: Callable[[], AttemptResult],
+        compute_candidate: Callable[[], AttemptResult],
         device: torch.device,
     ) -> None:
         """The thread works on a stream of its own on ``device``."""
         self._device = device
         self._request = request
         self._peer_group = peer_group
-        self._run_attempt = run_attempt
+        self._compute_candidate = compute_candidate
         self._cancelled = runtime.Event()
         self._result: AttemptResult | None = None
         self._error: BaseException | None = None
@@ -276,6 +276,6 @@ class BackgroundAttempt:
                     return
                 self.began = True
             with side_stream(self._device):
-                self._result = self._run_attempt()
+                self._result = self._compute_candidate()
         except BaseException as error:
             self._error = error

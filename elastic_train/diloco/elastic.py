@@ -405,9 +405,9 @@ class ElasticEngine(OuterSync):
         if not self._request.wait(self._config.timeout_s):
             raise ReplicaBroken("rank 0 of this replica received a quorum, but this rank did not")
         assert self._contribution is not None
-        return self._run_attempt(self._contribution)
+        return self._compute_candidate(self._contribution)
 
-    def _run_attempt(self, contribution: Contribution) -> AttemptResult:
+    def _compute_candidate(self, contribution: Contribution) -> AttemptResult:
         assert self._runner is not None
         self._stored_gradient.finish()
         self._publisher.retire_candidate_of(self._committed_state.fragments[contribution.fragment])
@@ -541,7 +541,7 @@ class ElasticEngine(OuterSync):
     def _make_background_attempt(self, contribution: Contribution) -> BackgroundAttempt:
         fragment = self._committed_state.fragments[contribution.fragment]
         device = working_device(self._peer_group.device, *fragment.devices)
-        return BackgroundAttempt(self._request, self._peer_group, lambda: self._run_attempt(contribution), device)
+        return BackgroundAttempt(self._request, self._peer_group, lambda: self._compute_candidate(contribution), device)
 
     def _cancel_attempt(self) -> bool:
         """Cancel an attempt that still waits for its quorum, on all ranks or on none. The request stays pending."""

@@ -66,7 +66,9 @@ class SyncKind(Enum):
     HEALED = "healed"
     """This replica replaced its invalid state with a peer's or its last commit, and lost its local updates."""
     POSTPONED = "postponed"
-    """This replica trains first: no participant had within a grace window, or a quorum has dealt the micro-batches."""
+    """With a grace window: no participant had trained, so there was nothing to average. The interval begins again."""
+    DEALT = "dealt"
+    """With averaged gradients: a new quorum has dealt the micro-batches. This replica trains its share next."""
     FAILED = "failed"
     """Only with the torchft engine: the interval is lost."""
 

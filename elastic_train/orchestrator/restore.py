@@ -92,11 +92,11 @@ class Restorer:
             return RunResult(status="failed", cause=decision.cause, reason=decision.reason)
         assert checkpoint is not None, "without one the decision is to stop"
         self._history.append(failure)
-        self._begin_attempt(checkpoint)
+        self._begin_run_attempt(checkpoint)
         return None
 
     async def _open_barrier(self, run_attempt: RunAttempt) -> RunResult | None:
-        """Open the start barrier. Return the run's result if the attempt cannot start."""
+        """Open the start barrier. Return the run's result if the run attempt cannot start."""
         orchestrator = self._run.config.orchestrator
         opening = asyncio.ensure_future(
             run_attempt.barrier.open_when_ready(orchestrator.start_timeout_s, self._run.config.lighthouse.min_replicas)
@@ -201,7 +201,7 @@ class Restorer:
         await wait_for_orphan_writes(self._run, run_attempt)
         return not await wait_for_joiners(self._run, self._slots, self._merge_all, is_held)
 
-    def _begin_attempt(self, checkpoint: Checkpoint) -> None:
+    def _begin_run_attempt(self, checkpoint: Checkpoint) -> None:
         previous = self._run.run_attempt
         barrier = StartBarrier(len(self._slots))
         for slot in self._slots:
@@ -232,7 +232,7 @@ async def accept_written_end(run: RunContext) -> bool:
 
 
 def _written_end(config: RunConfig, run_dir: Path, run_attempt: RunAttempt) -> CheckpointInfo | None:
-    """Return the info of a valid checkpoint of the last step, if the attempt's replicas have left one."""
+    """Return the info of a valid checkpoint of the last step, if the run attempt's replicas have left one."""
     folder = location(config.checkpoint.folder, run_dir)
     info = newest_in(folder)
     if info is None or info.step < config.training.steps or info.restores != run_attempt.number:

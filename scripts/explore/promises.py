@@ -162,7 +162,7 @@ class Promises:
         replica, engine, positions = self.replica_of(rank), rank.loop.engine, rank.loop.state.dataloader.committed
         before = replica.states.get(rank.number)
         is_commit = sync is not None and sync.committed
-        if sync is not None and sync.kind is SyncKind.POSTPONED and before is not None:
+        if sync is not None and sync.kind in (SyncKind.POSTPONED, SyncKind.DEALT) and before is not None:
             return before
         if sync is not None and sync.progress is not None:
             replica.commit = sync

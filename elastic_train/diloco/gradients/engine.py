@@ -247,7 +247,7 @@ class GradientEngine(OuterSync):
         if not self._runner.held <= met.shares[self._slot]:
             self._runner.discard()
         self._is_due = False
-        return Sync(kind=SyncKind.POSTPONED, outer_step=self._outer_step, may_leave=False)
+        return Sync(kind=SyncKind.DEALT, outer_step=self._outer_step, may_leave=False)
 
     def _drop_non_finite_gradients(self) -> None:
         """Train the step again if sound parameters gave such gradients. The hardware may have slipped."""
