@@ -1,10 +1,14 @@
 """The position in each virtual shard, and the reader that owns each shard.
 
-Positions can be stored, exchanged, compared and replayed. They travel with the model's state, so they outlive a
-replica.
+Positions are part of the model's state: every replica holds those of all shards, and they advance only with a commit.
+That is why each sample enters the model once, whichever replica dies:
 
-Every reader computes the same owners on its own; nothing is negotiated or stored. Readers may learn of a retirement at
-different times, and still never own the same shard.
+1. At the last commit, replica 1's shard stood at sample 100. Replica 1 reads on to 130.
+2. If it takes part in the next sync, its ``delta`` is summed along with its update, and all tables move to 130.
+3. If it dies first, its update and its delta are lost together. Its next incarnation gets the table from a donor, and
+   reads from 100 again.
+
+Every reader computes the ``owners`` on its own; nothing is negotiated or stored.
 
 Checkpoints store the table as ``dataloader.positions`` and ``dataloader.more_positions``, with the sources in the order
 of ``data.json``.
@@ -209,7 +213,8 @@ def owners(virtual_shards: int, *, replicas: int, ranks: int, retired: Collectio
 
     A shard belongs to reader ``shard % (replicas * ranks)``. If that one's replica is retired, the shard goes to the
     living reader that gives the highest hash with it (rendezvous hashing): one more retirement moves that replica's
-    shards and no others.
+    shards and no others. So readers may learn of retirements at different times, and still never own the same shard:
+    of two living readers, both know which has the higher hash.
 
     Args:
         virtual_shards: parts of the dataset.

@@ -1,8 +1,15 @@
 """The two-phase commit that makes a candidate the next anchor.
 
-First the ranks of a replica gather their results. The replica votes yes only if every rank has complete data. Then each
-rank votes in its own peer group. If any rank sees the vote pass, the whole replica commits: every yes voter holds the
-same candidate on all ranks. If the replica voted yes and no rank saw the result, ``in_doubt`` resolves the attempt.
+An all-reduce can succeed on one member and fail on another. If replica 2 dies in the last bucket, replica 0 may have
+the whole mean while replica 1 does not. Without a vote, replica 0 would go on from a new anchor, and replica 1 retry
+from the old one. So the result stays a candidate until every rank of every participant is known to have it:
+
+1. The ranks of a replica gather their results. The replica votes yes only if every rank has complete data.
+2. Each rank sends that vote to the same rank of the other members, and counts the votes that it receives.
+3. The ranks gather what they saw. If one saw the vote pass, the whole replica commits, even if the groups of the other
+   ranks broke. Each yes speaks for all ranks of a replica, so one complete count is enough.
+
+The vote can break off too. If the replica voted yes and no rank saw the result, ``in_doubt`` resolves the attempt.
 """
 
 from __future__ import annotations
@@ -194,7 +201,8 @@ class CommitProtocol:
         assert attempt.quorum is not None
         began = runtime.monotonic()
         resolution = Resolution.TIMED_OUT
-        # Stagger the timeouts, so that the last replica to give up keeps the state.
+        # Replicas that cannot reach each other would all time out at once, and restart without the state. So they give
+        # up in turn: each that does is soon known to be dead, which lets the last one settle its doubt.
         timeout_s = self._doubt_timeout_s * (1 + attempt.quorum.rank / 4)
         if self._replica_group.rank == 0:
             incarnations = {

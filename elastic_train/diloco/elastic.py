@@ -259,7 +259,9 @@ class ElasticEngine(OuterSync):
         if is_last:
             # A peer that retries the last sync must not wait for this replica. It fetches the state instead.
             self._connections.close_membership()
-        # A report shows a NaN, but none covers overlapped or carried steps, other fragments, or a late last interval.
+        # A NaN in a snapshot's moments would return with each heal and restore. It also spoils the update, so a finite
+        # report normally rules it out. But no report has covered overlapped or carried steps, the other fragments, or
+        # the last interval of a replica that has missed the last sync.
         has_unreported_steps = self._interval.pending_tokens > 0 or self._config.fragments > 1 or is_last
         self._publisher.publish(self._committed_state.header(self.outer_step), checks_moments=has_unreported_steps)
         self._peer_endpoint.set_state(self.outer_step, self._committed_state.state_hash)
@@ -444,10 +446,19 @@ class ElasticEngine(OuterSync):
         is_committed = commit_result.outcome is CommitOutcome.COMMITTED
         if not is_committed and (feedback := self._feedback[contribution.fragment]) is not None:
             feedback.abort()
+        # A replica that cannot rule out a commit without it must stop being a voter (``quorum_guard``):
+        #
+        # 1. Replica 1 sees the vote on outer step 8 pass, and commits. Replica 0 is in doubt.
+        # 2. Replica 2, a joiner, fetches outer step 8 from replica 1, which then dies.
+        # 3. Replica 0 finds its only peer of that vote dead, and aborts.
+        #
+        # As a voter, replica 0 could pass over the joiner and commit a second outer step 8. Now its guard must account
+        # for every replica, so it finds replica 2 and catches up.
         has_abstained = bool(attempt.statuses) and not attempt.is_participant
         if self._is_voter and (commit_result.may_have_committed_elsewhere or self._replica_group.any(has_abstained)):
             self._set_voters(0)
-        # A member that was left out may reach this outer step in another group, and so not notice that it has changed.
+        # Keep the group only if this commit has moved all its members to the same outer step. ``UniqueQuorumClient``
+        # relies on that to make either all of them rebuild it, or none.
         has_all = len(attempt.participants) == len(attempt.reports)
         is_intact = (
             commit_result.group_is_intact
@@ -637,7 +648,11 @@ class ElasticEngine(OuterSync):
         tolerated = self._guard.tolerated_failures(self._settings.member, self._config.max_retries)
         if self._replica_group.any(failures > tolerated):
             raise SyncFailed(f"{failures} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
-        # The next quorum may come without a wait. An orphan would spoil each attempt, until its peers give up.
+        # This raises if the replica must leave. The wait for a quorum checks that too, but there may be no wait:
+        #
+        # 1. Replica 1 loses its ReplicaActor. As an orphan it must commit nothing, so it aborts each group it gets.
+        # 2. The attempt fails on replicas 0 and 1. Both ask for the next quorum, which comes at once.
+        # 3. Replica 1 would abort that group too, and so on, until the healthy replica 0 has used up its retries.
         self._hooks.on_quorum_wait()
 
     # -- a state from a peer ---------------------------------------------------------------------------------------
@@ -645,7 +660,9 @@ class ElasticEngine(OuterSync):
     def _heal(self, at_least: int, among: Sequence[int] | None, is_sound: bool) -> Sync | None:
         """Replace all local state with the newest peer's. Return None if no donor delivered it in time.
 
-        A replica whose last commit ``is_sound`` keeps that until then, and returns to it instead.
+        A replica whose last commit ``is_sound`` keeps that until then, and returns to it instead. Say replica 1 is
+        fenced for a bad update, and its only donor dies during the transfer. Had replica 1 dropped its state first, no
+        replica would hold one, and the run would go back to a checkpoint.
         """
         # With one snapshot, the donor's moments arrive in the memory of this replica's.
         has_state = is_sound and self._settings.snapshots > 1

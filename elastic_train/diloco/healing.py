@@ -130,6 +130,14 @@ class Healer:
         history, donor_history = self._committed_state.history, history_in(snapshot.header)
         if contradicts(history, interval.outer_step, donor_history):
             return CannotCatchUp.SPLIT
+        # Each sample must count once, so this replica must know which of its samples the donors' state has. Their
+        # history names the last commit in which this slot took part:
+        #
+        # - The one that this replica knows of. Then they have none of its pending updates, and all are carried over.
+        # - The candidate that it last voted for. It has aborted in doubt, but a peer had committed, and passed that on
+        #   before it died. To carry that contribution over would apply it twice.
+        # - Another one, which the slot's previous incarnation made. This incarnation healed from an older snapshot and
+        #   has read the same samples again. They cannot be taken out of its update, so it must drop that and heal.
         included, last_commit = None, donor_history.get(self._peers.slot)
         if last_vote is not None and last_commit == CommitId(last_vote.outer_step, last_vote.state_hash):
             included = last_vote.contribution

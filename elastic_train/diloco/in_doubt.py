@@ -3,11 +3,18 @@
 If a peer dies during the vote, one survivor may see it pass while another does not. If the second simply aborted, their
 anchors would differ. So it queries the other voters and decides from their replies.
 
-A promise makes this safe. Each query lists the members known to be dead. The receiver then ignores "committed" from
-those members for that attempt. Otherwise a reply could become stale: A commits, B replies "doubt" to C, B commits on
-A's reply, and A dies. C would count one doubt and one death, and abort the attempt that B committed.
+Asking each voter once is not enough, because a reply can become stale:
 
-So two survivors cannot disagree. A member aborts after all others, given the same set of dead members, have replied
+1. Replica 0 sees the vote pass, and commits. Replicas 1 and 2 are in doubt.
+2. Replica 2 asks replica 1, which replies "doubt".
+3. Replica 1 asks replica 0, which replies "committed" and then dies. Replica 1 commits.
+4. Replica 2 counts one doubt and one death, and would abort the attempt that replica 1 has committed.
+
+So after each death that it learns of, replica 2 asks again, and its query lists the members known to be dead. Either
+replica 1 has committed by then, and says so. Or it promises to ignore a "committed" of those members that is still on
+its way, and so its "doubt" stays true.
+
+Thus two survivors cannot disagree. A member aborts after all others, given the same set of dead members, have replied
 that they had not committed. None of them can then be the first to commit. Its vote is over, and no member outside that
 set has committed.
 

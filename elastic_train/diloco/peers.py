@@ -155,7 +155,8 @@ class Peers:
         """
         if only_members and all(slot in present for slot, _ in members):
             return None
-        # One version of the membership: a joiner registers before its donor dies.
+        # Read registrations and deaths at once. Between two reads, a joiner could register and fetch a commit, and its
+        # donor die. The donor would then count as dead while the joiner, which holds that commit, is still unknown.
         membership = self._registry.fetch_membership()
         registered = (Member(slot, entry.incarnation) for slot, entry in membership.peers.items() if not only_members)
         for slot, incarnation in sorted({*members, *registered}):
@@ -165,8 +166,10 @@ class Peers:
             status = self._client.replica_status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S) if entry else None
             if status is None or status["incarnation"] != incarnation:
                 return slot
+            # With any state it could commit in another quorum. Once it has left, only a commit that it holds matters.
             if status["outer_step"] > (outer_step if status["left"] else -1):
                 return slot
+            # It has no state yet, but a later commit may have reached it just before the donor died.
             if not status["left"] and status["loading"] > outer_step:
                 return slot
         return None

@@ -102,15 +102,20 @@ class _Membership(NamedTuple):
 class UniqueQuorumClient:
     """Wraps torchft's ManagerClient: makes quorum ids unique, and keeps the last response.
 
-    Either all members keep their group, or all rebuild it under the same new key. The Lighthouse's quorum number cannot
-    decide that: a restarted Lighthouse counts from 1, and replica ids survive restarts.
+    Either all members must keep their process group, or all must rebuild it. torchft rebuilds it when the quorum's id
+    changes, but the Lighthouse's number cannot serve as that id:
 
-    So a member stamps its request unless all members committed its last attempt in an intact group. The stamp is a
-    random number above the bits of the outer step. Every member receives the greatest step, and with it the stamp.
-    The Lighthouse's page therefore shows such steps as very large numbers.
+    1. Replicas 0 and 1 share a group under number 1.
+    2. Replica 1 and the Lighthouse restart. The replica keeps its id, and the Lighthouse counts from 1 again.
+    3. The next quorum has the same number and the same members. Replica 0 would keep its dead group, while replica 1
+       waits for it to set up a new one.
 
-    Without a stamp, a member rebuilds its group if it was in another group or is behind. Then all members do: only a
-    commit moves a member without a stamp, and that commit left the others behind.
+    So a member *stamps* its request, unless all members committed its last attempt in an intact group. The stamp is a
+    random number above the bits of the outer step, because the Lighthouse tells every member the greatest step. All
+    hash that into the same new key, which torchft gets as the id. The Lighthouse's page shows such steps as very large.
+
+    Without any stamp, a member rebuilds its group if the quorum differs from its last, or if it is behind. Then all do:
+    if replica 2 has missed a commit of replicas 0 and 1, it is behind, and a quorum of all three is new to those two.
     """
 
     def __init__(
@@ -335,8 +340,15 @@ class QuorumWaiter:
     def hold_back(self, attempt_s: float) -> None:
         """Wait until the next attempt, which takes about ``attempt_s``, has been made without this replica.
 
-        A request that is older than the join timeout gets a quorum with the first bare majority. A member that asked a
-        moment later would have the next such request, and so on for ever. This way none is pending after that attempt.
+        The Lighthouse waits for all replicas only until its oldest request is ``lighthouse.join_timeout_ms`` old. After
+        that a bare majority gets a quorum at once. If an attempt takes longer, the members can miss each other forever:
+
+        1. Replicas 0 and 1 get a quorum without replica 2. Until the guard has stopped it, replica 2's request ages.
+        2. Replica 0 asks again, and at once gets a quorum with replica 2. Replica 1 asks a moment too late.
+        3. Until the guard has stopped that attempt too, replica 1's request ages, and so on.
+
+        So replica 1 does not ask in step 2 (``MemberGuard.should_hold_back``). After that attempt no old request is
+        pending, and the Lighthouse waits for all three again.
         """
         deadline, pause = runtime.monotonic() + runtime.chance.uniform(2, 3) * attempt_s, runtime.Event()
         while self._replica_group.any(runtime.monotonic() < deadline):

@@ -1,13 +1,19 @@
 """The guard: stops an attempt whose quorum lacks a replica that could commit elsewhere, which would split the run.
 
-The Lighthouse forms a quorum without a replica that is late. Only the members can decide whether that quorum may
-commit, and their decision depends on no clock and no report. A replica is *accounted for* if it is in the quorum, is
-known dead, or answers that it neither has a state nor loads a later one, or has left without a later one. Silence
-accounts for nothing.
+The Lighthouse forms a quorum without a replica that is late or silent. If every such quorum could commit:
 
-The *voters* of outer step k committed it themselves, and know of each of their attempts at k + 1 that no replica has
-committed it. So a replica stops being one when it loads a state, abstains, or aborts an attempt that was in doubt: a
-dead peer may have committed that one, and passed it to a joiner. A quorum may commit k + 1 in these cases:
+1. Replicas 0 and 1 have committed outer step 7. Replica 1 stalls, and its heartbeats expire.
+2. Replica 0 gets a quorum of its own, commits outer step 8, and stalls too.
+3. Replica 1 wakes up, gets a quorum of its own, and commits another outer step 8. The run now has two models.
+
+No timeout prevents this, since a stall can outlast any. So the members commit only with proof that no absent replica
+can. A replica is *accounted for* if it is in the quorum, is known dead, or answers that it neither has a state nor
+loads a later one, or has left without a later one. Silence accounts for nothing.
+
+To account for every replica would make each sync wait for joiners. Voters avoid that. The *voters* of outer step k
+committed it themselves, and know of each of their attempts at k + 1 that no replica has committed it. So a replica
+stops being one when it loads a state, abstains, or aborts an attempt that was in doubt (``ElasticEngine._vote`` has an
+example). A quorum may commit k + 1 in these cases:
 
 1. Every registered replica is accounted for.
 2. With DiLoCo and no ``diloco.grace_s``: a voter takes part, and every member of commit k is accounted for. So no

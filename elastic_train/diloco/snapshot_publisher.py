@@ -4,8 +4,15 @@ Anchor and momentum are served in place. They change only when a later outer ste
 optimizer's moments change with every inner step. A thread copies them during the forward and backward pass, and the
 optimizer waits for the copy.
 
-One old snapshot is kept while a peer still reads it. Newer moments then go to another buffer set, and the outer step is
-computed into spare memory.
+A fragment has two buffers, the committed state and the candidate, which swap at each commit. With one fragment:
+
+1. The snapshot of outer step 7 is served from buffer A, and a joiner begins to fetch it.
+2. Outer step 8 is computed into buffer B. A is now the candidate, but still has outer step 7.
+3. Outer step 9 is computed into A. The snapshot must be *retired* before that, which disconnects its readers.
+
+A joiner whose transfer takes two intervals would be disconnected every time, and never heal. So, unless there is only
+one buffer set, one old snapshot is kept while a peer reads it. Newer moments then go to another buffer set, and the
+outer step is computed into spare memory.
 """
 
 from __future__ import annotations

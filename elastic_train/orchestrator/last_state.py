@@ -69,7 +69,15 @@ def spare_orphans_if_needed(
     isolated_at: float,
     orphan_surviving_ranks: Callable[[], bool],
 ) -> asyncio.Future[None]:
-    """Return a task that ends when the ranks of a lost ReplicaActor may be killed. They may alone hold a commit.
+    """Return a task that ends when the ranks of a lost ReplicaActor may be killed.
+
+    A restart begins by killing the old ranks. But they outlive their ReplicaActor, and may be the only holders of a
+    commit. So the restart waits until they have written it as orphans, or until it is safe with another replica.
+
+    The log alone cannot show that it is safe. Say the last event of replica 1 names outer step 7. It may have committed
+    outer step 8 since, and the event was lost with its actor. A checkpoint of outer step 7 then saves too little, and
+    so does a joiner that has loaded outer step 7. Only one of ``RunAttempt.members`` can have that commit too, so one
+    of those must train on.
 
     Args:
         cause: of the loss.
@@ -86,7 +94,6 @@ def spare_orphans_if_needed(
     run_attempt.leaving.add(holder.slot)
 
     def is_safe() -> bool:
-        # It may have made commits of which the controller has not heard. Only a member has those too.
         staying_members = run_attempt.holders & run_attempt.members - run_attempt.leaving
         return bool(staying_members) and run_attempt.is_safe(outer_step)
 

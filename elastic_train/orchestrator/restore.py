@@ -1,5 +1,11 @@
 """The last resort: when no replica holds the run's state, or too few are left, all restart from a checkpoint.
 
+A restore gives up all commits since its checkpoint. So it first saves what it can, in this order:
+
+1. If no holder of the state seems left, it confirms that. A joiner may just have healed, with its event still to come.
+2. It asks the remaining replicas to leave, and waits until one of them, or an orphan, has written the last commit.
+3. Only then does it choose the checkpoint. If a joiner has got the state meanwhile, it goes back to step 2.
+
 Once the start barrier has opened, no replica initializes new parameters. Without a checkpoint or a restore budget, the
 run fails with the reason.
 
@@ -142,8 +148,10 @@ class Restorer:
                 run_attempt.is_state_lost = True
                 return request
             if run_attempt.is_outdated():
+                # Say replicas 0 and 1 have gone on without the slow replica 2, saved outer step 8, and died. Replica 2
+                # still holds outer step 7, and its guard now lets it commit alone. It would train a second model beside
+                # the stored one, so the run restores although a replica holds a state.
                 await self._merge_all()
-                # Late survivors would train a second model beside the stored one.
                 lost = f"outer step {run_attempt.stored_step}"
                 if run_attempt.is_outdated() and (request := self._restore_request_for(lost)) is not None:
                     run_attempt.request_restore(request)

@@ -155,7 +155,8 @@ class ReplicaSlot:
                 self.has_left = self.slot in self._run_attempt.holders
                 self._run_attempt.leaving.add(self.slot)
                 if self.has_left:
-                    # First, so that an idle peer writes the last commit: a scheduler leaves time for one write only.
+                    # A scheduler's notice leaves time for one write only. So a replica with a periodic checkpoint
+                    # under way does not take its turn to write yet, and an idle peer writes the last commit meanwhile.
                     await self.finish_write()
                     await save_unless_safe(self._run, self._run_attempt, self)
                 if self._is_draining():
@@ -404,7 +405,7 @@ class ReplicaSlot:
         return await actor_group.train()
 
     async def _join(self, actor_group: ReplicaActorGroup, *, late: bool) -> TrainEnd | ReplicaFailure:
-        """Train as a joiner, unless the others leave. It would get the state even then, and train on alone."""
+        """Train as a joiner, unless the others leave. They still serve their state, so it would train on alone."""
         if self._run_attempt.is_closing:
             return TrainResult.LEFT
         return await actor_group.train(late)

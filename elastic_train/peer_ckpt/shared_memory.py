@@ -2,8 +2,8 @@
 
 The memory is an anonymous file that the ReplicaActor holds (``replica.memory_files``). The rank maps it and allocates
 tensors in it. Its descriptor also allows sending without a copy. All incarnations of a rank share the file, so its
-pages are allocated once. The tensors of the snapshot that a process finds stay where they are. It takes the other
-allocations of its predecessor again, each for a tensor of the same size.
+pages are allocated once. The tensors of the snapshot that a process finds stay where they are. It reuses the other
+allocations of its predecessor, each for a tensor of the same size. Otherwise the file would grow with each restart.
 
 An index at the start of the file describes the complete snapshot. The process may be killed at any time, so order
 matters. The index is cleared before its tensors are overwritten, and written once they are complete. A half-written
@@ -405,7 +405,8 @@ def map_aligned(file: int, size: int) -> memoryview:
         OSError: it cannot be mapped.
     """
     os.ftruncate(file, max(size + HUGE_PAGE, os.fstat(file).st_size))
-    # This mapping reserves the addresses, and unmaps them with its last view.
+    # Python's mmap cannot choose an address. So this mapping only reserves a larger range, which it unmaps with its
+    # last view. libc's mmap then puts the start of the file at the first aligned address within that range.
     reserved = mmap.mmap(file, size + HUGE_PAGE)
     memory = memoryview(reserved)
     memory = memory[-address_of(memory) % HUGE_PAGE :][:size]

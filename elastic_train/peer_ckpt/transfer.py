@@ -275,7 +275,12 @@ class Transfer:
                 self._start_thread(session, f"chunks {number}", self._fetch_chunks)
 
     def _find_primary(self) -> None:
-        """Choose a primary for the unshared sections, if one is needed."""
+        """Choose a primary for the unshared sections, if one is needed.
+
+        Each replica has its own inner moments, so a new primary sends them all again, into the same tensors. It must
+        wait until the threads of the dropped one have ended. Otherwise a late write of theirs could overwrite a chunk
+        that the new primary has delivered, after its checksum has passed.
+        """
         primary = self._primary
         if self._unshared.finished or (primary is not None and (primary.drop_reason is None or primary.running)):
             return

@@ -5,6 +5,15 @@ that is torchtitan's trainer (``trainer``).
 
 Engines, checkpoints and evaluation never get the loop. They get what they need of its ``RankContext`` (what stays the
 same), its ``TrainingState`` (what training changes) and its ``OuterSync`` (the outer state).
+
+All ranks of a replica must take the same branches, but requests, deadlines and the controller's death reach them at
+different times. If each rank acted on what it sees, they would deadlock:
+
+1. After step 41 rank 0 sees that the drain's deadline has come, and leaves the loop.
+2. Rank 1 does not, begins step 42, and waits for rank 0 in FSDP's all-gather.
+3. Rank 0 waits for rank 1 in the next collective on its own way out.
+
+So each such condition passes through a collective of the ``ReplicaGroup`` first, and all ranks act on its result.
 """
 
 from __future__ import annotations
@@ -420,7 +429,8 @@ class TrainingLoop:
                 context.sync_events.on_failed(sync)
                 self.state.dataloader.restore(self.state.dataloader.committed)
         if self.engine is not predecessor:
-            # Another replica may have trained this one's last batch.
+            # The run changes to DiLoCo, which reads on from where the loader stands. If a peer has trained this slot's
+            # last batch, that is before the committed positions, and the batch would be trained twice.
             self.state.dataloader.restore(self.state.dataloader.committed)
         self.engine.settled()
         context.heartbeat.record_progress(Phase.STEP, self.step)

@@ -1,7 +1,16 @@
 """What a rank does without the controller or its ReplicaActor: it stops, sees its last commit written, and ends.
 
-The replicas can no longer agree on a writer, as the Lighthouse is gone too, or the network. So each looks at the
-checkpoint folder, and writes unless its commit or a later one is there or being written. Higher slots look later.
+Say the controller is killed at step 900, and the last checkpoint is of step 500. If the ranks ended with it, 400 steps
+would be lost that every replica holds. So a rank lives on as an *orphan*, and a thread of it does this:
+
+1. It aborts the group with the peers. If only this host is cut off, the peers will soon be told that the replica is
+   dead. They then go on without it, which is safe only if it commits nothing more.
+2. It waits until the training loop has stopped, and has returned to its last commit.
+3. It writes that commit. The replicas can no longer agree on a writer, as the Lighthouse is gone too, or the network.
+   So each writes unless the checkpoint folder has its commit or a later one, or shows a write. Higher slots look later.
+
+All the while rank 0 keeps a mark in that folder (``orphan_mark``). A resume waits until that is gone or stale,
+or it would begin at step 500.
 
 A host cannot tell its own broken link from a dead controller. So it may write a checkpoint that the run does not need,
 even after a restore. ``checkpoint.retention.remove_abandoned`` removes such a checkpoint.
@@ -174,7 +183,7 @@ class LastCommitWriter:
             yield pending.result()
 
     def _next_action(self) -> int:
-        # In this order: a write that has just ended must be found by one of the two.
+        # Look for a running write first. In the other order, both looks would miss a write that ends between them.
         is_being_written = self._writes.poll_alive()
         try:
             if self._is_needless():

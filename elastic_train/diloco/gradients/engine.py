@@ -307,9 +307,12 @@ class GradientEngine(OuterSync):
 
     def _finish_step(self, quorum: StandingQuorum) -> Sync:
         began, schedule, outer_step = runtime.monotonic(), self._schedule, self._outer_step + 1
-        # The peers wait for a replica that saves or evaluates. In a quorum that wait has no timeout.
+        # If one replica saves or evaluates after this step, its peers would wait for it in the next all-reduce, which
+        # fails after diloco.timeout_s. So the standing quorum ends here, and they wait for the next quorum instead.
         pauses = self._hooks.interrupts_at(outer_step) or outer_step == schedule.diloco_from
-        # A drained replica may write its state, so it stays until that was compared: in the next step, or just now.
+        # A drained replica may write the run's checkpoint, so its state must be compared with its peers' before it
+        # leaves. All must hash their states in the same step. So it announces its drain in one step (``has_leaver``),
+        # and the next compares and ends the quorum. In a quorum's first step, the reports have just compared them.
         releases = quorum.has_leaver or (not quorum.commits and self._hooks.is_draining())
         is_checked = pauses or releases or schedule.passes(outer_step, schedule.sync_every)
         outcome = self._runner.finish(
@@ -381,7 +384,8 @@ class GradientEngine(OuterSync):
         self._quorum, self._is_due = None, True
         if not is_objection:
             self._connections.peer_group.abort()
-            # The next quorum may be long in coming. After an objection, this state may be the damaged one.
+            # The controller knows only logged commits, and the next quorum may be long in coming. After an objection
+            # the log must wait for that quorum: the commit's hash would be taken from a state that may be damaged.
             self._log_last_commit()
         self._connections.request.rebuild_group(broken=True)
         cause = None if is_objection else str(attempt.error or outcome.commit_result.reason)

@@ -1,8 +1,15 @@
 """A joiner fetches the state piece by piece while its peers train, and keeps each piece current.
 
-The joiner is a member that sends zeros, so it gets the mean of every step. It applies that to the pieces that it has.
-For the piece on its way it keeps the means, and applies them when the piece arrives. So memory is needed for one piece
-only, and the heal ends however many steps the transfer takes.
+Every step changes the whole state, so a snapshot would be stale when it arrives, and the peers must not pause for the
+transfer. Instead the joiner becomes a member that sends zeros, which gives it the mean gradient of every step:
+
+1. After step 100 it asks for the first piece: some of the parameters, with their moments. The donors copy that piece.
+2. While it is on its way, the peers commit steps 101 and 102. The joiner keeps this piece's part of both means.
+3. The piece arrives. The joiner steps its optimizer with the two means, which brings the piece to step 102.
+4. It asks for the next piece. From now on it applies each mean to the first piece at once.
+
+This works because a parameter's step depends only on that parameter, its moments and the clipped mean. So the joiner
+gets the same bits as its peers. It needs memory for only one piece and its means, however long the heal takes.
 """
 
 from __future__ import annotations

@@ -172,7 +172,7 @@ class QuorumOpener:
             raise SyncFailed(
                 f"{self.failures} attempts at outer step {outer_step + 1} failed, the last: {attempt.error}"
             )
-        # The next quorum may come without a wait. An orphan would spoil each attempt, until its peers give up.
+        # This raises if the replica must leave. ``ElasticEngine._prepare_retry`` shows why a retry must check that.
         self._hooks.on_quorum_wait()
 
     def _open(
@@ -268,12 +268,18 @@ class QuorumOpener:
         return _Suspects(len(slots), len(slots.difference(self._connections.peers.retired)))
 
     def _deal(self, attempt: AttemptResult, held: Mapping[int, Share], suspects: _Suspects) -> StandingQuorum:
-        """Deal the micro-batches, so that data that kills each replica that trains it cannot reach them all."""
+        """Deal the micro-batches, so that data that kills each replica that trains it cannot reach them all.
+
+        Survivors take over the micro-batches of a dead replica. If a record in those has killed replica 2, it would
+        kill replica 1 next and then replica 0, and the run's state with them. A *suspect* is a replica that its
+        data may have killed. While one is absent, the lowest slot is spared: it gets no more micro-batches of others.
+        Once a second suspect is absent, or only one participant is left, none takes any over, and the batch shrinks.
+        """
         connections, slots = self._connections, [other.slot for other in attempt.participants]
         if not slots:
             return StandingQuorum(opening=attempt, shares={})
-        # A retired replica never returns to read its data, so one of several survivors takes the risk. A lone one has
-        # the run's only state.
+        # A retired suspect never returns, so the batch would shrink for good. It counts only for a lone survivor, which
+        # has the run's only state.
         is_unsafe = suspects.total > 0 if len(slots) == 1 else suspects.returning > 1
         if is_unsafe and not self._was_unsafe:
             connections.sync_events.note_once(

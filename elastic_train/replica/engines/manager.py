@@ -1,6 +1,14 @@
 """A replica's membership at the Lighthouse: torchft's Manager, its group of peers, and its heartbeats.
 
 torchft reads a dozen settings from the environment. Here every setting is an argument.
+
+Under the elastic engine a replica normally sends heartbeats along two paths. The Lighthouse notices a death only by
+missing heartbeats, and has one timeout for that. With a long one, survivors would wait for a replica that was seen to
+die. With a short one, each pause of a living replica would drop it. So the Lighthouse gets a short timeout, and:
+
+- the Manager sends its own heartbeats to the Lighthouse, as in torchft;
+- ``RegistryHeartbeat`` sends others to the registry. Its relay (``lighthouse/actor.py``) then beats in the replica's
+  name until that is known dead, or has been silent for the long ``lighthouse.heartbeat_timeout_ms``.
 """
 
 from __future__ import annotations

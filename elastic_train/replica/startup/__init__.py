@@ -1,7 +1,28 @@
 """Starts the processes of ranks, without importing torch anew for each.
 
-Monarch starts ``rank_main``. That process becomes the rank's proxy and asks the host's fork server for a fork. The
-fork becomes the rank's parent, and forks the rank itself.
+Each rank is three processes, and each host has one fork server::
+
+    Monarch                        fork server
+       | starts                         | forks
+     proxy <-------- socket -------> parent
+       |                                | forks
+       +------ forwards signals -----> rank
+
+The imports take seconds, which each restart would pay again. So the *fork server* does them once, and ranks are its
+forks. But Monarch can only start a program and watch that process. So it starts a *proxy*, which asks the server for a
+fork, passes on its environment and standard streams, and later exits as the rank did. Before Linux 6.15 only a parent
+can read an exit status, and the server may die. So each rank has a *parent* of its own, which tells the proxy. Without
+a server, the proxy forks the parent itself, and the rank does its own imports.
+
+What follows the death of each:
+
+* The rank: its parent reports the status, and the proxy exits with it.
+* The parent: the kernel kills the rank, and the proxy exits as if killed.
+* The proxy, which ends with the controller, the host's worker or the ReplicaActor: the rank is an orphan. If it has
+  built its trainer, the parent lets it write its last commit (``replica/orphan.py``). Any other rank is killed at once.
+* The fork server: its ranks live on, and another server is started.
+
+The modules:
 
 - ``rank_launch``: the ReplicaActor's side: spawns a replica's ranks and their standbys through Monarch
 - ``rank_main``: the program that Monarch starts for a rank

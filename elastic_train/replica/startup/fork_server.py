@@ -1,8 +1,5 @@
 """The program that imports everything a rank needs, once on each host, and forks the host's ranks from itself.
 
-Before Linux 6.15 only a parent can read an exit status. So each rank gets its own parent (``rank_parent.py``), another
-fork that outlives the server. It sends the status to the rank's proxy (``rank_proxy.py``), which Monarch started.
-
 Nothing here may start a thread or import Monarch, whose threads would be missing in a fork. An accelerator's driver
 does not survive a fork either, so each rank opens it afterwards. Ranks import for themselves if a library has opened it
 here, or if they find other devices than expected.
