@@ -6,7 +6,7 @@ import json
 import random
 import shutil
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,6 @@ from scripts.faults.fault_plan import draw_plan
 from scripts.faults.faulted_run import Target, make_target, run_under, stall_steps
 from scripts.faults.outages import OUTAGES, left_out
 from scripts.faults.results import OtherSettings, Result, Results, summarize
-from scripts.faults.transfer.scenario import TRANSFER_FAULTS
 from scripts.faults.trials import Trial, repeat, sum_up
 from scripts.testbed.command_line import (
     CONFIG,
@@ -60,25 +59,16 @@ class KindList(click.ParamType[tuple[str, ...]]):
         return kinds
 
 
-class NameList(click.ParamType[tuple[str, ...]]):
-    """A comma-separated list of known names."""
+class TroubleList(click.ParamType[tuple[str, ...]]):
+    """Troubles of a checkpoint writer with commas between them."""
 
-    name = "names"
-
-    def __init__(self, noun: str, known: Collection[str]) -> None:
-        """
-        Args:
-            noun: what they name, in the plural.
-        """
-        self._noun = noun
-        self._known = tuple(known)
+    name = "troubles"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, ...]:
         names = value if isinstance(value, tuple) else tuple(name.strip() for name in value.split(","))
-        if unknown := [name for name in names if name not in self._known]:
-            self.fail(
-                f"no {self._noun} are called {', '.join(unknown)}; there are {', '.join(self._known)}", param, ctx
-            )
+        known = (ALL, *DURABLE_TROUBLES)
+        if unknown := [name for name in names if name not in known]:
+            self.fail(f"no troubles are called {', '.join(unknown)}; there are {', '.join(known)}", param, ctx)
         return names
 
 
@@ -123,15 +113,8 @@ class NameList(click.ParamType[tuple[str, ...]]):
 )
 @click.option("--keep", is_flag=True, help="Keep the folders of all runs, not only of those that failed.")
 @click.option(
-    "--transfers",
-    type=NameList("troubles", (ALL, *TRANSFER_FAULTS)),
-    default=(),
-    metavar="TROUBLE,...",
-    help=f"Test only state transfers instead of runs: {', '.join(TRANSFER_FAULTS)}; or {ALL}.",
-)
-@click.option(
     "--durable",
-    type=NameList("troubles", (ALL, *DURABLE_TROUBLES)),
+    type=TroubleList(),
     default=(),
     metavar="TROUBLE,...",
     help="Test only checkpoint writers instead of runs, by the write phase in which they die or by "
@@ -144,7 +127,7 @@ class NameList(click.ParamType[tuple[str, ...]]):
     show_default=True,
     type=click.IntRange(min=1),
     metavar="N",
-    help="With --transfers or --durable: trials of each kind, one per seed.",
+    help="With --durable: trials of each kind, one per seed.",
 )
 @JSON
 @FLAGS
@@ -157,7 +140,6 @@ def stress(
     gap_steps: int,
     out: Path | None,
     keep: bool,
-    transfers: tuple[str, ...],
     durable: tuple[str, ...],
     repeats: int,
     as_json: bool,
@@ -183,12 +165,6 @@ def stress(
     recovered, median_s and worst_s from the fault to the first inner step after it, median of each phase),
     left_out (kind: reason).
 
-    With --transfers one to three joiners fetch a state from one to three donors at the same time, all in real
-    processes, and one fault comes after a number of bytes that is drawn from the seed. A trial passes if every
-    joiner ends with exactly the state and header of a donor, or, if none is left that could give it, with a failure
-    that says so; if no joiner gives up a donor that had no fault; and if no process and no thread is left
-    behind. Only --first_seed, --repeat, --out and --json apply; results are written to OUT/transfers.jsonl.
-
     With --durable two ranks write checkpoints of a small sharded state, and one of them is killed with SIGKILL at a
     file operation, or once so much of its tensors is written, as it is drawn from the seed; the other one is ended a
     moment later, as its ReplicaActor would. The same or another replica writes on in the same folder. A trial passes if
@@ -200,11 +176,6 @@ def stress(
     Exit code 0: all passed; 1: one failed; 2: wrong use; 130: interrupted.
     """
     folder = out or Path("outputs") / time.strftime("stress-%Y%m%d-%H%M%S")
-    if transfers and durable:
-        raise click.UsageError("--transfers and --durable are tests of their own: ask for one of them")
-    if transfers:
-        troubles = tuple(TRANSFER_FAULTS) if ALL in transfers else transfers
-        return _stress_transfers(troubles, range(first_seed, first_seed + repeats), folder, as_json=as_json)
     if durable:
         troubles = tuple(DURABLE_TROUBLES) if ALL in durable else durable
         return _stress_durable(troubles, range(first_seed, first_seed + repeats), folder, keep=keep, as_json=as_json)
@@ -275,17 +246,8 @@ def _run(seed: int, kinds: Sequence[str], gap_steps: int, target: Target, folder
     return Result(seed=seed, faults=plan.listed, outcome=outcome)
 
 
-def _stress_transfers(troubles: Sequence[str], seeds: Sequence[int], folder: Path, *, as_json: bool) -> int:
-    # The harnesses import torch, which --help does not need.
-    from scripts.faults.transfer import harness as transfers
-
-    trials, interrupted = repeat(
-        troubles, seeds, folder / transfers.RESULTS, make=transfers.make, on_trial=_print_trial
-    )
-    return _conclude(trials, folder, interrupted=interrupted, as_json=as_json)
-
-
 def _stress_durable(troubles: Sequence[str], seeds: Sequence[int], folder: Path, *, keep: bool, as_json: bool) -> int:
+    # The harness imports torch, which --help does not need.
     from scripts.faults.checkpoint import harness
 
     def make(trouble: str, seed: int) -> Trial:

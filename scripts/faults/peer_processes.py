@@ -1,4 +1,4 @@
-"""The child processes of the trials of transfers and checkpoints: their start, their answers and their errors."""
+"""The child processes of the trials of checkpoints: their start, their answers and their errors."""
 
 from __future__ import annotations
 
@@ -14,11 +14,9 @@ from typing import Any
 
 import torch
 
-_ANSWER_S = 900.0
-
 
 class PeerFailed(RuntimeError):
-    """A donor or a joiner failed, or is gone."""
+    """A child process failed, or is gone."""
 
 
 def peer_context(*modules: str) -> ForkServerContext:
@@ -29,7 +27,7 @@ def peer_context(*modules: str) -> ForkServerContext:
     return context
 
 
-def answer_of(connection: Connection, label: str, within_s: float = _ANSWER_S) -> Any:
+def answer_of(connection: Connection, label: str, within_s: float) -> Any:
     """Return the next message of a process in :func:`child_setup`. Raise PeerFailed if it failed."""
     if not connection.poll(within_s):
         raise PeerFailed(f"{label} did not answer in {within_s:.0f} s")

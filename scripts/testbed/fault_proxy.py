@@ -8,7 +8,7 @@ from __future__ import annotations
 import socket
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from enum import Enum
 from urllib.parse import urlsplit
 
@@ -33,47 +33,37 @@ class NetworkFault(Enum):
 
 
 class TcpProxy(ABC):
-    """Accepts connections at several addresses and handles them in threads, until closed."""
+    """Accepts connections at ``address`` and handles them in threads, until closed."""
 
-    def __init__(self, count: int = 1) -> None:
-        """
-        Args:
-            count: addresses.
-        """
+    def __init__(self) -> None:
         self._guard = threading.Lock()
         self._is_cut = False
         self._sockets: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
-        self._listeners = [socket.create_server(("127.0.0.1", 0), backlog=64) for _ in range(count)]
-        self.addresses = [f"http://127.0.0.1:{listener.getsockname()[1]}" for listener in self._listeners]
-        for index, listener in enumerate(self._listeners):
-            self._start(self._listen, index, listener)
-
-    @property
-    def address(self) -> str:
-        """The first one."""
-        return self.addresses[0]
+        self._listener = socket.create_server(("127.0.0.1", 0), backlog=64)
+        self.address = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
+        self._start(self._listen)
 
     def close(self) -> None:
         self._cut()
         # One that is still starting others adds them behind itself.
         for thread in self._threads:
             thread.join()
-        for connection in (*self._sockets, *self._listeners):
+        for connection in (*self._sockets, self._listener):
             connection.close()
 
     @abstractmethod
-    def take(self, client: socket.socket, index: int) -> None:
+    def take(self, client: socket.socket) -> None:
         """Handle a new connection, in its own thread."""
 
-    def _listen(self, index: int, listener: socket.socket) -> None:
+    def _listen(self) -> None:
         while True:
             try:
-                client, _ = listener.accept()
+                client, _ = self._listener.accept()
             except OSError:
                 return
             self._keep(client)
-            self._start(self.take, client, index)
+            self._start(self.take, client)
 
     def _keep(self, connection: socket.socket) -> None:
         with self._guard:
@@ -90,24 +80,24 @@ class TcpProxy(ABC):
     def _cut(self) -> None:
         with self._guard:
             self._is_cut = True
-            shut(*self._listeners, *self._sockets)
+            shut(self._listener, *self._sockets)
 
 
 class FaultProxy(TcpProxy):
-    """Forwards the servers' bytes over any number of connections, and injects one fault for all of them."""
+    """Forwards a server's bytes over any number of connections, and injects one fault for all of them."""
 
-    def __init__(self, targets: Sequence[str], act: NetworkFault, after: int) -> None:
+    def __init__(self, target: str, act: NetworkFault, after: int) -> None:
         """
         Args:
-            targets: addresses of the servers; each gets one of ``addresses``, in this order.
-            after: bytes of all servers together.
+            target: the server's address.
+            after: bytes of all connections together.
         """
-        self._targets = [(parts.hostname, parts.port) for parts in map(urlsplit, targets)]
+        self._target = urlsplit(target)
         self._act: NetworkFault | None = act
         self._left = after
         self._released = threading.Event()
         self.acted = threading.Event()
-        super().__init__(len(targets))
+        super().__init__()
 
     def release(self) -> None:
         """After a stall, pass everything on."""
@@ -120,11 +110,10 @@ class FaultProxy(TcpProxy):
         self._released.set()
         super().close()
 
-    def take(self, client: socket.socket, index: int) -> None:
+    def take(self, client: socket.socket) -> None:
         try:
-            # Other clients may crowd the server, so have the request ready before connecting.
             request = client.recv(_PIECE)
-            server = self._connect(index)
+            server = self._connect()
         except OSError:
             shut(client)
             return
@@ -138,13 +127,13 @@ class FaultProxy(TcpProxy):
             pass
         shut(server)
 
-    def _connect(self, index: int) -> socket.socket:
+    def _connect(self) -> socket.socket:
         server = socket.socket()
         self._keep(server)
         server.settimeout(_TIMEOUT_S)
         server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
         server.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _SEGMENT)
-        server.connect(self._targets[index])
+        server.connect((self._target.hostname, self._target.port))
         return server
 
     def _pass_back(self, server: socket.socket, client: socket.socket, of_manifest: bool) -> None:

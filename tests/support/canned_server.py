@@ -13,7 +13,7 @@ class CannedServer(TcpProxy):
         self._then_silent = then_silent
         super().__init__()
 
-    def take(self, near: socket.socket, index: int) -> None:
+    def take(self, near: socket.socket) -> None:
         try:
             near.recv(65536)
             near.sendall(self._answer)

@@ -315,7 +315,7 @@ class Donors:
 
     def behind_proxy(self, donor: Donor, fault: NetworkFault, after: int) -> tuple[Donor, FaultProxy]:
         """The same donor behind a network that disturbs its HTTP connections."""
-        proxy = FaultProxy([donor.address], fault, after)
+        proxy = FaultProxy(donor.address, fault, after)
         self.proxies.append(proxy)
         return Donor(slot=donor.slot, incarnation=0, address=proxy.address), proxy
 

@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
@@ -75,7 +76,7 @@ class Donors:
 
     def behind_proxy(self, donor: Donor, fault: NetworkFault, after: int) -> tuple[Donor, FaultProxy]:
         """The same donor as seen through a bad network."""
-        proxy = FaultProxy([donor.address], fault, after)
+        proxy = FaultProxy(donor.address, fault, after)
         self.proxies.append(proxy)
         return Donor(slot=donor.slot, incarnation=0, address=proxy.address), proxy
 
@@ -316,6 +317,20 @@ def test_a_transfer_outlives_the_publication_of_the_next_states(replicas: Donors
     assert is_complete(fetch([slow], on_progress=progress))
 
 
+def test_a_donor_that_no_longer_keeps_the_outer_step_is_replaced(replicas: Donors) -> None:
+    hasty, good = replicas.replica(0), replicas.replica(1)
+
+    def allocate(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
+        # This comes between the manifest and the first chunk. A server keeps two states.
+        for outer_step in (STEP + 1, STEP + 2):
+            replicas.publish(0, outer_step)
+        return torch.empty(shape, dtype=dtype)
+
+    fetched = fetch([hasty], ["outer"], into=allocate, replace=lambda lost: [good])
+    assert is_complete(fetched)
+    assert fetched.donors == {good: OUTER_BYTES}
+
+
 def test_a_fetch_without_a_reachable_donor_fails(replicas: Donors) -> None:
     with pytest.raises(TransferFailed, match="no donor is left"):
         fetch([])
@@ -394,6 +409,32 @@ def test_several_joiners_are_served_at_once(replicas: Donors) -> None:
         thread.join()
     assert [is_complete(result) for result in fetched] == [True] * 6
     assert sorted(joiner for _, joiner in replicas.served) == [f"{number}.0" for number in range(6)]
+    assert left_behind() == []
+
+
+def test_joiners_that_lose_all_donors_but_one_give_up_only_the_dead(replicas: Donors) -> None:
+    doomed, proxies = zip(
+        *(replicas.behind_proxy(replicas.replica(slot), NetworkFault.STALL, INNER_BYTES // 2) for slot in (0, 1)),
+        strict=True,
+    )
+    good = replicas.replica(2)
+    given_up: set[Donor] = set()
+
+    def replace(lost: Collection[Donor]) -> Sequence[Donor]:
+        given_up.update(lost)
+        return [*doomed, good]
+
+    def join(first: Sequence[Donor]) -> Fetched:
+        client = PeerClient(TOKEN)
+        return client.fetch(first, SECTIONS, want=STEP, timeout_s=TIMEOUT_S, shared={"outer"}, replace=replace)
+
+    with ThreadPoolExecutor(3) as pool:
+        results = pool.map(join, [doomed, doomed[::-1], [doomed[0], good]])
+        wait_until(lambda: all(proxy.acted.is_set() for proxy in proxies))
+        for proxy in proxies:
+            proxy.close()
+        assert [(is_complete(fetched), fetched.primary) for fetched in results] == [(True, good)] * 3
+    assert given_up == set(doomed)
     assert left_behind() == []
 
 

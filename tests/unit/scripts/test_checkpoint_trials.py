@@ -24,7 +24,7 @@ from scripts.faults.checkpoint.scenario import (
     judge,
 )
 from scripts.faults.checkpoint.write_phases import phase_of
-from scripts.faults.trials import Trial
+from scripts.faults.trials import Trial, Trials, repeat, sum_up
 from scripts.stress import stress
 from scripts.testbed.command_line import FAILED, PASSED
 
@@ -183,6 +183,38 @@ def test_the_part_of_a_write_is_known_by_its_file_operations() -> None:
         next_phase = phase_of(operation, Path(path), reads=reads, before=phase)
         assert (operation, path, next_phase) == (operation, path, expected)
         phase = next_phase or phase
+
+
+def test_recorded_trials_are_not_run_again(tmp_path: Path) -> None:
+    def make(kind: str, seed: int) -> Trial:
+        return Trial(kind=kind, seed=seed, fault="new", wall_s=1.0, counts={"loaded": 2}, reasons=())
+
+    passed = replace(make("rename", 0), fault="recorded")
+    failed = replace(passed, seed=1, reasons=("it did not die",))
+    path = tmp_path / harness.RESULTS
+    trials = Trials(path)
+    trials.add(passed)
+    trials.add(failed)
+    trials.close()
+    reported: list[Trial] = []
+
+    finished, interrupted = repeat(["rename", FLIP], range(2), path, make=make, on_trial=reported.append)
+
+    assert not interrupted
+    assert finished == reported == [passed, make(FLIP, 0), failed, make(FLIP, 1)]
+    again = Trials(path)
+    assert (again.get(FLIP, 1), again.get(TRUNCATE, 0)) == (finished[3], None)
+    again.close()
+    summary = sum_up(finished)
+    assert (summary["runs"], summary["passed"]) == (4, 3)
+    assert summary["failed"] == {"rename 1": ["recorded", "it did not die"]}
+    assert summary["troubles"][FLIP]["loaded"] == 4
+
+
+def test_the_command_refuses_an_unknown_trouble() -> None:
+    done = CliRunner().invoke(stress, ["--durable", "rain"])
+    assert done.exit_code == 2
+    assert "no troubles are called rain" in done.stderr
 
 
 @pytest.mark.parametrize(("reasons", "code"), [((), PASSED), (("it did not die",), FAILED)])

@@ -1,1 +1,0 @@
-"""Disturbs state transfers, and checks what arrives."""
