@@ -7,7 +7,7 @@ cost the controller of 32 hosts 70 MB a month. So it practically never polls, an
 call to a dead process then waits for ever: each needs a timeout, or a watch beside it.
 
 Monarch also never frees what it needs to supervise a process. So the controller grows a little with each
-ReplicaActor or Lighthouse that it starts, and a ReplicaActor with each restart in place (``scripts.bench_memory``).
+ReplicaActor or Lighthouse that it starts, and a ReplicaActor with each restart in place.
 
 Only Monarch's actors are used, and neither its RDMA nor its tensors. Its wheel from PyPI links to neither CUDA nor
 ROCm, so it should serve both. To build it for ROCm nevertheless, set ``MONARCH_GPU_PLATFORM=rocm`` and ``ROCM_HOME``.

@@ -1,5 +1,6 @@
 """The guarantees of a group, with every library. CI runs these tests on each tested release of torch."""
 
+import gc
 import os
 import socket
 import struct
@@ -218,6 +219,33 @@ def test_a_silent_member_costs_the_timeout_and_the_next_group_works(library):
         both.set_up()
         both.check_sum()
         assert not both.groups[0].errored()
+
+
+@in_process
+def test_set_ups_leave_no_thread_and_no_descriptor_behind(library):
+    def held():
+        # A socket counts as a descriptor, and the threads include those of the libraries.
+        return process.num_threads(), process.num_fds()
+
+    def set_up_often(times):
+        with members(3, library) as three:
+            for _ in range(times):
+                three.set_up()
+                three.check_sum()
+
+    process, threads = psutil.Process(), set(threading.enumerate())
+    # The first set-up starts what torch keeps for the life of the process.
+    set_up_often(1)
+    wait_until(lambda: threads.issuperset(threading.enumerate()))
+    gc.collect()
+    # A trainer collects garbage rarely, so nothing may wait for that.
+    gc.disable()
+    try:
+        before = held()
+        set_up_often(10)
+        wait_until(lambda: all(now <= then for now, then in zip(held(), before, strict=True)), within_s=30.0)
+    finally:
+        gc.enable()
 
 
 def test_a_library_that_hangs_in_its_set_up_is_left_and_closed_when_it_returns():
