@@ -9,8 +9,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from typing import Annotated
 
-from elastic_train.lighthouse.members import Member
+from pydantic import Field
+
+from elastic_train.lighthouse.members import Count, Member, Slot, Text
 
 LEASE_S = 60.0
 """Seconds until an unreleased lease expires. A longer transfer still counts, through the load that its donors report.
@@ -47,16 +50,16 @@ class Holder:
 class DonorRequest:
     """A joiner's request for donors."""
 
-    slot: int
-    incarnation: int
-    host: str
-    at_least: int
+    slot: Slot
+    incarnation: Count
+    host: Text
+    at_least: Count
     """Lowest acceptable outer step."""
-    at_most: int | None = None
+    at_most: Count | None = None
     """Highest acceptable outer step; None: any. To replace a donor mid-transfer, the joiner needs the same step."""
-    count: int
+    count: Annotated[Count, Field(ge=1)]
     """Most donors that it can use at once."""
-    among: frozenset[int] | None = None
+    among: frozenset[Slot] | None = None
     """Slots that may be chosen; None: all."""
     avoid: frozenset[Member] = frozenset()
     """Donors that have failed this joiner."""

@@ -1,45 +1,54 @@
-"""The registry's data: the membership of the run, its replicas' progress, and the donor list of a joiner."""
+"""The registry's data and messages: the membership of the run, its replicas' reports, and the donor list of a joiner.
+
+The annotations state what a valid value is. ``parse`` checks each message against them, on whichever side it arrives.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import cache
 from typing import Annotated, Any, NamedTuple, TypeVar, cast
 
-from pydantic import Field, TypeAdapter, ValidationError
+from pydantic import Field, StrictBool, TypeAdapter, ValidationError
 
 from elastic_train.event_types import REPLICA_LIMIT
 
 logger = logging.getLogger(__name__)
 
-_Message = TypeVar("_Message", "Membership", "Changes", "DonorList", "Readiness")
-
+_Message = TypeVar("_Message")
 
 INT64 = 2**63
 """Ranks pass the registry's numbers on in tensors of signed 64 bit."""
 TEXT_LIMIT = 1024
 """Characters of an address, a host's name or a replica's id."""
 
-_Slot = Annotated[int, Field(ge=0, lt=REPLICA_LIMIT)]
-_Count = Annotated[int, Field(ge=0, lt=INT64)]
-_Addresses = Annotated[tuple[Annotated[str, Field(max_length=TEXT_LIMIT)], ...], Field(min_length=1)]
+# Without ``strict``, pydantic would take true, 1.0 and "1" for the number 1.
+Slot = Annotated[int, Field(strict=True, ge=0, lt=REPLICA_LIMIT)]
+Count = Annotated[int, Field(strict=True, ge=0, lt=INT64)]
+StateHash = Annotated[int, Field(strict=True, ge=-INT64, lt=INT64)]
+Text = Annotated[str, Field(max_length=TEXT_LIMIT, pattern=r"^( |[^\p{C}\p{Z}])*$")]
+"""Printable characters only, since it appears in logs and in the heads of requests."""
+_SlotKey = Annotated[int, Field(ge=0, lt=REPLICA_LIMIT)]
+"""Not strict, because the keys of a JSON object are strings."""
+_StepOrNone = Annotated[int, Field(strict=True, ge=-1, lt=INT64)]
+_Addresses = Annotated[tuple[Text, ...], Field(min_length=1)]
 
 
 class Member(NamedTuple):
     """One incarnation of a replica."""
 
-    slot: _Slot
-    incarnation: _Count
+    slot: Slot
+    incarnation: Count
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeerEntry:
     """One registered replica."""
 
-    incarnation: _Count
+    incarnation: Count
     addresses: _Addresses
     """Of its ranks, in their order, as ``http://host:port``."""
 
@@ -51,13 +60,13 @@ class Membership:
     Incarnations of a slot follow one another, so the end of one holds for those before it too.
     """
 
-    peers: Mapping[_Slot, PeerEntry] = field(default_factory=dict)
+    peers: Mapping[_SlotKey, PeerEntry] = field(default_factory=dict)
     """By slot, the newest incarnation that has registered and not ended."""
-    ended: Mapping[_Slot, _Count] = field(default_factory=dict)
+    ended: Mapping[_SlotKey, Count] = field(default_factory=dict)
     """By slot, the newest incarnation of which no process is left."""
-    retired: tuple[_Slot, ...] = ()
+    retired: tuple[Slot, ...] = ()
     """Permanently retired slots, in the order reported. Append-only, so a length identifies a prefix."""
-    suspects: Mapping[_Slot, _Count] = field(default_factory=dict)
+    suspects: Mapping[_SlotKey, Count] = field(default_factory=dict)
     """By slot, the newest incarnation that its data may have killed."""
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
@@ -92,20 +101,47 @@ class Membership:
     @staticmethod
     def from_json(value: Any) -> Membership:
         """Parse the output of ``to_json``. Raises ValueError."""
-        return _parse(Membership, value)
+        return parse(Membership, value)
+
+
+class HeartbeatReport(NamedTuple):
+    """A replica's report that it is alive."""
+
+    slot: Slot
+    incarnation: Count
+    id: Text
+    """torchft's."""
+    valid_ms: Count
+
+
+class StateReport(NamedTuple):
+    """A replica's report of the newest state that it serves."""
+
+    slot: Slot
+    incarnation: Count
+    outer_step: Count
+    state_hash: StateHash
+    host: Text
+    load: Count
+
+
+class Retirement(NamedTuple):
+    """The controller's report that a replica will not return."""
+
+    slot: Slot
 
 
 class ReplicaProgress(NamedTuple):
     """How far a replica is, by its own last report. A tuple, because every replica receives every report."""
 
-    incarnation: _Count
-    outer_step: Annotated[int, Field(ge=-1, lt=INT64)]
+    incarnation: Count
+    outer_step: _StepOrNone
     """Of its state; -1 if it has none."""
-    at_sync: bool
+    at_sync: StrictBool
     """Whether it has requested a quorum since its last commit."""
-    left: bool
+    left: StrictBool
     """Whether it commits nothing more."""
-    voters: _Count = 0
+    voters: Count = 0
     """With DiLoCo, the number of the last commit's members, if it counts as one; else 0."""
 
 
@@ -127,7 +163,7 @@ class JoinStage(IntEnum):
 class GroupPlan:
     """A group that its members connect in advance."""
 
-    address: Annotated[str, Field(max_length=TEXT_LIMIT)]
+    address: Text
     """``host:port/prefix`` of its store. No two plans share one."""
     members: tuple[Member, ...]
     """In the order of the group's ranks."""
@@ -137,8 +173,8 @@ class GroupPlan:
 class Readiness:
     """What a replica reports for the preparation of the next groups (``diloco/group_planner.py``)."""
 
-    incarnation: _Count
-    number: _Count
+    incarnation: Count
+    number: Count
     """Counts the incarnation's reports, so that one that is sent again replaces no later one."""
     stage: JoinStage
     plans: tuple[GroupPlan, ...] = ()
@@ -146,19 +182,14 @@ class Readiness:
     def to_json(self) -> dict[str, Any]:
         return dict(_adapter(Readiness).dump_python(self, mode="json"))
 
-    @staticmethod
-    def from_json(value: Any) -> Readiness:
-        """Parse the output of ``to_json``. Raises ValueError."""
-        return _parse(Readiness, value)
-
 
 @dataclass(frozen=True, kw_only=True)
 class Changes:
     """A part of what the registry knows."""
 
     membership: Membership = field(default_factory=Membership)
-    progress: Mapping[_Slot, ReplicaProgress] = field(default_factory=dict)
-    readiness: Mapping[_Slot, Readiness] = field(default_factory=dict)
+    progress: Mapping[_SlotKey, ReplicaProgress] = field(default_factory=dict)
+    readiness: Mapping[_SlotKey, Readiness] = field(default_factory=dict)
 
     def to_json(self) -> dict[str, Any]:
         readiness = {slot: report.to_json() for slot, report in self.readiness.items()}
@@ -167,15 +198,15 @@ class Changes:
     @staticmethod
     def from_json(value: Any) -> Changes:
         """Parse the output of ``to_json``. Raises ValueError."""
-        return _parse(Changes, value)
+        return parse(Changes, value)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ListedDonor:
     """One replica that holds the state."""
 
-    slot: _Slot
-    incarnation: _Count
+    slot: Slot
+    incarnation: Count
     addresses: _Addresses
     """Of its ranks, in their order, as ``http://host:port``."""
 
@@ -184,29 +215,32 @@ class ListedDonor:
 class DonorList:
     """Replicas that hold the same state, best donor first; immutable."""
 
-    outer_step: Annotated[int, Field(ge=-1, lt=INT64)] = -1
+    outer_step: _StepOrNone = -1
     """Of the state that each of them holds; -1 if there is none."""
-    state_hash: Annotated[int, Field(ge=-INT64, lt=INT64)] = 0
+    state_hash: StateHash = 0
     """Of that state over all ranks of a replica, signed 64 bit."""
     donors: tuple[ListedDonor, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
-        return dict(_adapter(DonorList).dump_python(self)) if self.donors else {"donors": []}
+        return dict(_adapter(DonorList).dump_python(self))
 
     @staticmethod
     def from_json(value: Any) -> DonorList:
         """Parse the output of ``to_json``. Raises ValueError."""
-        return DonorList() if isinstance(value, dict) and value.get("donors") == [] else _parse(DonorList, value)
+        return parse(DonorList, value)
 
 
 def _newest(ours: Mapping[int, int], theirs: Mapping[int, int]) -> dict[int, int]:
     return {**ours, **{slot: max(last, ours.get(slot, last)) for slot, last in theirs.items()}}
 
 
-def _parse(kind: type[_Message], value: Any) -> _Message:
-    """Validate JSON against a dataclass. Every field is required, even one with a default."""
+def parse(kind: type[_Message], value: Any) -> _Message:
+    """Build a dataclass or named tuple from the keys of a JSON object that are its fields. Raises ValueError.
+
+    Every field is required, even one with a default.
+    """
     try:
-        return cast(_Message, _adapter(kind).validate_python({spec.name: value[spec.name] for spec in fields(kind)}))
+        return cast(_Message, _adapter(kind).validate_python({name: value[name] for name in kind.__annotations__}))
     except ValidationError as error:
         first = error.errors()[0]
         raise ValueError(f"invalid {kind.__name__}: {'.'.join(map(str, first['loc'])):.80}: {first['msg']}") from error

@@ -9,45 +9,40 @@ from __future__ import annotations
 
 from dataclasses import replace
 from http import HTTPStatus
-from typing import Any, NamedTuple, TypeGuard
+from typing import Any, NamedTuple
 
 from elastic_train import runtime
 from elastic_train.clock import Clock, SystemClock
-from elastic_train.event_types import REPLICA_LIMIT
 from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose_donors
 from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.members import (
-    INT64,
-    TEXT_LIMIT,
     Changes,
     DonorList,
+    HeartbeatReport,
     ListedDonor,
     Member,
     Membership,
     PeerEntry,
     Readiness,
     ReplicaProgress,
+    Retirement,
+    StateReport,
+    parse,
 )
-from elastic_train.lighthouse.registry_link import LINK_ROUTE
-from elastic_train.lighthouse.registry_link_server import LinkServer
+from elastic_train.lighthouse.registry_link_server import LinkListener
 from elastic_train.lighthouse.versioned_state import VersionedState
 from elastic_train.net.http_client import RequestRefused
-from elastic_train.net.http_server import BadRequest, HttpRequest, TokenServer
 from elastic_train.net.tls import Tls
 
 _STATES_SERVED = 2
 """Outer steps that a replica serves at once."""
-_POSTS = (
-    "/register", "/suspect", "/ended", "/retired", "/held", "/taken", "/heartbeat", "/progress", "/readiness",
-    "/donors",
-)  # fmt: skip
 
 
 class IncarnationEnded(ValueError):
     """A dead incarnation tried to register, to offer a state or to request one."""
 
 
-class _Heartbeat(NamedTuple):
+class _LastHeartbeat(NamedTuple):
     incarnation: int
     replica_id: str
     """torchft's id."""
@@ -67,7 +62,7 @@ class Registry:
         self.state = VersionedState(membership)
         self._holders: dict[int, Holder] = {}
         self._leases = Leases()
-        self._heartbeats: dict[int, _Heartbeat] = {}
+        self._heartbeats: dict[int, _LastHeartbeat] = {}
         """By slot."""
         self._lock = runtime.Lock()
 
@@ -99,7 +94,8 @@ class Registry:
         """Count a replica as alive for ``valid_ms`` from now, unless its end is reported."""
         with self._lock:
             if not self.membership.is_dead(slot, incarnation):
-                self._heartbeats[slot] = _Heartbeat(incarnation, replica_id, self._clock.monotonic() + valid_ms / 1000)
+                valid_until = self._clock.monotonic() + valid_ms / 1000
+                self._heartbeats[slot] = _LastHeartbeat(incarnation, replica_id, valid_until)
 
     def alive(self, window: GraceWindow | None = None) -> list[str]:
         """Return torchft's ids of the replicas that count as alive; with a ``window``, of those that it awaits."""
@@ -200,12 +196,7 @@ class Registry:
 
 
 class RegistryServer:
-    """Serves a registry over HTTP, and over the links that ``GET /link`` opens (``registry_link``).
-
-    ``GET /roll`` and ``POST /register``, ``/ended``, ``/retired``, ``/held`` and ``/taken`` return the membership.
-    ``POST /donors`` returns the chosen donors. ``POST /heartbeat``, ``/progress``, ``/readiness`` and ``/suspect``
-    return an empty object.
-    """
+    """Serves a registry over the links that its clients open (``registry_link``)."""
 
     def __init__(
         self,
@@ -228,17 +219,12 @@ class RegistryServer:
             ValueError: the token is empty.
         """
         self._registry = Registry(clock, membership)
-        self._links = LinkServer(self._registry.state, self._answer)
-        try:
-            self._server = TokenServer(host, port, token, self._respond, tls=tls)
-        except (OSError, ValueError):
-            self._links.close()
-            raise
+        self._listener = LinkListener(host, port, token, tls, state=self._registry.state, answer=self._answer)
 
     @property
     def url(self) -> str:
         """``http://host:port``; with ``tls``: ``https://host:port``."""
-        return self._server.address
+        return self._listener.url
 
     def alive(self, window: GraceWindow | None = None) -> list[str]:
         """As ``Registry.alive``."""
@@ -246,148 +232,51 @@ class RegistryServer:
 
     def close(self) -> None:
         """Stop listening. Idempotent."""
-        self._server.close()
-        self._links.close()
-
-    def _respond(self, request: HttpRequest) -> None:
-        match request.method, request.path:
-            case "GET", path if path == LINK_ROUTE:
-                self._links.adopt(request.upgrade())
-            case "GET", "/roll":
-                request.answer(self._registry.membership.to_json())
-            case "POST", path if path in _POSTS:
-                try:
-                    answer = self._dispatch(path, request.read_json())
-                except IncarnationEnded as error:
-                    request.refuse(HTTPStatus.CONFLICT, str(error))
-                else:
-                    request.answer(self._registry.membership.to_json() if answer is None else answer)
-            case method, path:
-                request.refuse(HTTPStatus.NOT_FOUND, f"there is no {method} {path}")
+        self._listener.close()
 
     def _answer(self, target: str, body: Any) -> runtime.Future[Any]:
-        """Answer a link's call. It has the membership already."""
         future: runtime.Future[Any] = runtime.Future()
         try:
-            future.set_result(None if target == "/roll" else self._dispatch(target, body))
-        except (IncarnationEnded, BadRequest) as error:
-            status = HTTPStatus.BAD_REQUEST if isinstance(error, BadRequest) else HTTPStatus.CONFLICT
+            future.set_result(self._dispatch(target, body))
+        except ValueError as error:
+            status = HTTPStatus.CONFLICT if isinstance(error, IncarnationEnded) else HTTPStatus.BAD_REQUEST
             future.set_exception(RequestRefused(f"{status.value} {error}"))
         return future
 
-    def _dispatch(self, target: str, value: Any) -> dict[str, Any] | None:
-        """Return the answer; None: it is the membership. Raises BadRequest and IncarnationEnded."""
-        body = _object(value)
+    def _dispatch(self, target: str, body: Any) -> dict[str, Any] | None:
+        """Carry out a call. Only ``/donors`` has an answer, since the link itself sends what has changed.
+
+        Raises:
+            IncarnationEnded: the caller's incarnation has ended.
+            ValueError: the target is unknown, or the body is invalid.
+        """
+        registry = self._registry
         match target:
+            case "/roll":
+                # The caller only waits for the changes that precede the result.
+                pass
             case "/register":
-                self._register(body)
+                registry.register(parse(Member, body).slot, parse(PeerEntry, body))
             case "/ended":
-                self._registry.record_ended(*_member(body))
+                registry.record_ended(*parse(Member, body))
             case "/suspect":
-                self._registry.record_suspect(*_member(body))
-                return {}
+                registry.record_suspect(*parse(Member, body))
             case "/retired":
-                self._registry.record_retired(_slot(body))
-            case "/held":
-                self._record_state(body)
-            case "/taken":
-                self._registry.release_donors(*_member(body))
+                registry.record_retired(parse(Retirement, body).slot)
             case "/heartbeat":
-                self._registry.record_heartbeat(*_member(body), _text(body, "id"), _number(body, "valid_ms"))
-                return {}
+                registry.record_heartbeat(*parse(HeartbeatReport, body))
             case "/progress":
-                self._registry.record_progress(_slot(body), _progress(body))
-                return {}
+                registry.record_progress(parse(Member, body).slot, parse(ReplicaProgress, body))
             case "/readiness":
-                self._registry.record_readiness(_slot(body), _readiness(body))
-                return {}
+                registry.record_readiness(parse(Member, body).slot, parse(Readiness, body))
+            case "/held":
+                report = parse(StateReport, body)
+                state = HeldState(outer_step=report.outer_step, state_hash=report.state_hash)
+                registry.record_state(report.slot, report.incarnation, state, host=report.host, load=report.load)
             case "/donors":
-                return self._registry.assign_donors(_donor_request(body)).to_json()
+                return registry.assign_donors(parse(DonorRequest, body)).to_json()
+            case "/taken":
+                registry.release_donors(*parse(Member, body))
             case _:
-                raise BadRequest(f"there is no {target!a:.80}")
+                raise ValueError(f"there is no {target!a:.80}")
         return None
-
-    def _register(self, body: dict[str, Any]) -> None:
-        slot, incarnation = _member(body)
-        addresses = body.get("addresses")
-        if not isinstance(addresses, list) or not addresses or not all(map(_is_text, addresses)):
-            raise BadRequest(f"addresses must be a list of strings, at least one, of at most {TEXT_LIMIT} characters")
-        self._registry.register(slot, PeerEntry(incarnation=incarnation, addresses=tuple(addresses)))
-
-    def _record_state(self, body: dict[str, Any]) -> None:
-        state_hash = body.get("state_hash")
-        if type(state_hash) is not int or not -INT64 <= state_hash < INT64:
-            raise BadRequest("state_hash must be a signed 64-bit number")
-        state = HeldState(outer_step=_number(body, "outer_step"), state_hash=state_hash)
-        self._registry.record_state(*_member(body), state, host=_text(body, "host"), load=_number(body, "load"))
-
-
-def _object(body: Any) -> dict[str, Any]:
-    """Return a request's JSON object. This and the parsers below raise BadRequest."""
-    if not isinstance(body, dict):
-        raise BadRequest("the body must be a JSON object")
-    return body
-
-
-def _progress(body: dict[str, Any]) -> ReplicaProgress:
-    at_sync, left = body.get("at_sync"), body.get("left")
-    if not isinstance(at_sync, bool) or not isinstance(left, bool):
-        raise BadRequest("at_sync and left must be true or false")
-    voters = _number(body, "voters") if "voters" in body else 0
-    return ReplicaProgress(_number(body, "incarnation"), _number(body, "outer_step", least=-1), at_sync, left, voters)
-
-
-def _readiness(body: dict[str, Any]) -> Readiness:
-    try:
-        return Readiness.from_json(body)
-    except ValueError as error:
-        raise BadRequest(str(error)) from error
-
-
-def _donor_request(body: dict[str, Any]) -> DonorRequest:
-    slot, incarnation = _member(body)
-    among, avoid = body.get("among"), body.get("avoid")
-    if among is not None and not (isinstance(among, list) and all(type(slot) is int for slot in among)):
-        raise BadRequest("among must be a list of slots, or null")
-    if not isinstance(avoid, list) or not all(_is_member(member) for member in avoid):
-        raise BadRequest("avoid must be a list of pairs, each a slot and an incarnation")
-    return DonorRequest(
-        slot=slot,
-        incarnation=incarnation,
-        host=_text(body, "host"),
-        at_least=_number(body, "at_least"),
-        at_most=None if body.get("at_most") is None else _number(body, "at_most"),
-        count=_number(body, "count", least=1),
-        among=None if among is None else frozenset(among),
-        avoid=frozenset(Member(slot, incarnation) for slot, incarnation in avoid),
-    )
-
-
-def _member(body: dict[str, Any]) -> Member:
-    return Member(_slot(body), _number(body, "incarnation"))
-
-
-def _slot(body: dict[str, Any]) -> int:
-    return _number(body, "slot", below=REPLICA_LIMIT)
-
-
-def _is_member(value: Any) -> bool:
-    return isinstance(value, list) and len(value) == 2 and all(type(part) is int for part in value)
-
-
-def _number(body: dict[str, Any], name: str, *, least: int = 0, below: int = INT64) -> int:
-    value = body.get(name)
-    if type(value) is not int or not least <= value < below:
-        raise BadRequest(f"{name} must be a whole number, {least} or more and below {below}")
-    return value
-
-
-def _text(body: dict[str, Any], name: str) -> str:
-    value = body.get(name)
-    if not _is_text(value):
-        raise BadRequest(f"{name} must be a string of at most {TEXT_LIMIT} printable characters")
-    return value
-
-
-def _is_text(value: Any) -> TypeGuard[str]:
-    return isinstance(value, str) and len(value) <= TEXT_LIMIT and value.isprintable()

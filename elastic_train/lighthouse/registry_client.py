@@ -16,11 +16,14 @@ from elastic_train import runtime
 from elastic_train.lighthouse.members import (
     Changes,
     DonorList,
+    HeartbeatReport,
     Member,
     Membership,
     PeerEntry,
     Readiness,
     ReplicaProgress,
+    Retirement,
+    StateReport,
 )
 from elastic_train.lighthouse.registry_link import Call, Link
 from elastic_train.lighthouse.versioned_state import VersionedState
@@ -99,7 +102,7 @@ class RegistryClient:
     def report_suspect(self, slot: int, incarnation: int) -> None:
         """Report that an incarnation's data may have killed it, without waiting. It is resent as an end is."""
         self.state.apply(Changes(membership=Membership(suspects={slot: incarnation})))
-        self.send("/suspect", {"slot": slot, "incarnation": incarnation})
+        self.send("/suspect", Member(slot, incarnation)._asdict())
 
     def report_ended(self, slot: int, incarnation: int) -> bool:
         """Report that an incarnation and all earlier ones have ended. Return False if the request failed.
@@ -107,20 +110,12 @@ class RegistryClient:
         The end is recorded locally in any case, and is resent on the next connection.
         """
         self.state.apply(Changes(membership=Membership(ended={slot: incarnation})))
-        try:
-            self._request("/ended", {"slot": slot, "incarnation": incarnation}, timeout_s=_REPORT_TIMEOUT_S)
-        except RequestFailed as error:
-            logger.debug("cannot report the end of replica %d's incarnation %d: %s", slot, incarnation, error)
-            return False
-        return True
+        return self._try_request("/ended", Member(slot, incarnation)._asdict(), timeout_s=_REPORT_TIMEOUT_S)
 
     def send_heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
         """Report a replica as alive for ``valid_ms``; 0: no longer alive. A lost heartbeat is not retried."""
-        body = {"slot": slot, "incarnation": incarnation, "id": replica_id, "valid_ms": valid_ms}
-        try:
-            self._request("/heartbeat", body, timeout_s=_POLL_TIMEOUT_S)
-        except RequestFailed as error:
-            logger.debug("replica %d's heartbeat did not reach the registry: %s", slot, error)
+        heartbeat = HeartbeatReport(slot, incarnation, replica_id, valid_ms)
+        self._try_request("/heartbeat", heartbeat._asdict(), timeout_s=_POLL_TIMEOUT_S)
 
     def report_progress(self, slot: int, progress: ReplicaProgress) -> None:
         """Report how far a replica is, without waiting."""
@@ -144,12 +139,7 @@ class RegistryClient:
 
     def report_retired(self, slot: int) -> bool:
         """Report that a replica is permanently retired. Return False if the request failed."""
-        try:
-            self._request("/retired", {"slot": slot}, timeout_s=_REPORT_TIMEOUT_S)
-        except RequestFailed as error:
-            logger.debug("cannot report that replica %d is retired: %s", slot, error)
-            return False
-        return True
+        return self._try_request("/retired", Retirement(slot)._asdict(), timeout_s=_REPORT_TIMEOUT_S)
 
     def report_state(
         self, slot: int, incarnation: int, *, outer_step: int, state_hash: int, host: str, load: int = 0
@@ -161,18 +151,8 @@ class RegistryClient:
             host: where it runs; a joiner on the same host is sent to it first.
             load: joiners that it serves now.
         """
-        body = {
-            "slot": slot,
-            "incarnation": incarnation,
-            "outer_step": outer_step,
-            "state_hash": state_hash,
-            "host": host,
-            "load": load,
-        }
-        try:
-            self._request("/held", body, timeout_s=_POLL_TIMEOUT_S)
-        except RequestFailed as error:
-            logger.debug("cannot report that replica %d holds outer step %d: %s", slot, outer_step, error)
+        report = StateReport(slot, incarnation, outer_step, state_hash, host, load)
+        self._try_request("/held", report._asdict(), timeout_s=_POLL_TIMEOUT_S)
 
     def request_donors(
         self,
@@ -219,19 +199,11 @@ class RegistryClient:
 
     def release_donors(self, slot: int, incarnation: int) -> None:
         """Release this joiner's donors. If the request fails, they count as busy a while longer."""
-        try:
-            self._request("/taken", {"slot": slot, "incarnation": incarnation}, timeout_s=_POLL_TIMEOUT_S)
-        except RequestFailed as error:
-            logger.debug("cannot report that replica %d has its state: %s", slot, error)
+        self._try_request("/taken", Member(slot, incarnation)._asdict(), timeout_s=_POLL_TIMEOUT_S)
 
     def refresh(self, timeout_s: float = _POLL_TIMEOUT_S) -> bool:
         """Wait for the changes that are not pushed yet. Return False if the registry does not answer."""
-        try:
-            self._request("/roll", timeout_s=timeout_s)
-        except RequestFailed as error:
-            logger.debug("cannot update the membership: %s", error)
-            return False
-        return True
+        return self._try_request("/roll", None, timeout_s=timeout_s)
 
     def fetch_membership(self) -> Membership:
         """Return the current membership, or the local copy if the registry does not answer."""
@@ -247,7 +219,16 @@ class RegistryClient:
         """Fetch the registered replicas by slot, including this one."""
         return self.fetch_membership().peers
 
-    def _request(self, target: str, body: Mapping[str, Any] | None = None, *, timeout_s: float) -> Any:
+    def _try_request(self, target: str, body: Mapping[str, Any] | None, *, timeout_s: float) -> bool:
+        """Send a request that training can do without. Return False if it failed."""
+        try:
+            self._request(target, body, timeout_s=timeout_s)
+        except RequestFailed as error:
+            logger.debug("the request %s with %s failed: %s", target, body, error)
+            return False
+        return True
+
+    def _request(self, target: str, body: Mapping[str, Any] | None, *, timeout_s: float) -> Any:
         try:
             answer = self.send(target, body).result(timeout_s)
         except RequestRefused as error:
@@ -269,7 +250,7 @@ def _apply_changes(state: VersionedState, last_reports: Mapping[str, Any], value
         return []
     local, remote = state.membership, changes.membership
     calls = [
-        Call(target, {"slot": slot, "incarnation": incarnation})
+        Call(target, Member(slot, incarnation)._asdict())
         for target, ours, theirs in (
             ("/suspect", local.suspects, remote.suspects),
             ("/ended", local.ended, remote.ended),
@@ -279,5 +260,5 @@ def _apply_changes(state: VersionedState, last_reports: Mapping[str, Any], value
     ]
     calls += [Call(target, last_reports[target]) for target in _RESENT_TARGETS if target in last_reports]
     if local.retired[: len(remote.retired)] == remote.retired:
-        calls += [Call("/retired", {"slot": slot}) for slot in local.retired[len(remote.retired) :]]
+        calls += [Call("/retired", Retirement(slot)._asdict()) for slot in local.retired[len(remote.retired) :]]
     return calls

@@ -2,7 +2,7 @@
 
 It begins as ``GET /link``, which checks token and certificate. Then both sides send lines of JSON:
 
-- ``{"id", "target", "body"}``: a call, with the target and body of an HTTP route.
+- ``{"id", "target", "body"}``: a call. ``RegistryServer`` knows the targets, and ``members`` their bodies.
 - ``{"id", "answer"}``, ``{"id", "refused"}`` or ``{"id", "failed"}``: its result, after the membership that it left.
 - ``{"changes"}``: what has changed since the last such line. The first has everything.
 - ``{}``: the client's first line, and its ping. The server returns it.
@@ -42,7 +42,7 @@ _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class Call(NamedTuple):
-    """A request to one of the registry's routes."""
+    """A request to the registry."""
 
     target: str
     body: Any

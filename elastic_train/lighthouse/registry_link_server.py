@@ -9,13 +9,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from http import HTTPStatus
 from typing import Any, NamedTuple
 
 from elastic_train import runtime
-from elastic_train.lighthouse.registry_link import PING, LinkEnd, encode
+from elastic_train.lighthouse.registry_link import LINK_ROUTE, PING, LinkEnd, encode
 from elastic_train.lighthouse.versioned_state import VersionedState
 from elastic_train.net.http_client import RequestRefused
-from elastic_train.net.http_server import BODY_LIMIT
+from elastic_train.net.http_server import BODY_LIMIT, HttpRequest, TokenServer
+from elastic_train.net.tls import Tls
 
 logger = logging.getLogger(__name__)
 
@@ -26,6 +28,9 @@ _REPORTS = ("/progress", "/readiness", "/heartbeat", "/held", "/taken")
 """Frequent calls, whose answers bring no changes. So clients stay at one version, and share its encoding."""
 _SWEEP_S = 30.0
 """Interval of the check for vanished clients."""
+
+Answer = Callable[[str, Any], "runtime.Future[Any]"]
+"""Gets a call's target and body, and must not block. Its future may fail with RequestRefused."""
 
 
 @dataclass(eq=False)
@@ -41,14 +46,37 @@ class _EncodedChanges(NamedTuple):
     line: bytes
 
 
+class LinkListener:
+    """Opens a link for each client that has the token, and serves it until ``close``. It has no other route."""
+
+    def __init__(
+        self, host: str, port: int, token: str, tls: Tls | None, *, state: VersionedState, answer: Answer
+    ) -> None:
+        """The first four arguments and the errors are those of ``TokenServer``, the others those of ``LinkServer``."""
+        self._links = LinkServer(state, answer)
+        try:
+            self._server = TokenServer(host, port, token, self._respond, tls=tls)
+        except (OSError, ValueError):
+            self._links.close()
+            raise
+        self.url = self._server.address
+
+    def close(self) -> None:
+        """Stop listening, and end all links. Idempotent."""
+        self._server.close()
+        self._links.close()
+
+    def _respond(self, request: HttpRequest) -> None:
+        if (request.method, request.path) == ("GET", LINK_ROUTE):
+            self._links.adopt(request.upgrade())
+        else:
+            request.refuse(HTTPStatus.NOT_FOUND, f"the registry has only GET {LINK_ROUTE}")
+
+
 class LinkServer:
     """Serves the connections that it is given, until ``close``."""
 
-    def __init__(self, state: VersionedState, answer: Callable[[str, Any], runtime.Future[Any]]) -> None:
-        """
-        Args:
-            answer: gets a call's target and body, and must not block. Its future may fail with RequestRefused.
-        """
+    def __init__(self, state: VersionedState, answer: Answer) -> None:
         self._state = state
         self._answer = answer
         self._clients: set[_Client] = set()

@@ -5,13 +5,9 @@ So the registry's load does not grow with the ranks. They get its changes from h
 
 from __future__ import annotations
 
-from http import HTTPStatus
-
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.lighthouse.registry_link import LINK_ROUTE
-from elastic_train.lighthouse.registry_link_server import LinkServer
+from elastic_train.lighthouse.registry_link_server import LinkListener
 from elastic_train.net.forwarding import LOOPBACK
-from elastic_train.net.http_server import HttpRequest, TokenServer
 from elastic_train.net.tls import Tls
 
 
@@ -20,19 +16,11 @@ class RegistryMirror:
 
     def __init__(self, registry: str, token: str, tls: Tls | None) -> None:
         self.client = RegistryClient(registry, token, tls=tls)
-        self._links = LinkServer(self.client.state, self.client.send)
-        self._server = TokenServer(LOOPBACK, 0, token, self._respond, tls=tls)
-        self.url = self._server.address
+        self._listener = LinkListener(LOOPBACK, 0, token, tls, state=self.client.state, answer=self.client.send)
+        self.url = self._listener.url
         """What the ranks take for the registry's address."""
 
     def close(self) -> None:
         """End all links. Idempotent."""
-        self._server.close()
-        self._links.close()
+        self._listener.close()
         self.client.close()
-
-    def _respond(self, request: HttpRequest) -> None:
-        if (request.method, request.path) == ("GET", LINK_ROUTE):
-            self._links.adopt(request.upgrade())
-        else:
-            request.refuse(HTTPStatus.NOT_FOUND, f"this mirror of the registry has only GET {LINK_ROUTE}")

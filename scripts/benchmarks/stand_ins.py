@@ -237,9 +237,8 @@ class _Crowd:
             time.sleep(0.05)
         self._start(slot, victim.member["incarnation"] + 1)
         joiner = self._stand_ins[slot]
-        _await(
-            [joiner.register(), joiner.call("/donors", host="", at_least=0, count=2, avoid=[]), joiner.call("/taken")]
-        )
+        wanted = {"host": "", "at_least": 0, "at_most": None, "count": 2, "among": None, "avoid": []}
+        _await([joiner.register(), joiner.call("/donors", **wanted), joiner.call("/taken")])
         return max((stand_in.ends[slot] for stand_in in others), default=began) - began
 
     def _beat(self) -> None:

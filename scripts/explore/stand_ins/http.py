@@ -295,9 +295,7 @@ class LinkServer:
             if future is not None:
                 end.send_back(lambda _: end.is_broken or end.link.on_result(future, result), None)
 
-        # JSON has no tuples.
-        body = json.loads(json.dumps(call.body)) if call.target == "/donors" else call.body
-        self._answer(call.target, body).add_done_callback(reply)
+        self._answer(call.target, call.body).add_done_callback(reply)
 
     def _on_change(self) -> None:
         if not self._is_push_due:

@@ -103,6 +103,9 @@ def test_a_conflicting_order_of_retired_slots_is_ignored(caplog: pytest.LogCaptu
     assert "(1, 3) conflict with the known order (3,)" in caplog.text
 
 
+EMPTY = {"peers": {}, "ended": {}, "retired": [], "suspects": {}}
+
+
 @pytest.mark.parametrize(
     "value",
     [
@@ -110,14 +113,14 @@ def test_a_conflicting_order_of_retired_slots_is_ignored(caplog: pytest.LogCaptu
         [],
         {},
         {"peers": {}},
-        {"peers": [], "ended": {}, "retired": []},
-        {"peers": {"x": {"incarnation": 0, "addresses": []}}, "ended": {}, "retired": []},
-        {"peers": {"0": {"incarnation": 0}}, "ended": {}, "retired": []},
-        {"peers": {"0": 3}, "ended": {}, "retired": []},
-        {"peers": {}, "ended": {"0": None}, "retired": []},
-        {"peers": {}, "ended": {}},
-        {"peers": {}, "ended": {}, "retired": 3},
-        {"peers": {}, "ended": {}, "retired": [None]},
+        {"peers": {}, "ended": {}, "suspects": {}},
+        EMPTY | {"peers": []},
+        EMPTY | {"peers": {"x": {"incarnation": 0, "addresses": ["http://a:1"]}}},
+        EMPTY | {"peers": {"0": {"incarnation": 0}}},
+        EMPTY | {"peers": {"0": 3}},
+        EMPTY | {"ended": {"0": None}},
+        EMPTY | {"retired": 3},
+        EMPTY | {"retired": [None]},
     ],
 )
 def test_an_invalid_membership_is_refused(value: Any) -> None:

@@ -4,10 +4,11 @@ from typing import Any
 
 import pytest
 
-from elastic_train.lighthouse.members import Membership, PeerEntry
+from elastic_train.lighthouse.members import TEXT_LIMIT, Membership, PeerEntry
 from elastic_train.lighthouse.registry import IncarnationEnded, Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient
-from elastic_train.net.http_client import RequestFailed, request_json
+from elastic_train.net.http_client import RequestFailed, RequestRefused, request_json
+from elastic_train.net.http_server import BODY_LIMIT
 from tests.support.identities import TOKEN
 
 TIMEOUT_S = 30.0
@@ -184,40 +185,53 @@ def test_an_outage_of_the_registry_logs_two_lines(
     ]
 
 
-@pytest.mark.parametrize("target", ["/roll", "/register", "/ended"])
-def test_a_request_without_the_token_gets_401(server: RegistryServer, client: RegistryClient, target: str) -> None:
-    body = None if target == "/roll" else {"slot": 0, "incarnation": 0, "addresses": []}
-    with pytest.raises(RequestFailed, match="401"):
-        request_json(server.url, target, "another", timeout_s=TIMEOUT_S, body=body)
-    assert client.fetch_membership().to_json() == {"peers": {}, "ended": {}, "retired": (), "suspects": {}}
+REGISTRATION = {"slot": 0, "incarnation": 0, "addresses": list(RANKS)}
+
+
+@pytest.mark.parametrize("target", ["/roll", "/register", "/ended", "/held", "/donors", "/taken", "/retired"])
+def test_a_client_without_the_token_gets_401(keep, server: RegistryServer, client: RegistryClient, target: str) -> None:
+    with pytest.raises(RequestRefused, match="401"):
+        keep(RegistryClient(server.url, "another")).send(target, REGISTRATION).result(TIMEOUT_S)
+    assert client.refresh(TIMEOUT_S)
+    assert client.membership == Membership()
 
 
 @pytest.mark.parametrize(
     "body",
     [
+        None,
         [],
         {},
         {"slot": 0},
-        {"slot": -1, "incarnation": 0, "addresses": []},
-        {"slot": 0, "incarnation": True, "addresses": []},
-        {"slot": "0", "incarnation": 0, "addresses": []},
         {"slot": 0, "incarnation": 0},
-        {"slot": 0, "incarnation": 0, "addresses": "http://a:1"},
-        {"slot": 0, "incarnation": 0, "addresses": [1]},
-        {"slot": 0, "incarnation": 0, "addresses": ["x" * (2 << 20)]},
+        REGISTRATION | {"slot": -1},
+        REGISTRATION | {"slot": "0"},
+        REGISTRATION | {"slot": 0.0},
+        REGISTRATION | {"incarnation": True},
+        REGISTRATION | {"addresses": []},
+        REGISTRATION | {"addresses": "http://a:1"},
+        REGISTRATION | {"addresses": [1]},
+        REGISTRATION | {"addresses": ["http://a:1\n"]},
+        REGISTRATION | {"addresses": ["x" * (TEXT_LIMIT + 1)]},
     ],
 )
-def test_an_invalid_request_body_is_refused(server: RegistryServer, client: RegistryClient, body: Any) -> None:
-    with pytest.raises(RequestFailed):
-        request_json(server.url, "/register", TOKEN, timeout_s=TIMEOUT_S, body=body)
+def test_an_invalid_registration_is_refused(client: RegistryClient, body: Any) -> None:
+    with pytest.raises(RequestRefused, match="400"):
+        client.send("/register", body).result(TIMEOUT_S)
     assert client.fetch_peers() == {}
 
 
-def test_a_route_with_the_wrong_method_gets_404(server: RegistryServer) -> None:
-    with pytest.raises(RequestFailed, match="404"):
-        request_json(server.url, "/roll", TOKEN, timeout_s=TIMEOUT_S, body={})
-    with pytest.raises(RequestFailed, match="404"):
-        request_json(server.url, "/ended", TOKEN, timeout_s=TIMEOUT_S)
+def test_a_call_that_is_too_long_ends_only_its_own_link(keep, server: RegistryServer, client: RegistryClient) -> None:
+    call = keep(RegistryClient(server.url, TOKEN)).send("/register", REGISTRATION | {"padding": "x" * BODY_LIMIT * 2})
+    assert isinstance(call.exception(TIMEOUT_S), RequestFailed)
+    assert client.refresh(TIMEOUT_S)
+    assert client.membership == Membership()
+
+
+@pytest.mark.parametrize(("target", "body"), [("/roll", None), ("/register", REGISTRATION), ("/link", {})])
+def test_the_only_route_is_the_one_that_opens_a_link(server: RegistryServer, target: str, body: Any) -> None:
+    with pytest.raises(RequestRefused, match="404"):
+        request_json(server.url, target, TOKEN, timeout_s=TIMEOUT_S, body=body)
 
 
 def test_the_registry_binds_only_the_given_address() -> None:

@@ -5,7 +5,7 @@ import pytest
 from elastic_train.lighthouse.members import DonorList, ListedDonor
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.net.http_client import RequestFailed, request_json
+from elastic_train.net.http_client import RequestRefused
 from tests.support.identities import TOKEN
 
 TIMEOUT_S = 30.0
@@ -115,8 +115,19 @@ def test_the_order_of_the_retired_outlives_the_registry(keep, server: RegistrySe
         successor.close()
 
 
-GOOD_REQUEST = {"slot": 1, "incarnation": 0, "host": "a", "at_least": 0, "count": 1, "among": None, "avoid": []}
-GOOD_STATE = {"slot": 0, "incarnation": 0, "outer_step": 1, "state_hash": 1, "host": "a", "load": 0}
+MEMBER = {"slot": 1, "incarnation": 0}
+GOOD_REQUEST = MEMBER | {"host": "a", "at_least": 0, "at_most": None, "count": 1, "among": None, "avoid": []}
+GOOD_STATE = MEMBER | {"outer_step": 1, "state_hash": 1, "host": "a b.é", "load": 0}
+GOOD_HEARTBEAT = MEMBER | {"id": "replica_1", "valid_ms": 0}
+GOOD_PROGRESS = MEMBER | {"outer_step": -1, "at_sync": True, "left": False, "voters": 0}
+
+
+@pytest.mark.parametrize(
+    ("target", "body"),
+    [("/donors", GOOD_REQUEST), ("/held", GOOD_STATE), ("/heartbeat", GOOD_HEARTBEAT), ("/progress", GOOD_PROGRESS)],
+)
+def test_a_valid_request_body_is_accepted(client: RegistryClient, target: str, body: Any) -> None:
+    assert client.send(target, body).exception(TIMEOUT_S) is None
 
 
 @pytest.mark.parametrize(
@@ -140,18 +151,17 @@ GOOD_STATE = {"slot": 0, "incarnation": 0, "outer_step": 1, "state_hash": 1, "ho
         ("/taken", {"slot": 0}),
         ("/retired", {"slot": None}),
         ("/retired", 3),
+        ("/heartbeat", {**GOOD_HEARTBEAT, "id": "a\0b"}),
+        ("/heartbeat", {**GOOD_HEARTBEAT, "valid_ms": -1}),
+        ("/progress", {**GOOD_PROGRESS, "outer_step": -2}),
+        ("/progress", {**GOOD_PROGRESS, "at_sync": 1}),
+        ("/progress", {**GOOD_PROGRESS, "left": "false"}),
+        ("/other", MEMBER),
     ],
 )
-def test_an_invalid_request_body_is_refused(server: RegistryServer, target: str, body: Any) -> None:
-    with pytest.raises(RequestFailed, match="400"):
-        request_json(server.url, target, TOKEN, timeout_s=TIMEOUT_S, body=body)
-
-
-@pytest.mark.parametrize("target", ["/held", "/donors", "/taken", "/retired"])
-def test_a_request_without_the_token_gets_401(keep, server: RegistryServer, target: str) -> None:
-    with pytest.raises(RequestFailed, match="401"):
-        request_json(server.url, target, "another", timeout_s=TIMEOUT_S, body={**GOOD_REQUEST, **GOOD_STATE})
-    assert keep(RegistryClient(server.url, TOKEN)).fetch_membership().retired == ()
+def test_an_invalid_request_body_is_refused(client: RegistryClient, target: str, body: Any) -> None:
+    with pytest.raises(RequestRefused, match="400"):
+        client.send(target, body).result(TIMEOUT_S)
 
 
 @pytest.mark.parametrize(

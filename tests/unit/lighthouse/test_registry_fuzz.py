@@ -11,7 +11,8 @@ from elastic_train.event_types import REPLICA_LIMIT
 from elastic_train.lighthouse.liveness import is_responding
 from elastic_train.lighthouse.members import INT64, DonorList, Membership
 from elastic_train.lighthouse.registry import RegistryServer
-from elastic_train.net.http_client import RequestRefused, request_json
+from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.net.http_client import RequestRefused
 from tests.support.canned_server import CannedServer
 from tests.support.identities import TOKEN
 from tests.support.mutations import changed, damaged, fuzz
@@ -40,19 +41,16 @@ REQUESTS = {
 def test_a_request_is_refused_or_leaves_a_membership_that_clients_accept(
     registry: RegistryServer, sent: tuple[str, Any]
 ) -> None:
-    try:
-        request_json(registry.url, sent[0], TOKEN, timeout_s=60.0, body=sent[1])
-    except RequestRefused as error:
-        refusal = str(error)
-    else:
-        refusal = ""
-    assert "refused: 500" not in refusal
-    Membership.from_json(request_json(registry.url, "/roll", TOKEN, timeout_s=60.0))
+    with closing(RegistryClient(registry.url, TOKEN)) as sender:
+        assert isinstance(sender.send(*sent).exception(60.0), RequestRefused | None)
+    # A new client gets the whole membership, and ends a link that brings an invalid one.
+    with closing(RegistryClient(registry.url, TOKEN)) as newcomer:
+        assert newcomer.refresh(60.0)
 
 
 @fuzz()
-@given(changed({"peers": {"1": PEER}, "ended": {"0": 3}, "retired": [2]}))
-@example({"peers": {"1": PEER | {"addresses": []}}, "ended": {}, "retired": []})
+@given(changed({"peers": {"1": PEER}, "ended": {"0": 3}, "retired": [2], "suspects": {"0": 3}}))
+@example({"peers": {"1": PEER | {"addresses": []}}, "ended": {}, "retired": [], "suspects": {}})
 def test_a_membership_is_usable_or_refused(answer: Any) -> None:
     try:
         membership = Membership().merged(Membership.from_json(answer))
