@@ -30,6 +30,7 @@
 - ``runtime``: the one source of time, threads and randomness
 - ``clock``: time as an argument
 - ``futures``: helpers for asyncio tasks, and for Monarch's futures and endpoints
+- ``helper_process``: calls a function in a process of its own, which ends with its parent
 - ``process_setup``: output redirection and the DNS timeout
 - ``machine_limits``: the cores and memory that this process may use
 - ``system_calls``: ending with the parent, pidfds and files in memory, on every build of Python

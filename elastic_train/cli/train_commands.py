@@ -245,8 +245,11 @@ def _write_hf(folder: Path) -> list[str]:
 def _view(config: RunConfig, *, verbose: bool) -> LiveView:
     if config.dashboard.enable:
         from elastic_train.observe.dashboard.child_process import WithDashboard
+        from elastic_train.orchestrator.control_socket import send_request
 
-        return WithDashboard(host=config.dashboard.host, port=config.dashboard.port, verbose=verbose)
+        return WithDashboard(
+            host=config.dashboard.host, port=config.dashboard.port, send_request=send_request, verbose=verbose
+        )
 
     from elastic_train.observe.cache_keeper import CacheKeepingView
 

@@ -5,16 +5,14 @@ A short-lived process does the work. So the controller spends no memory on it, a
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import signal
-import subprocess
-import sys
 import threading
 from pathlib import Path
 
 from elastic_train.events import Record
+from elastic_train.helper_process import Helper, Parent
 from elastic_train.observe.history import RunHistory
 from elastic_train.observe.live import LiveView
 from elastic_train.run_state.run_log import load_state_before_tail
@@ -25,7 +23,6 @@ logger = logging.getLogger(__name__)
 RECORDS = 10_000
 """Records between two renewals: some megabytes, and about an hour of 32 replicas."""
 _NICE = 10
-_CLEANUP_S = 5.0
 
 
 class CacheKeepingView(LiveView):
@@ -56,10 +53,9 @@ class CacheKeepingView(LiveView):
 
 
 def _renew_in_subprocess(run_dir: str) -> None:
-    command = [sys.executable, "-P", "-m", __name__, run_dir]
     try:
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as process:
-            process.wait()
+        with Helper(f"{__name__}:renew_in_helper", "saves it", raises=OSError, expected=(OSError,)) as helper:
+            helper.call(Path(run_dir))
     except OSError as error:
         logger.warning("the saved state of the log is not renewed: %s", error)
 
@@ -70,23 +66,8 @@ def renew(run_dir: Path) -> None:
     load_state_before_tail(run_dir, RunHistory)
 
 
-def _end_with_input() -> None:
-    os.read(sys.stdin.fileno(), 1)
-    os.kill(os.getpid(), signal.SIGTERM)
-    # Python misses a signal that comes just before a blocking call, and a stalled disk may never return from that.
-    threading.Event().wait(_CLEANUP_S)
-    os._exit(0)
-
-
-def _main(run_dir: Path) -> None:
+def renew_in_helper(parent: Parent, run_dir: Path) -> None:
     os.nice(_NICE)
     # An exception removes a file that is half written.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with contextlib.suppress(KeyboardInterrupt):
-        # Only the controller holds the pipe, so this process never outlives it.
-        threading.Thread(target=_end_with_input, daemon=True).start()
-        renew(run_dir)
-
-
-if __name__ == "__main__":
-    _main(Path(sys.argv[1]))
+    renew(run_dir)

@@ -10,21 +10,18 @@ step. After a return to an earlier checkpoint, the curves have the repeated step
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import json
 import logging
 import os
-import signal
-import sys
 from collections.abc import Mapping
 from pathlib import Path
-from subprocess import PIPE
 from typing import Any
 
 from elastic_train import runtime
 from elastic_train.events import Record
-from elastic_train.futures import cancel_all
+from elastic_train.futures import cancel_all, from_storage
+from elastic_train.helper_process import Helper
 from elastic_train.orchestrator import wandb_sender
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import WANDB_FILE, run_files
@@ -173,36 +170,25 @@ class WandbRun:
     async def _send(self) -> None:
         """Run the sender, and log its notes."""
         log = self._run.folder.path / "logs" / "wandb.log"
+        loop = asyncio.get_running_loop()
+        function = f"{wandb_sender.__name__}:send_in_helper"
         try:
-            # Its own session keeps Ctrl-C away: it still has the steps of the drain to send.
-            sender = await asyncio.create_subprocess_exec(
-                sys.executable, "-P", "-m", wandb_sender.__name__, log, stdin=PIPE, stdout=PIPE, start_new_session=True
-            )
-        except OSError as error:
-            self._note(f"Weights & Biases gets no metrics: {error}")
-            return
-        assert sender.stdin is not None
-        assert sender.stdout is not None
-        feeding = asyncio.ensure_future(self._feed(sender.stdin))
-        try:
-            async for line in sender.stdout:
-                self._note(line.decode(errors="replace").strip())
-            if await sender.wait():
-                self._note(f"Weights & Biases gets no more metrics, as their sender has failed: see {log}")
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(sender.pid, signal.SIGKILL)
-            await cancel_all([feeding])
-            sender.stdin.close()
-            await sender.wait()
+            # After the controller's end, even by a kill, it still sends the rows that it has.
+            sender = Helper(function, "sends them", raises=ChildProcessError, linger_s=2 * wandb_sender.END_S)
+            feeding = asyncio.ensure_future(self._feed(sender, log))
+            try:
+                await from_storage(sender.receive, lambda text: loop.call_soon_threadsafe(self._note, text))
+            finally:
+                await asyncio.gather(cancel_all([feeding]), from_storage(sender.close))
+        except ChildProcessError as failure:
+            self._note(f"Weights & Biases gets no more metrics, as {failure}; see {log}")
 
-    async def _feed(self, pipe: asyncio.StreamWriter) -> None:
-        pipe.write(_line(self._settings))
+    async def _feed(self, sender: Helper, log: Path) -> None:
+        await from_storage(sender.send, log, _line(self._settings))
         while line := await self._rows.get():
             self._backlog -= len(line)
-            pipe.write(line)
-            await pipe.drain()
-        pipe.close()
+            await from_storage(sender.send, line)
+        sender.hang_up()
 
     def _note(self, text: str) -> None:
         self._run.log.emit("note", text=text)

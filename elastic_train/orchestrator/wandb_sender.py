@@ -1,21 +1,15 @@
-"""The process that talks to Weights & Biases for ``wandb_run``.
-
-Its input is JSON lines: the arguments of ``wandb.init``, the rows to log, and last the run's exit code. Each line of
-its output is a note for the user. Its argument is the path of its log.
-"""
+"""The helper process that talks to Weights & Biases for ``wandb_run``."""
 
 from __future__ import annotations
 
 import json
-import os
-import select
-import signal
-import sys
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 from elastic_train import runtime
+from elastic_train.helper_process import Parent
 from elastic_train.process_setup import redirect_output
 
 STEP = "step"
@@ -51,6 +45,8 @@ def send(
         else:
             run.log(row)
     run.finish(exit_code=exit_code)
+    # A helper runs no exit handlers, and wandb's own process may still be writing.
+    wandb.teardown()
 
 
 def _connect(init: Callable[[], Any], note: Callable[[str], None], ended: runtime.Event) -> Any:
@@ -74,28 +70,9 @@ def _connect(init: Callable[[], Any], note: Callable[[str], None], ended: runtim
         ended.wait(_RETRY_S)
 
 
-def _end_after_controller(ended: runtime.Event) -> None:
-    """Kill this process group soon after the input is closed. A killed controller cannot do that."""
-    hangup = select.poll()
-    hangup.register(sys.stdin, select.POLLHUP)
-    hangup.poll()
-    ended.set()
-    runtime.Timer(2 * END_S, os.killpg, [0, signal.SIGKILL]).start()
-
-
-def main() -> None:
+def send_in_helper(parent: Parent, log: Path, settings: bytes) -> None:
+    """As ``send``. Each further request is a row as JSON, and the last has the run's exit code."""
     # Whatever wandb prints goes to the log.
-    notes = os.dup(1)
-    redirect_output(Path(sys.argv[1]))
-
-    def note(text: str) -> None:
-        os.write(notes, f"{text}\n".encode(errors="replace"))
-
-    ended = runtime.Event()
-    runtime.Thread(target=_end_after_controller, args=(ended,), daemon=True).start()
-    rows = map(json.loads, sys.stdin.buffer)
-    send(next(rows), rows, note, ended)
-
-
-if __name__ == "__main__":
-    main()
+    redirect_output(log)
+    with closing(parent.requests) as requests:
+        send(json.loads(settings), (json.loads(row) for (row,) in requests), parent.report, parent.has_hung_up)

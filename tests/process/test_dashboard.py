@@ -13,6 +13,7 @@ from playwright.sync_api import Page, expect
 from elastic_train.observe.dashboard.child_process import WithDashboard
 from elastic_train.observe.palette import INKS
 from elastic_train.observe.vocabulary import ACTIVITIES
+from elastic_train.orchestrator.control_socket import send_request
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.storage.line_file import LineFile
 from scripts.screenshot import dashboard
@@ -187,7 +188,7 @@ def test_a_run_prints_its_dashboards_address_with_the_token_only_on_a_terminal(
         def say(self, text: str) -> None:
             lines.put(text)
 
-    view = Console(host="127.0.0.1", port=0)
+    view = Console(host="127.0.0.1", port=0, send_request=send_request)
     view.console.is_interactive = is_terminal
     view.on_event(walkthrough.events()[0] | {"run_dir": str(run_dir)})
     line = lines.get(timeout=PATIENCE_MS / 1000)

@@ -96,7 +96,9 @@ def process_of(run: LaunchedRun, listener: Listener) -> str:
     if listener.pid in {pid for event in named(run, "procs_started") for pid in event["pids"]}:
         return "rank"
     words = psutil.Process(listener.pid).cmdline()
-    modules = {"host_worker": "worker", "serving_process": "ReplicaActor", "dashboard": "dashboard"}
+    if any(".dashboard." in word for word in words):
+        return "dashboard"
+    modules = {"host_worker": "worker", "serving_process": "ReplicaActor"}
     return next((modules[last] for word in words if (last := word.rpartition(".")[2]) in modules), " ".join(words))
 
 

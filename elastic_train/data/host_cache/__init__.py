@@ -4,11 +4,11 @@
 - ``preparation``: fills the cache with all that a run's data needs
 - ``preparation_process``: does so in a separate process, on a remote host
 - ``arrow_conversion``: divides a dataset's conversion to Arrow into parts, and finds the result
-- ``conversion_worker``: the program that converts one part after the other
+- ``conversion_worker``: converts one part
 - ``stored_texts``: reads any part of converted documents
 - ``token_counts``: counts their tokens, and packs a small dataset of conversations
 - ``token_copies``: copies the token files of an object store
 - ``holdout_files``: the record of held-out documents, with those to evaluate on
-- ``holdout_search``: the program that finds them in a streamed dataset
+- ``holdout_search``: finds them in a streamed dataset
 - ``corpus``: the embedded corpus and its tokenizer
 """

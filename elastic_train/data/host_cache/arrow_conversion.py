@@ -13,15 +13,13 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import subprocess
-import sys
-import threading
 import time
 from collections.abc import Generator, Iterator
-from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import asdict, dataclass, replace
 from itertools import compress
 from pathlib import Path
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 from elastic_train.config import EnvironmentProblem
@@ -33,6 +31,7 @@ from elastic_train.data.files.text_json_and_csv import spans_lines
 from elastic_train.data.host_cache.folder import Progress, cache_folder, explain_cache_errors, hold_lock
 from elastic_train.data.run_data import pin_source
 from elastic_train.data.sources import Source, find_files, find_source, name_bad_encodings
+from elastic_train.helper_process import Helper
 from elastic_train.machine_limits import usable_cores
 from elastic_train.storage.atomic_file import flush, write_atomically
 from elastic_train.storage.store_path import StoreRefused
@@ -292,68 +291,30 @@ def _convert_parts(
         for number, (part, target) in parts.items():
             yield number, asdict(convert(part, target))
         return
-    with _Workers(progress) as workers, ThreadPoolExecutor(count) as pool:
-        waiting = {pool.submit(workers.convert, part, target): number for number, (part, target) in parts.items()}
+    idle = SimpleQueue[Helper]()
+
+    def convert_in_worker(part: ConversionPart, target: Path) -> dict[str, Any]:
+        worker = idle.get()
         try:
-            while waiting:
-                ended, _ = wait(waiting, return_when=FIRST_COMPLETED)
-                for future in ended:
-                    yield waiting.pop(future), future.result()
+            worker.purpose = f"converts {part.paths[0]}"
+            result = worker.call(part, target, progress=progress)
         finally:
-            # Cancel the remaining parts after an error or an interruption.
-            pool.shutdown(wait=False, cancel_futures=True)
-            workers.close()
+            idle.put(worker)
+        if isinstance(result, OSError):
+            raise result
+        return asdict(result)
 
-
-class _Workers:
-    """One conversion worker process for each calling thread."""
-
-    def __init__(self, progress: Progress) -> None:
-        self._progress = progress
-        self._local = threading.local()
-        self._started: list[subprocess.Popen[str]] = []
-
-    def __enter__(self) -> _Workers:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def convert(self, part: ConversionPart, target: Path) -> dict[str, Any]:
-        """Let this thread's process convert a part."""
-        process = getattr(self._local, "process", None)
-        if process is None:
-            command = [sys.executable, "-P", "-m", "elastic_train.data.host_cache.conversion_worker"]
-            # The worker has its own process group. Ctrl-C reaches only the parent, which then kills it.
-            process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, encoding="utf-8", process_group=0
+    function, expected = f"{__package__}.conversion_worker:convert_in_helper", (EnvironmentProblem, StoreRefused)
+    with ThreadPoolExecutor(count) as pool, contextlib.ExitStack() as cleanup:
+        for _ in range(count):
+            idle.put(
+                cleanup.enter_context(Helper(function, "converts data", raises=EnvironmentProblem, expected=expected))
             )
-            self._local.process = process
-            self._started.append(process)
-        assert process.stdin is not None
-        assert process.stdout is not None
-        with contextlib.suppress(BrokenPipeError):
-            process.stdin.write(json.dumps({"part": asdict(part), "target": str(target)}) + "\n")
-            process.stdin.flush()
-        while (reply := process.stdout.readline()).startswith('{"progress"'):
-            self._progress(json.loads(reply)["progress"])
-        if not reply:
-            raise EnvironmentProblem(
-                f"the process that converts {part.paths[0]} ended with code {process.wait()}: it may lack memory"
-            )
-        result: dict[str, Any] = json.loads(reply)
-        if "problem" in result:
-            raise EnvironmentProblem(result["problem"])
-        if "errno" in result:
-            raise OSError(result["errno"], result["strerror"], result["filename"])
-        return result
-
-    def close(self) -> None:
-        """End all processes."""
-        while self._started:
-            process = self._started.pop()
-            process.kill()
-            process.wait()
+        # After an error or an interruption, cancel the remaining parts before the workers are killed.
+        cleanup.callback(pool.shutdown, wait=False, cancel_futures=True)
+        numbers = {pool.submit(convert_in_worker, part, target): number for number, (part, target) in parts.items()}
+        for future in as_completed(numbers):
+            yield numbers[future], future.result()
 
 
 def _has_lines(path: Path) -> bool:

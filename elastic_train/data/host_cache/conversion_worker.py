@@ -1,21 +1,11 @@
-"""Converts part of a dataset's files to Arrow. Also the main program of the conversion workers.
-
-A worker reads one JSON request per line from standard input, and writes one result line for each, after any lines of
-progress. It never outlives its parent.
-"""
+"""Converts part of a dataset's files to Arrow. ``arrow_conversion`` calls it in one helper process for each core."""
 
 from __future__ import annotations
 
-import json
-import os
 import re
-import select
-import sys
-import threading
 from collections.abc import Iterable, Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -28,8 +18,9 @@ from elastic_train.data.files.ranges import location_of, report_waits
 from elastic_train.data.files.text_json_and_csv import Record, json_line_cells, texts_of_cells
 from elastic_train.data.selection import TEXT_COLUMN, Selection
 from elastic_train.data.sources import read_records
+from elastic_train.helper_process import Parent
 from elastic_train.storage.atomic_file import flush
-from elastic_train.storage.store_path import Location, StoreRefused
+from elastic_train.storage.store_path import Location
 
 SCHEMA = pa.schema([(TEXT_COLUMN, pa.string()), ("file", pa.int32()), ("record", pa.int64())])
 """A document, the number of its file in the dataset's list, and its record there, counted from 1."""
@@ -176,37 +167,10 @@ def _too_long(path: Location, record: int) -> EnvironmentProblem:
     return EnvironmentProblem(f"{path}, record {record} has a text of 2 GiB or more: divide it")
 
 
-def serve_request(line: str) -> dict[str, Any]:
-    """Run the conversion request in a line, and return its result or error."""
-    request = json.loads(line)
+def convert_in_helper(parent: Parent, part: ConversionPart, target: Path) -> Converted | OSError:
+    """As ``convert``, but an OSError is returned: its number and file tell the parent whether the cache is at fault."""
     try:
-        return asdict(convert(ConversionPart(**request["part"]), Path(request["target"])))
-    except (EnvironmentProblem, StoreRefused) as problem:
-        return {"problem": str(problem)}
+        with report_waits(parent.report):
+            return convert(part, target)
     except OSError as error:
-        return {"errno": error.errno, "strerror": error.strerror, "filename": error.filename}
-
-
-def main() -> None:
-    """Serve until standard input ends."""
-    threading.Thread(target=_end_with_parent, daemon=True).start()
-    with report_waits(lambda text: _send_reply({"progress": text})):
-        for line in iter(sys.stdin.readline, ""):
-            _send_reply(serve_request(line))
-
-
-def _end_with_parent() -> None:
-    """A part may wait for its store for ever. The output's pipe reports an error once its reader is gone."""
-    poll = select.poll()
-    poll.register(1, 0)
-    poll.poll()
-    os._exit(1)
-
-
-def _send_reply(reply: dict[str, Any]) -> None:
-    sys.stdout.write(json.dumps(reply) + "\n")
-    sys.stdout.flush()
-
-
-if __name__ == "__main__":
-    main()
+        return OSError(error.errno, error.strerror or str(error), error.filename)

@@ -11,9 +11,6 @@ until the user deletes ``holdout/`` in the cache.
 from __future__ import annotations
 
 import json
-import pickle
-import subprocess
-import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict
 from itertools import pairwise
@@ -27,7 +24,8 @@ from elastic_train.data.holdout import STORED_BUDGET, Holdout, choose, sample
 from elastic_train.data.host_cache.corpus import write_documents
 from elastic_train.data.host_cache.folder import cache_folder
 from elastic_train.data.selection import TEXT_COLUMN
-from elastic_train.data.sources import Source
+from elastic_train.data.sources import DataError, Source
+from elastic_train.helper_process import Helper
 from elastic_train.storage.atomic_file import flush
 
 if TYPE_CHECKING:
@@ -98,25 +96,9 @@ def write_stored(folder: Path, source: Source, parts: Sequence[Path]) -> None:
 def write_streamed(folder: Path, source: Source, progress: Callable[[str], None]) -> None:
     """As ``write``, for a streamed dataset. Another process reads it, as its libraries are heavy and leave threads."""
     progress(f"data: searching {source.name} for held-out documents, once on this host")
-    command = [sys.executable, "-P", "-m", "elastic_train.data.host_cache.holdout_search"]
-    problem = ""
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0) as process:
-        assert process.stdin is not None
-        assert process.stdout is not None
-        try:
-            pickle.dump((folder, source), process.stdin)
-            process.stdin.flush()
-            for reply in map(json.loads, process.stdout):
-                problem = reply.get("problem", problem)
-                if "progress" in reply:
-                    progress(reply["progress"])
-            code = process.wait()
-        finally:
-            process.kill()
-    if problem or code:
-        raise EnvironmentProblem(
-            problem or f"the process that searches {source.name} ended with code {code}: see its output above"
-        )
+    function, expected = f"{__package__}.holdout_search:search_in_helper", (EnvironmentProblem, DataError, OSError)
+    with Helper(function, f"searches {source.name}", raises=EnvironmentProblem, expected=expected) as helper:
+        helper.call(folder, source, progress=progress)
 
 
 def _texts(table: pa.Table) -> Iterator[str]:

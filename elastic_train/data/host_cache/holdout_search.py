@@ -1,28 +1,19 @@
-"""The program that searches a streamed dataset for its held-out documents (``holdout_files.write_streamed``).
-
-It takes a folder and a dataset from standard input, writes progress and problems to standard output, and ends when its
-input does.
-"""
+"""Searches a streamed dataset for its held-out documents, in a helper process (``holdout_files.write_streamed``)."""
 
 from __future__ import annotations
 
-import json
-import os
-import pickle
-import sys
-import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from elastic_train.config import EnvironmentProblem
 from elastic_train.data import read_monitor
 from elastic_train.data.holdout import STREAMED_BUDGET
 from elastic_train.data.host_cache import holdout_files
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.shards.documents import Shard
 from elastic_train.data.shards.opening import open_documents
-from elastic_train.data.sources import DataError, Source
+from elastic_train.data.sources import Source
+from elastic_train.helper_process import Parent
 
 _REGIONS = 32
 
@@ -51,26 +42,7 @@ class _Retries(read_monitor.ReadMonitor):
         self._progress(f"data: {source} does not answer, and is tried again: {error}")
 
 
-def main() -> None:
-    """Serve one request."""
-    # Keep the output of libraries out of the replies.
-    replies = os.fdopen(os.dup(1), "w", encoding="utf-8", buffering=1)
-    os.dup2(2, 1)
-    folder, source = pickle.load(sys.stdin.buffer)
-    threading.Thread(target=_end_with_parent, daemon=True).start()
-    read_monitor.install(_Retries(lambda text: print(json.dumps({"progress": text}), file=replies)))
-    try:
-        search(folder, source)
-    except (EnvironmentProblem, DataError, OSError) as problem:
-        print(json.dumps({"problem": str(problem)}), file=replies)
-    # The threads of files that were read in part would delay the interpreter's end, or abort it.
-    os._exit(0)
-
-
-def _end_with_parent() -> None:
-    os.read(0, 1)
-    os._exit(1)
-
-
-if __name__ == "__main__":
-    main()
+def search_in_helper(parent: Parent, folder: Path, source: Source) -> None:
+    """As ``search``. The parent hears of each read that is tried again."""
+    read_monitor.install(_Retries(parent.report))
+    search(folder, source)

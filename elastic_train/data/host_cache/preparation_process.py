@@ -6,19 +6,12 @@ That may take many minutes and all cores. The ReplicaActor must stay responsive,
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-import pickle
-import signal
-import sys
-import threading
-from asyncio.subprocess import PIPE
 from collections.abc import Callable
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.run_data import RunData
-
-_STOP_S = 5.0
+from elastic_train.futures import from_storage
+from elastic_train.helper_process import Helper, Parent
 
 
 class DataNotReady(Exception):
@@ -31,54 +24,17 @@ async def prepare_in_subprocess(data: RunData, progress: Callable[[str], None]) 
     Raises:
         DataNotReady: it failed.
     """
-    process = await asyncio.create_subprocess_exec(sys.executable, "-P", "-m", __name__, stdin=PIPE, stdout=PIPE)
-    assert process.stdin is not None
-    assert process.stdout is not None
-    problem = ""
+    loop = asyncio.get_running_loop()
+    helper = Helper(
+        f"{__name__}:prepare_in_helper", "prepares the data", raises=DataNotReady, expected=(EnvironmentProblem,)
+    )
     try:
-        process.stdin.write(pickle.dumps(data))
-        async for line in process.stdout:
-            reply = json.loads(line)
-            problem = reply.get("problem", problem)
-            if "progress" in reply:
-                progress(reply["progress"])
-        code = await process.wait()
+        await from_storage(helper.call, data, progress=lambda text: loop.call_soon_threadsafe(progress, text))
     finally:
-        # Closing stdin ends the process and its children.
-        process.stdin.close()
-        try:
-            await asyncio.wait_for(process.wait(), _STOP_S)
-        except TimeoutError:
-            process.kill()
-    if problem or code:
-        raise DataNotReady(
-            problem or f"the process that prepares the data ended with code {code}: see its output above"
-        )
+        await from_storage(helper.close, gently=True)
 
 
-def main() -> None:
-    """Prepare the ``RunData`` from stdin; write progress and problems to stdout."""
+def prepare_in_helper(parent: Parent, data: RunData) -> None:
     from elastic_train.data.host_cache.preparation import prepare
 
-    # Keep the output of libraries out of the replies.
-    replies = os.fdopen(os.dup(1), "w", encoding="utf-8", buffering=1)
-    os.dup2(2, 1)
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    data = pickle.load(sys.stdin.buffer)
-    threading.Thread(target=_end_with_parent, daemon=True).start()
-    try:
-        prepare(data, lambda text: print(json.dumps({"progress": text}), file=replies))
-    except EnvironmentProblem as problem:
-        print(json.dumps({"problem": str(problem)}), file=replies)
-    except KeyboardInterrupt:
-        sys.exit("data preparation cancelled")
-
-
-def _end_with_parent() -> None:
-    while os.read(0, 1):
-        continue
-    os.kill(os.getpid(), signal.SIGINT)
-
-
-if __name__ == "__main__":
-    main()
+    prepare(data, parent.report)

@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import threading
+from pathlib import Path
+from typing import TYPE_CHECKING
 
+from elastic_train.config import EnvironmentProblem
 from elastic_train.events import Record
+from elastic_train.helper_process import Helper, Parent
 from elastic_train.observe.cache_keeper import CacheKeepingView
 from elastic_train.observe.dashboard.access import FILE
 
-_END_S = 5.0
+if TYPE_CHECKING:
+    from elastic_train.observe.dashboard.app import SendRequest
 
 
 class WithDashboard(CacheKeepingView):
     """A console that also starts the dashboard and prints its address."""
 
-    def __init__(self, *, host: str, port: int, verbose: bool = False) -> None:
+    def __init__(self, *, host: str, port: int, send_request: SendRequest, verbose: bool = False) -> None:
         super().__init__(verbose=verbose)
-        self._address_flags = ("--host", host, "--port", str(port))
-        self._server: subprocess.Popen[str] | None = None
+        self._settings = (host, port, send_request)
+        self._server: Helper | None = None
 
     def on_event(self, event: Record) -> None:
         super().on_event(event)
@@ -31,36 +34,40 @@ class WithDashboard(CacheKeepingView):
         super().stop()
 
     def _open(self, run_dir: str) -> None:
-        # Use a new session: Ctrl-C is meant for the run, which takes a while to end.
-        self._server = server = subprocess.Popen(
-            [sys.executable, "-P", "-m", "elastic_train", "dashboard", run_dir, *self._address_flags, "--while_open"],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            encoding="utf-8",
-            errors="replace",
-            start_new_session=True,
+        self._server = Helper(
+            f"{__name__}:serve_in_helper",
+            "serves it",
+            raises=EnvironmentProblem,
+            expected=(EnvironmentProblem,),
+            on_output=self._show,
         )
-        threading.Thread(target=self._print_address, args=(server,), name="dashboard", daemon=True).start()
+        threading.Thread(target=self._serve, args=(self._server, Path(run_dir)), name="dashboard", daemon=True).start()
 
-    def _print_address(self, server: subprocess.Popen[str]) -> None:
-        assert server.stdout is not None
-        for line in server.stdout:
-            address, _, token = line.strip().partition("#")
-            if token and not self.console.is_interactive:
-                # The output goes to a file that other users may read, so omit the token.
-                self.say(f"dashboard: {address} (to act, open the address in {FILE} of the run folder)")
-            else:
-                self.say(f"dashboard: {line.strip()}")
+    def _serve(self, server: Helper, run_dir: Path) -> None:
+        with server:
+            try:
+                server.call(run_dir, *self._settings, progress=self._show_address)
+            except EnvironmentProblem as problem:
+                if self._server is not None:
+                    self._show(str(problem))
+
+    def _show_address(self, url: str) -> None:
+        address, _, token = url.partition("#")
+        if token and not self.console.is_interactive:
+            # The output goes to a file that other users may read, so omit the token.
+            url = f"{address} (to act, open the address in {FILE} of the run folder)"
+        self._show(url)
+
+    def _show(self, text: str) -> None:
+        self.say(f"dashboard: {text}")
 
     def _close(self) -> None:
         server, self._server = self._server, None
-        if server is None:
-            return
-        assert server.stdin is not None
-        server.stdin.close()
-        try:
-            server.wait(_END_S)
-        except subprocess.TimeoutExpired:
-            server.kill()
-            server.wait()
+        if server is not None:
+            server.close(gently=True)
+
+
+def serve_in_helper(parent: Parent, run_dir: Path, host: str, port: int, send_request: SendRequest) -> None:
+    from elastic_train.observe.dashboard.app import serve
+
+    serve(run_dir, host=host, port=port, send_request=send_request, announce=parent.report)

@@ -6,19 +6,19 @@ A process of its own does the work, so the controller imports neither the user's
 from __future__ import annotations
 
 import dataclasses
+import logging
 import os
-import pickle
-import subprocess
 import sys
-import tempfile
-from pathlib import Path
 from typing import Any, NamedTuple
 
-from elastic_train.config import ConfigError, Loaded, RunConfig
+from elastic_train.config import ConfigError, EnvironmentProblem, Loaded, RunConfig
 from elastic_train.config.checks import check
 from elastic_train.config.keys import setting_text
 from elastic_train.config.model.schema import is_wrapped
+from elastic_train.helper_process import Helper
 from elastic_train.replica.own_code.functions import functions_of
+
+logger = logging.getLogger(__name__)
 
 _REPLACED = ("n_parameters", "unused_tensors_path")
 """These are found anew, whatever the config has."""
@@ -65,21 +65,14 @@ def with_sizes(config: RunConfig, sizes: dict[str, Any]) -> RunConfig:
 
 
 def _ask_process(config: RunConfig, resumes: bool, code: bytes) -> Findings:
-    with tempfile.TemporaryDirectory(prefix="elastic-train-") as folder:
-        answer = Path(folder, "answer")
+    with Helper(
+        f"{__name__}_process:inspect_in_helper",
+        "tries the model and its code",
+        raises=ConfigError,
+        expected=(ConfigError, EnvironmentProblem),
         # The user's code may print, and must not occupy an accelerator.
-        process = subprocess.run(
-            [sys.executable, "-P", "-m", f"{__name__}_process", answer],
-            input=pickle.dumps((config, resumes, [os.getcwd(), *sys.path], code)),
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            env={**os.environ, "CUDA_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""},
-            check=False,
-        )
-        if not answer.exists():
-            last = process.stdout.decode(errors="replace").strip().rpartition("\n")[2]
-            raise ConfigError(f"the process that tries the model and its code ended with {process.returncode}: {last}")
-        findings: Findings | str = pickle.loads(answer.read_bytes())
-    if isinstance(findings, str):
-        raise ConfigError(findings)
+        on_output=logger.debug,
+        environment={"CUDA_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""},
+    ) as helper:
+        findings: Findings = helper.call(config, resumes, [os.getcwd(), *sys.path], code)
     return findings

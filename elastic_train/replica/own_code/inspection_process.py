@@ -1,4 +1,4 @@
-"""The process of ``inspection``. It reads a config from stdin, and writes its findings or a refusal to a file.
+"""What the helper process of ``inspection`` does with a config.
 
 It builds the model without memory, and tries loss and optimizer on a few numbers. A small model of the user's own also
 gets one sequence on the CPU, which shows wrong shapes and logits that depend on later tokens. A larger one does not.
@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-import pickle
 import sys
 import tempfile
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -31,6 +30,7 @@ from elastic_train.config.section import is_function
 from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.tokenization.tokenizer import conversion_advice, export_tokenizer, other_splitting
 from elastic_train.diloco.model_tensors import synced_tensors
+from elastic_train.helper_process import Parent
 from elastic_train.replica.own_code import archive
 from elastic_train.replica.own_code.functions import functions_of, import_function
 from elastic_train.replica.own_code.inspection import Findings
@@ -253,7 +253,9 @@ def _inspect_in_fork(config: RunConfig, resumes: bool, folders: Sequence[str]) -
     receiver, sender = multiprocessing.Pipe(duplex=False)
     if (child := os.fork()) == 0:
         try:
-            sender.send(_answer(lambda: inspect(config, resumes, folders)))
+            sender.send(inspect(config, resumes, folders))
+        except (ConfigError, EnvironmentProblem) as error:
+            sender.send(str(error))
         finally:
             os._exit(0)
     sender.close()
@@ -276,24 +278,7 @@ def _inspect_in_fork(config: RunConfig, resumes: bool, folders: Sequence[str]) -
     return findings
 
 
-def _answer(find: Callable[[], Findings]) -> Findings | str:
-    try:
-        return find()
-    except (ConfigError, EnvironmentProblem) as error:
-        return str(error)
-
-
-def main() -> None:
-    config, resumes, folders, code = pickle.load(sys.stdin.buffer)
-
-    def find() -> Findings:
-        archive.use(code)
-        return (_inspect_in_fork if functions_of(config) else inspect)(config, resumes, folders)
-
-    Path(sys.argv[1]).write_bytes(pickle.dumps(_answer(find)))
-    # The user's code may have left threads behind.
-    os._exit(0)
-
-
-if __name__ == "__main__":
-    main()
+def inspect_in_helper(parent: Parent, config: RunConfig, resumes: bool, folders: list[str], code: bytes) -> Findings:
+    """As ``inspect``. The modules in the archive ``code`` come first."""
+    archive.use(code)
+    return (_inspect_in_fork if functions_of(config) else inspect)(config, resumes, folders)

@@ -1,23 +1,24 @@
-"""Import the libraries in a subprocess, which prints their properties as one JSON object.
+"""Asks other processes, with a timeout, so that a hanging driver or a silent host cannot take the doctor down.
 
-A hanging driver or an incompatible library then cannot take the caller down. ``run_program`` enforces the timeout on
-the subprocess and its children.
+``run_probe`` imports the libraries in a helper process. ``run_program`` runs any other program.
 """
 
 from __future__ import annotations
 
 import contextlib
 import importlib
-import json
+import logging
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from elastic_train.helper_process import Helper, Parent
 from elastic_train.replica.health.error_text import last_words
+
+logger = logging.getLogger(__name__)
 
 _REST_S = 1.0
 """Timeout for reading the remaining output of a killed program."""
@@ -121,36 +122,24 @@ def run_probe(within_s: float) -> Probe:
     Raises:
         ProbeFailed: it timed out or crashed.
     """
-    try:
-        reply = run_program([sys.executable, "-P", "-m", "elastic_train.tools.doctor.probe"], within_s)
-    except NoAnswer as no_answer:
-        raise ProbeFailed(f"a process that imports the libraries and lists accelerators: {no_answer}") from no_answer
-    if reply.code:
-        raise ProbeFailed(f"a process that imports the libraries ended with {reply.end}")
-    return parse_probe(reply.output)
+    purpose = "imports the libraries and lists accelerators"
+    with Helper(f"{__name__}:probe_in_helper", purpose, raises=ProbeFailed, on_output=logger.debug) as helper:
+        helper.send()
+        probe: Probe = helper.receive(timeout_s=within_s)
+    return probe
 
 
-def parse_probe(text: str) -> Probe:
-    """Parse the probe's last output line. Libraries may have printed earlier ones."""
-    reply = json.loads(text.strip().splitlines()[-1])
-    accelerators = tuple(Accelerator(**fields) for fields in reply.pop("accelerators"))
-    return Probe(**reply, accelerators=accelerators)
-
-
-def _main() -> None:
+def probe_in_helper(parent: Parent) -> Probe:
     failures = {}
     for library in _LIBRARIES:
         try:
             importlib.import_module(library)
         except Exception as error:
             failures[library] = f"{type(error).__name__}: {error}"
-    reply: dict[str, Any] = {"failures": failures, "accelerators": []}
-    if "torch" not in failures:
-        reply |= _torch()
-    sys.stdout.write(json.dumps(reply) + "\n")
+    return Probe(failures=failures) if "torch" in failures else _with_torch(failures)
 
 
-def _torch() -> dict[str, Any]:
+def _with_torch(failures: Mapping[str, str]) -> Probe:
     import torch
 
     from elastic_train.exchange.nccl import can_reconfigure
@@ -158,26 +147,22 @@ def _torch() -> dict[str, Any]:
     count = torch.cuda.device_count() if torch.cuda.is_available() else 0
     properties = [torch.cuda.get_device_properties(number) for number in range(count)]
     collectives = torch.cuda.nccl.version() if count else ()  # type: ignore[no-untyped-call]
-    return {
-        "torch": torch.__version__,
-        "cuda": torch.version.cuda or "",
-        "rocm": torch.version.hip or "",
-        "collectives": ".".join(map(str, collectives)),
-        "reconfigurable": bool(count) and can_reconfigure(),
-        "accelerators": [
-            {
-                "name": device.name,
-                "memory": device.total_memory,
-                "architecture": _architecture(device, torch.version.hip),
-            }
+    return Probe(
+        failures=failures,
+        # The version has a class of torch's, which the doctor would import to unpickle it.
+        torch=str(torch.__version__),
+        cuda=torch.version.cuda or "",
+        rocm=torch.version.hip or "",
+        collectives=".".join(map(str, collectives)),
+        reconfigurable=bool(count) and can_reconfigure(),
+        accelerators=tuple(
+            Accelerator(
+                name=device.name, memory=device.total_memory, architecture=_architecture(device, torch.version.hip)
+            )
             for device in properties
-        ],
-    }
+        ),
+    )
 
 
 def _architecture(properties: Any, rocm: str | None) -> str:
     return str(properties.gcnArchName) if rocm else f"sm_{properties.major}{properties.minor}"
-
-
-if __name__ == "__main__":
-    _main()

@@ -315,19 +315,13 @@ def test_a_run_has_its_states_saved_and_never_waits_for_that(tmp_path: Path, mon
     assert all(log_cache.load(tmp_path, kind) for kind in (RunState, RunHistory))
 
 
-MISSES_ITS_SIGNAL = f"""
-import pathlib, signal, sys, {cache_keeper.__name__} as keeper
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-keeper._CLEANUP_S = 0.1
-keeper._main(pathlib.Path(sys.argv[1]))
-"""
-
-
-@pytest.mark.parametrize("program", [("-m", cache_keeper.__name__), ("-c", MISSES_ITS_SIGNAL)], ids=["plain", "missed"])
-def test_the_process_that_saves_ends_with_the_controller(tmp_path: Path, program: tuple[str, str]) -> None:
-    # Opening it waits for ever.
+def test_the_process_that_saves_ends_with_the_controller(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "events.jsonl")
     (tmp_path / "metrics.jsonl").write_bytes(bytes(8 << 20))
-    command = [sys.executable, *program, str(tmp_path)]
-    ended = subprocess.run(command, input=b"", capture_output=True, timeout=100, check=False)
-    assert (ended.returncode, ended.stderr) == (0, b"")
+    program = f"import sys, {cache_keeper.__name__} as keeper; keeper._renew_in_subprocess(sys.argv[1])"
+    command = [sys.executable, "-c", program, tmp_path]
+    # The open returns once the helper has the log too, and its read then waits for ever.
+    with subprocess.Popen(command, stderr=subprocess.PIPE) as controller, open(tmp_path / "events.jsonl", "wb"):
+        controller.kill()
+        # The output ends when the helper does.
+        assert controller.communicate(timeout=100)[1] == b""

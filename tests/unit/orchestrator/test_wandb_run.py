@@ -25,7 +25,7 @@ from tests.support.walkthrough import data_read, event, validated
 STAND_IN = """
 import json, os, signal, types
 
-Settings = dict
+Settings = teardown = dict
 refusals = int(os.environ.get("REFUSALS", 0))
 
 def tell(call):
@@ -50,7 +50,7 @@ def init(**settings):
 @pytest.fixture(autouse=True)
 def stand_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "wandb.py").write_text(STAND_IN, encoding="utf-8")
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     for name in [name for name in os.environ if name.startswith("WANDB_")]:
         monkeypatch.delenv(name)
 

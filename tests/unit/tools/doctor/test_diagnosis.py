@@ -1,6 +1,7 @@
 """The examination as a whole: every check ends in findings, whatever happens in it."""
 
 import json
+import os
 import sys
 import threading
 from importlib.metadata import version
@@ -11,11 +12,12 @@ import pytest
 from elastic_train import __version__
 from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig, load_config
-from elastic_train.tools.doctor import diagnosis, probe
+from elastic_train.tools.doctor import diagnosis
 from elastic_train.tools.doctor.batch_system import ask_hosts
 from elastic_train.tools.doctor.diagnosis import Check, Checked, as_dict, checks_of, lines, run_checks, without_config
 from elastic_train.tools.doctor.finding import Level, error, ok, warning
 from elastic_train.tools.doctor.probe import NoAnswer, Probe, ProbeFailed, run_probe, run_program
+from tests.support.paths import ROOT
 
 
 @pytest.fixture
@@ -147,13 +149,22 @@ def test_probe_imports_the_installed_libraries():
     assert result.build == "CPU" or result.accelerators
 
 
-def test_a_probe_that_hangs_is_ended(monkeypatch):
-    def silent(words, within_s: float):
-        raise NoAnswer(f"no answer within {within_s:g} s")
+def use_torch(folder: Path, monkeypatch: pytest.MonkeyPatch, code: str) -> None:
+    for name in ("torchft", "monarch"):
+        (folder / f"{name}.py").touch()
+    (folder / "torch.py").write_text(code)
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(folder), str(ROOT)]))
 
-    monkeypatch.setattr(probe, "run_program", silent)
-    with pytest.raises(ProbeFailed, match="no answer within 7 s"):
-        run_probe(within_s=7.0)
+
+def test_a_probe_that_hangs_is_ended(tmp_path, monkeypatch):
+    use_torch(tmp_path, monkeypatch, "import signal; signal.pause()")
+    with pytest.raises(ProbeFailed, match=r"no answer within 0\.5 s"):
+        run_probe(within_s=0.5)
+
+
+def test_what_a_library_prints_does_not_spoil_the_probe(tmp_path, monkeypatch):
+    use_torch(tmp_path, monkeypatch, "print('a warning', end=''); raise OSError('no driver')")
+    assert run_probe(within_s=60.0).failures["torch"] == "OSError: no driver"
 
 
 def test_a_program_that_does_not_end_is_ended_with_all_it_has_started():

@@ -21,7 +21,7 @@ from elastic_train.tools.doctor.finding import Finding, Level
 from elastic_train.tools.doctor.hardware import RdmaPort
 from elastic_train.tools.doctor.machine import UNLIMITED, Limits
 from elastic_train.tools.doctor.paths import FolderFacts
-from elastic_train.tools.doctor.probe import Accelerator, Probe, parse_probe
+from elastic_train.tools.doctor.probe import Accelerator, Probe
 from elastic_train.tools.planning.phases import as_gradients
 
 GPU = Accelerator(name="AMD Instinct MI300X", memory=206_000_000_000)
@@ -413,11 +413,6 @@ class TestCapacity:
     def test_local_memory_does_not_limit_a_cluster_run(self, make_config) -> None:
         nothing = HostMemory(total=1, available=1)
         assert levels(hardware.judge_host(large(make_config), CPU_ONLY, nothing)) == [Level.OK]
-
-
-def test_probe_parser_ignores_earlier_output() -> None:
-    probe = parse_probe('a warning\n{"failures": {}, "accelerators": [{"name": "x", "memory": 5}], "torch": "2"}\n')
-    assert probe == Probe(failures={}, torch="2", accelerators=(Accelerator(name="x", memory=5),))
 
 
 @pytest.mark.parametrize(
