@@ -56,6 +56,7 @@ _RUN = {
             "tokens_before": "with `--resume`: that the checkpoint's model was trained on",
             "step_tokens": "that all replicas train in one inner step",
             "config_digest": "",
+            "version": "of elastic_train, with its commit",
             "name": "",
             "run_dir": "",
             "model": "its name for people",

@@ -364,7 +364,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     lambda value: isinstance(value, bool): "standby out_of_memory resumable cached",
     _is_text: "event name run_dir text address cause signal error path request kind status from to traceback stacks "
     "host record what reason level outcome source point spec config_digest anchor_hash state_hash checkpoint "
-    "model data weights held_out_data held_out_key mixture archive device",
+    "model data weights held_out_data held_out_key mixture archive device version",
     _list_of(_is_loss_point): "evaluations intervals",
     _list_of(_is_source): "sources",
     _number(0, 2**63): "epochs planned_epochs",

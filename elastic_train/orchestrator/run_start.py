@@ -13,6 +13,7 @@ from elastic_train.config.derived import tokens_of_step
 from elastic_train.data.run_data import RunData
 from elastic_train.futures import from_storage
 from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.release import full_version
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.run_state import lineage
 from elastic_train.run_state.learning import LearningHistory, Subject
@@ -52,6 +53,7 @@ async def log_start(run: RunContext, name: str) -> None:
         tokens_before=start.tokens_before,
         step_tokens=_step_tokens(config),
         config_digest=digest(config),
+        version=full_version(),
         name=name,
         run_dir=str(run.folder.path),
         **{field: value for field, value in asdict(subject).items() if value},

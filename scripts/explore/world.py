@@ -51,7 +51,10 @@ _LONGEST_REQUEST_S = 11.0
 _COMMAND_S = 1.0
 """From the end of a run until the next command looks at its folder."""
 _MEMORY = Path("/dev/shm")
-_UNTOLD = ("t", "seq", "event", "rank", "pids", "created", "traceback", "sources", "path", "run_dir", "config_digest")
+_UNTOLD = (
+    *("t", "seq", "event", "rank", "pids", "created", "traceback", "sources"),
+    *("path", "run_dir", "config_digest", "version"),
+)
 
 
 class _Steps(NamedTuple):

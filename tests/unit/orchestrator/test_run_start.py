@@ -28,6 +28,7 @@ from elastic_train.observe.status import read_run_state
 from elastic_train.orchestrator.resume import claim_checkpoint_folder
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.run_start import beginning, log_start
+from elastic_train.release import full_version
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import Checkpoint, check
 from elastic_train.run_state.learning import CURVE_CELLS
@@ -108,6 +109,12 @@ def train(run_dir: Path, config: RunConfig, resume: tuple[Path, int] | None = No
     run.log.close()
     run.metrics.close()
     return read_run_state(run_dir)
+
+
+def test_the_log_says_which_version_wrote_it(tmp_path: Path) -> None:
+    train(tmp_path, RunConfig(training=TrainingConfig(steps=10)))
+
+    assert read_all(tmp_path / "events.jsonl")[0]["version"] == full_version()
 
 
 def test_a_chain_with_other_batches_replicas_and_lengths_needs_only_its_last_folder(tmp_path: Path) -> None:
