@@ -44,6 +44,7 @@ from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.storage_notes import StorageNotes, flush_last_lines
 from elastic_train.orchestrator.store_runs import publish_run_files, require_store
 from elastic_train.process_setup import bypass_proxy, choose_temporary_folder, relayed_console, stderr_to
+from elastic_train.release import code_digest, full_version
 from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.log_segments import keep_segments
@@ -105,6 +106,10 @@ def run(
     """
     if refusal := refused_call():
         raise EnvironmentProblem(refusal)
+    # Both are cached. Take them now: the files may change while the run prepares its data or waits for hosts.
+    full_version()
+    if config.scheduler.kind != "local":
+        code_digest()
     notes = (*notes, *filter(None, [choose_temporary_folder()]))
     with serving_if_slow():
         return _check_and_run(config, notes, name, run_dir, resume, view, job, code)

@@ -16,6 +16,7 @@ The modules:
 - ``worker_command``: its command line and environment
 - ``controller_link``: its connection to the controller
 - ``worker_link``: the controller's end of that connection
+- ``other_code``: refuses a host that has other code than the controller
 - ``worker_scheduler``: base of schedulers that start the workers themselves
 - ``ssh``: the "ssh" and "process" schedulers
 - ``host_pool``: chooses the hosts of the "ssh" scheduler

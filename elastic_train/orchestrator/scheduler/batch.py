@@ -26,6 +26,7 @@ from elastic_train.orchestrator.scheduler.interface import (
     Scheduler,
     retry_until_cancelled,
 )
+from elastic_train.orchestrator.scheduler.other_code import CodeRefusals, OtherCode, describe_other_code
 from elastic_train.orchestrator.scheduler.queue import (
     BatchQueue,
     JobLook,
@@ -143,6 +144,8 @@ class BatchScheduler(Scheduler):
         self._rendezvous = WorkerRendezvous(authority_of(config))
         self._opening = asyncio.Lock()
         self._failed_hosts = FailedHosts(config.scheduler.cool_down_s)
+        # A try may wait long in the queue. Two refused jobs suffice to suspect the image rather than one node.
+        self._refusals = CodeRefusals(limit=2)
         self._run_suffix = runtime.token_hex(_SUFFIX_BYTES)
         """Sets the jobs of this run apart from those of others."""
         self._job_count = 0
@@ -231,9 +234,9 @@ class BatchScheduler(Scheduler):
                 self._note(f"{host} is to be emptied ({reasons[host]}): its replica leaves")
             self._leaving_hosts = names & reasons.keys()
 
-    async def _try_allocate(self, name: str) -> BatchAllocation:
+    async def _try_allocate(self, name: str) -> Allocation:
         try:
-            return await self._run_job(name)
+            return await self._refusals.judge(name, self._run_job(name))
         except JobRefused as refusal:
             if self._submissions:
                 await asyncio.wait(self._submissions)
@@ -293,6 +296,7 @@ class BatchScheduler(Scheduler):
         listening = [asyncio.ensure_future(worker.link.wait_for_port()) for worker in workers]
         try:
             await asyncio.wait(listening, timeout=self._settings.start_timeout_s)
+            self._refuse_other_code(workers)
             for worker, port in zip(workers, listening, strict=True):
                 if not port.done() or port.result() is None:
                     self._failed_hosts.record([worker.host], _now())
@@ -316,11 +320,19 @@ class BatchScheduler(Scheduler):
         self._allocated_jobs.add(job)
         return BatchAllocation(name=name, hosts=hosts, job=job)
 
+    def _refuse_other_code(self, workers: Sequence[ConnectedWorker]) -> None:
+        """Raise ``OtherCode`` if any of a job's hosts has other code. The next jobs avoid all of those."""
+        if refused := [worker for worker in workers if worker.link.other_version]:
+            first, *others = names = [worker.host for worker in refused]
+            self._failed_hosts.record(names, _now())
+            also = f" (nor can {', '.join(others)})" if others else ""
+            raise OtherCode(f"{first} cannot be used{also}: it {describe_other_code(refused[0].link.other_version)}")
+
     async def _wait_for_workers(self, name: str, job: BatchJob, expected: JobWorkers) -> list[ConnectedWorker]:
         """Wait for the hosts, however long the job is pending.
 
         Raises:
-            HostFailed: the job has ended, or its hosts do not connect.
+            HostFailed: the job has ended, or its hosts do not connect, or one has other code.
         """
         complete = asyncio.ensure_future(expected.complete())
         reported, runs_since = set[str](), None
@@ -331,6 +343,8 @@ class BatchScheduler(Scheduler):
                 # Connected hosts override any polled status.
                 if complete.done():
                     return complete.result()
+                # A refused worker exits, which may end its job before the other hosts have called.
+                self._refuse_other_code(expected.workers)
                 if status is None:
                     continue
                 match status.phase:

@@ -12,14 +12,23 @@ import os
 import select
 import socket
 import ssl
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from elastic_train import runtime
 from elastic_train.config import EnvironmentProblem
 from elastic_train.net.tls import Tls
+from elastic_train.release import code_digest, full_version
 
 CALL = "call"
 """Prefix of a connecting worker's first line: token, job, host index, address, host name."""
+HEARTBEAT = "heartbeat"
+"""Prefix of the controller's line of every second, with the digest of its code."""
+CODE = "code_digest"
+"""Prefix of the worker's answer to the first heartbeat: its own digest, and its version if the digests differ.
+
+All later releases must keep ``CALL`` and these two lines, or they could not tell each other that they differ.
+"""
 KEY = "key"
 """Prefix of the line with the worker's public key."""
 CERTIFICATE = "certificate"
@@ -112,6 +121,20 @@ class ControllerLink:
             else:
                 self._connection.sendall(f"{line}\n".encode())
 
+    def compare_code(self, timeout_s: float) -> None:
+        """Tell the controller which code this host has. May raise ``Released``.
+
+        Raises:
+            EnvironmentProblem: the controller has other code, or sends no heartbeat.
+        """
+        is_same = next(self._receive(HEARTBEAT, timeout_s)) == [HEARTBEAT, code_digest()]
+        # In a checkout the version costs two calls of git, so only a message gets it.
+        self.send(f"{CODE} {code_digest()} {'' if is_same else full_version()}")
+        if not is_same:
+            raise EnvironmentProblem(
+                f"this host has elastic_train {full_version()}, and the controller has other code: install the same"
+            )
+
     def request_certificates(self, public_key: bytes, timeout_s: float) -> IssuedCertificates:
         """Have a key signed. Return its certificate and the authority's.
 
@@ -135,17 +158,19 @@ class ControllerLink:
     def _ask(self, question: str, prefix: str, timeout_s: float) -> list[str]:
         """Return the words of the answer that follow its prefix. May raise ``Released``."""
         self.send(question)
+        return next(words[1:] for words in self._receive(prefix, timeout_s) if words[:1] == [prefix])
+
+    def _receive(self, awaited: str, timeout_s: float) -> Iterator[list[str]]:
+        """Yield the words of each line that arrives, and raise once the time is up or the link ends."""
         deadline = runtime.monotonic() + timeout_s
         try:
             while select.select([self], [], [], max(0.0, deadline - runtime.monotonic()))[0]:
-                for words in map(str.split, self.read()):
-                    if words[:1] == [prefix]:
-                        return words[1:]
+                yield from map(str.split, self.read())
         except Released:
             raise
         except (EOFError, OSError) as error:
-            raise EnvironmentProblem(f"this host got no {prefix}: {error}") from error
-        raise EnvironmentProblem(f"this host got no {prefix} from the controller within {timeout_s:g} s")
+            raise EnvironmentProblem(f"this host got no {awaited}: {error}") from error
+        raise EnvironmentProblem(f"this host got no {awaited} from the controller within {timeout_s:g} s")
 
     def close_in_child(self) -> None:
         """Close it in a fork, so that the connection ends with the process that owns it."""

@@ -2,8 +2,8 @@
 
 Monarch's worker runs as its child, so it can end all processes even while Monarch is busy. It does so when the
 controller releases the host. If the link closes without that, or the heartbeats (one line a second) stop, the ranks
-first get the time to write their last commit. Over the link it gets its certificate, reports the worker's port and
-the death of a ReplicaActor, and finally confirms that all processes have ended.
+first get the time to write their last commit. Over the link it says which code it has, gets its certificate, reports
+the worker's port and the death of a ReplicaActor, and finally confirms that all processes have ended.
 """
 
 from __future__ import annotations
@@ -101,6 +101,7 @@ def _serve(options: argparse.Namespace) -> int:
                 options.call, options.job, options.part_variable, options.host_variable, tls=options.tls, site=site
             )
         )
+        link.compare_code(options.isolation)
         dial_name = _obtain_certificate(link, address, site, options.isolation) if options.tls else address
         reserved = _reserve_unused_port(link, address, options.isolation)
     except Released:

@@ -1,8 +1,8 @@
 """The controller's connection to a host's worker, over a pipe or a socket.
 
-The controller sends heartbeats, and at last the order to end everything on the host. The worker has its key signed
-and its port approved. It reports that it listens, the death of a ReplicaActor, and finally that all processes have
-ended. A broken connection means that the host is lost.
+The controller sends heartbeats, and at last the order to end everything on the host. The worker first shows that it
+has the controller's code. Then it has its key signed and its port approved. It reports that it listens, the death of a
+ReplicaActor, and finally that all processes have ended. A broken connection means that the host is lost.
 
 Workers of a batch job connect to the controller, which does not have their addresses. Their first line gives the run's
 token, the job and the host's index in it.
@@ -29,9 +29,11 @@ from elastic_train.orchestrator.monarch_env import monarch_address
 from elastic_train.orchestrator.scheduler.controller_link import (
     CALL,
     CERTIFICATE,
+    CODE,
     END,
     ENDED,
     EXITED,
+    HEARTBEAT,
     KEY,
     LISTENING,
     PORT,
@@ -42,6 +44,8 @@ from elastic_train.orchestrator.scheduler.controller_link import (
     as_word,
     from_word,
 )
+from elastic_train.orchestrator.scheduler.other_code import WITHOUT_DIGEST
+from elastic_train.release import code_digest
 from elastic_train.replica.health.process_watch import ProcessId
 
 logger = logging.getLogger(__name__)
@@ -87,6 +91,9 @@ class WorkerLink:
         """The statuses of the watched processes, by pid."""
         self._reading = asyncio.ensure_future(self._read(reader))
         self._beating = asyncio.ensure_future(self._send_heartbeats())
+        self._has_same_code = False
+        self.other_version = ""
+        """The host's version of elastic_train if it has other code, for which the connection has ended."""
         self.starts_warm = False
         """As ``Host.starts_warm``, once ``wait_for_port`` has returned one."""
         self.has_ended = False
@@ -152,13 +159,21 @@ class WorkerLink:
 
     async def _send_heartbeats(self) -> None:
         while not self._writer.is_closing():
-            self._writer.write(b"\n")
+            self._writer.write(f"{HEARTBEAT} {code_digest()}\n".encode())
             await asyncio.sleep(_HEARTBEAT_S)
 
     async def _read(self, reader: asyncio.StreamReader) -> None:
         try:
             async for line in reader:
                 match line.decode(errors="replace").split():
+                    case [word, digest] if word == CODE and digest == code_digest():
+                        self._has_same_code = True
+                    case [word, _, version] if word == CODE and not self._has_same_code:
+                        self.other_version = version
+                        return
+                    case [word, value, *rest] if not self._has_same_code and _is_old_greeting(word, value, rest):
+                        self.other_version = WITHOUT_DIGEST
+                        return
                     case [word, key] if word == KEY and self._authority is not None:
                         self._certify(self._authority, key)
                     case [word, port] if word == PORT and _is_port(port):
@@ -325,6 +340,11 @@ class WorkerRendezvous:
 def rendezvous_address(address: str, port: int) -> str:
     """Return the host:port that workers connect to."""
     return f"{bracketed(address)}:{port}"
+
+
+def _is_old_greeting(word: str, value: str, rest: list[str]) -> bool:
+    """Whether a worker without a digest could begin with these words. A login script may print any others."""
+    return (word in (PORT, LISTENING) and _is_port(value)) or (word == KEY and not rest)
 
 
 def _is_port(text: str) -> bool:

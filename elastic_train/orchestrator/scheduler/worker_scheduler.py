@@ -26,6 +26,12 @@ from elastic_train.orchestrator.scheduler.interface import (
     Scheduler,
     retry_until_cancelled,
 )
+from elastic_train.orchestrator.scheduler.other_code import (
+    WITHOUT_DIGEST,
+    CodeRefusals,
+    OtherCode,
+    describe_other_code,
+)
 from elastic_train.orchestrator.scheduler.worker_link import WorkerLink
 from elastic_train.replica.health.error_text import last_words
 from elastic_train.replica.health.process_watch import ProcessId
@@ -36,6 +42,9 @@ _LOG_TAIL_BYTES = 4000
 _LOG_WAIT_S = 3.0
 _LOG_BEGIN = b"starting a worker\n"
 """What stands before this line in the log belongs to an earlier attempt."""
+
+_WITHOUT_TLS = "unrecognized arguments: --tls"
+"""In the last words of a worker of release 0.1, which ends before it can greet."""
 
 _LOGOUT_S = 5.0
 """How long the program may go on after it has closed its output."""
@@ -78,6 +87,7 @@ class RemoteWorker:
         """Start the worker and return its port. ``address`` and ``authority`` are as for ``WorkerLink``.
 
         Raises:
+            OtherCode: the host is refused.
             HostFailed: it does not start.
         """
         try:
@@ -101,8 +111,13 @@ class RemoteWorker:
             port = await asyncio.wait_for(self._link.wait_for_port(), timeout_s)
         except TimeoutError as error:
             raise HostFailed(f"it did not start a worker within scheduler.start_timeout_s = {timeout_s:g} s") from error
+        if self._link.other_version:
+            raise OtherCode(f"it {describe_other_code(self._link.other_version)}")
         if port is None:
-            raise HostFailed(f"{await self.lost()}{await self._read_last_log_line(log)}")
+            reason = f"{await self.lost()}{await self._read_last_log_line(log)}"
+            if _WITHOUT_TLS in reason:
+                raise OtherCode(f"it {describe_other_code(WITHOUT_DIGEST)}")
+            raise HostFailed(reason)
         return port
 
     @property
@@ -200,6 +215,8 @@ class WorkerScheduler(Scheduler):
         self._config = config
         self._logs = logs
         self._note = note
+        # A try takes only seconds, so each replica gets a second one, on a spare host if there is any.
+        self._refusals = CodeRefusals(limit=2 * config.orchestrator.replicas)
         self._host_count = 0
         self._run_suffix = runtime.token_hex(_SUFFIX_BYTES)
         """Distinguishes this run's files on a host from those of other runs."""
@@ -236,9 +253,10 @@ class WorkerScheduler(Scheduler):
         def on_failure(failure: BaseException) -> None:
             self._note(f"{name}: no hosts: {failure}")
 
-        return await retry_until_cancelled(HostFailed, on_failure=on_failure, pause_max_s=_PAUSE_MAX_S)(
-            self._try_allocate, name
-        )
+        async def try_once() -> Allocation:
+            return await self._refusals.judge(name, self._try_allocate(name))
+
+        return await retry_until_cancelled(HostFailed, on_failure=on_failure, pause_max_s=_PAUSE_MAX_S)(try_once)
 
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
         deadline = _now() + within_s
@@ -261,7 +279,8 @@ class WorkerScheduler(Scheduler):
             return Allocation(name=name, hosts=tuple(await asyncio.gather(*starts)))
         except HostFailed:
             failed = await self._release_incomplete(shares, starts)
-            raise HostFailed("; ".join(f"{share.host} cannot be used: {error}" for share, error in failed)) from None
+            kind = OtherCode if any(isinstance(error, OtherCode) for _, error in failed) else HostFailed
+            raise kind("; ".join(f"{share.host} cannot be used: {error}" for share, error in failed)) from None
         except BaseException:
             await self._release_incomplete(shares, starts)
             raise

@@ -8,11 +8,11 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
-from elastic_train import __version__
 from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.orchestrator.remote_shell import RemoteShell
 from elastic_train.orchestrator.scheduler import check_scheduler
+from elastic_train.orchestrator.scheduler.other_code import REMEDY, WITHOUT_DIGEST, describe_other_code
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
 from elastic_train.orchestrator.scheduler.worker_command import (
     python_command,
@@ -20,6 +20,7 @@ from elastic_train.orchestrator.scheduler.worker_command import (
     remote_input,
     unset_variables_note,
 )
+from elastic_train.release import code_digest
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.probe import NoAnswer, run_program
 from elastic_train.tools.planning.job_requests import dry_run_job
@@ -35,7 +36,12 @@ _ASKED_ABOUT_JOBS = {
     "skypilot": ("SkyPilot", "see sky check, and the keys of scheduler.skypilot"),
 }
 """Their names, and the advice after a refusal. Kubernetes is asked by ``check_scheduler`` already."""
-_ASK = "import time, elastic_train; print(repr(time.time()), elastic_train.__version__)"
+_SAME = "same"
+_ASK = (
+    "import sys, time; from elastic_train.release import code_digest, full_version; "
+    f"version = {_SAME!r} if code_digest() == sys.argv[1] else full_version(); print(repr(time.time()), version)"
+)
+_NO_DIGEST = "No module named 'elastic_train.release'"
 _ANSWER_S = 10.0
 _SKEW_S = 1.0
 """A larger clock skew makes the log's order misleading."""
@@ -47,8 +53,8 @@ class HostReply:
 
     host: str
     failure: str = ""
-    version: str = ""
-    """Version of elastic_train on the host."""
+    other_version: str = ""
+    """The host's version of elastic_train, if it has other code than this machine."""
     skew_s: float = 0.0
     """How far its clock is ahead of ours, at least; behind if negative."""
 
@@ -94,7 +100,7 @@ def judge_job(config: RunConfig | None) -> Iterator[Finding]:
 
 
 def ask_hosts(config: RunConfig, clock: Clock, within_s: float = _ANSWER_S) -> list[HostReply]:
-    """Query the time and version of all ``scheduler.hosts`` in parallel."""
+    """Query the time and the code of all ``scheduler.hosts`` in parallel."""
     replies: dict[str, HostReply] = {}
     shell = RemoteShell(config.scheduler.ssh_command)
 
@@ -109,8 +115,8 @@ def ask_hosts(config: RunConfig, clock: Clock, within_s: float = _ANSWER_S) -> l
     return [replies[host] for host in config.scheduler.hosts]
 
 
-def judge_hosts(replies: Sequence[HostReply], needs: str = __version__) -> Iterator[Finding]:
-    """Check each host's reachability, version and clock."""
+def judge_hosts(replies: Sequence[HostReply]) -> Iterator[Finding]:
+    """Check each host's reachability, code and clock."""
     reachable = [reply for reply in replies if not reply.failure]
     for reply in replies:
         if reply.failure:
@@ -118,11 +124,8 @@ def judge_hosts(replies: Sequence[HostReply], needs: str = __version__) -> Itera
                 f"{reply.host}: {reply.failure}",
                 "check that scheduler.ssh_command logs in without a prompt, and that scheduler.python exists",
             )
-        elif reply.version != needs:
-            yield error(
-                f"{reply.host} has elastic_train {reply.version}, but this machine has {needs}",
-                "install the same version",
-            )
+        elif reply.other_version:
+            yield error(f"{reply.host} {describe_other_code(reply.other_version)}", REMEDY)
         elif abs(reply.skew_s) > _SKEW_S:
             yield warning(
                 f"the clock of {reply.host} is {abs(reply.skew_s):.1f} s {'ahead' if reply.skew_s > 0 else 'behind'}",
@@ -133,7 +136,8 @@ def judge_hosts(replies: Sequence[HostReply], needs: str = __version__) -> Itera
 
 
 def _ask(config: RunConfig, shell: RemoteShell, host: str, clock: Clock, within_s: float) -> HostReply:
-    words = [*shell.login(host), remote_command(config, [*python_command(config), "-c", _ASK])]
+    # With -P, as for the worker: a checkout in the login folder must not answer for the installed package.
+    words = [*shell.login(host), remote_command(config, [*python_command(config), "-P", "-c", _ASK, code_digest()])]
     asked = clock.now()
     try:
         reply = run_program(words, within_s, remote_input(config))
@@ -141,7 +145,10 @@ def _ask(config: RunConfig, shell: RemoteShell, host: str, clock: Clock, within_
         return HostReply(host=host, failure=str(no_answer))
     match reply.output.split():
         case [*_, seconds, version] if reply.code == 0:
-            return HostReply(host=host, version=version, skew_s=_skew(float(seconds), asked, clock.now()))
+            skew_s = _skew(float(seconds), asked, clock.now())
+            return HostReply(host=host, other_version="" if version == _SAME else version, skew_s=skew_s)
+    if _NO_DIGEST in reply.end:
+        return HostReply(host=host, other_version=WITHOUT_DIGEST)
     return HostReply(host=host, failure=reply.end)
 
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import platform
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from importlib.metadata import PackageNotFoundError, metadata, requires, version
+from pathlib import Path
 from typing import NamedTuple
 
 from packaging.requirements import Requirement
@@ -74,10 +76,17 @@ def judge_libraries(libraries: Sequence[Requirement], versions: Mapping[str, str
                 f"{library.name} is not installed"
                 if installed_version is None
                 else f"{library.name} {installed_version} is not {library.specifier}",
-                f"pip install '{library.name}{library.specifier}'",
+                _install_advice(library),
             )
     if not wrong:
         yield ok(", ".join(f"{name} {versions[name]}" for name in _SHOWN if versions.get(name)))
+
+
+def _install_advice(library: Requirement) -> str:
+    if library.name == "torch":
+        # pip would take PyPI's build for CUDA, in place of one for another accelerator or from a vendor.
+        return f"install a torch{library.specifier} that is built for this machine's accelerator"
+    return f"pip install '{library.name}{library.specifier}'"
 
 
 def judge_imports(probe: Probe) -> Iterator[Finding]:
@@ -97,7 +106,7 @@ def judge_installation(requirements: Requirements | None) -> Iterator[Finding]:
     if requirements is None:
         yield warning(
             f"{PACKAGE} is not installed as a package, so the versions of its libraries cannot be checked",
-            "pip install -c constraints.txt -e .",
+            f"pip install -e {shlex.quote(str(Path(__file__).parents[3]))}",
         )
         return
     python, libraries = requirements

@@ -13,11 +13,12 @@ from elastic_train.orchestrator import host_changes
 from elastic_train.orchestrator.host_changes import HostChanges
 from elastic_train.orchestrator.scheduler import Allocation, worker_scheduler
 from elastic_train.orchestrator.scheduler.ssh import SshScheduler
+from tests.support.other_code import GREETING
 from tests.support.scene import Scene, play
 from tests.support.waiting import let_tasks_run
 
 A, B, C, D = (f"127.0.0.{number}" for number in range(11, 15))
-WORKER = shlex.join(["sh", "-c", "echo listening 1; cat > /dev/null; echo ended"])
+WORKER = shlex.join(["sh", "-c", f"echo {GREETING}; echo listening 1; cat > /dev/null; echo ended"])
 
 
 @pytest.fixture(autouse=True)

@@ -3,16 +3,17 @@
 import json
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config import EnvironmentProblem, RunConfig, SchedulerConfig
 from elastic_train.orchestrator import run
 from elastic_train.orchestrator.run import _with_seed
+from elastic_train.release import code_digest, full_version
 from tests.support.programs import run_program
 
 # Tries one config after the other, each given as a mapping of keys to values.
@@ -120,3 +121,16 @@ def test_the_imports_go_on_while_orphans_write(tmp_path: Path, monkeypatch: pyte
         run._check_and_run(RunConfig(), (), "run", tmp_path / "run", tmp_path / "none", view, None, b"")
     assert seen == ["waiting", "imports", "still waiting"]
     assert not (tmp_path / "run").exists()
+
+
+def test_a_run_notes_its_code_before_it_checks_or_prepares_anything(monkeypatch: pytest.MonkeyPatch) -> None:
+    def cached(*_: object) -> list[int]:
+        return [function.cache_info().currsize for function in (full_version, code_digest)]
+
+    full_version.cache_clear()
+    code_digest.cache_clear()
+    monkeypatch.setattr(run, "_check_and_run", cached)
+    monkeypatch.setattr(run, "serving_if_slow", nullcontext)
+    config = RunConfig(scheduler=SchedulerConfig(kind="process"))
+
+    assert run.run(config, (), name="run", run_dir=None, resume=None, view=None) == [1, 1]

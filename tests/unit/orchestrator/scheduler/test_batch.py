@@ -4,6 +4,7 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -20,12 +21,15 @@ from elastic_train.orchestrator.scheduler.queue import (
     JobRequest,
     QueueUnreachable,
 )
+from elastic_train.release import full_version
+from tests.support.other_code import GREETING
 from tests.support.waiting import until
 
 TIMEOUT_S = 60.0
 PENDING = JobLook(phase=JobPhase.PENDING, reason="Priority")
 RUNNING = JobLook(phase=JobPhase.RUNNING, hosts=("node0",))
 ENDED = JobLook(phase=JobPhase.ENDED, reason="CANCELLED")
+LISTENS = f"{GREETING}\nlistening 7\n"
 
 Answer = JobLook | Exception
 
@@ -43,7 +47,7 @@ class Scripted(BatchQueue):
         self.requests: list[JobRequest] = []
         self.cancelled: list[str] = []
         self.cancel_failures = 0
-        self.worker_output = "listening 7\n"
+        self.worker_output = LISTENS
         """What a host says once it has called."""
         self.answers_submit = threading.Event()
         """Not set: a submission is not answered."""
@@ -304,11 +308,66 @@ def test_a_job_whose_host_starts_no_worker_is_replaced() -> None:
         async with scheduler_of(queue, notes, start_timeout_s=0.2) as scheduler:
             allocating = asyncio.ensure_future(scheduler.allocate("replica_0"))
             await until(lambda: notes)
-            queue.worker_output = "listening 7\n"
+            queue.worker_output = LISTENS
             await asyncio.wait_for(allocating, TIMEOUT_S)
         return notes
 
     assert asyncio.run(scenario()) == ["replica_0: no hosts: node0 called, but did not start a worker: see logs/hosts"]
+
+
+def test_two_jobs_with_other_code_end_a_run_that_never_had_hosts() -> None:
+    async def scenario() -> tuple[Scripted, str]:
+        queue = Scripted(RUNNING)
+        queue.worker_output = "code_digest 0123456789ab 0.5.0\n"
+        # So that both hosts of a job have called before it is judged.
+        queue.answers_poll.clear()
+        async with scheduler_of(queue, [], hosts=2) as scheduler:
+            with pytest.raises(EnvironmentProblem) as problem:
+                await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+            queue.answers_poll.set()
+        return queue, str(problem.value)
+
+    queue, reason = asyncio.run(scenario())
+    assert reason.startswith(
+        "replica_0 gets no hosts: node0 cannot be used (nor can node1): it has elastic_train 0.5.0, but the controller "
+        f"has {full_version()}: install"
+    )
+    assert [request.avoid for request in queue.requests] == [(), ("node0", "node1")]
+    assert queue.cancelled == ["1", "2"]
+
+
+def test_a_host_with_other_code_is_named_although_the_rest_of_its_job_never_calls() -> None:
+    class OneCalls(Scripted):
+        async def _call(self, request: JobRequest) -> None:
+            await super()._call(replace(request, hosts=1))
+
+    async def scenario() -> str:
+        queue, notes = OneCalls(RUNNING), list[str]()
+        queue.worker_output = "code_digest 0123456789ab 0.5.0\n"
+        async with scheduler_of(queue, notes, hosts=2, start_timeout_s=5.0) as scheduler:
+            allocating = asyncio.ensure_future(scheduler.allocate("replica_0"))
+            await until(lambda: notes, within_s=TIMEOUT_S)
+            await cancel_all([allocating])
+        return notes[0]
+
+    assert "node0 cannot be used: it has elastic_train 0.5.0" in asyncio.run(scenario())
+
+
+def test_jobs_with_other_code_are_replaced_once_the_run_has_had_hosts() -> None:
+    async def scenario() -> list[str]:
+        queue, notes = Scripted(RUNNING), list[str]()
+        async with scheduler_of(queue, notes) as scheduler:
+            await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+            queue.worker_output = "port 7\n"
+            allocating = asyncio.ensure_future(scheduler.allocate("replica_1"))
+            await until(lambda: len(notes) >= 3)
+            queue.worker_output = LISTENS
+            await asyncio.wait_for(allocating, TIMEOUT_S)
+        return notes
+
+    (note,) = set(asyncio.run(scenario()))
+    assert note.startswith("replica_1: no hosts: node0 cannot be used: it has elastic_train 0.3 or older, but")
+    assert note.endswith("if you changed the code during the run, undo that, or stop and resume")
 
 
 def test_a_batch_system_that_cannot_leave_hosts_out_is_not_asked_to() -> None:

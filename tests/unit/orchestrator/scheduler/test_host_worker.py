@@ -13,6 +13,7 @@ import pytest
 
 from elastic_train.orchestrator.addresses import ReservedPort
 from elastic_train.orchestrator.scheduler.worker_scheduler import RemoteWorker
+from elastic_train.release import code_digest, full_version
 from elastic_train.replica.health.process_watch import ProcessId
 
 TIMEOUT_S = 60.0
@@ -80,6 +81,7 @@ def test_the_host_worker_exits_if_it_gets_no_port(answer, code, questions, last_
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as program:
+        print("heartbeat", code_digest(), file=program.stdin, flush=True)
         for line in program.stdout:
             if not line.startswith("port "):
                 others.append(line.strip())
@@ -92,6 +94,15 @@ def test_the_host_worker_exits_if_it_gets_no_port(answer, code, questions, last_
 
     assert (program.returncode, len(ports), len(set(ports))) == (code, questions, questions)
     assert others[-1].endswith(last_words)
+
+
+def test_the_host_worker_ends_at_the_empty_heartbeat_of_an_earlier_release() -> None:
+    command = [sys.executable, "-m", "elastic_train.orchestrator.scheduler.host_worker", "--address", "127.0.0.1"]
+
+    done = subprocess.run(command, input="\n", capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+
+    assert done.returncode == 1
+    assert f"this host has elastic_train {full_version()}, and the controller has other code" in done.stderr
 
 
 def test_the_host_worker_reports_deaths_unless_monarchs_worker_has_died(tmp_path: Path) -> None:

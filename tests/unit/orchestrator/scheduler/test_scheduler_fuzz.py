@@ -26,6 +26,7 @@ from elastic_train.orchestrator.scheduler.slurm import commands
 from elastic_train.orchestrator.scheduler.worker_link import WorkerLink, WorkerRendezvous
 from elastic_train.replica.health.process_watch import ProcessId
 from tests.support.mutations import DEEP, damaged, fuzz, json_like
+from tests.support.other_code import GREETING
 
 
 def printing(stdout: bytes, code: int = 0, stderr: bytes = b"") -> contextlib.AbstractContextManager[Any]:
@@ -161,8 +162,10 @@ def reader_of(content: bytes) -> asyncio.StreamReader:
 
 
 @fuzz()
-@given(damaged(b"Welcome\nkey " + as_word(HostKey().public).encode() + b"\nport 4000\nlistening 4000 node\nended\n"))
-@example(b"listening 65536\n")
+@given(
+    damaged(f"Welcome\n{GREETING}\nkey {as_word(HostKey().public)}\nport 4000\nlistening 4000 node\nended\n".encode())
+)
+@example(f"{GREETING}\nlistening 65536\n".encode())
 def test_a_workers_lines_give_a_port_or_none(content: bytes) -> None:
     async def scenario() -> int | None:
         link = WorkerLink("host", reader_of(content), mock.Mock(), "127.0.0.1", Authority())
@@ -180,7 +183,7 @@ def test_a_workers_lines_give_a_wait_status_or_none(content: bytes) -> None:
     async def scenario() -> int | None:
         reader = asyncio.StreamReader(limit=1 << 30)
         link = WorkerLink("host", reader, mock.Mock())
-        reader.feed_data(content + b"\nexited 7\n")
+        reader.feed_data(f"{GREETING}\n".encode() + content + b"\nexited 7\n")
         return await link.exit_status(ProcessId(7, 1.0))
 
     status = asyncio.run(scenario())

@@ -10,12 +10,13 @@ import pytest
 from elastic_train.orchestrator.scheduler import worker_link, worker_scheduler
 from elastic_train.orchestrator.scheduler.interface import HostFailed
 from elastic_train.orchestrator.scheduler.worker_scheduler import RemoteWorker
+from tests.support.other_code import GREETING
 
 TIMEOUT_S = 60.0
 
 
 def worker_of(script: str, log: Path, shell: str = "sh") -> RemoteWorker:
-    return RemoteWorker("a", [shell, "-c", script], log)
+    return RemoteWorker("a", [shell, "-c", f"echo {GREETING}; {script}"], log)
 
 
 def test_a_worker_reports_its_port_and_ends_with_its_input(tmp_path: Path) -> None:

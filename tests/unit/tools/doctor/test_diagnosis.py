@@ -9,14 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train import __version__
 from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig, load_config
+from elastic_train.release import full_version
 from elastic_train.tools.doctor import diagnosis
-from elastic_train.tools.doctor.batch_system import ask_hosts
+from elastic_train.tools.doctor.batch_system import ask_hosts, judge_hosts
 from elastic_train.tools.doctor.diagnosis import Check, Checked, as_dict, checks_of, lines, run_checks, without_config
 from elastic_train.tools.doctor.finding import Level, error, ok, warning
 from elastic_train.tools.doctor.probe import NoAnswer, Probe, ProbeFailed, run_probe, run_program
+from tests.support.other_code import copy_package, write_old_release
 from tests.support.paths import ROOT
 
 
@@ -198,13 +199,35 @@ class TestHosts:
         )
         return load_config(file, {}, {}).config
 
-    def test_each_host_reports_its_time_and_version(self, tmp_path: Path) -> None:
+    def test_each_host_reports_its_time_and_code(self, tmp_path: Path) -> None:
         # As ssh does: the host, then one command for the shell there.
         config = self.config(tmp_path, 'test "$2" = two && exit 255; exec sh -c "$3"')
         first, second = ask_hosts(config, SystemClock(), within_s=60.0)
-        assert (first.host, first.version, first.failure) == ("one", __version__, "")
+        assert (first.host, first.other_version, first.failure) == ("one", "", "")
         assert abs(first.skew_s) < 1.0
         assert (second.host, second.failure) == ("two", "code 255: no error output")
+
+    def test_a_host_with_one_changed_line_is_an_error_and_a_copy_is_none(self, tmp_path: Path) -> None:
+        copy_package(tmp_path / "one", version="0.4.0+elsewhere")
+        copy_package(tmp_path / "two", version=full_version(), changed=True)
+        config = self.config(tmp_path, f'PYTHONPATH={tmp_path}/$2 exec sh -c "$3"')
+
+        refusal, _ = judge_hosts(ask_hosts(config, SystemClock(), within_s=60.0))
+
+        assert refusal.level is Level.ERROR
+        assert refusal.text == f"two has elastic_train {full_version()} as the controller does, but their files differ"
+
+    def test_a_release_without_a_digest_is_an_error_though_the_login_folder_has_this_code(self, tmp_path: Path) -> None:
+        write_old_release(tmp_path / "old")
+        copy_package(tmp_path / "home", version=full_version())
+        config = self.config(tmp_path, f'cd {tmp_path}/home && PYTHONPATH={tmp_path}/old exec sh -c "$3"')
+
+        *refusals, _ = judge_hosts(ask_hosts(config, SystemClock(), within_s=60.0))
+
+        assert [(refusal.level, refusal.text) for refusal in refusals] == [
+            (Level.ERROR, f"{host} has elastic_train 0.3 or older, but the controller has {full_version()}")
+            for host in ("one", "two")
+        ]
 
     def test_hanging_host_times_out(self, tmp_path: Path) -> None:
         answers = ask_hosts(self.config(tmp_path, "sleep 600"), SystemClock(), within_s=0.5)

@@ -2,6 +2,7 @@
 
 import dataclasses
 import os
+import shlex
 import ssl
 from collections.abc import Iterable
 from pathlib import Path
@@ -23,6 +24,7 @@ from elastic_train.tools.doctor.machine import UNLIMITED, Limits
 from elastic_train.tools.doctor.paths import FolderFacts
 from elastic_train.tools.doctor.probe import Accelerator, Probe
 from elastic_train.tools.planning.phases import as_gradients
+from tests.support.paths import ROOT
 
 GPU = Accelerator(name="AMD Instinct MI300X", memory=206_000_000_000)
 CPU_ONLY = Probe(failures={}, torch="2.13.0+cpu")
@@ -70,17 +72,22 @@ def only(findings: Iterable[Finding]) -> Finding:
 
 
 class TestLibraries:
-    NEEDS = (Requirement("torch>=2.13,<2.14"), Requirement("rich>=15,<16"))
+    NEEDS = (Requirement("torch>=2.13.0a0,<2.14"), Requirement("rich>=15,<16"))
 
-    def test_matching_library_versions_are_one_ok_line(self) -> None:
-        finding = only(versions.judge_libraries(self.NEEDS, {"torch": "2.13.0+rocm7.0", "rich": "15.0.1"}))
-        assert (finding.level, finding.text) == (Level.OK, "torch 2.13.0+rocm7.0")
+    @pytest.mark.parametrize("torch", ["2.13.0+rocm7.0", "2.13.0a0+git1234.nv26.7", "2.13.1.dev20260701+cu130"])
+    def test_matching_library_versions_are_one_ok_line(self, torch: str) -> None:
+        finding = only(versions.judge_libraries(self.NEEDS, {"torch": torch, "rich": "15.0.1"}))
+        assert (finding.level, finding.text) == (Level.OK, f"torch {torch}")
 
     def test_another_version_is_an_error_with_the_one_to_install(self) -> None:
-        finding = only(versions.judge_libraries(self.NEEDS, {"torch": "2.14.0", "rich": "15.0.1"}))
-        assert finding.level is Level.ERROR
-        assert finding.text == "torch 2.14.0 is not <2.14,>=2.13"
-        assert finding.remedy == "pip install 'torch<2.14,>=2.13'"
+        torch, rich = versions.judge_libraries(self.NEEDS, {"torch": "2.14.0", "rich": "14.0.0"})
+        assert levels([torch, rich]) == [Level.ERROR] * 2
+        assert torch.text == "torch 2.14.0 is not <2.14,>=2.13.0a0"
+        assert torch.remedy == "install a torch<2.14,>=2.13.0a0 that is built for this machine's accelerator"
+        assert rich.remedy == "pip install 'rich<16,>=15'"
+
+    def test_a_source_folder_that_is_not_installed_is_named(self) -> None:
+        assert shlex.split(only(versions.judge_installation(None)).remedy) == ["pip", "install", "-e", str(ROOT)]
 
     def test_missing_library_is_an_error(self) -> None:
         finding = only(versions.judge_libraries(self.NEEDS, {"torch": "2.13.0", "rich": None}))
@@ -287,12 +294,12 @@ class TestCluster:
 
     def test_hosts_are_judged_by_version_reachability_and_clock(self) -> None:
         answers = [
-            HostReply(host="a", version="1"),
-            HostReply(host="b", version="2"),
+            HostReply(host="a"),
+            HostReply(host="b", other_version="2"),
             HostReply(host="c", failure="no answer within 10 s"),
-            HostReply(host="d", version="1", skew_s=-7.25),
+            HostReply(host="d", skew_s=-7.25),
         ]
-        findings = list(batch_system.judge_hosts(answers, needs="1"))
+        findings = list(batch_system.judge_hosts(answers))
         assert levels(findings) == [Level.ERROR, Level.ERROR, Level.WARNING, Level.OK]
         assert "b has elastic_train 2" in findings[0].text
         assert "c: no answer within 10 s" in findings[1].text

@@ -1,0 +1,67 @@
+"""What becomes of a host that has other code than the controller, and how the user is told.
+
+The processes of a run send each other pickled objects and compare their states bit for bit. With other code on one
+host they would fail late and obscurely, or train something else. So the controller refuses that host at its greeting.
+
+A refused host counts as one that failed to start: the scheduler tries another, and the other replicas train on. But
+hosts mostly share an image or an environment, so that all are wrong if one is. No retry mends that. The run therefore
+ends if refusals repeat before any replica has got hosts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.orchestrator.scheduler.interface import Allocation, HostFailed
+from elastic_train.release import full_version
+
+WITHOUT_DIGEST = "0.3 or older"
+"""The version of a host that cannot tell its digest. Those releases all call themselves 0.1.0."""
+
+REMEDY = "install the controller's code on every host, in its image or for scheduler.python"
+
+
+def describe_other_code(version: str) -> str:
+    """Compare the version of a host whose digest differs with this process's. The host is the sentence's subject."""
+    if version == full_version():
+        return f"has elastic_train {version} as the controller does, but their files differ"
+    return f"has elastic_train {version}, but the controller has {full_version()}"
+
+
+class OtherCode(HostFailed):
+    """A host has other code than the controller."""
+
+
+class CodeRefusals:
+    """Counts a scheduler's refusals, and decides whether it tries again."""
+
+    def __init__(self, limit: int) -> None:
+        """
+        Args:
+            limit: so many refused allocations end a run that has had no hosts yet.
+        """
+        self._left = limit
+        self._has_had_hosts = False
+
+    async def judge(self, name: str, allocating: Awaitable[Allocation]) -> Allocation:
+        """Await one try to allocate hosts for ``name``.
+
+        Raises:
+            HostFailed: another try may succeed.
+            EnvironmentProblem: the limit is reached.
+        """
+        try:
+            allocation = await allocating
+        except OtherCode as refusal:
+            if self._has_had_hosts:
+                # On a shared file system, an upgrade or an edit changes the code of all hosts that start later.
+                raise HostFailed(
+                    f"{refusal}: {REMEDY}; if you changed the code during the run, undo that, or stop and resume"
+                ) from refusal
+            self._left -= 1
+            if self._left > 0:
+                raise HostFailed(f"{refusal}: {REMEDY}") from refusal
+            raise EnvironmentProblem(f"{name} gets no hosts: {refusal}: {REMEDY}") from refusal
+        self._has_had_hosts = True
+        return allocation
