@@ -68,7 +68,7 @@ _HOST = re.compile(r"(?:\[[^\[\]]*\]|[^\s,])+")
 
 _HEAD = """\
 # Written by `elastic-train init`. `elastic-train run --help-all` explains every key.
-# A flag overrides a key, as in: elastic-train run CONFIG --training.steps 1000
+# A flag of `elastic-train run` overrides a key, as in: --training.steps 1000
 """
 
 

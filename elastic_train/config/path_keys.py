@@ -145,7 +145,8 @@ def _resolve_path(key: str, written: str, scheduler: str) -> str:
             raise ConfigError(str(error)) from None
     if key in (*_ON_STORES, *_DATASETS) and (typo := _ALMOST_A_URL.match(written)):
         # As a local folder it would take the checkpoints, and be lost with its machine.
-        raise ConfigError(f"is almost a URL: write {typo[1].lower()}://BUCKET/FOLDER, with two slashes and no space")
+        meant = without_secrets(f"{typo[1].lower()}://{written[typo.end() :].lstrip('/ ')}")
+        raise ConfigError(f"is almost a URL: write {meant}, with two slashes and no space")
     _check_spelling(written, rule)
     if scheduler not in rule.schedulers:
         # The readers of data expand ~ where they run.

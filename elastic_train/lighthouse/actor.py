@@ -260,4 +260,4 @@ def load_native() -> ModuleType:
             loader.exec_module(module)
             sys.modules[_NATIVE_MODULE] = module
             return module
-    raise ImportError("torchft has no compiled part: install the version of constraints.txt", name=_NATIVE_MODULE)
+    raise ImportError("torchft has no compiled part: install it again, from a wheel", name=_NATIVE_MODULE)

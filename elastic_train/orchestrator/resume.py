@@ -33,6 +33,7 @@ from elastic_train.replica.checkpoint.disk_space import megabytes
 from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint
 from elastic_train.replica.checkpoint.storage import (
+    CONFIG_FILE,
     Checkpoint,
     check,
     checkpoints_in,
@@ -173,9 +174,11 @@ def _named_checkpoint(config: RunConfig, resume: Location) -> Checkpoint:
 
 
 def _only_weights(path: Location) -> str:
+    folder = resumed_run(path)
+    config = quote(str(folder / CONFIG_FILE)) if isinstance(folder, Path) else "its config"
     return (
-        f"{path.name} holds only the weights (checkpoint.last_save_model_only): to train them further, run its "
-        f"CONFIG with --checkpoint.initial_load_path {quote(str(path))}"
+        f"{path.name} holds only the weights (checkpoint.last_save_model_only): to train them further, run {config} "
+        f"with --checkpoint.initial_load_path {quote(str(path))}"
     )
 
 
@@ -188,8 +191,8 @@ def refuse_step_without_run(config: RunConfig) -> None:
     # torchtitan ignores the key without checkpoint.enable, and so did the releases.
     if config.checkpoint.load_step != _NEWEST and config.checkpoint.enable:
         raise ConfigError(
-            f"checkpoint.load_step = {config.checkpoint.load_step} needs the run that has this checkpoint: add "
-            "--resume RUN_DIR"
+            f"checkpoint.load_step = {config.checkpoint.load_step} needs the run that has this checkpoint: name its "
+            "folder with --resume"
         )
 
 
@@ -367,8 +370,8 @@ def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
     old_config = None if folder is None else config_in(folder)
     if folder is None:
         yield (
-            "the checkpoint has no config.toml, so nothing is inherited: give CONFIG the diloco.outer_lr and "
-            "diloco.outer_momentum of its run, unless those were the defaults"
+            "the checkpoint has no config.toml, so nothing is inherited: set diloco.outer_lr and "
+            "diloco.outer_momentum as in its run, unless those were the defaults"
         )
     if old_config is None:
         return

@@ -35,7 +35,7 @@ CLIENT_VARIABLES = {
 }
 """The usual variables by which a scheme's client finds its store and its credentials."""
 
-_EXTRAS = {"s3": "s3", "gs": "gcs"}
+_CLIENTS = {"s3": "s3fs", "gs": "gcsfs"}
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+]*://")
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _SECRETS = re.compile(r"(?<=://)\S*(?=@)|(?<=\?)[^\s\"']+")
@@ -335,7 +335,7 @@ def parse_url(url: str) -> StorePath:
     parts = rest.rstrip("/").split("/")
     if "@" in rest or "?" in rest or ":" in parts[0]:
         raise ValueError("has credentials, a port or options, which logs would show: put them into the environment")
-    if scheme not in _EXTRAS:
+    if scheme not in _CLIENTS:
         raise ValueError("is a URL, but of these only s3:// and gs:// are supported: mount it, and write that path")
     if not _BUCKET.fullmatch(parts[0]):
         raise ValueError(f"names no bucket: write {scheme}://BUCKET/FOLDER")
@@ -380,11 +380,10 @@ def _client_of(scheme: str, process: int) -> Any:
     try:
         return fsspec.filesystem(scheme, use_listings_cache=False, skip_instance_cache=True)
     except ImportError as error:
-        extra = _EXTRAS[scheme]
+        # The newest client needs the newest fsspec. Unpinned, pip would take that, although datasets refuses it.
+        client = _CLIENTS[scheme]
         raise StoreRefused(
-            f"{scheme}:// needs the extra {extra}, on every host: "
-            f"ELASTIC_TORCH=system pip install 'elastic_train[{extra}] @ git+REPOSITORY_URL'; for a clone, see Extras "
-            "in docs/cluster.md"
+            f"{scheme}:// needs {client}, on every host: pip install {client} fsspec=={fsspec.__version__}"
         ) from error
 
 

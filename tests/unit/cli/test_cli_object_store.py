@@ -64,7 +64,7 @@ def test_the_doctor_names_a_missing_extra_and_variables_that_stay_here(call, sch
     (weights,) = doctor(config(**{"checkpoint.initial_load_path": f"{URL}/step-1"}), "weights")
 
     assert (refusal[0], weights[1]) == (level, refusal[1])
-    assert refusal[1].startswith("s3:// needs the extra s3")
+    assert refusal[1].startswith("s3:// needs s3fs")
     assert note == ("warning", "the hosts do not get this machine's AWS_ENDPOINT_URL")
     assert [level for level, _ in doctor(config(), "run folder")] == ["ok"]
 
@@ -76,7 +76,7 @@ def test_a_dry_run_needs_no_store(call):
 
     assert code == 0
     assert f"from one replica to {URL};" in out
-    assert "note: a run would not start on this machine: s3:// needs the extra" in out
+    assert "note: a run would not start on this machine: s3:// needs s3fs" in out
     assert "note: the hosts do not get this machine's AWS_ENDPOINT_URL:" in out
     assert "hunter" not in out
 

@@ -74,6 +74,7 @@ def test_asynchronous_tensor_parallelism_stays_on_one_host() -> None:
         (SLURM | {"diloco.backend": "nccl"}, "2.13.0+cu130", "needs torch 2.14"),
         (SLURM | {"diloco.backend": "nccl"}, "2.13.0+rocm7.0", ""),
         (SLURM | {"diloco.backend": "nccl"}, "2.14.1", ""),
+        (SLURM | {"diloco.backend": "nccl"}, "2.13.0a0+git1234.nv26.7", ""),
         (SLURM, "2.13.0", ""),
         (SLURM | {"scheduler.python": "/other/python"}, "2.13.0+cpu", ""),
         (SLURM | {"scheduler.slurm.container_image": "/train.sif"}, "2.13.0+cpu", ""),

@@ -351,7 +351,7 @@ def test_the_dry_run_refuses_what_the_run_would(make_run, call, file):
         (("--resume", run, "--training.seq_len", 32), "training.seq_len was"),
         (("--resume", run, "--checkpoint.load_step", 15), "steps to resume from: 10, 20"),
         (("--resume", run, "--run_dir", run), "holds a run already"),
-        ((file, "--checkpoint.load_step", 10), "add --resume RUN_DIR"),
+        ((file, "--checkpoint.load_step", 10), "name its folder with --resume"),
     ]:
         code, output = call("run", "--dry_run", *words)
         assert (code, refusal in output) == (2, True), output

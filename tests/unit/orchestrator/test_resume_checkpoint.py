@@ -67,7 +67,7 @@ def test_a_resume_without_a_checkpoint_says_what_to_do(tmp_path: Path) -> None:
 
 def test_a_checkpoint_of_weights_alone_is_refused_or_skipped_with_advice(tmp_path: Path) -> None:
     weights = left_by_a_run(tmp_path, step=40, outer_step=2, full=False)
-    way_on = f"run its CONFIG with --checkpoint.initial_load_path {weights}"
+    way_on = f"run its config with --checkpoint.initial_load_path {weights}"
 
     for named in (tmp_path, weights):
         with pytest.raises(EnvironmentProblem, match=re.escape(way_on)) as refusal:
@@ -78,6 +78,10 @@ def test_a_checkpoint_of_weights_alone_is_refused_or_skipped_with_advice(tmp_pat
     checkpoint, (note,) = find_checkpoint(config(), tmp_path)
     assert checkpoint.path == full
     assert note.endswith(f"{way_on}; this run goes back to step 20")
+
+    (weights / "config.toml").write_text("")
+    with pytest.raises(EnvironmentProblem, match=re.escape(f"run {weights}/config.toml with --checkpoint.")):
+        find_checkpoint(config(), weights)
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from importlib.metadata import version
 from pathlib import Path
 
 import aiohttp
@@ -71,9 +72,9 @@ def test_credentials_in_a_url_are_refused_and_not_shown(words, url, capsys):
     [
         ({"checkpoint.folder": "az://bucket/run"}, "only s3:// and gs://"),
         ({"checkpoint.folder": "s3:///run"}, "names no bucket"),
-        ({"checkpoint.folder": "s3:/bucket/run"}, "write s3://BUCKET/FOLDER"),
-        ({"checkpoint.folder": "GS:bucket/run"}, "write gs://BUCKET/FOLDER"),
-        ({"training.dataset": "s3:/bucket/data"}, "write s3://BUCKET/FOLDER"),
+        ({"checkpoint.folder": "s3:/bucket/run"}, "write s3://bucket/run,"),
+        ({"checkpoint.folder": "GS:bucket/run"}, "write gs://bucket/run,"),
+        ({"training.dataset": "s3:/bucket/data"}, "write s3://bucket/data,"),
         ({"checkpoint.folder": " s3://bucket/run"}, "no space"),
         ({"checkpoint.initial_load_path": "s3://b/hf", "checkpoint.initial_load_in_hf": "true"}, "folders only"),
         ({"checkpoint.folder": "s3://b", "scheduler.environment": '["AWS_SESSION_TOKEN=hunter2"]'}, "export the"),
@@ -85,13 +86,14 @@ def test_a_setting_that_cannot_work_on_a_store_is_refused(flags, words):
     assert "hunter2" not in str(refused.value)
 
 
-def test_a_missing_client_is_named_with_its_extra(monkeypatch):
+def test_a_missing_client_is_installed_without_changing_fsspec(monkeypatch):
     def missing(*args, **kwargs):
         raise ImportError("Please install gcsfs")
 
     monkeypatch.setattr("fsspec.filesystem", missing)
-    with pytest.raises(StoreRefused, match=r"needs the extra gcs"):
+    with pytest.raises(StoreRefused) as refused:
         StorePath("gs", "bucket").require()
+    assert str(refused.value) == f"gs:// needs gcsfs, on every host: pip install gcsfs fsspec=={version('fsspec')}"
 
 
 def answer(status, code):
