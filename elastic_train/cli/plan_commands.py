@@ -151,9 +151,9 @@ def _manifests(
 def _simulate(config: Path, **flags: Any) -> int:
     """Simulate a run of CONFIG on a cluster with failures. Nothing is started.
 
-    States, escalation and quorums follow the rules of a real run. Durations are measured in a run (--from), given by a
-    flag, or assumed; the result lists them. DiLoCo, averaged gradients and two baselines get the same failures, and the
-    result says which diloco.averaging to take. See docs/tuning.md.
+    Replicas sync and restart by the rules of a real run. Durations are measured in a run (--from), given by a flag, or
+    assumed as in the dry run; the result lists them. DiLoCo, averaged gradients and two baselines get the same
+    failures, and the result says which diloco.averaging to take. See docs/tuning.md.
 
     S is a number of seconds, or a uniform range such as 60:1800.
     """

@@ -1,4 +1,4 @@
-"""Values derived from a config without torch: its digest, tokens per step, learning rate, time for a checkpoint."""
+"""Values derived from a config without torch: its digest, tokens per step, learning rate, size of the state."""
 
 from __future__ import annotations
 
@@ -8,10 +8,15 @@ import json
 import math
 from typing import Any
 
+from elastic_train.config.engines import OuterStateKind
 from elastic_train.config.keys import keys, value_of
-from elastic_train.config.model.parameter_count import total
+from elastic_train.config.model.parameter_count import ModelPart, whole
 from elastic_train.config.model.schema import CARRIED_KEYS, SIZE_KEYS, is_wrapped, shape_of
 from elastic_train.config.schema import RunConfig
+
+DTYPE_BYTES = {"float32": 4, "bfloat16": 2}
+OUTER_BYTES = 4
+"""Anchor, momentum and everything else of the outer sync are float32."""
 
 PIECE_BYTES = 1 << 30
 """With averaged gradients: the most of a rank's parameters that a joiner asks for at once."""
@@ -104,18 +109,30 @@ def _plain(value: Any) -> Any:
     return dataclasses.asdict(value) if is_section else value
 
 
-def checkpoint_bytes(config: RunConfig) -> int:
-    """Return the size of a resumable checkpoint."""
-    # Parameters, Adam's moments and the outer momentum in float32, and the anchor where it is not the parameters.
-    per_parameter = 20 if config.diloco.fragments > 1 or config.diloco.overlap_steps else 16
-    if config.diloco.traits.outer_state is None:
-        per_parameter = 12
-    return per_parameter * total(shape_of(config.model))
+def moment_bytes(config: RunConfig, part: ModelPart) -> int:
+    """Return the bytes of Adam's two moments, of which Muon keeps one."""
+    saved = part.matrices if config.optimizer.name == "Muon" else 0
+    return DTYPE_BYTES[config.training.dtype] * (2 * part.numel - saved)
+
+
+def inner_state_bytes(config: RunConfig, part: ModelPart) -> int:
+    """Return the bytes of parameters and moments: the whole state of training without DiLoCo."""
+    return DTYPE_BYTES[config.training.dtype] * part.numel + moment_bytes(config, part)
+
+
+def checkpoint_bytes(config: RunConfig, part: ModelPart) -> int:
+    """Return the bytes of a resumable checkpoint. With DiLoCo it has the outer momentum, and perhaps the anchor."""
+    diloco = config.diloco
+    if diloco.traits.outer_state is not OuterStateKind.FLAT:
+        return inner_state_bytes(config, part)
+    has_own_anchor = diloco.fragments > 1 or diloco.overlap_steps > 0 or config.training.dtype != "float32"
+    return inner_state_bytes(config, part) + (1 + has_own_anchor) * OUTER_BYTES * part.numel
 
 
 def save_s(config: RunConfig) -> int:
     """Return the seconds that writing a resumable checkpoint takes at ``recovery.save_mb_per_s``."""
-    return int(min(checkpoint_bytes(config) / 1e6 / config.recovery.save_mb_per_s, _LONGEST_SAVE_S))
+    size = checkpoint_bytes(config, whole(shape_of(config.model)))
+    return int(min(size / 1e6 / config.recovery.save_mb_per_s, _LONGEST_SAVE_S))
 
 
 def init_timeout_s(config: RunConfig, *, accelerated: bool) -> int:

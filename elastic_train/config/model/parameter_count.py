@@ -1,4 +1,4 @@
-"""The parameters of a model, counted from its shape without building it.
+"""The parameters and FLOPs of a model, counted from its shape without building it.
 
 Shapes follow ``torchtitan.models``, with one fused projection to queries, keys and values.
 """
@@ -45,6 +45,16 @@ class Weight:
             # With more ranks than experts, FSDP splits each expert.
             return rows * -(-rest // shards)
         return -(-rows // shards) * rest
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelPart:
+    """The whole model, or a rank's shard of it."""
+
+    numel: int
+    """Its parameters."""
+    matrices: int
+    """Those in the layers' matrices, which Muon can train."""
 
 
 def layer(shape: Shape, number: int = 0) -> list[Weight]:
@@ -119,6 +129,11 @@ def total(shape: Shape) -> int:
     return shape.parameters or sum(weight.numel for unit in units_of(shape).values() for weight in unit)
 
 
+def whole(shape: Shape) -> ModelPart:
+    weights = (weight for number in range(shape.layers) for weight in layer(shape, number))
+    return ModelPart(numel=total(shape), matrices=sum(weight.numel for weight in weights if weight.is_matrix))
+
+
 def active(shape: Shape) -> int:
     """Parameters that one token passes: of the routed experts, only its own."""
     return shape.parameters or sum(
@@ -126,6 +141,16 @@ def active(shape: Shape) -> int:
         for unit in units_of(shape).values()
         for weight in unit
     )
+
+
+def flops_per_token(shape: Shape, seq_len: int) -> int:
+    """Operations of the forward and backward pass, counted as torchtitan does for its MFU."""
+    if shape.family == "wrapped":
+        return 6 * total(shape)
+    # An embedding is only looked up, unless it is the output layer too.
+    multiplied = active(shape) - (0 if shape.is_tied else shape.vocabulary * shape.dim)
+    head_dims = shape.head_dim + shape.rope_head_dim + (shape.v_head_dim or shape.head_dim)
+    return 6 * (multiplied + shape.layers * shape.heads * head_dims * seq_len)
 
 
 def units_of(shape: Shape) -> dict[str, list[Weight]]:

@@ -7,19 +7,23 @@ is one number, ``LEAST_SPEED``. The dry run, ``simulate`` and ``init`` share it 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import tokens_of_step
+from elastic_train.config.model.parameter_count import total
+from elastic_train.config.model.schema import shape_of
 from elastic_train.observe import messages
 from elastic_train.tools.planning.memory import has_library_processes, share_of
 from elastic_train.tools.planning.phases import as_diloco, as_gradients
 from elastic_train.tools.planning.traffic import (
     ACCELERATOR_TFLOPS,
+    CORES,
     LINKS_GBIT_S,
     accelerated_sync_seconds,
     seconds,
+    sent_bytes,
     step_seconds,
     traffic_of,
 )
@@ -31,14 +35,12 @@ RULE = (
     "training, and DiLoCo ends at a higher loss (docs/measurements.md)"
 )
 
-BACKWARD = 2 / 3
+_BACKWARD = 2 / 3
 """The backward pass, as a fraction of a micro-batch's time."""
-_CORES = 8
-"""Assumed for each rank: enough for all of gloo's connections."""
 _STAGED_COPIES, _STAGED_BYTES_S = 4, 20e9
 """A library in a process of its own takes messages and returns results through the host. The rate is assumed."""
-_FASTEST_GBIT_S = 3200
-"""Eight adapters of 400 Gbit/s."""
+_ALL_GBIT_S = range(1, 3201)
+"""Up to eight adapters of 400 Gbit/s."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,38 +62,50 @@ class ExchangeCost:
         """Return the duration of one exchange: that of the link or of the rank's work, whichever is slower."""
         return max(seconds(self.host_bytes, gbit_s), self.work_s)
 
-    def added_s(self, whole_s: float, step_s: float) -> float:
-        """Return the mean time that exchanges of ``whole_s`` add to a step that computes for ``step_s``."""
-        return max(whole_s - self.beside * step_s, self.tail * whole_s) / self.every
+    def exposed_s(self, whole_s: float, step_s: float) -> float:
+        """Return how long training waits for an exchange of ``whole_s``, if a step computes for ``step_s``."""
+        return max(whole_s - self.beside * step_s, self.tail * whole_s)
 
     def step_s(self, gbit_s: float, computes_s: float) -> float:
         """Return the mean time of a step with its share of the exchanges."""
-        return computes_s + self.added_s(self.whole_s(gbit_s), computes_s)
+        return computes_s + self.exposed_s(self.whole_s(gbit_s), computes_s) / self.every
 
 
-def diloco_cost(config: RunConfig) -> ExchangeCost:
+def diloco_cost(config: RunConfig, cores: int = CORES) -> ExchangeCost:
     """Return the cost of DiLoCo for the config, whichever way it averages."""
     diloco = config.diloco
-    return _cost(as_diloco(config), every=diloco.sync_every // diloco.fragments, beside=diloco.overlap_steps)
+    return _cost(as_diloco(config), cores, every=diloco.sync_every // diloco.fragments, beside=diloco.overlap_steps)
 
 
-def gradient_cost(config: RunConfig) -> ExchangeCost:
-    """Return the cost of averaged gradients. They travel beside the backward pass of the last micro-batch."""
-    share = share_of(config)
-    # That pass ends with a whole unit of FSDP, the embeddings, which are usually the largest.
-    tail = share.largest_unit / share.gathered
-    beside = BACKWARD / passes_of(config) if config.diloco.overlap_backward else 0.0
-    cost = _cost(as_gradients(config), every=1, beside=beside, tail=tail)
-    if config.diloco.backend != "nccl" or not has_library_processes(as_gradients(config)) or not cost.host_bytes:
-        return cost
-    message_bytes = share.numel * (4 if config.diloco.compression == "none" else 2)
-    return replace(cost, work_s=cost.work_s + _STAGED_COPIES * message_bytes / _STAGED_BYTES_S)
+def gradient_cost(config: RunConfig, cores: int = CORES) -> ExchangeCost:
+    """Return the cost of averaged gradients: that of a plain all-reduce, with this program's settings and copies."""
+    config, plain = as_gradients(config), all_reduce_cost(config)
+    cost = _cost(config, cores, every=1, beside=plain.beside if config.diloco.overlap_backward else 0.0)
+    staged_s = 0.0
+    if config.diloco.backend == "nccl" and has_library_processes(config) and cost.host_bytes:
+        message_bytes = share_of(config).numel * (4 if config.diloco.compression == "none" else 2)
+        staged_s = _STAGED_COPIES * message_bytes / _STAGED_BYTES_S
+    return replace(cost, work_s=cost.work_s + staged_s, tail=plain.tail)
 
 
-def _cost(config: RunConfig, *, every: int, beside: float, tail: float = 0.0) -> ExchangeCost:
-    numel, replicas = share_of(config).numel // config.diloco.fragments, config.orchestrator.replicas
-    work_s = accelerated_sync_seconds(numel, config.diloco, replicas=replicas, cores=_CORES) if replicas > 1 else 0.0
-    return ExchangeCost(host_bytes=traffic_of(config).sync_host, work_s=work_s, every=every, beside=beside, tail=tail)
+def all_reduce_cost(config: RunConfig) -> ExchangeCost:
+    """Return the cost of ordinary data parallel training: float32 gradients travel beside the last backward pass."""
+    share, orchestrator = share_of(config), config.orchestrator
+    replica_bytes = sent_bytes("none", orchestrator.replicas) * total(shape_of(config.model))
+    return ExchangeCost(
+        host_bytes=int(replica_bytes / orchestrator.hosts_per_replica),
+        work_s=0.0,
+        every=1,
+        beside=_BACKWARD / passes_of(config),
+        # That pass ends with a whole unit of FSDP, the embeddings, which are usually the largest.
+        tail=share.largest_unit / share.gathered,
+    )
+
+
+def _cost(config: RunConfig, cores: int, *, every: int, beside: float) -> ExchangeCost:
+    numel = share_of(config).numel // config.diloco.fragments
+    work_s = accelerated_sync_seconds(numel, config.diloco, replicas=config.orchestrator.replicas, cores=cores)
+    return ExchangeCost(host_bytes=traffic_of(config).sync_host, work_s=work_s, every=every, beside=beside)
 
 
 def passes_of(config: RunConfig) -> int:
@@ -105,26 +119,28 @@ def chosen_averaging(speed: float) -> str:
     return "gradients" if speed >= LEAST_SPEED else "updates"
 
 
-def least_link_gbit_s(config: RunConfig) -> int | None:
-    """Return the link of a host from which on averaged gradients are the choice; None if no link is fast enough."""
+def gradient_speeds(config: RunConfig, links_gbit_s: Iterable[float]) -> list[float]:
+    """Return for each link the speed of averaged gradients as a share of DiLoCo's, if no replica fails or lags."""
     diloco, gradients, computes_s = diloco_cost(config), gradient_cost(config), step_seconds(config)
-    least = None
-    for link in range(_FASTEST_GBIT_S, 0, -1):
-        if diloco.step_s(link, computes_s) < LEAST_SPEED * gradients.step_s(link, computes_s):
-            break
-        least = link
-    return least
+    return [diloco.step_s(link, computes_s) / gradients.step_s(link, computes_s) for link in links_gbit_s]
+
+
+def _gradient_links(config: RunConfig) -> str:
+    """Name the links of a host with which averaged gradients are the choice; "" if there is none."""
+    speeds = zip(_ALL_GBIT_S, gradient_speeds(config, _ALL_GBIT_S), strict=True)
+    if not (links := [link for link, speed in speeds if chosen_averaging(speed) == "gradients"]):
+        return ""
+    # If DiLoCo syncs at nearly every step, a faster link may help only DiLoCo, whose ranks have less to copy.
+    return f"{links[0]} Gbit/s or more" if links[-1] == _ALL_GBIT_S[-1] else f"{links[0]} to {links[-1]} Gbit/s"
 
 
 def advice(config: RunConfig) -> str:
-    """Say which way to take. A config does not know its links, so the answer names the one that decides."""
-    link = least_link_gbit_s(config)
-    if link is None:
+    """Say which way to take. A config does not know its links, so the answer names those that decide."""
+    if not (links := _gradient_links(config)):
         kind = "float32" if config.diloco.compression == "none" else "bf16"
         return f'take diloco.averaging = "updates": averaged gradients in {kind} would be too slow with any link'
-    if config.scheduler.kind in ("local", "process"):
-        return f'take diloco.averaging = "gradients" on this machine, and between hosts from {link} Gbit/s'
-    return f'take diloco.averaging = "gradients" if a host\'s link has {link} Gbit/s or more, else "updates"'
+    here = "on this machine, or " if config.scheduler.kind in ("local", "process") and links.endswith("more") else ""
+    return f'take diloco.averaging = "gradients" {here}if a host\'s link has {links}, else "updates"'
 
 
 def failure_text(config: RunConfig) -> str:
@@ -148,7 +164,7 @@ def choice_lines(config: RunConfig) -> Iterator[str]:
         ways["the same as bf16"] = gradient_cost(halved)
     yield (
         f"DiLoCo or averaged gradients? A step without failures, if it computes for {messages.seconds(computes_s)} "
-        f"(assumed: accelerators of {ACCELERATOR_TFLOPS} TFLOP/s, {_CORES} cores a rank)"
+        f"(assumed: GPUs of {ACCELERATOR_TFLOPS} TFLOP/s, {CORES} cores a rank)"
     )
     yield f"  {'link of a host':<18}" + "".join(f"{f'{link} Gbit/s':>19}" for link in LINKS_GBIT_S)
     for name, cost in ways.items():
@@ -156,8 +172,8 @@ def choice_lines(config: RunConfig) -> Iterator[str]:
         cells = [f"{messages.seconds(own_s)} {diloco_s / own_s:>4.0%}" for own_s, diloco_s in times]
         yield f"  {name:<18}" + "".join(f"{cell:>19}" for cell in cells)
     yield f"  {advice(config)}"
-    if is_uncompressed and (link := least_link_gbit_s(halved)) not in (None, least_link_gbit_s(config)):
-        yield f'  with diloco.compression = "bf16", averaged gradients are the choice from {link} Gbit/s'
+    if is_uncompressed and (links := _gradient_links(halved)) not in ("", _gradient_links(config)):
+        yield f'  with diloco.compression = "bf16", averaged gradients are the choice at {links}'
     yield f"  the rule: {RULE}"
     yield f"  {failure_text(config)}"
     yield "  simulate counts failures too, and takes your own --link_gbit_s and --step_s"

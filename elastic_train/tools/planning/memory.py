@@ -17,17 +17,23 @@ from importlib.metadata import version
 from typing import NamedTuple
 
 from elastic_train.config import RunConfig
-from elastic_train.config.derived import FIRST_PIECE_SHARE, PIECE_BYTES, PIECE_GROWTH, loss_chunks
+from elastic_train.config.derived import (
+    DTYPE_BYTES,
+    FIRST_PIECE_SHARE,
+    OUTER_BYTES,
+    PIECE_BYTES,
+    PIECE_GROWTH,
+    checkpoint_bytes,
+    inner_state_bytes,
+    loss_chunks,
+    moment_bytes,
+)
 from elastic_train.config.engines import OuterStateKind
 from elastic_train.config.model.flavors import Shape
-from elastic_train.config.model.parameter_count import Weight, units_of
+from elastic_train.config.model.parameter_count import ModelPart, Weight, units_of
 from elastic_train.config.model.schema import shape_of
 from elastic_train.config.parallelism import expert_ranks, kept_microbatches, modules_of_ranks
 from elastic_train.tools.planning.phases import phases_of
-
-_BYTES = {"float32": 4, "bfloat16": 2}
-_OUTER_BYTES = 4
-"""Anchor, momentum and everything else of the outer sync are float32."""
 
 _LOSS_BYTES = 14
 """For each logit: itself in bfloat16, and in float32 its log-softmax and the gradients of both."""
@@ -72,20 +78,16 @@ _CHECKPOINT_COPY = "copy for a checkpoint"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Share:
+class Share(ModelPart):
     """The part of the model on the fullest rank."""
 
     layers: int
-    numel: int
-    """Parameters of its shard."""
     gathered: int
     """Parameters of its stage of the pipeline, with those that FSDP keeps on other ranks."""
     largest_unit: int
     """Parameters that FSDP gathers at once, at most."""
     largest_layer: int
     """The same, among the layers."""
-    matrices: int
-    """Parameters of its shard in the layers' matrices, which Muon can train."""
     largest_matrix: int
     """Parameters that Muon orthogonalizes at once, at most: a whole matrix, or the rank's experts."""
 
@@ -192,14 +194,19 @@ def _memory_of_phase(config: RunConfig, accelerated: bool) -> Memory:
     host = (
         *(states if offloads else ()),
         *_outer_state(config, share, "host"),
-        Item(name=_CHECKPOINT_COPY, size=_checkpoint_bytes(config, share)),
+        # A stopped run writes one without checkpoint.enable too.
+        Item(name=_CHECKPOINT_COPY, size=checkpoint_bytes(config, share)),
         *(() if exchanges_on_device else outer),
         *beside_the_rank(config, "host"),
         Item(
             name="Python, torch and libraries (assumed)",
             size=_PROCESS_BYTES if accelerated else _CPU_PROCESS_BYTES,
         ),
-        *([Item(name="standby", size=_STANDBY_BYTES * config.recovery.standbys)] if config.recovery.standby else []),
+        *(
+            [Item(name="spare processes for a fast restart", size=_STANDBY_BYTES * config.recovery.standbys)]
+            if config.recovery.standby
+            else []
+        ),
     )
     return Memory(device=device, host=host, spare=_spare(config, share))
 
@@ -237,10 +244,10 @@ def activations_per_token(shape: Shape, mode: str, element: int = 2) -> int:
 
 def _trained(config: RunConfig, share: Share, accelerated: bool) -> Iterator[Item]:
     """Yield parameters, gradients and moments, then a step's temporary memory."""
-    number = _BYTES[config.training.dtype]
+    number = DTYPE_BYTES[config.training.dtype]
     yield Item(name="parameters", size=number * share.numel)
     yield Item(name="gradients", size=number * share.numel)
-    yield Item(name="moments of the inner optimizer", size=_moments(config, share))
+    yield Item(name="optimizer state", size=moment_bytes(config, share))
     if config.optimizer.name == "Muon":
         yield Item(name="matrices that Muon orthogonalizes", size=_MUON_BYTES * share.largest_matrix)
     yield Item(name="gathered by FSDP", size=_gathered(config, share))
@@ -250,39 +257,19 @@ def _trained(config: RunConfig, share: Share, accelerated: bool) -> Iterator[Ite
         yield Item(name="context and collective library (assumed)", size=_RUNTIME_BYTES)
 
 
-def _moments(config: RunConfig, share: Share) -> int:
-    """Return the bytes of Adam's two moments, of which Muon keeps one."""
-    saved = share.matrices if config.optimizer.name == "Muon" else 0
-    return _BYTES[config.training.dtype] * (2 * share.numel - saved)
-
-
 def _mean_gradients(config: RunConfig, share: Share) -> Iterator[Item]:
     """Yield the float32 mean with its cast and a bucket of scratch. A rank keeps its own gradients for a retry."""
     if config.diloco.traits.averages_gradients:
-        cast = 0 if config.training.dtype == "float32" else _BYTES[config.training.dtype]
-        yield Item(name="mean of the gradients", size=(_OUTER_BYTES + cast) * share.numel + _bucket(config, share))
-
-
-def state_bytes(config: RunConfig, share: Share) -> int:
-    """Return the bytes of a rank's parameters and moments: all that a joiner fetches with averaged gradients."""
-    return _BYTES[config.training.dtype] * share.numel + _moments(config, share)
+        cast = 0 if config.training.dtype == "float32" else DTYPE_BYTES[config.training.dtype]
+        yield Item(name="mean of the gradients", size=(OUTER_BYTES + cast) * share.numel + _bucket(config, share))
 
 
 def pieces_of(config: RunConfig, share: Share) -> int:
-    """Return in how many pieces it fetches them. Each takes a step at least."""
-    left, size, pieces = _BYTES[config.training.dtype] * share.numel, PIECE_BYTES // FIRST_PIECE_SHARE, 0
+    """Return in how many pieces a joiner fetches its state with averaged gradients. Each takes a step at least."""
+    left, size, pieces = DTYPE_BYTES[config.training.dtype] * share.numel, PIECE_BYTES // FIRST_PIECE_SHARE, 0
     while left > 0:
         left, size, pieces = left - size, min(PIECE_BYTES, size * PIECE_GROWTH), pieces + 1
     return pieces
-
-
-def _checkpoint_bytes(config: RunConfig, share: Share) -> int:
-    """Return the bytes of a rank's resumable checkpoint. A stopped run writes one without ``checkpoint.enable`` too."""
-    diloco = config.diloco
-    if diloco.traits.outer_state is not OuterStateKind.FLAT:
-        return state_bytes(config, share)
-    has_own_anchor = diloco.fragments > 1 or diloco.overlap_steps > 0 or config.training.dtype != "float32"
-    return state_bytes(config, share) + (1 + has_own_anchor) * _OUTER_BYTES * share.numel
 
 
 def _gathered(config: RunConfig, share: Share) -> int:
@@ -290,7 +277,10 @@ def _gathered(config: RunConfig, share: Share) -> int:
 
     The unit's gradient counts twice: before and after the cast for the reduction.
     """
-    cast, reduced = _BYTES[config.training.mixed_precision_param], _BYTES[config.training.mixed_precision_reduce]
+    cast, reduced = (
+        DTYPE_BYTES[config.training.mixed_precision_param],
+        DTYPE_BYTES[config.training.mixed_precision_reduce],
+    )
     policy, pipelined = config.parallelism.fsdp_reshard_after_forward, config.parallelism.pipeline_parallel_degree > 1
     stays = policy == "never" or (policy == "default" and pipelined)
     parameters = share.gathered if stays else share.largest_unit + share.largest_layer
@@ -299,7 +289,7 @@ def _gathered(config: RunConfig, share: Share) -> int:
 
 def _activations(config: RunConfig, share: Share) -> int:
     shape, mode = shape_of(config.model), config.activation_checkpoint.mode
-    element = _BYTES[config.training.mixed_precision_param]
+    element = DTYPE_BYTES[config.training.mixed_precision_param]
     kept = activations_per_token(shape, mode, element)
     # The backward pass recomputes one layer's activations at a time.
     again = activations_per_token(shape, "none", element) - kept
@@ -325,38 +315,38 @@ def _tokens(config: RunConfig, sequences: int) -> int:
 
 def _outer_state(config: RunConfig, share: Share, location: str) -> Iterator[Item]:
     """Yield the state that persists between syncs in ``location``."""
-    diloco, moments = config.diloco, _moments(config, share)
+    diloco, moments = config.diloco, moment_bytes(config, share)
     is_flat = diloco.traits.outer_state is OuterStateKind.FLAT
-    pair = 2 * _OUTER_BYTES * share.numel
+    pair = 2 * OUTER_BYTES * share.numel
     if diloco.traits.outer_state is OuterStateKind.LIKE_PARAMETERS:
         if location == "host":
-            yield Item(name="parameters of the last sync", size=_BYTES[config.training.dtype] * share.numel)
+            yield Item(name="parameters of the last sync", size=DTYPE_BYTES[config.training.dtype] * share.numel)
         else:
-            yield Item(name="outer momentum", size=_BYTES[config.training.dtype] * share.numel)
+            yield Item(name="outer momentum", size=DTYPE_BYTES[config.training.dtype] * share.numel)
     if is_flat and location == diloco.anchor_device:
-        yield Item(name="anchor and outer momentum", size=pair)
-        yield Item(name="candidate for both", size=pair)
+        yield Item(name="parameters of the last sync, and outer momentum", size=pair)
+        yield Item(name="the same for the next sync", size=pair)
     if diloco.traits.serves_snapshots and location == "host":
         shown = moments + (pair if is_flat and diloco.anchor_device == "device" else 0)
-        yield Item(name="snapshots for peers", size=shown * config.peer_ckpt.snapshots)
+        yield Item(name="copies of the state for restarted replicas", size=shown * config.peer_ckpt.snapshots)
 
 
 def _outer_sync(config: RunConfig, share: Share, accelerated: bool) -> Iterator[Item]:
     """Yield the exchange's buffers, which live on the process group's device."""
     diloco, replicas = config.diloco, config.orchestrator.replicas
     if not diloco.traits.syncs_in_buckets:
-        yield Item(name="averaged pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
+        yield Item(name="averaged update", size=OUTER_BYTES * share.numel // diloco.fragments)
         return
-    yield Item(name="buckets of the outer sync", size=_WIRE_BUCKETS * _bucket(config, share))
+    yield Item(name="buffers of the all-reduce", size=_WIRE_BUCKETS * _bucket(config, share))
     if diloco.overlap_steps:
-        yield Item(name="stored pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
+        yield Item(name="update that is being averaged", size=OUTER_BYTES * share.numel // diloco.fragments)
     if diloco.compression != "none" and replicas > 1 and not diloco.traits.averages_gradients:
         bucket = _bucket(config, share)
         pieces = [bucket, -(-bucket // replicas)] if replicas > 2 else [bucket]
         if accelerated and diloco.backend != "nccl":
             # torch rounds each page-locked allocation up to a power of two.
             pieces = [1 << (size - 1).bit_length() for size in pieces]
-        yield Item(name="error feedback", size=2 * _OUTER_BYTES * share.numel * sum(pieces) // bucket)
+        yield Item(name="error feedback", size=2 * OUTER_BYTES * share.numel * sum(pieces) // bucket)
 
 
 def _sync_on_device(config: RunConfig, share: Share) -> Iterator[Item]:
@@ -365,20 +355,20 @@ def _sync_on_device(config: RunConfig, share: Share) -> Iterator[Item]:
     if not diloco.traits.syncs_in_buckets:
         # With NCCL the pseudo-gradient is averaged in place, and counted as that.
         copies = 1 if diloco.backend == "nccl" else 2
-        size = copies * _BYTES[config.training.dtype] * share.numel // diloco.fragments
-        yield Item(name="work of the outer sync", size=size)
+        size = copies * DTYPE_BYTES[config.training.dtype] * share.numel // diloco.fragments
+        yield Item(name="temporaries of a sync", size=size)
         return
     buckets = _WORKING_BUCKETS
     buckets += _PASSING_BUCKETS if diloco.anchor_device == "host" else 0
     buckets += _CODEC_BUCKETS if diloco.compression != "none" else 0
     size = buckets * _bucket(config, share) + _HASH_BYTES * min(_HASHED_AT_ONCE, share.numel)
-    yield Item(name="work of the outer sync", size=size)
+    yield Item(name="temporaries of a sync", size=size)
     if diloco.backend == "nccl" and config.peer_ckpt.transport == "process_group":
-        yield Item(name="channels to peers", size=_CHANNEL_BYTES * (config.orchestrator.replicas - 1))
+        yield Item(name="buffers for sending the state", size=_CHANNEL_BYTES * (config.orchestrator.replicas - 1))
 
 
 def _bucket(config: RunConfig, share: Share) -> int:
-    return min(config.diloco.bucket_mb << 20, _OUTER_BYTES * share.numel)
+    return min(config.diloco.bucket_mb << 20, OUTER_BYTES * share.numel)
 
 
 def has_library_processes(config: RunConfig) -> bool:
@@ -396,26 +386,26 @@ def beside_the_rank(config: RunConfig, location: str) -> Iterator[Item]:
         yield Item(name="processes of NCCL or RCCL (assumed)", size=size)
     elif location == "device":
         # The watchdog thread of torch's nccl2 selects no device, so each rank makes a context on the first one.
-        size = (_ranks_on_host(config) - 1) * _CONTEXT_BYTES
+        size = (ranks_on_host(config) - 1) * _CONTEXT_BYTES
         yield Item(name="contexts of the host's other ranks, with CUDA (assumed)", size=size)
         if prepared:
-            yield Item(name="prepared groups of NCCL (assumed)", size=prepared * _COMMUNICATOR_BYTES)
+            yield Item(name="spare NCCL communicators (assumed)", size=prepared * _COMMUNICATOR_BYTES)
 
 
-def _ranks_on_host(config: RunConfig) -> int:
+def ranks_on_host(config: RunConfig) -> int:
     return config.orchestrator.procs_per_replica // config.orchestrator.hosts_per_replica
 
 
 def _spare(config: RunConfig, share: Share) -> int:
     """Return the extra bytes for a slow peer. An anchor on the accelerator needs none: it is published as a copy."""
     if config.diloco.traits.averages_gradients:
-        return _HELD_PIECES * min(3 * PIECE_BYTES, state_bytes(config, share))
+        return _HELD_PIECES * min(3 * PIECE_BYTES, inner_state_bytes(config, share))
     keeps = config.diloco.traits.outer_state is OuterStateKind.FLAT and config.peer_ckpt.snapshots > 1
-    return 2 * _OUTER_BYTES * share.numel if keeps and config.diloco.anchor_device == "host" else 0
+    return 2 * OUTER_BYTES * share.numel if keeps and config.diloco.anchor_device == "host" else 0
 
 
 def needed_on_host(config: RunConfig, *, accelerated: bool) -> int:
     """Return the bytes for all ranks on a host, with one replica serving a slow peer and one writing a checkpoint."""
     memory = memory_of(config, accelerated=accelerated)
     of_each = memory.on_host - memory.checkpoint_copy + (0 if accelerated else memory.on_device)
-    return _ranks_on_host(config) * (config.replicas_per_host * of_each + memory.checkpoint_copy + memory.spare)
+    return ranks_on_host(config) * (config.replicas_per_host * of_each + memory.checkpoint_copy + memory.spare)

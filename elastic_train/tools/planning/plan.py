@@ -9,22 +9,21 @@ from functools import partial
 from elastic_train.config import RunConfig
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.config.derived import checkpoint_bytes, tokens_of_step
-from elastic_train.config.model.parameter_count import active, total
+from elastic_train.config.model.parameter_count import active, total, whole
 from elastic_train.config.model.schema import model_title, shape_of
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.observe import messages
 from elastic_train.storage.store_path import is_url
-from elastic_train.tools.planning.averaging import choice_lines, gradient_cost, passes_of
-from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, pieces_of, share_of
+from elastic_train.tools.planning.averaging import choice_lines, diloco_cost, gradient_cost, passes_of
+from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, pieces_of, ranks_on_host, share_of
 from elastic_train.tools.planning.phases import phases_of
 from elastic_train.tools.planning.traffic import (
     ACCELERATOR_TFLOPS,
     BUS_GB_S,
+    CORES,
     LINKS_GBIT_S,
     MEASURED,
     MEASURED_GRADIENTS,
-    Traffic,
-    accelerated_sync_seconds,
     seconds,
     step_seconds,
     sync_seconds,
@@ -33,24 +32,7 @@ from elastic_train.tools.planning.traffic import (
 
 _COMMON_GBIT_S = 10
 """Link speed assumed of every cluster."""
-_CORES = (1, 4, 16)
-
-
-@dataclass(frozen=True, kw_only=True)
-class AllocationPlan:
-    """The hosts of one replica."""
-
-    name: str
-    ranks: tuple[range, ...]
-    """Ranks of the replica on each of its hosts."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Degree:
-    """A kind of parallelism within a replica, and its degree."""
-
-    name: str
-    ranks: int
+_CORES = (1, 4, CORES)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,19 +52,14 @@ class Tokens:
 
 @dataclass(frozen=True, kw_only=True)
 class RunPlan:
-    """Layout, memory, traffic and schedule of a run."""
+    """Size, memory and schedule of a run."""
 
     model: str
     parameters: int
     active_parameters: int
-    allocations: tuple[AllocationPlan, ...]
-    processes: int
-    """Ranks of all replicas."""
-    degrees: tuple[Degree, ...]
     share: Share
     memory: Memory
     tokens: Tokens
-    traffic: Traffic
     schedule: OuterSchedule
     on_cpu: bool
     """It is for this machine's processors, so accelerators and links do not matter."""
@@ -98,39 +75,15 @@ class Request:
 
 def plan_of(config: RunConfig, *, on_cpu: bool = False) -> RunPlan:
     """Compute the plan from the config alone."""
-    replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
     return RunPlan(
         model=model_title(config.model),
         active_parameters=active(shape_of(config.model)),
         parameters=total(shape_of(config.model)),
-        allocations=tuple(
-            AllocationPlan(name=f"replica_{slot}", ranks=_ranks(procs, config.orchestrator.hosts_per_replica))
-            for slot in range(replicas)
-        ),
-        processes=replicas * procs,
-        degrees=_degrees(config),
         share=share_of(config),
         memory=memory_of(config, accelerated=not on_cpu),
         tokens=_tokens(config),
-        traffic=traffic_of(config),
         schedule=OuterSchedule.of(config),
         on_cpu=on_cpu,
-    )
-
-
-def _ranks(procs: int, hosts: int) -> tuple[range, ...]:
-    per_host = procs // hosts
-    return tuple(range(host * per_host, (host + 1) * per_host) for host in range(hosts))
-
-
-def _degrees(config: RunConfig) -> tuple[Degree, ...]:
-    parallelism = config.parallelism
-    return (
-        Degree(name="FSDP", ranks=config.data_parallel_shard_degree),
-        Degree(name="HSDP copies", ranks=parallelism.data_parallel_replicate_degree),
-        Degree(name="tensor parallel", ranks=parallelism.tensor_parallel_degree),
-        Degree(name="context parallel", ranks=parallelism.context_parallel_degree),
-        Degree(name="pipeline", ranks=parallelism.pipeline_parallel_degree),
     )
 
 
@@ -149,7 +102,7 @@ def _tokens(config: RunConfig) -> Tokens:
 
 def plan_lines(config: RunConfig, plan: RunPlan, requests: Sequence[Request]) -> list[str]:
     """Format the plan, followed by the scheduler requests verbatim."""
-    has_choice = config.diloco.traits.is_modelled and len(plan.allocations) > 1 and not plan.on_cpu
+    has_choice = config.diloco.traits.is_modelled and config.orchestrator.replicas > 1 and not plan.on_cpu
     return [
         *_model(plan),
         "",
@@ -157,7 +110,7 @@ def plan_lines(config: RunConfig, plan: RunPlan, requests: Sequence[Request]) ->
         "",
         *_training(plan),
         "",
-        *_memory(plan),
+        *_memory(config, plan),
         "",
         *(line for phase in phases_of(config) for line in _traffic(phase, plan.share, plan.on_cpu)),
         *_uploads(config),
@@ -172,9 +125,9 @@ def _model(plan: RunPlan) -> Iterator[str]:
 
 
 def _layout(config: RunConfig, plan: RunPlan) -> Iterator[str]:
-    replicas, procs = len(plan.allocations), config.orchestrator.procs_per_replica
+    replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
     hosts = config.orchestrator.hosts_per_replica
-    yield f"{_count(replicas, 'replica')} of {_count(procs, 'rank')}: {plan.processes} processes"
+    yield f"{_count(replicas, 'replica')} of {_count(procs, 'rank')}: {replicas * procs} processes"
     per_host = config.replicas_per_host
     match config.scheduler.kind:
         case "local":
@@ -184,51 +137,52 @@ def _layout(config: RunConfig, plan: RunPlan) -> Iterator[str]:
         case "ssh":
             yield f"  on {len(config.scheduler.hosts)} hosts by ssh, at most {_count(per_host, 'replica')} on each"
         case kind:
-            yield f"  {replicas} allocations from {kind}, one for each replica, of {_count(hosts, 'host')}"
-    first, last = plan.allocations[0], plan.allocations[-1]
-    names = first.name if first == last else f"{first.name} to {last.name}"
-    yield f"  {names}: " + ", ".join(
-        f"host {number} ranks {ranks[0]} to {ranks[-1]}" if len(ranks) > 1 else f"host {number} rank {ranks[0]}"
-        for number, ranks in enumerate(first.ranks)
-    )
-    used = [f"{degree.name} {degree.ranks}" for degree in plan.degrees if degree.ranks > 1]
-    yield f"  a replica's ranks: {' x '.join(used) or 'one, with the whole model'}"
-    if (expert := config.parallelism.expert_parallel_degree) > 1:
+            yield f"  {_count(replicas, 'job')} from {kind}, one for each replica, of {_count(hosts, 'host')}"
+    parallelism = config.parallelism
+    degrees = {
+        "FSDP": config.data_parallel_shard_degree,
+        "HSDP copies": parallelism.data_parallel_replicate_degree,
+        "tensor parallel": parallelism.tensor_parallel_degree,
+        "context parallel": parallelism.context_parallel_degree,
+        "pipeline": parallelism.pipeline_parallel_degree,
+    }
+    used = [f"{name} {ranks}" for name, ranks in degrees.items() if ranks > 1]
+    spread = f"; {procs // hosts} on each of its {hosts} hosts" if hosts > 1 else ""
+    yield f"  a replica's ranks: {' x '.join(used) or 'one, with the whole model'}{spread}"
+    if (expert := parallelism.expert_parallel_degree) > 1:
         yield f"  expert parallel {expert}: each has {shape_of(config.model).experts // expert} of a layer's experts"
     yield f"  the fullest rank has {plan.share.numel:,} parameters, of {_count(plan.share.layers, 'layer')}"
 
 
 def _training(plan: RunPlan) -> Iterator[str]:
     tokens, schedule = plan.tokens, plan.schedule
-    passes = f", in {tokens.passes} passes" if tokens.passes > 1 else ""
-    yield f"{schedule.steps:,} inner steps, {tokens.run:,} tokens"
-    yield f"  an inner step: {tokens.replica_step:,} tokens a replica{passes}, {tokens.step:,} in all"
+    passes = f", in {tokens.passes} micro-batches" if tokens.passes > 1 else ""
+    yield f"{schedule.steps:,} steps, {tokens.run:,} tokens"
+    yield f"  a step: {tokens.replica_step:,} tokens a replica{passes}, {tokens.step:,} in all"
     if schedule.gradient_steps == schedule.steps:
         yield "  the replicas average their gradients at every step"
         return
     if schedule.gradient_steps:
         yield f"  the replicas average their gradients up to step {schedule.gradient_steps:,}, then change to DiLoCo"
-    part = "" if schedule.fragments == 1 else f", each of one of {schedule.fragments} fragments"
+    part = "" if schedule.fragments == 1 else f", each time 1/{schedule.fragments} of the model"
     yield (
-        f"  an outer sync every {_count(schedule.interval, 'step')}{part}: {tokens.sync:,} tokens; "
-        f"{schedule.outer_steps - schedule.gradient_steps:,} in all"
+        f"  the replicas sync every {_count(schedule.interval, 'step')}{part}: {tokens.sync:,} tokens; "
+        f"{schedule.outer_steps - schedule.gradient_steps:,} syncs in all"
     )
 
 
-def _memory(plan: RunPlan) -> Iterator[str]:
+def _memory(config: RunConfig, plan: RunPlan) -> Iterator[str]:
     memory = plan.memory
     if plan.on_cpu:
         memory = replace(memory, device=(), host=(*memory.device, *memory.host))
     else:
-        yield f"memory of a rank on its accelerator, estimated: {messages.size(memory.on_device)}"
+        yield f"GPU memory of a rank, estimated: {messages.size(memory.on_device)}"
         yield from _items(memory.device)
-    yield f"memory of a rank on its host, estimated: {messages.size(memory.on_host)}"
+    yield f"host memory of a rank, estimated: {messages.size(memory.on_host)}"
     yield from _items(memory.host)
     if memory.spare:
-        has_snapshots = plan.schedule.gradient_steps < plan.schedule.steps
-        when = "once a slow peer has read its state" if has_snapshots else "while a joiner fetches its state"
-        yield f"  {messages.size(memory.spare):>9}  more at most, {when}"
-    of_host = (memory.on_host + memory.spare) * max(len(ranks) for ranks in plan.allocations[0].ranks)
+        yield f"  {messages.size(memory.spare):>9}  more at most, to keep the state that a restarted replica fetches"
+    of_host = (memory.on_host + memory.spare) * ranks_on_host(config)
     yield f"  a host needs up to {messages.size(of_host)} for each replica, or part of one, that is on it"
 
 
@@ -239,7 +193,7 @@ def _items(items: Iterable[Item]) -> Iterator[str]:
 def _traffic(config: RunConfig, share: Share, on_cpu: bool) -> Iterator[str]:
     """Yield the traffic of one phase of the run."""
     traffic, compression, traits = traffic_of(config), config.diloco.compression, config.diloco.traits
-    exchange = "a step with averaged gradients" if traits.averages_gradients else "an outer sync"
+    exchange = "the all-reduce of a step's gradients" if traits.averages_gradients else "a sync"
     how = "uncompressed" if compression == "none" else compression
     yield (
         f"{exchange} sends {messages.size(traffic.sync_rank)} from a rank, "
@@ -247,65 +201,64 @@ def _traffic(config: RunConfig, share: Share, on_cpu: bool) -> Iterator[str]:
     )
     if on_cpu:
         return
-    if traffic.sync_host:
-        yield f"  the host of one replica needs {_times(traffic.sync_host)}"
+    cost_of = gradient_cost if traits.averages_gradients else diloco_cost
     if traits.is_modelled:
-        yield from _sync_times(config, share)
+        yield f"  it takes {_by_link(cost_of(config).whole_s)}"
+        work = _by_cores(lambda cores: cost_of(config, cores).work_s)
+        yield f"  a rank's own work on it takes {work}, if its GPU copies {BUS_GB_S} GB/s"
+        if not asks_for_accelerators(config):
+            work = _by_cores(partial(_cpu_work_s, config))
+            yield f"  without a GPU that takes {work}, at the rates in docs/measurements.json"
+    elif traffic.sync_host:
+        yield _transfer_line(traffic.sync_host)
     if traits.serves_snapshots or traits.averages_gradients:
-        yield (
-            f"a replica that comes back takes {messages.size(traffic.state_replica)} from its peers, "
-            "beside their training"
-        )
-        hosts = config.orchestrator.hosts_per_replica
-        yield f"  its host needs {_times(traffic.state_replica // hosts)}"
+        yield f"a restarted replica fetches {messages.size(traffic.state_replica)} from the others, which keep training"
+        yield _transfer_line(traffic.state_host)
         if traits.averages_gradients:
-            yield f"  it trains after {_count(pieces_of(config, share), 'step')} at the earliest: one for each piece"
+            steps = _count(pieces_of(config, share), "step")
+            yield f"  it trains after {steps} at the earliest, as it fetches one part of the state in each step"
         elif config.scheduler.kind not in ("local", "process") and config.orchestrator.replicas > 1:
-            yield from _late_state(config, traffic.state_replica // hosts)
+            yield from _late_state(config, traffic.state_host)
 
 
 def _uploads(config: RunConfig) -> Iterator[str]:
     if is_url(folder := config.checkpoint.folder):
-        size = checkpoint_bytes(config)
+        size = checkpoint_bytes(config, whole(shape_of(config.model)))
         yield f"a checkpoint sends {messages.size(size)} from one replica to {folder}; hosts need share no folder"
-        yield f"  its host needs {_times(size // config.orchestrator.hosts_per_replica)}"
+        yield _transfer_line(size // config.orchestrator.hosts_per_replica)
 
 
-def _sync_times(config: RunConfig, share: Share) -> Iterator[str]:
+def _cpu_work_s(config: RunConfig, cores: int) -> float:
     diloco, replicas = config.diloco, config.orchestrator.replicas
-    numel = share.numel // diloco.fragments
-
-    def by_cores(estimate: Callable[..., float]) -> str:
-        times = {cores: messages.seconds(estimate(cores=cores)) for cores in _CORES}
-        if len(set(times.values())) == 1:
-            return times[_CORES[0]]
-        return ", ".join(f"{time} with {_count(cores, 'core')}" for cores, time in times.items())
-
-    accelerated = by_cores(partial(accelerated_sync_seconds, numel, diloco, replicas=replicas))
-    if diloco.traits.averages_gradients and diloco.backend == "nccl" and (work_s := gradient_cost(config).work_s):
-        yield f"  a rank copies it through the host to the library's process and back, in {messages.seconds(work_s)}"
-    else:
-        yield f"  a rank with an accelerator works on it for {accelerated}, if it copies {BUS_GB_S} GB/s"
-    if not asks_for_accelerators(config):
-        rates = MEASURED_GRADIENTS if diloco.traits.averages_gradients else MEASURED
-        on_cpu = by_cores(partial(sync_seconds, numel, replicas=replicas, compression=diloco.compression, rates=rates))
-        yield f"  one without for {on_cpu}, at the rates in docs/measurements.json"
+    numel = share_of(config).numel // diloco.fragments
+    rates = MEASURED_GRADIENTS if diloco.traits.averages_gradients else MEASURED
+    return sync_seconds(numel, replicas=replicas, compression=diloco.compression, cores=cores, rates=rates)
 
 
 def _late_state(config: RunConfig, size: int) -> Iterator[str]:
-    interval_s = config.diloco.sync_every // config.diloco.fragments * step_seconds(config)
+    interval_s = diloco_cost(config).every * step_seconds(config)
     needed_gbit_s = seconds(size, 1) / (2 * interval_s)
     if needed_gbit_s > _COMMON_GBIT_S:
         yield (
-            f"  warning: below {needed_gbit_s:.0f} Gbit/s the state takes longer than two intervals (each "
+            f"  warning: below {needed_gbit_s:.0f} Gbit/s the others sync more than twice meanwhile (every "
             f"{messages.seconds(interval_s)} at an assumed {ACCELERATOR_TFLOPS} TFLOP/s): "
             "with such a link, raise diloco.sync_every"
         )
 
 
-def _times(size: int) -> str:
-    times = [f"{messages.seconds(seconds(size, link))} at {link} Gbit/s" for link in LINKS_GBIT_S]
-    return f"{', '.join(times)}, if nothing else is slower"
+def _transfer_line(host_bytes: int) -> str:
+    return f"  it takes {_by_link(partial(seconds, host_bytes))}, if nothing else is slower"
+
+
+def _by_link(time_s: Callable[[float], float]) -> str:
+    return ", ".join(f"{messages.seconds(time_s(link))} at {link} Gbit/s" for link in LINKS_GBIT_S) + " per host"
+
+
+def _by_cores(time_s: Callable[[int], float]) -> str:
+    times = {cores: messages.seconds(time_s(cores)) for cores in _CORES}
+    if len(set(times.values())) == 1:
+        return times[CORES]
+    return ", ".join(f"{time} with {_count(cores, 'core')}" for cores, time in times.items())
 
 
 def _count(number: int, noun: str) -> str:

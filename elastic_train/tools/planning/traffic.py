@@ -1,4 +1,7 @@
-"""Estimate the bytes and duration of outer syncs and state transfers, from measured rates and stated assumptions."""
+"""Estimate the time of a step, and the bytes and work of syncs and heals, from measured rates and stated assumptions.
+
+The dry run, ``init`` and ``simulate`` take these figures from here and from ``averaging``, and compute none themselves.
+"""
 
 from __future__ import annotations
 
@@ -6,21 +9,21 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from elastic_train.config import DilocoConfig, RunConfig
-from elastic_train.config.derived import gloo_connections, tokens_of_step
-from elastic_train.config.model.parameter_count import active
+from elastic_train.config.derived import OUTER_BYTES, gloo_connections, inner_state_bytes, moment_bytes, tokens_of_step
+from elastic_train.config.model.parameter_count import flops_per_token
 from elastic_train.config.model.schema import shape_of
-from elastic_train.tools.planning.memory import Share, share_of, state_bytes
+from elastic_train.tools.planning.memory import share_of
 from elastic_train.tools.planning.phases import phases_of
 
 _ENCODED_BYTES = {"none": 4.0, "bf16": 2.0, "int8": 1 + 4 / 128, "int4": 1 / 2 + 4 / 128}
 """Bytes per element. ``diloco.compress`` adds a four-byte scale for every 128."""
-_STATE_BYTES = 16
-"""Per parameter: anchor, outer momentum, and both moments of the inner optimizer."""
 
 LINKS_GBIT_S = (25, 100, 400)
-"""Host link speeds for which times are shown."""
+"""Host link speeds for which the dry run shows times. The last is the default of ``simulate``."""
 ACCELERATOR_TFLOPS = 300
-"""Assumed training throughput of one accelerator."""
+"""Assumed training throughput of one accelerator: an MFU of 30 % on an H100."""
+CORES = 8
+"""Assumed for each rank: enough for all of gloo's connections."""
 BUS_GB_S = 40
 """Assumed rate of page-locked copies to an accelerator, which copies back at the same time."""
 _SHORTEST_STEP_S = 0.1
@@ -36,9 +39,9 @@ class Traffic:
     sync_replica: int
     sync_host: int
     """From one host of the replica."""
-    state_rank: int
-    """State that one rank of a joiner receives."""
     state_replica: int
+    """State that a joiner receives."""
+    state_host: int
 
 
 def traffic_of(config: RunConfig) -> Traffic:
@@ -48,15 +51,18 @@ def traffic_of(config: RunConfig) -> Traffic:
     """
     config = phases_of(config)[-1]
     share, procs = share_of(config), config.orchestrator.procs_per_replica
-    sync = _sync(config, share)
-    state = state_bytes(config, share) if config.diloco.traits.averages_gradients else _STATE_BYTES * share.numel
+    diloco = config.diloco
+    sync = int(sent_bytes(diloco.compression, config.orchestrator.replicas) * share.numel / diloco.fragments)
+    # With DiLoCo a joiner gets anchor and outer momentum in place of the parameters.
+    snapshot = 2 * OUTER_BYTES * share.numel + moment_bytes(config, share)
+    state = inner_state_bytes(config, share) if diloco.traits.averages_gradients else snapshot
     hosts = config.orchestrator.hosts_per_replica
     return Traffic(
         sync_rank=sync,
         sync_replica=sync * procs,
         sync_host=sync * procs // hosts,
-        state_rank=state,
         state_replica=state * procs,
+        state_host=state * procs // hosts,
     )
 
 
@@ -68,11 +74,6 @@ def seconds(size: int, gbit_s: float) -> float:
 def sent_bytes(compression: str, replicas: int) -> float:
     """Return the bytes that a rank sends in a sync for each parameter."""
     return 2 * _ENCODED_BYTES[compression] * (replicas - 1) / replicas
-
-
-def _sync(config: RunConfig, share: Share) -> int:
-    diloco = config.diloco
-    return int(sent_bytes(diloco.compression, config.orchestrator.replicas) * share.numel / diloco.fragments)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,7 +129,7 @@ def accelerated_sync_seconds(
 
 
 def step_seconds(config: RunConfig) -> float:
-    """Return the time that a step computes, at six operations for each active parameter and token."""
-    operations = 6 * active(shape_of(config.model)) * tokens_of_step(config)
+    """Return the time that a step computes, without any exchange between replicas."""
+    operations = flops_per_token(shape_of(config.model), config.training.seq_len) * tokens_of_step(config)
     step_s = operations / (config.orchestrator.procs_per_replica * ACCELERATOR_TFLOPS * 1e12)
     return max(step_s, config.debug.min_step_s, _SHORTEST_STEP_S)

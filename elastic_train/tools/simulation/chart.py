@@ -53,7 +53,7 @@ def _draw_shares(axes: Axes, comparisons: Sequence[Comparison]) -> None:
         axes.bar_label(bars, fmt="%.1f", fontsize="small", color=light("muted"), padding=2)
     axes.set_xticks(range(len(comparisons)), [f"{comparison.hosts:,} hosts" for comparison in comparisons])
     # A single group of bars would fill the whole width.
-    axes.set(ylabel="% of time that counts", ylim=(0, 108), xlim=(-1, len(comparisons)))
+    axes.set(ylabel="% of time that is useful", ylim=(0, 108), xlim=(-1, len(comparisons)))
     draw_legend(axes, [Patch(color=light(ink), label=method) for method, ink in inks.items()])
 
 
@@ -70,5 +70,5 @@ def _draw_participants(axes: Axes, comparison: Comparison) -> None:
         axes.set(xlabel=unit.name, xlim=(0, times[-1]), ylim=(fewest, comparison.replicas + 0.3))
     axes.yaxis.set_major_locator(MaxNLocator(integer=True, nbins=5))
     axes.yaxis.set_major_formatter("{x:,.0f}")
-    label = f"participants, of {comparison.replicas:,} replicas of this program"
+    label = f"replicas that train with this program, of {comparison.replicas:,}"
     draw_legend(axes, [Line2D([], [], color=light("run"), lw=2, label=label)])

@@ -4,7 +4,8 @@ Training replicas move in step, so an interval is one event for all of them. Onl
 
 Simplifications:
 
-- An exchange takes as long among many replicas as among few, and a repeated one is hidden as well as the first.
+- An exchange takes as long while replicas are missing, and a repeated one is hidden as well as the first.
+- A heal takes as long with every method, although only DiLoCo's state has an outer momentum.
 - Evaluations and the copy for a checkpoint take no time, unless a measured input includes them.
 - No donor is too busy, only a death fails a sync, and the Lighthouse and the controller live.
 - Failures are independent, and there is no grace window.
@@ -21,6 +22,7 @@ from typing import Any, NamedTuple
 import simpy
 
 from elastic_train.config import RunConfig
+from elastic_train.config.derived import tokens_of_step
 from elastic_train.lifecycle import Trigger
 from elastic_train.orchestrator.restart_policy import (
     Reallocate,
@@ -32,8 +34,8 @@ from elastic_train.orchestrator.restart_policy import (
     decide,
     decide_restore,
 )
-from elastic_train.tools.planning.memory import pieces_of
-from elastic_train.tools.planning.plan import plan_of
+from elastic_train.tools.planning.averaging import diloco_cost, passes_of
+from elastic_train.tools.planning.memory import pieces_of, share_of
 from elastic_train.tools.simulation.failure_rates import KINDS, FailureKind, SimulatedFailure
 from elastic_train.tools.simulation.inputs import Inputs
 from elastic_train.tools.simulation.outcome import Outcome
@@ -104,9 +106,8 @@ class Cluster:
             steps,
         )
         self._rng = random.Random(f"{seed} cluster")
-        plan = plan_of(config)
-        self._tokens, self._passes = plan.tokens.replica_step, plan.tokens.passes
-        self._pieces = pieces_of(config, plan.share)
+        self._tokens, self._passes = tokens_of_step(config), passes_of(config)
+        self._pieces, self._sync_cost = pieces_of(config, share_of(config)), diloco_cost(config)
         self._env = simpy.Environment()
         self._replicas = [Replica(slot=slot) for slot in range(config.orchestrator.replicas)]
         self._membership = Members(len(self._replicas))
@@ -259,8 +260,7 @@ class Cluster:
         if self._schedule.is_lockstep:
             exchange_s = inputs.baseline_exchange_s.draw(self._rng)
         else:
-            beside_s = self._config.diloco.overlap_steps * self._step_s
-            exchange_s = max(0.0, inputs.sync_s.draw(self._rng) - beside_s)
+            exchange_s = self._sync_cost.exposed_s(inputs.sync_s.draw(self._rng), self._step_s)
         if not (yield from self._exchange(exchange_s)):
             return False
         full_members = len(self._membership.members) - len(self._joiner_trained_s)

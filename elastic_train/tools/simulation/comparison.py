@@ -13,9 +13,9 @@ from statistics import NormalDist
 from typing import NamedTuple
 
 from elastic_train.config import ConfigError, RunConfig
+from elastic_train.config.derived import tokens_of_step
 from elastic_train.run_state.timeline import ReplicaCount
-from elastic_train.tools.planning.averaging import chosen_averaging
-from elastic_train.tools.planning.plan import plan_of
+from elastic_train.tools.planning.averaging import chosen_averaging, diloco_cost, gradient_speeds
 from elastic_train.tools.simulation.cluster import Cluster, SyncSchedule
 from elastic_train.tools.simulation.failure_rates import (
     KINDS,
@@ -45,6 +45,7 @@ class Scenario:
     """Simulation parameters other than config and inputs."""
 
     rates: FailureRates
+    link_gbit_s: float
     seconds: float | None
     """How long; None: until `training.steps` are done."""
     checkpoint_every_s: float | None
@@ -64,6 +65,9 @@ class Comparison:
     checkpoint_every_s: float
     outcomes: Mapping[str, Outcome]
     """By training method."""
+    inputs: Inputs
+    dry_run_speed: float
+    """``speed`` as the dry run estimates it for the same link."""
 
     def ours(self, way: str) -> Outcome:
         """Return the outcome of this program with ``DILOCO`` or ``GRADIENTS`` alone."""
@@ -98,7 +102,7 @@ def sized(config: RunConfig, hosts: int) -> RunConfig:
 def compare(config: RunConfig, inputs: Inputs, scenario: Scenario) -> Comparison:
     """Simulate all methods for the duration of the config's own. Raises ConfigError."""
     rates, seed = scenario.rates, scenario.seed
-    interval = config.diloco.sync_every // config.diloco.fragments
+    interval = diloco_cost(config).every
     steps = config.training.steps if scenario.seconds is None else None
     gradient_steps = (config.diloco.gradient_steps or math.inf) if config.diloco.traits.averages_gradients else 0
     if steps is not None and gradient_steps >= steps:
@@ -142,6 +146,8 @@ def compare(config: RunConfig, inputs: Inputs, scenario: Scenario) -> Comparison
         accelerators=replicas * orchestrator.procs_per_replica,
         checkpoint_every_s=every_s,
         outcomes={ELASTIC: elastic, **others, LOCKSTEP: lockstep, RELOAD: reload},
+        inputs=inputs,
+        dry_run_speed=gradient_speeds(config, [scenario.link_gbit_s])[0],
     )
 
 
@@ -200,7 +206,7 @@ def stop_and_reload(
         participants=_participants(stretches, replicas, most_s),
         commits=saves,
         steps=steps,
-        tokens=steps * plan_of(config).tokens.step,
+        tokens=steps * replicas * tokens_of_step(config),
         failures=len(stretches) - 1,
     )
 

@@ -9,17 +9,18 @@ from types import MappingProxyType
 import click
 
 from elastic_train.number_flags import FiniteFloat
+from elastic_train.tools.planning.traffic import LINKS_GBIT_S
 
 MEANING: Mapping[str, str] = MappingProxyType(
     {
-        "step_s": "An inner step of a replica.",
-        "wait_s": "Wait for slower replicas at a sync with all members present.",
-        "sync_s": "The exchange of an outer sync.",
+        "step_s": "One training step of a replica, without any exchange with other replicas.",
+        "wait_s": "Wait for slower replicas at a sync when none is missing.",
+        "sync_s": "One sync of DiLoCo: the all-reduce of the replicas' updates.",
         "start_s": "From the start of the run until all train.",
         "detect_s": "From the death of a process until it is noticed.",
-        "restart_s": "From detection until the trainers are built, in a warm standby.",
+        "restart_s": "From detection until the trainers are built, in spare processes (recovery.standby).",
         "cold_restart_s": "The same in new processes.",
-        "standby_s": "From the first step of a replica until its standby is warm.",
+        "standby_s": "From the first step of a replica until its spare processes are ready.",
         "allocate_s": "Time to allocate a replacement host.",
         "transfer_s": "State transfer, from built trainers until the replica trains.",
         "checkpoint_s": "Time that the baseline pauses to write a checkpoint, or to read one.",
@@ -86,12 +87,12 @@ FLAGS: tuple[click.Option, ...] = (
         type=FiniteFloat(0, 1),
         default=0.6,
         show_default=True,
-        help="Fraction that are accelerator failures; the rest are process deaths.",
+        help="Fraction that are GPU failures; the rest are process deaths.",
     ),
     click.Option(
         ["--link_gbit_s"],
         type=_POSITIVE,
-        default=400.0,
+        default=float(LINKS_GBIT_S[-1]),
         show_default=True,
         help="Link speed of a host, used to estimate unmeasured times of syncs, gradients and transfers.",
     ),
@@ -108,7 +109,7 @@ FLAGS: tuple[click.Option, ...] = (
         help="Checkpoint interval of the checkpoint-and-restart baseline. [default: the optimum]",
     ),
     click.Option(
-        ["--cost_per_hour"], type=FiniteFloat(min=0), help="Price of one accelerator hour, for the cost of wasted time."
+        ["--cost_per_hour"], type=FiniteFloat(min=0), help="Price of one GPU hour, for the cost of wasted time."
     ),
     click.Option(
         ["--seed"], type=click.IntRange(min=0), default=0, show_default=True, help="Random seed of the failures."

@@ -1,7 +1,7 @@
 """The durations that a simulation needs: given by a flag, measured in a run, or assumed.
 
-The assumptions describe current, otherwise idle accelerators. None was fitted to a result or measured on a cluster, so
-replace them where possible.
+The assumed times of steps, exchanges and transfers are the dry run's (``tools/planning/``). They describe current,
+otherwise idle accelerators. None was measured on a cluster, so replace them where possible.
 """
 
 from __future__ import annotations
@@ -12,18 +12,15 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields, replace
 
 from elastic_train.config import ConfigError, RunConfig
+from elastic_train.config.derived import inner_state_bytes
+from elastic_train.config.model.parameter_count import whole
+from elastic_train.config.model.schema import shape_of
 from elastic_train.observe import messages
-from elastic_train.tools.planning.averaging import BACKWARD, diloco_cost, gradient_cost
-from elastic_train.tools.planning.plan import plan_of
-from elastic_train.tools.planning.traffic import ACCELERATOR_TFLOPS, seconds
+from elastic_train.tools.planning.averaging import ExchangeCost, all_reduce_cost, diloco_cost, gradient_cost
+from elastic_train.tools.planning.traffic import ACCELERATOR_TFLOPS, seconds, step_seconds, traffic_of
 
-_LEAST_STEP_S = 0.05
-"""Step time of a model too small to keep an accelerator busy."""
 _STORAGE_BYTES_S = 10e9
-_SAVED_BYTES = 12
-"""Checkpoint bytes per parameter: its value and both moments."""
-_BASELINE_BYTES = 8
-"""Sent for one parameter by an all-reduce of float32 gradients among many replicas."""
+"""Of the baseline, whose hosts all write at once. ``recovery.save_mb_per_s`` is the rate of a single replica."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,10 +92,6 @@ class Inputs:
     def by_name(self) -> dict[str, Duration]:
         return {field.name: getattr(self, field.name) for field in fields(self)}
 
-    def with_durations(self, durations: Mapping[str, Duration]) -> Inputs:
-        """Return a copy with these durations replaced."""
-        return replace(self, **durations)
-
 
 def given(flags: Mapping[str, str | None]) -> dict[str, Duration]:
     """Parse the duration flags. Raises ConfigError."""
@@ -117,67 +110,44 @@ def given(flags: Mapping[str, str | None]) -> dict[str, Duration]:
 
 def inputs_of(config: RunConfig, link_gbit_s: float, known: Mapping[str, Duration]) -> Inputs:
     """Return the ``known`` durations, and assume the others. An assumed exchange follows those that are known."""
-    inputs = assumed(config, link_gbit_s).with_durations(known)
-    step_s, exchange = inputs.step_s.mean, known.get("exchange_s")
-    derived = {
-        "exchange_s": _exchange(config, link_gbit_s, step_s, known.get("sync_s")),
-        "baseline_exchange_s": exchange or _baseline_exchange(config, link_gbit_s, step_s),
-    }
-    if exchange is not None and exchange.values and (gradient_bytes := gradient_cost(config).host_bytes):
+    diloco, gradients = diloco_cost(config), gradient_cost(config)
+    step = known.get("step_s") or Duration.of(step_seconds(config), f"assumed: {ACCELERATOR_TFLOPS} TFLOP/s a GPU")
+    link = f"assumed: {link_gbit_s:g} Gbit/s for each host"
+
+    def whole_exchange(cost: ExchangeCost) -> Duration:
+        is_link_slower = seconds(cost.host_bytes, link_gbit_s) >= cost.work_s
+        source = link if is_link_slower else "assumed: a rank's own work, which is slower than the link"
+        return Duration.of(cost.whole_s(link_gbit_s), source)
+
+    def exposed(cost: ExchangeCost, exchange: Duration) -> Duration:
+        source = f"{exchange.source}; the part that outlasts the last backward pass"
+        return Duration.of(cost.exposed_s(exchange.mean, step.mean), source)
+
+    sync, exchange = whole_exchange(diloco), whole_exchange(gradients)
+    if diloco.host_bytes:
+        ratio = gradients.host_bytes / diloco.host_bytes
+        if "sync_s" in known:
+            exchange = Duration.of(known["sync_s"].mean * ratio, "assumed: the bytes a second of sync_s")
         # The measured links are no faster for DiLoCo.
-        least_s = exchange.mean * diloco_cost(config).host_bytes / gradient_bytes
-        if least_s > inputs.sync_s.mean:
-            derived["sync_s"] = Duration.of(least_s, "assumed: the bytes a second of exchange_s")
-    return inputs.with_durations(derived | dict(known))
-
-
-def _baseline_exchange(config: RunConfig, link_gbit_s: float, step_s: float) -> Duration:
-    """The baselines have none of this program's copies, nor its settings."""
-    plan, replicas, hosts = plan_of(config), config.orchestrator.replicas, config.orchestrator.hosts_per_replica
-    host_bytes = _BASELINE_BYTES * plan.parameters * (replicas - 1) // replicas // hosts
-    return Duration.of(
-        max(0.0, seconds(host_bytes, link_gbit_s) - BACKWARD * step_s / plan.tokens.passes),
-        f"assumed: {link_gbit_s:g} Gbit/s for each host; the part that outlasts the last backward pass",
-    )
-
-
-def _exchange(config: RunConfig, link_gbit_s: float, step_s: float, sync: Duration | None = None) -> Duration:
-    gradients = gradient_cost(config)
-    whole_s, rate = gradients.whole_s(link_gbit_s), f"{link_gbit_s:g} Gbit/s for each host"
-    if whole_s > seconds(gradients.host_bytes, link_gbit_s):
-        rate = "a rank's copies and gloo, which are slower than the link"
-    if sync is not None and (sync_bytes := diloco_cost(config).host_bytes):
-        whole_s, rate = sync.mean * gradients.host_bytes / sync_bytes, "the bytes a second of sync_s"
-    return Duration.of(
-        gradients.added_s(whole_s, step_s), f"assumed: {rate}; the part that outlasts the last backward pass"
-    )
-
-
-def assumed(config: RunConfig, link_gbit_s: float) -> Inputs:
-    """Estimate all inputs from the config and a host's link speed."""
-    plan = plan_of(config)
-    flops = 6 * plan.parameters * plan.tokens.replica_step / config.orchestrator.procs_per_replica
-    step_s = max(flops / (ACCELERATOR_TFLOPS * 1e12), _LEAST_STEP_S, config.debug.min_step_s)
-    link = f"assumed: {link_gbit_s:g} Gbit/s for each host, and nothing slower"
-    hosts = config.orchestrator.hosts_per_replica
-    return Inputs(
-        step_s=Duration.of(
-            step_s,
-            f"assumed: {ACCELERATOR_TFLOPS} TFLOP/s an accelerator, 6 for each parameter and token",
-        ),
+        elif (seen := known.get("exchange_s")) and seen.values and seen.mean / ratio > sync.mean:
+            sync = Duration.of(seen.mean / ratio, "assumed: the bytes a second of exchange_s")
+    baseline = all_reduce_cost(config)
+    assumed = Inputs(
+        step_s=step,
         wait_s=Duration.of(0.0, "assumed: all are equally fast"),
-        sync_s=Duration.of(seconds(diloco_cost(config).host_bytes, link_gbit_s), link),
+        sync_s=sync,
         start_s=Duration.of(120.0, "assumed"),
         detect_s=Duration.of(0.5, "assumed"),
         restart_s=Duration.of(30.0, "assumed"),
         cold_restart_s=Duration.of(90.0, "assumed"),
         standby_s=Duration.of(90.0, "assumed"),
         allocate_s=Duration.of(300.0, "assumed: there are hosts in reserve"),
-        transfer_s=Duration.of(seconds(plan.traffic.state_replica // hosts, link_gbit_s), link),
+        transfer_s=Duration.of(seconds(traffic_of(config).state_host, link_gbit_s), link),
         checkpoint_s=Duration.of(
-            _SAVED_BYTES * plan.parameters / _STORAGE_BYTES_S,
+            inner_state_bytes(config, whole(shape_of(config.model))) / _STORAGE_BYTES_S,
             f"assumed: {_STORAGE_BYTES_S / 1e9:.0f} GB/s to and from storage",
         ),
-        exchange_s=_exchange(config, link_gbit_s, step_s),
-        baseline_exchange_s=_baseline_exchange(config, link_gbit_s, step_s),
+        exchange_s=exposed(gradients, exchange),
+        baseline_exchange_s=known.get("exchange_s") or exposed(baseline, whole_exchange(baseline)),
     )
+    return replace(assumed, **known)

@@ -15,14 +15,14 @@ from elastic_train.config.engines import engines_text
 from elastic_train.observe import messages
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.storage.line_file import to_json_value
-from elastic_train.tools.planning.averaging import LEAST_SPEED, RULE
-from elastic_train.tools.simulation.comparison import GRADIENTS, Comparison, Scenario, compare, sized
+from elastic_train.tools.planning.averaging import LEAST_SPEED, RULE, chosen_averaging
+from elastic_train.tools.simulation.comparison import GRADIENTS, LOCKSTEP, RELOAD, Comparison, Scenario, compare, sized
 from elastic_train.tools.simulation.failure_rates import FailureRates
 from elastic_train.tools.simulation.inputs import Inputs, given, inputs_of
 from elastic_train.tools.simulation.measured import measured
 from elastic_train.tools.simulation.outcome import Outcome
 
-_COLUMNS = ("", "efficiency", "counts", "participants", "commits", "tokens", "wasted accelerator time")
+_COLUMNS = ("", "efficiency", "useful", "replicas", "syncs or checkpoints", "tokens", "wasted GPU time")
 _DECIDING = ("step_s", "sync_s", "exchange_s")
 
 
@@ -51,23 +51,24 @@ def simulate(
     sizes = [sized(config, count) for count in hosts or (present,)]
     scenario = Scenario(
         rates=FailureRates(mtbf_hours=mtbf_hours, host_share=host_share, device_share=device_share),
+        link_gbit_s=link_gbit_s,
         seconds=None if hours is None else 3600 * hours,
         checkpoint_every_s=checkpoint_every_s,
         jitter=jitter,
         seed=seed,
     )
-    inputs = inputs_of(sizes[-1], link_gbit_s, ({} if run_dir is None else measured(run_dir)) | given(durations))
+    known = ({} if run_dir is None else measured(run_dir)) | given(durations)
     for note in _left_out(config):
         click.echo(f"note: {note}", err=True)
-    comparisons = [compare(size, inputs, scenario) for size in sizes]
+    comparisons = [compare(size, inputs_of(size, link_gbit_s, known), scenario) for size in sizes]
     if config.diloco.constant_batch and any(map(_loses_by_waiting, comparisons)):
         click.echo(
             "note: averaged gradients wait while survivors train a missing replica's micro-batches: try more and "
             "smaller ones, or --diloco.constant_batch false",
             err=True,
         )
-    json_text = json.dumps(as_dict(comparisons, inputs, scenario, cost_per_hour))
-    for line in [json_text] if as_json else lines(comparisons, inputs, scenario, cost_per_hour):
+    json_text = json.dumps(as_dict(comparisons, scenario, cost_per_hour))
+    for line in [json_text] if as_json else lines(comparisons, scenario, cost_per_hour):
         click.echo(line)
     if out is not None:
         from elastic_train.tools.simulation.chart import draw
@@ -78,11 +79,9 @@ def simulate(
     return 0
 
 
-def lines(
-    comparisons: Sequence[Comparison], inputs: Inputs, scenario: Scenario, cost_per_hour: float | None
-) -> Iterator[str]:
-    """Yield the inputs, then a table for each cluster size."""
-    durations = inputs.by_name()
+def lines(comparisons: Sequence[Comparison], scenario: Scenario, cost_per_hour: float | None) -> Iterator[str]:
+    """Yield the inputs of the last cluster size, then a table for each size."""
+    durations = comparisons[-1].inputs.by_name()
     widest = max(len(str(duration)) for duration in durations.values())
     yield "inputs, as --help explains them:"
     for name, duration in durations.items():
@@ -93,30 +92,23 @@ def lines(
     for comparison in comparisons:
         yield ""
         yield from _table(comparison, cost_per_hour)
+        if own := [f"{name} {d}" for name, d in comparison.inputs.by_name().items() if d != durations[name]]:
+            yield f"  other inputs at this size: {', '.join(own)}"
         yield f"  {_choice_text(comparison)}"
     yield ""
     yield f"the rule: {RULE}"
     if guessed := [name for name in _DECIDING if durations[name].source.startswith("assumed")]:
         advice = "give --link_gbit_s, your own times, or --from a run that has them"
         yield f"the choice rests on assumed {', '.join(guessed)}: {advice}"
-    yield "efficiency: time in inner steps, of all replicas' time; counts: time whose steps are in the model at the end"
+    yield "efficiency: the share of GPU time in training steps; useful: in steps that are in the model at the end"
+    yield f'"{LOCKSTEP}" and "{RELOAD}" are data parallel training, with torchft and without'
 
 
-def as_dict(
-    comparisons: Sequence[Comparison], inputs: Inputs, scenario: Scenario, cost_per_hour: float | None
-) -> dict[str, Any]:
+def as_dict(comparisons: Sequence[Comparison], scenario: Scenario, cost_per_hour: float | None) -> dict[str, Any]:
     """Return inputs and results as strict JSON values."""
     result: dict[str, Any] = to_json_value(
         {
-            "inputs": {
-                name: {
-                    "mean_s": duration.mean,
-                    "least_s": duration.least,
-                    "most_s": duration.most,
-                    "source": duration.source,
-                }
-                for name, duration in inputs.by_name().items()
-            },
+            "inputs": _inputs(comparisons[-1].inputs),
             "mtbf_hours": scenario.rates.mtbf_hours,
             "host_share": scenario.rates.host_share,
             "device_share": scenario.rates.device_share,
@@ -128,6 +120,7 @@ def as_dict(
                     "replicas": comparison.replicas,
                     "accelerators": comparison.accelerators,
                     "checkpoint_every_s": comparison.checkpoint_every_s,
+                    "inputs": _inputs(comparison.inputs),
                     "choice": {
                         "averaging": comparison.averaging,
                         "speed": comparison.speed,
@@ -146,6 +139,13 @@ def as_dict(
     return result
 
 
+def _inputs(inputs: Inputs) -> dict[str, Any]:
+    return {
+        name: {"mean_s": duration.mean, "least_s": duration.least, "most_s": duration.most, "source": duration.source}
+        for name, duration in inputs.by_name().items()
+    }
+
+
 def wasted_hours(outcome: Outcome, accelerators: int) -> float:
     """Accelerator hours that left nothing in the model."""
     return (1 - outcome.useful) * accelerators * outcome.seconds / 3600
@@ -153,11 +153,17 @@ def wasted_hours(outcome: Outcome, accelerators: int) -> float:
 
 def _choice_text(comparison: Comparison) -> str:
     if comparison.speed is None:
-        return "no choice of diloco.averaging: DiLoCo committed nothing in this time"
+        return "no choice of diloco.averaging: DiLoCo finished no sync in this time"
     shares = comparison.ours(GRADIENTS).shares
-    return (
+    choice = (
         f'take diloco.averaging = "{comparison.averaging}": averaged gradients train {comparison.speed:.1%} of '
-        f"DiLoCo's tokens a second; {shares['sync']:.1%} of their time is the exchange, {shares['wait']:.1%} is waiting"
+        f"DiLoCo's tokens a second; {shares['sync']:.1%} of their time is the all-reduce, {shares['wait']:.1%} waiting"
+    )
+    if (planned := chosen_averaging(comparison.dry_run_speed)) == comparison.averaging:
+        return choice
+    return (
+        f'{choice}. The dry run\'s estimate for this link is {comparison.dry_run_speed:.1%}, and so "{planned}": it '
+        "leaves out failures, waiting, the run's last interval, and times that were given or measured"
     )
 
 
@@ -172,8 +178,8 @@ def _rates_text(scenario: Scenario) -> str:
     if rates.mtbf_hours <= 0:
         return "hosts do not fail by themselves"
     return (
-        f"each host fails once in {rates.mtbf_hours:,g} h on average: the host itself {rates.host_share:.0%}, an "
-        f"accelerator {rates.device_share:.0%}, else a process"
+        f"each host fails once in {rates.mtbf_hours:,g} h on average: the host itself {rates.host_share:.0%}, a "
+        f"GPU {rates.device_share:.0%}, else a process"
     )
 
 
@@ -183,7 +189,7 @@ def _table(comparison: Comparison, cost_per_hour: float | None) -> Iterator[str]
     saved = comparison.checkpoint_every_s
     checkpoints = "never" if math.isinf(saved) else f"every {messages.seconds(saved)}"
     yield (
-        f"{comparison.hosts:,} hosts, {comparison.replicas:,} replicas, {comparison.accelerators:,} accelerators, "
+        f"{comparison.hosts:,} hosts, {comparison.replicas:,} replicas, {comparison.accelerators:,} GPUs, "
         f"{messages.seconds(first.seconds)}; {first.failures:,} failures; checkpoints {checkpoints}"
     )
     method_rows = [
@@ -196,7 +202,7 @@ def _table(comparison: Comparison, cost_per_hour: float | None) -> Iterator[str]
         yield "  " + "  ".join([name.ljust(widths[0]), *(c.rjust(w) for c, w in zip(cells, widths[1:], strict=True))])
     for method, outcome in outcomes.items():
         if outcome.retired:
-            yield f"  {method}: {outcome.retired:,} replicas were given up"
+            yield f"  {method}: {outcome.retired:,} replicas were dropped for the rest of the run"
         if outcome.end:
             yield f"  {method} ended early: {outcome.end}"
 

@@ -36,8 +36,9 @@ def test_a_cluster_config_has_a_replica_for_each_node_with_all_its_accelerators(
     config, plan = planned(name)
     replicas, ranks, _ = CLUSTERS[name]
 
-    assert len(plan.allocations) == replicas
-    assert {allocation.ranks for allocation in plan.allocations} == {(range(ranks),)}
+    lines = plan_lines(config, plan, ())
+    assert f"{replicas} replicas of {ranks} ranks: {replicas * ranks} processes" in lines
+    assert f"  {replicas} jobs from {config.scheduler.kind}, one for each replica, of 1 host" in lines
     assert plan.parameters == total(shape_of(config.model))
 
 

@@ -32,6 +32,11 @@ def test_slurm_signals_earlier_by_the_time_of_the_last_save(tmp_path: Path, rate
     assert f"--signal=B:USR1@{int(config.orchestrator.drain_timeout_s) + 60 + seconds}\n" in script
 
 
+def test_the_time_follows_the_size_of_a_checkpoint_in_bfloat16(tmp_path: Path) -> None:
+    config = loaded("llama3_8b_slurm_h100.toml", **{"training.dtype": "bfloat16"}).config
+    assert f"--signal=TERM@{30 + SAVE_S * 14 // 16}\n" in replica_job(config, tmp_path)
+
+
 def test_a_short_job_keeps_time_to_train_and_is_warned(tmp_path: Path) -> None:
     short = loaded("llama3_8b_slurm_h100.toml", **{"scheduler.slurm.time_limit": "5"})
     assert "--signal=TERM@130\n" in replica_job(short.config, tmp_path)

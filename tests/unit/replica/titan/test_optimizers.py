@@ -110,7 +110,7 @@ def test_the_dry_run_counts_the_moments_that_muon_has(family, flavor):
         orchestrator=OrchestratorConfig(procs_per_replica=1),
     )
 
-    [item] = [item for item in memory_of(config).device if item.name == "moments of the inner optimizer"]
+    [item] = [item for item in memory_of(config).device if item.name == "optimizer state"]
 
     assert item.size == sum(tensor.nbytes for tensor in held)
 

@@ -3,9 +3,10 @@
 import pytest
 
 from elastic_train.config import RunConfig, load_config
-from elastic_train.tools.planning.averaging import advice, diloco_cost, failure_text, gradient_cost, least_link_gbit_s
+from elastic_train.tools.planning.averaging import advice, diloco_cost, failure_text, gradient_cost
 from elastic_train.tools.planning.memory import Item, memory_of
 from elastic_train.tools.planning.plan import plan_lines, plan_of
+from elastic_train.tools.planning.traffic import traffic_of
 from tests.support.paths import CONFIGS
 
 EXAMPLE = CONFIGS / "llama3_8b_slurm_h100_gradients.toml"
@@ -41,7 +42,7 @@ def test_a_rank_keeps_a_mean_and_nothing_of_diloco(dtype, mean, state):
     assert sizes(memory.device)["mean of the gradients"] == mean * SHARD + BUCKET
     assert sizes(memory.host)["copy for a checkpoint"] == state * SHARD
     names = " ".join(sizes(memory.device) | sizes(memory.host))
-    assert not any(word in names for word in ("anchor", "candidate", "snapshot", "feedback", "pseudo"))
+    assert not any(word in names for word in ("last sync", "next sync", "copies of", "feedback", "update"))
 
 
 def test_the_mean_lies_beside_offloaded_parameters():
@@ -66,10 +67,10 @@ def test_a_run_that_changes_to_diloco_needs_the_larger_phase_in_each_place():
 
 @pytest.mark.parametrize(("compression", "encoded"), [("none", 4), ("bf16", 2), ("int4", 2)])
 def test_every_step_sends_all_gradients_and_a_joiner_takes_no_outer_state(compression, encoded):
-    plan = plan_of(config(diloco__compression=compression, diloco__fragments=4))
-    assert plan.traffic.sync_rank == 2 * encoded * SHARD * 7 // 8
-    assert plan.traffic.state_replica == 12 * PARAMETERS
-    assert plan.tokens.sync == 8 * 32 * 8192
+    of = config(diloco__compression=compression, diloco__fragments=4)
+    assert traffic_of(of).sync_rank == 2 * encoded * SHARD * 7 // 8
+    assert traffic_of(of).state_replica == 12 * PARAMETERS
+    assert plan_of(of).tokens.sync == 8 * 32 * 8192
 
 
 @pytest.mark.parametrize("averaging", ["updates", "gradients"])
@@ -97,12 +98,11 @@ def test_gloo_limits_a_fast_link():
 
 
 def test_the_deciding_link_is_where_gradients_keep_four_fifths_of_the_speed():
-    # A step computes for c = 5.263 s, and an exchange takes x. c + x / 20 = 0.8 (c + x - c / 6) gives x = 4 c / 9,
-    # which is 2.339 s for 449.7 Gbit.
-    assert least_link_gbit_s(config()) == 193
+    # A step computes for c = 6.326 s, and an exchange takes x. c + x / 20 = 0.8 (c + x - c / 6) gives x = 4 c / 9,
+    # which is 2.812 s for 449.7 Gbit.
     assert (
         advice(config())
-        == 'take diloco.averaging = "gradients" if a host\'s link has 193 Gbit/s or more, else "updates"'
+        == 'take diloco.averaging = "gradients" if a host\'s link has 160 Gbit/s or more, else "updates"'
     )
 
 
@@ -127,17 +127,20 @@ def test_the_cost_of_a_missing_replica_is_stated(keys, text):
 def test_the_plan_describes_the_phases_that_the_run_has():
     pure, both = shown(config()), shown(config(diloco__gradient_steps=1000))
 
-    assert "a step with averaged gradients sends 7.0 GB from a rank, 56.2 GB from a replica" in pure
-    assert "takes 96.4 GB from its peers" in pure
+    assert "the all-reduce of a step's gradients sends 7.0 GB from a rank, 56.2 GB from a replica" in pure
+    assert "fetches 96.4 GB from the others" in pure
     assert "it trains after 6 steps at the earliest" in pure
-    assert "an outer sync" not in pure
-    assert "up to step 1,000, then change to DiLoCo\n  an outer sync every 20 steps: 41,943,040 tokens; 450 in" in both
-    assert both.index("a step with averaged gradients sends") < both.index("an outer sync sends")
+    assert "a sync sends" not in pure
+    assert "sync every" not in pure
+    assert (
+        "up to step 1,000, then change to DiLoCo\n  the replicas sync every 20 steps: 41,943,040 tokens; 450 " in both
+    )
+    assert both.index("the all-reduce of a step's gradients sends") < both.index("a sync sends")
 
 
 def test_the_plan_compares_both_ways_unless_there_is_nothing_to_compare():
     rows = [" ".join(line.split()) for line in shown(config(diloco__averaging="updates")).splitlines()]
-    # 5.26 s, and 18.0, 4.50 and 1.12 s of which 0.88 s are hidden.
-    assert "averaged gradients 22.4 s 28% 8.88 s 62% 5.51 s 97%" in rows
+    # 6.33 s, and 18.0, 4.50 and 1.12 s of which up to 1.05 s are hidden.
+    assert "averaged gradients 23.3 s 31% 9.77 s 67% 6.40 s 100%" in rows
     assert any(row.startswith("the rule: take averaged gradients if they keep at least 80%") for row in rows)
     assert "the rule" not in shown(config(orchestrator__replicas=1, lighthouse__min_replicas=1))

@@ -77,13 +77,13 @@ def test_a_layer_keeps_what_autograd_keeps(mode):
 
 def test_states_of_adamw_in_float32_are_16_bytes_for_each_parameter():
     shard = share_of(config()).numel
-    states = [size(config(), name) for name in ("parameters", "gradients", "moments of the inner optimizer")]
+    states = [size(config(), name) for name in ("parameters", "gradients", "optimizer state")]
     assert states == [4 * shard, 4 * shard, 8 * shard]
 
 
 def test_bfloat16_halves_the_optimizer_moments():
     halved = config(training={"dtype": "bfloat16"})
-    assert size(halved, "moments of the inner optimizer") * 2 == size(config(), "moments of the inner optimizer")
+    assert size(halved, "optimizer state") * 2 == size(config(), "optimizer state")
 
 
 def test_offloaded_states_are_on_the_host():
@@ -102,7 +102,11 @@ def test_offloaded_states_are_on_the_host():
     ],
 )
 def test_the_outer_sync_takes_what_the_documentation_says(keys, on_host, on_device):
-    kinds = ("anchor and outer momentum", "candidate for both", "snapshots for peers")
+    kinds = (
+        "parameters of the last sync, and outer momentum",
+        "the same for the next sync",
+        "copies of the state for restarted replicas",
+    )
     shard = share_of(config()).numel
     assert sum(size(config(**keys), name, "host") for name in kinds) == on_host * shard
     assert sum(size(config(**keys), name, "device") for name in kinds) == on_device * shard
@@ -111,11 +115,11 @@ def test_the_outer_sync_takes_what_the_documentation_says(keys, on_host, on_devi
 def test_overlap_and_compression_take_memory_where_the_group_has_its_tensors():
     keys = {"overlap_steps": 2, "merge_alpha": 0.5, "fragments": 4, "compression": "int8", "backend": "nccl"}
     shard = share_of(config()).numel
-    assert size(config(diloco=keys), "stored pseudo-gradient") == shard
+    assert size(config(diloco=keys), "update that is being averaged") == shard
     assert size(config(diloco=keys), "error feedback") == 8 * shard + 8 * shard // 4
     on_host = config(diloco={**keys, "backend": "gloo"})
-    assert size(on_host, "stored pseudo-gradient") == 0
-    assert size(on_host, "stored pseudo-gradient", "host") == shard
+    assert size(on_host, "update that is being averaged") == 0
+    assert size(on_host, "update that is being averaged", "host") == shard
 
 
 def test_page_locked_error_feedback_is_rounded_up_as_torch_allocates_it():

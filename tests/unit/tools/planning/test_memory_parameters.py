@@ -1,4 +1,4 @@
-"""Parameters by count: against torchtitan's models, built without memory."""
+"""Parameters and FLOPs by count: against torchtitan's models, built without memory."""
 
 import math
 from dataclasses import replace
@@ -9,7 +9,7 @@ import torch
 
 from elastic_train.config import ModelConfig, OrchestratorConfig, ParallelismConfig, RunConfig
 from elastic_train.config.model.flavors import FLAVORS, FOR_ANY_TOKENIZER, Flavor
-from elastic_train.config.model.parameter_count import Weight, active, layer, total
+from elastic_train.config.model.parameter_count import Weight, active, flops_per_token, layer, total
 from elastic_train.tools.planning.memory import share_of
 
 LLAMA_8B = FLAVORS["llama3"]["8B"]
@@ -31,12 +31,14 @@ def config(flavor: Flavor = "8B", procs: int = 8, **degrees: Any) -> RunConfig:
         for flavor, shape in flavors.items()
     ],
 )
-def test_counted_parameters_match_the_built_model(name, flavor):
+def test_counted_parameters_and_flops_match_the_built_model(name, flavor):
     from elastic_train.replica.titan.models import model_spec
 
     shape = FLAVORS[name][flavor]
+    model_config = model_spec(shape).model
     with torch.device("meta"):
-        model = model_spec(shape).model.build()
+        model = model_config.build()
+    assert flops_per_token(shape, 4096) == model_config.get_nparams_and_flops(model, 4096)[1]
     # A shared parameter is there once.
     assert total(shape) == sum(math.prod(parameter.shape) for parameter in model.parameters())
     for number in (0, shape.layers - 1):

@@ -8,7 +8,7 @@ import pytest
 from elastic_train.config import DilocoConfig, RunConfig, load_config
 from elastic_train.tools.planning.machine_fit import torch_notes
 from elastic_train.tools.planning.plan import plan_lines, plan_of
-from elastic_train.tools.planning.traffic import Rates, accelerated_sync_seconds, sync_seconds
+from elastic_train.tools.planning.traffic import Rates, accelerated_sync_seconds, sync_seconds, traffic_of
 from tests.support.paths import CONFIGS
 
 
@@ -20,13 +20,9 @@ def shown(config: RunConfig, requests: Any = ()) -> str:
     return "\n".join(plan_lines(config, plan_of(config), requests))
 
 
-def test_plan_of_the_8b_example_has_its_ranks_tokens_and_syncs():
+def test_plan_of_the_8b_example_has_its_tokens_and_syncs():
     plan = plan_of(config())
 
-    assert [allocation.name for allocation in plan.allocations] == ["replica_0", "replica_1", "replica_2", "replica_3"]
-    assert plan.allocations[0].ranks == (range(8),)
-    assert plan.processes == 32
-    assert {degree.name: degree.ranks for degree in plan.degrees if degree.ranks > 1} == {"FSDP": 8}
     assert plan.tokens.replica_step == 8 * 8192
     assert plan.tokens.step == 4 * 8 * 8192
     assert plan.tokens.sync == 20 * 4 * 8 * 8192
@@ -34,10 +30,9 @@ def test_plan_of_the_8b_example_has_its_ranks_tokens_and_syncs():
     assert (plan.schedule.interval, plan.schedule.outer_steps) == (20, 50)
 
 
-def test_ranks_are_on_the_hosts_of_their_replica_in_order():
+def test_ranks_are_spread_evenly_over_the_hosts_of_their_replica():
     spread = {"scheduler.kind": "process", "orchestrator.hosts_per_replica": "2", "training.steps": "10"}
-    plan = plan_of(config(**spread))
-    assert plan.allocations[3].ranks == (range(4), range(4, 8))
+    assert "a replica's ranks: FSDP 8; 4 on each of its 2 hosts\n" in shown(config(**spread))
 
 
 def test_a_larger_batch_takes_more_passes_and_not_more_ranks():
@@ -64,42 +59,41 @@ def test_plan_text_has_layout_memory_and_traffic():
     for expected in (
         "8,030,261,248 parameters; nothing was started",
         "4 replicas of 8 ranks: 32 processes",
-        "replica_0 to replica_3: host 0 ranks 0 to 7",
-        "FSDP 8",
-        "an outer sync every 20 steps: 5,242,880 tokens; 50 in all",
+        "a replica's ranks: FSDP 8\n",
+        "the replicas sync every 20 steps: 5,242,880 tokens; 50 syncs in all",
         "     4.0 GB  parameters",
-        "     8.0 GB  anchor and outer momentum",
+        "     8.0 GB  parameters of the last sync, and outer momentum",
         "sends 6.0 GB from a rank, 48.2 GB from a replica (uncompressed)",
-        "takes 128.5 GB from its peers",
+        "fetches 128.5 GB from the others",
     ):
         assert expected in text
 
 
 def test_plan_text_omits_items_without_memory():
     text = shown(config(**{"recovery.standby": "false"}))
-    assert "standby" not in text
+    assert "spare processes" in shown(config())
+    assert "spare processes" not in text
     assert "error feedback" not in text
 
 
 def test_outer_state_is_listed_under_the_anchor_device():
     lines = shown(config(**{"diloco.anchor_device": '"device"'})).splitlines()
-    host = next(number for number, line in enumerate(lines) if line.startswith("memory of a rank on its host"))
-    assert "anchor and outer momentum" in "\n".join(lines[:host])
-    assert "anchor and outer momentum" not in "\n".join(lines[host:])
+    host = next(number for number, line in enumerate(lines) if line.startswith("host memory of a rank"))
+    assert "parameters of the last sync, and outer momentum" in "\n".join(lines[:host])
+    assert "parameters of the last sync, and outer momentum" not in "\n".join(lines[host:])
 
 
 def test_single_replica_sends_nothing():
     alone = config(**{"orchestrator.replicas": "1"})
-    plan = plan_of(alone)
-    assert plan.traffic.sync_rank == 0
-    assert "Gbit/s" not in next(line for line in shown(alone).splitlines() if "an outer sync sends" in line)
+    assert traffic_of(alone).sync_rank == 0
+    assert "Gbit/s" not in next(line for line in shown(alone).splitlines() if "a sync sends" in line)
 
 
 @pytest.mark.parametrize("file", sorted(CONFIGS.glob("llama3_*.toml")), ids=lambda file: file.stem)
 def test_every_config_has_a_plan(file):
     loaded = load_config(file, {}, {}).config
     plan = plan_of(loaded)
-    assert len(plan.allocations) == loaded.orchestrator.replicas
+    assert f"\n{loaded.orchestrator.replicas} replicas of " in shown(loaded)
     assert plan.memory.on_device > 0
     assert dataclasses.asdict(plan)["parameters"] == plan.parameters
 
@@ -155,5 +149,5 @@ def test_plan_warns_when_a_state_cannot_arrive_within_two_intervals():
     def plan(sync_every):
         return shown(config(**{"scheduler.kind": "slurm", "diloco.sync_every": str(sync_every)}))
 
-    assert "warning: below 20 Gbit/s the state takes longer than two intervals (each 26.3 s" in plan(20)
+    assert "warning: below 16 Gbit/s the others sync more than twice meanwhile (every 31.6 s" in plan(20)
     assert "warning" not in plan(100)

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.config import ModelConfig, OrchestratorConfig, RunConfig
+from elastic_train.config import ModelConfig, OptimizerConfig, OrchestratorConfig, RunConfig, TrainingConfig
 from elastic_train.diloco.compress import BLOCK, make_codec
 from elastic_train.tools.planning.memory import share_of
 from elastic_train.tools.planning.traffic import seconds, traffic_of
@@ -43,8 +43,20 @@ def test_fragments_divide_the_bytes_of_a_sync():
 
 def test_a_replica_sends_what_its_ranks_do():
     traffic = traffic_of(config(procs=4))
-    assert (traffic.sync_replica, traffic.state_replica) == (4 * traffic.sync_rank, 4 * traffic.state_rank)
-    assert traffic.state_rank == 16 * share_of(config(procs=4)).numel
+    assert traffic.sync_replica == 4 * traffic.sync_rank
+    assert traffic.state_replica == 4 * 16 * share_of(config(procs=4)).numel
+
+
+@pytest.mark.parametrize(
+    ("sections", "of_parameter", "of_matrix"),
+    [
+        ({"training": TrainingConfig(dtype="bfloat16")}, 4 + 4 + 2 + 2, 0),
+        ({"optimizer": OptimizerConfig(name="Muon")}, 4 + 4 + 4 + 4, -4),
+    ],
+)
+def test_a_joiner_fetches_the_outer_state_in_float32_and_the_moments_as_they_are(sections, of_parameter, of_matrix):
+    of = dataclasses.replace(config(procs=1), **sections)
+    assert traffic_of(of).state_replica == of_parameter * share_of(of).numel + of_matrix * share_of(of).matrices
 
 
 def test_transfer_time_is_size_over_link_speed():

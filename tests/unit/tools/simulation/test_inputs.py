@@ -5,7 +5,7 @@ import pytest
 
 from elastic_train.config import ConfigError, EnvironmentProblem, load_config
 from elastic_train.tools.simulation.flags import MEANING
-from elastic_train.tools.simulation.inputs import Duration, Inputs, assumed, given, inputs_of
+from elastic_train.tools.simulation.inputs import Duration, Inputs, given, inputs_of
 from elastic_train.tools.simulation.measured import measured
 from tests.support import walkthrough
 from tests.support.paths import CONFIGS
@@ -73,6 +73,18 @@ def test_the_baselines_have_none_of_this_programs_copies_or_settings():
     assert inputs_of(plain, 100, given({"exchange_s": "1"})).baseline_exchange_s.mean == 1
 
 
+def test_the_baselines_cannot_hide_the_gradients_of_the_embeddings_either():
+    config = load_config(CONFIGS / "llama3_8b.toml", {}, {}).config
+    inputs = inputs_of(config, 100, given({"step_s": "100"}))
+    assert inputs.baseline_exchange_s.mean == pytest.approx(1.5 * 4 * 128_256 * 4096 * 8 / 100e9, abs=0.001)
+
+
+@pytest.mark.parametrize(("dtype", "of_parameter"), [("float32", 12), ("bfloat16", 6)])
+def test_the_baselines_checkpoint_has_parameters_and_moments_in_their_type(dtype, of_parameter):
+    config = load_config(CONFIGS / "llama3_8b.toml", {"training.dtype": dtype}, {}).config
+    assert inputs_of(config, 400, {}).checkpoint_s.mean == pytest.approx(of_parameter * 8_030_261_248 / 10e9)
+
+
 def test_a_sync_is_no_faster_than_the_measured_exchange_of_as_many_bytes():
     config = load_config(CONFIGS / "llama3_8b.toml", {}, {}).config
     slow = {"exchange_s": Duration(least=50.0, most=50.0, values=(50.0,), source="measured")}
@@ -110,20 +122,20 @@ def test_step_time_of_zero_is_refused():
 
 def test_given_durations_override_assumed_ones():
     config = load_config(CONFIGS / "llama3_8b.toml", {}, {}).config
-    both = assumed(config, 400).with_durations(given({"restart_s": "7", "sync_s": None}))
+    both = inputs_of(config, 100, given({"restart_s": "7", "sync_s": None}))
     assert isinstance(both, Inputs)
     assert (both.restart_s.mean, both.restart_s.source) == (7, "given")
-    assert both.sync_s.source.startswith("assumed: 400 Gbit/s")
+    assert both.sync_s.source.startswith("assumed: 100 Gbit/s")
 
 
 def test_slow_link_lengthens_sync_and_transfer_but_not_steps():
     config = load_config(CONFIGS / "llama3_8b.toml", {}, {}).config
-    fast, slow = assumed(config, 400), assumed(config, 40)
-    assert slow.sync_s.mean == pytest.approx(10 * fast.sync_s.mean)
+    fastest, fast, slow, slowest = (inputs_of(config, link, {}) for link in (4000, 400, 40, 4))
+    assert slowest.sync_s.mean == pytest.approx(10 * slow.sync_s.mean)
     assert slow.transfer_s.mean == pytest.approx(10 * fast.transfer_s.mean)
-    assert slow.exchange_s.mean > assumed(config, 100).exchange_s.mean > fast.exchange_s.mean > 0
+    assert slowest.exchange_s.mean > slow.exchange_s.mean > fast.exchange_s.mean > 0
     # On a fast link, gloo is the limit.
-    assert fast.exchange_s.mean == assumed(config, 4000).exchange_s.mean
+    assert (fast.sync_s, fast.exchange_s) == (fastest.sync_s, fastest.exchange_s)
     assert slow.step_s == fast.step_s
 
 

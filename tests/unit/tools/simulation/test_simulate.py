@@ -85,7 +85,7 @@ def test_text_output_has_the_inputs_and_a_table(simulate):
     code, out, _ = simulate("--restart_s", "60:1800", "--cost_per_hour", 2, "--hours", 1)
     assert code == 0
     assert "restart_s            15 min 30 s on average, 1 min 00 s to 30 min 00 s  given" in out
-    assert "3 hosts, 3 replicas, 3 accelerators, 1 h 00 min; 0 failures" in out
+    assert "3 hosts, 3 replicas, 3 GPUs, 1 h 00 min; 0 failures" in out
     assert "h, costs " in out
 
 
