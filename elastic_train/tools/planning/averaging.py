@@ -157,23 +157,29 @@ def failure_text(config: RunConfig) -> str:
 
 def choice_lines(config: RunConfig) -> Iterator[str]:
     """Yield the time of a step in each way and for several links, then the choice with its reason."""
-    computes_s = step_seconds(config)
-    ways = {"DiLoCo": diloco_cost(config), "averaged gradients": gradient_cost(config)}
+    computes = messages.seconds(step_seconds(config))
     halved = replace(config, diloco=replace(config.diloco, compression="bf16"))
-    if is_uncompressed := config.diloco.compression == "none":
-        ways["the same as bf16"] = gradient_cost(halved)
+    is_uncompressed = config.diloco.compression == "none"
     yield (
-        f"DiLoCo or averaged gradients? A step without failures, if it computes for {messages.seconds(computes_s)} "
+        f"DiLoCo or averaged gradients? A step without failures, if it computes for {computes} "
         f"(assumed: GPUs of {ACCELERATOR_TFLOPS} TFLOP/s, {CORES} cores a rank)"
     )
     yield f"  {'link of a host':<18}" + "".join(f"{f'{link} Gbit/s':>19}" for link in LINKS_GBIT_S)
-    for name, cost in ways.items():
-        times = [(cost.step_s(link, computes_s), ways["DiLoCo"].step_s(link, computes_s)) for link in LINKS_GBIT_S]
-        cells = [f"{messages.seconds(own_s)} {diloco_s / own_s:>4.0%}" for own_s, diloco_s in times]
-        yield f"  {name:<18}" + "".join(f"{cell:>19}" for cell in cells)
+    yield from _rows(config, "DiLoCo", "averaged gradients")
+    if is_uncompressed:
+        yield from _rows(halved, "DiLoCo in bf16", "gradients in bf16")
     yield f"  {advice(config)}"
     if is_uncompressed and (links := _gradient_links(halved)) not in ("", _gradient_links(config)):
         yield f'  with diloco.compression = "bf16", averaged gradients are the choice at {links}'
     yield f"  the rule: {RULE}"
     yield f"  {failure_text(config)}"
     yield "  simulate counts failures too, and takes your own --link_gbit_s and --step_s"
+
+
+def _rows(config: RunConfig, of_diloco: str, of_gradients: str) -> Iterator[str]:
+    """Yield for both ways a step's time by link, and the speed as a share of DiLoCo's."""
+    diloco, computes_s = diloco_cost(config), step_seconds(config)
+    for name, cost in ((of_diloco, diloco), (of_gradients, gradient_cost(config))):
+        times = [(cost.step_s(link, computes_s), diloco.step_s(link, computes_s)) for link in LINKS_GBIT_S]
+        cells = [f"{messages.seconds(own_s)} {diloco_s / own_s:>4.0%}" for own_s, diloco_s in times]
+        yield f"  {name:<18}" + "".join(f"{cell:>19}" for cell in cells)

@@ -81,6 +81,11 @@ def test_both_state_the_same_times_and_give_the_same_advice(simulate, name, keys
     assert "dry run" not in choice["reason"]
 
 
+def test_the_dry_runs_row_for_bf16_is_what_simulate_says_with_that_compression(simulate):
+    (size,) = simulate(H100, QWEN | {"diloco.compression": "bf16"}, "--mtbf_hours", 0, "--json")["sizes"]
+    assert re.findall(r"\n  gradients in bf16 .* (\d+%)\n", dry_run(H100, QWEN)) == [f"{size['choice']['speed']:.0%}"]
+
+
 def test_a_single_replica_still_works_on_its_sync(simulate):
     alone = {"orchestrator.replicas": "1"}
     sync_s = simulate("llama3_8b", alone, "--json")["inputs"]["sync_s"]["mean_s"]
