@@ -36,21 +36,6 @@ _CORES = (1, 4, CORES)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Tokens:
-    """Token counts of a run."""
-
-    replica_step: int
-    """Tokens in one inner step of one replica."""
-    step: int
-    """Tokens in one inner step of all of them."""
-    sync: int
-    """From one sync to the next."""
-    run: int
-    passes: int
-    """Forward and backward passes of a rank in one inner step."""
-
-
-@dataclass(frozen=True, kw_only=True)
 class RunPlan:
     """Size, memory and schedule of a run."""
 
@@ -59,7 +44,6 @@ class RunPlan:
     active_parameters: int
     share: Share
     memory: Memory
-    tokens: Tokens
     schedule: OuterSchedule
     on_cpu: bool
     """It is for this machine's processors, so accelerators and links do not matter."""
@@ -81,22 +65,8 @@ def plan_of(config: RunConfig, *, on_cpu: bool = False) -> RunPlan:
         parameters=total(shape_of(config.model)),
         share=share_of(config),
         memory=memory_of(config, accelerated=not on_cpu),
-        tokens=_tokens(config),
         schedule=OuterSchedule.of(config),
         on_cpu=on_cpu,
-    )
-
-
-def _tokens(config: RunConfig) -> Tokens:
-    diloco = phases_of(config)[-1].diloco
-    replica_step = tokens_of_step(config)
-    step = replica_step * config.orchestrator.replicas
-    return Tokens(
-        replica_step=replica_step,
-        step=step,
-        sync=step * (1 if diloco.traits.averages_gradients else diloco.sync_every // diloco.fragments),
-        run=step * config.training.steps,
-        passes=passes_of(config),
     )
 
 
@@ -108,7 +78,7 @@ def plan_lines(config: RunConfig, plan: RunPlan, requests: Sequence[Request]) ->
         "",
         *_layout(config, plan),
         "",
-        *_training(plan),
+        *_training(config, plan.schedule),
         "",
         *_memory(config, plan),
         "",
@@ -154,11 +124,12 @@ def _layout(config: RunConfig, plan: RunPlan) -> Iterator[str]:
     yield f"  the fullest rank has {plan.share.numel:,} parameters, of {_count(plan.share.layers, 'layer')}"
 
 
-def _training(plan: RunPlan) -> Iterator[str]:
-    tokens, schedule = plan.tokens, plan.schedule
-    passes = f", in {tokens.passes} micro-batches" if tokens.passes > 1 else ""
-    yield f"{schedule.steps:,} steps, {tokens.run:,} tokens"
-    yield f"  a step: {tokens.replica_step:,} tokens a replica{passes}, {tokens.step:,} in all"
+def _training(config: RunConfig, schedule: OuterSchedule) -> Iterator[str]:
+    of_replica, passes = tokens_of_step(config), passes_of(config)
+    of_step = of_replica * config.orchestrator.replicas
+    accumulated = f", in {passes} micro-batches" if passes > 1 else ""
+    yield f"{schedule.steps:,} steps, {schedule.steps * of_step:,} tokens"
+    yield f"  a step: {of_replica:,} tokens a replica{accumulated}, {of_step:,} in all"
     if schedule.gradient_steps == schedule.steps:
         yield "  the replicas average their gradients at every step"
         return
@@ -166,7 +137,7 @@ def _training(plan: RunPlan) -> Iterator[str]:
         yield f"  the replicas average their gradients up to step {schedule.gradient_steps:,}, then change to DiLoCo"
     part = "" if schedule.fragments == 1 else f", each time 1/{schedule.fragments} of the model"
     yield (
-        f"  the replicas sync every {_count(schedule.interval, 'step')}{part}: {tokens.sync:,} tokens; "
+        f"  the replicas sync every {_count(schedule.interval, 'step')}{part}: {schedule.interval * of_step:,} tokens; "
         f"{schedule.outer_steps - schedule.gradient_steps:,} syncs in all"
     )
 

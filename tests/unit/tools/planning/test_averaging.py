@@ -70,7 +70,7 @@ def test_every_step_sends_all_gradients_and_a_joiner_takes_no_outer_state(compre
     of = config(diloco__compression=compression, diloco__fragments=4)
     assert traffic_of(of).sync_rank == 2 * encoded * SHARD * 7 // 8
     assert traffic_of(of).state_replica == 12 * PARAMETERS
-    assert plan_of(of).tokens.sync == 8 * 32 * 8192
+    assert f"{8 * 32 * 8192:,} in all\n  the replicas average their gradients at every step" in shown(of)
 
 
 @pytest.mark.parametrize("averaging", ["updates", "gradients"])

@@ -23,10 +23,8 @@ def shown(config: RunConfig, requests: Any = ()) -> str:
 def test_plan_of_the_8b_example_has_its_tokens_and_syncs():
     plan = plan_of(config())
 
-    assert plan.tokens.replica_step == 8 * 8192
-    assert plan.tokens.step == 4 * 8 * 8192
-    assert plan.tokens.sync == 20 * 4 * 8 * 8192
-    assert plan.tokens.run == 1000 * 4 * 8 * 8192
+    assert f"\n1,000 steps, {1000 * 4 * 8 * 8192:,} tokens\n" in shown(config())
+    assert f"a step: {8 * 8192:,} tokens a replica, {4 * 8 * 8192:,} in all" in shown(config())
     assert (plan.schedule.interval, plan.schedule.outer_steps) == (20, 50)
 
 
@@ -36,21 +34,17 @@ def test_ranks_are_spread_evenly_over_the_hosts_of_their_replica():
 
 
 def test_a_larger_batch_takes_more_passes_and_not_more_ranks():
-    plan = plan_of(config(**{"training.global_batch_size": "32"}))
-    assert plan.tokens.passes == 4
-    assert plan.tokens.replica_step == 32 * 8192
+    text = shown(config(**{"training.global_batch_size": "32"}))
+    assert f"a step: {32 * 8192:,} tokens a replica, in 4 micro-batches," in text
 
 
 def test_ranks_that_share_a_sequence_read_it_once():
-    plan = plan_of(config(**{"parallelism.tensor_parallel_degree": "4"}))
-    assert plan.tokens.replica_step == 2 * 8192
+    assert f"a step: {2 * 8192:,} tokens a replica" in shown(config(**{"parallelism.tensor_parallel_degree": "4"}))
 
 
 def test_fragments_shorten_the_interval_between_syncs():
-    plan = plan_of(config(**{"diloco.fragments": "4", "diloco.sync_every": "20"}))
-    assert plan.schedule.interval == 5
-    assert plan.tokens.sync == 5 * 4 * 8 * 8192
-    assert plan.schedule.outer_steps == 200 + 3
+    text = shown(config(**{"diloco.fragments": "4", "diloco.sync_every": "20"}))
+    assert f"every 5 steps, each time 1/4 of the model: {5 * 4 * 8 * 8192:,} tokens; {200 + 3} syncs in all" in text
 
 
 def test_plan_text_has_layout_memory_and_traffic():
