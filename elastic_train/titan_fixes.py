@@ -7,9 +7,12 @@ What only a pipeline needs is in ``replica.titan.pipelines``.
 from __future__ import annotations
 
 import functools
+import sys
 import warnings
 from collections.abc import Callable
 from importlib import import_module
+from importlib.util import find_spec
+from types import ModuleType
 from typing import Any
 
 import torch
@@ -24,6 +27,18 @@ DEVICE = detect()
 if not hasattr(dist, "set_timeout"):
     # torchtitan 0.3.0 calls a function that torch has from 2.14 on; before, it had this private name.
     dist.set_timeout = distributed_c10d._set_pg_timeout  # type: ignore[attr-defined]
+
+
+class _AbsentKernels(ModuleType):
+    def __getattr__(self, name: str) -> None:
+        if not name.endswith("_kernel"):
+            raise AttributeError(name)
+
+
+if find_spec("triton") is None:
+    # A CPU's torch comes without triton. Every model of torchtitan imports these kernels, and none of ours uses them.
+    _KERNELS = "torchtitan.distributed.minimal_async_ep.kernels"
+    sys.modules[_KERNELS] = _AbsentKernels(_KERNELS)
 
 
 def _import_without_compiler(module: str) -> None:

@@ -50,7 +50,7 @@ def run_blocks(
     (clone := folder / "clone").mkdir(exist_ok=True)
     (clone / "examples").symlink_to(ROOT / "examples")
     # The script sets these itself, because a prefix may not pass them on.
-    path = os.pathsep.join([str(_make_layered_venv(folder / "venv")), sysconfig.get_path("scripts")])
+    path = os.pathsep.join([str(make_layered_venv(folder / "venv")), sysconfig.get_path("scripts")])
     lines = [
         "set -e -o pipefail",
         "exec < /dev/null",
@@ -72,7 +72,7 @@ def _text_of(page: str) -> str:
     return (ROOT / "docs" / page).read_text(encoding="utf-8")
 
 
-def _make_layered_venv(folder: Path) -> Path:
+def make_layered_venv(folder: Path) -> Path:
     """Return the bin/ of a new environment that sees the test's packages. Its pip adds what is missing to it alone."""
     venv.create(folder, symlinks=True)
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
