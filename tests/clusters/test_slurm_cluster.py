@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import pwd
+import shlex
 import shutil
 import signal
 import subprocess
@@ -32,11 +33,14 @@ from scripts.testbed.slurm import NODES, SlurmTestbed, TestbedFailed
 from tests.support import own_model
 from tests.support.controller_jobs import kill_controller, last_commit
 from tests.support.event_logs import check_invariants, named
+from tests.support.guides import command_blocks, run_blocks, shown_blocks
 from tests.support.paths import ROOT
+from tests.support.repositories import copy_source
 from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
 from tests.support.whole_runs import LEISURELY, inject, wait_for_joint_commit
 
+GUIDE = "llama3-on-slurm.md"
 END_S = 300
 SLURM_S = 120
 """For what SLURM does by itself, such as to find out that a node is down."""
@@ -224,6 +228,39 @@ def test_a_users_defaults_change_no_job(slurm: SlurmTestbed, tmp_path: Path, mon
     defaults.write_text(f"{lines}array=1-3\n", encoding="utf-8")
     with pytest.raises(JobRefused, match=r"defaults:7 adds --array to every job"):
         queue.submit(job_request("b"))
+
+
+def test_the_guide_to_llama_3_runs_as_printed(slurm: SlurmTestbed, tmp_path: Path) -> None:
+    run_dir, blocks = copy_source(tmp_path / "clone") / "outputs/rehearsal", command_blocks(GUIDE)
+
+    def wait_before(beginning: str, incarnation: int) -> None:
+        """The reader waits there until replica 1 has synced with its peer."""
+        wait = f"""from elastic_train.events import read_all; from pathlib import Path; import threading
+log, wanted = Path({str(run_dir / "events.jsonl")!r}), ("sync_committed", 1, {incarnation}, [0, 1])
+keys = ("event", "replica", "incarnation", "participants")
+while not (log.exists() and wanted in [tuple(map(event.get, keys)) for event in read_all(log)]):
+    threading.Event().wait(0.5)"""
+        blocks.insert(position_of(beginning), shlex.join(["python", "-c", wait]))
+
+    def position_of(beginning: str) -> int:
+        return next(position for position, block in enumerate(blocks) if block.startswith(beginning))
+
+    wait_before("squeue", incarnation=0)
+    wait_before("elastic-train status", incarnation=1)
+    # The reader's own commands would obey the site's filters.
+    unset = [word for name in SITE if name.startswith(("SQUEUE_", "SCANCEL_")) for word in ("-u", name)]
+
+    outputs = run_blocks(blocks, tmp_path, timeout_s=2 * END_S, prefix=["env", *unset])
+
+    plan = next(block for block in shown_blocks(GUIDE) if "64 processes" in block)
+    assert set(plan.splitlines()) <= set(outputs[position_of("elastic-train run")].splitlines())
+    assert "2 of 2 replicas take part" in outputs[position_of("elastic-train status")]
+    events = read_all(run_dir / "events.jsonl")
+    check_invariants(events)
+    assert [(event["replica"], event["cause"]) for event in named(events, "failure_detected")] == [(1, "preempted")]
+    assert [event["replica"] for event in named(events, "heal_finished", "run_restored")] == [1]
+    assert f"the model of step {events[-1]['inner_step']}," in outputs[-1]
+    assert "\ndef main(" in outputs[-1]
 
 
 def job_of(slurm: SlurmTestbed, replica: int) -> str:
