@@ -4,23 +4,27 @@
 #   PYTHON         the interpreter that makes the environment, 3.11 or newer
 #   VENV           where the environment lives
 #   ELASTIC_TORCH  the torch to use, decided before anything else could choose one and kept from then on:
-#                    torch==2.13.0   from pip's index (the default: the version of constraints.txt);
+#                    torch==2.13.0   from pip's index (the default, and the version that CI tests most);
 #                    any requirement, wheel or pip options, for a build of 2.13 to 2.16 for one's own
 #                    accelerator: ELASTIC_TORCH='torch==2.14.1 --index-url https://...';
 #                    system          the one that PYTHON has outside of any virtual environment, as in a vendor's image.
 #                  Read when the environment is made: `make distclean` before changing it.
+#   CONSTRAINTS    the versions of the other packages; docs/development.md says how to try the oldest and the newest
 #   PIP_COMPILE    false: do not compile the installed modules in advance
 #   CONFIG, ARGS   what `make run` trains, and further flags: ARGS='--training.steps 50'
 #   WORKERS        processes that share the tests out (0: none, which a debugger needs)
+#   SHARE          the extended tests that test-slow and test-clusters add: none, commit (as in CI), or a share's number
 #   PYTEST_ARGS    further arguments of pytest: PYTEST_ARGS='tests/unit -k policy'
 #                  `make test` runs a test that is named as FILE::TEST even if it is marked slow.
 
 PYTHON        ?= python3
 VENV          ?= .venv
-ELASTIC_TORCH ?= $(shell grep '^torch==' constraints.txt)
+ELASTIC_TORCH ?= torch==2.13.0
+CONSTRAINTS   ?= constraints.txt
 CONFIG        ?= configs/llama3_debug.toml
 ARGS          ?=
 WORKERS       ?= 2
+SHARE         ?= none
 PYTEST_ARGS   ?=
 
 BIN       := $(VENV)/bin
@@ -33,7 +37,7 @@ PIP       := $(BIN)/python -m pip install --quiet --no-compile
 MAKEFLAGS += --no-builtin-rules
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help install venv run test test-slow test-exchange test-clusters test-extended lint format types imports docs docs-check docs-site clean distclean
+.PHONY: help install venv run test test-slow test-clusters test-extended lint format types imports docs docs-check docs-site clean distclean
 
 help:
 	@echo "make install    make $(VENV) and install elastic_train into it"
@@ -41,9 +45,8 @@ help:
 	@echo "make venv       also install the tools for development; all targets below do that"
 	@echo "make test       lint, types, import layers, docs, then the tests that are not marked slow"
 	@echo "make test-slow  the tests that are marked slow: most whole runs"
-	@echo "make test-exchange    the tests of the exchange between replicas alone, as for another torch"
-	@echo "make test-clusters    the tests on real SLURM, Kubernetes, SkyPilot, Prometheus and S3; needs root and micromamba"
-	@echo "make test-extended    further cases of the slow and the cluster tests, for which CI has no time"
+	@echo "make test-clusters    real SLURM, Kubernetes and S3, installs, the guides; needs root and micromamba"
+	@echo "make test-extended    further cases of the slow and the cluster tests, of which CI runs one share"
 	@echo "make lint | types | imports | docs-check    one of these checks"
 	@echo "make format     apply ruff's formatting and safe fixes"
 	@echo "make docs       write the generated pages of docs/ anew"
@@ -68,16 +71,13 @@ ifneq ($(ELASTIC_TORCH),system)
 endif
 	@$(BIN)/python -c 'from importlib.metadata import version; print("torch==" + version("torch"))' > $@ 2> /dev/null || { \
 	  echo "There is no torch in $(VENV): ELASTIC_TORCH='$(ELASTIC_TORCH)' gives none." >&2; \
-	  echo "If your torch is in a virtual environment, install into that one: ELASTIC_TORCH=system pip install ." >&2; exit 1; }
+	  echo "If your torch is in a virtual environment, install into that one: pip install ." >&2; exit 1; }
 
 $(RUNNABLE): PACKAGE := .
 $(INSTALLED): PACKAGE := .[dev]
-$(RUNNABLE) $(INSTALLED): pyproject.toml constraints.txt | $(TORCH_PIN)
+$(RUNNABLE) $(INSTALLED): pyproject.toml $(CONSTRAINTS) | $(TORCH_PIN)
 	@echo "installing $(PACKAGE) beside $$(cat $(TORCH_PIN))"
-	@# Another version of torch brings its own triton.
-	@if grep -qxF "$$(cut -d+ -f1 $(TORCH_PIN))" constraints.txt; then cat constraints.txt; \
-	  else grep -vE '^(torch|triton)==' constraints.txt; fi > $(VENV)/constraints.txt
-	@$(PIP) -c $(VENV)/constraints.txt -c $(TORCH_PIN) -e '$(PACKAGE)'
+	@$(PIP) -c $(CONSTRAINTS) -c $(TORCH_PIN) -e '$(PACKAGE)'
 ifneq ($(PIP_COMPILE),false)
 	@# Images often forbid Python to keep what it compiles. As with pip, a library's file that does not compile is no error.
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/site-packages/.*/tests/' $(VENV)/lib elastic_train scripts || true
@@ -97,14 +97,11 @@ test: $(INSTALLED)
 
 # Tests are handed out one by one, so that the whole runs come first and the shorter unit tests fill the end.
 test-slow: $(INSTALLED)
-	$(BIN)/python -m pytest -n $(WORKERS) --dist load --maxschedchunk 1 -m 'slow and not extended' $(PYTEST_ARGS)
-
-test-exchange: $(INSTALLED)
-	$(BIN)/python -m pytest -n $(WORKERS) $(addprefix tests/unit/,exchange diloco/test_peer_collectives.py diloco/test_attempt.py peer_ckpt/test_channel.py) $(PYTEST_ARGS)
+	$(BIN)/python -m pytest -n $(WORKERS) --dist load --maxschedchunk 1 -m slow --share $(SHARE) $(PYTEST_ARGS)
 
 # The first test may have to install the cluster's programs. The tests of a file share a cluster, and mostly wait.
 test-clusters: $(INSTALLED)
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --timeout 1200 -m 'not extended' tests/clusters $(PYTEST_ARGS)
+	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --timeout 1200 --share $(SHARE) tests/clusters $(PYTEST_ARGS)
 
 # OUTAGE_S: how long the S3 server stays away in its test.
 test-extended: $(INSTALLED)

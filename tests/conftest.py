@@ -31,6 +31,8 @@ TESTS = Path(__file__).parent
 # These run only when they are named, as by `make test-clusters`.
 collect_ignore = ["clusters"]
 
+pytest_plugins = ["tests.support.durations"]
+
 limit_dns_timeout()
 
 # torch's idle threads would spin on the cores that the other tests need. It reads this when it is imported.

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from collections import ChainMap, Counter
 from collections.abc import Iterator
 
 import pytest
@@ -10,14 +11,17 @@ from elastic_train.storage import store_path
 from scripts.testbed.kubernetes import KubernetesTestbed
 from scripts.testbed.kubernetes_programs import NoCluster
 from scripts.testbed.object_store import ObjectStore
+from tests.support.durations import stored
 from tests.support.skipping import skip_outside_ci
 
-LONGEST = ("test_slurm_cluster.py", "test_skypilot.py", "test_kubernetes_run.py", "test_object_store.py")
 
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Begin with the longest files, so that the workers end together."""
-    items.sort(key=lambda item: LONGEST.index(item.path.name) if item.path.name in LONGEST else len(LONGEST))
+    seconds, of_file = ChainMap(*stored(config.rootpath).values()), Counter()
+    for item in items:
+        of_file[item.path] += seconds.get(item.nodeid, 0)
+    items.sort(key=lambda item: -of_file[item.path])
 
 
 @pytest.fixture(scope="module")

@@ -58,7 +58,6 @@ def interpreters(launched: LaunchedRun) -> dict[int, Path]:
     return programs
 
 
-@pytest.mark.extended
 def test_a_run_on_condas_python_recovers_from_a_kill(
     python: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

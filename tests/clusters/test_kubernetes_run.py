@@ -17,7 +17,7 @@ from scripts.testbed.kubernetes_programs import ClusterFailed
 from scripts.testbed.launched_run import WITHOUT_HOLDOUT
 from tests.support import own_model
 from tests.support.controller_jobs import kill_controller, last_commit
-from tests.support.event_logs import check_invariants
+from tests.support.event_logs import check_invariants, named
 from tests.support.probe_pods import Port, reached, start_probes
 from tests.support.whole_runs import LEISURELY
 
@@ -120,6 +120,27 @@ def assert_only_the_run_and_its_monitoring_reach_it(run: AppliedRun) -> None:
         wait_for(lambda pod=stranger: reached(cluster, pod, ports) == ports, f"{stranger} is still kept out", 30)
     for probe in (*strangers, *members, *scrapers):
         cluster.kubectl("delete", "-n", probe.namespace, f"pod/{probe.name}", "--wait=false")
+
+
+def test_a_run_replaces_a_deleted_pod_and_its_job_ends_cleanly(cluster, namespace):
+    run = AppliedRun(cluster, namespace, "--orchestrator.replicas", "2")
+
+    def syncs_of_both(incarnation: int) -> list[dict]:
+        return named(run.events(), "sync_committed", participants=[0, 1], incarnation=incarnation)
+
+    run.wait(lambda: syncs_of_both(0), "the replicas have not synced")
+    deleted, kept = (pod["metadata"]["name"] for pod in run.pods("worker"))
+    run.kubectl("delete", f"pod/{deleted}", "--now", "--wait=false")
+    run.wait(lambda: syncs_of_both(1), "the replica has not come back")
+
+    (failure,), (healed,) = run.events("failure_detected"), run.events("heal_finished")
+    assert failure["replica"] == healed["replica"]
+    assert {deleted, kept} & {pod["metadata"]["name"] for pod in run.pods("worker")} == {kept}
+    assert not run.events("run_restored")
+    run.kubectl("delete", f"job/{RUN}", "--wait=false")
+    wait_for(lambda: run.events("run_finished"), "the run has not ended", TRAIN_S)
+    assert run.events("run_finished")[0]["status"] == "interrupted"
+    check_invariants(run.events())
 
 
 @pytest.mark.extended

@@ -233,6 +233,33 @@ def run_command(*words, **variables):
     return subprocess.run(words, env=os.environ | variables, capture_output=True, text=True, timeout=END_S, check=False)
 
 
+def test_a_run_that_loses_its_only_replica_goes_on_from_the_store(folder, tmp_path):
+    flags = {
+        "checkpoint.folder": folder,
+        "checkpoint.enable": "true",
+        "checkpoint.interval": 4,
+        "diloco.sync_every": 4,
+        "training.steps": 100000,
+        "orchestrator.replicas": 1,
+        "recovery.standby": "false",
+    }
+    with LaunchedRun("llama3_tiny.toml", tmp_path / "run", as_flags(flags)) as run:
+        run.wait_for_event("checkpoint_saved", END_S)
+        os.kill(process_of_rank(run.events(), 0, 0).pid, signal.SIGKILL)
+        restored = run.wait_for_event("run_restored", END_S)
+        first = run.wait_for_event("sync_committed", END_S, lambda event: event["seq"] > restored["seq"])
+        run.process.send_signal(signal.SIGINT)
+        assert run.wait(END_S) == 130, run.tail()
+    check_invariants(run)
+
+    assert restored["path"] == f"{folder}/step-{first['inner_step'] - 4}"
+    last = run.events()[-1]["inner_step"]
+    assert check(folder / f"step-{last}").info.step == last >= first["inner_step"]
+    assert not (run.run_dir / "checkpoint").exists()
+    planned = run_command("run", "--resume", folder, "--dry_run")
+    assert f"goes on from {folder}/step-{last} " in planned.stdout, planned.stderr
+
+
 @pytest.mark.extended
 def test_hosts_that_share_no_folder_train_restore_resume_and_export(folder, store, tmp_path):
     runs, shell = tmp_path / "runs", tmp_path / "shell"

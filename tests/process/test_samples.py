@@ -16,7 +16,6 @@ FLAGS = [
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * END_S)
-@pytest.mark.extended
 def test_every_sample_counts_once_whichever_replica_is_killed(launch: Launch) -> None:
     run = launch("llama3_tiny.toml", *FLAGS, "--faults.at", '["0.0@8:kill", "1.0@12/commit:kill"]')
     # So that a replica has the state when the last one is killed.

@@ -25,7 +25,6 @@ FLAGS = (
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_stalls_harm_no_replica_and_a_killed_one_comes_back_meanwhile(
     tmp_path: Path, fork_server: psutil.Process
 ) -> None:
