@@ -37,7 +37,7 @@ def choose_merge_alpha(diloco: DilocoConfig, chosen: Collection[str], resumed: M
     """
     if not diloco.overlap_steps or diloco.traits.outer_state is None:
         return ChosenAlpha({})
-    steps = f"the inner steps beside a sync ({_OVERLAP} = {diloco.overlap_steps})"
+    steps = f"the steps beside a sync ({_OVERLAP} = {diloco.overlap_steps})"
     loss = f"each sync discards what {steps} learned, though their samples count; {_WITH_OVERLAP} keeps half of it"
     if MERGE_ALPHA in chosen:
         return ChosenAlpha({}, () if diloco.merge_alpha else (f"{MERGE_ALPHA} = 0.0: {loss}",))

@@ -30,7 +30,7 @@ def optimizer_notes(config: RunConfig) -> Iterator[str]:
     if config.training.dtype == "bfloat16" and config.diloco.traits.outer_state is OuterStateKind.LIKE_PARAMETERS:
         in_float32 = engines_text(lambda traits: traits.outer_state is OuterStateKind.FLAT)
         yield (
-            f'diloco.engine = "{config.diloco.engine}" takes its outer step in training.dtype = "bfloat16", which '
+            f'diloco.engine = "{config.diloco.engine}" averages updates in training.dtype = "bfloat16", which '
             f'rounds small updates away: use {in_float32}, or "float32"'
         )
 

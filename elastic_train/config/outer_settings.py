@@ -61,6 +61,8 @@ def outer_settings(config: RunConfig, chosen: Collection[str], resumed: Mapping[
         values = {key: value for key, value in fitting.items() if key not in (*chosen, *unused)} | beta2
         subject = f"continuing a model with {run}" if is_plain else run
         note = f"chosen for {subject}, as the config names no outer optimizer: {_text(values)}"
+        if values.get(_WARMUP, 0) > syncs:
+            note += "; the run is shorter than that warm-up, so its momentum stays lower"
         return OuterSettings(values | ({_NESTEROV: False} if is_plain else {}), note)
     overshoots = diloco.outer_lr / (1 - diloco.outer_momentum) > _OVERSHOOT * _gain(replicas)
     if not overshoots or diloco.outer_warmup or syncs > _MANY_SYNCS:

@@ -114,7 +114,7 @@ REMOVED: Mapping[str, Removed] = MappingProxyType(
         "parallelism.pipeline_parallel_microbatches": Removed(None, _MICROBATCHES),
         "experimental.pipeline_parallel_microbatches": Removed(None, _MICROBATCHES),
         "experimental.custom_model_path": Removed("", "leave it out, as only elastic_train's own models are trained"),
-        "checkpoint.interval_type": Removed("steps", "leave it out, as checkpoint.interval counts inner steps"),
+        "checkpoint.interval_type": Removed("steps", "leave it out, as checkpoint.interval counts training steps"),
         "float8.enable_float8_linear": Removed(False, _LOW_PRECISION),
         "float8.force_recompute_fp8_weight_in_bwd": Removed(False, _LOW_PRECISION),
         "mx.use_fp8_dim1_cast_triton_kernel": Removed(ANY, _LOW_PRECISION),

@@ -76,7 +76,7 @@ class Holdout:
         every = max(validation.freq, interval)
         # Evaluations follow syncs.
         about = "about " * bool(every % interval)
-        on_the_way = f", {about}every {every} inner steps" if every < config.training.steps else ""
+        on_the_way = f", {about}every {every} steps" if every < config.training.steps else ""
         return (
             f"{self._described(key)}; the held-out loss is measured for the starting weights{on_the_way} and at the "
             f"end, on up to {limit} of that text"

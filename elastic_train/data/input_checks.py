@@ -187,7 +187,7 @@ def validation_warnings(config: RunConfig, training: Sequence[Source], validatio
     ]
     if validation.is_streamed and settings.steps == -1:
         notes.append(
-            f"each evaluation streams all of {validation.subject}, every {settings.freq} inner steps: limit it with "
+            f"each evaluation streams all of {validation.subject}, every {settings.freq} steps: limit it with "
             "validation.steps"
             + ("" if settings.holdout else ", or evaluate on training data with validation.holdout = 0.01")
         )

@@ -290,6 +290,6 @@ def _order_notes(config: RunConfig, source: Source) -> Iterator[str]:
     per_reader, remainder = divmod(shards, readers)
     if (missed := remainder * (per_reader + 1 - shards / readers) / shards) > _NOTED_MISS:
         yield (
-            f"{readers} readers cannot share the run's {shards} virtual shards equally: some begin a second epoch "
-            f"while {missed:.0%} of the first is unread. A number of readers that divides {shards} avoids that"
+            f"{readers} data-parallel ranks cannot share the {shards} parts of the data equally: some begin a second "
+            f"epoch while {missed:.0%} of the first is unread. A number of ranks that divides {shards} avoids that"
         )

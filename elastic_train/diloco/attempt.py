@@ -213,7 +213,7 @@ class AttemptRunner:
         )
         if not candidate.is_finite:
             # This replica or a peer reported finite data, and then sent non-finite data.
-            raise NonFiniteMean("the average of the pseudo-gradients is not finite")
+            raise NonFiniteMean("the average of the updates is not finite")
         if is_participant:
             attempt.candidate_hash = candidate.hash
 

@@ -225,7 +225,7 @@ class CommitProtocol:
         if resolution is Resolution.TIMED_OUT:
             step = attempt.outer_step + 1
             raise ReplicaBroken(
-                f"whether outer step {step} was committed could not be resolved with the peers within {timeout_s:g} s"
+                f"whether sync {step} succeeded could not be resolved with the peers within {timeout_s:g} s"
             )
         outcome = CommitOutcome.COMMITTED if resolution is Resolution.COMMIT else CommitOutcome.ABORTED
         if outcome is CommitOutcome.COMMITTED:

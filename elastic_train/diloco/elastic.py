@@ -210,7 +210,7 @@ class ElasticEngine(OuterSync):
 
     def join(self) -> Sync:
         if (healed := self.join_from(0, has_state=False)) is None:
-            raise NoPeerState(f"no donor delivered a state within {self._settings.transfers.timeout_s:g} s")
+            raise NoPeerState(f"no peer delivered a state within {self._settings.transfers.timeout_s:g} s")
         return healed
 
     def join_from(self, at_least: int, *, has_state: bool) -> Sync | None:
@@ -394,7 +394,7 @@ class ElasticEngine(OuterSync):
             self._waiter.stop()
 
     def _on_quorum_wait(self) -> None:
-        self._sync_events.on_wait("the quorum", self._guard.wait_reason)
+        self._sync_events.on_wait("the quorum", lambda: self._guard.wait_reason(self.outer_step))
         self._hooks.on_quorum_wait()
 
     # -- phase 3: the attempt --------------------------------------------------------------------------------------
@@ -627,7 +627,7 @@ class ElasticEngine(OuterSync):
         while (offer := self._healer.find_donors(self.outer_step + 1, None)) is None:
             self._on_quorum_wait()
             if self._replica_group.any(runtime.monotonic() > sync_began + self._config.quorum_timeout_s):
-                raise SyncFailed("a member of the last sync did not reach this one within diloco.quorum_timeout_s")
+                raise SyncFailed("a replica of the last sync did not reach this one within diloco.quorum_timeout_s")
             if not self._replica_group.any(self._replica_group.rank == 0 and bool(self._guard.still_training(reports))):
                 return None
         return self._catch_up(offer)
@@ -647,7 +647,7 @@ class ElasticEngine(OuterSync):
         self._sync_events.on_retry(self.outer_step + 1, failures, cause, duration_s)
         tolerated = self._guard.tolerated_failures(self._settings.member, self._config.max_retries)
         if self._replica_group.any(failures > tolerated):
-            raise SyncFailed(f"{failures} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
+            raise SyncFailed(f"{failures} tries at sync {self.outer_step + 1} failed, the last: {cause}")
         # This raises if the replica must leave. The wait for a quorum checks that too, but there may be no wait:
         #
         # 1. Replica 1 loses its ReplicaActor. As an orphan it must commit nothing, so it aborts each group it gets.

@@ -56,11 +56,11 @@ class HealsInPlace:
         self._sync_events.on_fenced(cause, outer_step, excess)
         self._fenced_steps.append(outer_step)
         if len(self._fenced_steps) > _MAX_HEALS:
-            times = f"{len(self._fenced_steps)} times since outer step {self._fenced_steps[0]}"
-            self.give_up(cause, error, f"this replica was fenced {times}: check its host's memory")
+            times = f"{len(self._fenced_steps)} times since sync {self._fenced_steps[0]}"
+            self.give_up(cause, error, f"this replica was excluded {times}: check its host's memory")
         healed = heal()
         if healed is None:
-            self.give_up(cause, error, f"this replica is fenced ({cause}) and no peer's state healed it")
+            self.give_up(cause, error, f"this replica is excluded ({cause}) and got no good state from a peer")
         return healed
 
     def give_up(self, cause: str, error: type[Exception], text: str) -> NoReturn:
@@ -133,7 +133,7 @@ class Fencing:
         self._sync_events.on_fenced("behind", self._interval.outer_step)
         self._stale_fences += 1
         if self._stale_fences > _MAX_HEALS or (healed := self._heal(outer_step, donors, True)) is None:
-            self._heals.give_up("heal_failed", NoPeerState, "this replica has missed a sync, and no peer healed it")
+            self._heals.give_up("heal_failed", NoPeerState, "this replica has missed a sync, and no peer sent a state")
         return healed
 
     def handle_lone_outlier(self, excess: Excess) -> Sync | None:
@@ -147,7 +147,7 @@ class Fencing:
                 "outlier",
                 RepeatedOutlier,
                 f"this replica's update is {excess.ratio:.3g} times the usual size although it trained the interval "
-                "twice, and no peer can heal it: check its host's memory, then resume from a checkpoint",
+                "twice, and no peer has a good state: check its host's memory, then resume from a checkpoint",
             )
         self._contribution_builder.repeated_outer_step = outer_step
         return None
@@ -163,7 +163,7 @@ class Fencing:
         self._mismatches += 1
         if self._mismatches > 1 and commit_result.is_in_minority:
             step = self._interval.outer_step + 1
-            raise Diverged(f"the candidate for outer step {step} differs from that of most replicas")
+            raise Diverged(f"the result of sync {step} differs from that of most replicas")
         return None
 
     def _is_sound(self) -> bool:

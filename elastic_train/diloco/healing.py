@@ -215,7 +215,7 @@ class Healer:
             self._hooks.load_positions(outer, included=False)
             rank_hash = moments.header["rank_hash"]
         if full_hash(rank_hash, self._hooks.moments()) != moments.header["whole_hash"]:
-            raise NoPeerState("the state in place differs from the donor's: it was damaged on the way")
+            raise NoPeerState("the state in place differs from the sender's: it was damaged on the way")
 
     def _report(self, parts: Sequence[StatePart], confirmer: int, duration_s: float) -> None:
         """Tell the donors and the log of a finished heal. The first part has the moments, the last the outer state."""

@@ -130,7 +130,7 @@ class PeerEndpoint:
         while not self.register():
             on_wait()
             if self._replica_group.any(runtime.monotonic() > deadline):
-                raise RegistryUnreachable("the registry did not answer within diloco.quorum_timeout_s")
+                raise RegistryUnreachable("the sync coordinator did not answer within diloco.quorum_timeout_s")
             pause.wait(_RETRY_S)
 
     def set_state(self, outer_step: int, state_hash: int, *, tells_registry: bool = True) -> None:

@@ -332,7 +332,7 @@ class QuorumWaiter:
                     message[0] = _GIVE_UP
             decision, *peer_ints = self._replica_group.broadcast(message).wait()
             if decision == _GIVE_UP:
-                raise SyncFailed("no quorum within diloco.quorum_timeout_s")
+                raise SyncFailed("the replicas did not meet within diloco.quorum_timeout_s")
             if decision != _WAIT:
                 return None if decision == _GO else PeerState.from_ints(peer_ints)
             self._on_wait()

@@ -103,13 +103,15 @@ class MemberGuard:
         member_lives = self._rank == 0 and not all(self._peers.is_dead(*member) for member in members)
         return tolerated_by_joiner(max_retries) if member_lives else max_retries + own.slot
 
-    def wait_reason(self) -> str:
-        """Return why the quorum has not formed yet, for the log."""
+    def wait_reason(self, outer_step: int | None = None) -> str:
+        """Return why the quorum has not formed yet, for the log. ``outer_step``: its own, if peers can get ahead."""
         slots = " ".join(map(str, self._peers.still_training(self._absent(()), confirm=False)))
+        if outer_step is not None and self._peers.has_reached(outer_step + 1):
+            return "they have synced without it"
         if not slots and self._missing is not None:
-            return f"replica {self._missing} is in no quorum, and is not known to be dead"
+            return f"replica {self._missing} does not take part, but is not known to be dead"
         if not slots:
-            return "a replica or the Lighthouse does not answer, or fewer than lighthouse.min_replicas have asked"
+            return "a replica or the sync coordinator is silent, or fewer than lighthouse.min_replicas are there"
         return f"{f'replicas {slots} have' if ' ' in slots else f'replica {slots} has'} not reached the sync"
 
     def _absent(self, reports: Sequence[MemberReport]) -> list[Member]:

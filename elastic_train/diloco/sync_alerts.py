@@ -45,7 +45,7 @@ class SyncAlerts:
             ratio = excess(excused, participants).ratio
             text = (
                 f"the update of replica {excused.slot} at step {step} was {ratio:.3g} times "
-                "the usual size, on the data that got it fenced. That data may be the cause, so it was averaged"
+                "the usual size, on the data that got it excluded. That data may be the cause, so it was averaged"
             )
             self._report([outer_step - 1], partial(self._note_large_updates, outer_step, text))
 

@@ -126,8 +126,8 @@ def adopt(issued: Tls, address: str, site: Tls | None) -> AdoptedIdentity:
     if site is not None:
         if (certified := _certified_name(site, address)) is None:
             note = (
-                f"{site.certificate} is no host certificate that names {address}: Monarch, the rendezvous and the "
-                "Lighthouse use one of the run's own authority here"
+                f"{site.certificate} is no host certificate that names {address}: the controller's services use "
+                "one of the run's own authority here"
             )
         else:
             tls, name = site, certified

@@ -59,13 +59,13 @@ class Drain:
         if not has_drained or run_attempt.orphans_wrote(last_outer_step, full=False):
             return
         if last_outer_step <= run_attempt.first_outer_step:
-            self._note("nothing was committed since the run began, so there is nothing to write")
+            self._note("no sync has succeeded since the run began, so there is nothing to write")
         elif not run.config.diloco.traits.is_resumable:
             self._note(f'with diloco.engine = "{run.config.diloco.engine}" there is no state to go on from')
         elif last_outer_step > self._stored_step:
             found_step = await log_unreported_checkpoint(run, self._stored_step)
             if last_outer_step > found_step:
-                self._note("the last committed state could not be written; logs/ says why")
+                self._note("the state of the last sync could not be written; logs/ says why")
 
     async def _drain(self, training: asyncio.Future[RunResult]) -> bool:
         """Return False if no replica held a state, or the run came to its end by itself."""
@@ -105,7 +105,7 @@ class Drain:
         self._note(
             f"interrupted: the replicas leave {when}; interrupt once more to end at once"
             if run.is_interrupted
-            else "the run cannot go on: the replicas leave, and one writes the last commit"
+            else "the run cannot go on: the replicas leave, and one writes a checkpoint"
         )
         if run.config.diloco.grace_s is not None:
             run.log.subscribe(self._on_event)
@@ -164,7 +164,7 @@ class Drain:
                 return stopped
             if not stopped and not is_noted:
                 is_noted = True
-                self._note(f"replica {newest[0].slot} holds the last commit and has not left yet: the run waits for it")
+                self._note(f"replica {newest[0].slot} has the newest state and has not left yet: the run waits for it")
             # A rank that hangs is killed by its watchdog, which ends this wait.
             await asyncio.sleep(_POLL_S)
 

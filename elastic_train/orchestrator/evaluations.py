@@ -66,7 +66,7 @@ class EvaluationLedger:
 
     def __init__(self, config: RunConfig) -> None:
         self._config = config
-        self._schedule = OuterSchedule.of(config)
+        self.schedule = OuterSchedule.of(config)
         self._versions: dict[int, _ModelVersion] = {}
         self._begin(range(config.orchestrator.replicas), 0)
         self._committed: set[int] = set()
@@ -158,13 +158,13 @@ class EvaluationLedger:
             self._committed.add(outer_step)
             self._committed.discard(outer_step - _REMEMBERED)
             if (
-                turn := evaluating_slot(self._schedule, outer_step, self._config.validation.freq, participants)
+                turn := evaluating_slot(self.schedule, outer_step, self._config.validation.freq, participants)
             ) is not None:
                 self._turns[outer_step] = turn
 
     def _restore(self, outer_step: int, inner_step: int, slots: Iterable[int]) -> None:
         """Forget what came after a checkpoint, as it is trained again."""
-        self._schedule = OuterSchedule.of(self._config).resumed_at(outer_step, inner_step)
+        self.schedule = OuterSchedule.of(self._config).resumed_at(outer_step, inner_step)
         self._begin(slots, outer_step)
         self._committed.clear()
         self._lost = {earlier: slot for earlier, slot in (self._lost | self._turns).items() if earlier <= outer_step}
@@ -219,7 +219,7 @@ class Evaluations:
             if survived:
                 self._attempts_at_start = 0
             elif not self._attempts_at_start:
-                self._report(0, f"replicas died in {_ATTEMPTS} attempts")
+                self._report(0, f"{_ATTEMPTS} replicas died in it")
 
     async def keep_making_up(
         self, replicas: Sequence[EvaluatingReplica], merge_all: Callable[[], Awaitable[None]]
@@ -268,7 +268,7 @@ class Evaluations:
 
     def _report_superseded(self) -> None:
         for outer_step, slot in self._ledger.drop_superseded().items():
-            self._report(outer_step, f"replica {slot} was lost, and a later outer step stands in for it")
+            self._report(outer_step, f"replica {slot} was lost, and a later step stands in for it")
 
     def _report(self, outer_step: int, reason: str) -> None:
-        self._log.emit("note", text=f"outer step {outer_step} was not evaluated: {reason}")
+        self._log.emit("note", text=f"step {self._ledger.schedule.start(outer_step)} was not evaluated: {reason}")

@@ -243,7 +243,7 @@ class LighthouseSupervisor:
         if address in self._strangers or len(self._strangers) >= MOST_STRANGERS:
             return
         self._strangers.add(address)
-        text = f"the Lighthouse refused a client at {address}: it has no certificate of this run, and joins no quorum"
+        text = f"the sync coordinator refused a client at {address}: it has no certificate of this run"
         if len(self._strangers) == MOST_STRANGERS:
             text += "; further addresses are refused without a note"
         self._run.log.emit("note", text=text)
@@ -357,9 +357,9 @@ class LighthouseSupervisor:
         return stopping
 
     def _failed_result(self, process_end: ProcessEnd) -> RunResult:
-        service = "the registry of the replicas" if self._run.config.lighthouse.address else "the Lighthouse"
         fate = f"lost {self._losses} times in a row" if self._losses > 1 else "gone"
-        return RunResult(status="failed", cause=process_end.cause, reason=f"{service} is {fate}: {process_end.error}")
+        reason = f"the run's sync coordinator is {fate}: {process_end.error}"
+        return RunResult(status="failed", cause=process_end.cause, reason=reason)
 
     def _reserve_ports(self) -> Ports:
         settings = self._run.config.lighthouse

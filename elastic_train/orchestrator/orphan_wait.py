@@ -42,9 +42,9 @@ def await_orphans(
             # They have noticed, and the mark tells when they are done.
             deadline = 0.0
         reason = (
-            f"the disk of {folder} is full: free some room, so that the replicas can write their last commit"
+            f"the disk of {folder} is full: free some room, so that the replicas can write a checkpoint"
             if watch.lacks_room
-            else f"the controller of {run} has not ended its run: waiting for its replicas to write their last commit"
+            else f"the controller of {run} has not ended its run: waiting for its replicas to write a checkpoint"
         )
         if reason not in reported:
             progress(reason)

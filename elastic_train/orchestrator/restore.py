@@ -152,7 +152,7 @@ class Restorer:
                 # still holds outer step 7, and its guard now lets it commit alone. It would train a second model beside
                 # the stored one, so the run restores although a replica holds a state.
                 await self._merge_all()
-                lost = f"outer step {run_attempt.stored_step}"
+                lost = "the state of the last checkpoint"
                 if run_attempt.is_outdated() and (request := self._restore_request_for(lost)) is not None:
                     run_attempt.request_restore(request)
 
@@ -191,9 +191,10 @@ class Restorer:
             default=None,
         )
         if last_failure is not None:
+            verb = "left" if last_failure.cause == "preempted" else "failed"
             return RestoreRequest(
                 cause=last_failure.cause,
-                reason=f"{lost}, since replica {last_failure.slot} failed ({last_failure.error})",
+                reason=f"{lost}, since replica {last_failure.slot} {verb} ({last_failure.error})",
             )
         if any(slot.state in (ReplicaState.HEALING, ReplicaState.RUNNING) for slot in self._slots):
             return RestoreRequest(cause="heal_failed", reason=f"{lost}, as the last one was kept out of the average")
@@ -233,7 +234,7 @@ async def accept_written_end(run: RunContext) -> bool:
     text = f"the replicas were lost after the last step, but have written step {info.step}"
     if info.outer_step < schedule.outer_steps:
         # Only the lost replicas had those updates, so a restore could not make up for them.
-        text += f", without the last updates of {schedule.outer_steps - info.outer_step} of the fragments"
+        text += f", without the last updates of {schedule.outer_steps - info.outer_step} of the diloco.fragments"
     run.log.emit("note", text=text)
     run.evaluations.give_up_end(info.outer_step)
     return True

@@ -337,7 +337,7 @@ def _averaging_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]
     if did and not does:
         yield "the checkpoint is of averaged gradients: DiLoCo goes on from it with an outer momentum of 0"
     elif does and not did:
-        yield "the checkpoint is of DiLoCo: this run averages gradients from its anchor, and drops the outer momentum"
+        yield "the checkpoint is of DiLoCo: this run averages gradients from its weights, and drops the outer momentum"
     elif not does and config.diloco.traits.averages_gradients:
         yield (
             f"diloco.gradient_steps = {config.diloco.gradient_steps} lies behind, so DiLoCo goes on: "

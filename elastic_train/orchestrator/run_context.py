@@ -75,7 +75,7 @@ class RunContext:
         self.failures.append(failure)
         if (record := failure.suspect) not in self.skipped_records and is_deadly(record, self.failures):
             self.skipped_records.add(record)
-            text = f"{record} is skipped from now on: two incarnations died while they read it ({failure.error})"
+            text = f"{record} is skipped from now on: a replica died twice while reading it ({failure.error})"
             self.log.emit("note", text=text)
 
     @cached_property

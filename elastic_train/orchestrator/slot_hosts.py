@@ -139,7 +139,7 @@ class SlotHosts:
             cause=lost.end.cause if lost.end else "exception",
             rank=None,
             step=self.segments.step,
-            error=f"its ReplicaActor {lost.end.error if lost.end else f'failed: {lost}'}",
+            error=f"its supervising process {lost.end.error if lost.end else f'failed: {lost}'}",
             signal=lost.end.signal if lost.end else None,
             traceback=None if lost.end else str(lost.__cause__ or lost),
             detect_s=round(silence_s, 3),

@@ -245,7 +245,7 @@ class Transfer:
         self._find_primary()
         # A donor lost since the check above gets its replacement in the next poll.
         if len(self._replaced) == len(self._sessions) and not self._is_finished():
-            text = f"no donor is left{self._reasons()}"
+            text = f"no peer is left to send the state{self._reasons()}"
             newer_step = [session.newer_step for session in self._sessions.values() if session.newer_step is not None]
             if newer_step and len(newer_step) == len(self._sessions):
                 raise Unwanted(text, max(newer_step))

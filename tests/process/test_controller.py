@@ -113,7 +113,7 @@ def test_without_a_lighthouse_a_run_writes_its_last_commit_and_says_why_it_ends(
     started = run.wait_for_event("lighthouse_started", START_S)
     os.kill(started["pid"], signal.SIGKILL)
     assert run.wait(START_S) == 1, run.tail()
-    assert "the Lighthouse is gone: killed by SIGKILL" in run.tail(1)
+    assert "sync coordinator is gone: killed by SIGKILL" in run.tail(1)
     assert [e["cause"] for e in run.events() if e["event"] in ("lighthouse_lost", "run_finished")] == ["signal"] * 2
     assert run.wait_for_event("checkpoint_saved", START_S)["outer_step"] == last_commit(run.run_dir)
 

@@ -68,6 +68,6 @@ def test_a_record_that_kills_its_reader_twice_is_skipped(
     assert {event["replica"] for event in failures} == {0}
     notes = [event["text"] for event in named(run, "note") if record in event["text"]]
     assert notes == [
-        f"{record} is skipped from now on: two incarnations died while they read it (killed by SIGKILL)",
-        f"skipped {record}: two incarnations died at it",
+        f"{record} is skipped from now on: a replica died twice while reading it (killed by SIGKILL)",
+        f"skipped {record}: a replica died twice at it",
     ]

@@ -64,7 +64,7 @@ def test_a_replica_returns_from_each_kind_of_fault_and_no_other_fails(launch: La
     assert "code 3" in failures["exit"]["error"]
     for kind, name in (("kill", "SIGKILL"), ("segfault", "SIGSEGV")):
         assert (failures[kind]["cause"], failures[kind]["signal"]) == ("signal", name)
-    assert failures["replica_actor"]["error"] == "its ReplicaActor killed by SIGKILL"
+    assert failures["replica_actor"]["error"] == "its supervising process killed by SIGKILL"
     assert failures["exception"]["cause"] == "exception"
     assert "InjectedError: injected by 2.0@0:exception" in failures["exception"]["error"]
     assert "Traceback (most recent call last)" in failures["exception"]["traceback"]

@@ -158,7 +158,7 @@ class GradientEngine(OuterSync):
         self._connections.begin_join()
         if (healed := self._heal()) is None:
             timeout_s = self._connections.settings.transfers.timeout_s
-            raise NoPeerState(f"no donor delivered a state within {timeout_s:g} s, or the steps with its peers failed")
+            raise NoPeerState(f"no peer delivered a state within {timeout_s:g} s, or the steps with its peers failed")
         return healed
 
     def run_step(self, train_step: Callable[[], None]) -> None:
@@ -408,7 +408,7 @@ class GradientEngine(OuterSync):
         if report.finite and self._replica_group.all(self._hooks.has_room_for(size)):
             return self._heal_or_go_on(_KeptState(report, self._make_header(), export_tensors(tensors.items())))
         if (healed := self._heal()) is None:
-            self._heals.give_up("heal_failed", NoPeerState, "this replica has missed a step, and no peer healed it")
+            self._heals.give_up("heal_failed", NoPeerState, "this replica has missed a step, and no peer sent a state")
         return healed
 
     def _heal(self) -> Sync | None:

@@ -156,7 +156,7 @@ class QuorumOpener:
         """Count a failed attempt. A joiner may be the cause, so it raises SyncFailed long before its peers would."""
         self.failures += 1
         if self.failures > tolerated_by_joiner(self._connections.config.max_retries):
-            text = f"{self.failures} attempts failed while this replica healed, the last: {attempt.error}"
+            text = f"{self.failures} syncs failed while this replica rejoined, the last: {attempt.error}"
             self._connections.sync_events.note(text)
             raise SyncFailed(text)
 
@@ -169,9 +169,7 @@ class QuorumOpener:
             self._connections.settings.member, self._connections.config.max_retries
         )
         if self._replica_group.any(self.failures > tolerated):
-            raise SyncFailed(
-                f"{self.failures} attempts at outer step {outer_step + 1} failed, the last: {attempt.error}"
-            )
+            raise SyncFailed(f"{self.failures} tries at sync {outer_step + 1} failed, the last: {attempt.error}")
         # This raises if the replica must leave. ``ElasticEngine._prepare_retry`` shows why a retry must check that.
         self._hooks.on_quorum_wait()
 
@@ -209,7 +207,7 @@ class QuorumOpener:
             if (met := self._meet(attempt, report, held)) is not None:
                 return met
             if self._replica_group.any(runtime.monotonic() > deadline):
-                raise SyncFailed("a member of the last commit did not reach a quorum within diloco.quorum_timeout_s")
+                raise SyncFailed("a replica of the last step did not reach this one within diloco.quorum_timeout_s")
             if not has_state:
                 # After the reports, an attempt ends for a participant's guard, or for lack of participants.
                 if self._replica_group.any(not attempt.reports):
@@ -285,7 +283,7 @@ class QuorumOpener:
             connections.sync_events.note_once(
                 "smaller batch",
                 attempt.outer_step,
-                f"the batch shrinks from outer step {attempt.outer_step + 1} on, until more replicas train: the data "
+                "the batch shrinks from now on, until more replicas train: the data "
                 "of the failed ones may have killed them, and would then kill the replicas that take it over",
             )
         self._was_unsafe = is_unsafe

@@ -152,7 +152,7 @@ class Evaluator:
                 total, by_source = self._validate(step)
         except EvaluationAborted as reason:
             if str(reason) != _DRAINING:
-                context.sync_events.note(f"outer step {outer_step} was not evaluated: {reason}")
+                context.sync_events.note(f"step {step} was not evaluated: {reason}")
         else:
             sources = [{"name": name, **result._asdict()} for name, result in by_source.items()]
             context.sync_events.on_validated(

@@ -18,6 +18,7 @@ from elastic_train.replica.health.heartbeat import Heartbeat, Phase
 _LOG_AFTER_S = 5.0
 _UPDATE_EVERY_S = 30.0
 _POLL_S = 0.5
+_PAUSED_S = 3.0
 
 
 @dataclass(kw_only=True)
@@ -75,9 +76,12 @@ class WaitLog:
             if self._wait is not None:
                 self._wait.reason = reason
 
-    def poll(self) -> None:
-        """Log the current wait if an event is due."""
+    def poll(self, since_last_s: float = _POLL_S) -> None:
+        """Log the current wait if an event is due, ``since_last_s`` after the previous call."""
         wait = self._wait
+        if wait is not None and wait.logged_at is None and since_last_s > _PAUSED_S:
+            # This process was paused itself. Counted as a wait, that time would be blamed on others.
+            wait.began = self._clock.monotonic()
         if wait is None or self._clock.monotonic() - wait.began < _LOG_AFTER_S:
             return
         if wait.explain is not None and wait.logged_at is None:
@@ -106,8 +110,10 @@ class WaitLog:
 
     def _poll_forever(self) -> None:
         pause = runtime.Event()
-        while not pause.wait(_POLL_S):
-            self.poll()
+        while True:
+            before = runtime.monotonic()
+            pause.wait(_POLL_S)
+            self.poll(runtime.monotonic() - before)
 
 
 class RankMonitor(ReadMonitor):
@@ -141,7 +147,7 @@ class RankMonitor(ReadMonitor):
         # Log it once, although each epoch skips it again.
         if record not in self._logged_skips:
             self._logged_skips.add(record)
-            self._events.emit("note", text=f"skipped {record}: two incarnations died at it")
+            self._events.emit("note", text=f"skipped {record}: a replica died twice at it")
 
     @contextmanager
     def wait_for_remote(self, source: str) -> Iterator[None]:

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.usefixtures("in_tmp_path")
 OVERLAP = "[diloco]\noverlap_steps = 2\n"
 TORCHTITAN = '[fault_tolerance]\nenable = true\nsemi_sync_method = "diloco"\nfragment_sync_delay = 2\n'
 GRADIENTS = 'averaging = "gradients"\n'
-LOSS = "each sync discards what the inner steps beside a sync (diloco.overlap_steps = 2) learned"
+LOSS = "each sync discards what the steps beside a sync (diloco.overlap_steps = 2) learned"
 
 
 def note_of(loaded: Loaded) -> str:

@@ -177,6 +177,12 @@ def test_the_stored_config_of_a_run_without_diloco_leaves_the_outer_optimizer_op
     assert settings(resumed) == (*settings(load_config(empty, run(), {}))[:3], RELEASED[3])
 
 
+@pytest.mark.parametrize(("steps", "is_short"), [(80, True), (600, False)])
+def test_a_warm_up_that_is_longer_than_the_run_is_explained(empty, steps, is_short):
+    note = load_config(empty, run(replicas=2, steps=steps), {}).outer_note
+    assert ("shorter than that warm-up" in note) == is_short
+
+
 WEIGHTS = {"checkpoint.initial_load_path": "/weights"}
 
 

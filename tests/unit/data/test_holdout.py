@@ -190,7 +190,7 @@ def test_three_files_feed_two_replicas_wherever_the_held_out_one_is(tmp_path: Pa
     note = held_out_of(pin_data(config).training[0]).holdout.note(config)
     assert "keeps 1 of the 3 documents of training.dataset (33 % of its text) out of training" in note
     assert note in input_notes(config)
-    for freq, phrase in [(30, ", every 30 inner"), (35, ", about every 35 inner")]:
+    for freq, phrase in [(30, ", every 30 steps"), (35, ", about every 35 steps")]:
         diloco, validation = replace(config.diloco, sync_every=10), replace(config.validation, freq=freq)
         changed = replace(config, diloco=diloco, validation=validation, training=replace(config.training, steps=100))
         assert phrase in held_out_of(pin_data(config).training[0]).holdout.note(changed)
@@ -272,4 +272,4 @@ def test_an_evaluation_on_training_data_or_of_a_whole_stream_gives_a_warning(tmp
     assert warnings("org/texts", dataset="org/texts", dataset_split="test", steps=4) == ""
     write_records(folder / "validation.jsonl", ["b"])
     assert warnings(folder, dataset=str(folder)) == ""
-    assert 'streams all of validation.dataset "c4_validation", every 10 inner steps' in warnings(folder)
+    assert 'streams all of validation.dataset "c4_validation", every 10 steps' in warnings(folder)

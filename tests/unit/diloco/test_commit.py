@@ -371,7 +371,7 @@ def test_an_unresolved_doubt_raises_replica_broken() -> None:
         doubt_timeout_s=0.0,
     )
 
-    with pytest.raises(ReplicaBroken, match="whether outer step 7 was committed could not be resolved"):
+    with pytest.raises(ReplicaBroken, match="whether sync 7 succeeded could not be resolved"):
         world.run()
 
     assert world.replies() == [AttemptReply(state=AttemptState.DOUBT)] * 2

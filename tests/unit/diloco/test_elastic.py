@@ -256,7 +256,7 @@ def test_a_replica_that_fails_again_and_again_gives_up() -> None:
         replica.strike = strike
         replica.train(1.0)
 
-        with pytest.raises(SyncFailed, match="3 attempts at outer step 1 failed, the last: no memory"):
+        with pytest.raises(SyncFailed, match="3 tries at sync 1 failed, the last: no memory"):
             replica.sync()
 
         assert [call[2] for call in replica.sync_events.of("on_retry")] == [1, 2, 3]
@@ -271,7 +271,7 @@ def test_replicas_give_up_in_turn_also_if_they_get_no_group(monkeypatch: pytest.
             monkeypatch.setattr(replica.quorum_request, "take", mock.Mock(side_effect=OSError("no route")))
             replica.train(1.0)
 
-            with pytest.raises(SyncFailed, match=f"{2 + replica.slot} attempts at outer step 1 failed"):
+            with pytest.raises(SyncFailed, match=f"{2 + replica.slot} tries at sync 1 failed"):
                 replica.sync()
 
 

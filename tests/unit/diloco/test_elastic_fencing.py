@@ -78,7 +78,7 @@ def test_a_fenced_replica_that_no_peer_heals_goes_back_to_its_commit_or_raises(
 
         message = run.each(sync)[1]
 
-        assert "no peer's state healed it" in message
+        assert "got no good state from a peer" in message
         assert broken.drops == 1
         assert broken.sync_events.of("on_fenced", "on_heal_failed") == [
             ("on_fenced", "non_finite", 1, None),
@@ -325,7 +325,7 @@ def test_a_replica_gives_up_after_three_recent_fences(
 
         assert len(sick.sync_events.of("on_fenced")) == 3
         assert isinstance(last, Outlier) == gives_up
-        assert ("was fenced 3 times" in str(last)) == gives_up
+        assert ("was excluded 3 times" in str(last)) == gives_up
 
 
 @pytest.mark.parametrize("checkpoint", ["checkpoint of 3", "checkpoint of 4", None])

@@ -21,3 +21,13 @@ def test_joiners_give_up_first_and_the_others_in_turn(members, dead, tolerated):
     guard = MemberGuard(SimpleNamespace(members=[Member(slot, 0) for slot in members]), peers, rank=0)
 
     assert {own: guard.tolerated_failures(Member(*own), 10) for own in tolerated} == tolerated
+
+
+@pytest.mark.parametrize(
+    ("peer_at", "reason"), [(4, "replica 1 has not reached the sync"), (5, "they have synced without it")]
+)
+def test_a_peer_that_is_ahead_is_not_blamed_for_a_wait(peer_at, reason):
+    peers = SimpleNamespace(still_training=lambda members, confirm: [1], has_reached=lambda step: peer_at >= step)
+    guard = MemberGuard(SimpleNamespace(members=[Member(0, 0), Member(1, 0)]), peers, rank=0)
+
+    assert guard.wait_reason(4) == reason

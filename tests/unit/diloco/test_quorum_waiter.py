@@ -126,7 +126,7 @@ def test_a_peer_that_is_ahead_ends_the_wait() -> None:
 
 
 def test_the_wait_for_a_quorum_times_out() -> None:
-    with pytest.raises(SyncFailed, match=r"no quorum within diloco\.quorum_timeout_s"):
+    with pytest.raises(SyncFailed, match=r"the replicas did not meet within diloco\.quorum_timeout_s"):
         QuorumWaiter(Alone(), lambda: None).wait(ScriptedRequest(False), 4, time.monotonic() - 1)
 
 

@@ -174,7 +174,7 @@ def test_drained_replica_writes_if_the_finished_one_dies_in_its_write(tmp_path: 
     finished.finished, finished.writes = True, False
     scene.drain(training_ends=training_ends)
     assert (scene.saves, scene.run.run_attempt.stored_step) == ([1, 0], 3)
-    assert "the last committed state could not be written" in scene.notes
+    assert "the state of the last sync could not be written" in scene.notes
 
 
 def test_a_finished_replica_writes_even_if_the_supervision_of_another_breaks(tmp_path: Path) -> None:
@@ -274,7 +274,7 @@ def test_note_says_that_no_replica_could_write(tmp_path: Path) -> None:
     for replica in scene.slots:
         replica.writes = False
     scene.drain()
-    assert "the last committed state could not be written" in scene.notes
+    assert "the state of the last sync could not be written" in scene.notes
 
 
 def test_a_replica_that_has_not_left_is_not_asked_to_write(tmp_path: Path) -> None:
@@ -282,7 +282,7 @@ def test_a_replica_that_has_not_left_is_not_asked_to_write(tmp_path: Path) -> No
     scene.slots[0].leaves = False
     scene.drain()
     assert scene.saves == [0, 1]
-    assert "the last committed state could not be written" in scene.notes
+    assert "the state of the last sync could not be written" in scene.notes
 
 
 def test_stored_commit_is_not_written_again(tmp_path: Path) -> None:
@@ -297,7 +297,7 @@ def test_there_is_nothing_to_write_before_the_first_commit(tmp_path: Path) -> No
     scene = DrainScene(tmp_path, 2, 2, began_at=2)
     scene.drain()
     assert scene.saves == [0, 0]
-    assert "nothing was committed since the run began" in scene.notes
+    assert "no sync has succeeded since the run began" in scene.notes
 
 
 def test_torchfts_engine_leaves_no_state_to_go_on_from(tmp_path: Path) -> None:

@@ -136,7 +136,7 @@ def logged(folder: Path) -> list[Any]:
 
 @pytest.mark.parametrize(
     ("deaths", "expected"),
-    [(0, (0, 0)), (2, (2, 0)), (3, "outer step 0 was not evaluated: replicas died in 3 attempts")],
+    [(0, (0, 0)), (2, (2, 0)), (3, "step 0 was not evaluated: 3 replicas died in it")],
 )
 def test_the_start_is_evaluated_once_before_any_replica_goes_on(
     log: EventLog, tmp_path: Path, deaths: int, expected: object
@@ -162,4 +162,4 @@ def test_the_newest_state_is_evaluated_at_the_end_by_one_that_lives(log: EventLo
     for _ in range(2):
         asyncio.run(evaluations.evaluate_end(holders))
 
-    assert logged(tmp_path) == ["outer step 7 was not evaluated: every replica that was asked has died", (2, 7)]
+    assert logged(tmp_path) == ["step 70 was not evaluated: every replica that was asked has died", (2, 7)]

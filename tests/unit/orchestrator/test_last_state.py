@@ -114,7 +114,7 @@ def test_a_run_whose_orphans_have_trained_to_the_end_has_succeeded(tmp_path: Pat
     restorer._open_barrier, restorer._is_ending = lambda _: nothing(), lambda: False
     run.run_attempt.request_restore(RestoreRequest(cause="signal", reason="its ReplicaActor is dead"))
     assert asyncio.run(restorer.supervise()).status == "succeeded"
-    assert read_all(run.folder.events)[-1]["text"].startswith("outer step 2 was not evaluated")
+    assert read_all(run.folder.events)[-1]["text"].startswith(f"step {2 * run.config.diloco.sync_every} was not")
 
 
 @pytest.mark.parametrize("stored", [1, 2], ids=["a known commit is not stored", "all known commits are stored"])

@@ -194,7 +194,7 @@ def test_losses_in_a_row_end_the_run(make_scene: MakeScene, external: bool) -> N
                 await until(has_started(scene, number + 1))
                 scene.processes[number].end(KILLED)
             end = await supervising
-        service = "the registry of the replicas" if external else "the Lighthouse"
+        service = "the run's sync coordinator"
         assert end == RunResult(
             status="failed", cause="signal", reason=f"{service} is lost 3 times in a row: killed by SIGKILL"
         )

@@ -189,7 +189,7 @@ def test_a_late_survivor_does_not_go_on_from_before_the_newest_checkpoint(tmp_pa
         await wait_until_ended(first)
         assert scene.run.run_attempt.checkpoint is not None
         assert scene.run.run_attempt.checkpoint.path == path
-        assert "no replica holds outer step 5 any more" in scene.events("note")[0]["text"]
+        assert "no replica holds the state of the last checkpoint any more" in scene.events("note")[0]["text"]
         restoring.cancel()
 
     play(scenario)

@@ -367,7 +367,7 @@ def test_a_record_at_which_two_incarnations_died_is_skipped_by_all_that_start_la
         ]
         (note,) = scene.events("note")
         assert note["text"] == (
-            f"{record} is skipped from now on: two incarnations died while they read it (killed by SIGKILL)"
+            f"{record} is skipped from now on: a replica died twice while reading it (killed by SIGKILL)"
         )
         task.cancel()
         await asyncio.wait({task})

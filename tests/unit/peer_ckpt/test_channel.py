@@ -588,7 +588,7 @@ def test_a_server_that_closes_ends_its_channels(replicas: Donors) -> None:
         if proxy.acted.is_set():
             replicas.servers[0].close()
 
-    with pytest.raises(TransferFailed, match="no donor is left"):
+    with pytest.raises(TransferFailed, match="no peer is left"):
         fetch([slow], on_progress=progress, idle_s=BRIEF_S)
     wait_until(lambda: replicas.channels[0].count == 0)
 

@@ -264,7 +264,7 @@ def test_a_corrupt_chunk_is_fetched_again_from_another_donor(replicas: Donors, a
 
 def test_damage_without_another_donor_is_a_failure_that_says_so(replicas: Donors) -> None:
     bad, _ = replicas.behind_proxy(replicas.replica(3), NetworkFault.FLIP, 30_000)
-    with pytest.raises(TransferFailed, match=r"no donor is left: replica 3: .* arrived damaged"):
+    with pytest.raises(TransferFailed, match=r"no peer is left to send the state: replica 3: .* arrived damaged"):
         fetch([bad])
 
 
@@ -332,7 +332,7 @@ def test_a_donor_that_no_longer_keeps_the_outer_step_is_replaced(replicas: Donor
 
 
 def test_a_fetch_without_a_reachable_donor_fails(replicas: Donors) -> None:
-    with pytest.raises(TransferFailed, match="no donor is left"):
+    with pytest.raises(TransferFailed, match="no peer is left"):
         fetch([])
     gone = replicas.replica(0)
     replicas.servers[0].close()

@@ -247,4 +247,4 @@ def _await_lighthouse(context: RankContext, hooks: LoopHooks, address: ManagerAd
             return
         outage.record_failure(public_address)
         if context.replica_group.any(runtime.monotonic() > deadline):
-            raise SyncFailed("the Lighthouse did not answer within diloco.quorum_timeout_s")
+            raise SyncFailed("the sync coordinator did not answer within diloco.quorum_timeout_s")

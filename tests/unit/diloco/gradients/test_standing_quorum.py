@@ -76,9 +76,9 @@ def test_a_joiner_gives_up_first_and_the_holders_in_turn_also_without_a_group(sl
         joiner.count_failure_as_joiner(attempt)
     with pytest.raises(SyncFailed):
         joiner.count_failure_as_joiner(attempt)
-    assert notes == ["3 attempts failed while this replica healed, the last: no route"]
+    assert notes == ["3 syncs failed while this replica rejoined, the last: no route"]
 
     for _ in range(4 + slot):
         holder.count_failure(attempt, 7, None, 0.0)
-    with pytest.raises(SyncFailed, match=f"{5 + slot} attempts at outer step 8 failed"):
+    with pytest.raises(SyncFailed, match=f"{5 + slot} tries at sync 8 failed"):
         holder.count_failure(attempt, 7, None, 0.0)

@@ -219,7 +219,7 @@ def test_draining_replica_evaluates_only_when_idle_and_before_its_deadline(
     assert rank.events.pop()[:2] == (1, 10)
     drain_request.request(0.0)
     rank.evaluator.evaluate_idle(rank.engine)
-    assert rank.events.pop()[0].startswith("outer step 1 was not evaluated: the stop leaves no time for it")
+    assert rank.events.pop()[0].startswith("step 10 was not evaluated: the stop leaves no time for it")
 
 
 @pytest.mark.parametrize(("has_trained", "phase"), [(False, Phase.FIRST_EVALUATE), (True, Phase.EVALUATE)])

@@ -66,7 +66,7 @@ def test_a_skipped_record_is_logged_once(
     monitor = RankMonitor(heartbeat, events, clock, frozenset({RECORD}))
     for _ in range(2):
         monitor.report_skipped(RECORD)
-    assert logged(tmp_path) == [{"event": "note", "text": f"skipped {RECORD}: two incarnations died at it"}]
+    assert logged(tmp_path) == [{"event": "note", "text": f"skipped {RECORD}: a replica died twice at it"}]
 
 
 def test_a_wait_is_logged_once_it_lasts_and_again_when_its_reason_changes(
@@ -99,3 +99,18 @@ def test_a_wait_is_logged_while_its_thread_is_busy(tmp_path: Path, events: Event
     with waits.waiting(HUB):
         clock.advance(5.0)
         wait_until(lambda: logged(tmp_path))
+
+
+def test_a_pause_of_the_process_itself_is_not_logged_as_a_wait(
+    tmp_path: Path, events: EventWriter, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A real pause stops the thread that polls too.
+    monkeypatch.setattr(WaitLog, "_poll_forever", lambda _: None)
+    waits = WaitLog(events, clock)
+    with waits.waiting("the quorum"):
+        clock.advance(13.0)
+        waits.poll(since_last_s=13.0)
+        assert logged(tmp_path) == []
+        clock.advance(6.0)
+        waits.poll()
+        assert [event["waited_s"] for event in logged(tmp_path)] == [6.0]

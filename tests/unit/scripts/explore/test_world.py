@@ -359,4 +359,6 @@ def test_a_run_that_is_lost_between_the_last_syncs_of_its_fragments_says_what_it
     outcome = in_own_process(play, Schedule(0, settings, (Fault(kind=Kind.KILL_ACTOR, outer_step=1, point="commit"),)))
 
     assert (outcome.violations, named(outcome, "run_finished")[0]["status"]) == ([], "succeeded")
-    assert named(outcome, "note")[-1]["text"].endswith("written step 4, without the last updates of 1 of the fragments")
+    assert named(outcome, "note")[-1]["text"].endswith(
+        "written step 4, without the last updates of 1 of the diloco.fragments"
+    )
