@@ -18,6 +18,10 @@ REPLICA_LIMIT = 1 << 14
 """Replicas of a run. Readers of its log keep a record for each."""
 IMPORT_WAIT = "PyTorch to be imported"
 """The ``what`` of the wait that is part of every start on a host with a fork server. It is no trouble."""
+PREEMPTED = "a process of it was told to end, by SIGTERM"
+ASKED_TO_LEAVE = "it was asked to leave, from outside"
+"""The ``error`` of a replica that left in order, on a scheduler's notice or at the user's request. Readers of logs tell
+a drain from a failure by these exact words. A replica that died on its way out has more words after them."""
 
 
 @dataclass(frozen=True)
@@ -79,7 +83,8 @@ _RUN = {
             "`loss`, `tokens` in the model, `held_out_tokens` and `held_out_key`; for a mixture also its digest "
             "`mixture`, and `sources` in the last point and in each source's first",
             "intervals": "the training loss, with the first four of these",
-            "failures": "of replicas in those runs",
+            "failures": "of replicas in those runs, drains included",
+            "drains": "how many of these were drains",
             "fences": "their `fenced` events",
             "spikes": "their spikes of the loss",
             "splits": "how often they had two models",
@@ -94,13 +99,13 @@ _RUN = {
     "lighthouse_started": EventType(
         "the process of the Lighthouse and the registry listens, at first and after each loss",
         {"address": "with `lighthouse.address` that of the registry alone", "pid": "", "restarts": "0 at first"},
-        console=("the Lighthouse has restarted",),
+        console=("the sync coordinator has restarted",),
     ),
     "lighthouse_lost": EventType(
         "the process of the Lighthouse and the registry is gone, was killed because it did not answer (cause `hang`), "
         "or could not be started again",
         {"cause": "", "signal": "", "error": ""},
-        console=("Lighthouse lost",),
+        console=("the sync coordinator is lost",),
         remedy="The replicas keep training, and wait at the next sync. Do nothing if it is back within seconds.",
     ),
     "run_degraded": EventType(
@@ -164,7 +169,7 @@ _REPLICA = {
             "standby": "whether they were those of its warm standby",
             "first_rank": "of those on this host, if the replica has several",
         },
-        console=("is starting", "has processes again", "switches to its standby"),
+        console=("is starting", "has processes again", "switches to its spare processes"),
     ),
     "standby_started": EventType(
         "the processes of a [standby](design.md#standbys) run; `incarnation` is the one that is running meanwhile",
@@ -173,7 +178,7 @@ _REPLICA = {
     "standby_ready": EventType(
         "the standby has finished its imports and waits for a failure",
         {"duration_s": "from the request to here"},
-        console=("has a standby",),
+        console=("has spare processes",),
     ),
     "replica_ready": EventType("its trainers are built"),
     "compiled": EventType(
@@ -193,7 +198,8 @@ _REPLICA = {
         console=("trains again",),
     ),
     "failure_detected": EventType(
-        "an incarnation failed; it comes before the decision about a restart",
+        "an incarnation failed, or has left after a drain; it comes before the decision about a restart. The views "
+        "count it as a drain, not as a failure, if the cause is `preempted` and `error` reports no death",
         {
             "cause": "",
             "error": "one line",
@@ -229,9 +235,9 @@ _REPLICA = {
             "level": "`restart_in_place`, `reallocate`, or `restore`: with all others, from a checkpoint",
             "delay_s": "",
         },
-        console=("restarts in place", "gets another allocation", "restarts with all others"),
-        remedy="Another allocation means that the restarts in place are [used up](recovery.md#escalation), or that "
-        "the host is suspected.",
+        console=("restarts in place", "gives back its hosts", "restarts with all others"),
+        remedy="A replica gives back its hosts after a drain, if its restarts in place are "
+        "[used up](recovery.md#escalation), or if the host is suspected.",
     ),
     "replica_retired": EventType(
         "it was given up",
@@ -291,13 +297,13 @@ _SYNC = {
     "sync_retried": EventType(
         "an attempt at that outer step failed; nothing has changed, and the sync is retried",
         {"outer_step": "", "attempt": "", "cause": "`comm_error`", "error": "one line", "duration_s": ""},
-        console=("tries outer step",),
+        console=("tries the sync again",),
         remedy="One after a failure is normal. For many without a failure, see [`comm_error`](#causes).",
     ),
     "doubt_settled": EventType(
         "it had voted for that outer step, did not see the vote pass, and learned the outcome from its peers",
         {"outer_step": "", "outcome": "`commit` or `abort`", "duration_s": ""},
-        console=("saw no vote on outer step",),
+        console=("missed the result of a sync",),
     ),
     "fenced": EventType(
         "it is excluded from the average and takes a peer's state in place, and the events of a joiner follow; "
@@ -327,7 +333,7 @@ _SYNC = {
     "caught_up": EventType(
         "a peer was ahead; it took the peer's outer state and kept what it had trained",
         {"outer_step": "", "tokens": "of its own that were already in the peer's state", "donor": "slot"},
-        console=("caught up to outer step",),
+        console=("caught up with the others",),
         remedy='If that is often the same replica, it is slower than the others: set `diloco.interval = "time"`.',
     ),
     "checkpoint_saved": EventType(
@@ -487,7 +493,7 @@ CAUSE_TYPES: Mapping[str, CauseType] = MappingProxyType(
             "Check the host. With no host in reserve the replica waits, and a note says so.",
         ),
         "preempted": CauseType(
-            "the scheduler takes the host away, or the replica was drained",
+            "the scheduler takes the host away, or the replica was drained; one that leaves in order has not failed",
             "leaves at its next sync, and gets another host",
             "If `error` says that it was killed on its way out, set `recovery.preemption_grace_s` below the "
             "scheduler's grace period.",

@@ -350,7 +350,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     # A finite update may have a norm beyond the range of float32.
     _number(0, math.inf): "norm usual_norm",
     _is_count: "seq first_rank pid restarts live steps tokens tokens_before all_tokens bytes step_tokens "
-    "held_out_tokens parameters failures fences spikes splits serial",
+    "held_out_tokens parameters failures drains fences spikes splits serial",
     _number(0, 1e30): "accelerator_memory_used_bytes accelerator_memory_limit_bytes host_memory_used_bytes "
     "host_memory_limit_bytes host_load_ratio disk_free_bytes disk_size_bytes",
     # -1: there is none yet. A replica that never got hosts fails as incarnation -1.

@@ -7,11 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from elastic_train.cli.console import VERBOSE_HELP, ignore_write_errors
 from elastic_train.cli.path_arguments import FOLDER, LATEST, OUTPUTS, resolve_path
 from elastic_train.cli.suggestions import PROGRAM
 from elastic_train.config.fault_spec import DEFAULT_POINT, KINDS, POINTS
+from elastic_train.observe.terminal import printable
 
 
 @click.command("list", short_help="List the runs in a folder.")
@@ -187,8 +189,8 @@ def stop(run_dir: Path) -> int:
 
     Exit code 1: the run failed while it stopped.
     """
-    _require_run(run_dir)
     ignore_write_errors()
+    _require_run(run_dir)
 
     from elastic_train.observe.status import find_run, read_controller, read_run_state
     from elastic_train.orchestrator.control_socket import request_stop, wait_for_exit
@@ -227,10 +229,19 @@ def _ask(run_dir: Path, request: dict[str, Any]) -> dict[str, Any]:
 
 def _require_run(run_dir: Path) -> None:
     if run_dir.is_dir():
+        _name_default_run(run_dir)
         return
     if run_dir == resolve_path(LATEST):
         raise click.UsageError(f"there is no run in {LATEST}: name a run's folder, or start a run with {PROGRAM} run")
     raise click.UsageError(f"{run_dir}: there is no such run folder; the newest one is <job.dump_folder>/latest")
+
+
+def _name_default_run(run_dir: Path) -> None:
+    """Say which run was taken if the user named none. A newer one may train elsewhere, with --run_dir."""
+    context = click.get_current_context()
+    is_default = ParameterSource.DEFAULT in map(context.get_parameter_source, ("run_dir", "run_dirs"))
+    if is_default and not context.params.get("as_json"):
+        click.echo(printable(f"{run_dir} is the newest run below {OUTPUTS}/; for another, name its folder"), err=True)
 
 
 COMMANDS = (list_runs, status, watch, dashboard, report, stop, inject, drain, hosts)

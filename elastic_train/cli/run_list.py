@@ -14,7 +14,7 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.observe.headline import held_out_fields
 from elastic_train.observe.messages import seconds
-from elastic_train.observe.status import live_time, read_controller, read_run_state
+from elastic_train.observe.status import is_abandoned, live_time, read_controller, read_run_state
 from elastic_train.orchestrator.run_folder import holds_run
 from elastic_train.run_state import lineage
 from elastic_train.storage.line_file import to_json_value
@@ -57,11 +57,10 @@ def _read_summary(run_dir: Path) -> dict[str, Any]:
     except (EnvironmentProblem, OSError) as problem:
         return {"run_dir": str(run_dir), **unknown, "status": "unreadable" if isinstance(problem, OSError) else "empty"}
     now = live_time(run_state, controller := read_controller(run_dir), SystemClock())
-    is_killed = run_state.ended_t is None and controller is not None and controller.is_gone
     return {
         "run_dir": str(run_dir),
         "name": run_state.name,
-        "status": "killed" if is_killed else run_state.status,
+        "status": "killed" if is_abandoned(run_state, controller) else run_state.status,
         "inner_step": run_state.inner_step,
         "steps": run_state.steps,
         "held_out": held_out_fields(run_state),

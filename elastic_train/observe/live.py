@@ -21,11 +21,11 @@ from rich.text import Text
 
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.events import Record
-from elastic_train.observe import data_use, headline, messages, table, vocabulary
+from elastic_train.observe import data_use, messages, table, vocabulary
 from elastic_train.observe.palette import TERMINAL
 from elastic_train.observe.status import controller_line, find_run, read_controller
 from elastic_train.observe.summary import summary_lines
-from elastic_train.observe.terminal import Output, printable
+from elastic_train.observe.terminal import Output, make_console, printable
 from elastic_train.run_state import lineage
 from elastic_train.run_state.records import number
 from elastic_train.run_state.run_log import RunLog, load_state_before_tail
@@ -64,7 +64,7 @@ class LiveView:
             notes: the config loader's messages. They are shown first, one per line.
             verbose: also show each logged step, and each stage of a recovery.
         """
-        self.console = console or Console()
+        self.console = console or make_console()
         self.run_state = RunState()
         self.is_abandoned = False
         """Whether the run's controller is gone; `watch` sets it."""
@@ -243,28 +243,32 @@ class LiveView:
             max_rows = max(1, height - _OTHER_LINES - len(data_use.lines(self.run_state, sources)))
             is_gone = self.is_abandoned
             now = None if is_gone else self._clock.now() + self.run_state.clock_offset_s
-            spikes = [last for last in self.run_state.learning.spikes[-1:] if not last.is_undone]
             message_lines = Text("\n".join(self._event_messages)).wrap(self.console, self.console.width)
+            replicas = table.replicas(self.run_state, now, max_rows, width=self.console.width, is_abandoned=is_gone)
+            lower = [replicas, Text(), Text("\n").join(message_lines[-_MESSAGE_LINES:])]
+            if self.run_state.ended_t is not None:
+                # The last view stays on the screen, and the summary below it has the rest.
+                return Group(*lower, Text())
+            progress = [table.progress(self.run_state, now), _cut(table.figures(self.run_state, now, sources))]
+            spikes = [last for last in self.run_state.learning.spikes[-1:] if not last.is_undone]
             return Group(
-                table.heading(self.run_state, now, is_abandoned=is_gone),
-                Text(self._progress, no_wrap=True, overflow="ellipsis") or table.progress(self.run_state, now, sources),
+                _cut(table.heading(self.run_state, now, is_abandoned=is_gone), "bold"),
+                *([_cut([self._progress])] if self._progress else progress),
                 Text(),
-                table.replicas(self.run_state, now, max_rows, width=self.console.width, is_abandoned=is_gone),
-                Text(),
-                Text("\n").join(message_lines[-_MESSAGE_LINES:]),
+                *lower,
                 # It stays when its event has scrolled away, because it ends in a command.
                 *(Text(printable(messages.spike_message(spike, self.run_state)), TERMINAL["down"]) for spike in spikes),
             )
 
 
+def _cut(lines: Iterable[str], style: str = "") -> Text:
+    """Return lines for the live view, which must keep its height."""
+    return Text("\n".join(lines), style, no_wrap=True, overflow="ellipsis")
+
+
 def step_line(record: Record, run_state: RunState) -> str:
     """Format a record of metrics.jsonl as the run's progress, with its replica's figures as on torchtitan's console."""
-    lead = [f"step {record['step']}/{run_state.steps or '?'}"]
-    losses = run_state.learning.held_out
-    # `watch` reads all earlier events before the first of these records.
-    if losses is not None and losses.last.inner_step <= record["step"]:
-        lead.append(f"held-out loss at {headline.when(losses.last)}: {losses.last.loss:.4f}")
-    figures = [*lead, f"replica {record['replica']}"]
+    figures = [f"step {record['step']}/{run_state.steps or '?'}", f"replica {record['replica']}"]
     for name, form in (("loss", "8.5f"), ("grad_norm", "7.4f"), ("lr", ".2e")):
         if (value := number(record, name)) is not None:
             figures.append(f"{name}: {value:{form}}")

@@ -1,4 +1,8 @@
-"""Events and figures as sentences: one wording for the live view, the status and the summary."""
+"""Events and figures as sentences: one wording for the live view, the status and the summary.
+
+Their reader knows the field, but has not read the glossary. So they count in training steps, and a test keeps the
+project's own terms out of them.
+"""
 
 from __future__ import annotations
 
@@ -8,29 +12,29 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import PurePath
 
-from elastic_train.event_types import IMPORT_WAIT
+from elastic_train.event_types import IMPORT_WAIT, PREEMPTED
 from elastic_train.events import Record
 from elastic_train.observe import headline, vocabulary
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import RATE
-from elastic_train.run_state.learning import SOURCES_NAMED, FenceRecord, Spike, Split
-from elastic_train.run_state.records import Recovery, Wait, is_own_state
+from elastic_train.run_state.learning import FenceRecord, Spike, Split
+from elastic_train.run_state.records import Recovery, Wait, is_drain, is_own_state
 from elastic_train.run_state.state import RunState
 
 _CAUSES: Mapping[str, str] = {
     "proc_exit": "a process ended",
     "signal": "a process was killed",
     "exception": "an exception",
-    "device_error": "the accelerator failed",
+    "device_error": "the GPU failed",
     "comm_error": "communication broke",
     "hang": "no progress",
     "heartbeat_lost": "no heartbeat",
     "host_lost": "the host is gone",
     "preempted": "its host is being reclaimed",
     "start_timeout": "not started in time",
-    "heal_failed": "no donor available",
+    "heal_failed": "no other replica sent it the state",
     "diverged": "parameters differ from the others'",
-    "behind": "its peers have committed without it",
+    "behind": "the others have synced without it",
     "non_finite": "values are not finite",
     "outlier": "its update is far larger than usual",
     "split": "the run had split into two models",
@@ -41,20 +45,26 @@ _CAUSES: Mapping[str, str] = {
 _NAMED = 8
 """Above this number, replicas are counted instead of listed."""
 
+_AWAITED: Mapping[str, str] = {"the quorum": "the other replicas", "the Lighthouse": "the sync coordinator"}
+"""What a replica waits for, where the log has a term of the project."""
+
 _DETAILS = frozenset(
     {
+        "allocation_lost",
         "standby_ready",
         "prefetch_started",
         "donor_selected",
         "doubt_settled",
         "caught_up",
         "replica_finished",
+        "run_finished",
     }
 )
+"""Stages on the way, and what the line of a failure or the summary says already."""
 
 _LEVELS: Mapping[str, str] = {
     "restart_in_place": "restarts in place",
-    "reallocate": "gets another allocation",
+    "reallocate": "gives back its hosts and restarts",
     "retire": "is given up",
     "restore": "restarts with all others",
     "stop": "ends the run",
@@ -125,11 +135,6 @@ def size(count: int) -> str:
     return f"{value:.1f} TB"
 
 
-def outer_steps(count: int) -> str:
-    """Format a number of outer steps."""
-    return f"{count} outer step{'s' * (count != 1)}"
-
-
 def amount(count: int) -> str:
     """Format a number with three digits: `850`, `63.5 k`, `1.84 M`, `15 T`."""
     if count < 1000:
@@ -142,26 +147,25 @@ def amount(count: int) -> str:
     return f"{value / 1000:.3g} T"
 
 
-def tokens(trained: int, planned: int | None) -> str:
+def tokens(trained: int, planned: int | None, which: str = "") -> str:
     """Return `1.84 M of 2.21 M tokens (83 %)`, or `1.84 M tokens` if the plan is unknown."""
     if not planned:
         return f"{amount(trained)} tokens"
     # Round down, so that 100 % means complete.
-    return f"{amount(trained)} of {amount(planned)} tokens ({100 * trained // planned} %)"
+    return f"{amount(trained)} of {amount(planned)} tokens{which} ({100 * trained // planned} %)"
 
 
-def tokens_in_model(run_state: RunState) -> str:
-    """Describe how many of the tokens planned so far are in the model; empty if there is nothing to say yet."""
+def tokens_trained(run_state: RunState) -> str:
+    """Compare the tokens that the model was trained on with the plan; empty if there are none yet."""
     trained, step = run_state.tokens_in_model, run_state.committed_step
+    if not trained:
+        return ""
     if run_state.steps is None or step >= run_state.steps or not run_state.tokens_planned:
         since = " since the run was resumed" if run_state.tokens_before is None else ""
-        return f"{tokens(trained, run_state.tokens_planned)}{since} are in the model" if trained else ""
-    plan_text = f"{amount(run_state.tokens_planned)} are planned in all"
-    if not (due := run_state.tokens_planned_until(step)):
-        return f"{amount(trained)} tokens are in the model; {plan_text}"
-    return (
-        f"{amount(trained)} tokens are in the model, {100 * trained // due} % of those due by step {step}; {plan_text}"
-    )
+        return f"trained on {tokens(trained, run_state.tokens_planned)}{since}"
+    due = run_state.tokens_planned_until(step)
+    so_far = f" planned up to step {step}" if due else ""
+    return f"trained on {tokens(trained, due, so_far)}; the whole run plans {amount(run_state.tokens_planned)}"
 
 
 def training_figures(run_state: RunState) -> str:
@@ -180,7 +184,7 @@ def training_figures(run_state: RunState) -> str:
 
 def origin(source: str, donors: Iterable[int]) -> str:
     """Describe where a state came from."""
-    return f"this host's memory, confirmed by {slots(donors)}" if source == "memory" else slots(donors)
+    return f"its host's memory, confirmed by {slots(donors)}" if source == "memory" else slots(donors)
 
 
 def replica_count(count: int) -> str:
@@ -194,34 +198,51 @@ def slots(numbers: Iterable[int]) -> str:
     return ("replica " if len(listed) == 1 else "replicas ") + (" ".join(listed) or "none")
 
 
+def _at(step: int | None, word: str = "at") -> str:
+    return "" if step is None else f" {word} step {step}"
+
+
+def _step_of(event: Record, run_state: RunState) -> int | None:
+    """Return the training step of an event, which may name only its outer step; None if it is unknown."""
+    step: int | None = event.get("inner_step", run_state.outer_steps.step_of(event.get("outer_step")))
+    return step
+
+
+def acting(numbers: Sequence[int], singular: str, plural: str) -> str:
+    """`replica 1 waits`, `replicas 0 1 wait`, or `60 replicas wait`."""
+    subject = slots(numbers) if len(numbers) <= _NAMED else replica_count(len(numbers))
+    return f"{subject} {singular if len(numbers) == 1 else plural}"
+
+
 def failure_message(recovery: Recovery) -> str:
-    """Describe which replica failed, where and why. Callers append to the sentence."""
+    """Describe which replica failed or was drained, where and why. Callers append to the sentence."""
     where = f"replica {recovery.replica}"
     if recovery.rank is not None:
         where += f" rank {recovery.rank}"
     if recovery.host not in ("", "localhost"):
         where += f" on {recovery.host}"
-    when = "" if recovery.step is None else f" at step {recovery.step}"
+    when = _at(recovery.step)
+    if recovery.is_drain:
+        return f"{where} was drained{when}{', as it was told to end (SIGTERM)' * (recovery.detail == PREEMPTED)}"
     record_text = f", while it read {recovery.record}" if recovery.record else ""
     return f"{where} failed{when}: {cause(recovery.cause, recovery.detail)}{record_text}"
 
 
 def fence_message(fence: FenceRecord) -> str:
     """Describe which replica was excluded from the average, and why."""
-    when = "" if fence.outer_step is None else f" after outer step {fence.outer_step}"
     reason_text = cause(fence.cause)
     if fence.norm is not None and fence.usual_norm:
         times = fence.norm / fence.usual_norm
         reason_text = f"its update was {times:{',.0f' if 100 <= times < 1e9 else '.3g'}} times the usual size"
     if fence.cause == "split":
         reason_text += "; its branch is discarded, and those samples are trained again"
-    return f"replica {fence.replica} was excluded from the average{when}: {reason_text}"
+    return f"replica {fence.replica} was excluded from the average{_at(fence.inner_step, 'after')}: {reason_text}"
 
 
 def split_message(split: Split) -> str:
     """Describe a split of the run."""
     return (
-        f"the run has split: {slots(split.replicas)} committed different models at outer step {split.outer_step}; "
+        f"the run has split: {slots(split.replicas)} have different models{_at(split.inner_step)}; "
         "unless one of them is now excluded for damaged parameters, this is a bug: please report it with events.jsonl"
     )
 
@@ -273,9 +294,10 @@ def incidents(run_state: RunState, latest: int) -> list[str]:
     return [printable(line) for line in lines]
 
 
-def troubles(*, failures: int = 0, fences: int = 0, spikes: int = 0, splits: int = 0) -> str:
-    """Count what went wrong: `2 failures, 1 loss spike`; empty if nothing did."""
-    counts = {"split": splits, "failure": failures, "excluded update": fences, "loss spike": spikes}
+def troubles(*, failures: int = 0, drains: int = 0, fences: int = 0, spikes: int = 0, splits: int = 0) -> str:
+    """Return `2 failures, 1 drain`; empty if all counts are 0. As in the log, `failures` includes the `drains`."""
+    counts = {"split": splits, "failure": failures - drains, "excluded update": fences, "loss spike": spikes}
+    counts["drain"] = drains
     return ", ".join(f"{count} {noun}{'s' * (count > 1)}" for noun, count in counts.items() if count)
 
 
@@ -289,7 +311,7 @@ def event_message(event: Record, run_state: RunState) -> str | None:
 def is_detail(event: Record, run_state: RunState) -> bool:
     """Return whether only a verbose console shows an event: it is neither progress, nor a failure, nor a result."""
     match event["event"]:
-        case "procs_started":
+        case "procs_started" | "joined":
             return _since_failure(event, run_state) is not None
         case "restart_scheduled":
             return event["level"] == "restart_in_place" and not event.get("delay_s")
@@ -300,14 +322,17 @@ def is_detail(event: Record, run_state: RunState) -> bool:
 
 
 def _since_failure(event: Record, run_state: RunState) -> str | None:
-    """Describe the time since the replica's failure; None if it never failed, or had recovered before."""
+    """Describe the time since the replica's failure or drain; None if it had none, or had recovered before."""
     recovery = run_state.recovery(event["replica"], event.get("incarnation", 0))
     if recovery is None or recovery.is_over_before(event["t"]):
         return None
-    return f"{seconds(event['t'] - recovery.t_origin)} after its failure"
+    return f"{seconds(event['t'] - recovery.t_origin)} after {'it left' if recovery.is_drain else 'its failure'}"
 
 
-def _failure_detected(event: Record, run_state: RunState) -> str:
+def _failure_detected(event: Record, run_state: RunState) -> str | None:
+    if is_drain(event):
+        # The line of replica_left has said it.
+        return None
     recovery = run_state.recovery(event["replica"], event.get("incarnation", 0) + 1)
     if recovery is None:
         return f"replica {event['replica']} failed: {cause(event['cause'])}"
@@ -316,19 +341,31 @@ def _failure_detected(event: Record, run_state: RunState) -> str:
     return failure_message(recovery) + noticed + stacks
 
 
+def _allocation_lost(event: Record, run_state: RunState) -> str | None:
+    recovery = run_state.recovery(event["replica"], event.get("incarnation", 0) + 1)
+    if recovery is not None and recovery.is_drain:
+        return None
+    return f"replica {event['replica']} lost its hosts: {cause(event['cause'])}"
+
+
+def awaited_words(awaited: str) -> str:
+    """Name what a replica waits for."""
+    return _AWAITED.get(awaited, awaited)
+
+
 def _wait_started(event: Record, run_state: RunState) -> str | None:
     if event["what"] == IMPORT_WAIT:
         waiting = sum(wait.what == IMPORT_WAIT for view in run_state.replicas.values() for wait in view.waits)
         return "PyTorch is still being imported" if waiting == 1 else None
     reason_text = f": {event['reason']}" if event.get("reason") else ""
-    return f"replica {event['replica']} waits for {event['what']}{reason_text}"
+    return f"replica {event['replica']} waits for {awaited_words(event['what'])}{reason_text}"
 
 
 def _wait_ended(event: Record, run_state: RunState) -> str | None:
     if event["what"] == IMPORT_WAIT:
         return None
     duration_text = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
-    return f"replica {event['replica']} no longer waits for {event['what']}{duration_text}"
+    return f"replica {event['replica']} no longer waits for {awaited_words(event['what'])}{duration_text}"
 
 
 def waits(run_state: RunState, now: float | None) -> list[str]:
@@ -336,22 +373,22 @@ def waits(run_state: RunState, now: float | None) -> list[str]:
     waiting: dict[str, list[tuple[int, Wait]]] = {}
     for slot, view in run_state.replicas.items():
         for wait in view.waits:
-            waiting.setdefault(wait.what, []).append((slot, wait))
+            waiting.setdefault(awaited_words(wait.what), []).append((slot, wait))
     return [printable(_waiting(awaited, waiters, now)) for awaited, waiters in waiting.items()]
 
 
 def _waiting(awaited: str, waiters: Sequence[tuple[int, Wait]], now: float | None) -> str:
-    named = slots(slot for slot, _ in waiters) if len(waiters) <= _NAMED else f"{len(waiters)} replicas"
+    replicas_wait = acting([slot for slot, _ in waiters], "waits", "wait")
     since = min(wait.since for _, wait in waiters)
     lasts = "" if now is None else f", for {seconds(max(0.0, now - since))} now"
     reason = next((wait.reason for _, wait in waiters if wait.reason), "")
-    return f"{named} {'waits' if len(waiters) == 1 else 'wait'} for {awaited}{lasts}{f': {reason}' if reason else ''}"
+    return f"{replicas_wait} for {awaited}{lasts}{f': {reason}' if reason else ''}"
 
 
 def waited(run_state: RunState) -> list[str]:
     """Describe the finished external waits, one sentence per thing waited for."""
     return [
-        f"replicas waited for {awaited} {'once' if wait.times == 1 else f'{wait.times} times'}, "
+        f"replicas waited for {awaited_words(awaited)} {'once' if wait.times == 1 else f'{wait.times} times'}, "
         f"{seconds(wait.seconds)} in all, {seconds(wait.longest_s)} at worst"
         for awaited, wait in run_state.waited.items()
         if awaited != IMPORT_WAIT
@@ -369,15 +406,15 @@ def _procs_started(event: Record, run_state: RunState) -> str | None:
         return None
     if (after := _since_failure(event, run_state)) is None:
         view = run_state.replicas[event["replica"]]
-        where = f" on {vocabulary.listed(view.hosts)}" if view.hosts else ""
-        return f"replica {view.slot} is starting{where}, pid {vocabulary.listed(view.pids)}"
-    how = "switches to its standby" if event.get("standby") else "has processes again"
+        where = f" on {' '.join(view.hosts)}" if view.hosts else ""
+        return f"replica {view.slot} is starting{where}, pid {' '.join(map(str, view.pids))}"
+    how = "switches to its spare processes" if event.get("standby") else "has processes again"
     return f"replica {event['replica']} {how}, {after}"
 
 
 def _standby_ready(event: Record, run_state: RunState) -> str:
-    duration_text = f", made in {seconds(event['duration_s'])}" if "duration_s" in event else ""
-    return f"replica {event['replica']} has a standby{duration_text}"
+    duration_text = f", started in {seconds(event['duration_s'])}" if "duration_s" in event else ""
+    return f"replica {event['replica']} has spare processes for a quick restart{duration_text}"
 
 
 def _compiled(event: Record, run_state: RunState) -> str | None:
@@ -392,7 +429,7 @@ def _prefetch_started(event: Record, run_state: RunState) -> str:
 
 
 def _donor_selected(event: Record, run_state: RunState) -> str:
-    step_text = f" of outer step {event['outer_step']}" if "outer_step" in event else ""
+    step_text = _at(_step_of(event, run_state), "of")
     return f"replica {event['replica']} gets the state{step_text} from {slots(event['donors'])}"
 
 
@@ -403,7 +440,7 @@ def _transfer_progress(event: Record, run_state: RunState) -> str:
 
 def _heal_finished(event: Record, run_state: RunState) -> str:
     if is_own_state(event):
-        return f"replica {event['replica']} got no state from a peer, and goes on from its own last commit"
+        return f"replica {event['replica']} got no state from a peer, and goes on from its own last sync"
     text = f"replica {event['replica']} has its state from {origin(event.get('source', ''), event['donors'])}"
     if event.get("bytes") and "duration_s" in event:
         text += f": {size(event['bytes'])} in {seconds(event['duration_s'])}"
@@ -434,7 +471,8 @@ def _fault_injected(event: Record, run_state: RunState) -> str:
     where = f"replica {event['replica']}" if "replica" in event else "the run"
     if "rank" in event:
         where += f" rank {event['rank']}"
-    return f"fault injected: {event['kind']} in {where} at point {event.get('point', 'step')}"
+    point = "" if event.get("point", "step") == "step" else f', at the point "{event["point"]}"'
+    return f"fault injected: {event['kind']} in {where}{point}"
 
 
 def _control(event: Record, run_state: RunState) -> str:
@@ -446,19 +484,13 @@ def _control(event: Record, run_state: RunState) -> str:
 
 
 def _sync_retried(event: Record, run_state: RunState) -> str:
-    return (
-        f"replica {event['replica']} tries outer step {event['outer_step']} again "
-        f"(attempt {event['attempt']}): {cause(event['cause'])}"
-    )
+    return f"replica {event['replica']} tries the sync again after try {event['attempt']}: {cause(event['cause'])}"
 
 
 def _doubt_settled(event: Record, run_state: RunState) -> str:
-    outcome = {"commit": "it was committed", "abort": "no replica committed it"}.get(event["outcome"], event["outcome"])
-    duration_text = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
-    return (
-        f"replica {event['replica']} saw no vote on outer step {event['outer_step']} pass; "
-        f"its peers report{duration_text}: {outcome}"
-    )
+    outcome = {"commit": "it succeeded", "abort": "it failed"}.get(event["outcome"], event["outcome"])
+    after = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
+    return f"replica {event['replica']} missed the result of a sync; the others report{after} that {outcome}"
 
 
 def _drain_started(event: Record, run_state: RunState) -> str:
@@ -469,21 +501,24 @@ def _drain_started(event: Record, run_state: RunState) -> str:
 
 
 def _caught_up(event: Record, run_state: RunState) -> str:
-    source = f" with the state of replica {event['donor']}" if "donor" in event else ""
-    return f"replica {event['replica']} caught up to outer step {event['outer_step']}{source}"
+    source = f", with the state of replica {event['donor']}" if "donor" in event else ""
+    return f"replica {event['replica']} caught up with the others{_at(_step_of(event, run_state))}{source}"
+
+
+def _checkpoint(event: Record, run_state: RunState) -> str:
+    what = "checkpoint" if event.get("resumable", True) else "weights"
+    how = "saved to" if event["event"] == "checkpoint_saved" else "found in"
+    return f"{what}{_at(_step_of(event, run_state), 'of')} {how} {vocabulary.relative_path(event['path'], run_state)}"
 
 
 def _validated(event: Record, run_state: RunState) -> str:
     duration_text = f" in {seconds(event['duration_s'])}" if "duration_s" in event else ""
-    details, losses = f"evaluated by replica {event['replica']}{duration_text}", run_state.learning.held_out
-    validation = run_state.learning.validations[event["outer_step"]]
-    if parts := [f"{source.name} {headline.loss_figure(source.loss)}" for source in validation.sources]:
-        details = f"by source: {', '.join(parts[:SOURCES_NAMED])}{', ...' * (len(parts) > SOURCES_NAMED)}; {details}"
-    if losses is not None and losses.last.outer_step == event["outer_step"]:
-        other = "" if losses.is_comparable else " on other data"
-        return f"held-out loss {headline.course(losses)}{other}; {details}"
-    # The evaluation of a later step was logged first.
-    return f"held-out loss was {validation.loss:.4f} at step {event['inner_step']}; {details}"
+    point = run_state.learning.evaluation(event["outer_step"], None)
+    is_comparable = run_state.learning.held_out is None or point.is_comparable(run_state.learning.held_out.first)
+    parts = [f"held-out loss {headline.loss_at(point)}{'' if is_comparable else ', on other data than before'}"]
+    if by_source := [f"{source.name} {headline.loss_figure(source.loss)}" for source in point.sources]:
+        parts.append(f"by source: {', '.join(by_source)}")
+    return "; ".join([*parts, f"evaluated by replica {event['replica']}{duration_text}"])
 
 
 def _run_started(event: Record, run_state: RunState) -> str:
@@ -500,12 +535,12 @@ _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "run_started": _run_started,
     "run_resumed": _run_resumed,
     "run_degraded": lambda e, _: f"continuing with {replica_count(e['live'])}",
-    "run_restored": lambda e, _: f"all replicas restore the checkpoint of outer step {e['outer_step']}",
+    "run_restored": lambda e, state: f"all replicas restore the checkpoint{_at(_step_of(e, state), 'of')}",
     "run_split": lambda _, state: split_message(state.learning.splits[-1]),
     "run_finished": lambda e, _: f"run {e['status']}",
-    "lighthouse_started": lambda e, _: "the Lighthouse has restarted" if e.get("restarts") else None,
-    "lighthouse_lost": lambda e, _: f"Lighthouse lost: {cause(e['cause'], e.get('signal', ''))}",
-    "allocation_lost": lambda e, _: f"replica {e['replica']} lost its hosts: {cause(e['cause'])}",
+    "lighthouse_started": lambda e, _: "the sync coordinator has restarted" if e.get("restarts") else None,
+    "lighthouse_lost": lambda e, _: f"the sync coordinator is lost: {cause(e['cause'], e.get('signal', ''))}",
+    "allocation_lost": _allocation_lost,
     "failure_detected": _failure_detected,
     "wait_started": _wait_started,
     "wait_ended": _wait_ended,
@@ -527,17 +562,13 @@ _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "fenced": lambda _, state: fence_message(state.learning.fences[-1]),
     "loss_spiked": lambda _, state: spike_message(state.learning.spikes[-1], state),
     "caught_up": _caught_up,
-    "checkpoint_saved": lambda e, state: (
-        f"outer step {e['outer_step']} saved to {vocabulary.relative_path(e['path'], state)}"
-    ),
-    "checkpoint_found": lambda e, state: (
-        f"outer step {e['outer_step']} found in {vocabulary.relative_path(e['path'], state)}"
-    ),
+    "checkpoint_saved": _checkpoint,
+    "checkpoint_found": _checkpoint,
     "validated": _validated,
     "data_repeats": lambda e, _: f"{e['source']} begins its second epoch: its data repeats from here on",
     "fault_injected": _fault_injected,
     "drain_started": _drain_started,
-    "replica_left": lambda e, _: f"replica {e['replica']} has left, with the state of outer step {e['outer_step']}",
+    "replica_left": lambda e, state: f"replica {e['replica']} has left{_at(_step_of(e, state))}",
     "replica_finished": lambda e, _: f"replica {e['replica']} trained to the end",
     "control": _control,
     "note": lambda e, _: e["text"],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from socket import gethostname
@@ -18,12 +19,12 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.events import last_events
 from elastic_train.observe import data_use, headline, messages, table, vocabulary
 from elastic_train.observe.summary import INCIDENTS_SHOWN, checkpoint_line, recovery_lines, summary_lines
-from elastic_train.observe.terminal import Output, printable
+from elastic_train.observe.terminal import Output, make_console, printable
 from elastic_train.run_state import lineage
 from elastic_train.run_state.records import CheckpointRecord, ReplicaView
 from elastic_train.run_state.run_log import RunLog, load_state_before_tail
 from elastic_train.run_state.state import RunState
-from elastic_train.run_state.timeline import EVALUATE, in_buckets
+from elastic_train.run_state.timeline import DRAIN, EVALUATE, in_buckets
 from elastic_train.storage.line_file import to_json_value
 
 _HINT = "give the folder of a run, for example outputs/latest"
@@ -56,7 +57,7 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
 
     For a folder of runs, use its `latest`. Raise EnvironmentProblem if there is no run.
     """
-    console = console or Console()
+    console = console or make_console()
     folder = find_run(run_dir)
     run_state = read_run_state(folder)
     lineage.complete(run_state)
@@ -68,22 +69,25 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
         console.print(Text(json.dumps(as_dict(run_state, controller, now))), soft_wrap=True)
         return
     Output.install(console)
+
+    def say(lines: Iterable[str], style: str = "") -> None:
+        console.print(Text("\n".join(lines), style), soft_wrap=True)
+
     lines = [*filter(None, [headline.subject(run_state)]), *table.host_lines(run_state)]
     if run_state.ended_t is not None:
-        console.print(Text("\n".join(summary_lines(run_state))), soft_wrap=True)
+        say(summary_lines(run_state))
     else:
-        console.print(table.heading(run_state, now, is_abandoned=is_gone), soft_wrap=True)
-        console.print(Text(controller_line(controller)), soft_wrap=True)
-        if is_gone:
-            console.print(Text(printable(_written_state_line(run_state))), soft_wrap=True)
+        say(table.heading(run_state, now, is_abandoned=is_gone), "bold")
+        say([controller_line(controller), *([printable(_written_state_line(run_state))] if is_gone else [])])
         console.print(table.progress(run_state, now))
+        say(table.figures(run_state, now))
         shown = run_state.recoveries[-_RECOVERIES_SHOWN:]
         if len(shown) < len(run_state.recoveries):
-            lines.append(f"the last {len(shown)} of {len(run_state.recoveries)} failures; --json has all of them:")
+            lines.append(f"the last {len(shown)} of {len(run_state.recoveries)} restarts; --json has all of them:")
         lines += [line for recovery in shown for line in recovery_lines(recovery, run_state)]
         lines += messages.incidents(run_state, INCIDENTS_SHOWN)
-    console.print(table.replicas(run_state, now, width=console.width, is_abandoned=is_gone))
-    console.print(Text("\n".join(lines)), soft_wrap=True)
+    console.print(table.replicas(run_state, now, width=console.width, is_abandoned=is_gone, without=("host", "pid")))
+    say(lines)
 
 
 def _last_checkpoint(run_dir: Path, run_state: RunState) -> CheckpointRecord | None:
@@ -102,7 +106,7 @@ def _last_checkpoint(run_dir: Path, run_state: RunState) -> CheckpointRecord | N
 
 def _written_state_line(run_state: RunState) -> str:
     if run_state.checkpoint is None and run_state.committed_step == run_state.first_step:
-        return "it has logged no commit, so its replicas may have had nothing to write"
+        return "it has logged no sync, so its replicas may have had nothing to write"
     return checkpoint_line(run_state) or "no replica has logged a checkpoint in this folder so far"
 
 
@@ -214,6 +218,7 @@ def _replica(view: ReplicaView, run_state: RunState, now: float | None, is_gone:
         "seconds": run_state.buckets(view.slot, now),
         "starting_s": spent["start"],
         "stopped_s": spent["stop"],
+        "drained_s": spent[DRAIN],
         "evaluating_s": spent[EVALUATE],
     }
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from elastic_train.observe import data_use, headline, messages, vocabulary
 from elastic_train.observe.terminal import printable
-from elastic_train.observe.vocabulary import ACTIVITIES, PHASES
+from elastic_train.observe.vocabulary import ACTIVITIES
 from elastic_train.process_setup import rank_log_path
 from elastic_train.run_state.learning import LearningHistory
 from elastic_train.run_state.records import Recovery
@@ -17,6 +17,8 @@ from elastic_train.run_state.state import RunState
 # With more recoveries, the first lines of the summary would scroll off the screen.
 _RECOVERIES_SHOWN = 10
 INCIDENTS_SHOWN = 5
+_NOTABLE_WAIT_S = 1.0
+"""A shorter wait at a sync happens without any failure too."""
 
 
 def summary_lines(run_state: RunState) -> list[str]:
@@ -28,26 +30,19 @@ def summary_lines(run_state: RunState) -> list[str]:
         *messages.incidents(run_state, INCIDENTS_SHOWN),
         *_retired(run_state),
         *_path_lines(run_state),
-        *_export_lines(run_state),
     ]
     return [printable(line) for line in lines]
 
 
 def recovery_lines(recovery: Recovery, run_state: RunState) -> list[str]:
-    """Describe one failure: its cause, the donor, the duration of each phase, and the cost."""
-    injected = f" (injected: {recovery.fault})" if recovery.fault else ""
-    lines = [f"{messages.failure_message(recovery)}{injected}"]
+    """Describe one failure or drain: its cause, and what it cost. The report has the time of each phase."""
+    lines = [messages.failure_message(recovery) + " (injected)" * bool(recovery.fault)]
     if recovery.stacks:
         lines.append(f"  stack traces: {Path(vocabulary.run_folder(run_state)) / recovery.stacks}")
     if recovery.cause == "exception" and recovery.rank is not None:
         log = rank_log_path(Path(vocabulary.run_folder(run_state)), recovery.replica, recovery.rank)
         lines.append(f"  traceback: {log}")
-    if recovery.t_healed is not None:
-        lines.append(f"  state from {messages.origin(recovery.source, recovery.donors)}{_transfer(recovery)}")
-    reached = ", ".join(f"{PHASES[name]} {messages.seconds(after)}" for name, after in recovery.phases().items())
-    how = ", in its standby" if recovery.standby else ""
-    lines.append(f"  after its failure{how}: {reached}")
-    lines.append(f"  cost: {_cost(recovery, run_state)}")
+    lines.append(f"  {_cost(recovery, run_state)}")
     return [printable(line) for line in lines]
 
 
@@ -57,16 +52,16 @@ def _outcome(run_state: RunState) -> list[str]:
     of_steps = "" if run_state.steps is None else f" of {run_state.steps}"
     lines = [
         f"{named} {run_state.status}{reason}: {run_state.inner_step}{of_steps} steps, "
-        f"{messages.outer_steps(run_state.outer_step)}, {messages.seconds(run_state.wall_s())}",
+        f"{messages.seconds(run_state.wall_s())}",
         headline.held_out(run_state),
     ]
-    if shown := messages.tokens_in_model(run_state):
-        lines.append(shown + _skipped_steps(run_state))
-    lines += data_use.lines(run_state)
     if run_state.losses is not None:
         first_loss, last_loss = run_state.losses
         since = f" since step {run_state.first_step}" if run_state.first_step else ""
         lines.append(f"training loss {f'{first_loss:.4f} -> ' * (first_loss != last_loss)}{last_loss:.4f}{since}")
+    if shown := messages.tokens_trained(run_state):
+        lines.append(shown + _skipped_steps(run_state))
+    lines += data_use.lines(run_state)
     if figures := messages.training_figures(run_state):
         lines.append(figures)
     return [*lines, *_times(run_state)]
@@ -104,47 +99,38 @@ def _times(run_state: RunState) -> list[str]:
 def _recoveries(run_state: RunState) -> list[str]:
     recoveries = run_state.recoveries
     if not recoveries:
-        if run_state.learning.has_incidents:
+        if run_state.learning.has_incidents or run_state.status == "failed":
             return []
         return ["nothing failed" if run_state.resumed_from is None else "no failure since the run was resumed"]
-    lines = [f"{len(recoveries)} {'failure' if len(recoveries) == 1 else 'failures'}:"]
+    lines = [f"{messages.troubles(failures=len(recoveries), drains=run_state.drains)}:"]
     shown = recoveries[-_RECOVERIES_SHOWN:]
     if len(shown) < len(recoveries):
         lines.append(f"  (the last {len(shown)}; the log has all of them)")
     for recovery in shown:
         lines += [f"  {line}" for line in recovery_lines(recovery, run_state)]
     recovery_times = [recovery.recovered_s for recovery in recoveries if recovery.recovered_s is not None]
-    if len(recovery_times) > 1:
+    if len(recovery_times) > 2:
         median, worst = messages.seconds(statistics.median(recovery_times)), messages.seconds(max(recovery_times))
-        lines.append(f"  from failure to first step: median {median}, worst {worst}")
+        lines.append(f"  until a replica trained again: median {median}, worst {worst}")
     return lines
 
 
-def _transfer(recovery: Recovery) -> str:
-    moved = [messages.size(recovery.bytes)] if recovery.bytes else []
-    if recovery.heal_s is not None:
-        moved.append(f"in {messages.seconds(recovery.heal_s)}")
-    return f", {' '.join(moved)}" if moved else ""
-
-
 def _cost(recovery: Recovery, run_state: RunState) -> str:
-    idle_s = _idle_until(recovery, run_state) - recovery.t_origin
-    total_s = run_state.wall_s() * len(run_state.replicas)
-    share = idle_s / total_s if total_s > 0 else 0.0
-    lasted = messages.seconds(idle_s)
-    parts = [f"replica {recovery.replica} not training for {lasted}, {share:.1%} of the replicas' time"]
-    if recovery.outage_wait_s is not None:
-        parts.append(f"others waited at most {messages.seconds(recovery.outage_wait_s)} at a sync without it")
-    if recovery.survivor_wait_s is not None:
-        parts.append(f"others waited {messages.seconds(recovery.survivor_wait_s)} at the sync in which it joined")
-    if recovery.t_failed_again is not None:
-        parts.append("it failed again while recovering")
-    elif recovery.t_first_step is None:
-        parts.append(_never_back(recovery, run_state))
-    return "; ".join(parts)
+    if recovery.recovered_s is None:
+        text = _never_back(recovery, run_state)
+    else:
+        text = f"it trained again after {messages.seconds(recovery.recovered_s)}"
+        if recovery.t_healed is not None:
+            text += f", with the state from {messages.origin(recovery.source, recovery.donors)}"
+    waited_s = max(recovery.outage_wait_s or 0.0, recovery.survivor_wait_s or 0.0)
+    if waited_s >= _NOTABLE_WAIT_S:
+        text += f"; the others waited up to {messages.seconds(waited_s)} at a sync"
+    return text
 
 
 def _never_back(recovery: Recovery, run_state: RunState) -> str:
+    if recovery.t_failed_again is not None:
+        return "it failed again before its first step"
     if recovery.replica in run_state.retired:
         return "it did not come back"
     if run_state.ended_t is None:
@@ -152,14 +138,6 @@ def _never_back(recovery: Recovery, run_state: RunState) -> str:
     if recovery.t_healed is None:
         return "it was not back when the run ended"
     return "it had the state again, but the run ended before its first step"
-
-
-def _idle_until(recovery: Recovery, run_state: RunState) -> float:
-    """Return the time of the replica's first step, else of its next failure, else of the end of the log."""
-    for t in (recovery.t_first_step, recovery.t_failed_again):
-        if t is not None:
-            return t
-    return (run_state.started_t or 0.0) + run_state.wall_s()
 
 
 def _retired(run_state: RunState) -> list[str]:
@@ -172,7 +150,12 @@ def _path_lines(run_state: RunState) -> list[str]:
     if folder := vocabulary.run_folder(run_state):
         lines.append(f"log: {Path(folder) / 'events.jsonl'}")
         lines.append(f"for charts: elastic-train report {shlex.quote(folder)}")
-    return [*lines, *filter(None, [checkpoint_line(run_state)])]
+    if run_state.checkpoint is None:
+        return [*lines, "this run saved no checkpoint of its training"] if run_state.tokens_committed else lines
+    lines.append(checkpoint_line(run_state))
+    if folder and run_state.status == "succeeded":
+        lines.append(f"to use the model: elastic-train export {shlex.quote(folder)} --out DIR")
+    return lines
 
 
 def checkpoint_line(run_state: RunState) -> str:
@@ -180,19 +163,9 @@ def checkpoint_line(run_state: RunState) -> str:
     if (checkpoint := run_state.checkpoint) is None:
         return ""
     path = vocabulary.current_path(checkpoint.path, run_state)
-    step = f"outer step {checkpoint.outer_step}" if checkpoint.inner_step is None else f"step {checkpoint.inner_step}"
+    step = checkpoint.inner_step or run_state.outer_steps.step_of(checkpoint.outer_step) or "?"
     if checkpoint.resumable is False:
-        return f"final weights: {path} ({step}, not resumable)"
+        return f"final weights: {path} (step {step}, not resumable)"
     # In an older log, the last state of a finished run may be either.
     is_known = checkpoint.resumable or run_state.status != "succeeded"
-    return f"{'last checkpoint' if is_known else 'last state'}: {path} ({step})"
-
-
-def _export_lines(run_state: RunState) -> list[str]:
-    """Say how to export the finished model, and end with what it has learned."""
-    folder, losses = vocabulary.run_folder(run_state), run_state.learning.held_out
-    if run_state.status != "succeeded" or run_state.checkpoint is None or not folder:
-        return []
-    lines = [f"to use the model: elastic-train export {shlex.quote(folder)} --out DIR"]
-    # The first lines of the summary may be off the screen by now.
-    return lines if losses is None else [*lines, f"in all, the {headline.held_out(run_state)}"]
+    return f"{'last checkpoint' if is_known else 'last state'}: {path} (step {step})"

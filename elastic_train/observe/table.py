@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
 
 from rich.console import Group, RenderableType
@@ -14,6 +15,7 @@ from elastic_train.observe.palette import TERMINAL
 from elastic_train.observe.terminal import printable
 from elastic_train.run_state.records import ReplicaView
 from elastic_train.run_state.state import RunState
+from elastic_train.run_state.timeline import DRAIN
 
 # The bar and the figures beside it fit 80 columns.
 _BAR = 24
@@ -26,52 +28,61 @@ _ESSENTIAL = 6
 _STARTING = "the replicas import PyTorch and build the model; this can take a minute"
 
 
-def heading(run_state: RunState, now: float | None, *, is_abandoned: bool = False) -> Text:
+def heading(run_state: RunState, now: float | None, *, is_abandoned: bool = False) -> list[str]:
     """Describe the run in one line, and its held-out loss in a second."""
     status = vocabulary.run_condition(run_state, is_abandoned=is_abandoned)
     parts = [f"{run_state.name or 'run'} {status}", messages.seconds(run_state.wall_s(now))]
     if members := vocabulary.taking_part(run_state, is_abandoned=is_abandoned):
         parts.append(members)
     learning = run_state.learning
-    fences, spikes, splits = len(learning.fences), len(learning.spikes), learning.split_count
-    if troubles := messages.troubles(failures=len(run_state.recoveries), fences=fences, spikes=spikes, splits=splits):
+    counts = {"fences": len(learning.fences), "spikes": len(learning.spikes), "splits": learning.split_count}
+    if troubles := messages.troubles(failures=len(run_state.recoveries), drains=run_state.drains, **counts):
         parts.append(troubles)
     if shares := run_state.shares(now):
         parts.append(f"efficiency {shares['train']:.0%}")
-    lines = [printable("  ".join(parts)), headline.held_out(run_state)]
-    return Text("\n".join(lines), style="bold", no_wrap=True, overflow="ellipsis")
+    return [printable("  ".join(parts)), headline.held_out(run_state)]
 
 
-def progress(run_state: RunState, now: float | None, sources: int | None = None) -> RenderableType:
-    """Render a bar over the nominal steps, the time left, the training's figures, and at most that many `sources`."""
-    count = Text(
-        f"step {run_state.inner_step}/{run_state.steps or '?'}  outer step {run_state.outer_step}", no_wrap=True
-    )
+def progress(run_state: RunState, now: float | None) -> RenderableType:
+    """Render a bar over the nominal steps, and the time left."""
+    count = Text(f"step {run_state.inner_step}/{run_state.steps or '?'}", no_wrap=True)
     left_s = run_state.time_left_s(now)
     if left_s is not None and now is not None:
         count.append(f"  about {messages.approximate(left_s)} left")
-    lines = [messages.tokens_in_model(run_state), messages.training_figures(run_state)]
+    if not run_state.steps:
+        return count
+    row = Table.grid(padding=(0, 2))
+    row.add_row(
+        ProgressBar(total=run_state.steps, completed=min(run_state.inner_step, run_state.steps), width=_BAR), count
+    )
+    return row
+
+
+def figures(run_state: RunState, now: float | None, sources: int | None = None) -> list[str]:
+    """Describe the training so far, with at most that many `sources`."""
+    lines = [messages.tokens_trained(run_state), messages.training_figures(run_state)]
     if run_state.losses is not None:
         lines[1] = ", ".join(filter(None, [f"training loss {run_state.losses.last:.4f}", lines[1]]))
     if now is not None and run_state.training_t is None and any(view.pids for view in run_state.replicas.values()):
         lines[1] = _STARTING if run_state.ended_t is None and not run_state.recoveries else ""
     if run_state.started_t is not None:
         lines.append(f"started {messages.date_and_time(run_state.started_t)}")
-    lines += data_use.lines(run_state, sources)
-    figures = Text("\n".join(filter(None, lines)), no_wrap=True, overflow="ellipsis")
-    if not run_state.steps:
-        return Group(count, figures)
-    row = Table.grid(padding=(0, 2))
-    row.add_row(
-        ProgressBar(total=run_state.steps, completed=min(run_state.inner_step, run_state.steps), width=_BAR), count
-    )
-    return Group(row, figures)
+    return [*filter(None, lines), *data_use.lines(run_state, sources)]
 
 
 def replicas(
-    run_state: RunState, now: float | None, limit: int | None = None, *, width: int = _WIDTH, is_abandoned: bool = False
+    run_state: RunState,
+    now: float | None,
+    limit: int | None = None,
+    *,
+    width: int = _WIDTH,
+    is_abandoned: bool = False,
+    without: Collection[str] = (),
 ) -> RenderableType:
-    """Render a row per replica, then the waits. If only `limit` lines fit, prefer replicas that are not training."""
+    """Render a row per replica, `without` some columns, then the waits.
+
+    If only `limit` lines fit, prefer replicas that are not training.
+    """
     waits = [Text(line, style=TERMINAL["wait"]) for line in messages.waits(run_state, now)]
     if limit is not None:
         for line in waits:
@@ -85,7 +96,7 @@ def replicas(
         troubled_first = sorted(views, key=lambda view: (conditions[view.slot].ink in ("train", "good"), view.slot))
         shown = sorted(troubled_first[: max(1, limit)], key=lambda view: view.slot)
     rows = [_cells(view, conditions[view.slot], now) for view in shown]
-    names = _fitting(rows, width)
+    names = _fitting([{name: row[name] for name in row if name not in without} for row in rows], width)
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="dim")
     for name in names:
         table.add_column(name, justify="left" if name in _LEFT else "right", no_wrap=True)
@@ -100,7 +111,7 @@ def host_lines(run_state: RunState) -> list[str]:
     folder = Path(vocabulary.run_folder(run_state))
     return [
         printable(
-            f"replica {slot}: host {vocabulary.listed(view.hosts)}, pid {vocabulary.listed(view.pids)}, "
+            f"replica {slot}: host {' '.join(view.hosts) or '-'}, pid {' '.join(map(str, view.pids)) or '-'}, "
             f"log {folder / vocabulary.log_of(view)}"
         )
         for slot, view in run_state.replicas.items()
@@ -120,12 +131,12 @@ def _fitting(rows: list[dict[str, Text]], width: int) -> list[str]:
 
 def _cells(view: ReplicaView, condition: vocabulary.ReplicaCondition, now: float | None) -> dict[str, Text]:
     """Return a replica's cells by column, the most important first."""
-    sync = view.last_sync
+    sync, is_away = view.last_sync, condition.ink in ("down", DRAIN)
     cells = {
         "restarts": str(view.incarnation),
         "step": str(view.step or "-"),
         "loss": "-" if view.loss is None else f"{view.loss:.4f}",
-        vocabulary.RATE: "-" if view.tokens_per_s is None or condition.ink == "down" else f"{view.tokens_per_s:,.0f}",
+        vocabulary.RATE: "-" if view.tokens_per_s is None or is_away else f"{view.tokens_per_s:,.0f}",
         "host": printable(vocabulary.listed(view.hosts, 1)),
         "pid": vocabulary.listed(view.pids, 1),
     }
@@ -133,7 +144,6 @@ def _cells(view: ReplicaView, condition: vocabulary.ReplicaCondition, now: float
         cells["last sync"] = "-" if sync is None else f"{messages.seconds(now - sync.t)} ago"
     cells |= {
         "waited": "-" if sync is None else messages.seconds(sync.wait_s),
-        "outer": str(view.outer_step or "-"),
         "grad norm": "-" if view.grad_norm is None else f"{view.grad_norm:.3g}",
     }
     named = {"replica": Text(str(view.slot)), "state": Text(condition.word, style=TERMINAL[condition.ink])}

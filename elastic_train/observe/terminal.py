@@ -18,12 +18,24 @@ _BREAKS = re.compile(r"[\t\n\v\f\r\x85\u2028\u2029]+")
 # C0 and C1, marks that reverse the direction of text, and halves of surrogate pairs, which no encoding can write.
 _CONTROLS = re.compile(r"[\x00-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 
+_PIPE_WIDTH = 1_000_000
+
 _GONE = (errno.EIO, errno.EPIPE, errno.EBADF, errno.ENXIO)
 
 
 def printable(text: str) -> str:
     """Return `text` as one line without escape sequences. Other control characters become `?`."""
     return _CONTROLS.sub("?", _BREAKS.sub(" ", _SEQUENCES.sub("", text)))
+
+
+def make_console(*, stderr: bool = False) -> Console:
+    """Return the console of a command. rich takes a pipe or file for 80 columns wide, and would cut what is longer."""
+    from rich.console import Console
+
+    console = Console(stderr=stderr)
+    if not console.is_terminal:
+        console.width = _PIPE_WIDTH
+    return console
 
 
 class Output:

@@ -24,6 +24,7 @@ ACTIVITIES: Mapping[str, str] = {
     "sync": "syncing",
     "heal": "fetching state",
     "down": "down",
+    "drain": "drained",
     "stop": "stopped",
 }
 """What a replica spends its time on. Each key is also the name of its colour."""
@@ -68,6 +69,8 @@ _OF_STATE: Mapping[ReplicaState, ReplicaCondition] = {
 
 def condition(view: ReplicaView, run_state: RunState, *, is_abandoned: bool = False) -> ReplicaCondition:
     """Describe a replica. `is_abandoned` says that the run's controller is gone, so the log no longer follows it."""
+    if run_state.is_drained(view.slot) and not is_abandoned:
+        return _doing("drain")
     if view.state is ReplicaState.SUCCEEDED and not view.finished:
         return ReplicaCondition("down at the end", "down")
     if view.state.is_end:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from elastic_train.config.fault_spec import FaultSpec
+from elastic_train.event_types import ASKED_TO_LEAVE, PREEMPTED
 from elastic_train.events import Record
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import IllegalTransition, ReplicaLifecycle, ReplicaState, Trigger
@@ -33,7 +34,7 @@ from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.slot_hosts import SlotHosts
 from elastic_train.orchestrator.standbys import StandbyKeeper
 from elastic_train.replica.checkpoint.storage import NotWritten
-from elastic_train.replica.health.failure import ASKED_TO_LEAVE, PREEMPTED, ReplicaFailure
+from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.incarnation import Incarnation, TrainEnd, TrainResult, schedule_of
 
 logger = logging.getLogger(__name__)

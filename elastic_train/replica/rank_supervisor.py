@@ -17,7 +17,7 @@ from elastic_train import runtime
 from elastic_train.clock import SystemClock
 from elastic_train.data.host_cache.preparation_process import DataNotReady, prepare_in_subprocess
 from elastic_train.data.run_data import RunData
-from elastic_train.event_types import IMPORT_WAIT
+from elastic_train.event_types import IMPORT_WAIT, PREEMPTED
 from elastic_train.events import EventWriter
 from elastic_train.futures import T, cancel_all, first_of, result
 from elastic_train.lighthouse.gate import gate_tls
@@ -26,7 +26,7 @@ from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.net.tls import tls_of
 from elastic_train.replica.compilation.folder import compile_folder
 from elastic_train.replica.health.error_text import first_line, one_line
-from elastic_train.replica.health.failure import PREEMPTED, ReplicaFailure
+from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.failure_detector import FailureDetector
 from elastic_train.replica.health.input_watch import InputWatch, input_folders
 from elastic_train.replica.health.process_watch import ProcessId, end_all

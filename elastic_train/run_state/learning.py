@@ -176,6 +176,8 @@ class LearningHistory:
     evaluations: Sequence[LossPoint] = ()
     intervals: Sequence[LossPoint] = ()
     failures: int = 0
+    drains: int = 0
+    """They are among `failures`."""
     fences: int = 0
     spikes: int = 0
     splits: int = 0
@@ -187,6 +189,7 @@ class LearningHistory:
             evaluations=[LossPoint.of(point) for point in event.get("evaluations", ())],
             intervals=[LossPoint.of(point) for point in event.get("intervals", ())],
             failures=event.get("failures", 0),
+            drains=event.get("drains", 0),
             fences=event.get("fences", 0),
             spikes=event.get("spikes", 0),
             splits=event.get("splits", 0),
@@ -198,7 +201,7 @@ class LearningHistory:
         return self.counts() | {name: [point.as_record() for point in curve] for name, curve in curves.items()}
 
     def counts(self) -> dict[str, int]:
-        return {"failures": self.failures, "fences": self.fences, "spikes": self.spikes, "splits": self.splits}
+        return {name: getattr(self, name) for name in ("failures", "drains", "fences", "spikes", "splits")}
 
     def followed_by(self, later: LearningHistory) -> LearningHistory:
         """Join it with the runs that went on from it."""
@@ -206,6 +209,7 @@ class LearningHistory:
             evaluations=thin(_joined(self.evaluations, later.evaluations)),
             intervals=thin(_joined(self.intervals, later.intervals)),
             failures=self.failures + later.failures,
+            drains=self.drains + later.drains,
             fences=self.fences + later.fences,
             spikes=self.spikes + later.spikes,
             splits=self.splits + later.splits,
@@ -259,6 +263,7 @@ class FenceRecord:
     replica: int
     cause: str
     outer_step: int | None
+    inner_step: int | None
     norm: float | None
     usual_norm: float | None
 
@@ -284,6 +289,7 @@ class Split:
 
     t: float
     outer_step: int
+    inner_step: int | None
     replicas: tuple[int, ...]
     hashes: tuple[str, ...]
 
@@ -425,12 +431,14 @@ class Learning:
     def on_fenced(self, t: float, event: Record) -> None:
         """Apply a fenced event."""
         figures = {name: event.get(name) for name in ("outer_step", "norm", "usual_norm")}
-        self.fences.append(FenceRecord(t=t, replica=event["replica"], cause=event["cause"], **figures))
+        step = self._outer_steps.step_of(event.get("outer_step"))
+        self.fences.append(FenceRecord(t=t, replica=event["replica"], cause=event["cause"], inner_step=step, **figures))
 
     def on_split(self, t: float, event: Record) -> None:
         """Apply a run_split event."""
         replicas, hashes = tuple(event["replicas"]), tuple(event.get("hashes", ()))
-        self.splits.append(Split(t=t, outer_step=event["outer_step"], replicas=replicas, hashes=hashes))
+        step = self._outer_steps.step_of(outer_step := event["outer_step"])
+        self.splits.append(Split(t=t, outer_step=outer_step, inner_step=step, replicas=replicas, hashes=hashes))
 
     def on_loss_spiked(self, t: float, event: Record) -> bool:
         """Apply a loss_spiked event. Return whether it only repeats that of another replica."""

@@ -133,7 +133,7 @@ def history_until(run_state: RunState | None, outer_step: int) -> tuple[Learning
         seen.add(run_state.read_from)
         learning, checkpoint = run_state.learning, run_state.resumed_from
         history = learning.history_of_log(run_state.tokens_before, outer_step)
-        earlier = replace(history, failures=len(run_state.recoveries)).followed_by(earlier)
+        earlier = replace(history, failures=len(run_state.recoveries), drains=run_state.drains).followed_by(earlier)
         if checkpoint is None:
             return earlier, _subject(run_state).weights
         if learning.earlier is not None:

@@ -123,6 +123,13 @@ class OuterSteps:
         index = bisect_right(self._older, outer_step)
         del self._older[index:], self._older_tokens[index:]
 
+    def step_of(self, outer_step: int | None) -> int | None:
+        """Return the inner step at which a recent outer step was taken; None if the log does not say."""
+        if outer_step in self.by_number and self.by_number[outer_step].inner_step:
+            return self.by_number[outer_step].inner_step
+        # With averaged gradients each step is an outer step, and only some are logged.
+        return outer_step if self.latest is not None and self.latest.outer_step == self.latest.inner_step else None
+
     def tokens_of(self, outer_step: int) -> int:
         if self._is_older(outer_step):
             return self._older_until(outer_step) - self._older_until(outer_step - 1)

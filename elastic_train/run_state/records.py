@@ -7,9 +7,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, NamedTuple, Self
 
+from elastic_train.event_types import ASKED_TO_LEAVE, PREEMPTED
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.run_state.timeline import EVALUATE, Timeline
+from elastic_train.run_state.timeline import DRAIN, EVALUATE, Timeline
 
 _BUCKET_OF_STATE: Mapping[ReplicaState, str] = {
     ReplicaState.PENDING: "down",
@@ -289,10 +290,14 @@ class SlotRecord:
     @property
     def bucket(self) -> str:
         """The bucket that its time currently goes into."""
-        if self.view.state is ReplicaState.SUCCEEDED and not self.view.finished and self.timeline.is_in("down"):
+        state = self.view.state
+        is_left_behind = state is ReplicaState.SUCCEEDED and not self.view.finished
+        if self.timeline.is_in(DRAIN) and (is_left_behind or (_BUCKET_OF_STATE[state] == "down" and not state.is_end)):
+            return DRAIN
+        if is_left_behind and self.timeline.is_in("down"):
             return "down"
-        joining_in_training = self.trains and self.view.state is ReplicaState.JOINING
-        bucket = "train" if joining_in_training else _BUCKET_OF_STATE[self.view.state]
+        joining_in_training = self.trains and state is ReplicaState.JOINING
+        bucket = "train" if joining_in_training else _BUCKET_OF_STATE[state]
         return "wait" if bucket == "train" and self.waiting else bucket
 
     def activities(self, now: float) -> dict[str, float]:
@@ -339,10 +344,10 @@ class SlotRecord:
         if self.timeline.is_in("train") or self.timeline.is_in("wait"):
             self.timeline.move(t, seconds, EVALUATE)
 
-    def on_failed(self, t: float, t_fault: float | None) -> None:
-        """Apply the failure of the current incarnation, which was detected at `t`."""
-        self.timeline.move(t, 0.0 if t_fault is None else t - t_fault, "down")
-        self.timeline.switch(t, "down")
+    def on_failed(self, t: float, t_fault: float | None, bucket: str) -> None:
+        """Apply the end of the current incarnation, which was detected at `t`. Its absence goes into `bucket`."""
+        self.timeline.move(t, 0.0 if t_fault is None else t - t_fault, bucket)
+        self.timeline.switch(t, bucket)
         self.timeline.end_start(t)
         self.retry_s = 0.0
 
@@ -415,7 +420,7 @@ class WaitTracker:
 
 @dataclass(frozen=True, kw_only=True)
 class Recovery:
-    """One failure and the recovery from it. Times are unix seconds; None for a milestone that was not reached."""
+    """One failure or drain, and the recovery from it. Times are unix seconds; None for a milestone not reached."""
 
     replica: int
     incarnation: int
@@ -423,6 +428,8 @@ class Recovery:
     cause: str
     detail: str
     """The signal's name or the error's last line."""
+    is_drain: bool = False
+    """Whether it left in order, because it was asked to. Views for people do not call that a failure."""
     rank: int | None = None
     step: int | None = None
     """The inner step at which it failed."""
@@ -513,6 +520,7 @@ class RecoveryTracker:
             incarnation=key.incarnation,
             cause=event["cause"],
             detail=_detail(event),
+            is_drain=is_drain(event),
             rank=event.get("rank"),
             step=event.get("step"),
             host=event.get("host", ""),
@@ -583,6 +591,11 @@ class RecoveryTracker:
         waits = [wait_s for slot, wait_s in self._waits[outer_step].items() if slot not in joiners]
         for key in joins:
             self.update(key, survivor_wait_s=max(waits, default=None))
+
+
+def is_drain(failure: Record) -> bool:
+    """Return whether a failure_detected event is of a replica that was asked to leave, and did so in order."""
+    return failure["cause"] == "preempted" and failure.get("error") in (ASKED_TO_LEAVE, PREEMPTED)
 
 
 def is_own_state(heal: Record) -> bool:

@@ -30,11 +30,12 @@ from elastic_train.run_state.records import (
     Waited,
     WaitTracker,
     distinct,
+    is_drain,
     is_own_state,
     number,
     shares_of,
 )
-from elastic_train.run_state.timeline import Progress, Stretch, Timeline, bucket_of, in_buckets
+from elastic_train.run_state.timeline import DRAIN, Progress, Stretch, Timeline, bucket_of, in_buckets
 
 
 class RunState:
@@ -100,8 +101,13 @@ class RunState:
 
     @property
     def recoveries(self) -> list[Recovery]:
-        """One for every failure, in the order in which they were detected."""
+        """One for every failure and every drain, in the order in which they were detected."""
         return list(self._recoveries.by_key.values())
+
+    @property
+    def drains(self) -> int:
+        """How many of `recoveries` are of drains."""
+        return sum(recovery.is_drain for recovery in self.recoveries)
 
     @property
     def first_loss(self) -> float | None:
@@ -182,19 +188,23 @@ class RunState:
         return in_buckets(self._slots[replica].timeline.totals(self._until(now)))
 
     def activities(self, replica: int, now: float | None = None) -> dict[str, float]:
-        """Return `buckets`, with its first start and a stop apart from downtime, and evaluations apart from waits."""
+        """Return `buckets`, with its first start, a stop and the activities of `PART_OF` kept apart."""
         return self._slots[replica].activities(self._until(now))
 
     def is_starting(self, replica: int) -> bool:
         """Return whether the replica is still in its first start, and has not failed."""
         return self._slots[replica].timeline.is_starting
 
+    def is_drained(self, replica: int) -> bool:
+        """Return whether the replica has left after a drain, and is not up again."""
+        return self._slots[replica].timeline.is_in(DRAIN)
+
     def shares(self, now: float | None = None) -> dict[str, float]:
         """Return each activity's share of all replicas' time since training began; empty before that."""
         return {} if self.training_t is None else shares_of(self._slots.values(), self._until(now))
 
     def lane(self, replica: int, now: float | None = None) -> list[Stretch]:
-        """Return one replica's timeline, with evaluations apart from waits."""
+        """Return one replica's timeline, with the activities of `PART_OF` kept apart."""
         return self._slots[replica].timeline.stretches(self._until(now))
 
     def stretches(self, replica: int, now: float | None = None) -> list[Stretch]:
@@ -330,10 +340,12 @@ class RunState:
         self._recoveries.reach(self._key(event), "t_ready", t)
 
     def _on_quorum_changed(self, t: float, event: Record) -> None:
-        # Every member reports it.
-        self.is_echo = self.quorum is not None and event["quorum_id"] <= self.quorum.quorum_id
-        if not self.is_echo:
-            self.quorum = QuorumRecord(quorum_id=event["quorum_id"], participants=tuple(event["participants"]), t=t)
+        before, members = self.quorum, tuple(event["participants"])
+        is_new = before is None or event["quorum_id"] > before.quorum_id
+        # Every member reports it. And a replica that is back before the next sync makes a new quorum of the same slots.
+        self.is_echo = not is_new or (before is not None and members == before.participants)
+        if is_new:
+            self.quorum = QuorumRecord(quorum_id=event["quorum_id"], participants=members, t=t)
 
     def _on_sync_committed(self, t: float, event: Record) -> None:
         slot, is_current = self._enter_incarnation(event)
@@ -389,7 +401,7 @@ class RunState:
         t_fault = fault.t if fault is not None else t - event["detect_s"] if "detect_s" in event else None
         if is_current:
             self._waits.end_all(slot, t)
-            slot.on_failed(t, t_fault)
+            slot.on_failed(t, t_fault, DRAIN if is_drain(event) else "down")
         self._recoveries.begin(event, IncarnationKey(slot.view.slot, failed), t=t, t_fault=t_fault, fault=fault)
 
     def _on_restart_scheduled(self, t: float, event: Record) -> None:

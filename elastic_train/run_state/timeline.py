@@ -10,17 +10,18 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import accumulate, groupby
 from typing import Any, NamedTuple
 
 BUCKETS = ("train", "wait", "sync", "heal", "down")
 """Inner steps, waiting for others, the outer sync, fetching a state, being down."""
 
-EVALUATE = "evaluate"
-"""A timeline keeps evaluations apart. In the figures that programs read, they are part of the bucket "wait"."""
+EVALUATE, DRAIN = "evaluate", "drain"
+PART_OF = {EVALUATE: "wait", DRAIN: "down"}
+"""A timeline keeps evaluations apart, and the restart after a drain. For programs they are part of these buckets."""
 
-AWAY = ("down", "heal")
+AWAY = ("down", "heal", DRAIN)
 """These always show in a lane, however short they were."""
 
 _PACE_STEPS = 100
@@ -60,7 +61,7 @@ class Timeline:
 
     def __init__(self, start: float, *, keep: bool = False) -> None:
         """With `keep`, store the stretches as well as their sums. That memory grows until `thin` is called."""
-        self._seconds = dict.fromkeys((*BUCKETS, EVALUATE), 0.0)
+        self._seconds = dict.fromkeys((*BUCKETS, *PART_OF), 0.0)
         self._bucket = "down"
         self._start = self._cursor = start
         self._started: float | None = None
@@ -166,18 +167,36 @@ class Timeline:
             _append_stretch(kept, stretch)
 
 
+def in_cells(stretches: Sequence[Stretch], origin: float, width: float, first: int = 0) -> list[Stretch]:
+    """Downsample stretches to cells of `width` seconds from `origin` on, beginning with cell number `first`.
+
+    A cell shows its longest activity, but those of `AWAY` always show.
+    """
+    cells: dict[int, dict[str, float]] = {}
+    for stretch in stretches:
+        start, end = stretch.start - origin, stretch.end - origin
+        for number in range(max(first, math.floor(start / width)), math.ceil(end / width)):
+            spent, inside = cells.setdefault(number, {}), min(end, (number + 1) * width) - max(start, number * width)
+            spent[stretch.bucket] = spent.get(stretch.bucket, 0.0) + inside
+    shown: list[Stretch] = []
+    for number, spent in sorted(cells.items()):
+        bucket = next((name for name in AWAY if name in spent), max(spent, key=spent.__getitem__))
+        end = min(stretches[-1].end, origin + (number + 1) * width)
+        _append_stretch(shown, Stretch(bucket, origin + number * width, end))
+    return shown
+
+
 def bucket_of(activity: str) -> str:
     """Return the name under which programs find an activity."""
-    return "wait" if activity == EVALUATE else activity
+    return PART_OF.get(activity, activity)
 
 
 def in_buckets(spent: Mapping[str, float]) -> dict[str, float]:
-    """Return seconds or shares by activity, with those of evaluations as part of "wait"."""
-    return {
-        name: amount + (spent[EVALUATE] if name == "wait" else 0.0)
-        for name, amount in spent.items()
-        if name != EVALUATE
-    }
+    """Return seconds or shares by activity, with those of `PART_OF` added to their buckets."""
+    buckets: dict[str, float] = {}
+    for name, amount in spent.items():
+        buckets[bucket_of(name)] = buckets.get(bucket_of(name), 0.0) + amount
+    return buckets
 
 
 def _summed(stretches: list[Stretch]) -> list[Stretch]:

@@ -64,7 +64,7 @@ def test_the_page_follows_the_log_and_its_buttons_send_requests(page: Page, run:
     with dashboard(run_dir) as address:
         page.goto(address)
         expect(page.locator("#name")).to_have_text("tiny")
-        done = "Step 41 of 60, outer step 2; 500 tokens are in the model, 83 % of those due by step 40"
+        done = "Step 41 of 60; trained on 500 of 600 tokens planned up to step 40 (83 %)"
         expect(page.locator("#steps")).to_contain_text(done)
         expect(page.locator("#quorum")).to_contain_text("replicas 1 2 train towards it")
         expect(page.locator("#replicas tr")).to_have_count(3)

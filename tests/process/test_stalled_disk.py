@@ -44,7 +44,7 @@ def test_stalls_harm_no_replica_and_a_killed_one_comes_back_meanwhile(
             with runs.stalled():
                 kill_process(rank)
                 wait_for_console(f"the file system of {run.run_dir} does not answer")
-                wait_for_console("replica 1 is averaging again")
+                wait_for_console("replica 1 trains again")
             wait_for_console(f"the file system of {run.run_dir} answers again, after")
 
             with data.stalled():

@@ -13,6 +13,49 @@ from elastic_train.storage.line_file import LineFile
 
 START = 1000.0
 
+SHOWN_FIELDS: dict[str, dict[str, Any]] = {
+    "run_started": {"replicas": 2, "config_digest": "d"},
+    "run_degraded": {"live": 1},
+    "run_restored": {"outer_step": 1, "path": "p"},
+    "run_split": {"outer_step": 1, "replicas": [0, 1]},
+    "run_finished": {"status": "failed", "inner_step": 1, "outer_step": 0},
+    "lighthouse_started": {"address": "http://a:1", "pid": 1, "restarts": 1},
+    "lighthouse_lost": {"cause": "proc_exit"},
+    "allocation_lost": {"cause": "host_lost"},
+    "procs_started": {"pids": [1], "standby": False},
+    "standby_ready": {"duration_s": 1.5},
+    "quorum_changed": {"quorum_id": 1, "participants": [0]},
+    "sync_retried": {"outer_step": 1, "attempt": 2, "cause": "comm_error"},
+    "doubt_settled": {"outer_step": 1, "outcome": "commit"},
+    "fenced": {"cause": "diverged", "outer_step": 1},
+    "loss_spiked": {"outer_step": 1, "inner_step": 20},
+    "run_resumed": {"outer_step": 1, "evaluations": [{"outer_step": 0, "inner_step": 0, "loss": 8.0}]},
+    "caught_up": {"outer_step": 1, "tokens": 3},
+    "failure_detected": {"cause": "signal", "signal": "SIGKILL"},
+    "wait_started": {"what": "the data hub"},
+    "wait_ended": {"what": "the data hub"},
+    "restart_scheduled": {"level": "reallocate", "delay_s": 1.5},
+    "replica_retired": {"cause": "hang"},
+    "compiled": {"duration_s": 2.0, "cached": True},
+    "prefetch_started": {"donors": [1], "outer_step": 1},
+    "donor_selected": {"donors": [1], "outer_step": 1},
+    "transfer_progress": {"bytes": 1, "total_bytes": 3},
+    "heal_finished": {"donors": [1], "outer_step": 1},
+    "heal_failed": {"cause": "heal_failed"},
+    "joined": {"outer_step": 1, "inner_step": 20},
+    "first_step": {"inner_step": 1},
+    "drain_started": {"within_s": 60.0},
+    "replica_left": {"inner_step": 20, "outer_step": 1},
+    "checkpoint_saved": {"outer_step": 1, "path": "p", "duration_s": 0.1},
+    "checkpoint_found": {"outer_step": 1, "path": "p"},
+    "validated": {"outer_step": 1, "inner_step": 20, "loss": None},
+    "fault_injected": {"kind": "kill", "point": "step"},
+    "control": {"request": "inject", "rank": 0, "kind": "kill"},
+    "data_repeats": {"source": "web"},
+    "note": {"text": "t"},
+}
+"""Fields with which each event that has a message can be made."""
+
 
 def event(after: float, name: str, replica: int | None = None, incarnation: int = 0, /, **fields: Any) -> Record:
     """An event, `after` seconds from the start of the run."""

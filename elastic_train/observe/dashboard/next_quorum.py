@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -10,12 +9,10 @@ from elastic_train.config import RunConfig
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.observe import messages
 from elastic_train.observe.history import RunHistory
+from elastic_train.observe.messages import acting
 from elastic_train.run_state.records import ReplicaView
 
 Part = Literal["there", "trains", "joins", "missed", "away", "ended"]
-
-_NAMED = 8
-"""Above this number, replicas are counted instead of listed."""
 
 _AWAY = {
     ReplicaState.PENDING: "waits for hosts",
@@ -58,34 +55,33 @@ def next_quorum(history: RunHistory, config: RunConfig | None, now: float | None
     at_step = _next_sync(history, config)
     statuses = tuple(_status(history, view, at_step, config, now) for view in run_state.replicas.values())
     if run_state.ended_t is not None:
-        text = (
-            f"No quorum follows: the run has {'been ' if run_state.status == 'interrupted' else ''}{run_state.status}."
-        )
+        text = f"No sync follows: the run has {'been ' if run_state.status == 'interrupted' else ''}{run_state.status}."
         return NextQuorum(ready=False, text=text, at_step=None, replicas=statuses)
     arrived, training, joining, missed, away = (
-        [status for status in statuses if status.part == part]
+        [status.replica for status in statuses if status.part == part]
         for part in ("there", "trains", "joins", "missed", "away")
     )
     min_replicas = 1 if config is None else config.lighthouse.min_replicas
     coming = len(arrived) + len(training) + len(joining)
     ready = coming >= min_replicas and not training and not missed
-    waiting = f" {_capital(_named(arrived, 'waits', 'wait'))}." if arrived else ""
+    waiting = f" {acting(arrived, 'waits', 'wait').capitalize()}." if arrived else ""
     if not coming:
         text = "Not ready: no replica trains." if run_state.outer_step else "Training has not begun."
     elif coming < min_replicas:
-        text = f"Not ready: {_are(coming)} there, and lighthouse.min_replicas requires {min_replicas}."
+        there = f"{messages.replica_count(coming)} {'is' if coming == 1 else 'are'} there"
+        text = f"Not ready: {there}, and lighthouse.min_replicas requires {min_replicas}."
     elif training and not missed and _averages_gradients(history, config):
-        text = f"None is needed: {_named(training, 'averages', 'average')} gradients at every step, in the last quorum."
+        text = f"None is needed: {acting(training, 'averages', 'average')} gradients at every step."
     elif ready:
-        text = f"Ready: {_named(arrived or joining, 'is', 'are')} there."
+        text = f"Ready: {acting(arrived or joining, 'is', 'are')} there."
     elif training:
-        last = min(run_state.replicas[status.replica].step for status in training)
+        last = min(run_state.replicas[slot].step for slot in training)
         where = "" if at_step is None else f" it comes at step {at_step}, and"
-        text = f"Not yet:{where} {_named(training, 'trains', 'train')} towards it, the last at step {last}.{waiting}"
+        text = f"Not yet:{where} {acting(training, 'trains', 'train')} towards it, the last at step {last}.{waiting}"
     else:
-        text = f"Not yet: {_named(missed, 'has', 'have')} failed, but its heartbeat may not have timed out.{waiting}"
+        text = f"Not yet: {acting(missed, 'has', 'have')} failed, but its heartbeat may not have timed out.{waiting}"
     if coming and away:
-        text += f" The quorum does not wait for {messages.slots(status.replica for status in away)}."
+        text += f" The sync does not wait for {messages.slots(away)}."
     return NextQuorum(ready=ready, text=text, at_step=at_step, replicas=statuses)
 
 
@@ -112,9 +108,10 @@ def _status(
         since = stretches[-1].start if stretches else history.run_state.started_t or 0.0
         silent_s = 0.0 if config is None else config.known_death_ms / 1000
         is_missed = now is not None and now - since < silent_s and quorum is not None and slot in quorum.participants
+        is_missed = is_missed and not history.run_state.is_drained(slot)
         is_first_start = view.state is ReplicaState.STARTING and history.run_state.is_starting(slot)
         doing = "is starting" if is_first_start else _AWAY[view.state]
-        text = f"waits for {view.waits[0].what}" if view.waits else doing
+        text = f"waits for {messages.awaited_words(view.waits[0].what)}" if view.waits else doing
         return QuorumStatus(replica=slot, part="missed" if is_missed else "away", text=text, since=since)
     if view.state is ReplicaState.JOINING:
         if view.step and view.incarnation:
@@ -126,22 +123,6 @@ def _status(
         return QuorumStatus(replica=slot, part="there", text=f"has finished its interval{leaves}", since=logged[-1].t)
     if view.waits:
         wait = view.waits[0]
-        text = f"waits for {wait.what} at step {view.step}{leaves}"
+        text = f"waits for {messages.awaited_words(wait.what)} at step {view.step}{leaves}"
         return QuorumStatus(replica=slot, part="trains", text=text, since=wait.since)
     return QuorumStatus(replica=slot, part="trains", text=f"trains at step {view.step}{leaves}")
-
-
-def _named(statuses: Sequence[QuorumStatus], singular: str, plural: str) -> str:
-    """`replica 1 waits`, or `60 replicas wait`."""
-    verb = singular if len(statuses) == 1 else plural
-    if len(statuses) > _NAMED:
-        return f"{len(statuses)} replicas {verb}"
-    return f"{messages.slots(status.replica for status in statuses)} {verb}"
-
-
-def _are(number: int) -> str:
-    return "1 replica is" if number == 1 else f"{number} replicas are"
-
-
-def _capital(text: str) -> str:
-    return text[0].upper() + text[1:]

@@ -6,11 +6,12 @@ The log is read once, however many browsers are connected.
 Times are seconds from ``start``, which is in unix seconds. A message has these fields:
 
 - ``run``, ``failures``, ``next_quorum``, ``sentences``, ``start``, ``wall_s``, ``lives``: the present, in every message
+- ``drains``: how many of ``failures`` were drains, in every message too
 - ``clock_shifts``: [unix time, seconds] wherever the clock was set back
 - ``recoveries``, ``faults``, ``validations``, ``fences``, ``spikes``, ``splits``: the latest ``SHOWN``, after a change
 - ``learning``: ``held_out`` and ``training``, as points of [inner step, tokens, loss] over all resumes
 - ``happenings``: new events, as sentences
-- ``lanes``: by replica, ``pieces`` of [index in ``BUCKETS``, end]; ``evaluating`` has the indexes of evaluations
+- ``lanes``: by replica, ``pieces`` of [index in ``BUCKETS``, end]; ``evaluating`` and ``drained`` index some of them
 - ``loss``, ``tps``, ``grad_norm``, ``lr``, ``memory_bytes``: ``rows`` of [time, replica 0, replica 1, ...]
 - ``syncs``: ``rows`` of the time and ``COMMIT_COLUMNS``
 - ``active``: ``rows`` of the time and the number of replicas that take part from then on
@@ -35,7 +36,7 @@ from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.logged_steps import FIGURES, LoggedStep
 from elastic_train.observe.status import Controller, as_dict, live_time, past, present, read_controller
 from elastic_train.run_state import lineage
-from elastic_train.run_state.timeline import BUCKETS, EVALUATE, ReplicaCount, bucket_of
+from elastic_train.run_state.timeline import BUCKETS, DRAIN, EVALUATE, ReplicaCount, bucket_of
 from elastic_train.storage.line_file import to_json_value
 
 Message = dict[str, Any]
@@ -180,11 +181,12 @@ class PageState:
             "lives": now is not None,
             "run": present(run_state, self._controller, now),
             "failures": len(run_state.recoveries),
+            "drains": run_state.drains,
             "next_quorum": self._next_quorum(),
             "sentences": {
                 "held_out": headline.held_out(run_state),
                 "subject": headline.subject(run_state),
-                "tokens": messages.tokens_in_model(run_state),
+                "tokens": messages.tokens_trained(run_state),
                 "epochs": data_use.epochs(run_state),
                 "sources": data_use.rows(run_state),
                 "incidents": messages.incidents(run_state, _INCIDENTS_SHOWN),
@@ -257,12 +259,13 @@ def _lanes(lanes: Mapping[int, LaneUpdate]) -> Message:
 
 
 def _lane(lane: LaneUpdate) -> Message:
-    """Programs know only the buckets, so an evaluation is a piece of "wait" that a second list points to."""
+    """Programs know only the buckets, so further lists point to the pieces of evaluations and drains."""
     named = [(LANE_ACTIVITIES[number], end) for number, end in lane.pieces]
     return {
         "since": lane.since,
         "pieces": [(BUCKETS.index(bucket_of(activity)), end) for activity, end in named],
         "evaluating": [index for index, (activity, _) in enumerate(named) if activity == EVALUATE],
+        "drained": [index for index, (activity, _) in enumerate(named) if activity == DRAIN],
     }
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import NamedTuple
 
-from elastic_train.run_state.timeline import AWAY, BUCKETS, EVALUATE, Stretch
+from elastic_train.run_state.timeline import AWAY, BUCKETS, PART_OF, Stretch, in_cells
 
 CELLS = 500
 """Maximum number of cells, of up to two rows each. A line on a screen cannot show more."""
@@ -30,7 +30,7 @@ Row = list[float | None]
 PIECES = 20_000
 """Maximum number of pieces in all lanes together."""
 
-LANE_ACTIVITIES = (*BUCKETS, EVALUATE)
+LANE_ACTIVITIES = (*BUCKETS, *PART_OF)
 
 
 class LanePiece(NamedTuple):
@@ -194,36 +194,14 @@ class Lanes:
             return LaneUpdate(stretches[-1].end - self._start if stretches else 0.0, [])
         since = stretches[index].start - self._start
         if not self._width:
-            later = stretches[index:]
-            pieces = [
-                LanePiece(LANE_ACTIVITIES.index(stretch.bucket), round(stretch.end - self._start, 3))
-                for stretch in later
-            ]
-            return LaneUpdate(round(since, 3), pieces)
+            return LaneUpdate(round(since, 3), self._pieces(stretches[index:]))
         cell = math.floor(since / self._width)
         while index > 0 and stretches[index - 1].end - self._start > cell * self._width:
             index -= 1
-        return LaneUpdate(cell * self._width, self._joined(stretches[index:], cell))
+        return LaneUpdate(cell * self._width, self._pieces(in_cells(stretches[index:], self._start, self._width, cell)))
 
-    def _joined(self, stretches: Sequence[Stretch], cell: int) -> list[LanePiece]:
-        spent: dict[int, dict[str, float]] = {}
-        for stretch in stretches:
-            start, end = stretch.start - self._start, stretch.end - self._start
-            number = max(cell, math.floor(start / self._width))
-            while number * self._width < end:
-                inside = min(end, (number + 1) * self._width) - max(start, number * self._width)
-                buckets = spent.setdefault(number, {})
-                buckets[stretch.bucket] = buckets.get(stretch.bucket, 0.0) + inside
-                number += 1
-        ends = stretches[-1].end - self._start
-        pieces: list[LanePiece] = []
-        for number, buckets in sorted(spent.items()):
-            shown = next((name for name in AWAY if name in buckets), max(buckets, key=lambda b: buckets[b]))
-            piece = LanePiece(LANE_ACTIVITIES.index(shown), round(min(ends, (number + 1) * self._width), 3))
-            if pieces and pieces[-1].activity == piece.activity:
-                pieces.pop()
-            pieces.append(piece)
-        return pieces
+    def _pieces(self, stretches: Sequence[Stretch]) -> list[LanePiece]:
+        return [LanePiece(LANE_ACTIVITIES.index(bucket), round(end - self._start, 3)) for bucket, _, end in stretches]
 
 
 def _borders(stretches: Sequence[Stretch]) -> list[float]:

@@ -55,6 +55,8 @@ class Figures:
     """Injected on purpose."""
     failures: int
     """Failures of replicas, whatever the cause."""
+    drains: int
+    """Those of `failures` in which a replica was asked to leave, and did so in order."""
     efficiency: float | None
     """The share of all replicas' time that went into inner steps, the start included."""
     shares: Mapping[str, float]
@@ -117,6 +119,7 @@ def figures_of(history: RunHistory, now: float | None = None) -> Figures:
         splits=run_state.learning.split_count,
         faults=len(run_state.faults),
         failures=len(run_state.recoveries),
+        drains=run_state.drains,
         efficiency=run_state.efficiency(now),
         shares=in_buckets(run_state.shares(now)),
         evaluating_share=run_state.shares(now).get(EVALUATE),

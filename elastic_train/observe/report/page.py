@@ -95,7 +95,7 @@ def tiles(runs: Sequence[Run]) -> list[Tile]:
     ]
     if figures.recovered.median_s is not None:
         back = tile(
-            "from a failure to training again, median", lambda f: _seconds(f.recovered.median_s), compared=False
+            "until a restarted replica trained again, median", lambda f: _seconds(f.recovered.median_s), compared=False
         )
         shown.append(back)
     return shown
@@ -138,7 +138,7 @@ def facts(run: Run) -> str:
         parts[0] += f" on {vocabulary.listed(hosts)}"
     if run_state.training_t is not None:
         parts.append(f"training began after {messages.seconds(run_state.training_t - run.start)}")
-    parts += [messages.tokens_in_model(run_state), data_use.epochs(run_state)]
+    parts += [messages.tokens_trained(run_state), data_use.epochs(run_state)]
     if "lr" in run.settings.get("optimizer", {}):
         parts.append(f"peak learning rate {run.settings['optimizer']['lr']}")
     return "; ".join(filter(None, parts))
@@ -213,7 +213,7 @@ _COMPARISON_ROWS: Sequence[_ComparisonRow] = (
     _ComparisonRow("Training loss", "mean over the last interval", lambda f: _number(f.loss, ".4f")),
     _ComparisonRow(
         "Efficiency",
-        "share of all replicas' time that went into inner steps, since training began",
+        "share of all replicas' time that went into training steps, since training began",
         lambda f: _number(f.shares.get("train"), ".1%"),
     ),
     _ComparisonRow(
@@ -222,8 +222,8 @@ _COMPARISON_ROWS: Sequence[_ComparisonRow] = (
         lambda f: _number(f.efficiency, ".1%"),
     ),
     _ComparisonRow(
-        "Tokens in the model",
-        "of those planned, if no replica fails",
+        "Tokens trained",
+        "the plan assumes that no replica is ever away",
         lambda f: messages.tokens(f.tokens_in_model, f.tokens_planned) if f.tokens_in_model else _NONE,
     ),
     _ComparisonRow(
@@ -232,35 +232,34 @@ _COMPARISON_ROWS: Sequence[_ComparisonRow] = (
         lambda f: _number(f.tokens_per_s, ",.0f"),
     ),
     _ComparisonRow(
-        "Committed syncs",
-        "of those attempted",
+        "Syncs that succeeded",
+        "a sync that fails is tried again",
         lambda f: (
             f"{f.syncs_committed} of {f.syncs_attempted}"
             + ("" if f.committed_share is None else f", {f.committed_share:.1%}")
         ),
     ),
     _ComparisonRow(
-        "Participants",
-        "replicas that took part, mean and minimum since all had started",
+        "Replicas that took part",
+        "mean and minimum since all had started",
         lambda f: (
             _NONE if f.participants_mean is None else f"{f.participants_mean:.2f}, at least {f.participants_least}"
         ),
     ),
-    _ComparisonRow(
-        "Participants in a sync", "mean over the outer steps", lambda f: _number(f.sync_participants_mean, ".2f")
-    ),
+    _ComparisonRow("Replicas in a sync", "mean over all syncs", lambda f: _number(f.sync_participants_mean, ".2f")),
     _ComparisonRow(
         "Bytes per token",
-        "sent by all replicas for outer syncs, per committed token",
+        "sent by all replicas in syncs, per token trained",
         lambda f: _number(f.bytes_per_token, ",.1f"),
     ),
-    _ComparisonRow("Failures", "of replicas, whatever the cause", lambda f: str(f.failures)),
+    _ComparisonRow("Failures", "of replicas, whatever the cause", lambda f: str(f.failures - f.drains)),
+    _ComparisonRow("Drains", "times that a replica was asked to leave, and did", lambda f: str(f.drains or _NONE)),
     _ComparisonRow(
         "Excluded updates", "times that a replica was kept out of the average", lambda f: str(f.fences or _NONE)
     ),
     _ComparisonRow("Loss spikes", "of all replicas together", lambda f: str(f.spikes or _NONE)),
     _ComparisonRow("Splits", "times that the run had two models", lambda f: str(f.splits or _NONE)),
-    _ComparisonRow("Recovery time", "median, until the end of the first inner step", lambda f: _spread(f.recovered)),
+    _ComparisonRow("Recovery time", "median, until the end of the first step", lambda f: _spread(f.recovered)),
     _ComparisonRow(
         "Survivors' longest wait",
         "at a sync, for a replica that was down or rejoining",
@@ -338,7 +337,7 @@ def _failure(recovery: Recovery, run: Run) -> dict[str, str]:
         "at": messages.seconds(recovery.t_origin - run.start),
         "clock": messages.time_of_day(run.history.clock_t(recovery.t_origin)),
         "message": messages.failure_message(recovery),
-        "fault": recovery.fault,
+        "injected": "(injected)" * bool(recovery.fault),
         "state": "" if recovery.t_healed is None else messages.origin(recovery.source, recovery.donors),
         "back": "not back" if back is None else messages.seconds(back),
     }

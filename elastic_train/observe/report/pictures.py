@@ -34,7 +34,7 @@ from elastic_train.observe.report.style import (
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, RATE
 from elastic_train.run_state.learning import LossPoint
 from elastic_train.run_state.records import Recovery
-from elastic_train.run_state.timeline import AWAY, ReplicaCount, Stretch
+from elastic_train.run_state.timeline import AWAY, ReplicaCount, Stretch, in_cells
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -155,32 +155,9 @@ def thinned(losses: Sequence[Loss], most: int = POINTS) -> list[Loss]:
 
 
 def lane(stretches: Sequence[Stretch], start: float, end: float, columns: int = POINTS) -> list[Stretch]:
-    """Downsample a replica's stretches to `columns` columns.
-
-    A column shows its longest activity, but downtime and healing always show.
-    """
+    """Downsample a replica's stretches to `columns` columns, if there are many."""
     width = (end - start) / columns
-    if width <= 0 or len(stretches) <= columns // 4:
-        return list(stretches)
-    shares: list[dict[str, float]] = [{} for _ in range(columns)]
-    for stretch in stretches:
-        first = min(columns - 1, max(0, int((stretch.start - start) / width)))
-        last = min(columns - 1, max(first, int((stretch.end - start) / width)))
-        for column in range(first, last + 1):
-            left = start + column * width
-            inside = min(stretch.end, left + width) - max(stretch.start, left)
-            if inside > 0:
-                shares[column][stretch.bucket] = shares[column].get(stretch.bucket, 0.0) + inside
-    shown: list[Stretch] = []
-    for column, share in enumerate(shares):
-        if not share:
-            continue
-        bucket = next((name for name in AWAY if name in share), max(share, key=share.__getitem__))
-        left = start + column * width
-        if shown and shown[-1].bucket == bucket:
-            left = shown.pop().start
-        shown.append(Stretch(bucket, left, start + (column + 1) * width))
-    return shown
+    return list(stretches) if width <= 0 or len(stretches) <= columns // 4 else in_cells(stretches, start, width)
 
 
 class _Line(NamedTuple):
@@ -215,7 +192,7 @@ def learning(runs: Sequence[Run]) -> Picture | None:
         if states[0].first_step:
             resumed_at = (states[0].tokens_before or 0) if by_tokens else states[0].first_step
             entries.append(axes.axvline(resumed_at, color=light("muted"), lw=0.8, ls=":", label="resumed"))
-        axes.set(xlabel="tokens in the model" if by_tokens else "inner step", ylabel="loss")
+        axes.set(xlabel="tokens trained" if by_tokens else "step", ylabel="loss")
         axes.xaxis.set_major_locator(MaxNLocator(nbins=5, integer=True, steps=[1, 2, 5, 10]))
         axes.xaxis.set_major_formatter(lambda x, _: messages.amount(round(x)) if by_tokens else f"{x:,.0f}")
         draw_legend(axes, entries)
@@ -325,7 +302,7 @@ def draw_losses(by_step: Axes, by_time: Axes | None, runs: Sequence[Run]) -> Non
         entries.append(Line2D([], [], color=light("muted"), lw=1.4, ls=":", label="before it was resumed"))
     if any(run.history.run_state.validations for run in runs):
         entries.append(Line2D([], [], color=light("muted"), lw=0.8, marker="o", ms=3.5, label="held-out loss"))
-    by_step.set(xlabel="inner step", ylabel="loss")
+    by_step.set(xlabel="step", ylabel="loss")
     by_step.xaxis.set_major_formatter("{x:,.0f}")
     by_step.xaxis.set_major_locator(MaxNLocator(nbins=5, integer=True, steps=[1, 2, 5, 10]))
     if by_time is not None:
@@ -388,7 +365,8 @@ def draw_participants(axes: Axes, run: Run) -> None:
 def failed_at(run: Run) -> list[float]:
     """Return the unix times of failures and injected faults."""
     run_state = run.history.run_state
-    return sorted({fault.t for fault in run_state.faults} | {recovery.t_origin for recovery in run_state.recoveries})
+    failures = {recovery.t_origin for recovery in run_state.recoveries if not recovery.is_drain}
+    return sorted({fault.t for fault in run_state.faults} | failures)
 
 
 class _Bar(NamedTuple):
@@ -472,10 +450,10 @@ def _draw_recoveries(axes: Axes, shown: Sequence[Recovery]) -> None:
     axes.set_yticks(range(len(shown)), [_recovery_label(recovery) for recovery in shown])
     axes.grid(visible=False, axis="y")
     axes.grid(visible=True, axis="x")
-    axes.set(xlabel="seconds since the failure", ylim=(len(shown) - 0.4, -0.6), xlim=(0, room * longest or 1))
+    axes.set(xlabel="seconds since it went down", ylim=(len(shown) - 0.4, -0.6), xlim=(0, room * longest or 1))
     draw_legend(axes, [Patch(color=light(f"phase-{n}"), lw=0, label=name) for n, name in enumerate(PHASES.values(), 1)])
 
 
 def _recovery_label(recovery: Recovery) -> str:
     step = "" if recovery.step is None else f", step {recovery.step}"
-    return f"replica {recovery.replica}{step}"
+    return f"replica {recovery.replica}{', drained' if recovery.is_drain else step}"

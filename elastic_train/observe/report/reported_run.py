@@ -100,11 +100,11 @@ def with_distinct_labels(runs: Sequence[Run]) -> list[Run]:
 
 
 def _standing(run_state: RunState, controller: Controller | None, now: float | None) -> str:
-    steps = f"{run_state.inner_step}{'' if run_state.steps is None else f' of {run_state.steps}'} inner steps"
+    steps = f"{run_state.inner_step}{'' if run_state.steps is None else f' of {run_state.steps}'} steps"
     status = vocabulary.run_condition(run_state, is_abandoned=is_abandoned(run_state, controller))
     if run_state.first_step:
         steps += f" (resumed at step {run_state.first_step})"
-    text = f"{status}, {steps}, {messages.outer_steps(run_state.outer_step)}, {messages.seconds(run_state.wall_s(now))}"
+    text = f"{status}, {steps}, {messages.seconds(run_state.wall_s(now))}"
     if run_state.cause:
         text += f": {messages.cause(run_state.cause)}"
     return text if run_state.ended_t is not None else f"{text}; {controller_line(controller)}"

@@ -13,12 +13,6 @@ from typing import Any
 
 from elastic_train.event_types import MAY_FOLLOW_THE_DATA
 
-PREEMPTED = "a process of it was told to end, by SIGTERM"
-"""Prefix of the error of a replica with the cause ``preempted``."""
-
-ASKED_TO_LEAVE = "it was asked to leave, from outside"
-"""That prefix for a replica that the user drained."""
-
 EXIT_STATUS_TIMEOUT_S = 10.0
 """Timeout for the exit status of a dead process to arrive on a busy machine."""
 

@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import click
-from rich.console import Console
 from rich.text import Text
 
 from elastic_train.config import RunConfig
 from elastic_train.config.mixture import training_sources
 from elastic_train.machine_limits import usable_cores, usable_memory
+from elastic_train.observe.terminal import make_console
 from elastic_train.orchestrator import visible_devices
 from elastic_train.tools.sweep import plot
 from elastic_train.tools.sweep import recommendation as report
@@ -22,9 +22,6 @@ from elastic_train.tools.sweep.grid import Grid
 from elastic_train.tools.sweep.recommendation import Recommendation, SweepSetting, recommend
 from elastic_train.tools.sweep.results import SweepFolder, Trial, holds_sweep, read_trial
 from elastic_train.tools.sweep.runner import INTERRUPTED, SweepResult, job_environments, run_missing, runs_that_fit
-
-_LEAST_WIDTH = 120
-"""Width of a table written to a file."""
 
 
 def sweep(grid: Grid, *, out: Path | None, jobs: int | None, tolerance: float, as_json: bool) -> int:
@@ -40,7 +37,7 @@ def sweep(grid: Grid, *, out: Path | None, jobs: int | None, tolerance: float, a
     Raises:
         EnvironmentProblem: the folder or this machine is unusable.
     """
-    errors = Console(stderr=True)
+    errors = make_console(stderr=True)
     grid = as_begun(grid, out)
     folder = SweepFolder(out or _folder_of(grid), grid)
     for note in grid.notes:
@@ -78,9 +75,7 @@ def _print_results(
         more = {"loss": loss, "tolerance": tolerance, "missing": missing, **written}
         click.echo(json.dumps(report.as_dict(settings, recommendation, **more)))
         return
-    console = Console()
-    if not console.is_terminal:
-        console.width = max(console.width, _LEAST_WIDTH)
+    console = make_console()
     if settings:
         console.print(report.table(settings, recommendation, loss))
     if recommendation:

@@ -60,7 +60,7 @@ def test_all_views_show_a_mixture(tmp_path: Path, is_over: bool) -> None:
     folder = folder_of(tmp_path, log)
     pipe, terminal = on_live_view(log)
 
-    assert TABLE in terminal
+    assert (TABLE in terminal) != is_over, "at the end the summary has it"
     assert TABLE in on_console(folder)
     assert "; by source: web 5.0000, code 4.0000; " in pipe
     assert 'data-label="epochs">2.04 of 2.3</td>' in on_report(folder)
@@ -145,7 +145,7 @@ def test_an_added_source_ends_the_overall_trend(tmp_path: Path, tokens: int, web
         "held-out loss is 4.5000 at step 40, and was 8.0000 at the start; "
         "the two were measured on different held-out data"
     )
-    assert "and was 8.0000 at the start on other data; by source" in on_live_view(log)[0]
+    assert "4.5000 at step 40, on other data than before; by source" in on_live_view(log)[0]
 
 
 def test_one_dataset_that_was_renamed_before_a_resume_is_no_mixture(tmp_path: Path) -> None:

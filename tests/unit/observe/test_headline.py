@@ -16,7 +16,7 @@ from elastic_train.observe.summary import summary_lines
 from elastic_train.run_state.state import RunState
 from tests.support.scraped_run import scrape
 from tests.support.views import CLOCK, folder_of, on_console, on_dashboard, on_live_view, on_report, served
-from tests.support.walkthrough import event, resumed_events
+from tests.support.walkthrough import event, resumed_events, sync
 
 FELL = "fell from 8.0000 at the start to 5.0000 at step 60"
 FINISHED = event(11.0, "run_finished", status="succeeded")
@@ -76,13 +76,14 @@ def test_only_a_run_without_evaluation_gets_the_holdout_hint() -> None:
     assert headline.held_out(RunState.of([started, FINISHED])).endswith("no evaluation was completed")
 
 
-def test_a_finished_run_ends_by_saying_what_it_learned() -> None:
+def test_a_finished_run_says_once_what_it_learned_and_ends_with_how_to_use_it() -> None:
     started, *log = resumed_events()
     saved = event(10.5, "checkpoint_saved", outer_step=3, path="a b/last")
-    assert summary_lines(RunState.of([started | {"run_dir": "a b"}, *log, saved, FINISHED]))[-2:] == [
-        "to use the model: elastic-train export 'a b' --out DIR",
-        f"in all, the held-out loss {FELL}",
-    ]
+    log = [started | {"run_dir": "a b"}, *log, saved, FINISHED]
+    summary = summary_lines(RunState.of(log))
+    assert summary[-1] == "to use the model: elastic-train export 'a b' --out DIR"
+    for above in on_live_view(log):
+        assert "\n".join([above, *summary]).count(FELL) == 1
 
 
 def test_all_views_of_a_resumed_run_count_from_the_start(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -90,13 +91,14 @@ def test_all_views_of_a_resumed_run_count_from_the_start(tmp_path: Path, capsys:
     pipe, terminal = on_live_view(resumed_events())
     history = json.loads(served(folder, "/api/history")[0])
 
-    for text in (pipe, terminal.splitlines()[1], on_console(folder), on_report(folder), str(history["sentences"])):
+    for text in (terminal.splitlines()[1], on_console(folder), on_report(folder), str(history["sentences"])):
         assert FELL in text
     for text in (pipe, on_console(folder), on_report(folder), str(history["sentences"])):
         assert "Llama 3 tiny, 1,234 parameters, begun from the weights in " in text
         assert "data: texts" in text
     assert "<b>" not in on_report(folder)
-    assert "step 70/80  held-out loss at step 60: 5.0000" in pipe
+    assert "held-out loss 5.0000 at step 60" in pipe
+    assert pipe.count("5.0000") == 1
     assert "before the resume, the last held-out loss was " in pipe
     assert ", resumed at step " in on_console(folder)
     wanted = {"loss": 5.0, "step": 60, "first_loss": 8.0, "first_step": 0}
@@ -107,7 +109,7 @@ def test_all_views_of_a_resumed_run_count_from_the_start(tmp_path: Path, capsys:
     assert "8.0000 -> 5.0000" in capsys.readouterr().out
     drawn = pictures.learning([Run.read(folder, CLOCK)])
     assert drawn is not None
-    assert all(word in drawn.svg for word in ("tokens in the model", "held-out loss", "resumed"))
+    assert all(word in drawn.svg for word in ("tokens trained", "held-out loss", "resumed"))
 
 
 def test_evaluations_are_separate_in_text_and_count_as_waits_in_json(tmp_path: Path) -> None:
@@ -134,8 +136,8 @@ SPLIT_FENCE = event(10.2, "fenced", 0, cause="split", outer_step=3)
 @pytest.mark.parametrize(
     ("incident", "metric", "expected"),
     [
-        (FENCE, "fences_total,outlier", "0 was excluded from the average after outer step 3: its update was 250 times"),
-        (SPLIT, "splits_total", "run has split: replicas 0 1 committed different models at outer step 3"),
+        (FENCE, "fences_total,outlier", "0 was excluded from the average after step 60: its update was 250 times"),
+        (SPLIT, "splits_total", "run has split: replicas 0 1 have different models at step 60"),
         (SPLIT_FENCE, "fences_total,split", "split into two models; its branch is discarded, and those samples are"),
         (
             SPIKE,
@@ -148,7 +150,7 @@ SPLIT_FENCE = event(10.2, "fenced", 0, cause="split", outer_step=3)
 def test_fences_splits_and_spikes_are_shown_everywhere(
     tmp_path: Path, incident: Record, metric: str, expected: str, is_over: bool
 ) -> None:
-    log = [event(0.0, "run_started", replicas=1), incident, *[FINISHED] * is_over]
+    log = [event(0.0, "run_started", replicas=1), sync(8.0, 0, 3, [0], 0.0), incident, *[FINISHED] * is_over]
     folder = folder_of(tmp_path, log)
     for text in (*on_live_view(log), on_console(folder), on_report(folder), *served(folder, "/api/history")):
         assert expected in " ".join(text.split())
@@ -166,7 +168,7 @@ def test_neither_later_incidents_nor_a_restore_nor_a_resume_hide_a_split(split: 
     summary = summary_lines(run_state)
     assert sum(expected in line for line in summary) == 1
     assert "the log has more: 2 excluded updates, 3 loss spikes" in summary
-    assert "1 split, " in table.heading(run_state, None).plain
+    assert "1 split, " in table.heading(run_state, None)[0]
 
     earlier = run_state.learning.full_history(0).as_fields()
     resumed = RunState.of([event(0.0, "run_resumed", outer_step=1, **earlier)])

@@ -61,16 +61,14 @@ def test_by_default_only_progress_and_failures_are_printed() -> None:
     assert [line.partition("  ")[0] for line in plain_lines(view) if " is starting " not in line] == [
         "run started with 3 replicas",
         "step 1/60",
-        "fault injected: kill in replica 0 rank 0 at point step",
+        "fault injected: kill in replica 0 rank 0",
         "replica 0 rank 0 failed at step 25: killed by SIGKILL, noticed after 0.20 s",
         "2 of 3 replicas take part, without replica 0",
         "replica 0 has its state from replica 1: 12.3 MB in 0.50 s",
         "replica 0 trains again at step 41, 3.80 s after its failure",
-        "replica 0 is averaging again, 4.90 s after its failure",
         "3 of 3 replicas take part",
         "step 60/60",
-        "outer step 3 saved to last",
-        "run succeeded",
+        "checkpoint of step 60 saved to last",
     ]
 
 
@@ -113,12 +111,12 @@ def test_without_a_terminal_a_verbose_view_has_a_plain_line_for_everything() -> 
     for line in [
         "    0.5 s  replica 1 is starting on node-1, pid 101",
         "    5.2 s  step 1/60  replica 0  loss:  8.00000  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234",
-        "    6.7 s  replica 0 has a standby, made in 1.50 s",
-        "    8.0 s  fault injected: kill in replica 0 rank 0 at point step",
+        "    6.7 s  replica 0 has spare processes for a quick restart, started in 1.50 s",
+        "    8.0 s  fault injected: kill in replica 0 rank 0",
         "    8.2 s  replica 0 rank 0 failed at step 25: killed by SIGKILL, noticed after 0.20 s",
         "    8.2 s  replica 0 restarts in place now",
-        "    8.5 s  replica 0 switches to its standby, 0.50 s after its failure",
-        "   11.1 s  replica 0 gets the state of outer step 2 from replica 1",
+        "    8.5 s  replica 0 switches to its spare processes, 0.50 s after its failure",
+        "   11.1 s  replica 0 gets the state of step 40 from replica 1",
         "   11.6 s  replica 0 has its state from replica 1: 12.3 MB in 0.50 s",
         "   11.8 s  replica 0 trains again at step 41, 3.80 s after its failure",
         "   12.9 s  replica 0 is averaging again, 4.90 s after its failure",
@@ -128,6 +126,13 @@ def test_without_a_terminal_a_verbose_view_has_a_plain_line_for_everything() -> 
     ]:
         assert lines.count(line) == 1, line
     assert [line.split()[3] for line in lines if "loss:" in line] == ["1/60", "20/60", "40/60", "60/60"]
+
+
+def test_a_quorum_of_the_same_replicas_is_no_news() -> None:
+    view = LiveView(console=plain_console(), verbose=True)
+    for quorum_id, members in enumerate([[0, 1], [0, 1], [1], [0, 1]]):
+        view.on_event(event(1.0, "quorum_changed", 1, quorum_id=quorum_id, participants=members))
+    assert [line.split()[0] for line in plain_lines(view)] == ["2", "1", "2"]
 
 
 def test_steps_that_a_restore_repeats_are_shown_again() -> None:
@@ -154,10 +159,10 @@ def test_a_terminal_shows_every_replica_and_what_happened() -> None:
     walk_through(view, upto=12.0)
     shown = [line.split() for line in frame(view).splitlines()]
     assert shown[0][:2] == ["tiny", "running"]
-    assert "step 41/60  outer step 2" in frame(view)
+    assert "step 41/60" in frame(view)
     rows = [" ".join(words) for words in shown]
-    assert "0 joining 1 41 - - node-0 200 5.00 s ago 0.20 s 2 -" in rows
-    assert "1 training 0 40 6.0000 1,234 node-1 101 2.00 s ago 1.50 s 2 1.25" in rows
+    assert "0 joining 1 41 - - node-0 200 5.00 s ago 0.20 s -" in rows
+    assert "1 training 0 40 6.0000 1,234 node-1 101 2.00 s ago 1.50 s 1.25" in rows
     assert "100 tokens/s, learning rate 0.001, gradient norm 1.25" in frame(view)
     assert "trains again at step 41" in frame(view)
 

@@ -46,7 +46,7 @@ def test_watch_ends_when_the_run_ends(run_dir: Path) -> None:
     assert not looking.is_alive()
     ((ended, text),) = seen
     assert ended
-    assert text.count("run succeeded") == 1
+    assert text.count("succeeded") == 1
 
 
 def test_watch_reports_a_killed_controller(run_dir: Path) -> None:

@@ -1,13 +1,11 @@
 """Events and figures as sentences."""
 
-from typing import Any
-
 import pytest
 
 from elastic_train.observe import messages
 from elastic_train.run_state.state import RunState
 from tests.support import walkthrough
-from tests.support.walkthrough import event
+from tests.support.walkthrough import event, sync
 
 
 @pytest.mark.parametrize(
@@ -55,28 +53,28 @@ def test_amounts_are_readable(count: int, text: str) -> None:
         (
             "fenced",
             {"cause": "non_finite", "outer_step": 4},
-            "replica 2 was excluded from the average after outer step 4: values are not finite",
+            "replica 2 was excluded from the average after step 80: values are not finite",
         ),
         (
             "doubt_settled",
             {"outer_step": 5, "outcome": "commit", "duration_s": 0.25},
-            "replica 2 saw no vote on outer step 5 pass; its peers report after 0.25 s: it was committed",
+            "replica 2 missed the result of a sync; the others report after 0.25 s that it succeeded",
         ),
         (
             "doubt_settled",
             {"outer_step": 5, "outcome": "abort"},
-            "replica 2 saw no vote on outer step 5 pass; its peers report: no replica committed it",
+            "replica 2 missed the result of a sync; the others report that it failed",
         ),
         (
             "caught_up",
-            {"outer_step": 5, "tokens": 0, "donor": 1},
-            "replica 2 caught up to outer step 5 with the state of replica 1",
+            {"outer_step": 4, "tokens": 0, "donor": 1},
+            "replica 2 caught up with the others at step 80, with the state of replica 1",
         ),
-        ("caught_up", {"outer_step": 5, "tokens": 0}, "replica 2 caught up to outer step 5"),
+        ("caught_up", {"outer_step": 5, "tokens": 0}, "replica 2 caught up with the others"),
         (
             "validated",
             {"outer_step": 5, "inner_step": 100, "loss": 5.25, "tokens": 256, "duration_s": 1.5},
-            "held-out loss is 5.2500 at step 100; evaluated by replica 2 in 1.50 s",
+            "held-out loss 5.2500 at step 100; evaluated by replica 2 in 1.50 s",
         ),
     ],
 )
@@ -84,56 +82,21 @@ def test_sync_and_evaluation_events_have_the_expected_messages(
     name: str, fields: dict[str, object], sentence: str
 ) -> None:
     record = event(1.0, name, 2, **fields)
-    assert messages.event_message(record, RunState.of([record])) == sentence
+    assert messages.event_message(record, RunState.of([sync(0.5, 1, 4, [1], 0.0), record])) == sentence
+
+
+def test_with_averaged_gradients_a_step_that_was_not_logged_has_its_number() -> None:
+    fenced = event(2.0, "fenced", 0, cause="non_finite", outer_step=13)
+    run_state = RunState.of([sync(1.0, 0, 10, [0], 0.0) | {"inner_step": 10}, fenced])
+    assert " after step 13: " in str(messages.event_message(fenced, run_state))
 
 
 def test_every_shown_event_has_a_message() -> None:
     """The sentences only use fields that the contract promises."""
     run_state = RunState()
-    fields: dict[str, dict[str, Any]] = {
-        "run_started": {"replicas": 2, "config_digest": "d"},
-        "run_degraded": {"live": 1},
-        "run_restored": {"outer_step": 1, "path": "p"},
-        "run_split": {"outer_step": 1, "replicas": [0, 1]},
-        "run_finished": {"status": "failed", "inner_step": 1, "outer_step": 0},
-        "lighthouse_started": {"address": "http://a:1", "pid": 1, "restarts": 1},
-        "lighthouse_lost": {"cause": "proc_exit"},
-        "allocation_lost": {"cause": "host_lost"},
-        "procs_started": {"pids": [1], "standby": False},
-        "standby_ready": {"duration_s": 1.5},
-        "quorum_changed": {"quorum_id": 1, "participants": [0]},
-        "sync_retried": {"outer_step": 1, "attempt": 2, "cause": "comm_error"},
-        "doubt_settled": {"outer_step": 1, "outcome": "commit"},
-        "fenced": {"cause": "diverged", "outer_step": 1},
-        "loss_spiked": {"outer_step": 1, "inner_step": 20},
-        "run_resumed": {"outer_step": 1, "evaluations": [{"outer_step": 0, "inner_step": 0, "loss": 8.0}]},
-        "caught_up": {"outer_step": 1, "tokens": 3},
-        "failure_detected": {"cause": "signal", "signal": "SIGKILL"},
-        "wait_started": {"what": "the data hub"},
-        "wait_ended": {"what": "the data hub"},
-        "restart_scheduled": {"level": "reallocate", "delay_s": 1.5},
-        "replica_retired": {"cause": "hang"},
-        "compiled": {"duration_s": 2.0, "cached": True},
-        "prefetch_started": {"donors": [1], "outer_step": 1},
-        "donor_selected": {"donors": [1], "outer_step": 1},
-        "transfer_progress": {"bytes": 1, "total_bytes": 3},
-        "heal_finished": {"donors": [1], "outer_step": 1},
-        "heal_failed": {"cause": "heal_failed"},
-        "joined": {"outer_step": 1, "inner_step": 20},
-        "first_step": {"inner_step": 1},
-        "drain_started": {"within_s": 60.0},
-        "replica_left": {"inner_step": 20, "outer_step": 1},
-        "checkpoint_saved": {"outer_step": 1, "path": "p", "duration_s": 0.1},
-        "checkpoint_found": {"outer_step": 1, "path": "p"},
-        "validated": {"outer_step": 1, "inner_step": 20, "loss": None},
-        "fault_injected": {"kind": "kill", "point": "step"},
-        "control": {"request": "inject", "rank": 0, "kind": "kill"},
-        "data_repeats": {"source": "web"},
-        "note": {"text": "t"},
-    }
     silent = {"first_step"}
     for name in sorted(messages.SHOWN_EVENTS):
-        record = walkthrough.event(1.0, name, 0, **fields.get(name, {}))
+        record = walkthrough.event(1.0, name, 0, **walkthrough.SHOWN_FIELDS.get(name, {}))
         run_state.apply(record)
         assert (messages.event_message(record, run_state) is None) == (name in silent), name
 
@@ -155,7 +118,7 @@ def test_a_replica_that_goes_back_to_its_own_commit_is_not_its_own_donor() -> No
         ]
     )
     assert messages.event_message(back, run_state) == (
-        "replica 1 got no state from a peer, and goes on from its own last commit"
+        "replica 1 got no state from a peer, and goes on from its own last sync"
     )
     assert "confirmed by replica 0" in str(messages.event_message(back | {"donors": [0]}, run_state))
     assert [(recovery.source, recovery.donors) for recovery in run_state.recoveries] == [("peers", (0,))]

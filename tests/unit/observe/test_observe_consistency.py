@@ -16,7 +16,7 @@ from elastic_train.observe.history import RunHistory
 from elastic_train.observe.live import LiveView
 from elastic_train.observe.terminal import printable
 from elastic_train.run_state.state import RunState
-from elastic_train.run_state.timeline import BUCKETS, EVALUATE
+from elastic_train.run_state.timeline import BUCKETS, PART_OF
 from tests.support import walkthrough
 from tests.support.views import CLOCK, HOSTILE, folder_of, on_console, on_dashboard, on_report, served, written_to
 from tests.support.walkthrough import START, event, states
@@ -87,7 +87,7 @@ def test_the_pages_have_no_colours_and_no_words_for_activities_of_their_own(tmp_
     assert not re.findall(r"#[0-9a-f]{6}\b", sources)
     assert set(re.findall(r"var\(--([a-z0-9-]+)[,)]", sources)) - {"c", "gutter"} <= palette.INKS.keys()
     assert vocabulary.ACTIVITIES["heal"] not in sources
-    assert set(vocabulary.ACTIVITIES) == {"start", *BUCKETS, EVALUATE, "stop"}
+    assert set(vocabulary.ACTIVITIES) == {"start", *BUCKETS, *PART_OF, "stop"}
 
     folder = walkthrough.write(tmp_path)
     colours, words = served(folder, "/palette.css", "/vocabulary.js")
@@ -132,7 +132,7 @@ def test_a_clock_that_is_set_back_costs_only_the_time_between_two_records(tmp_pa
 
     log = set_back(walkthrough.events())
     history = RunHistory.of(folder_of(tmp_path, log, set_back(walkthrough.metrics_records())))
-    view = LiveView(console=Console(file=io.StringIO()))
+    view = LiveView(console=Console(file=io.StringIO()), verbose=True)
     for record in log:
         view.on_event(record)
 

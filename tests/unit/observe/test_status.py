@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -11,10 +12,11 @@ from rich.console import Console
 from elastic_train.config import EnvironmentProblem
 from elastic_train.observe import status
 from elastic_train.run_state.state import RunState
+from scripts.docs_site import ROOT
 from tests.support import walkthrough
 from tests.support.clocks import ManualClock
 from tests.support.programs import dead_pid
-from tests.support.views import name_controller, written_to
+from tests.support.views import folder_of, name_controller, written_to
 
 
 def shown(run_dir: Path, as_json: bool = False) -> str:
@@ -30,9 +32,37 @@ def test_status_of_a_live_run_shows_controller_replicas_and_failures(run_dir: Pa
     assert text.startswith("tiny running  12.0 s  2 of 3 replicas take part  1 failure  efficiency 63%")
     assert f"controller: pid {os.getpid()}" in text
     rows = [line.split() for line in text.splitlines()]
-    assert ["1", "training", "0", "40", "6.0000", "1,234", "node-1", "101", "2.00", "s", "ago"] in rows
+    assert ["1", "training", "0", "40", "6.0000", "1,234", "2.00", "s", "ago", "1.50", "s"] in rows
     assert f"replica 1: host node-1, pid 101, log {run_dir}/logs/replica_1/rank_0.log" in text
     assert "killed by SIGKILL" in text
+
+
+def test_piped_status_cuts_no_line_and_drops_no_column(run_dir: Path, call, monkeypatch: pytest.MonkeyPatch) -> None:
+    many = walkthrough.event(0.6, "procs_started", 1, pids=list(range(1001, 1009)))
+    folder_of(walkthrough.write(run_dir, upto=12.0), [many])
+    name_controller(run_dir, os.getpid())
+    monkeypatch.setenv("COLUMNS", "30")
+    _, out, _ = call("status", run_dir)
+    assert "…" not in out
+    assert "trained on 500 of 600 tokens planned up to step 40 (83 %); the whole run plans 900\n" in out
+    assert "last sync  waited  grad norm" in out
+    assert "pid 101 1001 1002 1003 1004 1005 1006 1007 1008, " in out
+
+
+def test_every_command_gets_its_console_from_the_one_function_that_widens_it_for_a_pipe() -> None:
+    modules = (ROOT / "elastic_train").rglob("*.py")
+    assert [path.name for path in modules if re.search(r"\bConsole\(", path.read_text())] == ["terminal.py"]
+
+
+@pytest.mark.parametrize("command", ["status", "watch", "stop"])
+def test_a_run_that_was_not_named_is_said_to_be_the_newest(
+    command: str, tmp_path: Path, call, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = walkthrough.write(tmp_path / "outputs" / "run-1")
+    (tmp_path / "outputs" / "latest").symlink_to("run-1")
+    monkeypatch.chdir(tmp_path)
+    assert call(command)[2].startswith(f"{folder} is the newest run below outputs/")
+    assert call(command, folder)[2] == call("status", "--json")[2] == ""
 
 
 def test_a_finished_run_is_summed_up(run_dir: Path) -> None:
@@ -58,7 +88,7 @@ def test_a_run_whose_controller_was_killed_says_so(run_dir: Path) -> None:
 def test_a_run_that_was_killed_before_its_first_sync_had_nothing_to_write(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=1.0)
     name_controller(run_dir, dead_pid())
-    assert "it has logged no commit" in shown(run_dir)
+    assert "it has logged no sync" in shown(run_dir)
 
 
 @pytest.mark.parametrize("subfolder", ["", "replica_1.0"], ids=["this host", "another host"])

@@ -18,25 +18,20 @@ def test_summary_of_the_walkthrough_has_the_expected_lines() -> None:
     for record in metrics_records():
         run_state.apply_metrics(record)
     assert summary_lines(run_state) == [
-        "run tiny succeeded: 60 of 60 steps, 3 outer steps, 14.0 s",
+        "run tiny succeeded: 60 of 60 steps, 14.0 s",
         NO_EVALUATION,
-        "800 of 900 tokens (88 %) are in the model",
         "training loss 8.1000 -> 5.2500",
+        "trained on 800 of 900 tokens (88 %)",
         "100 tokens/s, learning rate 0.001, gradient norm 1.25",
         f"started {messages.date_and_time(START)}; training began after 5.00 s",
         "since then 64.1% of the replicas' time went into training "
         "(waiting 19.6%, syncing 3.0%, fetching state 2.2%, down 11.1%)",
         "1 failure:",
-        "  replica 0 rank 0 failed at step 25: killed by SIGKILL (injected: 0.0@25:kill)",
-        "    state from replica 1, 12.3 MB in 0.50 s",
-        "    after its failure, in its standby: detected 0.20 s, processes up 0.50 s, trainers built 3.00 s, "
-        "state received 3.60 s, first step 3.80 s, averaging again 4.90 s",
-        "    cost: replica 0 not training for 3.80 s, 9.0% of the replicas' time; "
-        "others waited at most 1.50 s at a sync without it; "
-        "others waited 0.05 s at the sync in which it joined",
+        "  replica 0 rank 0 failed at step 25: killed by SIGKILL (injected)",
+        "    it trained again after 3.80 s, with the state from replica 1; the others waited up to 1.50 s at a sync",
         "log: outputs/tiny/events.jsonl",
         "for charts: elastic-train report outputs/tiny",
-        "last state: outputs/tiny/last (outer step 3)",
+        "last state: outputs/tiny/last (step 60)",
         "to use the model: elastic-train export outputs/tiny --out DIR",
     ]
 
@@ -50,7 +45,7 @@ def test_tokens_that_evaluations_cost_are_explained(evaluated, step_tokens, is_e
         *(sync(outer_step, replica, outer_step, [0, 1], 0.0) for outer_step in (1, 2) for replica in (0, 1)),
         event(3.0, "validated", 0, outer_step=evaluated, inner_step=20 * evaluated, loss=5.0),
     ]
-    (line,) = [line for line in summary_lines(RunState.of(log)) if "are in the model" in line]
+    (line,) = [line for line in summary_lines(RunState.of(log)) if "trained on" in line]
     assert ("a replica skips steps while it evaluates" in line) == is_explained
     fenced = event(0.5, "fenced", 0, cause="outlier", outer_step=0)
     assert "skips steps" not in "".join(summary_lines(RunState.of([log[0], fenced, *log[1:]])))
@@ -103,18 +98,19 @@ def test_weights_are_not_called_a_checkpoint(resumable: bool, line: str, name: s
     assert line in summary_lines(RunState.of([saved, event(2.0, "run_finished", status="succeeded")]))
 
 
-def test_one_outer_step_is_singular() -> None:
-    restored = event(1.0, "run_restored", outer_step=1, inner_step=20, path="step-20")
-    assert ", 1 outer step, " in summary_lines(RunState.of([restored, event(2.0, "run_finished", status="failed")]))[0]
+def test_a_run_that_failed_without_a_checkpoint_says_that_its_training_is_not_saved() -> None:
+    synced, failed = sync(1.0, 0, 1, [0], 0.0), event(3.0, "run_finished", status="failed")
+    saved = event(2.0, "checkpoint_saved", outer_step=1, path="step-20")
+    assert summary_lines(RunState.of([synced, failed]))[-1] == "this run saved no checkpoint of its training"
+    assert summary_lines(RunState.of([synced, saved, failed]))[-1] == "last checkpoint: step-20 (step 20)"
 
 
 def test_a_run_that_ended_at_once_has_a_summary() -> None:
     lines = summary_lines(RunState.of([event(0.0, "run_finished", status="failed", cause="config_error")]))
     assert lines == [
-        "run failed (the configuration is wrong): 0 steps, 0 outer steps, 0.00 s",
+        "run failed (the configuration is wrong): 0 steps, 0.00 s",
         NO_EVALUATION,
         f"started {messages.date_and_time(START)}",
-        "nothing failed",
     ]
 
 
@@ -141,9 +137,7 @@ def test_a_replica_that_healed_at_the_last_commit_is_not_called_absent() -> None
         event(10.0, "run_finished", status="succeeded"),
     ]
 
-    (cost,) = (line for line in summary_lines(RunState.of(log)) if "cost:" in line)
-
-    assert cost.endswith("it had the state again, but the run ended before its first step")
+    assert "    it had the state again, but the run ended before its first step" in summary_lines(RunState.of(log))
 
 
 def test_failure_message_names_the_stack_trace_folder() -> None:
@@ -176,7 +170,7 @@ def test_a_replica_that_was_given_up_is_named() -> None:
     ]
     lines = summary_lines(RunState.of(log))
     assert "  replica 1 failed: no progress: no step for 5 s" in lines
-    assert "    cost: replica 1 not training for 4.00 s, 20.0% of the replicas' time; it did not come back" in lines
+    assert "    it did not come back" in lines
     assert "replica 1 was given up: no progress" in lines
 
 
@@ -189,9 +183,8 @@ def test_summary_reports_a_failure_during_recovery() -> None:
         event(8.0, "run_finished", status="succeeded"),
     ]
     lines = summary_lines(RunState.of(log))
-    cost = "    cost: replica 0 not training for 1.00 s, 12.5% of the replicas' time; it failed again while recovering"
-    assert cost in lines
-    assert "    cost: replica 0 not training for 4.00 s, 50.0% of the replicas' time" in lines
+    assert "    it failed again before its first step" in lines
+    assert "    it trained again after 4.00 s" in lines
 
 
 def test_summary_lists_the_last_ten_failures_and_counts_all() -> None:
@@ -203,19 +196,13 @@ def test_summary_lists_the_last_ten_failures_and_counts_all() -> None:
     assert "25 failures:" in lines
     assert sum("killed by SIGKILL" in line for line in lines) == 10
     assert any("at step 24:" in line for line in lines)
-    assert "  from failure to first step: median 1.00 s, worst 2.00 s" in lines
+    assert "  until a replica trained again: median 1.00 s, worst 2.00 s" in lines
 
 
 @pytest.mark.parametrize(
-    ("standby", "expected", "how"),
-    [
-        (False, "replica 0 has processes again, 0.50 s after its failure", "after its failure:"),
-        (True, "replica 0 switches to its standby, 0.50 s after its failure", "after its failure, in its standby:"),
-    ],
+    ("standby", "how"), [(False, "has processes again"), (True, "switches to its spare processes")]
 )
-def test_restart_message_says_whether_a_standby_was_used(standby: bool, expected: str, how: str) -> None:
+def test_restart_message_says_whether_a_standby_was_used(standby: bool, how: str) -> None:
     started = event(2.5, "procs_started", 0, 1, pids=[2], standby=standby)
     log = [event(0.0, "run_started", replicas=1), event(2.0, "failure_detected", 0, 0, cause="hang"), started]
-    run_state = RunState.of(log)
-    assert messages.event_message(started, run_state) == expected
-    assert any(how in line for line in summary_lines(run_state))
+    assert messages.event_message(started, RunState.of(log)) == f"replica 0 {how}, 0.50 s after its failure"

@@ -123,8 +123,8 @@ def test_a_chain_with_other_batches_replicas_and_lengths_needs_only_its_last_fol
     shutil.rmtree(tmp_path / "a")
     last = train(tmp_path / "c", config_of(150, replicas=1, batch=3), (tmp_path / "b", 70))
 
-    assert messages.tokens_in_model(halfway) == (
-        "320 tokens are in the model, 100 % of those due by step 100; 720 are planned in all"
+    assert messages.tokens_trained(halfway) == (
+        "trained on 320 of 320 tokens planned up to step 100 (100 %); the whole run plans 720"
     )
     assert last.tokens_in_model == last.tokens_planned == 40 * 2 + 30 * 4 + 80 * 3
     assert headline.held_out(last) == "held-out loss fell from 10.0000 at the start to 4.0000 at step 150"

@@ -242,31 +242,31 @@ def test_the_tokens_of_a_replica_that_died_in_its_commit_count() -> None:
 @pytest.mark.parametrize(
     ("start", "log", "expected"),
     [
-        ({"tokens": 2000}, [], "0 tokens are in the model; 2 k are planned in all"),
-        ({"tokens": 101, "steps": 20}, [sync(1.0, 0, 1, [0], 0.0)], "100 of 101 tokens (99 %) are in the model"),
+        ({"tokens": 2000}, [], ""),
+        ({"tokens": 101, "steps": 20}, [sync(1.0, 0, 1, [0], 0.0)], "trained on 100 of 101 tokens (99 %)"),
         (
             {"tokens": 400, "steps": 40},
             [sync(1.0, 0, 1, [0], 0.0)],
-            "100 tokens are in the model, 50 % of those due by step 20; 400 are planned in all",
+            "trained on 100 of 200 tokens planned up to step 20 (50 %); the whole run plans 400",
         ),
         (
             {"tokens": 1_000_100, "tokens_before": 1_000_000, "steps": 20},
             [sync(1.0, 0, 1, [0], 0.0)],
-            "1 M of 1 M tokens (100 %)",
+            "trained on 1 M of 1 M tokens (100 %)",
         ),
         ({}, [], ""),
-        ({}, [sync(1.0, 0, 1, [0], 0.0)], "100 tokens are in the model"),
+        ({}, [sync(1.0, 0, 1, [0], 0.0)], "trained on 100 tokens"),
         (
             {},
             [event(0.5, "run_restored", outer_step=17, inner_step=340, path=""), sync(1.0, 0, 18, [0], 0.0)],
-            "100 tokens since the run was resumed are in the model",
+            "trained on 100 tokens since the run was resumed",
         ),
     ],
 )
 def test_token_message_compares_trained_with_planned_tokens(
     start: dict[str, Any], log: list[Record], expected: str
 ) -> None:
-    text = messages.tokens_in_model(state_after(started() | start, log))
+    text = messages.tokens_trained(state_after(started() | start, log))
     assert text.startswith(expected)
     assert bool(text) == bool(expected)
 

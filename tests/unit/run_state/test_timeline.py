@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.run_state.timeline import BUCKETS, EVALUATE, Progress, SteadyTime, Stretch, Timeline
+from elastic_train.run_state.timeline import BUCKETS, PART_OF, Progress, SteadyTime, Stretch, Timeline
 
 
 def test_sync_time_is_cut_from_the_end_of_the_preceding_training() -> None:
@@ -36,7 +36,7 @@ def test_stretches_raise_unless_they_were_kept() -> None:
 
 
 _CHANGES = st.lists(
-    st.tuples(st.booleans(), st.integers(-2, 20), st.integers(0, 15), st.sampled_from((*BUCKETS, EVALUATE))),
+    st.tuples(st.booleans(), st.integers(-2, 20), st.integers(0, 15), st.sampled_from((*BUCKETS, *PART_OF))),
     max_size=30,
 )
 
@@ -55,7 +55,7 @@ def test_stretches_follow_each_other_and_add_up_to_the_sums(changes: list[tuple[
     stretches = line.stretches(end)
     assert stretches[0].start == 0
     assert all(before.end == after.start and before.bucket != after.bucket for before, after in pairwise(stretches))
-    sums = dict.fromkeys((*BUCKETS, EVALUATE), 0.0)
+    sums = dict.fromkeys((*BUCKETS, *PART_OF), 0.0)
     for stretch in stretches:
         sums[stretch.bucket] += stretch.seconds
     assert sums == pytest.approx(line.totals(end))

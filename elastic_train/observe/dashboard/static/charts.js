@@ -112,7 +112,7 @@ const CHARTS = [
     axis: (value) => (Number.isInteger(value) ? String(value) : ""),
   },
   {
-    title: "Outer sync",
+    title: "Sync time",
     height: 96,
     lines: (model) => [
       { label: "longest wait", ink: "other-1", width: 1.25, data: ofSyncs(model, WAIT) },

@@ -2,7 +2,7 @@
 
 import { ACTIVITIES } from "/vocabulary.js";
 import { moment, seconds, timeOfDay } from "./format.js";
-import { BUCKETS } from "./model.js";
+import { AWAY, BUCKETS } from "./model.js";
 
 const AXIS = 20, RIGHT = 10, ARROWS = 60;
 
@@ -126,7 +126,7 @@ export class Lanes {
       start = lane.ends[index];
     }
     for (const [activity, edges] of Object.entries(pieces)) {
-      const least = activity === "down" || activity === "heal" ? 1.5 : 0;
+      const least = AWAY.has(activity) ? 1.5 : 0;
       pen.fillStyle = this.#colours[activity];
       for (let index = 0; index < edges.length; index += 2) {
         pen.fillRect(edges[index], top, Math.max(least, edges[index + 1] - edges[index]), height);

@@ -1,7 +1,8 @@
 // The run's data from the server: the full state first, then the changes. page_state.py describes the messages.
 
-export const BUCKETS = ["train", "wait", "sync", "heal", "down", "evaluate"];
-const EVALUATE = BUCKETS.indexOf("evaluate");
+export const BUCKETS = ["train", "wait", "sync", "heal", "down", "evaluate", "drain"];
+export const AWAY = new Set(["down", "heal", "drain"]);
+const EVALUATE = BUCKETS.indexOf("evaluate"), DRAIN = BUCKETS.indexOf("drain");
 const TABLES = ["loss", "tps", "grad_norm", "lr", "memory_bytes", "syncs"];
 const KEPT = 300;
 
@@ -38,7 +39,7 @@ class Picture {
   }
 
   // The pieces of a lane are kept as two lists: buckets and end times.
-  #extend(slot, { since, pieces, evaluating }) {
+  #extend(slot, { since, pieces, evaluating, drained }) {
     const lane = this.lanes.get(slot) ?? { start: since, buckets: [], ends: [] };
     while (lane.ends.length && lane.ends.at(-1) > since) {
       if ((lane.ends.at(-2) ?? lane.start) < since) {
@@ -48,9 +49,9 @@ class Picture {
       lane.ends.pop();
       lane.buckets.pop();
     }
-    const evaluations = new Set(evaluating);
+    const evaluations = new Set(evaluating), drains = new Set(drained);
     for (const [index, [logged, end]] of pieces.entries()) {
-      const bucket = evaluations.has(index) ? EVALUATE : logged;
+      const bucket = evaluations.has(index) ? EVALUATE : drains.has(index) ? DRAIN : logged;
       if (lane.buckets.at(-1) === bucket) lane.ends[lane.ends.length - 1] = end;
       else {
         lane.buckets.push(bucket);
@@ -77,7 +78,7 @@ export class Model {
       this.#overview = new Picture();
       this.happenings = [];
     }
-    for (const name of ["run", "start", "failures", "lives", "recoveries", "faults", "validations", "fences", "spikes", "splits", "learning", "sentences", "next_quorum", "wall_s", "clock_shifts"]) {
+    for (const name of ["run", "start", "failures", "drains", "lives", "recoveries", "faults", "validations", "fences", "spikes", "splits", "learning", "sentences", "next_quorum", "wall_s", "clock_shifts"]) {
       if (name in message) this[name] = message[name];
     }
     this.#received = performance.now();
@@ -123,7 +124,7 @@ export class Model {
     const lane = this.shown.lanes.get(slot);
     return (lane?.ends ?? []).flatMap((end, index) => {
       const start = lane.ends[index - 1] ?? lane.start, bucket = BUCKETS[lane.buckets[index]];
-      return bucket === "down" || bucket === "heal" || (bucket === "wait" && end - start >= longWait) ? [(start + end) / 2] : [];
+      return AWAY.has(bucket) || (bucket === "wait" && end - start >= longWait) ? [(start + end) / 2] : [];
     });
   }
 

@@ -53,7 +53,7 @@ export function drawRun(model) {
   at("bar").setAttribute("aria-valuemax", run.steps ?? 0);
   at("bar").setAttribute("aria-valuenow", run.inner_step);
   at("done").style.width = `${run.steps ? Math.min(100, (100 * run.inner_step) / run.steps) : 0}%`;
-  const steps = `Step ${count(run.inner_step)}${run.steps ? ` of ${count(run.steps)}` : ""}, outer step ${count(run.outer_step)}${run.first_step ? ` (resumed at step ${count(run.first_step)})` : ""}`;
+  const steps = `Step ${count(run.inner_step)}${run.steps ? ` of ${count(run.steps)}` : ""}${run.first_step ? ` (resumed at step ${count(run.first_step)})` : ""}`;
   const { sentences } = model;
   write(at("steps"), [steps, sentences.tokens, sentences.epochs].filter(Boolean).join("; "));
   write(at("subject"), sentences.subject);
@@ -104,21 +104,22 @@ function heldOut({ held_out: losses, subject }) {
   return [figure(losses.loss), `${direction} ${figure(losses.first_loss)} ${when(losses.first_step)}`];
 }
 
-function drawFigures({ run, failures, recoveries, start }) {
+function drawFigures({ run, failures, drains, recoveries, start }) {
   const isOver = run.condition !== "running" && run.condition !== "starting", isStarting = run.training_t === null;
   const took = recoveries.map((recovery) => recovery.phases["first step"]).filter((value) => value !== undefined).sort((a, b) => a - b);
   const members = isOver ? (run.quorum?.participants ?? []) : run.taking_part;
   const absent = run.replicas.map((view) => view.slot).filter((slot) => !members.includes(slot));
   const before = isOver ? "training never began" : ACTIVITIES.start;
   const median = (took[took.length >> 1] + took[(took.length - 1) >> 1]) / 2;
-  const back = took.length ? `typically back in ${seconds(median)}` : failures ? "not back" : "", earlier = run.earlier?.failures ?? 0;
+  const back = took.length ? `typically back in ${seconds(median)}` : failures ? "not back" : "";
+  const earlierDrains = run.earlier?.drains ?? 0, earlier = (run.earlier?.failures ?? 0) - earlierDrains, drained = drains + earlierDrains;
   const figures = [
     ["Held-out loss", ...heldOut(run)],
     ["Training loss", figure(run.interval_loss), run.interval_loss === null ? "" : run.tokens_committed ? "mean of the last interval" : "of the last step"],
     [RATE_TITLE, run.tokens_per_s === null ? "–" : count(run.tokens_per_s), run.tokens_per_s === null ? "known after the first sync" : "trained into the model"],
     ["Efficiency", "train" in run.shares ? percent(run.shares.train) : "–", isStarting ? before : `since training began at ${moment(run.training_t - start)}`],
     [isOver ? "In the last sync" : "Taking part", isStarting ? "–" : `${members.length}`, isStarting ? before : absent.length ? `without ${replicas(absent)}` : "", ` of ${run.replicas.length} replicas`],
-    ["Failures", count(failures + earlier), [earlier ? `${count(earlier)} before the resume` : "", back].filter(Boolean).join("; ")],
+    ["Failures", count(failures - drains + earlier), [earlier ? `${count(earlier)} before the resume` : "", drained ? `${count(drained)} drain${drained > 1 ? "s" : ""} not counted` : "", back].filter(Boolean).join("; ")],
   ];
   const list = at("figures");
   figures.forEach(([name, value, note, of = ""], index) => {
@@ -179,11 +180,11 @@ export function drawRecoveries(model, all) {
 
 function recoveryItem(recovery, model, longest) {
   const item = make("li"), summary = make("div", "", "what"), phaseBar = make("div", "", "way");
-  const cause = recovery.cause === "signal" ? `killed by ${recovery.detail}` : recovery.detail || recovery.cause.replaceAll("_", " ");
+  const cause = recovery.is_drain ? "drained" : recovery.cause === "signal" ? `killed by ${recovery.detail}` : recovery.detail || recovery.cause.replaceAll("_", " ");
   const host = ["", "localhost"].includes(recovery.host) ? "" : ` on ${recovery.host}`;
   summary.append(make("span", `Replica ${recovery.replica}${host}: ${cause}`));
   const from = recovery.source === "memory" ? "state from its host's memory" : recovery.donors.length ? `state from ${replicas(recovery.donors)}` : "";
-  const notes = [recovery.record ? `while it read ${recovery.record}` : "", recovery.fault ? "injected" : "", recovery.standby ? "in its standby" : "", from, recovery.bytes ? `${size(recovery.bytes)} in ${seconds(recovery.heal_s ?? 0)}` : ""];
+  const notes = [recovery.record ? `while it read ${recovery.record}` : "", recovery.fault ? "injected" : "", from, recovery.bytes ? `${size(recovery.bytes)} in ${seconds(recovery.heal_s ?? 0)}` : ""];
   summary.append(make("small", notes.filter(Boolean).join(", ")));
   let before = 0;
   const milestones = [];
@@ -201,7 +202,7 @@ function recoveryItem(recovery, model, longest) {
   phaseBar.setAttribute("aria-label", milestones.join(", "));
   const end = recovery.t_failed_again !== null ? "failed again" : recovery.phases["first step"] === undefined ? "not back" : seconds(recovery.phases["first step"]);
   const until = make("span", end, "took");
-  until.title = "from the failure to the next inner step";
+  until.title = "until it trained again";
   item.append(when(model, (recovery.t_fault ?? recovery.t_detected) - model.start), summary, phaseBar, until);
   return item;
 }
@@ -215,7 +216,7 @@ const COLUMNS = [
   { title: "Restarts", text: (view) => String(view.incarnation) },
   { title: "Step", text: (view) => (view.step ? count(view.step) : "–") },
   { title: "Loss", text: (view) => figure(view.loss) },
-  { title: RATE_TITLE, text: (view) => (view.tokens_per_s === null || view.condition.ink === "down" ? "–" : count(view.tokens_per_s)) },
+  { title: RATE_TITLE, text: (view) => (view.tokens_per_s === null || ["down", "drain"].includes(view.condition.ink) ? "–" : count(view.tokens_per_s)) },
   { title: "Last sync", text: ({ last_sync }, model) => (last_sync ? since(model, last_sync.t - model.start) : "–") },
   { title: "Waited", text: ({ last_sync }) => (last_sync ? seconds(last_sync.wait_s) : "–") },
   { title: "Log", kind: "text log", text: (view) => view.log, more: (view, { run }) => `${run.folder}/${view.log}` },
@@ -242,7 +243,7 @@ export function drawReplicas(model, acts) {
     });
     row.cells[STATE].style.setProperty("--c", `var(--${view.condition.ink})`);
     row.cells[STATE].title = view.waits.map((wait) => `for ${wait.what}${wait.reason ? `: ${wait.reason}` : ""}`).join("\n");
-    const spent = { ...view.seconds, start: view.starting_s, stop: view.stopped_s, evaluate: view.evaluating_s, wait: view.seconds.wait - view.evaluating_s, down: Math.max(0, view.seconds.down - view.starting_s - view.stopped_s) };
+    const spent = { ...view.seconds, start: view.starting_s, stop: view.stopped_s, drain: view.drained_s, evaluate: view.evaluating_s, wait: view.seconds.wait - view.evaluating_s, down: Math.max(0, view.seconds.down - view.starting_s - view.stopped_s - view.drained_s) };
     const total = Object.values(spent).reduce((sum, value) => sum + value, 0) || 1, share = row.cells[SHARES].firstElementChild;
     Object.keys(ACTIVITIES).forEach((activity, number) => (share.children[number].style.width = `${(100 * spent[activity]) / total}%`));
     share.title = Object.entries(ACTIVITIES).map(([activity, word]) => `${word} ${percent(spent[activity] / total)}`).join(", ");

@@ -43,11 +43,11 @@ def at(run_dir: Path, seconds: float, *, at_the_end: tuple[int, ...] = (), least
             11.2,
             (1,),
             "Not yet: it comes at step 60, and replica 2 trains towards it, the last at step 40. Replica 1 waits. "
-            "The quorum does not wait for replica 0.",
+            "The sync does not wait for replica 0.",
         ),
-        (9.0, (1, 2), "Ready: replicas 1 2 are there. The quorum does not wait for replica 0."),
+        (9.0, (1, 2), "Ready: replicas 1 2 are there. The sync does not wait for replica 0."),
         (12.0, (1, 2), "Ready: replicas 1 2 are there."),
-        (20.0, (), "No quorum follows: the run has succeeded."),
+        (20.0, (), "No sync follows: the run has succeeded."),
     ],
 )
 def test_next_quorum_names_the_replicas_that_it_waits_for(

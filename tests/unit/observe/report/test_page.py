@@ -135,7 +135,7 @@ def test_a_resumed_run_goes_on_where_the_other_one_stopped(tmp_path: Path) -> No
     # This log does not say how many tokens came before it.
     drawn = pictures.learning([run])
     assert drawn is not None
-    assert "inner step" in drawn.svg
+    assert ">step<" in drawn.svg
 
 
 def test_the_loss_over_time_never_runs_backwards(tmp_path: Path) -> None:
