@@ -12,7 +12,13 @@ from pathlib import Path
 from elastic_train.cli.first_data import absolute
 from elastic_train.config import EnvironmentProblem, ModelConfig
 from elastic_train.config.model.files import CONFIG, GENERATION_CONFIG
-from elastic_train.config.model.hf_config import IncompatibleWeights, NeedsTransformers, keys_of, refuse_quantized
+from elastic_train.config.model.hf_config import (
+    IncompatibleWeights,
+    NeedsTransformers,
+    keys_of,
+    minor_differences,
+    refuse_quantized,
+)
 from elastic_train.config.model.schema import shape_of
 from elastic_train.data.tokenization.tokenizer import PUBLISHED_FILES, Tokenizer, other_splitting
 from elastic_train.replica.weights.hf_folder import (
@@ -105,6 +111,8 @@ def splitting_notes(folder: Path) -> list[str]:
 def needs_transformers(folder: Path) -> str:
     """Return why no family of torchtitan is this model; empty if one is, or if the files are of no use to either."""
     try:
+        if difference := next(minor_differences(read_config(folder)), ""):
+            return difference
         check_folder(folder, shape_of(ModelConfig(**keys_of(read_config(folder)))))
     except ValueError as problem:
         return problem.reason if isinstance(problem, NeedsTransformers) else ""

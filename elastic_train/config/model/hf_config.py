@@ -152,6 +152,12 @@ _LLAMA_SCALING = {
 }
 
 
+_OF_TRAINING = ("attention_dropout", "output_router_logits")
+"""Entries that change how transformers trains a model, and not what the model predicts."""
+_DYNAMIC = "dynamic"
+"""A type of RoPE that is the default one for all sequences up to ``max_position_embeddings``."""
+
+
 def model_type_of(shape: Shape) -> str:
     """Return the ``model_type`` that transformers needs for a shape. Its DeepSeek V3 has no softmax router."""
     if shape.family == "qwen3" and shape.experts:
@@ -226,9 +232,25 @@ def keys_of(config_json: Mapping[str, Any]) -> dict[str, Any]:
         field = SIZE_KEYS[str(error.errors()[0]["loc"][0])]
         entry = next((entry for entry, meant in _FIELDS[kind].items() if meant == field), field)
         raise NeedsTransformers(f"{entry} is {fields[field]}, which no family has") from None
-    for difference in (*_lost_entries(config, shape), *inexpressible(shape)):
+    for difference in _lost_entries(config, shape):
         raise NeedsTransformers(difference)
     return keys
+
+
+def minor_differences(config_json: Mapping[str, Any]) -> Iterator[str]:
+    """Yield where transformers' model is not quite that of ``keys_of``, although the weights suit both.
+
+    Raises:
+        ValueError: as ``keys_of`` does.
+    """
+    shape = shape_of(ModelConfig(**keys_of(config_json)))
+    config = _completed(config_json, config_json["model_type"])
+    for entry in _OF_TRAINING:
+        if config.get(entry):
+            yield f"{entry} is {config[entry]!r}, and the family {shape.family} trains without that"
+    if config["rope_parameters"]["rope_type"] == _DYNAMIC:
+        yield f"rope_type is {_DYNAMIC!r}, and the family {shape.family} does not scale beyond max_position_embeddings"
+    yield from inexpressible(shape)
 
 
 def _lost_entries(config: Mapping[str, Any], shape: Shape) -> Iterator[str]:
@@ -241,8 +263,10 @@ def _lost_entries(config: Mapping[str, Any], shape: Shape) -> Iterator[str]:
         fixed["layer_types"] = ["full_attention"] * min(shape.layers, _MOST_LAYERS)
     if kind == "deepseek_v2" and config["topk_method"] != "group_limited_greedy":
         fixed["topk_method"] = "greedy"
-    fixed |= {"attention_dropout": 0.0, "output_router_logits": False, "is_causal": True, "per_layer_config": {}}
+    fixed |= {"is_causal": True, "per_layer_config": {}}
     rope, own_rope = config["rope_parameters"], _completed(config_of(shape), kind)["rope_parameters"]
+    if rope["rope_type"] == _DYNAMIC:
+        rope = rope | {"rope_type": "default"}
     for actual, own in ((config, fixed), (rope, own_rope)):
         for entry, value in own.items():
             if actual.get(entry, value) != value:

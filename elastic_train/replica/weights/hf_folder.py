@@ -168,7 +168,9 @@ def refuse_adapter(folder: Path) -> None:
 
 
 def _weight_files(folder: Path, config: Mapping[str, Any]) -> list[Path]:
-    refuse_adapter(folder)
+    # After a merge the adapter's config may be left over.
+    if any(folder.glob("adapter_model.*")):
+        refuse_adapter(folder)
     names = [str(config["transformers_weights"])] if config.get("transformers_weights") else [WEIGHTS, INDEX]
     name = next((name for name in names if _has_file(folder, name)), None)
     if name is None:

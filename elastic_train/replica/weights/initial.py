@@ -15,7 +15,13 @@ from elastic_train.config import ConfigError, EnvironmentProblem, ModelConfig, R
 from elastic_train.config.checks import check as check_config
 from elastic_train.config.keys import value_text
 from elastic_train.config.model.files import CONFIG, FILE_OF_KEY, initial_path, stored_configs
-from elastic_train.config.model.hf_config import IncompatibleWeights, inexpressible, keys_of, model_type_of
+from elastic_train.config.model.hf_config import (
+    IncompatibleWeights,
+    inexpressible,
+    keys_of,
+    minor_differences,
+    model_type_of,
+)
 from elastic_train.config.model.schema import (
     MINOR_KEYS,
     SIZE_KEYS,
@@ -88,8 +94,12 @@ def _from_hf(config: RunConfig, folder: Path) -> tuple[ModelConfig, list[str]]:
     overrides = [*_overridden_entries(model, stored, f"the files in {folder}")]
     if is_wrapped(model):
         return model, overrides
+    entries, published = json.loads(stored.get("hf_config", "{}")), model
     try:
-        published = ModelConfig(**keys_of(entries)) if (entries := json.loads(stored.get("hf_config", "{}"))) else model
+        # Without a type it describes no model, and the run's own keys hold.
+        if "model_type" in entries:
+            published = ModelConfig(**keys_of(entries))
+            overrides += [f"transformers has a slightly different model: {text}" for text in minor_differences(entries)]
     except ValueError as error:
         raise IncompatibleWeights(f"{folder / CONFIG}: {error}") from error
     published = replace(published, **stored, mask_documents=True)  # type: ignore[arg-type]

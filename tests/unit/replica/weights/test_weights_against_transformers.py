@@ -17,9 +17,10 @@ from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer
 from transformers import CONFIG_MAPPING, AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
+from elastic_train.cli.first_weights import needs_transformers
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.config.model.flavors import FLAVORS
-from elastic_train.config.model.hf_config import config_of, keys_of
+from elastic_train.config.model.hf_config import config_of, keys_of, minor_differences
 from elastic_train.config.model.schema import ModelConfig, shape_of
 from elastic_train.replica.titan.cpu_kernels import mask_documents
 from elastic_train.replica.titan.models import model_spec
@@ -124,7 +125,7 @@ def test_each_field_of_a_config_is_followed_or_refused(kind: str, tmp_path: Path
     for change in changes_of(kind):
         entries = {"model_type": kind, **BASES[kind], **change}
         try:
-            keys_of(entries)
+            minor = list(minor_differences(entries))
         except ValueError as refusal:
             (name, value), text = next(iter(change.items())), str(refusal)
             names = (
@@ -134,6 +135,9 @@ def test_each_field_of_a_config_is_followed_or_refused(kind: str, tmp_path: Path
             )
             names += ["num_key_value_heads", "experts"] * (name in ("num_attention_heads", "num_experts"))
             assert WAY_ON in text and any(name in text for name in names), (change, text)  # noqa: PT018
+            continue
+        if minor:
+            # transformers may not even build it. The next test has these cases.
             continue
         try:
             theirs = publish(tmp_path, entries)
@@ -146,6 +150,33 @@ def test_each_field_of_a_config_is_followed_or_refused(kind: str, tmp_path: Path
     assert {name for change in changes_of(kind) for name in change} - followed <= BEYOND_THE_FAMILIES | (
         {"num_attention_heads", "rms_norm_eps"} if kind.startswith("deepseek") else set()
     )
+
+
+@pytest.mark.parametrize(
+    ("kind", "change"),
+    [
+        ("llama", {"attention_dropout": 0.1}),
+        ("llama", {"rope_scaling": {"type": "dynamic", "factor": 2.0}}),
+        ("qwen3_moe", {"output_router_logits": True}),
+        ("deepseek_v3", {"rms_norm_eps": 1.1e-6}),
+    ],
+)
+def test_a_difference_that_leaves_the_predictions_alone_is_a_note(kind: str, change: Any, tmp_path: Path) -> None:
+    theirs = publish(tmp_path, {"model_type": kind, **BASES[kind], **change})
+
+    _, ours, notes = begin(tmp_path)
+
+    assert_same(ours, theirs)
+    assert sum("transformers has a slightly different model" in note for note in notes) == 1
+    assert needs_transformers(tmp_path)
+
+
+def test_leftover_files_do_not_stop_a_run_that_names_its_flavor(tmp_path: Path) -> None:
+    theirs = publish(tmp_path, config_of(FLAVORS["llama3"]["tiny"]))
+    (tmp_path / "adapter_config.json").write_text("{}")
+    (tmp_path / "config.json").write_text('{"note": "of no type"}')
+
+    assert_same(begin(tmp_path, model__flavor="tiny")[1], theirs)
 
 
 @pytest.mark.parametrize("kind", BASES)
@@ -242,10 +273,15 @@ def pickle_weights(folder: Path) -> None:
     (folder / "model.safetensors").unlink()
 
 
+def add_adapter(folder: Path) -> None:
+    (folder / "adapter_config.json").write_text("{}")
+    (folder / "adapter_model.safetensors").touch()
+
+
 UP = "model.layers.1.mlp.up_proj.weight"
 REFUSED: dict[str, tuple[Any, str]] = {
     "pickled": (pickle_weights, f"but pytorch_model.bin: set {WAY_ON}"),
-    "adapter": (lambda folder: (folder / "adapter_config.json").write_text("{}"), "merge the adapter"),
+    "adapter": (add_adapter, "merge the adapter"),
     "no-prefix": (lambda folder: edit_weights(folder, lambda all: {k[6:]: v for k, v in all.items()}), WAY_ON),
     "missing": (lambda folder: edit_weights(folder, lambda all: {k: all[k] for k in all.keys() - {UP}}), UP),
     "misshapen": (lambda folder: edit_weights(folder, lambda all: all | {UP: all[UP][1:]}), r"\(47, 32\) and not"),
