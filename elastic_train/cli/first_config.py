@@ -42,7 +42,6 @@ from elastic_train.config.model.flavors import FLAVORS, FOR_ANY_TOKENIZER
 from elastic_train.config.model.parameter_count import total
 from elastic_train.config.model.schema import TRANSFORMERS, is_wrapped, model_title, shape_of
 from elastic_train.config.path_keys import names_data
-from elastic_train.data.holdout import TooFewDocuments
 from elastic_train.data.input_checks import check_inputs, preview_holdout, source_warnings
 from elastic_train.data.run_data import describe_source
 from elastic_train.data.sources import STDLIB, Source, source_of
@@ -207,22 +206,13 @@ def _config_for(answers: InitAnswers, model: _Model) -> FirstConfig:
         entries.insert(index + 1, _Entry("scheduler.environment", names, comment))
     sources = training_sources(config)
     checkable_sources = {
-        section: source_of(source, section)
+        section: source_of(config, section)
         for section, source in sources.items()
         if not answers.is_elsewhere(source.dataset)
     }
-    if small_source := next(
-        (source for source in checkable_sources.values() if not _can_hold_out(config, source)), None
-    ):
-        entries = [entry for entry in entries if not entry.key.startswith("validation.")]
-        config = _config_of(entries, model)
-        parts, remedy = "documents", "divide the text into more files or records"
-        if small_source.kind == "tokens":
-            parts, remedy = "tokens", "add data"
-        notes.append(
-            f"{small_source.name if len(sources) > 1 else 'the data'} has too few {parts} to hold any out, "
-            f"so the run cannot show whether its model gets better: {remedy}"
-        )
+    for source in checkable_sources.values():
+        if not (holdout := preview_holdout(config, source)).share:
+            notes.append(holdout.note(config, source))
     if len(checkable_sources) == len(sources) and not answers.is_elsewhere(answers.tokenizer):
         notes += check_inputs(config)
         if answers.weights and not answers.steps:
@@ -303,20 +293,12 @@ def _config_of(entries: list[_Entry], model: _Model) -> RunConfig:
     return replace(config, model=model.settings) if is_wrapped(config.model) else config
 
 
-def _can_hold_out(config: RunConfig, source: Source) -> bool:
-    try:
-        preview_holdout(config, source)
-    except TooFewDocuments:
-        return False
-    return True
-
-
 def _reads(answers: InitAnswers, config: RunConfig, sources: Mapping[str, Source]) -> Iterator[str]:
     sections = training_sources(config)
     if len(sections) > 1:
         yield (
-            f"a mixture of {len(sections)} sources, each with an equal share of the tokens whatever its size: "
-            f"change their weights under [[{SOURCES}]]"
+            f"several --data make a mixture of {len(sections)} sources, each with an equal share of the tokens "
+            f"whatever its size: change their weights under [[{SOURCES}]]"
         )
         yield from (f"{flag} holds for each of them" for flag in shared_flags(answers.data, answers.selection()))
     for section, name in zip(sections, source_names(config), strict=True):

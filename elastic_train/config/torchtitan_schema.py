@@ -496,7 +496,8 @@ class ValidationConfig:
 
     holdout: Decay = 0.0
     """Share of the training documents to keep out of training and to evaluate on, such as 0.01. Above 0 it turns
-    validation.enable on. A resumed run must keep it."""
+    validation.enable on. A dataset with too few documents is trained on whole, with a note. A resumed run must keep
+    the share."""
 
     dataset: Name = "c4_validation"
     """Separate held-out data, in the same forms as training.dataset. With validation.holdout it is read only if this

@@ -3,6 +3,10 @@
 A hash of its text decides about a document. So neither seed, readers nor order matter, identical copies stay together,
 and a stream needs no list. Of token files, a share of the sequences is held out.
 
+Nothing is held out of a dataset that cannot spare anything. That is never an error, because the examples, ``init`` and
+``sweep`` set the key for data that they do not know. The decision follows from the pinned data alone, so all hosts and
+all resumes make the same one.
+
 This module only decides: it reads nothing, and imports nothing heavy.
 """
 
@@ -15,12 +19,11 @@ from typing import NamedTuple
 
 import xxhash
 
-from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config import RunConfig
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.sources import Source
 
 KEY = "validation.holdout"
-_DATASET = "training.dataset"
 SEQUENCES = 128
 """About the most in an evaluation, unless ``validation.steps`` is set. A number of batches would change the evaluated
 text with the batch size and the ranks, so that the losses before and after a resume could not be compared."""
@@ -42,15 +45,12 @@ _RECORD_COST = 256
 """Looking at a record takes at least as long as reading this many characters."""
 
 
-class TooFewDocuments(EnvironmentProblem):
-    """The dataset can be trained on, but only as a whole."""
-
-
 @dataclass(frozen=True, kw_only=True)
 class Holdout:
     """The documents of a dataset that are held out. Stored positions rely on these rules: never change them."""
 
     share: float
+    """0: the dataset can spare nothing."""
     documents: int | None = None
     """How many the dataset has, if they are few. The next three fields are of that case."""
     hashes: frozenset[int] = frozenset()
@@ -64,11 +64,19 @@ class Holdout:
             return _hash(text) in self.hashes
         return _hash(text) < self.share * 2**64
 
-    def note(self, config: RunConfig, key: str = _DATASET) -> str:
-        """Tell the user what is held out of the dataset that ``key`` names, and how it is evaluated."""
+    def note(self, config: RunConfig, source: Source) -> str:
+        """Tell the user what is held out of a dataset, and how it is evaluated."""
+        if not self.share:
+            parts, remedy = "documents", "divide the text into more files or records"
+            if source.kind == "tokens":
+                parts, remedy = "tokens", "add data"
+            return (
+                f"{source.subject} has too few {parts} for {KEY} = {config.validation.holdout:g}, so all are trained "
+                f"on, and none is evaluated: {remedy}"
+            )
         validation = config.validation
         if not validation.enable or names_held_out_data(config):
-            return self._described(key)
+            return self._described(source)
         steps = validation.steps
         limit = f"about {SEQUENCES} sequences" if steps == -1 else f"{steps} batch{'es' * (steps > 1)} per rank"
         diloco = config.diloco
@@ -78,12 +86,15 @@ class Holdout:
         about = "about " * bool(every % interval)
         on_the_way = f", {about}every {every} steps" if every < config.training.steps else ""
         return (
-            f"{self._described(key)}; the held-out loss is measured for the starting weights{on_the_way} and at the "
-            f"end, on up to {limit} of that text"
+            f"{self._described(source)}; the held-out loss is measured for the starting weights{on_the_way} and at "
+            f"the end, on up to {limit} of that text"
         )
 
-    def _described(self, key: str) -> str:
-        if self.documents is None:
+    def _described(self, source: Source) -> str:
+        key = source.selection.key
+        if source.kind == "tokens":
+            amount = f"{100 * self.share:g} % of the sequences of {key}"
+        elif self.documents is None:
             amount = f"about {100 * self.share:g} % of the documents of {key}"
         else:
             amount = f"{len(self.rows)} of the {self.documents} documents of {key}"
@@ -91,23 +102,30 @@ class Holdout:
         return f"{KEY} keeps {amount} out of training"
 
 
-def choose(texts: Iterable[str], share: float, budget: int, key: str = _DATASET) -> Holdout:
+NOTHING = Holdout(share=0.0)
+
+
+def choose(texts: Iterable[str], share: float, budget: int) -> Holdout:
     """Return what is held out of a dataset.
 
     Args:
-        texts: all its documents, in order. They are read until there are more than ``FEW``, or ``budget`` characters.
-        key: the config key that names it.
-
-    Raises:
-        TooFewDocuments: it cannot spare any.
+        texts: all its documents, in order. They are read until there are more than ``FEW``, of which the share holds
+            out some but not all; or ``budget`` characters.
     """
+    by_share, sides = Holdout(share=share), set[bool]()
     hashes, chars = list[int](), Counter[int]()
     for text in texts:
-        hashes.append(_hash(text))
-        chars[hashes[-1]] += len(text.strip())
+        if len(hashes) <= FEW:
+            hashes.append(_hash(text))
+            chars[hashes[-1]] += len(text.strip())
+        if len(sides) < 2 and text.strip():
+            sides.add(by_share.holds(text))
         budget -= len(text)
-        if len(hashes) > FEW or budget < 0:
-            return Holdout(share=share)
+        if (len(hashes) > FEW and len(sides) == 2) or budget < 0:
+            return by_share
+    if len(hashes) > FEW:
+        # They are copies of a few texts, or the share is tiny.
+        return NOTHING
     total = chars.total()
     candidates = sorted(+chars)
     count, enough = max(1, round(share * len(candidates))), min(_ENOUGH_CHARS, _ENOUGH_SHARE * total)
@@ -118,27 +136,19 @@ def choose(texts: Iterable[str], share: float, budget: int, key: str = _DATASET)
             chosen.add(candidate)
             held_out_chars += chars[candidate]
     if not chosen or held_out_chars < min(_LEAST_CHARS, enough):
-        raise TooFewDocuments(
-            f"{KEY} = {share:g} needs documents that training can spare, and {key} has only "
-            f"{len(candidates)} different one{'s' * (len(candidates) != 1)}: divide the text into more files or "
-            f"records, or set {KEY} = 0"
-        )
+        return NOTHING
     rows = tuple(row for row, text_hash in enumerate(hashes) if text_hash in chosen)
     return Holdout(
         share=share, documents=len(hashes), hashes=frozenset(chosen), rows=rows, text_share=held_out_chars / total
     )
 
 
-def sample(regions: Sequence[Iterable[str]], holdout: Holdout, budget: int, key: str = _DATASET) -> list[str]:
+def sample(regions: Sequence[Iterable[str]], holdout: Holdout, budget: int) -> list[str]:
     """Return held-out documents to evaluate on, each once: all of a small dataset, else some from every region.
 
     Args:
         regions: the dataset's texts from several regions that are spread over it.
         budget: about how many characters to read in all. Few documents are all read.
-        key: the config key that names the dataset.
-
-    Raises:
-        EnvironmentProblem: there is none.
     """
     texts_by_hash: dict[int, str] = {}
     for region in regions:
@@ -150,11 +160,6 @@ def sample(regions: Sequence[Iterable[str]], holdout: Holdout, budget: int, key:
             read += max(len(text), _RECORD_COST)
             if holdout.documents is None and (read * len(regions) > budget or kept * len(regions) > _SAMPLE_CHARS):
                 break
-    if not texts_by_hash:
-        raise EnvironmentProblem(
-            f"{KEY} = {holdout.share:g} holds out none of the documents that were searched in {key}: raise "
-            f"it, or set it to 0 and name held-out data in validation.dataset"
-        )
     return [texts_by_hash[text_hash] for text_hash in sorted(texts_by_hash)]
 
 
@@ -175,21 +180,13 @@ def sequences_in(tokens: int, seq_len: int) -> int:
 
 
 def split_sequences(source: Source, tokens: int, seq_len: int) -> SequenceSplit:
-    """Return the held-out sequences and the others.
-
-    Raises:
-        TooFewDocuments: none would be left to train on.
-    """
+    """Return the held-out sequences and the others. None is held out if none would be left to train on."""
     count = sequences_in(tokens, seq_len)
-    held_out = max(1, round(source.holdout * count)) if source.holdout else 0
-    if held_out >= count:
-        raise TooFewDocuments(
-            f"{KEY} = {source.holdout:g} leaves none of the {tokens:,} tokens of {source.subject} to train on, in "
-            f"sequences of {seq_len:,}: add data, or set {KEY} = 0"
-        )
+    wanted = max(1, round(source.holdout * count)) if source.holdout else 0
+    held_out = wanted if wanted < count else 0
     return SequenceSplit(range(held_out), range(held_out, count))
 
 
-def holdout_note(source: Source) -> str:
-    """Tell the user what is held out of token files."""
-    return f"{KEY} keeps {100 * source.holdout:g} % of the sequences of {source.selection.key} out of training"
+def holdout_of_tokens(source: Source, tokens: int, seq_len: int) -> Holdout:
+    """Return the share of a dataset of token files that is held out."""
+    return Holdout(share=source.holdout) if split_sequences(source, tokens, seq_len).held_out else NOTHING

@@ -22,7 +22,7 @@ from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.files.conversations import ROLES, messages_of, read_conversations
 from elastic_train.data.files.token_files import check_token_files
 from elastic_train.data.files.token_formats import describe
-from elastic_train.data.holdout import Holdout, choose, holdout_note, split_sequences
+from elastic_train.data.holdout import Holdout, choose, holdout_of_tokens
 from elastic_train.data.selection import VALIDATION, listed
 from elastic_train.data.sources import (
     Source,
@@ -31,6 +31,7 @@ from elastic_train.data.sources import (
     first_texts,
     mistyped_path_warning,
     name_bad_encodings,
+    plain_json_warning,
     source_of,
     spread_files,
     texts_in,
@@ -74,13 +75,10 @@ def check_inputs(config: RunConfig, *, resumes: bool = False) -> list[str]:
         check_source(source)
     sources = list(training)
     if names_held_out_data(config):
-        check_source(validation := source_of(config.validation))
+        check_source(validation := source_of(config, VALIDATION))
         sources.append(validation)
         notes += validation_warnings(config, training, validation)
     notes += source_warnings(config, sources)
-    if config.validation.holdout:
-        for source in training:
-            preview_holdout(config, source)
     if assets := config.model.hf_assets_path:
         notes += check_tokenizer(assets, config.model, trial_texts(training))
     return notes + [note for source in sources if not resumes for note in check_tokens(config, source)]
@@ -95,34 +93,38 @@ def preview_holdout(config: RunConfig, training: Source) -> Holdout:
     """Return what will be held out, without converting anything. Only small local documents are chosen exactly here.
 
     Raises:
-        EnvironmentProblem: it has too few documents or tokens, or a file cannot be read.
+        EnvironmentProblem: a file cannot be read.
     """
     share = config.validation.holdout
     if training.kind == "tokens":
         tokens = sum(file.tokens for file in describe(training.paths))
-        split_sequences(replace(training, holdout=share), tokens, config.training.seq_len)
-        return Holdout(share=share)
+        return holdout_of_tokens(replace(training, holdout=share), tokens, config.training.seq_len)
     if not training.is_local or sum(file.size for file in training.files) > _PREVIEW_BYTES:
         return Holdout(share=share)
     paths = spread_files(training, len(training.files))
     with name_bad_encodings(training):
         texts = (text for path in paths for text in texts_in(training, path, _PREVIEW_ROWS))
-        return choose(texts, share, _PREVIEW_CHARS, training.selection.key)
+        return choose(texts, share, _PREVIEW_CHARS)
+
+
+def has_nothing_to_evaluate(config: RunConfig, training: Sequence[Source]) -> bool:
+    """Return whether evaluations would read what is held out, and ``preview_holdout`` finds that to be nothing."""
+    reads_holdout = config.validation.enable and not names_held_out_data(config)
+    return reads_holdout and not any(preview_holdout(config, source).share for source in training)
 
 
 def holdout_notes(config: RunConfig, source: Source) -> list[str]:
     """Tell which documents will be held out of a dataset, if any. Raises as ``preview_holdout`` does."""
     if not config.validation.holdout or source.selection.section == VALIDATION:
         return []
-    holdout = preview_holdout(config, source)
-    if source.kind == "tokens":
-        return [holdout_note(replace(source, holdout=holdout.share))]
-    return [holdout.note(config, source.selection.key)]
+    return [preview_holdout(config, source).note(config, source)]
 
 
 def source_warnings(config: RunConfig, sources: Sequence[Source]) -> list[str]:
-    """Return the names on the hub that may be mistyped paths, and the training sources that read the same data."""
-    notes = [note for source in sources if (note := mistyped_path_warning(source))]
+    """Return the datasets that may not be read as they are meant, and the training sources that read the same data."""
+    notes = [
+        note for source in sources for warn in (mistyped_path_warning, plain_json_warning) if (note := warn(source))
+    ]
     # A resumed run must keep a source that it no longer reads.
     read = {
         section

@@ -122,7 +122,7 @@ def as_first_release(now: Source) -> Source:
     section = now.selection.section
     if changes := selection_changes(replace(now, selection=Selection(), holdout=0.0), now):
         raise ConfigError(f"the checkpoint is of a run with other data: {', '.join(changes)}; remove that setting")
-    now = replace(now, seed=None, shards=0, begins_as_prompts=False)
+    now = replace(now, seed=None, shards=0, first_readers=0, begins_as_prompts=False)
     if not now.is_local:
         return now
     first_release = find_source(now.path, "", Selection(section=section, as_first_release=True))
@@ -196,6 +196,7 @@ def _resume_source(before: Source, now: Source, refusal: str, listing: Location)
         now,
         seed=before.seed,
         shards=before.shards,
+        first_readers=before.first_readers,
         begins_as_prompts=before.begins_as_prompts,
         is_chat=before.is_chat,
         chat_template=before.chat_template,

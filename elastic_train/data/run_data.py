@@ -17,7 +17,7 @@ from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.files.folder_listing import DataFile, size_text, with_samples
 from elastic_train.data.files.ranges import location_of
 from elastic_train.data.host_cache.corpus import corpus_name, tokenizer_folder
-from elastic_train.data.selection import TEXT_COLUMN, Selection
+from elastic_train.data.selection import TEXT_COLUMN, VALIDATION, Selection
 from elastic_train.data.sources import Source, find_training_sources, source_of
 from elastic_train.data.tokenization.tokenizer import Tokenizer, stored_template
 from elastic_train.storage.store_path import Location
@@ -63,7 +63,7 @@ def find_data(config: RunConfig) -> RunData:
     """
     return RunData(
         training=tuple(replace(source, holdout=config.validation.holdout) for source in find_training_sources(config)),
-        validation=source_of(config.validation) if names_held_out_data(config) else None,
+        validation=source_of(config, VALIDATION) if names_held_out_data(config) else None,
         seq_len=config.training.seq_len,
     )
 
@@ -77,7 +77,8 @@ def pin_data(config: RunConfig) -> RunData:
     folder = tokenizer_folder(config.model.hf_assets_path)
     tokenizer, data, training = Tokenizer.read(folder), find_data(config), config.training
     # Readers draw equally many samples, so they end an epoch together only with equally many shards.
-    shards = -(-training.dataloader.virtual_shards // readers_of(config)) * readers_of(config)
+    readers = readers_of(config)
+    shards = -(-training.dataloader.virtual_shards // readers) * readers
 
     def pinned(source: Source) -> Source:
         template = stored_template(folder) if source.is_chat else ""
@@ -85,7 +86,10 @@ def pin_data(config: RunConfig) -> RunData:
 
     return replace(
         data,
-        training=tuple(replace(pinned(source), seed=training.shuffle_seed, shards=shards) for source in data.training),
+        training=tuple(
+            replace(pinned(source), seed=training.shuffle_seed, shards=shards, first_readers=readers)
+            for source in data.training
+        ),
         validation=None if data.validation is None else pinned(data.validation),
         tokenizer=tokenizer if config.model.hf_assets_path else replace(tokenizer, folder=""),
     )

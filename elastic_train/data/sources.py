@@ -15,18 +15,23 @@ from itertools import islice
 from pathlib import Path
 from typing import Literal
 
-from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
+from elastic_train.config import EnvironmentProblem, RunConfig, SourceConfig, TrainingConfig, ValidationConfig
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.path_keys import parse_data_url
-from elastic_train.config.source_schema import SourceConfig
-from elastic_train.data.files.conversations import CHAT_COLUMN, holds_conversations, read_conversations
+from elastic_train.data.files.conversations import (
+    CHAT_COLUMN,
+    holds_conversations,
+    quotes_conversations,
+    read_conversations,
+)
 from elastic_train.data.files.folder_layout import choose_files, refuse_lone_index
 from elastic_train.data.files.folder_listing import DataFile, is_token_file, list_folder, single_file, with_samples
 from elastic_train.data.files.formats import SUFFIXES, TABLES, FileKind, check_encodings, is_binary, kind_of
 from elastic_train.data.files.ranges import location_of
 from elastic_train.data.files.text_json_and_csv import Record, read_csv, read_json, read_text
-from elastic_train.data.files.token_formats import describe, is_companion
-from elastic_train.data.selection import EVERYTHING, TEXT_COLUMN, Selection, listed
+from elastic_train.data.files.token_formats import describe, is_companion, is_long_text
+from elastic_train.data.selection import EVERYTHING, TEXT_COLUMN, VALIDATION, Selection, listed
+from elastic_train.data.tokenization.tokenizer import stored_template
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused, is_url, without_secrets
 
 Kind = Literal["stdlib", "torchtitan", "hub"] | FileKind
@@ -101,6 +106,9 @@ class Source:
     shards: int = 0
     """Of training data: its virtual shards, once a run has pinned them."""
 
+    first_readers: int = 0
+    """Of training data: the readers of the run that pinned it, as a stream must keep documents for each; 0: unknown."""
+
     @property
     def is_streamed(self) -> bool:
         """Return whether the dataset is read while it is used, as a rule over the network."""
@@ -134,14 +142,43 @@ class Source:
 def find_training_sources(config: RunConfig) -> list[Source]:
     """Find each source of the training data, with its weights. Raises as ``find_source`` does."""
     return [
-        replace(source_of(settings, section), weights=settings.weights)
+        replace(source_of(config, section), weights=settings.weights)
         for section, settings in training_sources(config).items()
     ]
 
 
-def source_of(settings: TrainingConfig | SourceConfig | ValidationConfig, section: str = "") -> Source:
-    """Find the dataset of a config's section; see ``Selection.of``. Raises as ``find_source`` does."""
+def source_of(config: RunConfig, section: str) -> Source:
+    """Find the dataset of a config's section. Raises as ``find_source`` does."""
+    source = _find_named(config.validation if section == VALIDATION else training_sources(config)[section], section)
+    if source.is_chat and _lacks_template(config.model.hf_assets_path) and _quotes_conversations(source):
+        return replace(source, is_chat=False)
+    return source
+
+
+def _find_named(settings: TrainingConfig | SourceConfig | ValidationConfig, section: str) -> Source:
     return find_source(settings.dataset, settings.dataset_path, Selection.of(settings, section))
+
+
+def _lacks_template(hf_assets_path: str) -> bool:
+    """Return whether a tokenizer is known to have no chat template. Its folder may be on other hosts alone."""
+    folder = Path(hf_assets_path).expanduser()
+    return not hf_assets_path or (os.path.isdir(folder) and not stored_template(folder).strip())
+
+
+def _quotes_conversations(source: Source) -> bool:
+    """Return whether the column has conversations as strings, which can also be trained on as they are."""
+    has_column = source.kind in _WITH_COLUMNS and source.selection.column != TEXT_COLUMN
+    return has_column and quotes_conversations(spread_files(source, _CHECKED_FILES), source.kind, source.selection)
+
+
+def plain_json_warning(source: Source) -> str:
+    """Return a warning if the JSON of conversations is read as plain text; else nothing."""
+    if source.is_chat or not _quotes_conversations(source):
+        return ""
+    return (
+        f"{source.subject} has the JSON of conversations, which is trained on as plain text: to train on the answers, "
+        "begin a run with a tokenizer that has a chat template"
+    )
 
 
 def find_source(dataset: str, dataset_path: str, selection: Selection = EVERYTHING) -> Source:
@@ -385,7 +422,7 @@ def _find_file(dataset: str, path: Location, selection: Selection) -> Source:
         stem = path.name.removesuffix(path.suffix)
         beside = (path.parent / stem, path.parent / f"{stem}.bin")
         path = next((candidate for candidate in beside if is_token_file(candidate.name) and candidate.is_file()), path)
-    kind: FileKind | None = "tokens" if is_token_file(path.name) else kind_of(path.name)
+    kind: FileKind | None = "tokens" if is_token_file(path.name) and not is_long_text(path) else kind_of(path.name)
     # Reading a pipe would wait, and take its beginning away.
     if kind is None and (not path.is_file() or is_binary(path)):
         raise EnvironmentProblem(

@@ -131,24 +131,25 @@ def await_lighthouse(
     *,
     is_job: bool,
     sleep: Callable[[float], None] = runtime.sleep,  # noqa: TID251
-) -> None:
-    """Return once the external Lighthouse answers. The first failure is reported at once.
+) -> list[str]:
+    """Wait for the external Lighthouse, and return a note if it has not answered. A failure is reported at once.
+
+    The run starts anyway. Only its replicas need the Lighthouse: they wait for it too, and may have a route to it that
+    this machine lacks.
 
     Args:
         address: "": there is none.
         is_job: whether the controller is a scheduler's job, which waits much longer.
-
-    Raises:
-        EnvironmentProblem: it has not answered in time.
     """
     timeout_s = _JOB_PATIENCE_S if is_job else _PATIENCE_S
     deadline, reported = clock.monotonic() + timeout_s, ""
     while address and (problem := lighthouse_problem(address)):
         if clock.monotonic() + _RETRY_S >= deadline:
-            raise EnvironmentProblem(problem)
+            return [f"the replicas will wait for their Lighthouse, because {problem}"]
         if not reported:
             progress(reported := f"waiting up to {timeout_s:g} s, because {problem}")
         sleep(_RETRY_S)
+    return []
 
 
 def lighthouse_problem(address: str) -> str:

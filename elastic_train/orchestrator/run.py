@@ -18,7 +18,7 @@ from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.parallelism import machine_problem
 from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.host_cache.preparation import mended_notes, prepare
-from elastic_train.data.input_checks import check_inputs, check_tokens
+from elastic_train.data.input_checks import check_inputs, check_tokens, has_nothing_to_evaluate
 from elastic_train.data.resumed_data import resume_data
 from elastic_train.data.run_data import DATA_FILE, RunData, data_notes, pin_data, to_json
 from elastic_train.data.tokenization.tokenizer import FOLDER as TOKENIZER
@@ -136,7 +136,9 @@ def _check_and_run(
     problems, address_notes = try_addresses(addressed)
     if problems:
         raise EnvironmentProblem("\n".join(problems))
-    await_lighthouse(config.lighthouse.address, view.show_progress, SystemClock(), is_job=job is not None)
+    address_notes += await_lighthouse(
+        config.lighthouse.address, view.show_progress, SystemClock(), is_job=job is not None
+    )
     bypass_proxy(own_hosts(addressed))
     with treat_signals_as_ctrl_c(), ExitStack() as resources:
 
@@ -160,6 +162,9 @@ def _check_and_run(
         data, data_notes = _prepare_data(config, checkpoint, view.show_progress)
         config, folder_notes = claim_checkpoint_folder(config, folder.path, resume, job, checkpoint)
         addressed = dataclasses.replace(config, orchestrator=addressed.orchestrator, lighthouse=addressed.lighthouse)
+        if has_nothing_to_evaluate(config, data.training):
+            # The stored config keeps its value, since a resume may add a source that has documents to spare.
+            addressed = dataclasses.replace(addressed, validation=dataclasses.replace(config.validation, enable=False))
         start_notes += [*address_notes, *data_notes, *folder_notes, *_code_notes(code, resume)]
         run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, code, job))
         monarch_env.configure()

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from elastic_train.data.holdout import holdout_note
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.mixing import epochs_note, names_of, tokens_to_come
-from elastic_train.data.shards.opening import held_out_of
+from elastic_train.data.shards.opening import holdout_of
 from elastic_train.events import EventWriter
 from elastic_train.replica.rank_context import RankContext
 
@@ -29,8 +28,7 @@ class DataEvents:
         to_come = tokens_to_come(config, sources, context.schedule.start(first))
         for source, name, progress, tokens in zip(sources, self._names, self._loader.progress(), to_come, strict=True):
             if source.holdout:
-                is_tokens, key = source.kind == "tokens", source.selection.key
-                holdout = holdout_note(source) if is_tokens else held_out_of(source).holdout.note(config, key)
+                holdout = holdout_of(source, config.training.seq_len).note(config, source)
                 context.sync_events.note_once(holdout, first, holdout)
             epochs = epochs_note(name, tokens, progress.epoch_tokens, progress.tokens)
             context.sync_events.note_once(epochs, first, epochs)

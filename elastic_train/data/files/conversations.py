@@ -130,16 +130,23 @@ def _type_of(value: Any) -> str:
 def holds_conversations(paths: Sequence[Location], kind: str, selection: Selection) -> bool | None:
     """Return whether the first value of the selected column is a conversation; None if the column cannot be read."""
     try:
-        for path in paths:
-            for _, _, value in islice(_cells(path, kind, selection), _PEEKED_RECORDS):
-                if value not in _NOTHING:
-                    # A string in the column "text" is a text, whatever it quotes.
-                    is_text = selection.column == TEXT_COLUMN and isinstance(value, str)
-                    return not is_text and is_conversation(value, selection.column)
+        value = _first_value(paths, kind, selection)
     except (EnvironmentProblem, OSError):
         # The check of the first records reports the cause.
         return None
-    return False
+    # A string in the column "text" is a text, whatever it quotes.
+    is_text = selection.column == TEXT_COLUMN and isinstance(value, str)
+    return not is_text and is_conversation(value, selection.column)
+
+
+def quotes_conversations(paths: Sequence[Location], kind: str, selection: Selection) -> bool:
+    """Return whether the first value of the selected column is a conversation in a string, and not a list."""
+    return bool(holds_conversations(paths, kind, selection)) and isinstance(_first_value(paths, kind, selection), str)
+
+
+def _first_value(paths: Sequence[Location], kind: str, selection: Selection) -> Any:
+    cells = (cell for path in paths for cell in islice(_cells(path, kind, selection), _PEEKED_RECORDS))
+    return next((value for _, _, value in cells if value not in _NOTHING), None)
 
 
 def read_conversations(path: Location, kind: str, selection: Selection) -> Iterator[Record]:

@@ -22,7 +22,7 @@ def search(folder: Path, source: Source) -> None:
     """Write the record of a streamed dataset, from the beginnings of files that are spread over it.
 
     Raises:
-        EnvironmentProblem, DataError: it cannot be read, or nothing can be held out.
+        EnvironmentProblem, DataError: it cannot be read.
     """
     documents = open_documents(replace(source, holdout=0.0, seed=None), 1)
     regions = [_texts(part) for part in documents.spread(_REGIONS)]

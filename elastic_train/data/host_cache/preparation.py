@@ -14,7 +14,7 @@ import xxhash
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.folder_listing import join_path
 from elastic_train.data.files.token_formats import TokenFile, describe
-from elastic_train.data.holdout import split_sequences
+from elastic_train.data.holdout import NOTHING
 from elastic_train.data.host_cache import holdout_files
 from elastic_train.data.host_cache.arrow_conversion import ThrottledProgress, check_files, ensure_prepared, open_files
 from elastic_train.data.host_cache.corpus import ensure_corpus, tokenizer_folder
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 # Part of the folders' names. Raise it when the written files change.
 _FORMAT_VERSION = 1
 _OFFSETS, _COUNTS, _STARTS, _FILES = "offsets", "counts", "starts", "files.json"
+_STREAMED_PER_READER = 4
+"""A reader of a stream has the same rows in every epoch. With fewer documents than this, all might be held out."""
 
 
 class Counted(NamedTuple):
@@ -60,7 +62,7 @@ def prepare(data: RunData, progress: Progress) -> None:
             if not source.is_on_store:
                 # They are read in place, so the cache cannot vouch for them.
                 check_files(source)
-            split_sequences(source, sum(file.tokens for file in ensure_token_list(source, progress)), data.seq_len)
+            ensure_token_list(source, progress)
             continue
         if source.kind == "stdlib":
             ensure_corpus()
@@ -93,11 +95,16 @@ def ensure_counted(
 
     parts, files = _stored(source, progress)
     table = stored_texts.open_parts(parts)
-    is_held_out = ensure_holdout(source, progress).holdout.holds if source.holdout else None
+    holdout = ensure_holdout(source, progress).holdout if source.holdout else NOTHING
+    is_held_out = holdout.holds if holdout.share else None
 
     def texts_in(folder: Path) -> StoredTexts:
         return stored_texts.StoredTexts(
-            table, folder / _OFFSETS, name=source.name, files=files, is_held_out=is_held_out
+            table,
+            folder / _OFFSETS,
+            name=source.name,
+            files=files,
+            is_held_out=is_held_out,
         )
 
     def count(folder: Path) -> None:
@@ -114,7 +121,7 @@ def ensure_counted(
             )
         else:
             counts = token_counts.count_text(
-                texts, encoder, shards=source.shards, holdout=source.holdout, progress=report
+                texts, encoder, shards=source.shards, holdout=holdout.share, progress=report
             )
         if not counts.total:
             lack = "no message of an assistant" if source.is_chat else "no text that the tokenizer makes tokens of"
@@ -161,7 +168,7 @@ def ensure_holdout(source: Source, progress: Progress) -> holdout_files.HeldOut:
     """Return what is held out of a pinned dataset. Search it, if this host has not yet.
 
     Raises:
-        EnvironmentProblem: as for ``prepare``; or nothing can be held out.
+        EnvironmentProblem: as for ``prepare``.
     """
 
     def search(folder: Path) -> None:
@@ -172,7 +179,11 @@ def ensure_holdout(source: Source, progress: Progress) -> holdout_files.HeldOut:
             parts, _ = _stored(source, progress)
             holdout_files.write_stored(folder, source, parts)
 
-    return holdout_files.read(create_once(holdout_files.home_of(source), search, progress))
+    stored = holdout_files.read(create_once(holdout_files.home_of(source), search, progress))
+    documents = stored.holdout.documents
+    if source.is_streamed and documents is not None and documents < _STREAMED_PER_READER * source.first_readers:
+        return stored._replace(holdout=NOTHING)
+    return stored
 
 
 def ensure_tokenizer(tokenizer: Tokenizer) -> Path:

@@ -20,7 +20,8 @@ from torchtitan.hf_datasets.text_datasets import DATASETS
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.token_files import TokenFiles
-from elastic_train.data.holdout import sequences_in, split_sequences
+from elastic_train.data.files.token_formats import TokenFile
+from elastic_train.data.holdout import NOTHING, Holdout, holdout_of_tokens, sequences_in, split_sequences
 from elastic_train.data.host_cache.arrow_conversion import ensure_prepared
 from elastic_train.data.host_cache.corpus import ensure_corpus
 from elastic_train.data.host_cache.holdout_files import HeldOut
@@ -109,9 +110,12 @@ def _encoder(source: Source, tokenizer: BaseTokenizer) -> Encoder:
     return Encoder(tokenizer.tokenizer, Path(tokenizer.tokenizer_path), source.chat_template)
 
 
+def _token_list(source: Source) -> list[TokenFile]:
+    return ensure_token_list(source if source.key else pin_source(source), logger.info)
+
+
 def _open_tokens(source: Source, encoder: Encoder, *, seq_len: int, infinite: bool, held_out: bool) -> ShardSamples:
-    layouts = ensure_token_list(source if source.key else pin_source(source), logger.info)
-    files = TokenFiles(layouts, encoder.size, encoder.end_token)
+    files = TokenFiles(_token_list(source), encoder.size, encoder.end_token)
     kept_out, trained = split_sequences(source, files.count, seq_len)
     part = kept_out if held_out else trained
     read, count = partial(token_sample, files, seq_len, wraps=infinite), sequences_in(files.count, seq_len)
@@ -149,11 +153,10 @@ def open_documents(source: Source, virtual_shards: int, *, patient: bool = True)
     selection = source.selection if source.kind == "hub" else EVERYTHING
     if source.kind == "hub" and data.column_names is not None and selection.column not in data.column_names:
         raise EnvironmentProblem(f"{source.subject} has {selection.lacks_column('column', data.column_names)}")
-    holdout = held_out_of(source).holdout if source.holdout else None
-    if holdout is not None and holdout.rows and not source.is_streamed:
+    holdout = held_out_of(source).holdout if source.holdout else NOTHING
+    if holdout.rows and not source.is_streamed:
         # Of few documents, a shard might have only held-out ones, and its reader nothing to read.
         data = data.select(sorted(set(range(len(data))).difference(holdout.rows)), keep_in_memory=True)
-    is_held_out = None if holdout is None else holdout.holds
     return Documents(
         data,
         virtual_shards,
@@ -163,7 +166,7 @@ def open_documents(source: Source, virtual_shards: int, *, patient: bool = True)
         selection=selection,
         # Converted files have the JSON text already.
         is_chat=source.is_chat and source.is_streamed,
-        is_held_out=is_held_out,
+        is_held_out=holdout.holds if holdout.share else None,
         seed=source.seed,
         patient=patient,
     )
@@ -179,9 +182,16 @@ def held_out_of(source: Source) -> HeldOut:
     """Return what is held out of a dataset. The host has searched it before (``preparation``); if not, it does now.
 
     Raises:
-        EnvironmentProblem: it cannot be read, or nothing can be held out.
+        EnvironmentProblem: it cannot be read.
     """
     return ensure_holdout(source if source.key or source.is_streamed else pin_source(source), logger.info)
+
+
+def holdout_of(source: Source, seq_len: int) -> Holdout:
+    """Return what is held out of any kind of training dataset. Raises as ``held_out_of`` does."""
+    if source.kind == "tokens":
+        return holdout_of_tokens(source, sum(file.tokens for file in _token_list(source)), seq_len)
+    return held_out_of(source).holdout
 
 
 class _OpenedDataset(NamedTuple):

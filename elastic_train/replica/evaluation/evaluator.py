@@ -17,6 +17,7 @@ from torch.distributed.fsdp import FSDPModule
 
 from elastic_train import runtime
 from elastic_train.data.mixing import names_of
+from elastic_train.data.shards.opening import holdout_of
 from elastic_train.diloco.engine import OuterSync, Sync
 from elastic_train.diloco.int_record import float_bits, float_of
 from elastic_train.diloco.model_tensors import synced_tensors
@@ -73,16 +74,18 @@ class Evaluator:
         self._interrupts_training = False
         microbatch_size = validator.parallelism.pipeline_parallel_microbatch_size
         microbatches = validator.local_batch_size // microbatch_size if validator.parallel_dims.pp_enabled else 1
+        loader, seq_len = validator.dl_config, context.config.training.seq_len
+        sources = [source for source in loader.sources if not loader.held_out or holdout_of(source, seq_len).share]
         self._data = [
             HeldOutData(
-                replace(validator.dl_config, sources=(source,)),
+                replace(loader, sources=(source,)),
                 context.replica_group,
                 self._abort_reason,
                 microbatches=microbatches,
             )
-            for source in validator.dl_config.sources
+            for source in sources
         ]
-        self._names = names_of(context.config, validator.dl_config.sources) if len(self._data) > 1 else []
+        self._names = names_of(context.config, sources) if len(loader.sources) > 1 else []
 
     def evaluate_if_due(self, engine: OuterSync, sync: Sync, step_s: float) -> None:
         """Evaluate if it is this replica's turn. The trainer must have applied the commit.
@@ -137,6 +140,9 @@ class Evaluator:
 
     def _evaluate(self, outer_step: int, weights: AbstractContextManager[None]) -> None:
         """Log the held-out loss of the parameters that ``weights`` puts in place, or why there is none."""
+        if not self._data:
+            # No source could spare anything, as a note has said. Of a stream the controller could not know that.
+            return
         context = self._context
         began, step = runtime.monotonic(), context.schedule.start(outer_step)
         # A pass without gradients has kernels of its own.

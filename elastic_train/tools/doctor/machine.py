@@ -193,10 +193,8 @@ def judge_lighthouse(config: RunConfig | None) -> Iterator[Finding]:
         return
     if not (failure := lighthouse_problem(address)):
         yield ok(f"{address} answers")
-    elif config.scheduler.kind == "kubernetes":
-        yield warning(failure, "a controller in a pod may still reach it: run the doctor there")
     else:
-        yield error(failure)
+        yield warning(failure, "a run waits for it, and only the hosts of its replicas need to reach it")
 
 
 def judge_ports(ports: Path = _RANGE) -> Iterator[Finding]:

@@ -89,7 +89,7 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
     sources: dict[str, Source] = {}
     for section, source_config in sections_read(config).items():
         try:
-            source = source_of(source_config, section)
+            source = source_of(config, section)
             check_source(source)
             check_all_encodings(source)
             held_out = holdout_notes(config, source)
@@ -134,10 +134,10 @@ def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:
     if config is None:
         return
     texts, sources = dict[str, str](), list[Source]()
-    for section, source_config in sections_read(config).items():
+    for section in sections_read(config):
         # judge_data reports these problems.
         with contextlib.suppress(EnvironmentProblem):
-            check_source(source := source_of(source_config, section))
+            check_source(source := source_of(config, section))
             sources.append(source)
             texts |= trial_texts([source] if section != VALIDATION else [])
     try:

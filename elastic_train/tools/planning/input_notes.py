@@ -13,7 +13,7 @@ from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.input_checks import (
     check_tokenizer,
     check_tokens,
-    holdout_notes,
+    preview_holdout,
     sections_read,
     source_warnings,
     trial_texts,
@@ -50,7 +50,7 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
     kept = {source.selection.section: source for source in resumed.data.sources} if resumed else {}
     for section, source_config in sections_read(config).items():
         try:
-            source = kept.get(section) or source_of(source_config, section)
+            source = kept.get(section) or source_of(config, section)
         except EnvironmentProblem as problem:
             path = source_config.dataset_path if is_url(source_config.dataset_path) else source_config.dataset
             notes.append(_unless_present(path, problem))
@@ -59,7 +59,10 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
         sources[section] = source
         if source.is_local:
             notes.append(f"{source.selection.key} reads {describe_source(source)}")
-        notes += holdout_notes(config, source)
+        if config.validation.holdout and section != VALIDATION:
+            holdout = preview_holdout(config, source)
+            sources[section] = replace(source, holdout=holdout.share)
+            notes.append(holdout.note(config, source))
     notes += source_warnings(config, list(sources.values()))
     training = [source for section, source in sources.items() if section != VALIDATION]
     if VALIDATION in sources:
@@ -79,7 +82,7 @@ def _epochs_notes(config: RunConfig, training: Sequence[Source], resumed: Resume
     from elastic_train.data.size_estimate import estimated_sizes
 
     sources = [
-        replace(source, holdout=config.validation.holdout, weights=source_config.weights)
+        replace(source, weights=source_config.weights)
         for source, source_config in zip(training, training_sources(config).values(), strict=True)
     ]
     try:

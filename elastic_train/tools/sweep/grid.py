@@ -21,12 +21,14 @@ from elastic_train.config import (
     RunConfig,
     load_config,
 )
-from elastic_train.config.keys import changed, value_text
+from elastic_train.config.keys import changed, keys, value_text
 from elastic_train.config.merge_alpha import MERGE_ALPHA
+from elastic_train.config.mixture import training_sources
 from elastic_train.config.model.files import initial_path
 from elastic_train.config.model.schema import is_wrapped
-from elastic_train.data.holdout import TooFewDocuments
-from elastic_train.data.input_checks import preview_holdout
+from elastic_train.config.source_schema import DATASET_FIELDS
+from elastic_train.config.validation_checks import names_held_out_data
+from elastic_train.data.input_checks import has_nothing_to_evaluate
 from elastic_train.data.sources import find_training_sources
 from elastic_train.replica.own_code.inspection import inspected, with_sizes
 
@@ -38,6 +40,8 @@ _TRIAL_KEYS = ("training.steps", SEED, "job.", "faults.")
 _EVALUATE = "validation.enable"
 _HOLDOUT = "validation.holdout"
 _SHARE = 0.01
+_BATCHES = 64
+"""Of the training data, if the models are compared on that."""
 _WITHOUT_FAULTS: dict[str, str] = {"faults.at": "[]", "faults.every_s": "0"}
 _CLOSING: Mapping[str, str] = {"[": "]", "{": "}"}
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9_.+-]+")
@@ -113,7 +117,9 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
     Raises:
         ConfigError: a point's config is invalid, or there is only one point.
     """
-    given = {key: split_values(key, text) for key, text in flags.items()}
+    # The runs' names and order must not depend on the order of the flags, or a repeated command would not resume.
+    places = {key: place for place, key in enumerate(keys())}
+    given = {key: split_values(key, flags[key]) for key in sorted(flags, key=lambda key: places.get(key, 0))}
     swept = tuple(key for key, values in given.items() if len(values) > 1)
     if not swept:
         raise ConfigError("nothing to sweep: give a key several values, as in --diloco.sync_every 5,10,20,50")
@@ -122,7 +128,7 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
     notes: dict[str, None] = {}
     sized_models: dict[Hashable, ModelConfig] = {}
     for values in product(*given.values()):
-        chosen = dict(zip(given, values, strict=True))
+        chosen = {**flags, **dict(zip(given, values, strict=True))}
         try:
             loaded = _with_sizes(_load(path, chosen, environ), sized_models)
             to_use = _to_use(path, chosen, environ)
@@ -182,19 +188,26 @@ def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> 
     two intervals of which only one learns.
     """
     loaded = load_config(path, chosen, environ)
-    if loaded.config.validation.enable or chosen.keys() & {_EVALUATE, _HOLDOUT}:
+    config = loaded.config
+    if names_held_out_data(config) or chosen.keys() & {_EVALUATE, _HOLDOUT}:
         return loaded
-    share = loaded.config.validation.holdout or _SHARE
-    given = {_EVALUATE: "true", _HOLDOUT: str(share), "validation.freq": str(loaded.config.training.steps)}
-    evaluated = load_config(path, {**given, **chosen}, environ)
+    share = config.validation.holdout or _SHARE
+    given = {_EVALUATE: "true", _HOLDOUT: str(share), "validation.freq": str(config.training.steps)}
+    evaluated = loaded if config.validation.enable else load_config(path, {**given, **chosen}, environ)
     if not _can_hold_out(evaluated.config):
-        note = "the data has too few documents to hold any out, so the models are compared by their training loss"
-        return replace(loaded, notes=(*loaded.notes, note))
-    note = (
-        f"the models are compared with {_HOLDOUT} = {share}, since the config evaluates nothing; "
-        f"--{_EVALUATE} false compares their training loss"
-    )
-    return replace(evaluated, notes=(*evaluated.notes, note))
+        source, *others = training_sources(config).values()
+        lack = "the data has too few documents to hold any out, so the models are compared"
+        if others:
+            return replace(loaded, notes=(*loaded.notes, f"{lack} by their training loss"))
+        given |= {f"validation.{name}": value_text(getattr(source, name)) for name in DATASET_FIELDS}
+        given |= {_HOLDOUT: "0", "validation.steps": str(_BATCHES)}
+        evaluated = load_config(path, {**given, **chosen}, environ)
+        note = f"{lack} on up to {_BATCHES} batches of the training data"
+    elif config.validation.enable:
+        return loaded
+    else:
+        note = f"the models are compared with {_HOLDOUT} = {share}, since the config evaluates nothing"
+    return replace(evaluated, notes=(*evaluated.notes, f"{note}; --{_EVALUATE} false compares their training loss"))
 
 
 def _with_sizes(loaded: Loaded, sized_models: dict[Hashable, ModelConfig]) -> Loaded:
@@ -210,12 +223,10 @@ def _with_sizes(loaded: Loaded, sized_models: dict[Hashable, ModelConfig]) -> Lo
 
 def _can_hold_out(config: RunConfig) -> bool:
     try:
-        for source in find_training_sources(config):
-            preview_holdout(config, source)
-    except EnvironmentProblem as problem:
-        # Any other problem is the run's to report: its hosts may see files that this machine does not.
-        return not isinstance(problem, TooFewDocuments)
-    return True
+        return not has_nothing_to_evaluate(config, find_training_sources(config))
+    except EnvironmentProblem:
+        # That is the run's to report: its hosts may see files that this machine does not.
+        return True
 
 
 def _to_use(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> RunConfig:

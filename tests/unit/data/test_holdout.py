@@ -18,24 +18,24 @@ from torchtitan.components.loss import IGNORE_INDEX
 
 from elastic_train.config import (
     ConfigError,
-    EnvironmentProblem,
     OrchestratorConfig,
     RunConfig,
+    SourceConfig,
     TrainingConfig,
     ValidationConfig,
 )
 from elastic_train.data import holdout
-from elastic_train.data.holdout import Holdout, choose, sample
+from elastic_train.data.holdout import NOTHING, Holdout, choose, sample
 from elastic_train.data.host_cache import holdout_files
 from elastic_train.data.host_cache.holdout_search import search
 from elastic_train.data.host_cache.preparation import prepare
-from elastic_train.data.input_checks import check_inputs
+from elastic_train.data.input_checks import check_inputs, has_nothing_to_evaluate
 from elastic_train.data.loader import held_out_loader, training_loader
 from elastic_train.data.position import ShardPosition
-from elastic_train.data.resumed_data import as_first_release, selection_changes
-from elastic_train.data.run_data import RunData, from_json, pin_data, to_json
+from elastic_train.data.resumed_data import as_first_release, resume_data, selection_changes
+from elastic_train.data.run_data import DATA_FILE, RunData, from_json, pin_data, to_json
 from elastic_train.data.shards.documents import Documents
-from elastic_train.data.shards.opening import held_out_of, open_documents, open_held_out
+from elastic_train.data.shards.opening import holdout_of, open_documents, open_held_out
 from elastic_train.data.sources import Source, find_source
 from elastic_train.replica.evaluation.batches import HeldOutData
 from elastic_train.tools.doctor.paths import judge_data
@@ -43,6 +43,7 @@ from elastic_train.tools.planning.input_notes import input_notes
 from tests.support.char_tokenizer import CharTokenizer
 from tests.support.loaders import write_records
 from tests.support.replica_groups import on_each_rank, together
+from tests.support.token_files import write_flat
 
 ALL = 1 << 40
 
@@ -78,11 +79,10 @@ def test_the_held_out_documents_are_those_that_stored_runs_began_with() -> None:
 
 
 @given(st.lists(st.text("ab \n", max_size=3), max_size=30), st.sampled_from([0.001, 0.1, 0.5, 0.99]))
-def test_few_documents_are_divided_by_their_texts_or_refused(texts: list[str], share: float) -> None:
-    try:
-        chosen = choose(texts, share, ALL)
-    except EnvironmentProblem as problem:
-        assert "validation.holdout = 0" in str(problem)  # noqa: PT017
+def test_few_documents_are_divided_by_their_texts_or_not_at_all(texts: list[str], share: float) -> None:
+    chosen = choose(texts, share, ALL)
+    if chosen == NOTHING:
+        assert not any(map(chosen.holds, texts))
         return
     assert chosen.rows == tuple(row for row, text in enumerate(texts) if chosen.holds(text))
     assert {text.strip() for text in texts if not chosen.holds(text)} - {""}
@@ -159,8 +159,29 @@ def test_the_search_of_endless_data_ends_and_takes_from_every_region(monkeypatch
     assert {text[0] for text in sample([*map(endless, range(4))], chosen, 4_000_000)} == set("0123")
     monkeypatch.setattr(holdout, "_SAMPLE_CHARS", 8000)
     assert len(sample([*map(endless, range(4))], chosen, ALL)) == 8
-    with pytest.raises(EnvironmentProblem, match=r"holds out none .* raise it"):
-        sample([endless(0)], Holdout(share=1e-9), 100_000)
+    assert sample([endless(0)], Holdout(share=1e-9), 100_000) == []
+
+
+def test_nothing_is_held_out_if_the_search_finds_nothing_to_evaluate(tmp_path: Path) -> None:
+    texts = [f"document {number}" for number in range(1000)]
+
+    holdout_files.write(tmp_path, Source(kind="hub", name="o/a", holdout=1e-9), lambda: texts, [texts], 100)
+
+    assert holdout_files.read(tmp_path).holdout == NOTHING
+
+
+def test_a_stream_keeps_documents_for_each_reader_that_it_began_with(tmp_path: Path) -> None:
+    folder = write_records(tmp_path / "c4_test" / "data.json", [letter * 2000 for letter in "abcd"]).parent
+    training = TrainingConfig(dataset="c4_test", dataset_path=str(folder))
+    one, four = (replace(config_of("stdlib", replicas=replicas), training=training) for replicas in (1, 4))
+    data = pin_data(four)
+    (home := holdout_files.home_of(data.training[0])).mkdir(parents=True)
+    search(home, data.training[0])
+    (tmp_path / DATA_FILE).write_text(to_json(data))
+
+    assert len(texts_of(open_documents(data.training[0], 4))) == 4
+    assert holdout_of(resume_data(one, pin_data(one), tmp_path, {})[0].training[0], 16) == NOTHING
+    assert len(holdout_of(pin_data(one).training[0], 16).rows) == 1
 
 
 def test_a_long_file_is_held_out_in_part_and_a_long_record_whole(tmp_path: Path) -> None:
@@ -187,30 +208,58 @@ def test_three_files_feed_two_replicas_wherever_the_held_out_one_is(tmp_path: Pa
     loaders = [training_loader(config, None, slot=slot) for slot in range(2)] + [held_out_loader(config, None)]
 
     assert sorted(chr(next(iter(loader.build(**settings)))[1][0, 0]) for loader in loaders) == ["a", "b", "c"]
-    note = held_out_of(pin_data(config).training[0]).holdout.note(config)
+    (source,) = pin_data(config).training
+    note = holdout_of(source, 16).note(config, source)
     assert "keeps 1 of the 3 documents of training.dataset (33 % of its text) out of training" in note
     assert note in input_notes(config)
     for freq, phrase in [(30, ", every 30 steps"), (35, ", about every 35 steps")]:
         diloco, validation = replace(config.diloco, sync_every=10), replace(config.validation, freq=freq)
         changed = replace(config, diloco=diloco, validation=validation, training=replace(config.training, steps=100))
-        assert phrase in held_out_of(pin_data(config).training[0]).holdout.note(changed)
+        assert phrase in holdout_of(source, 16).note(changed, source)
     assert note in [finding.text for finding in judge_data(config)]
 
 
-@pytest.mark.parametrize(
-    ("texts", "problem"),
-    [
-        (["a" * 5000], "has only 1 different one: divide the text"),
-        (["a" * 5000] * 200, "has only 1 different one: divide the text"),
-        (["a" * 30_000, "b"], "needs documents that training can spare"),
-    ],
-)
-def test_too_few_documents_are_refused_before_the_start(tmp_path: Path, texts: list[str], problem: str) -> None:
-    config = config_of(write_records(tmp_path / "few.jsonl", texts))
+SCARCE = {
+    "one": ["a" * 5000],
+    "copies of one": ["a" * 5000] * 200,
+    "one and a short one": ["a" * 30_000, "b"],
+    "many copies of one that the share misses": ["document 0"] * 10_001,
+    "many copies of one that the share hits": ["document 7"] * 10_001,
+}
 
-    for check in (check_inputs, input_notes):
-        with pytest.raises(EnvironmentProblem, match=f"{problem}.* set validation.holdout = 0"):
-            check(config)
+
+@pytest.mark.parametrize("texts", SCARCE.values(), ids=SCARCE)
+def test_too_few_documents_are_all_trained_on_and_every_command_says_so(tmp_path: Path, texts: list[str]) -> None:
+    config = config_of(write_records(tmp_path / "few.jsonl", texts))
+    assert check_inputs(config) == []
+    data = pin_data(config)
+
+    prepare(data, lambda _: None)
+
+    (source,) = data.training
+    assert texts_of(open_documents(source, 1)) == texts
+    assert has_nothing_to_evaluate(config, data.training)
+    note = holdout_of(source, 16).note(config, source)
+    assert "has too few documents for validation.holdout = 0.01" in note
+    assert note in input_notes(config)
+    assert note in [finding.text for finding in judge_data(config)]
+
+
+def test_only_the_sources_that_can_spare_something_are_held_out(tmp_path: Path) -> None:
+    datasets = [
+        write_records(tmp_path / "one.jsonl", ["a" * 500]),
+        write_flat(tmp_path / "short", [range(10)]),
+        write_flat(tmp_path / "long", [range(500)]),
+    ]
+    sources = tuple(SourceConfig(dataset=str(dataset)) for dataset in datasets)
+    config = replace(config_of("stdlib"), training=TrainingConfig(sources=sources, seq_len=16))
+    data = pin_data(config)
+
+    prepare(data, lambda _: None)
+
+    assert [holdout_of(source, 16).share for source in data.training] == [0, 0, 0.01]
+    assert has_nothing_to_evaluate(config, data.training[:2])
+    assert not has_nothing_to_evaluate(config, data.training)
 
 
 def test_evaluations_see_many_documents_at_once_and_the_same_sequences_on_any_ranks(tmp_path: Path) -> None:

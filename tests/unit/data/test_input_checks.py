@@ -60,7 +60,8 @@ def test_a_fault_names_its_source(tmp_path: Path) -> None:
     good = records(tmp_path / "good.jsonl", *(f"a {number} " * 50 for number in range(100)))
 
     assert_refused(mixture(good, records(tmp_path / "b.jsonl", "a", column="body")), "sources[1].dataset_column")
-    assert_refused(mixture(good, records(tmp_path / "c.jsonl", "a"), holdout=0.1), "sources[1].dataset has only 1")
+    notes = findings(mixture(good, records(tmp_path / "c.jsonl", "a"), holdout=0.1))
+    assert f'sources[1].dataset "{tmp_path}/c.jsonl" has too few documents' in notes
 
 
 def test_the_tokenizer_is_tried_on_each_source_alone(tmp_path: Path) -> None:
@@ -123,8 +124,27 @@ def test_long_conversations_are_a_note(tmp_path: Path) -> None:
         assert "1 of 2 sampled conversations have more tokens than training.seq_len" in "".join(notes)
 
 
-def test_too_few_tokens_for_the_holdout_are_refused_at_once(tmp_path: Path) -> None:
-    assert_refused(mixture(write_megatron(tmp_path / "a", [[1, 2, 3]]), holdout=0.01), "leaves none of the 3 tokens")
+def test_too_few_tokens_for_the_holdout_are_a_note(tmp_path: Path) -> None:
+    config = mixture(write_megatron(tmp_path / "a", [[1, 2, 3]]), holdout=0.01)
+
+    assert check_inputs(config) == []
+    for notes in ("".join(input_notes(config)), findings(config)):
+        assert "has too few tokens for validation.holdout = 0.01" in notes
+
+
+@pytest.mark.parametrize("write", [json.dumps, repr])
+def test_conversations_in_strings_are_text_without_a_chat_template(tmp_path: Path, write: Any) -> None:
+    file = records(tmp_path / "a.jsonl", write([{"role": "user", "content": "a"}]), column="chat")
+    config = RunConfig(training=TrainingConfig(dataset=str(file), dataset_column="chat"))
+
+    for notes in (check_inputs(config), input_notes(config), [findings(config)]):
+        assert "has the JSON of conversations, which is trained on as plain text" in "".join(notes)
+
+
+def test_a_long_text_is_read_despite_the_suffix_of_token_files(tmp_path: Path) -> None:
+    (tmp_path / "corpus.bin").write_text("Some words.\n" * 30_000)
+
+    assert check_inputs(mixture(tmp_path / "corpus.bin")) == []
 
 
 def test_a_hub_name_that_begins_with_a_folder_is_a_note(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

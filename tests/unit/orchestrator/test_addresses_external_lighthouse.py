@@ -1,18 +1,17 @@
-"""An external Lighthouse that cannot be used is named before anything starts."""
+"""An external Lighthouse that cannot be used is named before anything starts, and stops no run."""
 
 import socket
 import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, suppress
 
 import grpc
 import pytest
 
-from elastic_train.config import EnvironmentProblem, load_config
+from elastic_train.config import load_config
 from elastic_train.lighthouse.actor import load_native
-from elastic_train.observe.live import LiveView
-from elastic_train.orchestrator import addresses, run
+from elastic_train.orchestrator import addresses
 from elastic_train.orchestrator.addresses import ReservedPort, await_lighthouse, lighthouse_problem
 from elastic_train.tools.doctor.diagnosis import checks_of
 from tests.support.clocks import ManualClock
@@ -49,7 +48,7 @@ def test_the_doctor_tells_a_lighthouse_from_a_closed_port(address, start_lightho
     start_lighthouse()
     (answering,) = check.examine()
 
-    assert (closed.level, answering.level) == ("error", "ok")
+    assert (closed.level, answering.level) == ("warning", "ok")
     assert f'"{address}" refuses connections' in closed.text
 
 
@@ -129,15 +128,15 @@ def test_another_server_is_not_taken_for_a_lighthouse(reply):
 
 
 @pytest.mark.parametrize(("is_job", "patience_s"), [(False, 10), pytest.param(True, 1800, marks=pytest.mark.slow)])
-def test_unreachable_lighthouse_is_reported_at_once_and_refused_at_the_timeout(address, is_job, patience_s):
+def test_unreachable_lighthouse_is_reported_at_once_and_a_note_at_the_timeout(address, is_job, patience_s):
     clock, messages = ManualClock(), []
 
     def progress(text):
         messages.append((clock.monotonic(), "refuses connections" in text))
 
-    with pytest.raises(EnvironmentProblem, match="refuses connections"):
-        await_lighthouse(address, progress, clock, is_job=is_job, sleep=clock.advance)
+    (note,) = await_lighthouse(address, progress, clock, is_job=is_job, sleep=clock.advance)
 
+    assert "refuses connections" in note
     assert messages == [(0, True)]
     assert clock.monotonic() == pytest.approx(patience_s, abs=1)
 
@@ -150,18 +149,6 @@ def test_a_job_outlasts_an_outage(address, start_lighthouse):
         if clock.monotonic() == 300:
             start_lighthouse()
 
-    await_lighthouse(address, lambda _: None, clock, is_job=True, sleep=sleep)
+    notes = await_lighthouse(address, lambda _: None, clock, is_job=True, sleep=sleep)
 
-    assert clock.monotonic() == 300
-
-
-def test_run_with_an_unreachable_lighthouse_creates_no_folder(address, tmp_path, monkeypatch):
-    monkeypatch.setattr(addresses, "_PATIENCE_S", 0.0)
-    monkeypatch.setattr(run, "serving_if_slow", nullcontext)
-    monkeypatch.setattr(run, "choose_temporary_folder", str)
-    config = load_config(TINY, {}, {"TORCHFT_LIGHTHOUSE": address}).config
-
-    with pytest.raises(EnvironmentProblem, match="refuses connections"):
-        run.run(config, (), name="tiny", run_dir=tmp_path / "run", resume=None, view=LiveView())
-
-    assert not (tmp_path / "run").exists()
+    assert (notes, clock.monotonic()) == ([], 300)

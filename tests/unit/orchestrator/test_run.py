@@ -3,17 +3,19 @@
 import json
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from elastic_train.config import EnvironmentProblem, RunConfig, SchedulerConfig
-from elastic_train.orchestrator import run
+from elastic_train.config import EnvironmentProblem, RunConfig, SchedulerConfig, load_config
+from elastic_train.orchestrator import addresses, run
 from elastic_train.orchestrator.run import _with_seed
 from elastic_train.release import code_digest, full_version
+from tests.support.paths import CONFIGS
 from tests.support.programs import run_program
 
 # Tries one config after the other, each given as a mapping of keys to values.
@@ -134,3 +136,41 @@ def test_a_run_notes_its_code_before_it_checks_or_prepares_anything(monkeypatch:
     config = RunConfig(scheduler=SchedulerConfig(kind="process"))
 
     assert run.run(config, (), name="run", run_dir=None, resume=None, view=None) == [1, 1]
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+    """Checks and prepares a run of an example. Returns the config and the notes that its manager would get."""
+
+    async def manage(config: RunConfig, data: Any, code: bytes, notes: tuple[str, ...], *_: Any) -> Any:
+        return config, "\n".join(notes)
+
+    for name in ("serving_if_slow", "_run_fork_server", "stderr_to", "relayed_console", "keep_segments"):
+        monkeypatch.setattr(run, name, lambda *_: nullcontext())
+    for name in ("choose_temporary_folder", "bypass_proxy", "monarch_env.configure"):
+        monkeypatch.setattr(f"elastic_train.orchestrator.run.{name}", lambda *_: "")
+    monkeypatch.setattr(run, "_run", manage)
+
+    def started(flags: dict[str, str]) -> Any:
+        config = load_config(CONFIGS / "llama3_tiny.toml", flags | {"job.dump_folder": str(tmp_path)}, {}).config
+        return run.run(config, (), name="tiny", run_dir=tmp_path / "run", resume=None, view=Mock())
+
+    return started
+
+
+def test_a_run_starts_although_its_lighthouse_does_not_answer_yet(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(addresses, "_PATIENCE_S", 0.0)
+
+    with closing(addresses.ReservedPort("127.0.0.1", 0)) as port:
+        _, notes = start({"lighthouse.address": f"http://127.0.0.1:{port.number}"})
+
+    assert "the replicas will wait for their Lighthouse" in notes
+
+
+def test_an_example_on_one_document_evaluates_nothing_but_stores_its_config(start: Any, tmp_path: Path) -> None:
+    (tmp_path / "one.txt").write_text("A single document.")
+
+    config, _ = start({"training.dataset": str(tmp_path / "one.txt")})
+
+    assert not config.validation.enable
+    assert load_config(tmp_path / "run" / "config.toml", {}, {}).config.validation.enable

@@ -22,6 +22,7 @@ from elastic_train.config import (
     DilocoConfig,
     ModelConfig,
     RunConfig,
+    SourceConfig,
     TrainingConfig,
     ValidationConfig,
 )
@@ -250,3 +251,25 @@ def test_compiling_rank_has_the_long_timeout_for_its_first_evaluation(
         rank.evaluator.evaluate_idle(rank.engine)
 
     assert phases == [Phase.FIRST_EVALUATE, Phase.EVALUATE]
+
+
+@pytest.mark.parametrize(("others", "evaluated"), [(["stdlib"], [["stdlib"]]), ([], [])])
+def test_a_source_that_spares_nothing_is_left_out(
+    rank: Rank, tmp_path: Path, others: list[str], evaluated: list[list[str]]
+) -> None:
+    (few := tmp_path / "few.jsonl").write_text(
+        "".join(json.dumps({"text": text}) + "\n" for text in ("a " * 9000, "b"))
+    )
+    sources = tuple(SourceConfig(dataset=name) for name in (str(few), *others))
+    config = replace(
+        rank.incarnation.config,
+        model=ModelConfig(flavor="tiny"),
+        training=replace(rank.incarnation.config.training, sources=sources),
+        validation=ValidationConfig(enable=True, holdout=0.01, steps=1),
+    )
+    mixed, names = Rank(config, tmp_path), list[list[str]]()
+    mixed.sync_events.on_validated = lambda *values: names.append([source["name"] for source in values[-1]])
+
+    mixed.evaluator.evaluate_idle(mixed.engine)
+
+    assert (names, mixed.events) == (evaluated, [])

@@ -79,13 +79,28 @@ def test_the_model_is_evaluated_at_the_end_unless_told_otherwise(config):
     assert (first_point.config.validation.dataset, first_point.config.validation.freq) == ("c4_validation", 50)
 
 
-def test_nothing_is_held_out_of_a_single_document(config, tmp_path):
-    (tmp_path / "a.txt").write_text("Some words.")
+@pytest.mark.parametrize("validation", ["", "[validation]\nholdout = 0.01"])
+def test_a_single_document_is_trained_on_and_compared_on(tmp_path, validation):
+    (text := tmp_path / "a.txt").write_text("Some words.")
+    (config := tmp_path / "own.toml").write_text(validation)
 
-    grid = make_grid(config, {"diloco.sync_every": "5,10", "training.dataset": str(tmp_path / "a.txt")}, {})
+    grid = make_grid(config, {"diloco.sync_every": "5,10", "training.dataset": str(text)}, {})
 
-    assert not grid.points[0].config.validation.enable
-    assert any("compared by their training loss" in note for note in grid.notes)
+    evaluated = grid.points[0].config.validation
+    assert (evaluated.enable, evaluated.holdout, evaluated.dataset, evaluated.steps) == (True, 0, str(text), 64)
+    assert any("on up to 64 batches of the training data" in note for note in grid.notes)
+
+
+@pytest.mark.parametrize(("other", "share"), [("stdlib", 0.01), ("b.txt", 0)])
+def test_a_mixture_is_held_out_if_any_source_can_spare_documents(config, tmp_path, monkeypatch, other, share):
+    monkeypatch.chdir(tmp_path)
+    for name in ("a.txt", "b.txt"):
+        (tmp_path / name).write_text("Some words.")
+    sources = f'[{{dataset = "a.txt"}}, {{dataset = "{other}"}}]'
+
+    grid = make_grid(config, {"diloco.sync_every": "5,10", "training.sources": sources}, {})
+
+    assert grid.points[0].config.validation.holdout == share
 
 
 @pytest.mark.parametrize(
