@@ -6,13 +6,14 @@ import json
 import os
 import re
 import tempfile
+import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from elastic_train.config import ConfigError
-from elastic_train.config.keys import value_text
+from elastic_train.config.keys import value_text, without_values
 from elastic_train.config.load import leaves, unknown
 from elastic_train.config.model.files import FILE_OF_KEY
 
@@ -69,14 +70,16 @@ def options(**values: PathName | int | None) -> list[str]:
 
 
 def _texts(settings: Settings) -> dict[str, str]:
-    """Return the TOML text of each value, by its dotted key."""
+    """Return the TOML text of each value, by its dotted key. Of a key that is nested and dotted, the last counts."""
     texts: dict[str, str] = {}
     for key, value in leaves(settings):
         if value is None:
             continue
         text = value_text(_plain(key, value))
-        if texts.setdefault(key, text) != text:
-            raise ConfigError(f"{key} is given twice, with different values: keep one of them")
+        if texts.pop(key, text) != text:
+            shown = value_text(without_values(key, _plain(key, value)))
+            warnings.warn(f"{key} is given twice, and the last value counts: {shown}", stacklevel=1)
+        texts[key] = text
     return texts
 
 

@@ -13,7 +13,7 @@ help and errors appear at once.
 - ``plan_commands``: doctor, check-device, manifests, simulate, sweep
 - ``model_commands``: export, generate
 - ``config_flags``: a flag for every config key
-- ``repeated_flags``: refuses a flag with two values
+- ``repeated_flags``: the note on a flag with several values
 - ``path_arguments``: resolves paths, and finds the example configs
 - ``suggestions``: answers to unknown commands and flags
 - ``console``: standard streams that survive legacy locales and write errors
@@ -33,9 +33,10 @@ import click
 from click.exceptions import NoArgsIsHelpError
 
 from elastic_train.cli import caller, model_commands, plan_commands, run_commands, train_commands
+from elastic_train.cli.config_flags import ConfigCommand, with_boolean_values
 from elastic_train.cli.console import ignore_write_errors, prepare_streams
 from elastic_train.cli.init_command import init
-from elastic_train.cli.repeated_flags import refuse_repeated
+from elastic_train.cli.repeated_flags import override_notes
 from elastic_train.cli.suggestions import PROGRAM, unknown_command, unknown_flag
 from elastic_train.cli.train_commands import INTERRUPTED
 from elastic_train.config import ConfigError, EnvironmentProblem
@@ -68,7 +69,14 @@ class _GroupedCommands(click.Group):
         name, command, rest = super().resolve_command(ctx, args)
         # A shell's completion parses unfinished lines.
         if command is not None and not ctx.resilient_parsing:
-            refuse_repeated(command, rest, ctx)
+            words = list(with_boolean_values(rest)) if isinstance(command, ConfigCommand) else rest
+            notes = tuple(override_notes(click.Context(command, parent=ctx, info_name=name), words))
+            if command.name == "run":
+                # A run prints its notes itself, and keeps them in its log.
+                ctx.meta[train_commands.FLAG_NOTES] = notes
+            else:
+                for note in notes:
+                    click.echo(f"note: {note}", err=True)
         return name, command, rest
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -10,8 +10,10 @@ from typing import Any
 import click
 
 from elastic_train.cli.path_arguments import examples
+from elastic_train.cli.repeated_flags import flag_values
 from elastic_train.cli.suggestions import foreign_flag
 from elastic_train.config import ConfigError, Loaded, RunConfig, load_config
+from elastic_train.config.accelerator_limits import shared_torch_note
 from elastic_train.config.key_conditions import notes_on_cpu, remark
 from elastic_train.config.keys import ENVIRONMENT, Key, keys, sections, value_text
 from elastic_train.storage.store_path import Location
@@ -82,8 +84,9 @@ class ConfigCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse as click does, but a boolean needs no value. For a flag of another tool, say what to write here."""
         _refuse_loose_variables(args)
+        words = list(with_boolean_values(args))
         try:
-            rest = super().parse_args(ctx, list(with_boolean_values(args)))
+            rest = super().parse_args(ctx, [*words])
         except click.NoSuchOption as error:
             if problem := foreign_flag(error.option_name, args, str(self.name)):
                 raise ConfigError(problem) from error
@@ -93,6 +96,9 @@ class ConfigCommand(click.Command):
             raise
         if ctx.params["config"] is None:
             self._refuse_config_as_flag(args)
+        # The order decides between a key and its alias.
+        for option in flag_values(ctx, words):
+            ctx.params[str(option.name)] = ctx.params.pop(str(option.name))
         return rest
 
     def _refuse_config_as_flag(self, args: Sequence[str]) -> None:
@@ -163,7 +169,7 @@ def _is_value(word: str) -> bool:
 def load(
     config: Location, flags: Mapping[str, str | None], *, is_users: bool = True, resumed: Location | None = None
 ) -> Loaded:
-    """Load a config file with the flags applied, and add the notes on this machine's device and the outer optimizer.
+    """Load a config file with the flags applied, and add the notes on this machine and on the outer optimizer.
 
     This runs the code that the config names, so it is only for a config that the user has named.
 
@@ -176,7 +182,8 @@ def load(
 
     loaded = inspected(loaded, resumes=resumed is not None)
     device_notes = notes_on_cpu(loaded.config) if _on_cpu(loaded.config) else ()
-    return replace(loaded, notes=(*loaded.notes, *device_notes)).with_outer_note()
+    torch_notes = filter(None, [shared_torch_note(loaded.config)])
+    return replace(loaded, notes=(*loaded.notes, *device_notes, *torch_notes)).with_outer_note()
 
 
 def _on_cpu(config: RunConfig) -> bool:
@@ -187,8 +194,10 @@ def _on_cpu(config: RunConfig) -> bool:
 
 
 def given_flags(flags: Mapping[str, str | None]) -> dict[str, str]:
-    """The text of the flags that were given, by key."""
-    return {key: text for key in keys() if (text := flags[key.replace(".", "__")]) is not None}
+    """The text of the flags that were given, by key and in their order."""
+    return {
+        key: text for name, text in flags.items() if (key := name.replace("__", ".")) in keys() and text is not None
+    }
 
 
 def _records(params: Iterable[click.Parameter], ctx: click.Context) -> list[tuple[str, str]]:

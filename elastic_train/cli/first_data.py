@@ -23,16 +23,12 @@ def chosen_sources(data: Sequence[str], selecting: Mapping[str, Sequence[str]]) 
     """Return the different sources. A flag of ``selecting`` has one value for all datasets, or one for each.
 
     Raises:
-        ConfigError: a flag has another number of values, or a name is empty or cannot be written.
+        ConfigError: a name is empty or cannot be written.
     """
     if not all(data):
         raise ConfigError("--data is empty: name a file, a folder or a dataset on the hub")
     keys: list[dict[str, Any]] = [{"dataset": absolute(name)} for name in data]
     for flag, values in selecting.items():
-        if len(set(values)) > 1 and len(values) != len(data):
-            quoted_values = " and ".join(f'"{value}"' for value in values)
-            for_each = f", or once for each of the {len(data)} --data" if len(data) > 1 else ""
-            raise ConfigError(f"--{flag} is given as {quoted_values}: give it once{for_each}")
         for source_keys, value in zip(keys, [*values] * len(data), strict=False):
             source_keys.update({f"dataset_{flag}": value} if value else {})
     refuse_unwritable(text for source_keys in keys for text in source_keys.values())

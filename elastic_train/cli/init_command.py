@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
+from elastic_train.cli.repeated_flags import override_note
 from elastic_train.cli.suggestions import command_line
 from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.config.model.flavors import FLAVORS, Flavor
@@ -122,7 +123,7 @@ def init(file: str, force: bool, **flags: Any) -> int:
         force = asks and click.confirm(f"{path} exists. Overwrite it?")
         if not force:
             raise click.UsageError(f"{path} exists: name another file, or overwrite it with --force")
-    answers = _ask_averaging(_ask(InitAnswers())) if asks else InitAnswers(**given)
+    answers = _ask_last(_ask(InitAnswers())) if asks else _with_last_values(InitAnswers(**given))
     _check_flags(answers)
     text, reads, notes = first_config(answers)
     with path.open("w" if force else "x", encoding="utf-8") as out:
@@ -142,6 +143,16 @@ def _is_interactive() -> bool:
     return os.isatty(0) and sys.stdout.isatty()
 
 
+def _with_last_values(answers: InitAnswers) -> InitAnswers:
+    """Keep only the last value of each flag that selects a part of the data, unless each dataset has its own."""
+    overridden: dict[str, Any] = {}
+    for name, values in answers.selection().items():
+        if len(set(values)) > 1 and len(values) != len(answers.data):
+            click.echo(f"note: {override_note(f'--{name}', values)}", err=True)
+            overridden[name] = values[-1:]
+    return replace(answers, **overridden)
+
+
 def _check_flags(answers: InitAnswers) -> None:
     if answers.weights and (answers.size or answers.model not in ("", TRANSFORMERS)):
         raise click.UsageError(f"--weights decides the model: leave out --{'size' if answers.size else 'model'}")
@@ -155,7 +166,7 @@ def _check_flags(answers: InitAnswers) -> None:
 
 
 def _ask(answers: InitAnswers) -> InitAnswers:
-    from elastic_train.cli.first_config import check_data, check_store, usual_size
+    from elastic_train.cli.first_config import check_data, usual_size
     from elastic_train.cli.first_weights import is_published
 
     scheduler = click.prompt("Where to train", type=click.Choice(_SCHEDULERS), default=answers.scheduler)
@@ -163,10 +174,14 @@ def _ask(answers: InitAnswers) -> InitAnswers:
     answers = _ask_until_valid(answers, "data", "Data: a file, a folder or a hub name", check_data)
     question = "Folder of the tokenizer, or of a model to continue, or its hub name (empty: the embedded tokenizer)"
     answers = _ask_until_valid(answers, "tokenizer", question, usual_size)
-    usual, sizes, size = usual_size(answers), list(FLAVORS[answers.family]), ""
-    if is_published(answers.tokenizer) and click.confirm("That is a model with weights. Continue it?", default=True):
-        answers = replace(answers, weights=answers.tokenizer, tokenizer="")
-    else:
+    usual, sizes, size = usual_size(answers), list(FLAVORS[answers.family]), "no"
+    if is_published(answers.tokenizer):
+        # Prepared answers may give the size here, as they do for a tokenizer without weights.
+        choices = click.Choice(["yes", "y", "no", "n", *sizes], False)
+        size = click.prompt("That is a model with weights. Continue it?", "yes", type=choices, show_choices=False)
+    if size in ("yes", "y"):
+        answers, size = replace(answers, weights=answers.tokenizer, tokenizer=""), ""
+    elif size not in sizes:
         size = click.prompt(f"Size ({', '.join(sizes)})", usual, type=click.Choice(sizes, False), show_choices=False)
     replicas = click.prompt("Replicas", answers.replicas, type=click.IntRange(min=1))
     answers = replace(answers, size=size, replicas=replicas)
@@ -178,19 +193,21 @@ def _ask(answers: InitAnswers) -> InitAnswers:
             more[name] = click.prompt(
                 question, None if name == _NEEDED.get(scheduler) else "", show_default=False
             ).strip()
-    question = "URL for checkpoints, as s3://bucket/run (empty: the hosts share a folder)"
-    return _ask_until_valid(replace(answers, **more), "store", question, check_store)
+    return replace(answers, **more)
 
 
-def _ask_averaging(answers: InitAnswers) -> InitAnswers:
-    """Ask the last question. Prepared answers may end before it, and then get the default."""
-    from elastic_train.cli.first_config import averaging_advice
+def _ask_last(answers: InitAnswers) -> InitAnswers:
+    """Ask for the store and what to average. Prepared answers may end before these, and then get the defaults."""
+    from elastic_train.cli.first_config import averaging_advice, check_store
 
-    if answers.replicas == 1:
-        return answers
-    click.echo("Replicas average updates (DiLoCo, for slow links) or gradients (data parallel, with a lower loss).")
-    click.echo(f"By the dry run's estimate, {averaging_advice(answers)}.")
     try:
+        if answers.scheduler != "local":
+            question = "URL for checkpoints, as s3://bucket/run (empty: the hosts share a folder)"
+            answers = _ask_until_valid(answers, "store", question, check_store)
+        if answers.replicas == 1:
+            return answers
+        click.echo("Replicas average updates (DiLoCo, for slow links) or gradients (data parallel, with a lower loss).")
+        click.echo(f"By the dry run's estimate, {averaging_advice(answers)}.")
         return replace(answers, averaging=click.prompt("Average", answers.averaging, type=click.Choice(_AVERAGINGS)))
     except click.Abort as abort:
         # click raises the same for Ctrl-C.

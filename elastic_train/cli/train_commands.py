@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from elastic_train.replica.checkpoint.job_record import JobRecord
 
 INTERRUPTED = 130
+FLAG_NOTES = f"{__name__}.flag_notes"
+"""The key in the context's ``meta`` of the notes on the command line of `run`."""
 _EXAMPLE = "llama3_tiny"
 
 
@@ -59,6 +61,7 @@ def _run(
         loaded, name = load(examples()[_EXAMPLE], flags, is_users=False), _EXAMPLE
         note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
         loaded = replace(loaded, notes=(note, *loaded.notes))
+    loaded = replace(loaded, notes=(*click.get_current_context().meta.get(FLAG_NOTES, ()), *loaded.notes))
     return _show_plan(loaded, run_dir, resume) if dry_run else _train(loaded, name, run_dir, resume, verbose=verbose)
 
 

@@ -1,15 +1,15 @@
 """What only an accelerator refuses, found before a job waits in a queue.
 
 A CPU trains with other kernels, which have none of these limits. So they hold for a config that asks for accelerators,
-and for any config on a machine that has some.
+and for any config on a machine that has some. They stop a run, but not the commands that only plan or describe one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import partial
+from importlib.metadata import requires, version
 
-from elastic_train.config.errors import EnvironmentProblem
 from elastic_train.config.keys import Problem, setting_text
 from elastic_train.config.model.schema import is_wrapped, shape_of
 from elastic_train.config.schema import RunConfig
@@ -37,6 +37,12 @@ def asks_for_accelerators(config: RunConfig) -> str:
     return next((key for key, is_asking in asks.items() if is_asking), "")
 
 
+def accelerator_problem(config: RunConfig) -> str:
+    """Return why the accelerators that a checked config asks for cannot train it; else an empty string."""
+    problems = refused_by_accelerators(config) if asks_for_accelerators(config) else ()
+    return "; ".join(problem.text for problem in problems)
+
+
 def refused_by_accelerators(config: RunConfig) -> Iterator[Problem]:
     """Yield the settings with which a rank fails on an accelerator. The degrees must fit the model."""
     if not is_wrapped(config.model):
@@ -54,33 +60,33 @@ def refused_by_accelerators(config: RunConfig) -> Iterator[Problem]:
         )
 
 
-def check_shared_torch(config: RunConfig, version: str, requirements: Iterable[str]) -> None:
-    """Check this environment's torch, if SLURM's hosts will train with it. Its metadata has the two arguments.
+def shared_torch_note(config: RunConfig) -> str:
+    """Return a note if SLURM's ranks would refuse this environment's torch; else an empty string.
 
-    Raises:
-        EnvironmentProblem: their ranks would refuse to start.
+    It is no error, because the hosts may have another environment under the same path.
     """
     scheduler, key = config.scheduler, asks_for_accelerators(config)
     if scheduler.kind != "slurm" or scheduler.python or scheduler.slurm.container_image or not key:
-        return
-    finding = f"the hosts will use this environment's torch {version}"
+        return ""
+    build = version("torch")
+    finding = f"this environment has torch {build}, and the ranks will fail if the hosts share it"
     alternative = "or name the hosts' own environment in scheduler.python"
-    if version.endswith("+cpu"):
-        raise EnvironmentProblem(
-            f"{setting_text(config, key)} asks for accelerators, but {finding}: install a build for them, {alternative}"
-        )
+    if build.endswith("+cpu"):
+        asks = f"{setting_text(config, key)} asks for accelerators"
+        return f"{asks}, but {finding}: install a build for them, {alternative}"
     # PyPI's build for CUDA names no platform, and neither do some builds for ROCm.
-    platform = version.partition("+")[2]
+    platform = build.partition("+")[2]
     is_cuda = (
         platform.startswith("cu")
         if platform
-        else any(requirement.startswith("nvidia-") for requirement in requirements)
+        else any(requirement.startswith("nvidia-") for requirement in requires("torch") or ())
     )
-    if config.diloco.backend == "nccl" and is_cuda and version.startswith("2.13."):
-        raise EnvironmentProblem(
+    if config.diloco.backend == "nccl" and is_cuda and build.startswith("2.13."):
+        return (
             f'diloco.backend = "nccl" needs torch 2.14 or newer with CUDA, but {finding}: install that, use "gloo", '
             f"{alternative}"
         )
+    return ""
 
 
 def _attention(config: RunConfig) -> Iterator[Problem]:

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from functools import partial
 from urllib.parse import urlsplit
 
-from elastic_train.config.accelerator_limits import asks_for_accelerators, refused_by_accelerators
 from elastic_train.config.engines import engines_text
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.fault_spec import FaultSpec, check_kind
@@ -58,10 +57,9 @@ def check(config: RunConfig) -> list[Problem]:
     ]
 
 
-def _layout(config: RunConfig) -> list[Problem]:
+def _layout(config: RunConfig) -> Iterator[Problem]:
     if reason := unsupported_layout(config):
-        return [Problem(("orchestrator.procs_per_replica", "model.name"), reason)]
-    return list(refused_by_accelerators(config)) if asks_for_accelerators(config) else []
+        yield Problem(("orchestrator.procs_per_replica", "model.name"), reason)
 
 
 def _outer_sync(config: RunConfig) -> Iterator[Problem]:
@@ -224,11 +222,6 @@ def _faults(config: RunConfig) -> Iterator[Problem]:
                 )
         if fault.kind == "host" and config.scheduler.kind == "local":
             yield Problem(("faults.at", "scheduler.kind"), f'faults.at: "{text}" {_ENDS_THE_CONTROLLER}')
-        if fault.step > config.training.steps:
-            yield Problem(
-                ("faults.at", "training.steps"),
-                f'faults.at: "{text}" comes after the end of the run: {setting("training.steps")}',
-            )
     for kind in faults.kinds:
         try:
             check_kind(kind)
@@ -241,6 +234,14 @@ def _faults(config: RunConfig) -> Iterator[Problem]:
             ("faults.kinds", "faults.every_s"),
             f"{setting('faults.every_s')} needs at least one kind in faults.kinds",
         )
+
+
+def late_fault_notes(config: RunConfig) -> Iterator[str]:
+    """Yield a note for each fault of a checked config that the run is too short for."""
+    for text in config.faults.at:
+        if FaultSpec.parse(text).step > config.training.steps:
+            steps = setting_text(config, "training.steps")
+            yield f'faults.at: "{text}" comes after the end of the run, and will not happen: {steps}'
 
 
 def _is_address(address: str) -> bool:

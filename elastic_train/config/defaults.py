@@ -1,19 +1,35 @@
-"""Adjusts defaults that contradict the user's values, so that no error blames a key that the user never set."""
+"""Resolves conflicts with the user's values, so that no error blames a key that the user never set."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator
+from dataclasses import replace
 
-from elastic_train.config.keys import value_of
+from elastic_train.config.key_conditions import misplaced, unsupported
+from elastic_train.config.keys import Problem, value_of
 from elastic_train.config.model.schema import is_wrapped
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.timeouts import Adapted, adapted_timeouts
+from elastic_train.config.validation_checks import validation_problems
 
 
 def adapted(config: RunConfig, chosen: Collection[str]) -> list[Adapted]:
     """Return new values for the defaults that contradict the ``chosen`` keys."""
     return [*adapted_timeouts(config, chosen), *(change for change in _implied(config) if change.key not in chosen)]
+
+
+def ignored(config: RunConfig, chosen: Collection[str]) -> Iterator[Problem]:
+    """Yield the problems that are only notes. The first key of each gets its default.
+
+    The examples and ``init`` set ``diloco.grace_s`` and ``validation.holdout``. So a flag for another engine or
+    Lighthouse overrides the grace window, and the limits of evaluations bind only a config that enables them by name.
+    """
+    yield from (problem for problem in misplaced(config) if problem.keys[0] == "diloco.grace_s")
+    if config.validation.holdout and "validation.enable" not in chosen:
+        evaluating = replace(config, validation=replace(config.validation, enable=True))
+        yield from validation_problems(evaluating)
+        yield from (problem for problem in unsupported(evaluating) if problem.keys[0].startswith("validation."))
 
 
 def _implied(config: RunConfig) -> Iterator[Adapted]:

@@ -18,8 +18,9 @@ from typing import Any
 from pydantic import ValidationError
 
 from elastic_train.config import toml_text
-from elastic_train.config.checks import check
-from elastic_train.config.defaults import adapted
+from elastic_train.config.accelerator_limits import accelerator_problem
+from elastic_train.config.checks import check, late_fault_notes
+from elastic_train.config.defaults import adapted, ignored
 from elastic_train.config.errors import ConfigError, nearest
 from elastic_train.config.key_conditions import UNSUPPORTED
 from elastic_train.config.key_conditions import notes as notes_on_keys
@@ -31,7 +32,7 @@ from elastic_train.config.model.checks import unbuildable
 from elastic_train.config.model.files import sizes_from_weights, vocabulary_from_tokenizer
 from elastic_train.config.optimizer_checks import optimizer_notes
 from elastic_train.config.outer_settings import outer_settings, unused_defaults
-from elastic_train.config.path_keys import resolve_paths
+from elastic_train.config.path_keys import almost_url_notes, resolve_paths
 from elastic_train.config.scheduler import host_list
 from elastic_train.config.scheduler.slurm_checks import slurm_notes
 from elastic_train.config.schema import RunConfig
@@ -111,7 +112,7 @@ def load_config(
     switch = flags.given.get(SWITCH) or file.given.get(SWITCH)
     fault_tolerance = switch is not None and switch.value is True
     file, notes = resolve(file, fault_tolerance=fault_tolerance)
-    flags, flag_notes = resolve(flags, fault_tolerance=fault_tolerance)
+    flags, flag_notes = resolve(flags, fault_tolerance=fault_tolerance, last_counts=True)
     file, form_notes = choose_data_form(file, flags)
     named = frozenset(keys().keys() & (file.given | flags.given))
     stored: dict[str, Any] | None = None if resumed is None else {}
@@ -145,7 +146,11 @@ def load_config(
         *source_notes(config),
         *optimizer_notes(config),
         *slurm_notes(config),
+        *almost_url_notes(config),
+        *late_fault_notes(config),
     ]
+    if problem := accelerator_problem(config):
+        notes.append(f"a run would not start: {problem}")
     return replace(loaded, notes=tuple(notes), named=named)
 
 
@@ -177,8 +182,10 @@ def _build_checked(
     if config is None or beyond:
         raise _refusal([*earlier, *beyond, *wrong])
     adjusted = adapted(config, given)
+    ignored_keys = {problem.keys[0]: problem.text for problem in ignored(config, given)}
     paths, problems = resolve_paths(config)
     values: dict[str, Any] = paths | {change.key: change.value for change in adjusted}
+    values |= {key: keys()[key].default for key in ignored_keys}
     try:
         values[_HOSTS] = host_list.expand(config.scheduler.hosts)
     except ConfigError as error:
@@ -188,6 +195,7 @@ def _build_checked(
     outer = outer_settings(config, given, resumed)
     alpha = choose_merge_alpha(config.diloco, given, resumed)
     notes = [*(_adjustment_note(change) for change in adjusted if change.reason), *alpha.notes, *weights.notes]
+    notes += [f"{key} is ignored, because {reason}" for key, reason in ignored_keys.items()]
     final = {key: Setting(value, key) for key, value in (values | outer.values | alpha.values | weights.values).items()}
     config, wrong = _build({**given, **final})
     if config is not None and not unbuildable(config):
@@ -361,12 +369,13 @@ def names(*, fault_tolerance: bool) -> dict[str, Renamed]:
     return _ALWAYS | (_FAULT_TOLERANCE if fault_tolerance else {})
 
 
-def resolve(layer: Layer, *, fault_tolerance: bool) -> tuple[Layer, list[str]]:
+def resolve(layer: Layer, *, fault_tolerance: bool, last_counts: bool = False) -> tuple[Layer, list[str]]:
     """Return the layer with its aliases replaced by their keys, and notes about them.
 
-    Within one source, an alias and its key must agree. Between sources the usual precedence applies, so a flag
-    overrides an alias in the file.
+    Within a file, an alias and its key must agree; of two flags the later one counts (``last_counts``). Between sources
+    the usual precedence applies, so a flag overrides an alias in the file.
     """
+    order = [setting.name for setting in layer.given.values()]
     given, problems, notes = dict(layer.given), list(layer.problems), list[str]()
     old: list[str] = []
     for alias, (key, convert) in names(fault_tolerance=fault_tolerance).items():
@@ -378,6 +387,12 @@ def resolve(layer: Layer, *, fault_tolerance: bool) -> tuple[Layer, list[str]]:
             continue
         meant = Setting(convert(source.value), source.name, source.where)
         earlier = given.setdefault(key, meant)
+        if earlier.value != meant.value and last_counts:
+            given[key] = last = max(earlier, meant, key=lambda setting: order.index(setting.name))
+            notes.append(
+                f"{earlier} and {source} are names of one key, and the last value counts: {value_text(last.value)}"
+            )
+            continue
         if earlier.value != meant.value:
             problems.append(
                 f"{source}: {alias} = {value_text(source.value)} is another name of {key}, which is given as "

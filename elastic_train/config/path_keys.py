@@ -96,6 +96,19 @@ def resolve_paths(config: RunConfig) -> tuple[dict[str, Any], list[Problem]]:
     ]
 
 
+def almost_url_notes(config: RunConfig) -> Iterator[str]:
+    """Yield a note if the checkpoints go to a local folder by a mistyped URL. They would be lost with their machine."""
+    if advice := _url_advice(folder := config.checkpoint.folder):
+        yield f"checkpoint.folder = {value_text(without_secrets(folder))} is a local folder: for a store, {advice}"
+
+
+def _url_advice(path: str) -> str:
+    if not (typo := _ALMOST_A_URL.match(path)):
+        return ""
+    meant = without_secrets(f"{typo[1].lower()}://{path[typo.end() :].lstrip('/ ')}")
+    return f"write {meant}, with two slashes and no space"
+
+
 def _store_problems(config: RunConfig) -> Iterator[Problem]:
     checkpoint = config.checkpoint
     if checkpoint.initial_load_in_hf and is_url(checkpoint.initial_load_path or ""):
@@ -143,10 +156,9 @@ def _resolve_path(key: str, written: str, scheduler: str) -> str:
             return str(parse_data_url(written, key.removesuffix("_path")) if is_data_url else parse_url(written))
         except ValueError as error:
             raise ConfigError(str(error)) from None
-    if key in (*_ON_STORES, *_DATASETS) and (typo := _ALMOST_A_URL.match(written)):
-        # As a local folder it would take the checkpoints, and be lost with its machine.
-        meant = without_secrets(f"{typo[1].lower()}://{written[typo.end() :].lstrip('/ ')}")
-        raise ConfigError(f"is almost a URL: write {meant}, with two slashes and no space")
+    is_input = key in (*_DATASETS, "checkpoint.initial_load_path")
+    if is_input and (advice := _url_advice(written)) and not names_data(written):
+        raise ConfigError(f"is almost a URL: {advice}")
     _check_spelling(written, rule)
     if scheduler not in rule.schedulers:
         # The readers of data expand ~ where they run.

@@ -88,8 +88,8 @@ def resumption(config: RunConfig, resume: Location, pruned: Collection[Location]
 def find_checkpoint(config: RunConfig, resume: Location) -> CheckpointChoice:
     """Return the checkpoint that ``--resume`` names, and why newer ones were skipped. Reads every byte of it.
 
-    A checkpoint that is named by its folder or by ``checkpoint.load_step`` is never replaced by another. For a run it
-    is the newest valid one in its history.
+    A checkpoint that is named by its folder or by ``checkpoint.load_step`` is not replaced by another if it is
+    damaged. For a run it is the newest valid one in its history.
 
     Raises:
         ConfigError: the checkpoint does not match this config.
@@ -103,6 +103,13 @@ def find_checkpoint(config: RunConfig, resume: Location) -> CheckpointChoice:
         refuse_ambiguous(resume)
     if not names_checkpoint(config, resume):
         return newest_checkpoint(config, resume, (path for _, path in history(resume, config.checkpoint.folder)))
+    step = config.checkpoint.load_step
+    is_stale = step != _NEWEST and not config.checkpoint.enable
+    if is_stale and step not in dict(history(resume, config.checkpoint.folder)):
+        # torchtitan ignores the key without checkpoint.enable, so a file may carry a step of some other run.
+        checkpoint, notes = find_checkpoint(without_load_step(config), resume)
+        note = f"checkpoint.load_step = {step} is ignored: there is no such checkpoint, and checkpoint.enable is false"
+        return CheckpointChoice(checkpoint, [note, *notes])
     checkpoint = _named_checkpoint(config, resume)
     _check_fit(checkpoint, config)
     return CheckpointChoice(checkpoint, [])

@@ -24,7 +24,7 @@ def config_path(config: str) -> Path:
 
 
 def merged_flags(*words: str) -> list[str]:
-    """Flags with their values, without those that a later one overrides. The command line refuses a second value."""
+    """Flags with their values, without those that a later one overrides. The run would have a note on each."""
     flags: dict[str, list[str]] = {}
     name = ""
     for word in words:

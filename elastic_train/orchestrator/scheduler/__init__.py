@@ -31,11 +31,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from importlib.metadata import requires, version
 from pathlib import Path
 
-from elastic_train.config import RunConfig
-from elastic_train.config.accelerator_limits import check_shared_torch
+from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config.accelerator_limits import accelerator_problem
 from elastic_train.config.derived import save_s
 from elastic_train.orchestrator.scheduler.interface import Allocation, Host, Scheduler
 from elastic_train.orchestrator.scheduler.queue import BatchQueue
@@ -74,12 +73,14 @@ def make_scheduler(config: RunConfig, logs: Path, note: Callable[[str], object])
 def check_scheduler(config: RunConfig) -> None:
     """
     Raises:
-        EnvironmentProblem: the scheduler's tools are missing or do not work, or its hosts would get an unfit torch.
+        EnvironmentProblem: the scheduler's tools are missing or do not work, or its hosts' accelerators cannot train
+            the config.
     """
+    if problem := accelerator_problem(config):
+        raise EnvironmentProblem(problem)
     match config.scheduler.kind:
         case "slurm":
             commands.check()
-            check_shared_torch(config, version("torch"), requires("torch") or ())
         case "kubernetes":
             from elastic_train.orchestrator.scheduler.kubernetes.queue import KubernetesQueue
 

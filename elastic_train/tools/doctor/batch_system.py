@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config.accelerator_limits import shared_torch_note
 from elastic_train.orchestrator.remote_shell import RemoteShell
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.scheduler.other_code import REMEDY, WITHOUT_DIGEST, describe_other_code
@@ -66,8 +67,7 @@ def judge_scheduler(config: RunConfig | None, which: Callable[[str], str | None]
         yield ok(f"commands found: {', '.join(commands) or 'none of a batch system'}")
         return
     kind = config.scheduler.kind
-    if note := unset_variables_note(config):
-        yield warning(note)
+    yield from map(warning, filter(None, [unset_variables_note(config), shared_torch_note(config)]))
     try:
         check_scheduler(config)
     except EnvironmentProblem as refusal:

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from importlib.metadata import requires, version
 
 from elastic_train.config import RunConfig
-from elastic_train.config.accelerator_limits import asks_for_accelerators, check_shared_torch
-from elastic_train.config.errors import EnvironmentProblem
+from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.machine_limits import usable_memory
 from elastic_train.observe import messages
 from elastic_train.orchestrator import visible_devices
@@ -17,10 +15,6 @@ from elastic_train.tools.planning.memory import has_library_processes, needed_on
 
 def torch_notes(config: RunConfig) -> Iterator[str]:
     """Yield what follows from this environment's torch. A plan is often made where no run will start."""
-    try:
-        check_shared_torch(config, version("torch"), requires("torch") or ())
-    except EnvironmentProblem as problem:
-        yield f"a run would not start on this machine: {problem}"
     if config.diloco.backend == "nccl" and not has_library_processes(config):
         yield (
             "the memory is estimated for CUDA, as this environment's torch is not built for ROCm; "

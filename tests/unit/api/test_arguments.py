@@ -38,6 +38,12 @@ def test_keys_may_be_nested_dotted_or_both(load):
 
 
 @both_ways
+def test_the_last_value_of_a_key_counts(load):
+    with pytest.warns(UserWarning, match="^training.steps is given twice, and the last value counts: 20$"):
+        assert load({"training": {"steps": 10}, "training.steps": 20}).training.steps == 20
+
+
+@both_ways
 @pytest.mark.parametrize("text", ["007", "true", "[1]", '"quoted"', "a\nb = 1\n", "--flag", "\\n 'ä' 🙂\x7f", ""])
 def test_text_stays_text(load, text):
     assert load({"job.description": text}).job.description == text
@@ -59,7 +65,6 @@ def test_paths_tuples_numpy_and_none_are_converted(load, tmp_path):
     [
         ({"training": {"steps": "9"}}, r'^-*training.steps wants an integer .*, got "9" \(string\)$'),
         ({"training.steps": len}, "^training.steps has a value of type builtin_function_or_method"),
-        ({"training": {"steps": 1}, "training.steps": 2}, "^training.steps is given twice"),
         ({"run_dir": "here"}, "^run_dir is not a known key"),
         ({"job.description": "\udcff"}, "UTF-8 text"),
     ],

@@ -61,11 +61,12 @@ def test_evaluations_and_checkpoints_fall_on_syncs(call):
     assert (config.diloco.sync_every, config.validation.freq, config.checkpoint.interval) == (10, 20, 20)
 
 
-def test_nothing_is_held_out_of_a_single_document(call):
+def test_a_single_document_is_a_note_and_the_config_still_suits_more_data(call):
     code, out, _ = call("init", "--data", write_texts())
 
-    assert (code, written_config().validation.holdout, written_config().validation.enable) == (0, 0, False)
-    assert "too few documents" in out
+    assert (code, written_config().validation.holdout, out.count("too few documents")) == (0, 0.01, 1)
+    code, out, _ = call("run", "my_run.toml", "--dry_run")
+    assert (code, out.count("too few documents")) == (0, 1)
 
 
 def test_dataset_name_with_toml_syntax_is_escaped(call, tmp_path):
@@ -133,8 +134,6 @@ def test_a_cluster_gets_a_grace_window_if_a_majority_can_leave_a_replica_out(cal
         ("--store s3://key:secret@b", "--store has credentials"),
         ("--data=", "--data is empty"),
         ("--data /no/data --data texts", "/no/data"),
-        ("--data texts --split a --split b", '--split is given as "a" and "b": give it once'),
-        ("--data o/a --data o/b --data o/c --split a --split b", "once for each of the 3 --data"),
         ("--data o/a --data texts --column body", "given once holds for every --data"),
     ],
     ids=ascii,
@@ -167,7 +166,7 @@ def test_several_datasets_give_a_mixture(call, tmp_path):
         (str(tmp_path / "posts.jsonl"), 1),
         ("org/name", 1),
     ]
-    assert "a mixture of 2 sources" in out
+    assert "several --data make a mixture of 2 sources" in out
     assert "sum of all weights, whatever its size.\n[[training.sources]]\n" in Path("my_run.toml").read_text()
 
 
@@ -197,7 +196,7 @@ def test_init_prints_the_files_read_of_each_dataset(call):
     ]
     assert "reads texts: 1 file, 12 B; not read: 1 file of the split test (test.txt)" in out
     assert "reads more: 1 file, 12 B\n" in out
-    assert "texts has too few documents" in out
+    assert out.count('" has too few documents') == 2
     assert "/no/data does not exist on this machine" in out
 
 
@@ -234,6 +233,24 @@ def test_answers_may_end_before_the_last_question_but_ctrl_c_writes_nothing(call
     assert not Path("my_run.toml").exists()
     monkeypatch.setattr("sys.stdin", io.StringIO("\n" * 5))
     assert (call("init")[0], written_config().diloco.averaging) == (0, "updates")
+
+
+def test_answers_for_a_cluster_may_end_before_the_store(call, monkeypatch):
+    monkeypatch.setattr(init_command, "_is_interactive", lambda: True)
+    monkeypatch.setattr("sys.stdin", io.StringIO("slurm\n\n\n\n4\n1\ngpu\n\n"))
+
+    assert (call("init")[0], written_config().scheduler.slurm.partition) == (0, "gpu")
+
+
+@pytest.mark.parametrize("answers", ["20M", "n\n20m"])
+def test_a_size_answers_whether_to_continue_a_model(call, monkeypatch, answers):
+    Path(write_tokenizer(300), "config.json").write_text("{}")
+    Path("tokenizer", "model.safetensors").touch()
+    monkeypatch.setattr(init_command, "_is_interactive", lambda: True)
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"\n\ntokenizer\n{answers}\n3\n"))
+
+    assert call("init")[0] == 0
+    assert (written_config().model.flavor, written_config().orchestrator.replicas) == ("20M", 3)
 
 
 def test_a_terminal_is_asked_again_after_a_wrong_answer(call, monkeypatch, tmp_path):
@@ -278,11 +295,10 @@ def test_data_errors_name_flags_instead_of_config_keys(call, flags, remedy):
     assert remedy in call("init", *flags.split())[2]
 
 
-def test_too_few_tokens_leave_the_holdout_out(call):
+def test_too_few_tokens_to_hold_out_are_a_note(call):
     code, out, _ = call("init", "--data", str(write_flat(Path("train"), [range(50)])))
 
-    assert (code, written_config().validation.holdout) == (0, 0)
-    assert "too few tokens" in out
+    assert (code, "too few tokens" in out) == (0, True)
 
 
 @pytest.mark.parametrize("more", ["", "--scheduler slurm --data /only/on/the/cluster"])

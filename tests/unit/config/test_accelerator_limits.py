@@ -2,10 +2,12 @@
 
 import pytest
 
-from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, load_config
-from elastic_train.config.accelerator_limits import check_shared_torch, refused_by_accelerators
+from elastic_train.config import EnvironmentProblem, RunConfig, accelerator_limits, load_config
+from elastic_train.config.accelerator_limits import accelerator_problem, refused_by_accelerators, shared_torch_note
 from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.config.parallelism import machine_problem
+from elastic_train.orchestrator.scheduler import check_scheduler
+from elastic_train.tools.doctor.batch_system import judge_scheduler
 from tests.support.paths import CONFIGS
 
 EXPERTS = {"model.name": "qwen3", "model.flavor": "tiny_moe"}
@@ -37,8 +39,10 @@ def test_a_size_beyond_the_limits_is_refused_only_where_accelerators_train(flags
 
     assert machine_problem(config, accelerated=False) == ""
     assert reason in machine_problem(config, accelerated=True)
-    with pytest.raises(ConfigError, match=reason):
-        loaded(flags | {"diloco.backend": "nccl"})
+    planned = load_config(CONFIGS / "llama3_tiny.toml", flags | {"diloco.backend": "nccl"}, {})
+    assert planned.notes[-1].startswith("a run would not start: ")
+    with pytest.raises(EnvironmentProblem, match=reason):
+        check_scheduler(planned.config)
 
 
 @pytest.mark.parametrize(
@@ -62,8 +66,14 @@ def test_every_flavor_fits_an_accelerator() -> None:
 
 
 def test_asynchronous_tensor_parallelism_stays_on_one_host() -> None:
-    with pytest.raises(ConfigError, match="does not divide a host's 1 ranks"):
-        loaded(ASYNCHRONOUS | SLURM | {"orchestrator.hosts_per_replica": "2"})
+    config = loaded(ASYNCHRONOUS | SLURM | {"orchestrator.hosts_per_replica": "2"})
+
+    assert "does not divide a host's 1 ranks" in accelerator_problem(config)
+
+
+def install_torch(monkeypatch: pytest.MonkeyPatch, version: str, requirements: list[str] = OF_PYPI) -> None:
+    monkeypatch.setattr(accelerator_limits, "version", lambda _: version)
+    monkeypatch.setattr(accelerator_limits, "requires", lambda _: requirements)
 
 
 @pytest.mark.parametrize(
@@ -81,18 +91,27 @@ def test_asynchronous_tensor_parallelism_stays_on_one_host() -> None:
         ({"scheduler.kind": "slurm"}, "2.13.0+cpu", ""),
     ],
 )
-def test_the_torch_that_slurms_hosts_share_must_fit(flags: dict[str, str], version: str, reason: str) -> None:
-    config = loaded(flags)
-    if reason:
-        with pytest.raises(EnvironmentProblem, match=reason):
-            check_shared_torch(config, version, OF_PYPI)
-    else:
-        check_shared_torch(config, version, OF_PYPI)
+def test_an_unfit_torch_that_slurms_hosts_may_share_has_a_note(monkeypatch, flags, version, reason) -> None:
+    install_torch(monkeypatch, version)
+
+    note = shared_torch_note(loaded(flags))
+
+    assert reason in note if reason else not note
 
 
-def test_a_torch_that_names_no_platform_is_for_cuda_only_if_it_needs_nvidias_packages() -> None:
+def test_a_torch_that_names_no_platform_is_for_cuda_only_if_it_needs_nvidias_packages(monkeypatch) -> None:
     config = loaded(SLURM | {"diloco.backend": "nccl"})
 
-    check_shared_torch(config, "2.13.0", ["filelock", "triton-rocm"])
-    with pytest.raises(EnvironmentProblem, match=r"needs torch 2\.14"):
-        check_shared_torch(config, "2.13.0+cu130", [])
+    install_torch(monkeypatch, "2.13.0", ["filelock", "triton-rocm"])
+    assert not shared_torch_note(config)
+    install_torch(monkeypatch, "2.13.0+cu130", [])
+    assert "needs torch 2.14" in shared_torch_note(config)
+
+
+def test_an_unfit_torch_stops_neither_a_run_nor_its_plan(monkeypatch, call) -> None:
+    install_torch(monkeypatch, "2.14.1+cpu")
+    monkeypatch.setattr("elastic_train.orchestrator.scheduler.slurm.commands.check", lambda: None)
+
+    assert [finding.level for finding in judge_scheduler(loaded(SLURM))] == ["warning", "ok"]
+    code, out, _ = call("run", "llama3_tiny", "--dry_run", *(f"--{key}={text}" for key, text in SLURM.items()))
+    assert (code, out.count("this environment has torch 2.14.1+cpu")) == (0, 1)

@@ -96,10 +96,6 @@ CONTRADICTIONS = {
         {"diloco.merge_alpha": "0.5"},
         "diloco.merge_alpha = 0.5 has no meaning with diloco.overlap_steps = 0",
     ),
-    "a grace window with an external Lighthouse": (
-        {"diloco.grace_s": "1", "lighthouse.address": "http://127.0.0.1:1"},
-        'no meaning with lighthouse.address = "http://127.0.0.1:1": set lighthouse.address = ""',
-    ),
     "nesterov without momentum": (
         {"diloco.outer_momentum": "0", "diloco.outer_nesterov": "true"},
         "diloco.outer_nesterov = true has no meaning with diloco.outer_momentum = 0.0",
@@ -424,10 +420,6 @@ CONTRADICTIONS = {
     "fault rank": (
         {"faults.at": '["0.1@5:kill"]'},
         'faults.at: "0.1@5:kill" targets rank 1, but orchestrator.procs_per_replica = 1; they count from 0',
-    ),
-    "fault after the end": (
-        {"faults.at": '["0.0@101:kill"]', "training.steps": "100"},
-        'faults.at: "0.0@101:kill" comes after the end of the run: training.steps = 100',
     ),
     "random fault kind": (
         {"faults.kinds": '["kil"]'},

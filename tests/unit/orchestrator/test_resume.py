@@ -130,6 +130,16 @@ def test_run_folder_step_and_copy_all_name_a_checkpoint(make_run, config, tmp_pa
     assert resumed_path(config, copy) == resumed_run(copy) == copy
 
 
+def test_a_step_that_the_run_lacks_is_a_note_without_periodic_checkpoints(make_run, config):
+    run = make_run("run", [10, 20])
+    config = changed(config, "checkpoint", enable=False, load_step=15)
+
+    checkpoint, (note,) = find_checkpoint(config, run)
+
+    assert (checkpoint.path, "load_step = 15 is ignored" in note) == (at(run, 20), True)
+    assert resumed_path(config, run, 10) == at(run, 10)
+
+
 @pytest.mark.parametrize(("step", "problem"), [(15, "no checkpoint"), (0, "no checkpoint"), (20, "wrong checksum")])
 def test_a_named_checkpoint_is_never_replaced(make_run, config, step, problem):
     run = make_run("run", [10, 20, 30])
@@ -479,7 +489,7 @@ def test_a_resume_must_name_the_loss_that_the_run_had(make_run, config):
 
 
 def test_a_resume_does_not_read_the_initial_weights_again(make_run, config, tmp_path):
-    (tmp_path / "config.json").write_text('{"model_type": "llama", "attention_dropout": 0.1}')
+    (tmp_path / "config.json").write_text('{"model_type": "llama", "hidden_act": "gelu"}')
     first = replace(config, model=replace(config.model, dim=128, vocab_size=2048))
     flags = {"checkpoint.initial_load_in_hf": "true", "checkpoint.initial_load_path": str(tmp_path)}
 

@@ -72,10 +72,10 @@ def test_credentials_in_a_url_are_refused_and_not_shown(words, url, capsys):
     [
         ({"checkpoint.folder": "az://bucket/run"}, "only s3:// and gs://"),
         ({"checkpoint.folder": "s3:///run"}, "names no bucket"),
-        ({"checkpoint.folder": "s3:/bucket/run"}, "write s3://bucket/run,"),
-        ({"checkpoint.folder": "GS:bucket/run"}, "write gs://bucket/run,"),
+        ({"checkpoint.initial_load_path": "s3:/bucket/run"}, "write s3://bucket/run,"),
+        ({"checkpoint.initial_load_path": "GS:bucket/run"}, "write gs://bucket/run,"),
         ({"training.dataset": "s3:/bucket/data"}, "write s3://bucket/data,"),
-        ({"checkpoint.folder": " s3://bucket/run"}, "no space"),
+        ({"training.dataset": " s3://bucket/run"}, "no space"),
         ({"checkpoint.initial_load_path": "s3://b/hf", "checkpoint.initial_load_in_hf": "true"}, "folders only"),
         ({"checkpoint.folder": "s3://b", "scheduler.environment": '["AWS_SESSION_TOKEN=hunter2"]'}, "export the"),
     ],

@@ -128,11 +128,10 @@ def test_with_an_accelerator_only_gloo_and_copies_take_time(settings, cores, sec
 
 @pytest.mark.parametrize(
     ("build", "expected"),
-    [("2.13.0+cpu", ["a run would", "the memory is"]), ("2.14.1+cu130", ["the memory is"]), ("2.14.1+rocm7.0", [])],
+    [("2.13.0+cpu", ["the memory is"]), ("2.14.1+cu130", ["the memory is"]), ("2.14.1+rocm7.0", [])],
 )
 def test_torch_notes_depend_on_the_installed_build(monkeypatch, build, expected):
-    for module in ("machine_fit", "memory"):
-        monkeypatch.setattr(f"elastic_train.tools.planning.{module}.version", lambda _: build)
+    monkeypatch.setattr("elastic_train.tools.planning.memory.version", lambda _: build)
 
     notes = torch_notes(load_config(CONFIGS / "llama3_8b_slurm_h100.toml", {}, {}).config)
 
