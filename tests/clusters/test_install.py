@@ -15,11 +15,19 @@ from tests.support.event_logs import check_invariants, named
 from tests.support.guides import make_layered_venv
 from tests.support.paths import ROOT
 from tests.support.repositories import commit_all, copy_source
+from tests.support.whole_runs import as_flags
 
 INSTALL_S = 900
 OTHER_TORCH = "2.14.1"
 """The first with reconfigurable groups, so the tests of the exchange between replicas run on it too."""
 OLDEST = ROOT / "tests/data/oldest_versions.txt"
+THROUGH_A_KILL = {
+    "training.steps": 60,
+    "faults.at": '["1.0@25:kill"]',
+    "orchestrator.replicas": 2,
+    "lighthouse.min_replicas": 2,
+    "recovery.standby": "false",
+}
 EXCHANGE_TESTS = ("exchange", "diloco/test_peer_collectives.py", "diloco/test_attempt.py", "peer_ckpt/test_channel.py")
 
 
@@ -62,8 +70,8 @@ def test_an_image_with_another_torch_and_its_own_constraints_keeps_its_packages_
 
     assert before.items() <= versions(programs).items()
     assert before["torch"].startswith(OTHER_TORCH)
-    flags = ("--orchestrator.procs_per_replica", "1", "--recovery.standby", "false", "--run_dir", "run")
-    with MarkedProcess([str(programs / "elastic-train"), "run", "llama3_debug", *flags], tmp_path / "console") as run:
+    command = [str(programs / "elastic-train"), "run", "llama3_tiny", "--run_dir", "run", *as_flags(THROUGH_A_KILL)]
+    with MarkedProcess(command, tmp_path / "console") as run:
         assert run.wait(INSTALL_S) == 0, run.tail()
     events = read_all(tmp_path / "run" / "events.jsonl")
     check_invariants(events)

@@ -20,6 +20,7 @@ from elastic_train.replica.weights.export import export
 from elastic_train.replica.weights.loading import load_weights
 from scripts.testbed.launched_run import LaunchedRun
 from tests.support.event_logs import named
+from tests.support.skipping import skip_outside_ci
 from tests.support.whole_runs import wait_for_losses
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -29,9 +30,11 @@ checkpoint.initial_load_in_hf = true
 checkpoint.last_save_model_only = true
 training = {{ seq_len = 16, local_batch_size = 1, steps = 2 }}
 optimizer.lr = 0.0
-diloco.sync_every = 2
+diloco.sync_every = 1
+faults.at = ["1.0@2:kill"]
+lighthouse.min_replicas = 2
 recovery.standby = false
-orchestrator = {{ replicas = 1, procs_per_replica = 2 }}
+orchestrator = {{ replicas = 2, procs_per_replica = 1 }}
 """
 
 
@@ -42,13 +45,12 @@ def public(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     try:
         snapshot_download(MODEL, local_dir=folder, allow_patterns=["*.json", "*.safetensors"])
     except OSError as error:
-        pytest.skip(f"{MODEL} cannot be downloaded: {error}")
+        skip_outside_ci(f"{MODEL} cannot be downloaded: {error}")
     return folder
 
 
 @torch.no_grad()
-@pytest.mark.extended
-def test_a_learning_rate_of_0_leaves_a_public_model_as_it_was(public: Path, tmp_path: Path) -> None:
+def test_a_learning_rate_of_0_leaves_a_public_model_as_it_was_through_a_kill(public: Path, tmp_path: Path) -> None:
     config = tmp_path / "run.toml"
     config.write_text(CONFIG.format(folder=public), encoding="utf-8")
     run = LaunchedRun(str(config), tmp_path / "run")
@@ -59,7 +61,8 @@ def test_a_learning_rate_of_0_leaves_a_public_model_as_it_was(public: Path, tmp_
 
     exported = export(run.run_dir, tmp_path / "out")
 
-    assert (exported.checkpoint.info.step, exported.checkpoint.info.outer_step) == (2, 1)
+    assert [(event["replica"], event["incarnation"]) for event in named(run, "heal_finished")] == [(1, 1)]
+    assert (exported.checkpoint.info.step, exported.checkpoint.info.outer_step) == (2, 2)
     before, after = (load_file(folder / "model.safetensors") for folder in (public, tmp_path / "out"))
     torch.testing.assert_close(after, before, atol=0, rtol=0, check_dtype=False)
     chat = [{"role": "user", "content": "What is the capital of France?"}]
