@@ -17,6 +17,7 @@ def accuracies(texts: list[str]) -> list[float]:
     return [float(value) for value in re.findall(r"^\|routing.*\|acc *\|↑ *\| *([\d.]+)\|", "".join(texts), re.M)]
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(1200)
 def test_the_guide_raises_the_score_on_unseen_requests_as_it_says(tmp_path: Path) -> None:
     printed = run_blocks(command_blocks(PAGE), tmp_path, timeout_s=1100, environment={"HF_HUB_OFFLINE": "0"})
