@@ -22,10 +22,10 @@ _LEARNERS = {
 }
 _CONTINUERS = {
     "data_parallel": "data parallel",
-    "averaging": "plain averaging, the default here",
+    "averaging": "plain averaging, the default for a trained model",
     "mild": "outer rate 1, momentum 0.3",
-    "from_random": "the settings for random weights",
-    "published": "outer rate 0.7, momentum 0.9",
+    "from_random": "the default for training from scratch",
+    "published": "outer rate 0.7, momentum 0.9, as published",
 }
 _ARMS = {
     "elastic": "elastic_train",
@@ -62,16 +62,21 @@ def _conditions(results: Mapping[str, Result]) -> str:
 
 
 def _loss(cell: Figures) -> str:
-    losses, gap = cell["losses"].values(), cell["above_data_parallel_pct"]
-    return f"{cell['loss']:.3f} ± {(max(losses) - min(losses)) / 2:.3f}" + (f", {gap:+.1f} %" if gap else "")
+    losses = cell["losses"].values()
+    return f"{cell['loss']:.3f} ± {(max(losses) - min(losses)) / 2:.3f}"
+
+
+def _loss_and_gap(cell: Figures) -> str:
+    gap = cell["above_data_parallel_pct"]
+    return _loss(cell) + (f", {gap:+.1f} %" if gap else "")
 
 
 def _learning(figures: Figures) -> str:
     rows = figures["learning"]["rows"]
     return table(
-        ("", f"inner rate {rows[0]['common']['rate']:g}", "best inner rate", "which is"),
+        ("method", f"loss at learning rate {rows[0]['common']['rate']:g}", "loss at its best rate", "its best rate"),
         (
-            (_LEARNERS[row["method"]], _loss(row["common"]), _loss(row["best"]), str(row["best"]["rate"]))
+            (_LEARNERS[row["method"]], *map(_loss_and_gap, (row["common"], row["best"])), str(row["best"]["rate"]))
             for row in rows
         ),
     )
@@ -80,15 +85,18 @@ def _learning(figures: Figures) -> str:
 def _variations(figures: Figures) -> str:
     few, many = (row["common"] for row in figures["replica_counts"]["rows"] if row["method"] == "ours")
     (int8,), (int4,) = (figures[name]["rows"] for name in ("int8", "int4"))
+    (plain,) = (row["common"] for row in figures["learning"]["rows"] if row["method"] == "ours")
     losses = figures["gradients"]["held_out_loss"]
     return _items(
-        f"**Replicas** (`replica_counts`, two seeds). At the rate {few['rate']:g}, the gap is "
-        f"{few['above_data_parallel_pct']:.1f} % with two replicas, and {many['above_data_parallel_pct']:.1f} % with "
-        "eight.",
-        f"**Compression** (`int8`, `int4`). At the rate {int8['common']['rate']:g}, the loss is "
-        f"{_loss(int8['common'])} with int8, and {_loss(int4['common'])} with int4.",
-        f"**Averaged gradients** (`gradients`). With {len(figures['gradients']['kills'])} kills the loss is "
-        f"{losses['with_kills']:.5f}. One process without kills ends at {losses['one_process']:.5f}.",
+        "**More replicas cost more loss** (`replica_counts`, two seeds). At the learning rate "
+        f"{few['rate']:g}, DiLoCo ends {few['above_data_parallel_pct']:.1f} % above the loss of data parallel training "
+        f"with two replicas, and {many['above_data_parallel_pct']:.1f} % above it with eight.",
+        "**Compressed updates** (`int8`, `int4`). With four replicas and the learning rate "
+        f"{int8['common']['rate']:g}, the loss is {_loss(int8['common'])} with int8, {_loss(int4['common'])} with "
+        f"int4, and {_loss(plain)} without compression.",
+        "**Averaged gradients** (`gradients`). Four replicas that average gradients at every step, and suffer "
+        f"{len(figures['gradients']['kills'])} kills, end at a loss of {losses['with_kills']:.5f}. One process that "
+        f"trains the same batches without kills ends at {losses['one_process']:.5f}.",
     )
 
 
@@ -96,9 +104,13 @@ def _continuing(figures: Figures) -> str:
     before, rows = figures["continuing"]["before"], figures["continuing"]["rows"]
     cells = {(row["method"], row["rate"]): f"{row['new']:.2f} ({row['old']:.2f})" for row in rows}
     rates = sorted({rate for _, rate in cells})
-    return table(
-        (f"from {before['new']:.2f} ({before['old']:.2f}), at the inner rate", *map(str, rates)),
+    rendered = table(
+        ("method", *(f"lr {rate}" for rate in rates)),
         ((name, *(cells[method, rate] for rate in rates)) for method, name in _CONTINUERS.items()),
+    )
+    return (
+        f"{rendered}\n\nBefore these steps, the model's loss was {before['new']:.2f} on the new text and "
+        f"{before['old']:.2f} on the old."
     )
 
 
@@ -111,15 +123,17 @@ def _recovery(figures: Figures) -> str:
     )
     wait_s = max(recovery["survivor_wait_worst_s"], recovery["survivor_outage_wait_worst_s"] or 0)
     return (
-        f"{rendered}\n\n{recovery['donors'].count(0)} of the {recovery['kills']} found the state still in their host's "
-        f"memory. The other replicas waited at most {wait_s:.2f} s at a sync."
+        f"{rendered}\n\nIn {recovery['donors'].count(0)} of the {recovery['kills']} recoveries, the restarted replica "
+        "found its state still in its host's memory, and another replica only confirmed that it was current. In the "
+        f"rest it fetched the state from the other replicas. No surviving replica waited more than {wait_s:.2f} s "
+        "at a sync."
     )
 
 
 def _goodput(figures: Figures) -> str:
     goodput = figures["goodput"]
     return table(
-        ("tokens a minute that reach the model", "with kills", "without", "ratio"),
+        ("tokens a minute that reach the model", "with kills", "without kills", "share that is kept"),
         (
             (_ARMS[arm], f"{goodput[arm]:,.0f}", f"{calm:,.0f}", f"{goodput['efficiency'][arm]:.2f}")
             for arm, calm in goodput["calm"].items()
@@ -129,7 +143,7 @@ def _goodput(figures: Figures) -> str:
 
 def _time_to_loss(figures: Figures) -> str:
     return table(
-        ("", "seconds", "steps", "kills"),
+        ("system", "seconds to the loss", "steps to the loss", "kills in that time"),
         (
             (_ARMS[arm], f"{run['seconds']:.0f}", f"{run['step']:.0f}", str(run["kills"]))
             for arm, run in figures["time_to_loss"]["arms"].items()
@@ -141,28 +155,30 @@ def _faults(figures: Figures) -> str:
     soak, straggler, picture = figures["soak"], figures["straggler"], figures["picture"]
     speed = {name: case["speed"] for name, case in straggler.items() if name.endswith("grace")}
     return _items(
-        f"**The README's picture** (`picture`). With {picture['faults']} kills among {picture['replicas']} replicas, "
-        f"the last training losses are {picture['loss_ratio']:.3f} times those without.",
+        f"**The README's picture** (`picture`). A DiLoCo run of {picture['replicas']} replicas suffers "
+        f"{picture['faults']} kills. Its training loss at the end is {picture['loss_ratio']:.3f} times that of the "
+        "same run without kills.",
         f"**Faults of all kinds** (`soak`). In {soak['minutes']:g} minutes a run met {sum(soak['faults'].values())} "
-        f"faults (killed controllers: {soak['faults'].get('controller', 0)}; stalls of the disk: "
-        f"{soak['faults'].get('stall', 0)}). It lost {soak['commits_lost']} commits, and kept "
-        f"{soak['efficiency']:.0%} of its throughput. It had a grace window, shorter timeouts and larger restart "
-        "budgets than by default.",
-        "**A slow replica** (`straggler`). Beside one that is five times slower, three others keep "
-        f"{speed['slow_with_grace']:.0%} of their speed with a grace window, and {speed['slow_without_grace']:.0%} "
-        f"without. If one hangs for {straggler['hang_s']:g} s in a run of {straggler['syncs']} syncs, they keep "
-        f"{speed['hung_with_grace']:.0%} and {speed['hung_without_grace']:.0%}. A step takes {straggler['step_s']:g} s "
-        f"here, and the window {straggler['grace_s']:g} s.",
+        f"faults, such as crashes and hangs (kills of the controller: {soak['faults'].get('controller', 0)}; stalls of "
+        f"the disk: {soak['faults'].get('stall', 0)}). It had to undo {soak['commits_lost']} syncs, and kept "
+        f"{soak['efficiency']:.0%} of the throughput of a run without faults. To suit so many faults, it had "
+        "shorter timeouts and more restarts than by default, and `diloco.grace_s` was set.",
+        "**A straggler** (`straggler`). One of four replicas is five times slower than the others, whose steps take "
+        f"{straggler['step_s']:g} s. If every sync waits for it, they keep {speed['slow_without_grace']:.0%} of their "
+        f"speed. With `diloco.grace_s`, which limits that wait to {straggler['grace_s']:g} s, they keep "
+        f"{speed['slow_with_grace']:.0%}. If the replica instead hangs once for {straggler['hang_s']:g} s in a run of "
+        f"{straggler['syncs']} syncs, they keep {speed['hung_without_grace']:.0%} without that limit and "
+        f"{speed['hung_with_grace']:.0%} with it.",
     )
 
 
 def _simulator(figures: Figures) -> str:
     search = figures["simulator"]
     return (
-        f"The [simulator](design.md#what-the-simulator-proves) plays {search['schedules_per_core_minute']:,} "
-        "schedules a minute on one core (`simulator`). A schedule has "
-        f"{sum(search['faults'].values()) / search['schedules']:.1f} faults on average, and lasts "
-        f"{search['virtual_s'] / search['schedules']:.0f} s on the virtual clock."
+        "The [fault simulator](design.md#what-the-simulator-proves) runs the real protocol on a virtual clock, through "
+        f"random scenarios of faults. It plays {search['schedules_per_core_minute']:,} scenarios a minute on one core "
+        f"(`simulator`). On average a scenario has {sum(search['faults'].values()) / search['schedules']:.1f} faults, "
+        f"and lasts {search['virtual_s'] / search['schedules']:.0f} s of virtual time."
     )
 
 
@@ -172,10 +188,10 @@ def _overhead(figures: Figures) -> str:
     with_error = "{mean:.2f} ± {error:.2f}".format_map
     rendered = table(
         (
-            f"against {overhead['sync_every']} steps alone ({interval_s:.1f} s)",
-            "the sync's work",
-            "the wait",
-            "the inner steps",
+            f"against {overhead['sync_every']} steps without a sync ({interval_s:.1f} s)",
+            "time added by the sync's work",
+            "time added by waiting",
+            "duration of the steps",
         ),
         (
             (name, f"+{arm['sync_pct']:.1f} %", f"+{arm['wait_pct']:.1f} %", f"{with_error(arm['steps_ratio'])} times")
@@ -186,8 +202,9 @@ def _overhead(figures: Figures) -> str:
         with_error(figures["step"]["ratios"][f"elastic_to_{arm}"]) for arm in ("plain_hsdp", "torchft_hsdp")
     )
     return (
-        f"{rendered}\n\nWith averaged gradients (`step`), a step takes {plain} times as long as with plain HSDP, and "
-        f"{torchft} times as long as with torchft's."
+        f"{rendered}\n\nWith averaged gradients (`step`), a step takes {plain} times as long as with PyTorch's HSDP "
+        f"(hybrid sharded data parallel), which tolerates no faults. It takes {torchft} times as long as with "
+        "torchft's fault-tolerant HSDP."
     )
 
 
@@ -198,7 +215,8 @@ def _sync(figures: Figures) -> str:
         for name, method in case["methods"].items()
     ]
     baselines = (("torchft's DiLoCo", case["torchft_s"]), ("plain sockets, for the bytes alone", case["plain_s"]))
-    return table(("", "seconds", "MB sent by a rank"), [*rows, *((name, f"{s:.2f}", "") for name, s in baselines)])
+    rows += [(name, f"{seconds:.2f}", "") for name, seconds in baselines]
+    return table(("method", "seconds for a sync", "MB sent by a rank"), rows)
 
 
 def _scale(figures: Figures) -> str:
@@ -207,17 +225,18 @@ def _scale(figures: Figures) -> str:
     to_torchtitan = [part["ratios"]["to_torchtitan"] for part in data.values() if "to_torchtitan" in part["ratios"]]
     converted = data["bytes in a JSON array"]["large"]
     return _items(
-        f"**A large state** (`large_state`). A rank fetches and verifies {state['bytes'] / 1e9:.0f} GB in "
-        f"{state['heal_s']:.1f} s, {state['heal_ratio']:.1f} times as long as plain sockets take. On a new "
-        f"host, whose memory is still to be allocated, it takes {state['first_heal_s']:.1f} s. An overlapped sync "
-        f"of that model holds up training for {state['blocked_s']:.1f} s.",
-        f"**Many replicas** (`many_replicas`). A sync costs {few['cpu_ms']:.0f} ms of processor time for each of "
-        f"{few['replicas']} real replicas, and {many['cpu_ms']:.0f} ms for each of {many['replicas']}. With "
-        f"{crowd['stand_ins']:,} stand-ins for replicas, the Lighthouse and the registry use "
-        f"{crowd['cores']:.2f} cores.",
-        f"**Data** (`data`). A rank reads text {min(to_torchtitan):.2f} to {max(to_torchtitan):.2f} times as fast as "
-        "torchtitan's loader. One JSON file is converted at "
-        f"{converted['size'] / converted['convert_s'] / 1e6:.0f} MB/s.",
+        f"**A large state** (`large_state`). A restarted rank fetches and verifies {state['bytes'] / 1e9:.0f} GB of "
+        f"weights and optimizer state from another replica in {state['heal_s']:.1f} s. That is "
+        f"{state['heal_ratio']:.1f} times as long as plain sockets take for the bytes. On a new host it takes "
+        f"{state['first_heal_s']:.1f} s, as the memory must first be allocated. With `diloco.overlap_steps`, a sync of "
+        f"that model pauses the training for {state['blocked_s']:.1f} s.",
+        "**Many replicas** (`many_replicas`). The CPU time that a sync costs for each replica, over all processes, is "
+        f"{few['cpu_ms']:.0f} ms in a run of {few['replicas']} replicas, and {many['cpu_ms']:.0f} ms in a run of "
+        f"{many['replicas']}. The central services that coordinate the syncs (Lighthouse and registry) use "
+        f"{crowd['cores']:.2f} cores for {crowd['stand_ins']:,} fake replicas, which call them but do not train.",
+        f"**Data** (`data`). A rank's data loader delivers {min(to_torchtitan):.2f} to {max(to_torchtitan):.2f} times "
+        "as many tokens a second as torchtitan's, depending on the kind of documents. Before a run, one JSON file is "
+        f"converted to the loader's format at {converted['size'] / converted['convert_s'] / 1e6:.0f} MB/s.",
     )
 
 
@@ -225,12 +244,14 @@ def _start(figures: Figures) -> str:
     start, imports = figures["start"], figures["imports"]
     return (
         f"In a fresh clone `make run` takes {start['make_run_s']:.0f} s (`start`). Of that, {start['install_s']:.0f} s "
-        f"install {start['installed_gb']} GB with torch {start['torch']}, and prepare the data. Downloads from afar "
-        "add to that, and so do the CUDA libraries of PyPI's torch.\n\n"
-        f"From then on, the example's first step ends {start['start_s']:.1f} s after the command, at the median of "
-        f"{len(start['starts_s'])} starts. After a plain `pip install`, the first start also compiles the sync's "
-        f"kernels.\n\nOn {figures['hardware']['imports']}, a start takes {imports['start_s']:.1f} s, and importing "
-        f"torchtitan's trainer alone {imports['import_s']:.1f} s (`imports`)."
+        f"go into installing {start['installed_gb']} GB of packages, with torch {start['torch']}, and preparing the "
+        "data. Expect more if your downloads are slow, or if you install PyPI's torch with its CUDA libraries.\n\n"
+        "Once all is installed, `elastic-train run llama3_debug` finishes its first training step "
+        f"{start['start_s']:.1f} s after you enter the command (the median of {len(start['starts_s'])} starts). The "
+        "very first start after a plain `pip install` takes longer, because it compiles the CPU kernels of the sync."
+        f"\n\nMuch of a start goes into imports (`imports`). On a machine with {figures['hardware']['imports']}, the "
+        f"first step ends after {imports['start_s']:.1f} s. Importing torchtitan's trainer and nothing else takes "
+        f"{imports['import_s']:.1f} s there."
     )
 
 
@@ -243,7 +264,7 @@ def _headline(figures: Figures) -> str:
         [
             ("throughput kept with a kill every 30 s, DiLoCo", *(f"{share:.0%}" for share in efficiency.values())),
             (
-                "time to a loss with a kill every 20 s, averaged gradients",
+                "time to reach a given loss with a kill every 20 s, averaged gradients",
                 *(f"{seconds[arm]['seconds']:.0f} s" for arm in arms),
             ),
         ],
