@@ -98,11 +98,6 @@ class Membership:
     def to_json(self) -> dict[str, Any]:
         return dict(_adapter(Membership).dump_python(self))
 
-    @staticmethod
-    def from_json(value: Any) -> Membership:
-        """Parse the output of ``to_json``. Raises ValueError."""
-        return parse(Membership, value)
-
 
 class HeartbeatReport(NamedTuple):
     """A replica's report that it is alive."""

@@ -8,7 +8,6 @@ Several replicas can then write one step at a time, and the manifest says whose 
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import re
 import shutil
@@ -20,8 +19,6 @@ from pathlib import Path
 from elastic_train import runtime
 from elastic_train.replica.checkpoint.manifest_file import MANIFEST, CorruptCheckpoint, read_manifest
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused
-
-logger = logging.getLogger(__name__)
 
 PULSE_S = 2.0
 """Google's store allows one change of an object a second."""

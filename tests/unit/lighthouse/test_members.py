@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.lighthouse.members import Membership, PeerEntry
+from elastic_train.lighthouse.members import Membership, PeerEntry, parse
 
 SLOTS = st.integers(0, 2)
 INCARNATIONS = st.integers(0, 3)
@@ -87,7 +87,7 @@ def test_a_merge_keeps_the_dead_of_both_memberships(
 @given(REPORTS, RETIRED)
 def test_a_membership_survives_json(reports: list[tuple[bool, int, int]], retired: list[int]) -> None:
     membership = after(reports, with_retired(retired))
-    assert Membership.from_json(json.loads(json.dumps(membership.to_json()))) == membership
+    assert parse(Membership, json.loads(json.dumps(membership.to_json()))) == membership
 
 
 @given(REPORTS, RETIRED, st.integers(0, 6))
@@ -125,4 +125,4 @@ EMPTY = {"peers": {}, "ended": {}, "retired": [], "suspects": {}}
 )
 def test_an_invalid_membership_is_refused(value: Any) -> None:
     with pytest.raises(ValueError, match="invalid Membership"):
-        Membership.from_json(value)
+        parse(Membership, value)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from elastic_train.event_types import REPLICA_LIMIT
 from elastic_train.lighthouse.liveness import is_responding
-from elastic_train.lighthouse.members import INT64, DonorList, Membership
+from elastic_train.lighthouse.members import INT64, DonorList, Membership, parse
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.net.http_client import RequestRefused
@@ -53,12 +53,12 @@ def test_a_request_is_refused_or_leaves_a_membership_that_clients_accept(
 @example({"peers": {"1": PEER | {"addresses": []}}, "ended": {}, "retired": [], "suspects": {}})
 def test_a_membership_is_usable_or_refused(answer: Any) -> None:
     try:
-        membership = Membership().merged(Membership.from_json(answer))
+        membership = Membership().merged(parse(Membership, answer))
     except ValueError:
         return
     assert all(0 <= slot < REPLICA_LIMIT for slot in (*membership.peers, *membership.ended, *membership.retired))
     assert all(entry.addresses and 0 <= entry.incarnation < INT64 for entry in membership.peers.values())
-    assert Membership.from_json(json.loads(json.dumps(membership.to_json()))) == membership
+    assert parse(Membership, json.loads(json.dumps(membership.to_json()))) == membership
 
 
 @fuzz()

@@ -17,7 +17,6 @@ It exists for comparison, and differs from the elastic engine in these ways:
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
@@ -37,8 +36,6 @@ from elastic_train.diloco.outer_optimizer import PLAIN_MEAN, OuterOptimizer
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.tensors.hashes import combine_hashes, hash_tensors
 from elastic_train.tensors.shards import export_optimizer, export_tensors, load_optimizer, load_tensors
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
