@@ -124,13 +124,13 @@ class HttpRequest:
         self._is_last = True
         return self._connection.detach()
 
-    def begin_response(self, length: int, content_type: str, status: HTTPStatus = HTTPStatus.OK) -> None:
+    def begin_response(self, length: int, content_type: str) -> None:
         """Begin a response of ``length`` bytes, to be sent with ``send``. A short body ends the connection.
 
         Raises:
             OSError: as for ``send``.
         """
-        self._transmit(self._start_response(length, content_type, status))
+        self._transmit(self._start_response(length, content_type, HTTPStatus.OK))
 
     def send(self, content: memoryview) -> None:
         """Send bytes of the response without a copy.

@@ -42,7 +42,7 @@ def require_store(config: RunConfig, *, writes: bool) -> None:
         folder.require(writes=writes)
 
 
-def variables_left_here(config: RunConfig, environ: Mapping[str, str] = os.environ) -> list[str]:
+def variables_left_here(config: RunConfig) -> list[str]:
     """Return the names of the variables that lead this machine to the run's stores, and that its hosts will lack."""
     scheduler = config.scheduler
     # SLURM's jobs inherit them, and a Secret may have any.
@@ -50,7 +50,7 @@ def variables_left_here(config: RunConfig, environ: Mapping[str, str] = os.envir
         return []
     passed = {entry.partition("=")[0] for entry in scheduler.environment}
     names = (name for scheme in store_schemes(config) for name in CLIENT_VARIABLES[scheme])
-    return [name for name in names if environ.get(name) and name not in passed]
+    return [name for name in names if os.environ.get(name) and name not in passed]
 
 
 def credentials_note(config: RunConfig) -> str:

@@ -352,9 +352,9 @@ class Written:
     runs: Sequence[Run]
 
 
-def report(run_dirs: Sequence[Path], as_json: bool = False, *, clock: Clock | None = None) -> None:
+def report(run_dirs: Sequence[Path], as_json: bool = False) -> None:
     """Write the report of the first run, compared with the others, and print its path. May raise EnvironmentProblem."""
-    written = write(run_dirs, clock or SystemClock())
+    written = write(run_dirs, SystemClock())
     click.echo(json.dumps(as_dict(written)) if as_json else printable(f"report: {written.page}"))
 
 

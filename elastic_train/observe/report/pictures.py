@@ -273,10 +273,10 @@ def recoveries(run: Run) -> Picture:
     return _picture(0.85 + 0.27 * len(shown), paint)
 
 
-def slowest(recoveries: Sequence[Recovery], most: int = _RECOVERIES_SHOWN) -> list[Recovery]:
-    """Return the `most` slowest recoveries in chronological order."""
+def slowest(recoveries: Sequence[Recovery]) -> list[Recovery]:
+    """Return the slowest recoveries in chronological order."""
     by_length = sorted(recoveries, key=lambda recovery: max(recovery.phases().values(), default=0.0), reverse=True)
-    return sorted(by_length[:most], key=lambda recovery: recovery.t_detected)
+    return sorted(by_length[:_RECOVERIES_SHOWN], key=lambda recovery: recovery.t_detected)
 
 
 def draw_losses(by_step: Axes, by_time: Axes | None, runs: Sequence[Run]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from elastic_train.config import RunConfig
 from elastic_train.net.tls import Tls
@@ -58,14 +58,14 @@ def given_variables(config: RunConfig) -> dict[str, str]:
     return {name: value for name, equals, value in parts if equals}
 
 
-def passed_variables(config: RunConfig, environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+def passed_variables(config: RunConfig) -> dict[str, str]:
     """Return the controller's values for each "NAME" of ``scheduler.environment``. They may be secrets."""
-    return {name: environ[name] for name in config.scheduler.environment if name in environ}
+    return {name: os.environ[name] for name in config.scheduler.environment if name in os.environ}
 
 
-def unset_variables_note(config: RunConfig, environ: Mapping[str, str] = os.environ) -> str:
+def unset_variables_note(config: RunConfig) -> str:
     """Return a note if ``scheduler.environment`` names variables that the controller lacks, else ""."""
-    unset = [name for name in config.scheduler.environment if "=" not in name and name not in environ]
+    unset = [name for name in config.scheduler.environment if "=" not in name and name not in os.environ]
     if not unset:
         return ""
     return (
@@ -74,15 +74,15 @@ def unset_variables_note(config: RunConfig, environ: Mapping[str, str] = os.envi
     )
 
 
-def worker_environment(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+def worker_environment() -> dict[str, str]:
     """Return this process's Monarch settings, which every host must share."""
-    return {name: environ[name] for name in SETTINGS if name in environ}
+    return {name: os.environ[name] for name in SETTINGS if name in os.environ}
 
 
-def ssh_command_line(config: RunConfig, host: str, address: str, *, position: int = 0) -> list[str]:
-    """Return the whole command line that starts a host's worker. The arguments are as for ``remote_worker``."""
+def ssh_command_line(config: RunConfig, host: str, address: str) -> list[str]:
+    """Return the whole command line that starts a host's first worker. ``address`` is as for ``remote_worker``."""
     login = RemoteShell(config.scheduler.ssh_command).login(host)
-    return [*login, remote_worker(config, address, position=position)]
+    return [*login, remote_worker(config, address)]
 
 
 def remote_worker(config: RunConfig, address: str, *, position: int = 0) -> str:

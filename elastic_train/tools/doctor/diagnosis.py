@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from elastic_train.clock import Clock, SystemClock
+from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig
 from elastic_train.machine_limits import usable_memory
 from elastic_train.orchestrator import visible_devices
@@ -72,9 +72,7 @@ class SharedProbe:
             return Probe(failures={})
 
 
-def checks_of(
-    config: RunConfig | None, clock: Clock | None = None, *, shared_probe: SharedProbe | None = None
-) -> list[Check]:
+def checks_of(config: RunConfig | None, *, shared_probe: SharedProbe | None = None) -> list[Check]:
     """Return the checks for a config, or general ones without a config."""
     shared_probe = shared_probe or SharedProbe()
     checks = [
@@ -103,7 +101,7 @@ def checks_of(
         ),
         ("scheduler", lambda: batch_system.judge_scheduler(config)),
         ("job", lambda: batch_system.judge_job(config)),
-        ("hosts", lambda: _hosts(config, clock or SystemClock())),
+        ("hosts", lambda: _hosts(config)),
         ("data", lambda: paths.judge_data(config)),
         ("tokenizer", lambda: paths.judge_tokenizer(config)),
         ("weights", lambda: paths.judge_initial_weights(config)),
@@ -115,9 +113,9 @@ def checks_of(
     return [Check(name=name, examine=examine) for name, examine in checks]
 
 
-def run_checks(checks: Sequence[Check], *, timeout_s: float = TIMEOUT_S, clock: Clock | None = None) -> list[Checked]:
+def run_checks(checks: Sequence[Check], *, timeout_s: float = TIMEOUT_S) -> list[Checked]:
     """Run the checks in parallel and return their findings in order."""
-    clock = clock or SystemClock()
+    clock = SystemClock()
     ends_at = clock.monotonic() + timeout_s
     results: dict[str, list[Finding]] = {}
 
@@ -148,9 +146,9 @@ def without_config(findings: Iterable[Checked]) -> list[Checked]:
     ]
 
 
-def _hosts(config: RunConfig | None, clock: Clock) -> Iterator[Finding]:
+def _hosts(config: RunConfig | None) -> Iterator[Finding]:
     if config is not None and config.scheduler.kind == "ssh":
-        yield from batch_system.judge_hosts(batch_system.ask_hosts(config, clock))
+        yield from batch_system.judge_hosts(batch_system.ask_hosts(config, SystemClock()))
 
 
 def _folder(config: RunConfig | None) -> Iterator[Finding]:

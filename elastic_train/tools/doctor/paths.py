@@ -56,7 +56,7 @@ class FolderFacts:
     """The type of its file system."""
 
 
-def folder_facts(wanted: Path, mounts: Path = _MOUNTS) -> FolderFacts:
+def folder_facts(wanted: Path) -> FolderFacts:
     """Read the folder's permissions, free space and file system."""
     absolute = wanted.expanduser().absolute()
     existing = next(folder for folder in (absolute, *absolute.parents) if folder.exists())
@@ -66,7 +66,7 @@ def folder_facts(wanted: Path, mounts: Path = _MOUNTS) -> FolderFacts:
         existing=existing,
         is_writable=existing.is_dir() and os.access(existing, os.W_OK | os.X_OK),
         free_bytes=stats.f_bavail * stats.f_frsize,
-        filesystem=filesystem_of(existing.resolve(), mounts),
+        filesystem=filesystem_of(existing.resolve()),
     )
 
 
