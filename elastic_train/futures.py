@@ -26,6 +26,11 @@ class Endpoint(Protocol[P, _Result_co]):
     def broadcast(self, *args: P.args, **kwargs: P.kwargs) -> None: ...
 
 
+def loop_time() -> float:
+    """Return the time of the running event loop, by which its sleeps and timeouts go."""
+    return asyncio.get_running_loop().time()
+
+
 async def result(future: Awaitable[T]) -> T:
     """Await a Monarch future. Those are awaitable, but are not coroutines."""
     return await future

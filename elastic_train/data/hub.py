@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TypeVar
 
 import aiohttp
@@ -15,6 +15,7 @@ from huggingface_hub.errors import HfHubHTTPError, RepositoryNotFoundError
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data import read_monitor
+from elastic_train.storage.store_path import error_chain
 
 T = TypeVar("T")
 
@@ -112,18 +113,12 @@ def _transient(error: BaseException) -> BaseException | None:
     """
     if huggingface_hub.is_offline_mode():
         return None
-    errors = list(_chain(error))
+    errors = list(error_chain(error))
     statuses = {index: status for index, cause in enumerate(errors) if (status := _status(cause)) is not None}
     if statuses:
         is_transient = all(status >= 500 or status in _TRANSIENT_STATUS for status in statuses.values())
         return errors[min(statuses)] if is_transient else None
     return next((cause for cause in errors if isinstance(cause, _TRANSIENT_ERRORS)), None)
-
-
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
-    while error is not None:
-        yield error
-        error = error.__cause__ or error.__context__
 
 
 def _status(error: BaseException) -> int | None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
+from elastic_train.futures import loop_time
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.replica.health.failure import ReplicaFailure
 
@@ -17,11 +18,11 @@ _UNEXPLAINED = 4
 
 async def wait_for_root_cause(replies: Sequence[asyncio.Future[Any]]) -> ReplicaFailure | ReplicaActorLost:
     """Return the root cause among the failures that arrive within ``_ROOT_CAUSE_WAIT_S``. One must be there already."""
-    deadline = asyncio.get_running_loop().time() + _ROOT_CAUSE_WAIT_S
+    deadline = loop_time() + _ROOT_CAUSE_WAIT_S
     while True:
         failures = [failure for reply in replies if (failure := failure_in(reply)) is not None]
         root_cause = min(failures, key=_doubt)
-        left_s = deadline - asyncio.get_running_loop().time()
+        left_s = deadline - loop_time()
         waiting = [reply for reply in replies if not reply.done()]
         if _doubt(root_cause) == 0 or not waiting or left_s <= 0:
             return root_cause

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from elastic_train.events import OnceFilter
+from elastic_train.futures import loop_time
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import Checkpoint
 
@@ -83,7 +84,7 @@ class StartBarrier:
                     while not (self._expected and self._ready >= self._expected):
                         if self._must_restart_timeout:
                             self._must_restart_timeout = False
-                            limit.reschedule(asyncio.get_running_loop().time() + timeout_s)
+                            limit.reschedule(loop_time() + timeout_s)
                         self._change.clear()
                         await self._change.wait()
                 break

@@ -387,7 +387,8 @@ def _client_of(scheme: str, process: int) -> Any:
         ) from error
 
 
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
+def error_chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error and those that led to it. Clients of remote storage wrap the one that tells the reason."""
     while error is not None:
         yield error
         error = error.__cause__ or error.__context__
@@ -395,7 +396,7 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 
 def _code_and_status(error: BaseException) -> tuple[str, int]:
     """Return S3's code of an error and the HTTP status; empty and 0 if the store gave none."""
-    for cause in _causes(error):
+    for cause in error_chain(error):
         if isinstance(response := getattr(cause, "response", None), dict):
             status = response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
             return response.get("Error", {}).get("Code", ""), status
@@ -409,7 +410,7 @@ def _is_transient(error: BaseException) -> bool:
     code, status = _code_and_status(error)
     if status >= 400 or isinstance(error, FileNotFoundError):
         return status >= 500 or status in (408, 429) or code in _TRANSIENT_CODES
-    types = {kind.__name__ for cause in _causes(error) for kind in type(cause).__mro__}
+    types = {kind.__name__ for cause in error_chain(error) for kind in type(cause).__mro__}
     return code in ("InternalError", "SlowDown") or not types.isdisjoint(_TRANSIENT_TYPES)
 
 

@@ -18,6 +18,7 @@ from monarch.job import JobState, JobTrait
 
 from elastic_train import runtime
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.futures import loop_time
 from elastic_train.orchestrator.certificates import authority_of
 from elastic_train.orchestrator.scheduler.interface import (
     Allocation,
@@ -178,16 +179,16 @@ class BatchScheduler(Scheduler):
 
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
         assert isinstance(allocation, BatchAllocation)
-        deadline = _now() + within_s
+        deadline = loop_time() + within_s
         links = [host.link for host in allocation.hosts if isinstance(host, BatchHost)]
         lost = [host.name for host in allocation.hosts if isinstance(host, BatchHost) and host.link.is_closed]
         if failed:
-            self._failed_hosts.record(lost or allocation.host_names, _now())
+            self._failed_hosts.record(lost or allocation.host_names, loop_time())
         ended = await asyncio.gather(*(link.end() for link in links))
         # Nothing runs there any more, whatever status the batch system reports.
         self._start_ending(allocation.job)
         if not all(ended):
-            await asyncio.sleep(deadline - _now())
+            await asyncio.sleep(deadline - loop_time())
 
     async def close(self) -> None:
         self._rendezvous.close()
@@ -248,7 +249,7 @@ class BatchScheduler(Scheduler):
     async def _run_job(self, name: str) -> BatchAllocation:
         """Submit one job and wait for all its hosts."""
         self._job_count += 1
-        avoid = self._failed_hosts.names(_now()) if self._queue.can_avoid else ()
+        avoid = self._failed_hosts.names(loop_time()) if self._queue.can_avoid else ()
         request = job_request(
             self._config,
             self._queue,
@@ -299,7 +300,7 @@ class BatchScheduler(Scheduler):
             self._refuse_other_code(workers)
             for worker, port in zip(workers, listening, strict=True):
                 if not port.done() or port.result() is None:
-                    self._failed_hosts.record([worker.host], _now())
+                    self._failed_hosts.record([worker.host], loop_time())
                     raise HostFailed(f"{worker.host} called, but did not start a worker: see logs/hosts")
         finally:
             for port in listening:
@@ -324,7 +325,7 @@ class BatchScheduler(Scheduler):
         """Raise ``OtherCode`` if any of a job's hosts has other code. The next jobs avoid all of those."""
         if refused := [worker for worker in workers if worker.link.other_version]:
             first, *others = names = [worker.host for worker in refused]
-            self._failed_hosts.record(names, _now())
+            self._failed_hosts.record(names, loop_time())
             also = f" (nor can {', '.join(others)})" if others else ""
             raise OtherCode(f"{first} cannot be used{also}: it {describe_other_code(refused[0].link.other_version)}")
 
@@ -352,15 +353,15 @@ class BatchScheduler(Scheduler):
                         runs_since = None
                         if status.reason and _add_if_new(status.reason, reported):
                             self._note(f"{name}: job {job.job_id} waits for hosts: {status.reason}")
-                        if self._excludes(job) and not self._failed_hosts.names(_now()):
+                        if self._excludes(job) and not self._failed_hosts.names(loop_time()):
                             raise HostFailed(
                                 f"no hosts but the failed {', '.join(job.request.avoid)}, which may serve again"
                             )
                     case JobPhase.RUNNING:
-                        runs_since = runs_since or _now()
-                        if _now() - runs_since > self._settings.start_timeout_s:
+                        runs_since = runs_since or loop_time()
+                        if loop_time() - runs_since > self._settings.start_timeout_s:
                             connected = {worker.host for worker in expected.workers}
-                            self._failed_hosts.record(set(status.hosts) - connected, _now())
+                            self._failed_hosts.record(set(status.hosts) - connected, loop_time())
                             raise HostFailed(
                                 f"job {job.job_id} runs, but its hosts did not call within scheduler.start_timeout_s = "
                                 f"{self._settings.start_timeout_s:g} s: see logs/hosts"
@@ -462,7 +463,3 @@ def _add_if_new(reason: str, reported: set[str]) -> bool:
 
 def _log_failed_cancel(job: BatchJob, failure: BaseException) -> None:
     logger.warning("job %s: not cancelled: %s", job.job_id, failure)
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

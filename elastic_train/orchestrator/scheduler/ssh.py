@@ -12,6 +12,7 @@ from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.scheduler.host_list import MAX_HOSTS
+from elastic_train.futures import loop_time
 from elastic_train.orchestrator.addresses import host_address, host_addresses, require_way_back
 from elastic_train.orchestrator.remote_shell import RemoteShell
 from elastic_train.orchestrator.scheduler.host_pool import HostPool
@@ -54,7 +55,7 @@ class SshScheduler(WorkerScheduler):
 
     def has_failed(self, host: str) -> bool:
         """Whether the host has failed within ``scheduler.cool_down_s``."""
-        return self._hosts.has_failed(host, _now())
+        return self._hosts.has_failed(host, loop_time())
 
     async def change(self, add: Sequence[str], remove: Sequence[str]) -> list[str]:
         """Add and remove hosts; replicas on removed hosts keep running. Return the removed hosts' names in the list.
@@ -117,13 +118,13 @@ class SshScheduler(WorkerScheduler):
 
     async def _take(self) -> tuple[HostShare, ...]:
         async with self._hosts_changed:
-            while not (shares := self._hosts.take(_now(), self._config.orchestrator.hosts_per_replica)):
+            while not (shares := self._hosts.take(loop_time(), self._config.orchestrator.hosts_per_replica)):
                 await self._hosts_changed.wait()
             return shares
 
     async def _give_back(self, part: HostShare, *, failed: bool) -> None:
         async with self._hosts_changed:
-            self._hosts.give_back(part, failed=failed, now=_now())
+            self._hosts.give_back(part, failed=failed, now=loop_time())
             self._hosts_changed.notify_all()
 
     async def _address(self, part: HostShare) -> str:
@@ -173,7 +174,3 @@ class ProcessScheduler(WorkerScheduler):
 
 def _without_user(host: str) -> str:
     return host.rpartition("@")[2].casefold()
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

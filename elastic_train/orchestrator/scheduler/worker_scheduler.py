@@ -17,7 +17,7 @@ from typing import Any
 
 from elastic_train import runtime
 from elastic_train.config import RunConfig
-from elastic_train.futures import from_storage
+from elastic_train.futures import from_storage, loop_time
 from elastic_train.orchestrator.certificates import Authority, authority_of
 from elastic_train.orchestrator.scheduler.interface import (
     Allocation,
@@ -259,14 +259,14 @@ class WorkerScheduler(Scheduler):
         return await retry_until_cancelled(HostFailed, on_failure=on_failure, pause_max_s=_PAUSE_MAX_S)(try_once)
 
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
-        deadline = _now() + within_s
+        deadline = loop_time() + within_s
         hosts = [host for host in allocation.hosts if isinstance(host, WorkerHost)]
         silent: list[WorkerHost] = []
         try:
             ended = await asyncio.gather(*(host.worker.end() for host in hosts))
             silent = [host for host, has_ended in zip(hosts, ended, strict=True) if not has_ended]
             if silent:
-                await asyncio.sleep(deadline - _now())
+                await asyncio.sleep(deadline - loop_time())
         finally:
             for host in hosts:
                 # If some hosts were lost, only those count as failed.
@@ -321,7 +321,3 @@ class WorkerScheduler(Scheduler):
             share=share,
             worker=worker,
         )
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()
