@@ -19,7 +19,6 @@ One replica:
 - ``slot_hosts``: a slot's hosts and processes
 - ``scheduler``: allocates hosts
 - ``actor_group``: all ReplicaActors of one replica; logs the root cause of a failure
-- ``root_cause``: picks one failure among those of a replica's hosts
 - ``actor_handle``: calls one ReplicaActor, and detects its loss
 - ``standbys``: when warm standbys start
 - ``compile_store``: carries compile caches to new hosts and to a resumed run

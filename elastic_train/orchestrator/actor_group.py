@@ -14,9 +14,8 @@ from typing import Any, Protocol
 
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.data.run_data import RunData
-from elastic_train.futures import T, cancel_all, first_of
+from elastic_train.futures import T, cancel_all, first_of, loop_time
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
-from elastic_train.orchestrator.root_cause import failure_in, wait_for_root_cause
 from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.incarnation import Incarnation, SaveResult, SegmentOffsets, TrainEnd
@@ -28,6 +27,10 @@ _MERGE_TIMEOUT_S = 1.0
 """How long an event waits for the earlier events of a host that has not replied, and so may be lost."""
 _END_S = 30.0
 """How long a host may take to end its part of an incarnation that has failed."""
+_ROOT_CAUSE_WAIT_S = 3.0
+"""How long a secondary failure waits for its root cause. A host's loss may be detected after its effects."""
+_UNEXPLAINED = 4
+"""The ``ReplicaFailure.doubt`` of an actor that failed while its process lives. That has many possible causes."""
 
 
 class EmitEvent(Protocol):
@@ -252,7 +255,7 @@ class ReplicaActorGroup:
             running = set(replies)
             while running:
                 done, running = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-                if any(failure_in(reply) is not None for reply in done):
+                if any(_failure_in(reply) is not None for reply in done):
                     failure = await self._find_root_cause(replies)
                     merge_timeout_s = None if all(reply.done() for reply in replies) else _MERGE_TIMEOUT_S
                     break
@@ -285,10 +288,10 @@ class ReplicaActorGroup:
         Raises:
             ReplicaActorLost: the root cause is a lost actor.
         """
-        root_cause = await wait_for_root_cause(replies)
+        root_cause = await _wait_for_root_cause(replies)
         if isinstance(root_cause, ReplicaFailure):
             return root_cause
-        self._lost = self._handles[[failure_in(reply) for reply in replies].index(root_cause)]
+        self._lost = self._handles[[_failure_in(reply) for reply in replies].index(root_cause)]
         raise root_cause
 
     async def _end_incarnation(self, failure: ReplicaFailure) -> None:
@@ -312,3 +315,33 @@ class ReplicaActorGroup:
     async def _close(self, handles: Sequence[ReplicaActorHandle], grace_s: float) -> None:
         closed = await asyncio.gather(*(handle.close(grace_s) for handle in handles))
         self._closed = [handle for handle, done in zip(handles, closed, strict=True) if done]
+
+
+async def _wait_for_root_cause(replies: Sequence[asyncio.Future[Any]]) -> ReplicaFailure | ReplicaActorLost:
+    """Return the root cause among the failures that arrive within ``_ROOT_CAUSE_WAIT_S``. One must be there already."""
+    deadline = loop_time() + _ROOT_CAUSE_WAIT_S
+    while True:
+        failures = [failure for reply in replies if (failure := _failure_in(reply)) is not None]
+        root_cause = min(failures, key=_doubt)
+        left_s = deadline - loop_time()
+        waiting = [reply for reply in replies if not reply.done()]
+        if _doubt(root_cause) == 0 or not waiting or left_s <= 0:
+            return root_cause
+        await asyncio.wait(waiting, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+
+
+def _failure_in(reply: asyncio.Future[Any]) -> ReplicaFailure | ReplicaActorLost | None:
+    """Return the failure in a host's reply, if any. Raise any other error."""
+    if not reply.done():
+        return None
+    error = reply.exception()
+    if isinstance(error, ReplicaActorLost):
+        return error
+    result = reply.result()
+    return result if isinstance(result, ReplicaFailure) else None
+
+
+def _doubt(failure: ReplicaFailure | ReplicaActorLost) -> int:
+    if isinstance(failure, ReplicaFailure):
+        return failure.doubt
+    return 0 if failure.end is not None else _UNEXPLAINED

@@ -9,7 +9,7 @@ import pytest
 
 from elastic_train.config import OrchestratorConfig, RunConfig
 from elastic_train.config.fault_spec import FaultSpec
-from elastic_train.orchestrator import root_cause
+from elastic_train.orchestrator import actor_group
 from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.replica.actor import ReplicaActor
@@ -193,7 +193,7 @@ def test_secondary_failure_waits_for_its_root_cause() -> None:
 
 
 def test_an_unexplained_failure_is_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(root_cause, "_ROOT_CAUSE_WAIT_S", 0.01)
+    monkeypatch.setattr(actor_group, "_ROOT_CAUSE_WAIT_S", 0.01)
 
     async def scenario() -> None:
         replica = Replica()
@@ -332,7 +332,7 @@ def test_a_standby_is_gone_when_that_on_one_host_is() -> None:
 
 
 def test_single_host_takes_the_same_path_and_waits_for_no_other_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(root_cause, "_ROOT_CAUSE_WAIT_S", 2 * END_S)
+    monkeypatch.setattr(actor_group, "_ROOT_CAUSE_WAIT_S", 2 * END_S)
 
     async def scenario() -> None:
         replica = Replica(hosts=1)
