@@ -142,7 +142,7 @@ def dashboard(tmp_path: Path) -> Iterator[str]:
 def prometheus(dashboard: str, tmp_path: Path) -> Iterator[str]:
     """The address of a Prometheus with the settings of docs/operations.md."""
     page = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
-    printed = page.partition("## Prometheus\n\n")[2].partition("\n\n")[0]
+    printed = next(block for block in page.split("\n\n") if block.startswith("    rule_files:"))
     settings = yaml.safe_load(re.sub(r"localhost:\d+", dashboard, printed))
     settings["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     (tmp_path / "prometheus.yml").write_text(yaml.safe_dump(settings), encoding="utf-8")

@@ -23,7 +23,6 @@ OF_THE_FIELD = {
     *("catch up", "note"),
 }
 """Terms that mean here what they mean anywhere."""
-EXPLAINED_ABOVE_THE_GLOSSARY = {"anchor", "donor", "quorum"}
 TYPED = re.compile(r"\S*\w[./_]\w\S*|--\S+")
 """Config keys, flags and paths, which the user types as they are."""
 
@@ -36,7 +35,7 @@ def glossary() -> set[str]:
 
 def house_words(lines: Iterable[str]) -> dict[str, list[str]]:
     """The lines that have terms of the project, in any of their forms, with these terms."""
-    stems = (re.escape(term.removesuffix("e")) for term in (glossary() | EXPLAINED_ABOVE_THE_GLOSSARY) - OF_THE_FIELD)
+    stems = (re.escape(term.removesuffix("e")) for term in glossary() - OF_THE_FIELD)
     term = re.compile(rf"\b(?:{'|'.join(stems)})(?:e|e?s|t?ed|t?ing)?\b", re.IGNORECASE)
     return {line: found for line in lines if (found := term.findall(TYPED.sub("", line)))}
 
