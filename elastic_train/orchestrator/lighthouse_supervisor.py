@@ -24,6 +24,7 @@ from elastic_train.lighthouse.liveness import is_responding
 from elastic_train.lighthouse.members import Membership
 from elastic_train.net.tls import tls_of
 from elastic_train.orchestrator.addresses import ReservedPort
+from elastic_train.orchestrator.restart_policy import backoff_s
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.scheduler import Host
@@ -47,8 +48,6 @@ _MOST_TIMEOUTS = 12
 _GONE_S = 10.0
 """How long the kernel may take to remove a process that was killed."""
 _TOKEN_BYTES = 32
-# 2**64 times any pause exceeds every limit, and a larger exponent would overflow a float.
-_LARGEST_EXPONENT = 64
 
 
 class LighthouseProcess:
@@ -262,9 +261,8 @@ class LighthouseSupervisor:
                 self._losses = max(0, self._losses - int(served_s / recovery.forgive_after_s)) + 1
                 if self._losses > settings.restarts:
                     return self._failed_result(process_end)
-                pause_s = _backoff_s(self._losses, recovery.backoff_initial_s, recovery.backoff_max_s)
                 # As for a replica, the time since the last restart counts.
-                await asyncio.sleep(max(0.0, pause_s - served_s))
+                await asyncio.sleep(max(0.0, backoff_s(self._losses, recovery) - served_s))
                 await self._wait_for_free_ports()
                 try:
                     # Pass on the last known membership, so that no end and no order is forgotten.
@@ -382,11 +380,6 @@ class LighthouseSupervisor:
         """Carry out a fault of kind ``lighthouse``. The rank at the fault point only logs it."""
         if event["event"] == "fault_injected" and event["kind"] == "lighthouse" and self._process is not None:
             self._process.kill()
-
-
-def _backoff_s(losses: int, initial_s: float, max_s: float) -> float:
-    """Return the backoff in seconds: none for a first loss, then doubling up to ``max_s``."""
-    return 0.0 if losses <= 1 else min(max_s, initial_s * 2.0 ** min(losses - 2, _LARGEST_EXPONENT))
 
 
 def _is_free(host: str, port: int) -> bool:

@@ -97,7 +97,7 @@ class RunFailure:
 
 @dataclass(frozen=True)
 class RequestRestore:
-    """Too few replicas remain without this one, so only a restore can help."""
+    """Only a restore can help: too few replicas remain without this one, or none holds the state."""
 
     level: ClassVar[str] = "restore"
     cause: str
@@ -167,7 +167,7 @@ def decide(
     spent = _budget_spent([earlier for earlier in failures if earlier.cause != "preempted"], recovery.forgive_after_s)
     attempts = _budget_spent(failures, recovery.forgive_after_s)
     # The backoff spaces restarts out, which the time that the replica has trained since the last one does too.
-    delay_s = max(0.0, _delay(attempts, recovery, jitter) - failure.healthy_s)
+    delay_s = max(0.0, backoff_s(attempts, recovery, jitter) - failure.healthy_s)
 
     if failure.cause == "preempted":
         return Reallocate(delay_s, exclude_host=False)
@@ -196,7 +196,7 @@ def decide_restore(
     if failure.cause != "preempted" and _restores_spent(counting, recovery.forgive_after_s) > recovery.restores:
         used = f"the run went back to a checkpoint {len(history)} times before"
         return Stop(failure.cause, f"{failure.reason}; {used} (recovery.restores = {recovery.restores})")
-    return RestoreAll(_delay(_restores_spent(failures, recovery.forgive_after_s), recovery, jitter))
+    return RestoreAll(backoff_s(_restores_spent(failures, recovery.forgive_after_s), recovery, jitter))
 
 
 def _restores_spent(failures: Sequence[RunFailure], forgive_after_s: float) -> int:
@@ -233,7 +233,7 @@ def _counting(failures: Sequence[Failure]) -> list[bool]:
     return counting
 
 
-def _delay(attempts: int, recovery: RecoveryConfig, jitter: float) -> float:
+def backoff_s(attempts: int, recovery: RecoveryConfig, jitter: float = 0.0) -> float:
     """Return the backoff: none for a first failure, then doubling up to the maximum, with jitter."""
     if attempts <= 1:
         return 0.0

@@ -26,9 +26,9 @@ from elastic_train.futures import cancel_all, from_storage
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.drain import ask_to_leave, wait_for_joiners
 from elastic_train.orchestrator.last_state import newest_in, wait_for_orphan_writes
-from elastic_train.orchestrator.restart_policy import RunFailure, Stop, decide_restore
+from elastic_train.orchestrator.restart_policy import RequestRestore, RunFailure, Stop, decide_restore
 from elastic_train.orchestrator.resume import newest_checkpoint
-from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, StartBarrier
+from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.slot import ReplicaSlot
@@ -70,7 +70,7 @@ class Restorer:
             if run_result is not None:
                 return run_result
 
-    async def _restore(self, run_attempt: RunAttempt, request: RestoreRequest, *, healthy_s: float) -> RunResult | None:
+    async def _restore(self, run_attempt: RunAttempt, request: RequestRestore, *, healthy_s: float) -> RunResult | None:
         """Begin the next run attempt from the newest checkpoint. Return the run's result if it ends instead."""
         run = self._run
         await self._save_last_commit(run_attempt)
@@ -132,7 +132,7 @@ class Restorer:
             )
         return None
 
-    async def _wait_until_lost(self, run_attempt: RunAttempt) -> RestoreRequest:
+    async def _wait_until_lost(self, run_attempt: RunAttempt) -> RequestRestore:
         """Wait until the run attempt cannot continue, and return the reason."""
         while True:
             await asyncio.sleep(_POLL_S)
@@ -180,7 +180,7 @@ class Restorer:
         at_its_end = any(slot.finished for slot in self._slots) or all(slot.state.is_end for slot in self._slots)
         return at_its_end or self._run.draining
 
-    def _restore_request_for(self, subject: str = "the state") -> RestoreRequest | None:
+    def _restore_request_for(self, subject: str = "the state") -> RequestRestore | None:
         """Return a request that says why ``subject`` was lost; None if that is not known yet."""
         if any(slot.is_failing for slot in self._slots):
             return None
@@ -192,12 +192,12 @@ class Restorer:
         )
         if last_failure is not None:
             verb = "left" if last_failure.cause == "preempted" else "failed"
-            return RestoreRequest(
+            return RequestRestore(
                 cause=last_failure.cause,
                 reason=f"{lost}, since replica {last_failure.slot} {verb} ({last_failure.error})",
             )
         if any(slot.state in (ReplicaState.HEALING, ReplicaState.RUNNING) for slot in self._slots):
-            return RestoreRequest(cause="heal_failed", reason=f"{lost}, as the last one was kept out of the average")
+            return RequestRestore(cause="heal_failed", reason=f"{lost}, as the last one was kept out of the average")
         return None
 
     async def _confirm_loss(self, run_attempt: RunAttempt) -> bool:

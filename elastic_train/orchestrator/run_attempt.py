@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from elastic_train.events import OnceFilter
 from elastic_train.futures import loop_time
+from elastic_train.orchestrator.restart_policy import RequestRestore
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
 from elastic_train.replica.checkpoint.storage import Checkpoint
 
@@ -102,16 +103,6 @@ class RunAttemptEnded(Exception):
     """The run attempt ended during a wait. All replicas restart."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class RestoreRequest:
-    """A replica cannot go on, and without it the others are too few."""
-
-    cause: str
-    """One of elastic_train.event_types.CAUSES."""
-    reason: str
-    """One line for the user."""
-
-
 @dataclass(eq=False, kw_only=True)
 class RunAttempt:
     """The state of one run attempt."""
@@ -147,7 +138,7 @@ class RunAttempt:
     """Monotonic time until which a holder on a lost host may begin to write its last commit."""
     orphans_checkpoint: CheckpointInfo | None = None
     """This attempt's newest checkpoint after the last wait for orphans. Their events do not reach the log."""
-    restore_request: RestoreRequest | None = None
+    restore_request: RequestRestore | None = None
     """The first request to restore."""
     _restore_requested: asyncio.Event = field(default_factory=asyncio.Event)
     _ended: asyncio.Event = field(default_factory=asyncio.Event)
@@ -177,12 +168,12 @@ class RunAttempt:
         info = self.orphans_checkpoint
         return info is not None and info.outer_step >= outer_step and (info.full or not full)
 
-    def request_restore(self, restore_request: RestoreRequest) -> None:
+    def request_restore(self, restore_request: RequestRestore) -> None:
         """Request the next run attempt. ``wait_until_ended`` returns if it is granted."""
         self.restore_request = self.restore_request or restore_request
         self._restore_requested.set()
 
-    async def wait_for_restore_request(self) -> RestoreRequest:
+    async def wait_for_restore_request(self) -> RequestRestore:
         """Wait for a request to restore."""
         await self._restore_requested.wait()
         assert self.restore_request is not None

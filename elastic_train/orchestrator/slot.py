@@ -29,7 +29,7 @@ from elastic_train.orchestrator.restart_policy import (
     Stop,
     decide,
 )
-from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, RunAttemptEnded
+from elastic_train.orchestrator.run_attempt import RunAttempt, RunAttemptEnded
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.slot_hosts import SlotHosts
 from elastic_train.orchestrator.standbys import StandbyKeeper
@@ -527,7 +527,7 @@ class ReplicaSlot:
         )
         match decision:
             case RequestRestore():
-                self._run_attempt.request_restore(RestoreRequest(cause=decision.cause, reason=decision.reason))
+                self._run_attempt.request_restore(decision)
                 if failure.cause == "host_lost":
                     await self._release_hosts(failure.cause, failed=True)
                 await self._wait_for_restore()

@@ -13,7 +13,7 @@ from elastic_train.events import read_all
 from elastic_train.futures import cancel_all
 from elastic_train.orchestrator import drain, last_state, restore
 from elastic_train.orchestrator.last_state import log_unreported_checkpoint, wait_for_orphan_writes
-from elastic_train.orchestrator.run_attempt import RestoreRequest
+from elastic_train.orchestrator.restart_policy import RequestRestore
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
@@ -112,7 +112,7 @@ def test_a_run_whose_orphans_have_trained_to_the_end_has_succeeded(tmp_path: Pat
     orphans_write(run, run.config.training.steps, full=False)
     restorer: Any = restore.Restorer(run, [], nothing)
     restorer._open_barrier, restorer._is_ending = lambda _: nothing(), lambda: False
-    run.run_attempt.request_restore(RestoreRequest(cause="signal", reason="its ReplicaActor is dead"))
+    run.run_attempt.request_restore(RequestRestore(cause="signal", reason="its ReplicaActor is dead"))
     assert asyncio.run(restorer.supervise()).status == "succeeded"
     assert read_all(run.folder.events)[-1]["text"].startswith(f"step {2 * run.config.diloco.sync_every} was not")
 
@@ -150,7 +150,7 @@ def test_storage_that_does_not_answer_does_not_delay_the_end(tmp_path: Path, mon
             restorer: Any = restore.Restorer(run, [], nothing)
             restorer._open_barrier = lambda _: nothing()
             restorer._is_ending = lambda: False
-            run_attempt.request_restore(RestoreRequest(cause="signal", reason="all are dead"))
+            run_attempt.request_restore(RequestRestore(cause="signal", reason="all are dead"))
             task = asyncio.ensure_future(restorer.supervise())
         assert await asyncio.to_thread(asked.wait, END_S)
         await cancel_all([task])

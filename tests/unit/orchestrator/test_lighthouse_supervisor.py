@@ -372,11 +372,5 @@ def test_lighthouse_fault_kills_the_lighthouse(make_scene: MakeScene) -> None:
 
 
 def test_pauses_double_up_to_the_bound() -> None:
-    assert [lighthouse_supervisor._backoff_s(spent, 0.5, 3.0) for spent in (1, 2, 3, 4, 5, 5000)] == [
-        0,
-        0.5,
-        1,
-        2,
-        3,
-        3,
-    ]
+    recovery = RecoveryConfig(backoff_initial_s=0.5, backoff_max_s=3.0)
+    assert [lighthouse_supervisor.backoff_s(spent, recovery) for spent in (1, 2, 3, 4, 5, 5000)] == [0, 0.5, 1, 2, 3, 3]

@@ -10,9 +10,9 @@ import pytest
 
 from elastic_train.config import RunConfig
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.orchestrator.restart_policy import Failure
+from elastic_train.orchestrator.restart_policy import Failure, RequestRestore
 from elastic_train.orchestrator.restore import Restorer, last_checkpoint
-from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt
+from elastic_train.orchestrator.run_attempt import RunAttempt
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.replica.checkpoint.completion import finish
 from elastic_train.replica.checkpoint.manifest_file import CheckpointInfo
@@ -290,7 +290,7 @@ def test_restore_request_before_the_start_barrier_opens_fails_the_run(tmp_path: 
         scene = RestoreScene(tmp_path)
         scene.write_checkpoint(1)
         restoring = scene.start_restorer()
-        scene.run.run_attempt.request_restore(RestoreRequest(cause="exception", reason="replica 0 cannot start"))
+        scene.run.run_attempt.request_restore(RequestRestore(cause="exception", reason="replica 0 cannot start"))
         end = await asyncio.wait_for(restoring, END_S)
         assert (end.cause, end.reason) == ("exception", "replica 0 cannot start")
 
@@ -304,7 +304,7 @@ def test_restore_uses_the_checkpoint_that_the_healthy_replica_writes(tmp_path: P
         restoring = scene.start_restorer()
         first = await scene.begin()
         first.holders.discard(0)
-        first.request_restore(RestoreRequest(cause="exception", reason="replica 0 gave up"))
+        first.request_restore(RequestRestore(cause="exception", reason="replica 0 gave up"))
         await until(lambda: scene.slots[1].state is ReplicaState.DRAINING, within_s=END_S)
         scene.write_checkpoint(2)
         first.holders.discard(1)

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, RunAttemptEnded, StartBarrier
+from elastic_train.orchestrator.restart_policy import RequestRestore
+from elastic_train.orchestrator.run_attempt import RunAttempt, RunAttemptEnded, StartBarrier
 from tests.support.scene import play
 from tests.support.waiting import let_tasks_run
 
@@ -47,9 +48,9 @@ def test_the_first_restore_request_counts() -> None:
         asked = asyncio.ensure_future(run_attempt.wait_for_restore_request())
         await let_tasks_run()
         assert not asked.done()
-        first = RestoreRequest(cause="signal", reason="first")
+        first = RequestRestore(cause="signal", reason="first")
         run_attempt.request_restore(first)
-        run_attempt.request_restore(RestoreRequest(cause="hang", reason="second"))
+        run_attempt.request_restore(RequestRestore(cause="hang", reason="second"))
         assert await asked is first
 
     play(scenario)
