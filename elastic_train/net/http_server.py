@@ -53,7 +53,7 @@ class HttpRequest:
     """One authenticated request, with the methods to respond."""
 
     def __init__(
-        self, connection: HttpConnection, peer: str, head: Headers, connection_state: dict[str, Closeable] | None = None
+        self, connection: HttpConnection, peer: str, head: Headers, connection_state: dict[str, Closeable]
     ) -> None:
         """
         Args:
@@ -70,7 +70,7 @@ class HttpRequest:
                 raise BadRequest("expected a GET or POST of HTTP/1.1")
         self.method = method
         self.target = target
-        self.connection_state = {} if connection_state is None else connection_state
+        self.connection_state = connection_state
         """Objects kept for later requests on this connection; closed with the connection."""
         self._connection = connection
         self._peer = peer

@@ -11,7 +11,7 @@ import contextlib
 import logging
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn
 from urllib.parse import urlsplit
 
 from elastic_train import runtime
@@ -173,38 +173,17 @@ class LighthouseProcess:
             self._watch.close()
 
 
-class ServiceProcess(Protocol):
-    """The interface of ``LighthouseProcess``."""
-
-    async def start(self, ports: Ports, membership: Membership) -> Listening: ...
-
-    async def wait_for_exit(self) -> ProcessEnd: ...
-
-    @property
-    def is_gone(self) -> bool: ...
-
-    @property
-    def starved_s(self) -> float: ...
-
-    def kill(self) -> None: ...
-
-    async def stop(self) -> None: ...
-
-
 class LighthouseSupervisor:
     """Owns the process of the Lighthouse and the registry, across restarts.
 
     If ``lighthouse.address`` names an external Lighthouse, the process serves only the registry.
     """
 
-    def __init__(self, run: RunContext, *, make_process: Callable[[int], ServiceProcess] | None = None) -> None:
-        """
-        Args:
-            make_process: creates the process, given the number of restarts; None: a real one.
-        """
+    def __init__(self, run: RunContext) -> None:
         self._run = run
-        self._make_process = make_process
-        self._process: ServiceProcess | None = None
+        self._host: Host
+        self._page_token = ""
+        self._process: LighthouseProcess | None = None
         self._starts = 0
         self._started_at = 0.0
         self._reserved_ports: list[ReservedPort] = []
@@ -223,17 +202,15 @@ class LighthouseSupervisor:
         """
         run = self._run
         run.token = runtime.token_hex(_TOKEN_BYTES)
-        page_token = runtime.token_hex(_TOKEN_BYTES)
+        self._page_token = runtime.token_hex(_TOKEN_BYTES)
         self._ports = self._reserve_ports()
-        if self._make_process is None:
-            host = this_machine(run.config.lighthouse.host)
-            self._make_process = lambda number: LighthouseProcess(run, host, number, page_token, self.note_stranger)
+        self._host = this_machine(run.config.lighthouse.host)
         listening = await self._start(Membership())
         run.lighthouse, run.registry = listening.lighthouse, listening.registry
         self._ports = Ports(lighthouse=_port_of(listening.lighthouse), registry=_port_of(listening.registry))
         if gate_tls(run.config.lighthouse) is not None:
             try:
-                run.folder.announce_lighthouse(run.lighthouse, page_token)
+                run.folder.announce_lighthouse(run.lighthouse, self._page_token)
             except OSError as error:
                 logger.warning("cannot write %s, so the Lighthouse's page only shows: %s", run.folder.lighthouse, error)
 
@@ -283,9 +260,9 @@ class LighthouseSupervisor:
             port.close()
 
     async def _start(self, membership: Membership) -> Listening:
-        assert self._make_process is not None, "it is started for the first time by start"
+        process = LighthouseProcess(self._run, self._host, self._starts, self._page_token, self.note_stranger)
         # Store it before it starts, so that ``close`` stops it after an interruption.
-        self._process = process = self._make_process(self._starts)
+        self._process = process
         self._starts += 1
         listening = await process.start(self._ports, membership)
         self._started_at = self._run.clock.monotonic()
@@ -310,7 +287,7 @@ class LighthouseSupervisor:
             ended.cancel()
             silent.cancel()
 
-    async def _wait_for_silence(self, process: ServiceProcess) -> float:
+    async def _wait_for_silence(self, process: LighthouseProcess) -> float:
         """Wait until the silence exceeds its timeout, and return its length in seconds.
 
         Time in which the process waited for a processor does not count: a restart would only add to the load.

@@ -43,7 +43,7 @@ SETTINGS = {
 }
 
 
-def configure(environ: MutableMapping[str, str] = os.environ, *, is_local: bool = False) -> None:
+def configure(environ: MutableMapping[str, str] = os.environ) -> None:
     """Set Monarch's timeouts, the DNS timeout and torchft's log level. Keep variables that are already set."""
     limit_dns_timeout(environ)
     # Otherwise torchft logs all members on every replica at every sync.

@@ -87,9 +87,9 @@ class LighthouseScene(Scene):
         self.processes: list[FakeProcess] = []
         self.fails: set[int] = set()
         self.answers = True
-        self.supervisor = LighthouseSupervisor(self.run, make_process=self._make)
+        self.supervisor = LighthouseSupervisor(self.run)
 
-    def _make(self, number: int) -> FakeProcess:
+    def make_process(self, run: object, host: object, number: int, *_: object) -> FakeProcess:
         self.processes.append(FakeProcess(self, number))
         return self.processes[-1]
 
@@ -113,13 +113,15 @@ MakeScene = Callable[..., LighthouseScene]
 
 @pytest.fixture
 def make_scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> MakeScene:
-    def make_process(**settings: Any) -> LighthouseScene:
+    def make(**settings: Any) -> LighthouseScene:
         scene = LighthouseScene(tmp_path, **settings)
+        monkeypatch.setattr(lighthouse_supervisor, "LighthouseProcess", scene.make_process)
+        monkeypatch.setattr(lighthouse_supervisor, "this_machine", lambda address: None)
         monkeypatch.setattr(lighthouse_supervisor, "_PROBE_S", 0.01)
         monkeypatch.setattr(lighthouse_supervisor, "is_responding", lambda address, timeout_s: scene.answers)
         return scene
 
-    return make_process
+    return make
 
 
 def has_started(scene: LighthouseScene, count: int) -> Callable[[], bool]:
