@@ -20,13 +20,7 @@ from elastic_train import runtime
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.futures import loop_time
 from elastic_train.orchestrator.certificates import authority_of
-from elastic_train.orchestrator.scheduler.interface import (
-    Allocation,
-    Host,
-    HostFailed,
-    Scheduler,
-    retry_until_cancelled,
-)
+from elastic_train.orchestrator.scheduler.interface import Allocation, HostFailed, Scheduler, retry_until_cancelled
 from elastic_train.orchestrator.scheduler.other_code import CodeRefusals, OtherCode, describe_other_code
 from elastic_train.orchestrator.scheduler.queue import (
     BatchQueue,
@@ -40,11 +34,10 @@ from elastic_train.orchestrator.scheduler.worker_command import job_request
 from elastic_train.orchestrator.scheduler.worker_link import (
     ConnectedWorker,
     JobWorkers,
-    WorkerLink,
+    LinkedHost,
     WorkerRendezvous,
     rendezvous_address,
 )
-from elastic_train.replica.health.process_watch import ProcessId
 
 logger = logging.getLogger(__name__)
 
@@ -62,10 +55,9 @@ _REASON_S = 3.0
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class BatchHost(Host):
+class BatchHost(LinkedHost):
     """A host of a job."""
 
-    link: WorkerLink
     query_reason: Callable[[], Awaitable[str]]
     """Queries the batch system for the reason of the loss."""
 
@@ -73,12 +65,6 @@ class BatchHost(Host):
         await self.link.wait_closed()
         description = "its connection ended"
         return f"{description} ({reason})" if (reason := await self.query_reason()) else description
-
-    async def exit_status(self, process: ProcessId) -> int | None:
-        return await self.link.exit_status(process)
-
-    def strike(self) -> None:
-        self.link.strike()
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

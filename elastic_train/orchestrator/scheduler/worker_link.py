@@ -44,6 +44,7 @@ from elastic_train.orchestrator.scheduler.controller_link import (
     as_word,
     from_word,
 )
+from elastic_train.orchestrator.scheduler.interface import Host
 from elastic_train.orchestrator.scheduler.other_code import WITHOUT_DIGEST
 from elastic_train.release import code_digest
 from elastic_train.replica.health.process_watch import ProcessId
@@ -212,6 +213,19 @@ class WorkerLink:
         # No line may follow the order to end.
         if not self._beating.done() and not self._beating.cancelling():
             self._writer.write(f"{line}\n".encode())
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class LinkedHost(Host):
+    """A host that the controller reaches through its worker's link."""
+
+    link: WorkerLink
+
+    async def exit_status(self, process: ProcessId) -> int | None:
+        return await self.link.exit_status(process)
+
+    def strike(self) -> None:
+        self.link.strike()
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

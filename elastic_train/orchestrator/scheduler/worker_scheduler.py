@@ -13,28 +13,20 @@ from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from elastic_train import runtime
 from elastic_train.config import RunConfig
 from elastic_train.futures import from_storage, loop_time
 from elastic_train.orchestrator.certificates import Authority, authority_of
-from elastic_train.orchestrator.scheduler.interface import (
-    Allocation,
-    Host,
-    HostFailed,
-    Scheduler,
-    retry_until_cancelled,
-)
+from elastic_train.orchestrator.scheduler.interface import Allocation, HostFailed, Scheduler, retry_until_cancelled
 from elastic_train.orchestrator.scheduler.other_code import (
     WITHOUT_DIGEST,
     CodeRefusals,
     OtherCode,
     describe_other_code,
 )
-from elastic_train.orchestrator.scheduler.worker_link import WorkerLink
+from elastic_train.orchestrator.scheduler.worker_link import LinkedHost, WorkerLink
 from elastic_train.replica.health.error_text import last_words
-from elastic_train.replica.health.process_watch import ProcessId
 from elastic_train.storage.relay import Relay
 
 _LOG_TAIL_BYTES = 4000
@@ -121,27 +113,17 @@ class RemoteWorker:
         return port
 
     @property
-    def starts_warm(self) -> bool:
-        """As ``Host.starts_warm``."""
-        return self._link is not None and self._link.starts_warm
-
-    def attach(self, name: str) -> Any:
-        """Return the HostMesh of the started worker."""
+    def link(self) -> WorkerLink:
+        """The connection to the started worker."""
         assert self._link is not None
-        return self._link.attach(name)
+        return self._link
 
     async def lost(self) -> str:
         """Wait for the program to exit, and describe the exit."""
         assert self._process is not None
-        assert self._link is not None
-        await self._link.wait_closed()
+        await self.link.wait_closed()
         code = await self._process.wait()
         return f"{self._program} ended by signal {-code}" if code < 0 else f"{self._program} ended with code {code}"
-
-    async def exit_status(self, process: ProcessId) -> int | None:
-        """As ``Host.exit_status``."""
-        assert self._link is not None
-        return await self._link.exit_status(process)
 
     async def end(self) -> bool:
         """End everything on the host. Return whether the host confirmed it."""
@@ -162,11 +144,6 @@ class RemoteWorker:
         await process.wait()
         return link.has_ended
 
-    def strike(self) -> None:
-        """Inject a host failure: kill everything on it at once, without confirmation."""
-        assert self._link is not None
-        self._link.strike()
-
     async def _read_last_log_line(self, relay: Relay) -> str:
         # The relay's end shows that the disk answers.
         if not await from_storage(relay.wait, _LOG_WAIT_S) or relay.has_failed:
@@ -184,7 +161,7 @@ def _read_tail(path: Path) -> bytes:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class WorkerHost(Host):
+class WorkerHost(LinkedHost):
     """A share of a host, and its worker."""
 
     share: HostShare
@@ -192,12 +169,6 @@ class WorkerHost(Host):
 
     async def lost(self) -> str:
         return await self.worker.lost()
-
-    async def exit_status(self, process: ProcessId) -> int | None:
-        return await self.worker.exit_status(process)
-
-    def strike(self) -> None:
-        self.worker.strike()
 
 
 class WorkerScheduler(Scheduler):
@@ -308,7 +279,7 @@ class WorkerScheduler(Scheduler):
         worker = RemoteWorker(share.host, command, self._logs / f"{unique_name}.log", self.program, self._first_input())
         try:
             await worker.start(self._config.scheduler.start_timeout_s, address, authority_of(self._config))
-            mesh = worker.attach(mesh_name)
+            mesh = worker.link.attach(mesh_name)
         except BaseException:
             await worker.end()
             raise
@@ -317,7 +288,8 @@ class WorkerScheduler(Scheduler):
             mesh=mesh,
             address=address,
             place=unique_name,
-            starts_warm=worker.starts_warm,
+            starts_warm=worker.link.starts_warm,
+            link=worker.link,
             share=share,
             worker=worker,
         )

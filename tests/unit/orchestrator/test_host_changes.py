@@ -11,7 +11,7 @@ from elastic_train.config import OrchestratorConfig, RecoveryConfig, RunConfig, 
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator import host_changes
 from elastic_train.orchestrator.host_changes import HostChanges
-from elastic_train.orchestrator.scheduler import Allocation, worker_scheduler
+from elastic_train.orchestrator.scheduler import Allocation, worker_link, worker_scheduler
 from elastic_train.orchestrator.scheduler.ssh import SshScheduler
 from tests.support.other_code import GREETING
 from tests.support.scene import Scene, play
@@ -23,7 +23,7 @@ WORKER = shlex.join(["sh", "-c", f"echo {GREETING}; echo listening 1; cat > /dev
 
 @pytest.fixture(autouse=True)
 def without_monarch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker_scheduler.RemoteWorker, "attach", lambda *_: None)
+    monkeypatch.setattr(worker_link.WorkerLink, "attach", lambda *_: None)
     monkeypatch.setattr(worker_scheduler, "authority_of", lambda _: None)
     monkeypatch.setattr(host_changes, "_POLL_S", 0.0)
 

@@ -29,11 +29,10 @@ def test_the_host_worker_ends_all_its_descendants(tmp_path: Path, trigger: str) 
         worker = RemoteWorker("a", command, tmp_path / "a.log")
         await worker.start(TIMEOUT_S)
         assert worker._process is not None
-        assert worker._link is not None
         descendants = psutil.Process(worker._process.pid).children(recursive=True)
         assert descendants
         if trigger == "silence":
-            worker._link._beating.cancel()
+            worker.link._beating.cancel()
             await asyncio.wait_for(worker.lost(), TIMEOUT_S)
         return await worker.end(), descendants
 
@@ -112,11 +111,13 @@ def test_the_host_worker_reports_deaths_unless_monarchs_worker_has_died(tmp_path
         worker = RemoteWorker("a", command, tmp_path / "a.log")
         await worker.start(TIMEOUT_S)
         try:
-            reported, unreported = (asyncio.ensure_future(worker.exit_status(ProcessId.of(p))) for p in (first, second))
+            reported, unreported = (
+                asyncio.ensure_future(worker.link.exit_status(ProcessId.of(p))) for p in (first, second)
+            )
             first.terminate()
             assert await asyncio.wait_for(reported, TIMEOUT_S) == signal.SIGTERM
             # Another process has this pid now.
-            assert await asyncio.wait_for(worker.exit_status(ProcessId(os.getpid(), 1.0)), TIMEOUT_S) is None
+            assert await asyncio.wait_for(worker.link.exit_status(ProcessId(os.getpid(), 1.0)), TIMEOUT_S) is None
             for process in (*psutil.Process(worker._process.pid).children(), second):
                 process.kill()
             await asyncio.wait_for(worker.lost(), TIMEOUT_S)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import EnvironmentProblem, OrchestratorConfig, RunConfig, SchedulerConfig
-from elastic_train.orchestrator.scheduler import interface, worker_scheduler
+from elastic_train.orchestrator.scheduler import interface, worker_link
 from elastic_train.orchestrator.scheduler.other_code import REMEDY
 from elastic_train.orchestrator.scheduler.ssh import SshScheduler
 from elastic_train.release import full_version
@@ -22,7 +22,7 @@ NEWER = "echo code_digest 0123456789ab 0.5.0"
 
 @pytest.fixture(autouse=True)
 def without_monarch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker_scheduler.RemoteWorker, "attach", lambda *_: None)
+    monkeypatch.setattr(worker_link.WorkerLink, "attach", lambda *_: None)
     monkeypatch.setattr(interface, "PAUSE_S", 0.01)
 
 

@@ -57,9 +57,9 @@ def test_a_shell_that_hangs_in_its_logout_is_killed_when_the_wait_is_cancelled(
         worker = worker_of(f"echo listening 1; cat > /dev/null; exec sleep {TIMEOUT_S:g} >&-", tmp_path / "a.log")
         await worker.start(TIMEOUT_S)
         ending = asyncio.ensure_future(worker.end())
-        close = worker._link.close
+        close = worker.link.close
         # The wait for the logout is the next after this call.
-        monkeypatch.setattr(worker._link, "close", lambda: (close(), ending.cancel()))
+        monkeypatch.setattr(worker.link, "close", lambda: (close(), ending.cancel()))
         with pytest.raises(asyncio.CancelledError):
             await ending
         return await worker.lost()
@@ -86,7 +86,7 @@ def test_a_struck_host_does_not_confirm_its_end(tmp_path: Path) -> None:
     async def scenario() -> tuple[str, bool]:
         worker = worker_of(script, tmp_path / "a.log")
         await worker.start(TIMEOUT_S)
-        worker.strike()
+        worker.link.strike()
         return await asyncio.wait_for(worker.lost(), TIMEOUT_S), await worker.end()
 
     assert asyncio.run(scenario()) == ("its remote shell ended by signal 9", False)
