@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any, Protocol
 
 from elastic_train.config.fault_spec import FaultSpec
@@ -100,7 +101,9 @@ class ReplicaActorGroup:
             ReplicaActorLost: one of the actors is gone.
         """
         self._incarnation_number = incarnation.number
-        replies = await self._gather([handle.prepare_data(incarnation, data) for handle in self._handles])
+        replies = await self._gather(
+            [handle.call(handle.actor.prepare_data, own, data) for handle, own in self._per_host(incarnation)]
+        )
         return replies if isinstance(replies, ReplicaFailure) else None
 
     async def start(self, incarnation: Incarnation) -> ReplicaFailure | None:
@@ -112,7 +115,9 @@ class ReplicaActorGroup:
         self._incarnation_number = incarnation.number
         await self._wait_for_all([handle.call(handle.actor.kill_earlier_incarnations) for handle in self._handles])
         await self._report_end_once(incarnation.number - 1)
-        ports = await self._gather([handle.prepare(incarnation) for handle in self._handles])
+        ports: list[int] | ReplicaFailure = await self._gather(
+            [handle.call(handle.actor.prepare, own, handle.actor) for handle, own in self._per_host(incarnation)]
+        )
         if isinstance(ports, ReplicaFailure):
             return ports
         await self._before_build()
@@ -230,6 +235,10 @@ class ReplicaActorGroup:
     @property
     def _survivors(self) -> list[ReplicaActorHandle]:
         return [handle for handle in self._handles if handle is not self._lost]
+
+    def _per_host(self, incarnation: Incarnation) -> Iterator[tuple[ReplicaActorHandle, Incarnation]]:
+        for host_index, handle in enumerate(self._handles):
+            yield handle, replace(incarnation, host_index=host_index)
 
     async def _require_all(self) -> None:
         """Raise if an actor is lost, before idle ranks begin collectives that would not match those of its orphans."""

@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn, TypeVarTuple
 
@@ -14,15 +13,13 @@ from monarch.actor import ActorError, Channel, PortReceiver
 
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
-from elastic_train.data.run_data import RunData
 from elastic_train.futures import Endpoint, P, T, cancel_all, first_of, result, within
 from elastic_train.orchestrator.scheduler import Host
 from elastic_train.orchestrator.serving_process import serving_command
 from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.health.error_text import one_line
-from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure, end_from_report, end_from_status
+from elastic_train.replica.health.failure import ProcessEnd, end_from_report, end_from_status
 from elastic_train.replica.health.process_watch import ProcessId, kill_process
-from elastic_train.replica.incarnation import Incarnation
 
 logger = logging.getLogger(__name__)
 
@@ -55,22 +52,7 @@ class ReplicaActorLost(Exception):
 class ReplicaActorHandle:
     """Starts and calls the ReplicaActor of one replica on one host, in a process of its own."""
 
-    def __init__(
-        self,
-        host: Host,
-        name: str,
-        slot: int,
-        run_dir: Path,
-        *,
-        host_index: int,
-        config: RunConfig,
-        clock: Clock,
-    ) -> None:
-        """
-        Args:
-            host_index: as ``Incarnation.host_index``.
-        """
-        self._host_index = host_index
+    def __init__(self, host: Host, name: str, slot: int, run_dir: Path, *, config: RunConfig, clock: Clock) -> None:
         isolation_s = None if host.is_here else config.recovery.isolation_timeout_s
         command = serving_command("" if host.is_here else config.scheduler.python, warm=host.starts_warm)
         self._mesh = host.mesh.spawn_procs({"replica": 1}, name=name, bootstrap_command=command)
@@ -171,17 +153,6 @@ class ReplicaActorHandle:
             number, answer = await result(replies.recv())
             if (reply := self._requests.get(number)) is not None:
                 (reply.set_exception if isinstance(answer, Exception) else reply.set_result)(answer)
-
-    async def prepare(self, incarnation: Incarnation) -> int | ReplicaFailure:
-        """Call ``ReplicaActor.prepare`` with this host's index and the actor's own reference."""
-        return await self.call(self.actor.prepare, self._for_this_host(incarnation), self.actor)
-
-    async def prepare_data(self, incarnation: Incarnation, data: RunData) -> ReplicaFailure | None:
-        """Call ``ReplicaActor.prepare_data`` with this host's index."""
-        return await self.call(self.actor.prepare_data, self._for_this_host(incarnation), data)
-
-    def _for_this_host(self, incarnation: Incarnation) -> Incarnation:
-        return replace(incarnation, host_index=self._host_index)
 
     async def close(self, grace_s: float) -> bool:
         """End the ranks on this host, but not the actor. Return whether the actor confirmed their end."""

@@ -92,7 +92,6 @@ class SlotHosts:
                     f"replica_actor_{self.slot}_{number}_{host_index}",
                     self.slot,
                     self._run.folder.path,
-                    host_index=host_index,
                     config=self._run.config,
                     clock=self._run.clock,
                 )

@@ -14,7 +14,7 @@ from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
-from elastic_train.replica.incarnation import Incarnation, SaveResult, TrainResult
+from elastic_train.replica.incarnation import SaveResult, TrainResult
 from elastic_train.replica.log_segments import SegmentRecords
 from tests.support.ranks import make_incarnation
 from tests.support.scene import END_S, play
@@ -63,9 +63,6 @@ class FakeHandle:
 
     async def call_via_port(self, method: Any, *arguments: Any, takes_s: float = 0.0) -> Any:
         return await (self.call if takes_s else self.call_with_timeout)(method.__name__, *arguments)
-
-    async def prepare(self, incarnation: Incarnation) -> Any:
-        return await self.call("prepare", incarnation.number)
 
     async def close(self, grace_s: float) -> bool:
         self._trace.append(f"{self.name} close")

@@ -53,7 +53,7 @@ def after(monkeypatch, tmp_path):
 
     async def scene(error):
         host = host_whose_actor_raises(error)
-        handle = ReplicaActorHandle(host, "actor", 0, tmp_path, host_index=0, config=RunConfig(), clock=SystemClock())
+        handle = ReplicaActorHandle(host, "actor", 0, tmp_path, config=RunConfig(), clock=SystemClock())
         with pytest.raises(ReplicaActorLost) as lost:
             await handle.call(handle.actor.inject)
         (events,) = await asyncio.gather(handle.call_via_port(ReplicaActor.read_segment), return_exceptions=True)
@@ -84,7 +84,7 @@ def test_a_local_actor_that_answers_nothing_is_killed(monkeypatch, tmp_path):
         actor.process_id.call_one = lambda: asyncio.sleep(0, ProcessId.of(silent))
         actor.inject.call_one = asyncio.Event().wait
         actor.reply_to_port.broadcast = lambda *_: None
-        handle = ReplicaActorHandle(host, "actor", 0, tmp_path, host_index=0, config=RunConfig(), clock=SystemClock())
+        handle = ReplicaActorHandle(host, "actor", 0, tmp_path, config=RunConfig(), clock=SystemClock())
         with pytest.raises(ReplicaActorLost) as lost:
             await asyncio.wait_for(handle.call(actor.inject), 30)
         await handle.stop()
