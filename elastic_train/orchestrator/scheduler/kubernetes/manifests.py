@@ -14,7 +14,6 @@ import os
 import re
 from collections.abc import Collection
 from pathlib import Path, PurePosixPath
-from typing import Any
 
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import save_s
@@ -24,12 +23,10 @@ from elastic_train.config.scheduler.kubernetes_forms import label, volume
 from elastic_train.config.scheduler.kubernetes_template import with_template_inside
 from elastic_train.orchestrator.resume import refuse_step_without_run, toml_without
 from elastic_train.orchestrator.scheduler.kubernetes import objects
-from elastic_train.orchestrator.scheduler.kubernetes.objects import to_yaml
+from elastic_train.orchestrator.scheduler.kubernetes.objects import Object, to_yaml
 from elastic_train.orchestrator.scheduler.kubernetes.queue import POD_NAME_VARIABLE, POD_UID_VARIABLE
 from elastic_train.replica.own_code.archive import CODE_FILE
 from elastic_train.storage.store_path import is_url
-
-Object = dict[str, Any]
 
 INSTANCE_LABEL = "app.kubernetes.io/instance"
 
@@ -257,13 +254,9 @@ def _controller_pod(config: RunConfig, metadata: Object, arguments: list[str], c
     """Return the Job's pod template. ``config_map`` is the source of the volume with the config."""
     settings = config.scheduler.kubernetes
     sources, mounts = objects.volumes_of(settings)
-    image, pull_secrets = objects.image_of(settings)
     command = [config.scheduler.python or "python3", "-P", "-m", "elastic_train", "controller-job", *arguments]
     container: Object = {
-        "name": _CONTROLLER,
-        **image,
-        # The kubelet replaces $(NAME), but not where the dollar is doubled.
-        "command": [word.replace("$", "$$") for word in command],
+        **objects.container_of(settings, _CONTROLLER, command),
         "env": [
             objects.from_field(POD_NAME_VARIABLE, "metadata.name"),
             objects.from_field(POD_UID_VARIABLE, "metadata.uid"),
@@ -290,16 +283,10 @@ def _controller_pod(config: RunConfig, metadata: Object, arguments: list[str], c
         "restartPolicy": "Never",
         # On SIGTERM the controller drains and ends its run.
         "terminationGracePeriodSeconds": math.ceil(config.orchestrator.drain_timeout_s) + save_s(config) + _END_S,
-        **pull_secrets,
+        **objects.common_spec(settings),
         "containers": [container],
         "volumes": [*sources, {"name": "config", "configMap": config_map}],
     }
-    if settings.tolerations:
-        spec["tolerations"] = [objects.toleration_of(entry) for entry in settings.tolerations]
-    if settings.priority_class:
-        spec["priorityClassName"] = settings.priority_class
-    if settings.host_network:
-        spec |= {"hostNetwork": True, "dnsPolicy": "ClusterFirstWithHostNet"}
     pod = {"metadata": {"labels": metadata["labels"], "annotations": annotations}, "spec": spec}
     return objects.finished_pod(settings, pod)
 

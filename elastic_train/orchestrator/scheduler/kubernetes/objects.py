@@ -194,20 +194,27 @@ def volumes_of(settings: KubernetesConfig) -> PodVolumes:
     return PodVolumes(sources, mounts)
 
 
-class ImageFields(NamedTuple):
-    """The fields that say which image is pulled, and how."""
-
-    container: Object
-    pod: Object
-
-
-def image_of(settings: KubernetesConfig) -> ImageFields:
-    """Return the image fields of a container and of its pod."""
-    container: Object = {"image": settings.image}
+def container_of(settings: KubernetesConfig, name: str, command: Iterable[str]) -> Object:
+    """Return a container that runs a command in the run's image."""
+    container: Object = {"name": name, "image": settings.image}
     if settings.image_pull_policy != "auto":
         container["imagePullPolicy"] = settings.image_pull_policy
-    secrets = [{"name": name} for name in settings.image_pull_secrets]
-    return ImageFields(container, {"imagePullSecrets": secrets} if secrets else {})
+    # The kubelet replaces $(NAME), but not where the dollar is doubled.
+    return container | {"command": [word.replace("$", "$$") for word in command]}
+
+
+def common_spec(settings: KubernetesConfig) -> Object:
+    """Return the fields of a pod's spec that the controller and the workers have alike."""
+    spec: Object = {}
+    if settings.image_pull_secrets:
+        spec["imagePullSecrets"] = [{"name": name} for name in settings.image_pull_secrets]
+    if settings.tolerations:
+        spec["tolerations"] = [_toleration_of(entry) for entry in settings.tolerations]
+    if settings.priority_class:
+        spec["priorityClassName"] = settings.priority_class
+    if settings.host_network:
+        spec |= {"hostNetwork": True, "dnsPolicy": "ClusterFirstWithHostNet"}
+    return spec
 
 
 def amounts(entries: tuple[str, ...]) -> Object:
@@ -228,12 +235,8 @@ def _pod_spec(settings: KubernetesConfig, request: JobRequest, run: str, index_l
     if settings.shared_memory:
         sources.append({"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": settings.shared_memory}})
         mounts.append({"name": "shm", "mountPath": "/dev/shm"})
-    image, pull_secrets = image_of(settings)
     container: Object = {
-        "name": WORKER,
-        **image,
-        # The API server replaces $(NAME), but not where the dollar is doubled.
-        "command": [word.replace("$", "$$") for word in request.command],
+        **container_of(settings, WORKER, request.command),
         "env": [
             from_field(PART_VARIABLE, f"metadata.labels['{index_label}']"),
             from_field(NODE_VARIABLE, "spec.nodeName"),
@@ -256,19 +259,13 @@ def _pod_spec(settings: KubernetesConfig, request: JobRequest, run: str, index_l
                 "labelSelector": {"matchLabels": {RUN_LABEL: run, COMPONENT_LABEL: WORKER}},
             }
         ],
-        **pull_secrets,
+        **common_spec(settings),
         **({"volumes": sources} if sources else {}),
     }
-    if settings.tolerations:
-        spec["tolerations"] = [toleration_of(entry) for entry in settings.tolerations]
     if settings.node_selector:
         spec["nodeSelector"] = dict(map(forms.label, settings.node_selector))
-    if settings.priority_class:
-        spec["priorityClassName"] = settings.priority_class
     if settings.service_account:
         spec["serviceAccountName"] = settings.service_account
-    if settings.host_network:
-        spec |= {"hostNetwork": True, "dnsPolicy": "ClusterFirstWithHostNet"}
     if request.avoid:
         spec["affinity"] = _avoidance_affinity(request.avoid)
     return spec
@@ -285,7 +282,7 @@ def _metadata(name: str, labels: dict[str, str], owner: Owner | None) -> Object:
     return {"name": name, "labels": labels, **owners}
 
 
-def toleration_of(entry: str) -> Object:
+def _toleration_of(entry: str) -> Object:
     """Return an entry of ``tolerations`` as a pod has it."""
     taint = forms.toleration(entry)
     operator = {"operator": "Exists"} if taint.value is None else {"operator": "Equal", "value": taint.value}

@@ -7,11 +7,7 @@ from typing import Any
 
 from elastic_train.config.scheduler.kubernetes_template import WORKER
 from elastic_train.orchestrator.scheduler.kubernetes.objects import PARTS_LABEL
-from elastic_train.orchestrator.scheduler.queue import (
-    JobLook,
-    JobPhase,
-    QueueUnreachable,
-)
+from elastic_train.orchestrator.scheduler.queue import JobLook, JobPhase, QueueUnreachable
 
 Pod = Mapping[str, Any]
 
@@ -54,7 +50,9 @@ def _end_reason(pod: Pod) -> str:
     """How a pod has ended or is about to; empty: it has not."""
     name, status = pod["metadata"]["name"], pod.get("status", {})
     # A sidecar may end or restart while the worker runs.
-    workers = (container for container in _containers(status) if container.get("name", WORKER) == WORKER)
+    workers = (
+        container for container in status.get("containerStatuses", ()) if container.get("name", WORKER) == WORKER
+    )
     ended = [state for container in workers if (state := _terminated(container)) is not None]
     is_over = status.get("phase") in ("Failed", "Succeeded")
     is_deleted = "deletionTimestamp" in pod["metadata"]
@@ -79,7 +77,7 @@ def _pending_reason(pod: Pod) -> str:
     for condition in status.get("conditions") or ():
         if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
             return _joined(f"pod {name}", _joined(condition.get("reason"), condition.get("message")))
-    for container in (*status.get("initContainerStatuses", ()), *_containers(status)):
+    for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
         if waiting := container.get("state", {}).get("waiting"):
             return _joined(f"pod {name}", _joined(waiting.get("reason"), waiting.get("message")))
     return (
@@ -99,10 +97,6 @@ def _warning_of(pod: Pod) -> str:
             reason = _joined(condition.get("reason"), condition.get("message"))
             return _joined(f"pod {name} is not ready, so {node} may not be either", reason)
     return ""
-
-
-def _containers(status: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
-    yield from status.get("containerStatuses") or ()
 
 
 def _failed_inits(status: Mapping[str, Any]) -> Iterator[str]:
