@@ -220,33 +220,23 @@ class Connection:
                 self._connection = None
 
 
-@contextmanager
-def request(
+def request_json(
     address: str, target: str, token: str, *, timeout_s: float, body: object = None, tls: Tls | None = None
-) -> Iterator[HttpResponse]:
-    """Send a single request to ``address`` (``http://host:port``; with ``tls``: ``https://host:port``).
+) -> Any:
+    """Send a single request to ``address``, which is as for ``Connection``, and return the JSON response.
 
     Args:
         timeout_s: from connecting to the last byte of the response. The idle timeout is ten seconds.
         body: sent along as JSON, by POST; None: a GET.
 
     Raises:
-        RequestFailed: no connection, no response, an error status, or a timeout. Also wraps an OSError or ValueError
-            from the ``with`` block.
+        RequestFailed: no connection, no response, an error status, a timeout, or a response that is not JSON.
     """
     deadline = runtime.monotonic() + timeout_s
     with (
         Connection(address, token, tls=tls) as connection,
         connection.request(target, deadline=deadline, body=body) as response,
     ):
-        yield response
-
-
-def request_json(
-    address: str, target: str, token: str, *, timeout_s: float, body: object = None, tls: Tls | None = None
-) -> Any:
-    """Return the JSON response; arguments and errors as for ``request``."""
-    with request(address, target, token, timeout_s=timeout_s, body=body, tls=tls) as response:
         if response.length > _JSON_LIMIT:
             raise ValueError(f"an answer of {response.length} bytes, above the limit of {_JSON_LIMIT}")
         return parse_json(response.read(response.length))

@@ -341,7 +341,7 @@ class _Connections:
         """
         with self._changed:
             while len(self._unauthenticated) >= _MAX_UNAUTHENTICATED and not self._is_closed:
-                self._cut_off_oldest()
+                self.cut_off_oldest()
                 self._changed.wait()
             if not self._is_closed:
                 self._open.add(connection)
@@ -370,7 +370,9 @@ class _Connections:
     def cut_off_oldest(self) -> None:
         """Evict the oldest unauthenticated connection, if any."""
         with self._changed:
-            self._cut_off_oldest()
+            for connection in self._unauthenticated:
+                connection.cut_off()
+                return
 
     def cut_off_all(self) -> None:
         """Shut down all connections, and reject new ones."""
@@ -383,11 +385,6 @@ class _Connections:
     def wait_until_gone(self, timeout_s: float) -> None:
         with self._changed:
             self._changed.wait_for(lambda: not self._open, timeout_s)
-
-    def _cut_off_oldest(self) -> None:
-        for connection in self._unauthenticated:
-            connection.cut_off()
-            return
 
 
 class _RejectionLog:

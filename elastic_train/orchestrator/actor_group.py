@@ -292,15 +292,23 @@ class ReplicaActorGroup:
             await cancel_all(replies)
 
     async def _find_root_cause(self, replies: Sequence[asyncio.Future[Any]]) -> ReplicaFailure:
-        """Return the root cause among the hosts' failures.
+        """Return the root cause among the failures that arrive within ``_ROOT_CAUSE_WAIT_S``. One is there already.
 
         Raises:
             ReplicaActorLost: the root cause is a lost actor.
         """
-        root_cause = await _wait_for_root_cause(replies)
+        deadline = loop_time() + _ROOT_CAUSE_WAIT_S
+        while True:
+            failures = [_failure_in(reply) for reply in replies]
+            root_cause = min((failure for failure in failures if failure is not None), key=_doubt)
+            left_s = deadline - loop_time()
+            waiting = [reply for reply in replies if not reply.done()]
+            if _doubt(root_cause) == 0 or not waiting or left_s <= 0:
+                break
+            await asyncio.wait(waiting, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
         if isinstance(root_cause, ReplicaFailure):
             return root_cause
-        self._lost = self._handles[[_failure_in(reply) for reply in replies].index(root_cause)]
+        self._lost = self._handles[failures.index(root_cause)]
         raise root_cause
 
     async def _end_incarnation(self, failure: ReplicaFailure) -> None:
@@ -324,19 +332,6 @@ class ReplicaActorGroup:
     async def _close(self, handles: Sequence[ReplicaActorHandle], grace_s: float) -> None:
         closed = await asyncio.gather(*(handle.close(grace_s) for handle in handles))
         self._closed = [handle for handle, done in zip(handles, closed, strict=True) if done]
-
-
-async def _wait_for_root_cause(replies: Sequence[asyncio.Future[Any]]) -> ReplicaFailure | ReplicaActorLost:
-    """Return the root cause among the failures that arrive within ``_ROOT_CAUSE_WAIT_S``. One must be there already."""
-    deadline = loop_time() + _ROOT_CAUSE_WAIT_S
-    while True:
-        failures = [failure for reply in replies if (failure := _failure_in(reply)) is not None]
-        root_cause = min(failures, key=_doubt)
-        left_s = deadline - loop_time()
-        waiting = [reply for reply in replies if not reply.done()]
-        if _doubt(root_cause) == 0 or not waiting or left_s <= 0:
-            return root_cause
-        await asyncio.wait(waiting, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
 
 
 def _failure_in(reply: asyncio.Future[Any]) -> ReplicaFailure | ReplicaActorLost | None:

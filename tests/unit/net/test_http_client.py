@@ -11,7 +11,7 @@ from http import HTTPStatus
 import pytest
 
 from elastic_train.net import http_server
-from elastic_train.net.http_client import Connection, RequestFailed, request, request_json
+from elastic_train.net.http_client import Connection, RequestFailed, request_json
 from elastic_train.net.http_server import HttpRequest, TokenServer
 from tests.support.identities import TOKEN
 from tests.support.waiting import soon
@@ -263,13 +263,16 @@ def test_closing_from_another_thread_aborts_a_connect() -> None:
     ["", "nonsense", "127.0.0.1:80", "http://", "http://127.0.0.1", "http://127.0.0.1:x", "ftp://a:1", "http://["],
 )
 def test_an_invalid_address_fails_the_request(address: str) -> None:
-    with pytest.raises(RequestFailed), request(address, "/", TOKEN, timeout_s=TIMEOUT_S):
-        pass
+    with pytest.raises(RequestFailed):
+        request_json(address, "/", TOKEN, timeout_s=TIMEOUT_S)
 
 
 def test_read_into_fills_the_given_buffer(echo: EchoServer) -> None:
     target = bytearray(b"." * 8)
-    with request(echo.address, "/abc", TOKEN, timeout_s=TIMEOUT_S) as response:
+    with (
+        Connection(echo.address, TOKEN) as connection,
+        connection.request("/abc", deadline=time.monotonic() + TIMEOUT_S) as response,
+    ):
         assert response.length == 6
         response.read_into(memoryview(target)[1:3])
         response.read_into(memoryview(target)[3:7])

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from elastic_train.config.scheduler.slurm_schema import SlurmConfig
@@ -132,18 +132,15 @@ def _common_options(settings: SlurmConfig) -> dict[str, str]:
 def _script(
     options: Mapping[str, str], flags: Sequence[str], extra: Sequence[str], setup: Sequence[str], command: Sequence[str]
 ) -> str:
-    return "\n".join(_lines(options, flags, extra, setup, command)) + "\n"
-
-
-def _lines(
-    options: Mapping[str, str], flags: Sequence[str], extra: Sequence[str], setup: Sequence[str], command: Sequence[str]
-) -> Iterator[str]:
-    yield "#!/bin/bash"
-    yield from (f"#SBATCH --{name}={_quote_value(value)}" for name, value in options.items() if value)
-    yield from (f"#SBATCH --{flag}" for flag in flags)
-    yield from (f"#SBATCH {_quote_option(option)}" for option in extra)
-    yield from setup
-    yield f"exec {shlex.join(command)}"
+    lines = [
+        "#!/bin/bash",
+        *(f"#SBATCH --{name}={_quote_value(value)}" for name, value in options.items() if value),
+        *(f"#SBATCH --{flag}" for flag in flags),
+        *(f"#SBATCH {_quote_option(option)}" for option in extra),
+        *setup,
+        f"exec {shlex.join(command)}",
+    ]
+    return "\n".join(lines) + "\n"
 
 
 def _quote_option(option: str) -> str:
