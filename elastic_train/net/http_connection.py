@@ -90,10 +90,7 @@ class HttpConnection:
         if self._is_cut_off:
             raise ConnectionAbortedError("it was cut off")
         if error_code == errno.EINPROGRESS:
-            poller = select.poll()
-            poller.register(self._socket, select.POLLOUT)
-            if not poller.poll(max(0.0, min(deadline - runtime.monotonic(), idle_s)) * 1000):
-                raise TimeoutError("timed out")
+            self._wait_until_writable(min(deadline, runtime.monotonic() + idle_s))
             error_code = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if error_code:
             raise OSError(error_code, os.strerror(error_code))

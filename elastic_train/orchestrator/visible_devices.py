@@ -72,21 +72,18 @@ def find(
     variable = "HIP_VISIBLE_DEVICES" if is_amd else _NVIDIA
     if (torch_version or version("torch")).endswith("+cpu"):
         return Accelerators(variable, ())
+    rocr_ids = _parse_ids(environ[_ROCR]) if is_amd and _ROCR in environ else None
     # HIP reads CUDA's variable if its own is not set.
     for name in (variable, _NVIDIA):
         if name in environ:
             ids = _parse_ids(environ[name])
-            if is_amd and _ROCR in environ:
+            if rocr_ids is not None:
                 # Batch systems set both to the same numbers, although HIP counts among those that ROCr has left.
-                rocr_ids = _numbered(len(_parse_ids(environ[_ROCR])))
-                ids = (
-                    rocr_ids
-                    if ids == _parse_ids(environ[_ROCR])
-                    else tuple(device for device in ids if device in rocr_ids)
-                )
+                left = _numbered(len(rocr_ids))
+                ids = left if ids == rocr_ids else tuple(device for device in ids if device in left)
             return Accelerators(variable, ids)
-    if is_amd and _ROCR in environ:
-        return Accelerators(variable, _numbered(len(_parse_ids(environ[_ROCR]))))
+    if rocr_ids is not None:
+        return Accelerators(variable, _numbered(len(rocr_ids)))
     count = sum(1 for node in nodes.glob("*") if _is_gpu(node)) if is_amd else len(list(devices.glob(_NVIDIA_DEVICES)))
     return Accelerators(variable, _numbered(count))
 
