@@ -241,7 +241,8 @@ def _write_hf(folder: Path) -> list[str]:
         with stderr_to(folder / "logs" / "controller.log"):
             return write_weights(folder, folder / "hf")
     except (EnvironmentProblem, StoreRefused, OSError) as problem:
-        click.echo(f"{PROGRAM}: {problem}; to try again: {command_line('export', folder, '--out', 'DIR')}", err=True)
+        again = command_line("export", folder, "--out", folder / "hf")
+        click.echo(f"{PROGRAM}: {problem}; to try again: {again}", err=True)
         return []
 
 

@@ -55,9 +55,16 @@ def refused_by_accelerators(config: RunConfig) -> Iterator[Problem]:
         keys = ("parallelism.enable_async_tensor_parallel", "parallelism.tensor_parallel_degree")
         yield Problem(
             (*keys, "orchestrator.hosts_per_replica"),
-            f"{setting_text(config, keys[0])} shares memory among the accelerators of one host, but "
+            f"{setting_text(config, keys[0])} shares memory among the GPUs of one host, but "
             f"{setting_text(config, keys[1])} does not divide a host's {on_host} ranks: change one of them",
         )
+
+
+def gpu_compiler(config: RunConfig) -> str:
+    """Return ``compile.backend``, or the default if that cannot compile the flex attention of a GPU."""
+    compiler = config.compile
+    compiles_flex = compiler.enable and "model" in compiler.components and not is_wrapped(config.model)
+    return "inductor" if compiles_flex and compiler.backend not in _FLEX_COMPILERS else compiler.backend
 
 
 def shared_torch_note(config: RunConfig) -> str:
@@ -72,7 +79,7 @@ def shared_torch_note(config: RunConfig) -> str:
     finding = f"this environment has torch {build}, and the ranks will fail if the hosts share it"
     alternative = "or name the hosts' own environment in scheduler.python"
     if build.endswith("+cpu"):
-        asks = f"{setting_text(config, key)} asks for accelerators"
+        asks = f"{setting_text(config, key)} asks for GPUs"
         return f"{asks}, but {finding}: install a build for them, {alternative}"
     # PyPI's build for CUDA names no platform, and neither do some builds for ROCm.
     platform = build.partition("+")[2]
@@ -101,21 +108,14 @@ def _attention(config: RunConfig) -> Iterator[Problem]:
         if width < _SMALLEST_HEAD:
             yield Problem(
                 (*keys.split(" + "), "model.n_heads", "model.dim"),
-                f"{keys} = {width} is too small for an accelerator's attention: make it {_SMALLEST_HEAD} at least",
+                f"{keys} = {width} is too small for a GPU's attention: make it {_SMALLEST_HEAD} at least",
             )
-    compiler = config.compile
-    if compiler.enable and "model" in compiler.components and compiler.backend not in _FLEX_COMPILERS:
-        yield Problem(
-            ("compile.backend",),
-            f"{setting_text(config, 'compile.backend')} cannot compile an accelerator's attention: use "
-            + " or ".join(f'"{name}"' for name in _FLEX_COMPILERS),
-        )
 
 
 def _experts(config: RunConfig) -> Iterator[Problem]:
     setting = partial(setting_text, config)
     shape, degrees = shape_of(config.model), config.parallelism
-    needs = "which the experts need on an accelerator"
+    needs = "which the experts need on a GPU"
     if shape.dim % _ROW_MULTIPLE:
         yield Problem(("model.dim",), f"model.dim = {shape.dim} is not divisible by {_ROW_MULTIPLE}, {needs}")
     # Expert parallelism keeps each expert whole.
@@ -129,6 +129,6 @@ def _experts(config: RunConfig) -> Iterator[Problem]:
     if (per_rank := shape.experts // degrees.expert_parallel_degree) > _MOST_EXPERTS:
         yield Problem(
             ("model.num_experts", "parallelism.expert_parallel_degree"),
-            f"model.num_experts = {shape.experts} gives a rank {per_rank} experts, and an accelerator computes "
+            f"model.num_experts = {shape.experts} gives a rank {per_rank} experts, and a GPU computes "
             f"{_MOST_EXPERTS} at most: raise parallelism.expert_parallel_degree",
         )

@@ -14,6 +14,7 @@ from operator import and_
 from types import MappingProxyType
 from typing import Any
 
+from elastic_train.config.accelerator_limits import gpu_compiler
 from elastic_train.config.engines import EngineTraits, engines_text
 from elastic_train.config.keys import Problem, changed, keys, setting_text, value_of, value_text
 from elastic_train.config.model.flavors import FLAVORS
@@ -356,6 +357,11 @@ def notes(config: RunConfig) -> Iterator[str]:
         yield (
             f"activation_checkpoint.selective_ac_option = {value_text(option)}: "
             'torchtitan no longer counts layers, so "op" holds; results are the same, memory differs'
+        )
+    if (compiler := gpu_compiler(config)) != config.compile.backend:
+        yield (
+            f'{setting_text(config, "compile.backend")} cannot compile the attention on a GPU, so there "{compiler}" '
+            "is used; to compile nothing, set compile.enable = false"
         )
     diloco = config.diloco
     if diloco.traits.averages_gradients and diloco.grace_s is not None:

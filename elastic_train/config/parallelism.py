@@ -242,12 +242,12 @@ def machine_problem(config: RunConfig, *, accelerated: bool) -> str:
         return "; ".join(problems)
     if not accelerated and degrees.context_parallel_degree > 1:
         return (
-            f"{setting_text(config, 'parallelism.context_parallel_degree')} needs accelerators: torch has "
+            f"{setting_text(config, 'parallelism.context_parallel_degree')} needs GPUs: torch has "
             "no attention on a CPU that shares a sequence; set it to 1"
         )
     if not accelerated and degrees.enable_async_tensor_parallel and degrees.tensor_parallel_degree > 1:
         return (
-            "parallelism.enable_async_tensor_parallel = true needs accelerators that reach each other's memory; leave "
+            "parallelism.enable_async_tensor_parallel = true needs GPUs that reach each other's memory; leave "
             "it at false"
         )
     file = degrees.pipeline_parallel_schedule_csv

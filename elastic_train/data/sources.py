@@ -22,6 +22,7 @@ from elastic_train.data.files.conversations import (
     CHAT_COLUMN,
     holds_conversations,
     quotes_conversations,
+    quoting_fault,
     read_conversations,
 )
 from elastic_train.data.files.folder_layout import choose_files, refuse_lone_index
@@ -29,7 +30,7 @@ from elastic_train.data.files.folder_listing import DataFile, is_token_file, lis
 from elastic_train.data.files.formats import SUFFIXES, TABLES, FileKind, check_encodings, is_binary, kind_of
 from elastic_train.data.files.ranges import location_of
 from elastic_train.data.files.text_json_and_csv import Record, read_csv, read_json, read_text
-from elastic_train.data.files.token_formats import describe, is_companion, is_long_text
+from elastic_train.data.files.token_formats import describe, is_companion
 from elastic_train.data.selection import EVERYTHING, TEXT_COLUMN, VALIDATION, Selection, listed
 from elastic_train.data.tokenization.tokenizer import stored_template
 from elastic_train.storage.store_path import Location, StorePath, StoreRefused, is_url, without_secrets
@@ -166,7 +167,10 @@ def _lacks_template(hf_assets_path: str) -> bool:
 
 
 def _quotes_conversations(source: Source) -> bool:
-    """Return whether the column has conversations as strings, which can also be trained on as they are."""
+    """Return whether the column may have conversations as strings, which can also be trained on as they are."""
+    if source.kind == "hub":
+        # Its records are not read before the start.
+        return source.selection.column == CHAT_COLUMN
     has_column = source.kind in _WITH_COLUMNS and source.selection.column != TEXT_COLUMN
     return has_column and quotes_conversations(spread_files(source, _CHECKED_FILES), source.kind, source.selection)
 
@@ -175,6 +179,13 @@ def plain_json_warning(source: Source) -> str:
     """Return a warning if the JSON of conversations is read as plain text; else nothing."""
     if source.is_chat or not _quotes_conversations(source):
         return ""
+    if source.kind == "hub":
+        return (
+            f'{source.subject} is read as plain text, which fails if its column "{CHAT_COLUMN}" has lists: '
+            "conversations need a chat template, so set model.hf_assets_path to the tokenizer of a chat model"
+        )
+    if fault := quoting_fault(spread_files(source, _CHECKED_FILES), source.kind, source.selection):
+        return f"{source.subject} is trained on as plain text. If its first record is meant as a conversation: {fault}"
     return (
         f"{source.subject} has the JSON of conversations, which is trained on as plain text: to train on the answers, "
         "begin a run with a tokenizer that has a chat template"
@@ -339,7 +350,7 @@ def _with_column(source: Source) -> Source:
         messages = replace(source.selection, column=CHAT_COLUMN)
         if holds_conversations(paths, source.kind, messages):
             return replace(source, selection=messages, is_chat=True)
-    return replace(source, is_chat=bool(is_chat))
+    return replace(source, is_chat=bool(is_chat) and not quoting_fault(paths, source.kind, source.selection))
 
 
 def _check_selection(source: Source) -> None:
@@ -422,7 +433,7 @@ def _find_file(dataset: str, path: Location, selection: Selection) -> Source:
         stem = path.name.removesuffix(path.suffix)
         beside = (path.parent / stem, path.parent / f"{stem}.bin")
         path = next((candidate for candidate in beside if is_token_file(candidate.name) and candidate.is_file()), path)
-    kind: FileKind | None = "tokens" if is_token_file(path.name) and not is_long_text(path) else kind_of(path.name)
+    kind: FileKind | None = "tokens" if is_token_file(path.name) else kind_of(path.name)
     # Reading a pipe would wait, and take its beginning away.
     if kind is None and (not path.is_file() or is_binary(path)):
         raise EnvironmentProblem(

@@ -289,8 +289,8 @@ def watch(run_dir: Path, *, verbose: bool = False, console: Console | None = Non
     view.run_state, bookmark = load_state_before_tail(folder, RunState)
     view.run_state.read_from = str(folder)
     log = RunLog(folder, on_event=view.on_event, on_metrics=view.on_metrics, after=bookmark)
-    # Read the past before the view starts, so that it is not replayed on the screen.
-    log.read()
+    # Read the past before the view starts, so that it is not replayed on the screen. A pipe gets it, so sort it.
+    log.read_by_time(log.size(), lead_s=0.0)
     lineage.complete(view.run_state)
     with view:
         gone = _follow(folder, view, log)

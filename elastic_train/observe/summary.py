@@ -154,7 +154,7 @@ def _path_lines(run_state: RunState) -> list[str]:
         return [*lines, "this run saved no checkpoint of its training"] if run_state.tokens_committed else lines
     lines.append(checkpoint_line(run_state))
     if folder and run_state.status == "succeeded":
-        lines.append(f"to use the model: elastic-train export {shlex.quote(folder)} --out DIR")
+        lines.append(f"to use the model: elastic-train export {shlex.join([folder, '--out', f'{folder}/export'])}")
     return lines
 
 

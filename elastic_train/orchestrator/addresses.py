@@ -145,7 +145,7 @@ def await_lighthouse(
     deadline, reported = clock.monotonic() + timeout_s, ""
     while address and (problem := lighthouse_problem(address)):
         if clock.monotonic() + _RETRY_S >= deadline:
-            return [f"the replicas will wait for their Lighthouse, because {problem}"]
+            return [f"the replicas will wait for the sync coordinator, because {problem}"]
         if not reported:
             progress(reported := f"waiting up to {timeout_s:g} s, because {problem}")
         sleep(_RETRY_S)

@@ -51,7 +51,8 @@ class Subject:
     def of_config(cls, config: RunConfig) -> Self:
         """Describe a run that begins at step 0."""
         validation = config.validation
-        held_out = f"{100 * validation.holdout:g} % of the documents" if validation.enable else ""
+        # How much the data can spare is known only later, and a note tells it.
+        held_out = "part of the data, if there is enough" if validation.enable else ""
         if names_held_out_data(config):
             held_out = _dataset(validation.dataset, validation.dataset_path)
         return cls(

@@ -60,14 +60,14 @@ class RunLog:
                 self._dispatch(file_index, record, end)
         return self._bookmark.offsets != before
 
-    def read_by_time(self, until: int) -> None:
-        """Pass on records in the order of time, until the offsets add up to `until`."""
+    def read_by_time(self, until: int, lead_s: float = SET_BACK_S) -> None:
+        """Pass on records by time, with events `lead_s` ahead of steps, until the offsets add up to `until`."""
         streams, offsets = [self._records(_EVENTS), self._records(_METRICS)], self._bookmark.offsets
         heads = [next(stream, None) for stream in streams]
         while offsets[_EVENTS] + offsets[_METRICS] < until:
             event, step = heads
             # The step of a new incarnation must not overtake the failure of the one before.
-            is_step_due = step is not None and (event is None or _time(step[0]) + SET_BACK_S < _time(event[0]))
+            is_step_due = step is not None and (event is None or _time(step[0]) + lead_s < _time(event[0]))
             file_index = _METRICS if is_step_due else _EVENTS
             if (head := heads[file_index]) is None:
                 return

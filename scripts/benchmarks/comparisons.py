@@ -15,7 +15,6 @@ import click
 
 from scripts.faults.faulted_run import Target, make_target
 from scripts.testbed.command_line import FAILED, PASSED
-from scripts.testbed.launched_run import merged_flags
 
 RUN_DIR = click.option(
     "--run_dir", type=click.Path(path_type=Path), help="Folder of the runs. [default: a new one in outputs/]"
@@ -79,7 +78,7 @@ def timed_target(config: str, flags: Sequence[str], defaults: Mapping[str, objec
         ConfigError: the config or a flag is wrong.
     """
     fixed = as_flags({**_FIXED, "debug.seed": seed})
-    return make_target(config, merged_flags(*as_flags({**_SIZES, **defaults}), *flags, *fixed))
+    return make_target(config, [*as_flags({**_SIZES, **defaults}), *flags, *fixed])
 
 
 def arms_option(arms: Sequence[str]) -> Callable[[Any], Any]:

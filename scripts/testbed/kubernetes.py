@@ -34,7 +34,6 @@ import psutil
 from scripts.testbed import kubernetes_machine as machine
 from scripts.testbed.kubernetes_machine import MASTER, wait_for
 from scripts.testbed.kubernetes_programs import IMAGE, ClusterFailed, NoCluster, install, require, run, search_path
-from scripts.testbed.launched_run import merged_flags
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 
@@ -184,7 +183,7 @@ class KubernetesTestbed:
     def train(self, config: str | Path, *flags: str, namespace: str = "train", restricted: bool = False) -> str:
         """Start a run by ``elastic-train manifests`` and ``kubectl apply``. Returns kubectl's output."""
         testbed_flags = ("--existing_namespace", *self.run_flags(namespace, restricted=restricted))
-        command = (sys.executable, "-m", "elastic_train", "manifests", config, *merged_flags(*testbed_flags, *flags))
+        command = (sys.executable, "-m", "elastic_train", "manifests", config, *testbed_flags, *flags)
         return self.kubectl("apply", "--filename=-", text=run(*command))
 
     def _claim(self, namespace: str, folder: Path) -> str:

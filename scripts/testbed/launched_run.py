@@ -23,18 +23,6 @@ def config_path(config: str) -> Path:
     return path if path.exists() else ROOT / "configs" / config
 
 
-def merged_flags(*words: str) -> list[str]:
-    """Flags with their values, without those that a later one overrides. The run would have a note on each."""
-    flags: dict[str, list[str]] = {}
-    name = ""
-    for word in words:
-        if word.startswith("--"):
-            name = word.partition("=")[0].replace("-", "_")
-            flags.pop(name, None)
-        flags.setdefault(name, []).append(word)
-    return [word for flag in flags.values() for word in flag]
-
-
 class LaunchedRun(MarkedProcess):
     """One ``elastic-train run`` in a process of its own; leaving the context ends whatever is left of it."""
 
@@ -64,7 +52,7 @@ class LaunchedRun(MarkedProcess):
             "elastic_train",
             "run",
             str(config_path(config)),
-            *merged_flags("--run_dir", str(run_dir), *(() if Path(config).exists() else WITHOUT_HOLDOUT), *flags),
+            *("--run_dir", str(run_dir), *(() if Path(config).exists() else WITHOUT_HOLDOUT), *flags),
         ]
         super().__init__([*prefix, *command], console or run_dir.parent / f"{run_dir.name}.console")
 

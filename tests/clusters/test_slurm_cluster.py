@@ -28,7 +28,7 @@ from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, Job
 from elastic_train.orchestrator.scheduler.slurm.queue import SlurmQueue
 from scripts.testbed import slurm_programs
 from scripts.testbed.kubernetes_programs import ClusterFailed
-from scripts.testbed.launched_run import LaunchedRun, config_path, merged_flags
+from scripts.testbed.launched_run import LaunchedRun, config_path
 from scripts.testbed.slurm import NODES, SlurmTestbed, TestbedFailed
 from tests.support import own_model
 from tests.support.controller_jobs import kill_controller, last_commit
@@ -368,9 +368,7 @@ def test_a_controller_whose_time_is_over_or_that_is_killed_is_queued_again_and_g
     slurm: SlurmTestbed, tmp_path: Path
 ) -> None:
     run_dir = tmp_path / "run"
-    flags = merged_flags(
-        *RUN, "--checkpoint.enable", "false", "--run_dir", str(run_dir), *in_apptainer(tmp_path / "image")
-    )
+    flags = (*RUN, "--checkpoint.enable", "false", "--run_dir", str(run_dir), *in_apptainer(tmp_path / "image"))
     command = [sys.executable, "-m", "elastic_train", "submit", str(config_path("llama3_tiny.toml")), *flags]
     submitted = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert submitted.returncode == 0, submitted.stderr
@@ -415,7 +413,7 @@ def test_a_controller_whose_time_is_over_or_that_is_killed_is_queued_again_and_g
 @pytest.mark.extended
 def test_the_users_code_reaches_the_nodes(slurm: SlurmTestbed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config, run_dir = own_model.enter_copy(tmp_path, monkeypatch), tmp_path / "run"
-    flags = merged_flags(*RUN, *own_model.THROUGH_A_KILL, "--run_dir", str(run_dir))
+    flags = (*RUN, *own_model.THROUGH_A_KILL, "--run_dir", str(run_dir))
     subprocess.run([sys.executable, "-P", "-m", "elastic_train", "submit", config, *flags], timeout=120, check=True)
     wait_for_event(run_dir, "run_started")
     own_model.spoil_module(config)

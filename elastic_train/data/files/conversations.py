@@ -41,6 +41,11 @@ def is_conversation(value: Any, column: str) -> bool:
     return isinstance(value, list) and (column == CHAT_COLUMN or any(isinstance(item, dict) for item in value))
 
 
+def is_text(value: Any) -> bool:
+    """Return whether a value is a string that does not begin as a conversation, or null, which is an empty text."""
+    return value is None or (isinstance(value, str) and not _BEGINS.match(value))
+
+
 def conversation_text(value: Any) -> str:
     """Return the stored form of a conversation: a list of messages, or the JSON of one.
 
@@ -142,6 +147,16 @@ def holds_conversations(paths: Sequence[Location], kind: str, selection: Selecti
 def quotes_conversations(paths: Sequence[Location], kind: str, selection: Selection) -> bool:
     """Return whether the first value of the selected column is a conversation in a string, and not a list."""
     return bool(holds_conversations(paths, kind, selection)) and isinstance(_first_value(paths, kind, selection), str)
+
+
+def quoting_fault(paths: Sequence[Location], kind: str, selection: Selection) -> str:
+    """Return why the first value, a string that looks like a conversation, is none; else an empty string."""
+    try:
+        if quotes_conversations(paths, kind, selection):
+            conversation_text(_first_value(paths, kind, selection))
+    except ValueError as error:
+        return str(error)
+    return ""
 
 
 def _first_value(paths: Sequence[Location], kind: str, selection: Selection) -> Any:

@@ -49,7 +49,6 @@ _NUMPY_HEADER = re.compile(
     rb"'shape': \((?P<shape>(?:\d{1,19}L?(?:, ?|(?=\)))){0,32})\),? ?\} *\n"
 )
 _HEAD_BYTES = 4096
-_ERROR_PAGE_BYTES = 1 << 18
 _AGAIN = "download or copy it again"
 _LEAVE_OUT = "remove it, or select the token files with dataset_files"
 
@@ -171,12 +170,6 @@ def _open_file(path: Location) -> Iterator[_Opened]:
             yield _Opened(path, read, size, head)
     except OSError as error:
         raise EnvironmentProblem(f"{path} cannot be read ({error.strerror}): check its path and rights") from error
-
-
-def is_long_text(path: Location) -> bool:
-    """Return whether a file with the suffix of token files is a text. A short one is more likely a failed download."""
-    with _open_file(path) as file:
-        return file.size > _ERROR_PAGE_BYTES and _is_text(file.head)
 
 
 def _describe(path: Location) -> TokenFile | _Bare:

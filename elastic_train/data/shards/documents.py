@@ -11,7 +11,8 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice, pairwise
+from functools import cached_property
+from itertools import accumulate, islice, pairwise
 from typing import Any, NamedTuple, TypeAlias
 
 import datasets
@@ -19,7 +20,7 @@ import numpy as np
 import pyarrow as pa
 
 from elastic_train.data import read_monitor
-from elastic_train.data.files.conversations import conversation_text
+from elastic_train.data.files.conversations import conversation_text, is_text
 from elastic_train.data.hub import FIRST_PAUSE_S, read_with_retries, reason_of
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.selection import EVERYTHING, Selection
@@ -246,6 +247,7 @@ class Documents:
         is_chat: bool = False,
         is_held_out: Callable[[str], bool] | None = None,
         seed: int | None = None,
+        readers: int = 0,
         patient: bool = True,
         first_pause_s: float = FIRST_PAUSE_S,
     ) -> None:
@@ -257,6 +259,7 @@ class Documents:
             is_chat: whether that text is a list of messages.
             is_held_out: says of a text that its document is skipped.
             seed: shuffles a streamed dataset; None: it comes in the order of its files.
+            readers: how many the run began with. A stream that is too small to shuffle among them is not shuffled.
             patient, first_pause_s: retry settings for a streamed dataset (``hub.read_with_retries``).
         """
         self.virtual_shards = virtual_shards
@@ -268,6 +271,7 @@ class Documents:
         self._is_chat = is_chat
         self._is_held_out = is_held_out
         self._seed = seed
+        self._readers = readers
         self._retry = {"patient": patient, "first_pause_s": first_pause_s}
         streamed = data.num_shards if isinstance(data, datasets.IterableDataset) else virtual_shards
         self._reads_all = streamed < virtual_shards if seed is None else _reads_all_files(streamed, virtual_shards)
@@ -284,6 +288,16 @@ class Documents:
         """The number of documents; None for a streamed dataset."""
         return len(self._data) if isinstance(self._data, datasets.Dataset) else None
 
+    @cached_property
+    def _is_tiny(self) -> bool:
+        """Whether shards share files, each with fewer rows than readers. Shuffled, a reader might get none of them."""
+        data = _StreamedData(self._data, self._name, self._retry)
+        if self._readers <= 1 or data.files >= self.virtual_shards:
+            return False
+        return all(
+            rows < self._readers for file in range(data.files) for rows in accumulate(map(len, data.tables(file)))
+        )
+
     def epochs(self, position: ShardPosition) -> float:
         """Return how often a shard at this position has been read, by its completed files or documents."""
         if self.count is not None:
@@ -298,7 +312,7 @@ class Documents:
             first = index * size + min(index, more)
             return _StoredShard(self._data, range(first, first + size + (index < more)), self._document)
         data = _StreamedData(self._data, self._name, self._retry)
-        if self._seed is not None:
+        if self._seed is not None and not self._is_tiny:
             return _ShuffledStream(data, self._document, index=index, shards=self.virtual_shards, seed=self._seed)
         if self._data.num_shards >= self.virtual_shards:
             return _StreamedShard(data, range(index, self._data.num_shards, self.virtual_shards), self._document)
@@ -328,7 +342,8 @@ class Documents:
         if not read_monitor.begin_record(name):
             return Document(at, name, None)
         text = self._text(record)
-        if self._is_chat:
+        # Only the column's name says that a stream has conversations. It may have plain texts.
+        if self._is_chat and not is_text(text):
             try:
                 text = conversation_text(text)
             except ValueError as error:

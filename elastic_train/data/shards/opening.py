@@ -168,6 +168,7 @@ def open_documents(source: Source, virtual_shards: int, *, patient: bool = True)
         is_chat=source.is_chat and source.is_streamed,
         is_held_out=holdout.holds if holdout.share else None,
         seed=source.seed,
+        readers=source.first_readers,
         patient=patient,
     )
 

@@ -22,6 +22,7 @@ from torchtitan.tools.profiler import Profiler
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import ActivationCheckpointConfig, ConfigError, ModelConfig, RunConfig
+from elastic_train.config.accelerator_limits import gpu_compiler
 from elastic_train.config.derived import init_timeout_s, loss_chunks
 from elastic_train.config.model.schema import is_wrapped, shape_of
 from elastic_train.config.optimizer_checks import rounds_stochastically
@@ -109,7 +110,7 @@ def translate(
         compile=CompileConfig(
             enable=config.compile.enable,
             components=list(config.compile.components),
-            backend=config.compile.backend,
+            backend=config.compile.backend if on_cpu else gpu_compiler(config),
             enable_async_tensor_parallel=parallelism.enable_async_tensor_parallel,
         ),
         comm=CommConfig(

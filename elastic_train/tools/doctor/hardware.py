@@ -62,16 +62,14 @@ def judge_accelerators(accelerators: Accelerators, probe: Probe, config: RunConf
         yield error(reason)
     if len(seen) < len(accelerators.ids):
         yield error(
-            f"torch sees {len(seen)} of {len(accelerators.ids)} accelerators "
+            f"torch sees {len(seen)} of {len(accelerators.ids)} GPUs "
             f"({accelerators.variable}, or the kernel's devices)",
             f"this torch is built for {probe.build}: install the build that fits the driver, and check whether other "
             "tools (nvidia-smi, rocm-smi) see them",
         )
     if not seen:
         if is_local and config is not None and config.diloco.backend == "nccl":
-            yield error(
-                'none, but diloco.backend = "nccl"', 'use "auto" or "gloo", or run where there are accelerators'
-            )
+            yield error('none, but diloco.backend = "nccl"', 'use "auto" or "gloo", or run where there are GPUs')
         elif config is None or is_local:
             yield ok("none: a run on this machine trains on its CPU")
         else:
@@ -138,7 +136,7 @@ def judge_device(config: RunConfig | None, probe: Probe) -> Iterator[Finding]:
     text = f"a rank needs about {messages.size(needed)}"
     if not probe.accelerators:
         if config.scheduler.kind not in ON_THIS_MACHINE:
-            yield ok(f"{text} on its accelerator")
+            yield ok(f"{text} on its GPU")
         return
     device_bytes = min(accelerator.memory for accelerator in probe.accelerators)
     remedy = (
@@ -146,7 +144,7 @@ def judge_device(config: RunConfig | None, probe: Probe) -> Iterator[Finding]:
         '"full"), or lower training.local_batch_size or training.seq_len'
     )
     if needed > device_bytes:
-        text = f"{text}, and an accelerator here has {messages.size(device_bytes)}"
+        text = f"{text}, and a GPU here has {messages.size(device_bytes)}"
         yield error(text, remedy) if config.scheduler.kind in ON_THIS_MACHINE else warning(text, remedy)
     elif needed > _TIGHT * device_bytes:
         yield warning(f"{text} of {messages.size(device_bytes)}, which is tight for an estimate", remedy)

@@ -122,7 +122,7 @@ def run_probe(within_s: float) -> Probe:
     Raises:
         ProbeFailed: it timed out or crashed.
     """
-    purpose = "imports the libraries and lists accelerators"
+    purpose = "imports the libraries and lists the GPUs"
     with Helper(f"{__name__}:probe_in_helper", purpose, raises=ProbeFailed, on_output=logger.debug) as helper:
         helper.send()
         probe: Probe = helper.receive(timeout_s=within_s)

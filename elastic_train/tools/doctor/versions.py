@@ -85,7 +85,7 @@ def judge_libraries(libraries: Sequence[Requirement], versions: Mapping[str, str
 def _install_advice(library: Requirement) -> str:
     if library.name == "torch":
         # pip would take PyPI's build for CUDA, in place of one for another accelerator or from a vendor.
-        return f"install a torch{library.specifier} that is built for this machine's accelerator"
+        return f"install a torch{library.specifier} that is built for this machine's GPU"
     return f"pip install '{library.name}{library.specifier}'"
 
 

@@ -208,7 +208,7 @@ def table(settings: Sequence[SweepSetting], recommendation: Recommendation | Non
     results_table.add_column("")
     for name in short_names(keys):
         results_table.add_column(name, justify="right")
-    for name in ("loss", "in time", "tokens", "tokens/s", "bytes/token", "sync+wait", "efficiency", "failures", "wall"):
+    for name in ("loss", "in time", "tokens", "tokens/s", "bytes/token", "sync+wait", "efficiency", "restarts", "wall"):
         results_table.add_column(name, justify="right", no_wrap=True)
     time_s = least_time(settings) if settings else 0.0
     for setting in settings:

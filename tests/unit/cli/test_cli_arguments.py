@@ -235,7 +235,7 @@ def test_failed_hf_export_does_not_fail_the_run(call, config, monkeypatch, tmp_p
     stand_in(monkeypatch, "elastic_train.replica.weights.export", export=export)
     # It would leave a handler behind that writes to what pytest has closed.
     monkeypatch.setattr(train_commands, "stderr_to", nullcontext)
-    message = f"elastic-train: no space left; to try again: elastic-train export {tmp_path} --out DIR\n"
+    message = f"elastic-train: no space left; to try again: elastic-train export {tmp_path} --out {tmp_path}/hf\n"
     assert call("run", config, "--checkpoint.last_save_in_hf", "true") == (0, "", message)
 
 

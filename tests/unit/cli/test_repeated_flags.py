@@ -12,7 +12,6 @@ from elastic_train.cli.config_flags import ConfigOption
 from elastic_train.config import Loaded
 from elastic_train.config.keys import value_of
 from elastic_train.tools.sweep import sweep_command
-from scripts.testbed.launched_run import merged_flags
 
 OPTIONS = [
     (name, option)
@@ -115,8 +114,3 @@ def test_init_takes_the_last_selection_unless_each_dataset_has_one(call, data):
     text = Path("my_run.toml").read_text()
     assert (code, text.count('split = "last"'), "first" in text) == (0, data.count("--data"), False)
     assert err == "note: --split is given twice, and the last value counts: last\n"
-
-
-def test_scripts_merge_their_flags_so_that_the_last_holds():
-    words = ["--a.b_c", "1", "--on", "--x=1", "--y", "-1", "--a.b-c", "2", "--x", "3"]
-    assert merged_flags(*words) == ["--on", "--y", "-1", "--a.b-c", "2", "--x", "3"]

@@ -3,7 +3,12 @@
 import pytest
 
 from elastic_train.config import EnvironmentProblem, RunConfig, accelerator_limits, load_config
-from elastic_train.config.accelerator_limits import accelerator_problem, refused_by_accelerators, shared_torch_note
+from elastic_train.config.accelerator_limits import (
+    accelerator_problem,
+    gpu_compiler,
+    refused_by_accelerators,
+    shared_torch_note,
+)
 from elastic_train.config.model.flavors import FLAVORS
 from elastic_train.config.parallelism import machine_problem
 from elastic_train.orchestrator.scheduler import check_scheduler
@@ -27,7 +32,6 @@ def loaded(flags: dict[str, str]) -> RunConfig:
         ({"model.n_heads": "8", "model.n_kv_heads": "8"}, "model.head_dim = 8 is too small"),
         ({"model.name": "deepseek_v3", "model.v_head_dim": "8"}, "model.v_head_dim = 8 is too small"),
         ({"model.name": "deepseek_v3", "model.head_dim": "6"}, "qk_rope_head_dim = 14 is too small"),
-        ({"compile.enable": "true", "compile.backend": "eager"}, 'compile.backend = "eager" cannot compile'),
         (EXPERTS | {"model.dim": "68", "model.head_dim": "16"}, "model.dim = 68 is not divisible by 8"),
         (EXPERTS | {"model.moe_hidden_dim": "60"}, "model.moe_hidden_dim = 60 is not divisible by 8"),
         (EXPERTS | TENSOR | {"model.moe_hidden_dim": "24"}, "model.moe_hidden_dim = 24 is not divisible by 16"),
@@ -79,7 +83,7 @@ def install_torch(monkeypatch: pytest.MonkeyPatch, version: str, requirements: l
 @pytest.mark.parametrize(
     ("flags", "version", "reason"),
     [
-        (SLURM, "2.14.1+cpu", "gpus_per_node = 1 asks for accelerators"),
+        (SLURM, "2.14.1+cpu", "gpus_per_node = 1 asks for GPUs"),
         (SLURM | {"diloco.backend": "nccl"}, "2.13.0", "needs torch 2.14"),
         (SLURM | {"diloco.backend": "nccl"}, "2.13.0+cu130", "needs torch 2.14"),
         (SLURM | {"diloco.backend": "nccl"}, "2.13.0+rocm7.0", ""),
@@ -115,3 +119,12 @@ def test_an_unfit_torch_stops_neither_a_run_nor_its_plan(monkeypatch, call) -> N
     assert [finding.level for finding in judge_scheduler(loaded(SLURM))] == ["warning", "ok"]
     code, out, _ = call("run", "llama3_tiny", "--dry_run", *(f"--{key}={text}" for key, text in SLURM.items()))
     assert (code, out.count("this environment has torch 2.14.1+cpu")) == (0, 1)
+
+
+@pytest.mark.parametrize(("backend", "used"), [("eager", "inductor"), ("aot_eager", "aot_eager")])
+def test_a_backend_that_cannot_compile_the_attention_gives_way_with_a_note(backend: str, used: str) -> None:
+    example = load_config(CONFIGS / "llama3_8b.toml", {"compile.backend": backend}, {})
+
+    assert machine_problem(example.config, accelerated=True) == ""
+    assert gpu_compiler(example.config) == used
+    assert any('so there "inductor" is used' in note for note in example.notes) == (used != backend)

@@ -173,8 +173,8 @@ def test_a_layout_that_this_machine_cannot_run_is_named(tmp_path: Path) -> None:
 
     asynchronous = {"tensor_parallel_degree": "2", "enable_async_tensor_parallel": "true"}
     assert lacks() == lacks(tensor_parallel_degree="2") == lacks(pipeline_parallel_degree="2") == ""
-    assert lacks(context_parallel_degree="2").startswith("parallelism.context_parallel_degree = 2 needs accelerators")
-    assert lacks(**asynchronous).startswith("parallelism.enable_async_tensor_parallel = true needs accelerators")
+    assert lacks(context_parallel_degree="2").startswith("parallelism.context_parallel_degree = 2 needs GPUs")
+    assert lacks(**asynchronous).startswith("parallelism.enable_async_tensor_parallel = true needs GPUs")
     assert lacks(accelerated=True, context_parallel_degree="2") == lacks(accelerated=True, **asynchronous) == ""
 
     file = tmp_path / "schedule.csv"

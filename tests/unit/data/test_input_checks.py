@@ -2,6 +2,7 @@
 
 import json
 import os
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 from elastic_train.config import EnvironmentProblem, ModelConfig, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.data.input_checks import check_inputs, check_tokenizer, source_warnings
-from elastic_train.data.sources import find_training_sources
+from elastic_train.data.sources import find_training_sources, first_texts
 from elastic_train.tools.doctor.paths import judge_data, judge_tokenizer
 from elastic_train.tools.planning.input_notes import input_notes
 from tests.support.data_files import write_named_files, write_tokenizer
@@ -112,9 +113,6 @@ def test_conversations_that_cannot_be_trained_on_are_refused(tmp_path: Path) -> 
     assert_refused(mixture(tmp_path / "a.jsonl"), "the embedded tokenizer has none: set model.hf_assets_path")
     assert_refused(chat(tmp_path, picky), "a.jsonl, record 2: the chat template fails on the conversation: too long")
     assert_refused(chat(tmp_path, TEMPLATE, role="bot"), 'the role "assistant" (found: bot, user)')
-    assert_refused(
-        RunConfig(training=TrainingConfig(dataset="org/name", dataset_column="messages")), "need a chat template"
-    )
 
 
 def test_long_conversations_are_a_note(tmp_path: Path) -> None:
@@ -132,19 +130,32 @@ def test_too_few_tokens_for_the_holdout_are_a_note(tmp_path: Path) -> None:
         assert "has too few tokens for validation.holdout = 0.01" in notes
 
 
-@pytest.mark.parametrize("write", [json.dumps, repr])
-def test_conversations_in_strings_are_text_without_a_chat_template(tmp_path: Path, write: Any) -> None:
-    file = records(tmp_path / "a.jsonl", write([{"role": "user", "content": "a"}]), column="chat")
+def test_conversations_in_strings_are_text_without_a_chat_template(tmp_path: Path) -> None:
+    file = records(tmp_path / "a.jsonl", json.dumps([{"role": "user", "content": "a"}]), column="chat")
     config = RunConfig(training=TrainingConfig(dataset=str(file), dataset_column="chat"))
 
     for notes in (check_inputs(config), input_notes(config), [findings(config)]):
         assert "has the JSON of conversations, which is trained on as plain text" in "".join(notes)
 
 
-def test_a_long_text_is_read_despite_the_suffix_of_token_files(tmp_path: Path) -> None:
-    (tmp_path / "corpus.bin").write_text("Some words.\n" * 30_000)
+@pytest.mark.parametrize(("text", "fault"), [("[{'role': 'user'}]", "not JSON"), ('[{"from": "a"}]', 'no "content"')])
+def test_strings_that_only_look_like_conversations_are_text(tmp_path: Path, text: str, fault: str) -> None:
+    training = TrainingConfig(dataset=str(records(tmp_path / "b.jsonl", text, column="chat")), dataset_column="chat")
+    config = replace(chat(tmp_path, TEMPLATE), training=training)
 
-    assert check_inputs(mixture(tmp_path / "corpus.bin")) == []
+    (source,) = find_training_sources(config)
+
+    assert first_texts(source, source.paths[0], 1) == [text]
+    (note,) = source_warnings(config, [source])
+    assert "is trained on as plain text" in note
+    assert fault in note
+
+
+def test_messages_on_the_hub_are_text_without_a_chat_template() -> None:
+    config = RunConfig(training=TrainingConfig(dataset="org/name", dataset_column="messages"))
+
+    for notes in (check_inputs(config), input_notes(config), [findings(config)]):
+        assert 'is read as plain text, which fails if its column "messages" has lists' in "".join(notes)
 
 
 def test_a_hub_name_that_begins_with_a_folder_is_a_note(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -81,7 +81,7 @@ def test_a_finished_run_says_once_what_it_learned_and_ends_with_how_to_use_it() 
     saved = event(10.5, "checkpoint_saved", outer_step=3, path="a b/last")
     log = [started | {"run_dir": "a b"}, *log, saved, FINISHED]
     summary = summary_lines(RunState.of(log))
-    assert summary[-1] == "to use the model: elastic-train export 'a b' --out DIR"
+    assert summary[-1] == "to use the model: elastic-train export 'a b' --out 'a b/export'"
     for above in on_live_view(log):
         assert "\n".join([above, *summary]).count(FELL) == 1
 

@@ -4,6 +4,7 @@ import errno
 import io
 import json
 import os
+import re
 import threading
 from pathlib import Path
 
@@ -76,3 +77,11 @@ def test_watch_ends_when_its_output_has_no_reader(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.0)
     name_controller(run_dir, os.getpid())
     assert watch(run_dir, console=Console(file=Deaf()), clock=ManualClock(START + 12.0))
+
+
+def test_a_pipe_gets_the_past_in_the_order_of_time(run_dir: Path) -> None:
+    _, text = watched(walkthrough.write(run_dir))
+
+    times = [float(time) for time in re.findall(r"^\S+ +([\d.]+) s  ", text, re.MULTILINE)]
+    assert " s  step " in text
+    assert times == sorted(times)

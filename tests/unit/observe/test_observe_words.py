@@ -1,6 +1,7 @@
 """What a run prints can be read without the glossary."""
 
 import ast
+import json
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -101,3 +102,18 @@ def test_no_note_needs_the_glossary() -> None:
                 lines += sentences(node)
     assert len(lines) > 200
     assert house_words(lines) == {}
+
+
+def test_doctor_says_gpu_and_needs_no_glossary() -> None:
+    modules = [ast.parse(path.read_text()) for path in (ROOT / "elastic_train/tools/doctor").rglob("*.py")]
+    lines = [line for module in modules for line in sentences(module)]
+    assert len(lines) > 200
+    assert house_words(lines) == {}
+    assert [line for line in lines if "accelerator" in TYPED.sub("", line)] == []
+
+
+def test_grafana_does_not_call_a_count_with_drains_failures() -> None:
+    board = json.loads((ROOT / "configs/grafana.json").read_text())
+    parts = [part for part in (*board["panels"], *board["annotations"]["list"]) if "failures_total" in str(part)]
+    assert parts
+    assert all("drains" in part.get("title", part.get("name")) for part in parts)

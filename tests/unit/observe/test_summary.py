@@ -10,7 +10,7 @@ from elastic_train.process_setup import rank_log_path
 from elastic_train.run_state.state import RunState
 from tests.support.walkthrough import START, event, events, metrics_records, states, sync
 
-NO_EVALUATION = "no held-out loss: a run with validation.holdout = 0.01 evaluates on that share of its data"
+NO_EVALUATION = "no held-out loss: it needs both validation.holdout above 0 and enough data to hold some out"
 
 
 def test_summary_of_the_walkthrough_has_the_expected_lines() -> None:
@@ -32,7 +32,7 @@ def test_summary_of_the_walkthrough_has_the_expected_lines() -> None:
         "log: outputs/tiny/events.jsonl",
         "for charts: elastic-train report outputs/tiny",
         "last state: outputs/tiny/last (step 60)",
-        "to use the model: elastic-train export outputs/tiny --out DIR",
+        "to use the model: elastic-train export outputs/tiny --out outputs/tiny/export",
     ]
 
 

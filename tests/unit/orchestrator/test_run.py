@@ -69,7 +69,7 @@ def refusals(taken_port: int, tmp_path_factory: pytest.TempPathFactory) -> dict[
     [
         ("port", "lighthouse.port = {port} cannot be used on 127.0.0.1 (Address already in use): choose another port"),
         ("backend", 'diloco.backend = "nccl" needs accelerators, and this machine shows none'),
-        ("context", "parallelism.context_parallel_degree = 2 needs accelerators"),
+        ("context", "parallelism.context_parallel_degree = 2 needs GPUs"),
         ("host", 'lighthouse.host = "192.0.2.1" cannot be used (Cannot assign requested address)'),
         ("dataset", 'training.dataset "/no/such/data"'),
         ("empty dataset", "holds nothing: its files are empty"),
@@ -164,7 +164,7 @@ def test_a_run_starts_although_its_lighthouse_does_not_answer_yet(start: Any, mo
     with closing(addresses.ReservedPort("127.0.0.1", 0)) as port:
         _, notes = start({"lighthouse.address": f"http://127.0.0.1:{port.number}"})
 
-    assert "the replicas will wait for their Lighthouse" in notes
+    assert "the replicas will wait for the sync coordinator" in notes
 
 
 def test_an_example_on_one_document_evaluates_nothing_but_stores_its_config(start: Any, tmp_path: Path) -> None:

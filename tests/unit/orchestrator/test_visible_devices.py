@@ -48,7 +48,7 @@ def test_accelerators_that_the_user_hid_stay_hidden(devices: Path) -> None:
 
 @pytest.mark.parametrize("environ", [{}, {"CUDA_VISIBLE_DEVICES": "0,1,2,3"}])
 def test_too_few_accelerators_are_refused_with_advice(devices: Path, environ: dict[str, str]) -> None:
-    with pytest.raises(EnvironmentProblem, match=r"need 6 accelerators, and there are 4 .*orchestrator\.replicas"):
+    with pytest.raises(EnvironmentProblem, match=r"need 6 GPUs, and there are 4 .*orchestrator\.replicas"):
         find(environ, devices=devices, nodes=devices, torch_version=CUDA).check(3, 2)
 
 

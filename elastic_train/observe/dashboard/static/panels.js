@@ -96,7 +96,7 @@ function drawStandings({ next_quorum, start, now }) {
 }
 
 function heldOut({ held_out: losses, subject }) {
-  if (!losses) return ["–", subject.held_out_data ? "not evaluated yet" : "needs validation.holdout"];
+  if (!losses) return ["–", subject.held_out_data ? "not evaluated yet" : "nothing is held out"];
   const when = (step) => (step ? `at step ${count(step)}` : "at the start");
   if (losses.first_step === losses.step) return [figure(losses.loss), when(losses.step)];
   if (!losses.is_comparable) return [figure(losses.loss), `${when(losses.step)}, on other data than before`];

@@ -116,9 +116,7 @@ def _start_run(
 def check_model(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None:
     """Train the config's model for two intervals, and compare its memory with the dry run's estimate."""
     if not accelerators and (key := asks_for_accelerators(given)):
-        raise CheckFailed(
-            f"{setting_text(given, key)} asks for accelerators, and torch sees none: check on a host of the run"
-        )
+        raise CheckFailed(f"{setting_text(given, key)} asks for GPUs, and torch sees none: check on a host of the run")
     filled = model_config(given, accelerators)
     config = within_host_memory(filled, given, accelerated=bool(accelerators))
     replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
@@ -162,7 +160,7 @@ def check_model(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None
         usage_text += f" and needs about {size(peak)} with an exchange"
         limit_bytes = min(step.get("accelerator_memory_limit_bytes", peak) for step in run.steps)
         if peak > limit_bytes:
-            warnings.append(f"{usage_text}, more than the accelerator's {size(limit_bytes)}")
+            warnings.append(f"{usage_text}, more than the GPU's {size(limit_bytes)}")
     if peak > estimate:
         warnings.append(f"{usage_text}, more than the dry run's estimate of {size(estimate)}")
 

@@ -95,7 +95,7 @@ def check_transfer(rank: CheckedRank) -> Figures:
     loaded_s = time.perf_counter() - began
     joined_hash = full_hash(joiner_fragment.committed.hash(), joiner.moments())
     if not fetched.snapshot.header["whole_hash"] == joined_hash == full_hash(rank_hash, donor.moments()):
-        raise CheckFailed("the joiner's state has another hash than the donor's")
+        raise CheckFailed("the fetched state has another hash than the one that was sent")
     require_same(joiner.model.weight, donor.model.weight, "parameters")
     moved = sum(tensor.nbytes for section in sections.values() for tensor in section.values())
     return {

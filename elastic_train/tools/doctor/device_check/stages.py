@@ -67,9 +67,7 @@ def check_reduce_gloo(rank: CheckedRank) -> Figures:
         for method in _RELATIVE_ERROR:
             anchor = _run_syncs(peer_group, method, rank.device)
             errors[method] = _check_anchor(peer_group, method, anchor)
-            require_same(
-                anchor, _run_syncs(peer_group, method, CPU), f"{method}: the anchor with parameters on the CPU"
-            )
+            require_same(anchor, _run_syncs(peer_group, method, CPU), f"{method}: the synced weights of a CPU run")
         return {"relative_errors": errors, "gb_s": _measure_speed(peer_group, rank)}
 
 
@@ -89,7 +87,7 @@ def library_for(device: torch.device) -> Library:
         CheckSkipped: there is no accelerator, or this torch has no safe groups for it.
     """
     if device.type == "cpu":
-        raise CheckSkipped("there is no accelerator")
+        raise CheckSkipped("there is no GPU")
     try:
         return accelerator_library(detect().kind, device)
     except ConfigError as reason:
@@ -158,14 +156,14 @@ def _run_syncs(peer_group: PeerGroup, method: str, device: torch.device) -> torc
         fragment.write_parameters()
         feedback.commit()
     written = torch.cat([parameter.detach().reshape(-1) for parameter in parameters])
-    require_same(written, fragment.committed.anchor, f"{method}: parameters that were set to the anchor")
+    require_same(written, fragment.committed.anchor, f"{method}: parameters that were set to the synced weights")
     return fragment.committed.anchor
 
 
 def _check_anchor(peer_group: PeerGroup, method: str, anchor: torch.Tensor) -> float:
     """Return the relative error of an anchor, which must be small and the same on all ranks."""
     for number, other in enumerate(peer_group.all_gather(anchor, metadata=True)):
-        require_same(anchor, other, f"{method}: the anchor of rank {number}")
+        require_same(anchor, other, f"{method}: the synced weights of rank {number}")
     start = exact = _flat(_random_tensors(0))
     mean = torch.stack([weight * _flat(_moves(rank)) for rank, weight in enumerate(_weights(peer_group.world))]).sum(0)
     momentum = torch.zeros_like(mean)
@@ -174,7 +172,7 @@ def _check_anchor(peer_group: PeerGroup, method: str, anchor: torch.Tensor) -> f
         exact = exact - _OUTER.lr * (mean + _OUTER.momentum * momentum)
     error = float((anchor.double() - exact).norm() / (exact - start).norm())
     if not error < _RELATIVE_ERROR[method]:
-        raise CheckFailed(f"{method}: the anchor is off by {error:.2g} of what it moved")
+        raise CheckFailed(f"{method}: the synced weights are off by {error:.2g} of what they moved")
     return float(f"{error:.2g}")
 
 

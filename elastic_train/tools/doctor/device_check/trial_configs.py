@@ -63,7 +63,7 @@ def model_config(config: RunConfig, accelerators: int) -> RunConfig:
             return filled
         problems += candidate_problems
     raise CheckSkipped(
-        f"a replica of {procs} ranks does not fit {accelerators} accelerators, also not with fewer ranks "
+        f"a replica of {procs} ranks does not fit {accelerators} GPUs, also not with fewer ranks "
         f"({problems[0].text}): give a smaller layout by flags"
     )
 

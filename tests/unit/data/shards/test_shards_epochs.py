@@ -1,5 +1,6 @@
 """An epoch of each kind of source has everything once, shuffled, and equally much for each reader."""
 
+import json
 import random
 from collections import Counter
 from dataclasses import replace
@@ -18,8 +19,10 @@ from elastic_train.data.host_cache.token_counts import count_text
 from elastic_train.data.loader import held_out_loader
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.run_data import pin_data
+from elastic_train.data.selection import Selection
 from elastic_train.data.shards.balanced import BalancedShards
 from elastic_train.data.shards.documents import Documents, _StreamedData
+from elastic_train.data.shards.opening import open_documents
 from elastic_train.data.sources import DataError, Source
 from elastic_train.data.tokenization.encoder import Encoder
 from elastic_train.replica.evaluation.batches import HeldOutData
@@ -276,6 +279,34 @@ def test_a_stream_is_shuffled_dealt_equally_and_can_begin_anywhere(tmp_path, mon
         assert [int(document.text) for document in other[0]] != texts[0]
     for at in range(0, len(first[1]), 5):
         assert list(Documents(data, 4, seed=0).shard(1).documents(first[1][at].at)) == first[1][at:]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_stream_of_one_row_for_each_reader_feeds_them_all(tmp_path, seed):
+    for number in range(4):
+        write_records(tmp_path / "data" / f"{number}.jsonl", [f"{number + 10} {number + 20}"])
+    stream = Source(kind="hub", name=str(tmp_path / "data"), seed=seed, shards=8, first_readers=4)
+
+    dealt = open_documents(stream, 8)
+
+    rows = [len(list(dealt.shard(shard).documents(ShardPosition()))) for shard in range(8)]
+    assert [sum(rows[reader::4]) for reader in range(4)] == [1] * 4
+
+
+def test_plain_texts_in_a_streamed_column_of_messages_are_read_as_any_texts(tmp_path, tokenizer):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data" / "a.jsonl").write_text(
+        "".join(f"{json.dumps({'messages': text})}\n" for text in ("7 8 9", None))
+    )
+    config = config_of(tokenizer)
+    stream = Source(kind="hub", name=str(tmp_path / "data"), selection=Selection(column="messages"), seed=0, shards=1)
+
+    def inputs(is_chat):
+        source = replace(stream, is_chat=is_chat, chat_template="{{ messages }}" * is_chat, begins_as_prompts=True)
+        (loader,) = loaders_of(config, replace(pin_data(config), training=(source,)))
+        return inputs_of(take(loader, 2))
+
+    assert inputs(is_chat=True) == inputs(is_chat=False)
 
 
 def test_a_repeat_of_unequal_streamed_files_is_reported_only_after_the_epoch(tmp_path, tokenizer):

@@ -345,7 +345,7 @@ def test_accelerator_settings_get_fallbacks_on_a_cpu() -> None:
 
 
 def test_context_parallelism_is_refused_on_a_cpu() -> None:
-    with pytest.raises(ConfigError, match=r"parallelism\.context_parallel_degree = 2 needs accelerators"):
+    with pytest.raises(ConfigError, match=r"parallelism\.context_parallel_degree = 2 needs GPUs"):
         titan(parallelism=ParallelismConfig(context_parallel_degree=2))
 
 

@@ -83,7 +83,7 @@ class TestLibraries:
         torch, rich = versions.judge_libraries(self.NEEDS, {"torch": "2.14.0", "rich": "14.0.0"})
         assert levels([torch, rich]) == [Level.ERROR] * 2
         assert torch.text == "torch 2.14.0 is not <2.14,>=2.13.0a0"
-        assert torch.remedy == "install a torch<2.14,>=2.13.0a0 that is built for this machine's accelerator"
+        assert torch.remedy == "install a torch<2.14,>=2.13.0a0 that is built for this machine's GPU"
         assert rich.remedy == "pip install 'rich<16,>=15'"
 
     def test_a_source_folder_that_is_not_installed_is_named(self) -> None:
@@ -136,7 +136,7 @@ class TestAccelerators:
         devices = Accelerators("HIP_VISIBLE_DEVICES", tuple(map(str, range(8))))
         listed, refused = hardware.judge_accelerators(devices, accelerated(8), config)
         assert listed.text == "8 x AMD Instinct MI300X with 206.0 GB"
-        assert (refused.level, "need 32 accelerators" in refused.text) == (Level.ERROR, True)
+        assert (refused.level, "need 32 GPUs" in refused.text) == (Level.ERROR, True)
 
     def test_too_few_accelerators_for_a_cluster_host_are_a_warning(self, make_config) -> None:
         devices = Accelerators("HIP_VISIBLE_DEVICES", tuple(map(str, range(4))))

@@ -1,6 +1,6 @@
 import math
 
-from elastic_train.tools.sweep.recommendation import SweepSetting, loss_after, recommend
+from elastic_train.tools.sweep.recommendation import SweepSetting, loss_after, recommend, table
 from elastic_train.tools.sweep.results import TrialFigures
 
 TOLERANCE = 0.01
@@ -97,3 +97,7 @@ def test_a_setting_that_diverged_was_tried_and_never_wins():
 
 def test_a_setting_may_send_nothing():
     assert "it sends nothing" in choice(setting(5, 5.0), setting(10, 5.01, sent=0))[1]
+
+
+def test_the_table_calls_no_drain_a_failure():
+    assert [column.header for column in table([], None, "").columns][-2] == "restarts"

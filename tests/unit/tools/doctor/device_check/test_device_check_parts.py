@@ -92,7 +92,7 @@ def test_a_replica_of_several_hosts_loses_ranks_and_layers_in_proportion() -> No
     assert share_of(tried).numel == pytest.approx(share_of(config).numel, rel=0.1)
     # Two passes of two data-parallel ranks.
     assert tokens_of_step(tried) == 4 * config.training.local_batch_size * config.training.seq_len
-    with pytest.raises(CheckSkipped, match=r"32 ranks does not fit 2 accelerators.*tensor_parallel_degree = 4"):
+    with pytest.raises(CheckSkipped, match=r"32 ranks does not fit 2 GPUs.*tensor_parallel_degree = 4"):
         model_config(config, 2)
 
 
@@ -143,7 +143,7 @@ def test_peak_memory_of_a_single_replica_is_judged_with_an_assumed_exchange(monk
     assert trial.figures["peak_bytes"] == limit_bytes - 1
     assert "sync_s" not in trial.figures
     of_accelerator, of_estimate = trial.figures["warnings"]
-    assert "with an exchange, more than the accelerator's" in of_accelerator
+    assert "with an exchange, more than the GPU's" in of_accelerator
     assert "with an exchange, more than the dry run's" in of_estimate
 
 
@@ -230,7 +230,7 @@ def test_an_anchor_that_has_not_moved_or_differs_between_ranks_is_found() -> Non
     def peer_group(other: torch.Tensor) -> Any:
         return SimpleNamespace(world=2, all_gather=lambda anchor, metadata: [anchor, other])
 
-    with pytest.raises(CheckFailed, match="off by 1 of what it moved"):
+    with pytest.raises(CheckFailed, match="off by 1 of what they moved"):
         stages._check_anchor(peer_group(start), "int4", start)
-    with pytest.raises(CheckFailed, match="the anchor of rank 1"):
+    with pytest.raises(CheckFailed, match="the synced weights of rank 1"):
         stages._check_anchor(peer_group(start + 1), "int4", start)
