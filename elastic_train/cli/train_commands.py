@@ -264,12 +264,12 @@ def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None) ->
     from elastic_train.orchestrator.store_runs import credentials_note
     from elastic_train.tools.planning.job_requests import requests_of
     from elastic_train.tools.planning.machine_fit import machine_notes, suits_this_cpu, torch_notes
-    from elastic_train.tools.planning.plan import plan_lines, plan_of
+    from elastic_train.tools.planning.plan import plan_lines
 
     config, data_notes = _rehearse_start(loaded.config, run_dir, resume)
     notes = [*loaded.notes, *data_notes, *machine_notes(config), *torch_notes(config)]
     notes += filter(None, [credentials_note(config)])
-    for line in plan_lines(config, plan_of(config, on_cpu=suits_this_cpu(config)), requests_of(config)):
+    for line in plan_lines(config, requests_of(config), on_cpu=suits_this_cpu(config)):
         click.echo(line)
     for note in notes:
         click.echo(f"note: {note}")

@@ -15,7 +15,7 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.observe import messages
 from elastic_train.storage.store_path import is_url
 from elastic_train.tools.planning.averaging import choice_lines, diloco_cost, gradient_cost, passes_of
-from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, pieces_of, ranks_on_host, share_of
+from elastic_train.tools.planning.memory import Item, Share, memory_of, pieces_of, ranks_on_host, share_of
 from elastic_train.tools.planning.phases import phases_of
 from elastic_train.tools.planning.traffic import (
     ACCELERATOR_TFLOPS,
@@ -36,20 +36,6 @@ _CORES = (1, 4, CORES)
 
 
 @dataclass(frozen=True, kw_only=True)
-class RunPlan:
-    """Size, memory and schedule of a run."""
-
-    model: str
-    parameters: int
-    active_parameters: int
-    share: Share
-    memory: Memory
-    schedule: OuterSchedule
-    on_cpu: bool
-    """It is for this machine's processors, so accelerators and links do not matter."""
-
-
-@dataclass(frozen=True, kw_only=True)
 class Request:
     """A scheduler request: a command or a job script."""
 
@@ -57,44 +43,37 @@ class Request:
     text: str
 
 
-def plan_of(config: RunConfig, *, on_cpu: bool = False) -> RunPlan:
-    """Compute the plan from the config alone."""
-    return RunPlan(
-        model=model_title(config.model),
-        active_parameters=active(shape_of(config.model)),
-        parameters=total(shape_of(config.model)),
-        share=share_of(config),
-        memory=memory_of(config, accelerated=not on_cpu),
-        schedule=OuterSchedule.of(config),
-        on_cpu=on_cpu,
-    )
+def plan_lines(config: RunConfig, requests: Sequence[Request], *, on_cpu: bool = False) -> list[str]:
+    """Format the plan, followed by the scheduler requests verbatim.
 
-
-def plan_lines(config: RunConfig, plan: RunPlan, requests: Sequence[Request]) -> list[str]:
-    """Format the plan, followed by the scheduler requests verbatim."""
-    has_choice = config.diloco.traits.is_modelled and config.orchestrator.replicas > 1 and not plan.on_cpu
+    Args:
+        on_cpu: the run is for this machine's processors, so accelerators and links do not matter.
+    """
+    share = share_of(config)
+    has_choice = config.diloco.traits.is_modelled and config.orchestrator.replicas > 1 and not on_cpu
     return [
-        *_model(plan),
+        _model(config),
         "",
-        *_layout(config, plan),
+        *_layout(config, share),
         "",
-        *_training(config, plan.schedule),
+        *_training(config),
         "",
-        *_memory(config, plan),
+        *_memory(config, on_cpu),
         "",
-        *(line for phase in phases_of(config) for line in _traffic(phase, plan.share, plan.on_cpu)),
+        *(line for phase in phases_of(config) for line in _traffic(phase, share, on_cpu)),
         *_uploads(config),
         *(("", *choice_lines(config)) if has_choice else ()),
         *(line for request in requests for line in ("", f"{request.title}:", "", *request.text.splitlines())),
     ]
 
 
-def _model(plan: RunPlan) -> Iterator[str]:
-    used = f", {plan.active_parameters:,} for each token" if plan.active_parameters < plan.parameters else ""
-    yield f"{plan.model}, {plan.parameters:,} parameters{used}; nothing was started"
+def _model(config: RunConfig) -> str:
+    shape = shape_of(config.model)
+    used = f", {active(shape):,} for each token" if active(shape) < total(shape) else ""
+    return f"{model_title(config.model)}, {total(shape):,} parameters{used}; nothing was started"
 
 
-def _layout(config: RunConfig, plan: RunPlan) -> Iterator[str]:
+def _layout(config: RunConfig, share: Share) -> Iterator[str]:
     replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
     hosts = config.orchestrator.hosts_per_replica
     yield f"{_count(replicas, 'replica')} of {_count(procs, 'rank')}: {replicas * procs} processes"
@@ -121,11 +100,11 @@ def _layout(config: RunConfig, plan: RunPlan) -> Iterator[str]:
     yield f"  a replica's ranks: {' x '.join(used) or 'one, with the whole model'}{spread}"
     if (expert := parallelism.expert_parallel_degree) > 1:
         yield f"  expert parallel {expert}: each has {shape_of(config.model).experts // expert} of a layer's experts"
-    yield f"  the fullest rank has {plan.share.numel:,} parameters, of {_count(plan.share.layers, 'layer')}"
+    yield f"  the fullest rank has {share.numel:,} parameters, of {_count(share.layers, 'layer')}"
 
 
-def _training(config: RunConfig, schedule: OuterSchedule) -> Iterator[str]:
-    of_replica, passes = tokens_of_step(config), passes_of(config)
+def _training(config: RunConfig) -> Iterator[str]:
+    schedule, of_replica, passes = OuterSchedule.of(config), tokens_of_step(config), passes_of(config)
     of_step = of_replica * config.orchestrator.replicas
     accumulated = f", in {passes} micro-batches" if passes > 1 else ""
     yield f"{schedule.steps:,} steps, {schedule.steps * of_step:,} tokens"
@@ -142,9 +121,9 @@ def _training(config: RunConfig, schedule: OuterSchedule) -> Iterator[str]:
     )
 
 
-def _memory(config: RunConfig, plan: RunPlan) -> Iterator[str]:
-    memory = plan.memory
-    if plan.on_cpu:
+def _memory(config: RunConfig, on_cpu: bool) -> Iterator[str]:
+    memory = memory_of(config, accelerated=not on_cpu)
+    if on_cpu:
         memory = replace(memory, device=(), host=(*memory.device, *memory.host))
     else:
         yield f"GPU memory of a rank, estimated: {messages.size(memory.on_device)}"

@@ -6,7 +6,8 @@ from elastic_train.config import RunConfig, load_config
 from elastic_train.config.model.parameter_count import total
 from elastic_train.config.model.schema import shape_of
 from elastic_train.tools.planning.job_requests import requests_of
-from elastic_train.tools.planning.plan import RunPlan, plan_lines, plan_of
+from elastic_train.tools.planning.memory import memory_of
+from elastic_train.tools.planning.plan import plan_lines
 from tests.support.paths import CONFIGS
 
 pytestmark = pytest.mark.usefixtures("clean_monarch_environment")
@@ -26,31 +27,25 @@ def loaded(name: str, **overrides: str) -> RunConfig:
     return load_config(CONFIGS / f"{name}.toml", {**WHERE, **overrides}, {}).config
 
 
-def planned(name: str) -> tuple[RunConfig, RunPlan]:
-    config = loaded(name)
-    return config, plan_of(config)
-
-
 @pytest.mark.parametrize("name", CLUSTERS)
 def test_a_cluster_config_has_a_replica_for_each_node_with_all_its_accelerators(name):
-    config, plan = planned(name)
+    config = loaded(name)
     replicas, ranks, _ = CLUSTERS[name]
 
-    lines = plan_lines(config, plan, ())
+    lines = plan_lines(config, ())
     assert f"{replicas} replicas of {ranks} ranks: {replicas * ranks} processes" in lines
     assert f"  {replicas} jobs from {config.scheduler.kind}, one for each replica, of 1 host" in lines
-    assert plan.parameters == total(shape_of(config.model))
+    assert f", {total(shape_of(config.model)):,} parameters" in lines[0]
 
 
 @pytest.mark.parametrize("name", CLUSTERS)
 def test_a_cluster_config_fits_the_accelerators_with_room_to_spare(name):
-    _, plan = planned(name)
-    assert plan.memory.on_device < 0.85 * CLUSTERS[name][2]
+    assert memory_of(loaded(name)).on_device < 0.85 * CLUSTERS[name][2]
 
 
 @pytest.mark.parametrize("name", CLUSTERS)
 def test_a_cluster_config_keeps_the_published_outer_optimizer(name):
-    config, _ = planned(name)
+    config = loaded(name)
     rate = 0.6 if config.orchestrator.replicas <= 4 else 0.8
     assert (config.diloco.outer_lr, config.diloco.outer_momentum, config.diloco.outer_warmup) == (rate, 0.9, 0)
 
@@ -68,7 +63,7 @@ def test_a_fault_every_180_seconds_is_two_flags(name):
 
 @pytest.mark.parametrize("name", CLUSTERS)
 def test_the_scheduler_is_asked_for_hosts_that_call_the_controller(name):
-    config, plan = planned(name)
+    config = loaded(name)
 
     (request,) = requests_of(config)
 
@@ -77,12 +72,12 @@ def test_the_scheduler_is_asked_for_hosts_that_call_the_controller(name):
     assert "10.1.2.3:7000" in words
     assert "elastic_train.orchestrator.scheduler.host_worker" in words
     assert "/opt/python" in words
-    assert plan_lines(config, plan, [request])[-1] == request.text.splitlines()[-1]
+    assert plan_lines(config, [request])[-1] == request.text.splitlines()[-1]
 
 
 @pytest.mark.parametrize("name", [name for name in CLUSTERS if "slurm" in name])
 def test_sbatch_gets_a_node_and_its_accelerators(name):
-    config, _ = planned(name)
+    config = loaded(name)
     script = requests_of(config)[0].text.splitlines()
     assert script[0] == "#!/bin/bash"
     assert "#SBATCH --nodes=1" in script
@@ -91,7 +86,7 @@ def test_sbatch_gets_a_node_and_its_accelerators(name):
 
 
 def test_a_pod_asks_for_all_accelerators_of_its_node():
-    config, _ = planned("llama3_8b_k8s_mi355x")
+    config = loaded("llama3_8b_k8s_mi355x")
     text = requests_of(config)[0].text
     assert "kind: Pod" in text
     assert "amd.com/gpu" in text

@@ -3,9 +3,11 @@
 import pytest
 
 from elastic_train.config import RunConfig, load_config
+from elastic_train.config.model.parameter_count import total
+from elastic_train.config.model.schema import shape_of
 from elastic_train.tools.planning.averaging import advice, diloco_cost, failure_text, gradient_cost
 from elastic_train.tools.planning.memory import Item, memory_of
-from elastic_train.tools.planning.plan import plan_lines, plan_of
+from elastic_train.tools.planning.plan import plan_lines
 from elastic_train.tools.planning.traffic import traffic_of
 from tests.support.paths import CONFIGS
 
@@ -26,7 +28,7 @@ def sizes(items: tuple[Item, ...]) -> dict[str, int]:
 
 
 def shown(config: RunConfig) -> str:
-    return "\n".join(plan_lines(config, plan_of(config), ()))
+    return "\n".join(plan_lines(config, ()))
 
 
 def test_the_example_loads_without_notes_and_fits_its_accelerators():
@@ -53,7 +55,7 @@ def test_the_mean_lies_beside_offloaded_parameters():
 def test_a_donor_holds_two_pieces_or_two_small_shards():
     assert memory_of(config()).spare == 2 * 3 * 2**30
     small = config(model__flavor="tiny", orchestrator__procs_per_replica=1)
-    assert memory_of(small).spare == 2 * 12 * plan_of(small).parameters
+    assert memory_of(small).spare == 2 * 12 * total(shape_of(small.model))
 
 
 def test_a_run_that_changes_to_diloco_needs_the_larger_phase_in_each_place():

@@ -1,13 +1,13 @@
 """What a config comes to, and how it is told."""
 
-import dataclasses
 from typing import Any
 
 import pytest
 
 from elastic_train.config import DilocoConfig, RunConfig, load_config
 from elastic_train.tools.planning.machine_fit import torch_notes
-from elastic_train.tools.planning.plan import plan_lines, plan_of
+from elastic_train.tools.planning.memory import memory_of
+from elastic_train.tools.planning.plan import plan_lines
 from elastic_train.tools.planning.traffic import Rates, accelerated_sync_seconds, sync_seconds, traffic_of
 from tests.support.paths import CONFIGS
 
@@ -17,15 +17,13 @@ def config(**overrides: str) -> RunConfig:
 
 
 def shown(config: RunConfig, requests: Any = ()) -> str:
-    return "\n".join(plan_lines(config, plan_of(config), requests))
+    return "\n".join(plan_lines(config, requests))
 
 
 def test_plan_of_the_8b_example_has_its_tokens_and_syncs():
-    plan = plan_of(config())
-
     assert f"\n1,000 steps, {1000 * 4 * 8 * 8192:,} tokens\n" in shown(config())
     assert f"a step: {8 * 8192:,} tokens a replica, {4 * 8 * 8192:,} in all" in shown(config())
-    assert (plan.schedule.interval, plan.schedule.outer_steps) == (20, 50)
+    assert f"sync every 20 steps: {20 * 4 * 8 * 8192:,} tokens; 50 syncs in all" in shown(config())
 
 
 def test_ranks_are_spread_evenly_over_the_hosts_of_their_replica():
@@ -86,10 +84,8 @@ def test_single_replica_sends_nothing():
 @pytest.mark.parametrize("file", sorted(CONFIGS.glob("llama3_*.toml")), ids=lambda file: file.stem)
 def test_every_config_has_a_plan(file):
     loaded = load_config(file, {}, {}).config
-    plan = plan_of(loaded)
     assert f"\n{loaded.orchestrator.replicas} replicas of " in shown(loaded)
-    assert plan.memory.on_device > 0
-    assert dataclasses.asdict(plan)["parameters"] == plan.parameters
+    assert memory_of(loaded).on_device > 0
 
 
 @pytest.mark.parametrize(

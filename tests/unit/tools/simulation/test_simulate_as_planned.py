@@ -8,7 +8,7 @@ import pytest
 
 from elastic_train.config import load_config
 from elastic_train.observe.messages import seconds
-from elastic_train.tools.planning.plan import plan_lines, plan_of
+from elastic_train.tools.planning.plan import plan_lines
 from tests.support.paths import CONFIGS
 
 H100 = "llama3_8b_slurm_h100"
@@ -34,7 +34,7 @@ TIME = r"(\d+ min \d+ s|[\d.]+ s)"
 
 def dry_run(name: str, keys: dict[str, str]) -> str:
     config = load_config(CONFIGS / f"{name}.toml", keys, {}).config
-    return "\n".join(plan_lines(config, plan_of(config), ()))
+    return "\n".join(plan_lines(config, ()))
 
 
 def time_after(beginning: str, link: int, plan: str) -> str:
