@@ -200,7 +200,7 @@ def _logged_loss(history: RunHistory, after: int, upto: int) -> float:
 
 
 def _shares(history: RunHistory, began: float, ended: float) -> dict[str, float]:
-    """Return each bucket's share of all replicas' time from ``on_started`` to ``on_ended``."""
+    """Return each bucket's share of all replicas' time from ``began`` to ``ended``."""
     spent = dict.fromkeys(BUCKETS, 0.0)
     for replica in history.run_state.replicas:
         for stretch in history.run_state.stretches(replica):

@@ -206,13 +206,16 @@ class _FollowedRun:
 class SweepProgress:
     """Follows the runs: prints their start and end, and shows progress as bars on a terminal, else as lines."""
 
-    def __init__(self, total: int, done: int, console: Console, on_begun: Callable[[Path], None]) -> None:
+    def __init__(
+        self, total: int, steps: Mapping[str, int], console: Console, on_begun: Callable[[Path], None]
+    ) -> None:
         """
         Args:
             total: points of the sweep.
-            done: how many of them have run before.
+            steps: of each point that has not run before, by its name.
             on_begun: called with a run's folder once it holds a log.
         """
+        self._steps = steps
         self._on_begun = on_begun
         self._console = console
         self._bars = Progress(
@@ -223,7 +226,7 @@ class SweepProgress:
             console=console,
             disable=not console.is_interactive,
         )
-        self._points = self._bars.add_task("sweep", total=total, completed=done, unit="points")
+        self._points = self._bars.add_task("sweep", total=total, completed=total - len(steps), unit="points")
         self._runs: dict[str, _FollowedRun] = {}
 
     @contextmanager
@@ -236,22 +239,22 @@ class SweepProgress:
         finally:
             following.cancel()
 
-    def on_started(self, name: str, run_dir: Path, steps: int) -> None:
-        self.show_line(f"{name}: {run_dir}")
+    def on_started(self, launch: Launch) -> None:
+        name, run_dir, steps = launch.name, launch.console.with_suffix(""), self._steps[launch.name]
+        self._show_line(f"{name}: {run_dir}")
         self._runs[name] = _FollowedRun(run_dir, steps, self._bars.add_task(name, total=steps, unit="steps"))
 
-    def on_ended(self, name: str, problem: str) -> None:
-        """
-        Args:
-            problem: why it does not count; empty if it does.
-        """
-        self._update(name)
-        self._bars.remove_task(self._runs.pop(name).task)
-        if not problem:
+    def on_ended(self, launch: Launch, code: int) -> None:
+        self._update(launch.name)
+        self._bars.remove_task(self._runs.pop(launch.name).task)
+        if not code:
             self._bars.advance(self._points)
-        self.show_line(f"{name}: {problem or 'done'}")
+        self._show_line(f"{launch.name}: {_end_text(launch, code)}")
 
-    def show_line(self, text: str) -> None:
+    def on_interrupted(self, living: int) -> None:
+        self._show_line(f"interrupted: {living} running, shutting down; interrupt again to force it")
+
+    def _show_line(self, text: str) -> None:
         self._console.print(Text(text), soft_wrap=True)
 
     async def _follow(self) -> None:
@@ -270,33 +273,13 @@ class SweepProgress:
         parts = step * _PROGRESS_PARTS // run.steps
         if parts > run.parts_shown and not self._console.is_interactive:
             run.parts_shown = parts
-            self.show_line(f"{name}: step {step} of {run.steps}" + ("" if loss is None else f", loss {loss:.4f}"))
+            self._show_line(f"{name}: step {step} of {run.steps}" + ("" if loss is None else f", loss {loss:.4f}"))
 
 
-class _ProgressListener:
-    """Forwards progress to the console, and collects startup errors."""
-
-    def __init__(self, progress: SweepProgress, steps: Mapping[str, int]) -> None:
-        self.start_errors: list[str] = []
-        self._progress = progress
-        self._steps = steps
-
-    def on_started(self, launch: Launch) -> None:
-        self._progress.on_started(launch.name, launch.console.with_suffix(""), self._steps[launch.name])
-
-    def on_ended(self, launch: Launch, code: int) -> None:
-        if code == CANNOT_START:
-            self.start_errors.append(launch.last_line())
-        self._progress.on_ended(launch.name, _problem(launch, code))
-
-    def on_interrupted(self, living: int) -> None:
-        self._progress.show_line(f"interrupted: {living} running, shutting down; interrupt again to force it")
-
-
-def _problem(launch: Launch, code: int) -> str:
+def _end_text(launch: Launch, code: int) -> str:
     if code == INTERRUPTED:
         return "interrupted"
-    return f"failed with exit code {code} ({launch.console}): {launch.last_line()}" if code else ""
+    return f"failed with exit code {code} ({launch.console}): {launch.last_line()}" if code else "done"
 
 
 async def _run(
@@ -312,13 +295,14 @@ async def _run(
                 console=run_dir.with_suffix(".log"),
             )
         )
-    progress = SweepProgress(total, total - len(missing), console, folder.make_latest)
-    reporter = _ProgressListener(progress, {point.name: point.config.training.steps for point in missing})
-    launcher = Launcher(environments, reporter)
+    steps = {point.name: point.config.training.steps for point in missing}
+    progress = SweepProgress(total, steps, console, folder.make_latest)
+    launcher = Launcher(environments, progress)
     with progress.show():
-        await launcher.run(launches)
-    if reporter.start_errors:
-        raise EnvironmentProblem(reporter.start_errors[0].removeprefix("elastic-train: "))
+        codes = await launcher.run(launches)
+    for launch in launches:
+        if codes.get(launch.name) == CANNOT_START:
+            raise EnvironmentProblem(launch.last_line().removeprefix("elastic-train: "))
     return launcher.interrupted
 
 

@@ -120,10 +120,11 @@ def test_latest_and_status_follow_the_runs_that_began(grid, folder, console, mon
 
 
 def test_progress_is_printed_as_lines_without_a_terminal(console, tmp_path):
-    progress = runner.SweepProgress(1, 0, console, lambda run_dir: None)
-    progress.on_started("point", tmp_path / "run", 4)
+    progress = runner.SweepProgress(1, {"point": 4}, console, lambda run_dir: None)
+    launch = Launch(name="point", command=(), console=tmp_path / "run.log")
+    progress.on_started(launch)
     walkthrough.write(tmp_path / "run")
-    progress.on_ended("point", "")
+    progress.on_ended(launch, 0)
     assert "point: step " in console.file.getvalue()
 
 
