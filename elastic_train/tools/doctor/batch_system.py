@@ -81,9 +81,9 @@ def judge_scheduler(config: RunConfig | None, which: Callable[[str], str | None]
     yield ok(f"{kind} is available")
 
 
-def judge_job(config: RunConfig | None) -> Iterator[Finding]:
+def judge_job(config: RunConfig) -> Iterator[Finding]:
     """Check that the batch system would accept a replica's job: partition, account, machines, limits."""
-    if config is None or config.scheduler.kind not in _ASKED_ABOUT_JOBS:
+    if config.scheduler.kind not in _ASKED_ABOUT_JOBS:
         return
     name, advice = _ASKED_ABOUT_JOBS[config.scheduler.kind]
     try:

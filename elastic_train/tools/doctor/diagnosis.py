@@ -75,40 +75,33 @@ class SharedProbe:
 def checks_of(config: RunConfig | None, *, shared_probe: SharedProbe | None = None) -> list[Check]:
     """Return the checks for a config, or general ones without a config."""
     shared_probe = shared_probe or SharedProbe()
+    probe = shared_probe.result_or_empty
     checks = [
         ("versions", lambda: versions.judge_installation(versions.read_requirements())),
         ("libraries", lambda: versions.judge_imports(shared_probe.result())),
-        (
-            "accelerators",
-            lambda: hardware.judge_accelerators(
-                visible_devices.find(os.environ), shared_probe.result_or_empty(), config
-            ),
-        ),
-        ("rdma", lambda: hardware.judge_rdma(hardware.rdma_ports(), shared_probe.result_or_empty(), config)),
-        ("device memory", lambda: hardware.judge_device(config, shared_probe.result_or_empty())),
-        ("host memory", lambda: hardware.judge_host(config, shared_probe.result_or_empty(), usable_memory())),
+        ("accelerators", lambda: hardware.judge_accelerators(visible_devices.find(os.environ), probe(), config)),
+        ("rdma", lambda: hardware.judge_rdma(hardware.rdma_ports(), probe(), config)),
+        ("device memory", lambda: hardware.judge_device(config, probe()) if config else ()),
+        ("host memory", lambda: hardware.judge_host(config, probe(), usable_memory()) if config else ()),
         ("shared memory", lambda: machine.judge_shared_memory(machine.shared_memory_bytes(), config)),
         ("system calls", machine.judge_system_calls),
         ("limits", lambda: machine.judge_limits(machine.limits(), has_rdma=bool(hardware.rdma_ports()))),
         ("clock", lambda: machine.judge_clock(machine.is_clock_synced(), config)),
         ("addresses", lambda: machine.judge_addresses(config)),
-        ("lighthouse", lambda: machine.judge_lighthouse(config)),
+        ("lighthouse", lambda: machine.judge_lighthouse(config) if config else ()),
         ("ports", machine.judge_ports),
         ("environment", machine.judge_environment),
-        (
-            "compile cache",
-            lambda: machine.judge_compile_cache(config, accelerated=bool(shared_probe.result_or_empty().accelerators)),
-        ),
+        ("compile cache", lambda: machine.judge_compile_cache(config, accelerated=bool(probe().accelerators))),
         ("scheduler", lambda: batch_system.judge_scheduler(config)),
-        ("job", lambda: batch_system.judge_job(config)),
-        ("hosts", lambda: _hosts(config)),
-        ("data", lambda: paths.judge_data(config)),
-        ("tokenizer", lambda: paths.judge_tokenizer(config)),
-        ("weights", lambda: paths.judge_initial_weights(config)),
-        ("tls", lambda: paths.judge_tls(config)),
+        ("job", lambda: batch_system.judge_job(config) if config else ()),
+        ("hosts", lambda: _hosts(config) if config else ()),
+        ("data", lambda: paths.judge_data(config) if config else ()),
+        ("tokenizer", lambda: paths.judge_tokenizer(config) if config else ()),
+        ("weights", lambda: paths.judge_initial_weights(config) if config else ()),
+        ("tls", lambda: paths.judge_tls(config) if config else ()),
         ("cache", lambda: paths.judge_cache(config)),
-        ("run folder", lambda: _folder(config)),
-        ("store", lambda: paths.judge_store(config)),
+        ("run folder", lambda: _folder(config) if config else ()),
+        ("store", lambda: paths.judge_store(config) if config else ()),
     ]
     return [Check(name=name, examine=examine) for name, examine in checks]
 
@@ -146,14 +139,13 @@ def without_config(findings: Iterable[Checked]) -> list[Checked]:
     ]
 
 
-def _hosts(config: RunConfig | None) -> Iterator[Finding]:
-    if config is not None and config.scheduler.kind == "ssh":
+def _hosts(config: RunConfig) -> Iterator[Finding]:
+    if config.scheduler.kind == "ssh":
         yield from batch_system.judge_hosts(batch_system.ask_hosts(config, SystemClock()))
 
 
-def _folder(config: RunConfig | None) -> Iterator[Finding]:
-    if config is not None:
-        yield from paths.judge_folder(paths.folder_facts(Path(config.job.dump_folder)), config)
+def _folder(config: RunConfig) -> Iterator[Finding]:
+    return paths.judge_folder(paths.folder_facts(Path(config.job.dump_folder)), config)
 
 
 def _failure_text(failure: Exception) -> str:

@@ -128,10 +128,8 @@ def _read(file: Path) -> str:
         return ""
 
 
-def judge_device(config: RunConfig | None, probe: Probe) -> Iterator[Finding]:
+def judge_device(config: RunConfig, probe: Probe) -> Iterator[Finding]:
     """Check that a rank fits into an accelerator's memory."""
-    if config is None:
-        return
     needed = memory_of(config).on_device
     text = f"a rank needs about {messages.size(needed)}"
     if not probe.accelerators:
@@ -152,10 +150,8 @@ def judge_device(config: RunConfig | None, probe: Probe) -> Iterator[Finding]:
         yield ok(f"{text} of {messages.size(device_bytes)}")
 
 
-def judge_host(config: RunConfig | None, probe: Probe, host_memory: HostMemory) -> Iterator[Finding]:
+def judge_host(config: RunConfig, probe: Probe, host_memory: HostMemory) -> Iterator[Finding]:
     """Check host memory for all ranks on the host, with one replica serving a slow peer."""
-    if config is None:
-        return
     is_local = config.scheduler.kind in ON_THIS_MACHINE
     needed = needed_on_host(config, accelerated=bool(probe.accelerators) or not is_local)
     remedy = (

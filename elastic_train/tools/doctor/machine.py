@@ -187,9 +187,9 @@ def judge_addresses(config: RunConfig | None) -> Iterator[Finding]:
     yield from map(warning, notes)
 
 
-def judge_lighthouse(config: RunConfig | None) -> Iterator[Finding]:
+def judge_lighthouse(config: RunConfig) -> Iterator[Finding]:
     """Check that the external Lighthouse answers, if there is one."""
-    if config is None or not (address := config.lighthouse.address):
+    if not (address := config.lighthouse.address):
         return
     if not (failure := lighthouse_problem(address)):
         yield ok(f"{address} answers")

@@ -82,10 +82,8 @@ def filesystem_of(path: Path, mounts: Path = _MOUNTS) -> str:
     return kind
 
 
-def judge_data(config: RunConfig | None) -> Iterator[Finding]:
+def judge_data(config: RunConfig) -> Iterator[Finding]:
     """Check that the data sets exist, without contacting a hub."""
-    if config is None:
-        return
     sources: dict[str, Source] = {}
     for section, source_config in sections_read(config).items():
         try:
@@ -129,10 +127,8 @@ def judge_cache(config: RunConfig | None) -> Iterator[Finding]:
         yield error(fact, remedy)
 
 
-def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:
+def judge_tokenizer(config: RunConfig) -> Iterator[Finding]:
     """Check that the tokenizer fits the model and the data."""
-    if config is None:
-        return
     texts, sources = dict[str, str](), list[Source]()
     for section in sections_read(config):
         # judge_data reports these problems.
@@ -156,10 +152,8 @@ def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:
             yield problem(refusal)
 
 
-def judge_initial_weights(config: RunConfig | None) -> Iterator[Finding]:
+def judge_initial_weights(config: RunConfig) -> Iterator[Finding]:
     """Check that the initial weights match the model."""
-    if config is None:
-        return
     try:
         _, notes = find_initial_weights(config)
     except (ConfigError, EnvironmentProblem) as refusal:
@@ -169,10 +163,8 @@ def judge_initial_weights(config: RunConfig | None) -> Iterator[Finding]:
     yield ok("; ".join(notes) + hosts if initial_folder(config) else "; ".join(["new ones", *notes]))
 
 
-def judge_tls(config: RunConfig | None) -> Iterator[Finding]:
+def judge_tls(config: RunConfig) -> Iterator[Finding]:
     """Check that the peers' TLS files match each other."""
-    if config is None:
-        return
     if note := tls_note(config):
         yield warning(note)
     tls = Tls.of_site(config.peer_ckpt)
@@ -220,10 +212,8 @@ def judge_folder(folder: FolderFacts, config: RunConfig) -> Iterator[Finding]:
         )
 
 
-def judge_store(config: RunConfig | None) -> Iterator[Finding]:
+def judge_store(config: RunConfig) -> Iterator[Finding]:
     """Check that the checkpoints' store can be written, and that the hosts get the variables for any store."""
-    if config is None:
-        return
     if is_url(config.checkpoint.folder):
         try:
             require_store(config, writes=True)
