@@ -364,7 +364,7 @@ class RunConfig:
     @property
     def has_tls(self) -> bool:
         """Whether the run has other hosts than this machine, and TLS between them."""
-        return self.orchestrator.tls and self.scheduler.kind not in ("local", "process")
+        return self.orchestrator.tls and not self.scheduler.is_on_this_machine
 
     @property
     def replicas_per_host(self) -> int:

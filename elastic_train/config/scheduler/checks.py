@@ -13,7 +13,6 @@ from elastic_train.config.scheduler.skypilot_checks import skypilot_problems
 from elastic_train.config.scheduler.slurm_checks import slurm_problems
 from elastic_train.config.schema import RunConfig
 
-_ON_THIS_MACHINE = ("local", "process")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _OWN_VARIABLES = ("ELASTIC_TRAIN_CALL_TOKEN", "ELASTIC_TRAIN_AUTHORITY")
 _SHOWN = 60
@@ -81,7 +80,7 @@ def _hosts(config: RunConfig) -> Iterator[Problem]:
 
 
 def _addresses(config: RunConfig) -> Iterator[Problem]:
-    if config.scheduler.kind not in _ON_THIS_MACHINE:
+    if not config.scheduler.is_on_this_machine:
         for key in ("orchestrator.advertise_host", "lighthouse.host"):
             if _is_unreachable(value_of(config, key)):
                 yield Problem(

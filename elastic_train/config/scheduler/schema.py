@@ -58,3 +58,8 @@ class SchedulerConfig:
 
     skypilot: SkypilotConfig = SkypilotConfig()
     """SkyPilot."""
+
+    @property
+    def is_on_this_machine(self) -> bool:
+        """Whether all replicas run on the controller's machine."""
+        return self.kind in ("local", "process")

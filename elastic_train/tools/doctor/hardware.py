@@ -17,9 +17,6 @@ from elastic_train.tools.doctor.probe import Accelerator, Probe
 from elastic_train.tools.planning.memory import memory_of, needed_on_host
 
 _CARDS = Path("/sys/class/infiniband")
-ON_THIS_MACHINE = ("local", "process")
-"""Kinds of schedulers whose replicas run here."""
-
 _TIGHT = 0.9
 """Above this fraction of the memory, the estimate is too rough to promise a fit."""
 
@@ -57,7 +54,7 @@ def judge_accelerators(accelerators: Accelerators, probe: Probe, config: RunConf
         probe: what torch sees.
     """
     seen = probe.accelerators
-    is_local = config is not None and config.scheduler.kind in ON_THIS_MACHINE
+    is_local = config is not None and config.scheduler.is_on_this_machine
     if is_local and config is not None and (reason := machine_problem(config, accelerated=bool(seen))):
         yield error(reason)
     if len(seen) < len(accelerators.ids):
@@ -100,7 +97,7 @@ def judge_accelerators(accelerators: Accelerators, probe: Probe, config: RunConf
 def judge_rdma(ports: Sequence[RdmaPort], probe: Probe, config: RunConfig | None) -> Iterator[Finding]:
     """Check that collectives between hosts can use RDMA."""
     if not ports:
-        several = config is not None and config.scheduler.kind not in ON_THIS_MACHINE
+        several = config is not None and not config.scheduler.is_on_this_machine
         if several and probe.accelerators:
             yield warning(
                 "no RDMA device: collectives between hosts go by TCP",
@@ -133,7 +130,7 @@ def judge_device(config: RunConfig, probe: Probe) -> Iterator[Finding]:
     needed = memory_of(config).on_device
     text = f"a rank needs about {messages.size(needed)}"
     if not probe.accelerators:
-        if config.scheduler.kind not in ON_THIS_MACHINE:
+        if not config.scheduler.is_on_this_machine:
             yield ok(f"{text} on its GPU")
         return
     device_bytes = min(accelerator.memory for accelerator in probe.accelerators)
@@ -143,7 +140,7 @@ def judge_device(config: RunConfig, probe: Probe) -> Iterator[Finding]:
     )
     if needed > device_bytes:
         text = f"{text}, and a GPU here has {messages.size(device_bytes)}"
-        yield error(text, remedy) if config.scheduler.kind in ON_THIS_MACHINE else warning(text, remedy)
+        yield error(text, remedy) if config.scheduler.is_on_this_machine else warning(text, remedy)
     elif needed > _TIGHT * device_bytes:
         yield warning(f"{text} of {messages.size(device_bytes)}, which is tight for an estimate", remedy)
     else:
@@ -152,7 +149,7 @@ def judge_device(config: RunConfig, probe: Probe) -> Iterator[Finding]:
 
 def judge_host(config: RunConfig, probe: Probe, host_memory: HostMemory) -> Iterator[Finding]:
     """Check host memory for all ranks on the host, with one replica serving a slow peer."""
-    is_local = config.scheduler.kind in ON_THIS_MACHINE
+    is_local = config.scheduler.is_on_this_machine
     needed = needed_on_host(config, accelerated=bool(probe.accelerators) or not is_local)
     remedy = (
         "lower peer_ckpt.snapshots to 1, set recovery.standby = false, use more "

@@ -20,7 +20,6 @@ from elastic_train.orchestrator.scheduler.host_worker import interface_of
 from elastic_train.process_setup import choose_temporary_folder, has_proxy
 from elastic_train.system_calls import memfd_create, refused_call
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
-from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
 
 UNLIMITED = resource.RLIM_INFINITY
 
@@ -145,7 +144,7 @@ def judge_clock(is_synced: bool | None, config: RunConfig | None) -> Iterator[Fi
         yield ok("synchronized")
         return
     text = "not synchronized (NTP)" if is_synced is False else "synchronization status unknown"
-    if config is not None and config.scheduler.kind in ON_THIS_MACHINE:
+    if config is not None and config.scheduler.is_on_this_machine:
         yield ok(f"{text}, which does not matter on one machine")
     else:
         yield warning(text, "run chrony or systemd-timesyncd on all hosts: each host logs with its own clock")
@@ -228,7 +227,7 @@ def judge_compile_cache(
         return
     rank_environ = dict(environ)
     choose_temporary_folder(rank_environ)
-    refusal = error if config is None or config.scheduler.kind in ON_THIS_MACHINE else warning
+    refusal = error if config is None or config.scheduler.is_on_this_machine else warning
     names = ["TORCHINDUCTOR_CACHE_DIR" if rank_environ.get("TORCHINDUCTOR_CACHE_DIR") else "TMPDIR"]
     if accelerated and rank_environ.get("TRITON_CACHE_DIR"):
         names.append("TRITON_CACHE_DIR")

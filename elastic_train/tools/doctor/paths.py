@@ -34,7 +34,6 @@ from elastic_train.orchestrator.store_runs import credentials_note, require_stor
 from elastic_train.replica.weights.initial import find_initial_weights, initial_folder
 from elastic_train.storage.store_path import StoreRefused, is_url
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
-from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
 from elastic_train.tools.planning.memory import share_of
 
 _MOUNTS = Path("/proc/self/mountinfo")
@@ -121,7 +120,7 @@ def judge_cache(config: RunConfig | None) -> Iterator[Finding]:
     fact, remedy = f"{cache} cannot be written ({failure})", f"set {CACHE_VARIABLE} to a folder that can be written"
     if os.path.isdir(cache):
         yield warning(f"{fact}, so a run starts only if its data and tokenizer are in it already", remedy)
-    elif config is not None and config.scheduler.kind not in ON_THIS_MACHINE:
+    elif config is not None and not config.scheduler.is_on_this_machine:
         yield warning(f"{fact} on this machine; each host of the run needs a cache", remedy)
     else:
         yield error(fact, remedy)
@@ -194,7 +193,7 @@ def judge_folder(folder: FolderFacts, config: RunConfig) -> Iterator[Finding]:
     checkpoint = config.checkpoint
     if is_url(checkpoint.folder):
         return
-    elsewhere = config.scheduler.kind not in ON_THIS_MACHINE
+    elsewhere = not config.scheduler.is_on_this_machine
     if elsewhere and not folder.filesystem.startswith(_SHARED):
         yield warning(
             f"{folder.wanted} is on {folder.filesystem or 'a file system'}, which other hosts do not see",
@@ -228,4 +227,4 @@ def judge_store(config: RunConfig) -> Iterator[Finding]:
 
 
 def _everywhere(config: RunConfig) -> str:
-    return "" if config.scheduler.kind in ON_THIS_MACHINE else ", which each host must have at the same path"
+    return "" if config.scheduler.is_on_this_machine else ", which each host must have at the same path"

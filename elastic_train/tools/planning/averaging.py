@@ -139,7 +139,7 @@ def advice(config: RunConfig) -> str:
     if not (links := _gradient_links(config)):
         kind = "float32" if config.diloco.compression == "none" else "bf16"
         return f'take diloco.averaging = "updates": averaged gradients in {kind} would be too slow with any link'
-    here = "on this machine, or " if config.scheduler.kind in ("local", "process") and links.endswith("more") else ""
+    here = "on this machine, or " if config.scheduler.is_on_this_machine and links.endswith("more") else ""
     return f'take diloco.averaging = "gradients" {here}if a host\'s link has {links}, else "updates"'
 
 

@@ -30,7 +30,7 @@ def suits_this_cpu(config: RunConfig) -> bool:
 
 def machine_notes(config: RunConfig) -> list[str]:
     """Return a note if the ranks would not fit."""
-    if config.scheduler.kind not in ("local", "process"):
+    if not config.scheduler.is_on_this_machine:
         return []
     needed, host_memory = (
         needed_on_host(config, accelerated=bool(visible_devices.find(os.environ).ids)),

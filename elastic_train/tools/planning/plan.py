@@ -167,7 +167,7 @@ def _traffic(config: RunConfig, share: Share, on_cpu: bool) -> Iterator[str]:
         if traits.averages_gradients:
             steps = _count(pieces_of(config, share), "step")
             yield f"  it trains after {steps} at the earliest, as it fetches one part of the state in each step"
-        elif config.scheduler.kind not in ("local", "process") and config.orchestrator.replicas > 1:
+        elif not config.scheduler.is_on_this_machine and config.orchestrator.replicas > 1:
             yield from _late_state(config, traffic.state_host)
 
 

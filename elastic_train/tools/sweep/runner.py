@@ -41,8 +41,6 @@ _POLL_S = 1.0
 _PROGRESS_PARTS = 10
 """Lines of progress for each run, where the output is no terminal."""
 
-_LOCAL_SCHEDULERS = ("local", "process")
-
 
 @dataclass(frozen=True, kw_only=True)
 class SweepResult:
@@ -324,7 +322,7 @@ def job_environments(configs: Sequence[RunConfig], accelerators: Accelerators, j
         EnvironmentProblem: there are not enough.
     """
     needed = max(_ranks(config) for config in configs)
-    if jobs == 1 or configs[0].scheduler.kind not in _LOCAL_SCHEDULERS:
+    if jobs == 1 or not configs[0].scheduler.is_on_this_machine:
         return [{} for _ in range(jobs)]
     if accelerators.ids and jobs * needed > len(accelerators.ids):
         raise EnvironmentProblem(
@@ -335,7 +333,7 @@ def job_environments(configs: Sequence[RunConfig], accelerators: Accelerators, j
 
 
 def _fit(config: RunConfig, accelerators: Accelerators, cores: int, memory: int) -> int:
-    if config.scheduler.kind not in _LOCAL_SCHEDULERS:
+    if not config.scheduler.is_on_this_machine:
         return 1
     ranks, needs = _ranks(config), memory_of(config, accelerated=bool(accelerators.ids))
     if accelerators.ids:
