@@ -13,6 +13,7 @@ import types
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
+from operator import attrgetter
 from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 from annotated_types import Ge, Gt, Le, Lt, MinLen
@@ -86,10 +87,7 @@ def is_section(annotation: Any) -> bool:
 
 def value_of(config: RunConfig, path: str) -> Any:
     """The value of the key with this dotted name."""
-    value: Any = config
-    for part in path.split("."):
-        value = getattr(value, part)
-    return value
+    return attrgetter(path)(config)
 
 
 def changed(config: RunConfig) -> dict[str, Any]:
@@ -142,11 +140,7 @@ def _bare(annotation: Any) -> Any:
 
 
 def _is_string(annotation: Any) -> bool:
-    def only_strings(member: Any) -> bool:
-        member = _bare(member)
-        return member is str or get_origin(member) is Literal
-
-    return all(only_strings(member) for member in _members(annotation))
+    return all(member is str or get_origin(member) is Literal for member in map(_bare, _members(annotation)))
 
 
 def _wanted(annotation: Any) -> str:

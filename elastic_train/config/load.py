@@ -428,7 +428,7 @@ def _build(given: Mapping[str, Setting]) -> tuple[RunConfig | None, list[str]]:
     # Inner sections come after the ones that hold them, and are needed first.
     for path, section in reversed(sections().items()):
         values = {key.field: given[key.path].value for key in section.keys if key.path in given}
-        inner = {name.rpartition(".")[2]: built.pop(name) for name in _inside(path, built)}
+        inner = {name.rpartition(".")[2]: built.pop(name) for name in list(built) if name.startswith(f"{path}.")}
         try:
             built[path] = section.schema(**values, **inner)
         except ValidationError as error:
@@ -459,10 +459,6 @@ def _beyond_limits(given: Mapping[str, Setting]) -> Iterator[str]:
         else:
             continue
         yield f"{setting} wants {wanted}, got {described(without_values(key, setting.value))}"
-
-
-def _inside(path: str, built: Mapping[str, Any]) -> list[str]:
-    return [name for name in built if name.startswith(f"{path}.")]
 
 
 def _with_origin(problem: Problem, given: Mapping[str, Setting]) -> str:

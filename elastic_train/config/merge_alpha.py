@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
 from elastic_train.config.diloco_schema import DilocoConfig
 from elastic_train.config.keys import value_text
 from elastic_train.config.layers import Layer
+from elastic_train.config.model.files import DerivedKeys
 from elastic_train.config.outer_settings import had_outer_optimizer
 
 MERGE_ALPHA = "diloco.merge_alpha"
@@ -22,34 +23,27 @@ _WITH_OVERLAP = 0.5
 """That of Streaming DiLoCo (arXiv 2501.18512)."""
 
 
-class ChosenAlpha(NamedTuple):
-    """The key with its value if the user left it open, and what to tell the user."""
-
-    values: dict[str, Any]
-    notes: tuple[str, ...] = ()
-
-
-def choose_merge_alpha(diloco: DilocoConfig, chosen: Collection[str], resumed: Mapping[str, Any] | None) -> ChosenAlpha:
+def choose_merge_alpha(diloco: DilocoConfig, chosen: Collection[str], resumed: Mapping[str, Any] | None) -> DerivedKeys:
     """Return the value for a run with overlap, unless the key is among the ``chosen`` ones.
 
     Args:
         resumed: the values in the config of the run that is resumed; empty: it was not found; None: the run is new.
     """
     if not diloco.overlap_steps or diloco.traits.outer_state is None:
-        return ChosenAlpha({})
+        return DerivedKeys()
     steps = f"the steps beside a sync ({_OVERLAP} = {diloco.overlap_steps})"
     loss = f"each sync discards what {steps} learned, though their samples count; {_WITH_OVERLAP} keeps half of it"
     if MERGE_ALPHA in chosen:
-        return ChosenAlpha({}, () if diloco.merge_alpha else (f"{MERGE_ALPHA} = 0.0: {loss}",))
+        return DerivedKeys(notes=() if diloco.merge_alpha else (f"{MERGE_ALPHA} = 0.0: {loss}",))
     if resumed is not None and not resumed:
         # Only the releases whose default was 0 wrote checkpoints without a config.
-        return ChosenAlpha({}, (f"{MERGE_ALPHA} is that of the resumed run, or 0.0 if that has no config.toml",))
+        return DerivedKeys(notes=(f"{MERGE_ALPHA} is that of the resumed run, or 0.0 if that has no config.toml",))
     if resumed is not None and _has_overlapped(resumed):
         alpha = resumed.get(MERGE_ALPHA, 0.0)
         note = f"{MERGE_ALPHA} = {value_text(alpha)}, as in the resumed run"
-        return ChosenAlpha({MERGE_ALPHA: alpha}, (note if alpha else f"{note}: {loss}",))
+        return DerivedKeys({MERGE_ALPHA: alpha}, (note if alpha else f"{note}: {loss}",))
     note = f"{MERGE_ALPHA} = {_WITH_OVERLAP}, as the config names none: 0 would discard what {steps} learn"
-    return ChosenAlpha({MERGE_ALPHA: _WITH_OVERLAP}, (note,))
+    return DerivedKeys({MERGE_ALPHA: _WITH_OVERLAP}, (note,))
 
 
 def without_stale_alpha(file: Layer, flags: Layer, *, is_resumed_config: bool) -> Layer:

@@ -33,7 +33,7 @@ def toml_reference() -> str:
         if section.keys:
             lines += ["", f"[{section.path}]", *_commented(f"{section.doc} {remark(section.path)}")]
         for key in section.keys:
-            lines += ["", *_commented(f"{key.doc} {_remark(key)}"), _assignment(key)]
+            lines += ["", *_commented(f"{key.doc} ({key.wanted}) {remark(key.path)}"), _assignment(key)]
         if section.path == "training":
             lines += _source_example()
     return "\n".join(lines) + "\n"
@@ -57,10 +57,6 @@ def default_text(key: Key) -> str:
 def _assignment(key: Key) -> str:
     # TOML would refuse tables [[training.sources]] below sources = [].
     return f"#{key.field} =" if key.default is None or key.path == SOURCES else f"{key.field} = {default_text(key)}"
-
-
-def _remark(key: Key) -> str:
-    return " ".join(part for part in (f"({key.wanted})", remark(key.path)) if part)
 
 
 def _commented(text: str) -> list[str]:

@@ -97,16 +97,9 @@ def toleration(text: str) -> Toleration:
 
 def volume(text: str) -> Volume:
     """Parse ``source:/path[:ro]``, or raise a ValueError that gives the right form."""
-    match text.split(":"):
-        case [source, path]:
-            read_only = False
-        case [source, path, "ro"]:
-            read_only = True
-        case _:
-            source = path = ""
-            read_only = False
-    if not path.startswith("/") or not (source.startswith("/") or is_object_name(source)):
+    source, _, path = text.removesuffix(":ro").partition(":")
+    if not path.startswith("/") or ":" in path or not (source.startswith("/") or is_object_name(source)):
         raise ValueError("write claim:/path or /on/the/node:/path, with :ro behind it for read-only")
     if ".." in source.split("/"):
         raise ValueError('write the folder of the node without ".."')
-    return Volume(source=source, path=path, read_only=read_only)
+    return Volume(source=source, path=path, read_only=text.endswith(":ro"))

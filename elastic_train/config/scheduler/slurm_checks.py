@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 
 from elastic_train.config.derived import save_s
-from elastic_train.config.keys import Problem, keys, setting_text, value_of, value_text
+from elastic_train.config.keys import Problem, keys, sections, setting_text, value_of, value_text
 from elastic_train.config.schema import RunConfig
 
 _SLURM = "scheduler.slurm"
@@ -55,8 +55,9 @@ _OURS = (
 
 def slurm_problems(config: RunConfig) -> Iterator[Problem]:
     """Yield the problems of [scheduler.slurm]: values that sbatch would refuse or misread."""
-    for name in _strings():
-        yield from _text(config, f"{_SLURM}.{name}", spaces=name in _WITH_SPACES)
+    for setting in sections()[_SLURM].keys:
+        if setting.is_string:
+            yield from _text(config, setting.path, spaces=setting.field in _WITH_SPACES)
     yield from _options(config, "extra", _KEYS)
     yield from _options(config, "srun_options", {})
     yield from _options(config, "controller_extra", _CONTROLLER_KEYS)
@@ -119,12 +120,6 @@ def time_limit_s(text: str) -> float | None:
     return int(days or 0) * _DAY_S + seconds
 
 
-def _strings() -> Iterator[str]:
-    for key in keys().values():
-        if key.section == _SLURM and key.is_string:
-            yield key.field
-
-
 def _text(config: RunConfig, key: str, *, spaces: bool) -> Iterator[Problem]:
     value = value_of(config, key)
     if _FORBIDDEN.search(value):
@@ -145,10 +140,10 @@ def _options(config: RunConfig, name: str, option_keys: dict[str, str]) -> Itera
             yield Problem((key,), f'{setting} is not an option: write it as "--name=value"')
         elif _FORBIDDEN.search(option):
             yield Problem((key,), f"{setting} has a quote, a backslash or a line break, which sbatch misreads")
-        elif word in option_keys or short in option_keys:
-            replacement = f"{_SLURM}.{option_keys.get(word) or option_keys[short]}"
+        elif short in option_keys:
+            replacement = f"{_SLURM}.{option_keys[short]}"
             yield Problem((key, replacement), f"{setting} has a key of its own: set {replacement}")
-        elif word in _OURS or short in _OURS:
+        elif short in _OURS:
             yield Problem((key,), f"{setting} is set by elastic_train itself: leave it out")
 
 
