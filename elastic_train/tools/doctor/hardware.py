@@ -155,23 +155,12 @@ def judge_host(config: RunConfig, probe: Probe, host_memory: HostMemory) -> Iter
         "lower peer_ckpt.snapshots to 1, set recovery.standby = false, use more "
         "hosts for a replica, or fewer replicas on a host"
     )
+    needs, has, free = map(messages.size, (needed, host_memory.total, host_memory.available))
     if not is_local:
-        yield ok(
-            f"a host needs about {messages.size(needed)}; {host_memory.owner} has {messages.size(host_memory.total)}"
-        )
+        yield ok(f"a host needs about {needs}; {host_memory.owner} has {has}")
     elif needed > host_memory.total:
-        yield error(
-            f"{messages.size(needed)} are needed, and {host_memory.owner} has {messages.size(host_memory.total)}",
-            remedy,
-        )
+        yield error(f"{needs} are needed, and {host_memory.owner} has {has}", remedy)
     elif needed > host_memory.available:
-        yield warning(
-            f"{messages.size(needed)} are needed, and {messages.size(host_memory.available)} of "
-            f"{messages.size(host_memory.total)} are free",
-            remedy,
-        )
+        yield warning(f"{needs} are needed, and {free} of {has} are free", remedy)
     else:
-        yield ok(
-            f"about {messages.size(needed)} of {messages.size(host_memory.total)}"
-            + (f" in {host_memory.owner}" * host_memory.is_limited)
-        )
+        yield ok(f"about {needs} of {has}" + (f" in {host_memory.owner}" * host_memory.is_limited))

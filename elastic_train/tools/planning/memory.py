@@ -293,23 +293,20 @@ def _activations(config: RunConfig, share: Share) -> int:
     kept = activations_per_token(shape, mode, element)
     # The backward pass recomputes one layer's activations at a time.
     again = activations_per_token(shape, "none", element) - kept
-    parallelism, training = config.parallelism, config.training
-    sequences, in_flight = training.local_batch_size, 1
-    if parallelism.pipeline_parallel_degree > 1:
-        sequences = parallelism.pipeline_parallel_microbatch_size
-        in_flight = kept_microbatches(config)
-    return _tokens(config, sequences) * (kept * share.layers * in_flight + again) // parallelism.tensor_parallel_degree
+    parallelism = config.parallelism
+    in_flight = kept_microbatches(config) if parallelism.pipeline_parallel_degree > 1 else 1
+    return _tokens(config) * (kept * share.layers * in_flight + again) // parallelism.tensor_parallel_degree
 
 
 def _loss(config: RunConfig, *, in_chunks: bool) -> int:
-    pipelined = config.parallelism.pipeline_parallel_degree > 1
-    sequences = config.parallelism.pipeline_parallel_microbatch_size if pipelined else config.training.local_batch_size
-    tokens = _tokens(config, sequences)
-    logits = tokens * shape_of(config.model).vocabulary // config.parallelism.tensor_parallel_degree
+    logits = _tokens(config) * shape_of(config.model).vocabulary // config.parallelism.tensor_parallel_degree
     return _LOSS_BYTES * logits // (loss_chunks(config) if in_chunks else 1)
 
 
-def _tokens(config: RunConfig, sequences: int) -> int:
+def _tokens(config: RunConfig) -> int:
+    """Return the tokens of a rank in one forward pass."""
+    pipelined = config.parallelism.pipeline_parallel_degree > 1
+    sequences = config.parallelism.pipeline_parallel_microbatch_size if pipelined else config.training.local_batch_size
     return sequences * config.training.seq_len // config.parallelism.context_parallel_degree
 
 

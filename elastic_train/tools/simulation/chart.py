@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
@@ -14,9 +14,6 @@ from matplotlib.ticker import MaxNLocator
 from elastic_train.observe.report.style import TimeUnit, add_panels, draw_legend, light, render_picture
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.tools.simulation.comparison import DILOCO, ELASTIC, GRADIENTS, LOCKSTEP, RELOAD, Comparison
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
 
 _INKS: Mapping[str, str] = {
     ELASTIC: "run",

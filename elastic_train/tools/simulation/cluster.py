@@ -98,13 +98,8 @@ class Cluster:
         Args:
             steps: length of the run; None runs until the time limit.
         """
-        self._config, self._inputs, self._scheduled_failures, self._schedule, self._steps = (
-            config,
-            inputs,
-            failures,
-            schedule,
-            steps,
-        )
+        self._config, self._inputs, self._scheduled_failures = config, inputs, failures
+        self._schedule, self._steps = schedule, steps
         self._rng = random.Random(f"{seed} cluster")
         self._tokens, self._passes = tokens_of_step(config), passes_of(config)
         self._pieces, self._sync_cost = pieces_of(config, share_of(config)), diloco_cost(config)
@@ -118,7 +113,6 @@ class Cluster:
         self._joiner_trained_s: dict[int, float] = {}
         """Training seconds of members that joined during this interval."""
         self._quota, self._step_s, self._began = schedule.steps, 1.0, 0.0
-        self._restore_request: _RestoreRequest | None = None
         self._member_failed, self._changed, self._lost = self._env.event(), self._env.event(), self._env.event()
 
     def run(self, most_s: float) -> Outcome:
@@ -162,8 +156,8 @@ class Cluster:
             if not self._lost.triggered:
                 return
             training.interrupt()
-            assert self._restore_request is not None
-            cause, reason = self._restore_request
+            assert self._lost.value is not None
+            cause, reason = self._lost.value
             run_failure = RunFailure(
                 cause=cause,
                 reason=reason,
@@ -193,7 +187,7 @@ class Cluster:
             replica.incarnation += 1
             replica.is_alive = True
         yield env.timeout(takes_s)
-        self._restore_request, self._lost = None, env.event()
+        self._lost = env.event()
         self._membership.clear_missing()
         self._release([replica for replica in beginning if replica.is_alive and replica.recovery_process is None])
         if not self._membership.members:
@@ -216,8 +210,7 @@ class Cluster:
 
     def _request_restore(self, cause: str, reason: str) -> None:
         if not self._lost.triggered:
-            self._restore_request = _RestoreRequest(cause, reason)
-            self._lost.succeed()
+            self._lost.succeed(_RestoreRequest(cause, reason))
 
     # -- training ----------------------------------------------------------------------------------------------------
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import matplotlib as mpl
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import EngFormatter, LogLocator, NullLocator
@@ -15,9 +15,6 @@ from elastic_train.observe.report.style import add_panels, draw_legend, light, r
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.tools.sweep.recommendation import Recommendation, SweepSetting
 from elastic_train.tools.sweep.results import Trial, TrialFigures
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
 
 _HEIGHT = 6.6
 _CURVES_END = 3.75

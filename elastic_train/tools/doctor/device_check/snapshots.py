@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, cast
 
 import torch
@@ -36,7 +36,7 @@ def check_publication(rank: CheckedRank) -> Figures:
     for outer_device in dict.fromkeys((CPU, device)):
         trainer = _Trainer(device, rank.numel)
         fragments = flatten([trainer.model], device=outer_device, pin_memory=pin, allocate=memory.allocate)
-        with _serve() as server:
+        with contextlib.closing(_RecordingServer()) as server:
             publisher = SnapshotPublisher(server, fragments, cast(TrainerHooks, trainer), memory=memory)
             for turn in range(1, 4):
                 trainer.keep_busy()
@@ -68,7 +68,7 @@ def check_transfer(rank: CheckedRank) -> Figures:
     donor_fragment.committed.momentum.uniform_()
     donor_fragment.read_parameters(donor_fragment.committed.anchor)
     rank_hash = donor_fragment.committed.hash()
-    with _serve() as server:
+    with contextlib.closing(_RecordingServer()) as server:
         publisher = SnapshotPublisher(server, [donor_fragment], cast(TrainerHooks, donor))
         header = {"outer_step": 1, "rank_hash": rank_hash, "state_hash": rank_hash, "history": {}}
         began = time.perf_counter()
@@ -192,15 +192,6 @@ class _RecordingServer(PeerServer):
     def publish(self, snapshot: Snapshot) -> None:
         self.snapshots.append(snapshot)
         super().publish(snapshot)
-
-
-@contextlib.contextmanager
-def _serve() -> Iterator[_RecordingServer]:
-    server = _RecordingServer()
-    try:
-        yield server
-    finally:
-        server.close()
 
 
 def _check_moments(snapshot: Snapshot) -> None:
