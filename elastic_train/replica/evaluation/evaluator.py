@@ -149,9 +149,7 @@ class Evaluator:
         is_warm = self._has_trained() and (self._has_run or not compiles(context.config))
         phase = Phase.EVALUATE if is_warm else Phase.FIRST_EVALUATE
         self._has_run = True
-        timeout_s = PhaseTimeouts.of(context.config).of_phase(phase)
-        assert timeout_s is not None, "only an idle rank has none"
-        self._deadline = began + _TIMEOUT_FRACTION * timeout_s
+        self._deadline = began + _TIMEOUT_FRACTION * PhaseTimeouts.of(context.config).progress_s[phase]
         try:
             with context.heartbeat.during(phase), weights:
                 context.faults.fire_due("evaluate", step)

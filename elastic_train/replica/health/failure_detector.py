@@ -19,7 +19,7 @@ from elastic_train.replica.health.failure import (
     end_from_report,
     end_from_status,
 )
-from elastic_train.replica.health.heartbeat import HeartbeatReader, PhaseTimeouts, hang_reason
+from elastic_train.replica.health.heartbeat import HeartbeatReader, Phase, PhaseTimeouts, hang_reason
 from elastic_train.replica.health.process_watch import OomWatch, ProcessWatch, wait_for_exit
 from elastic_train.replica.incarnation import Incarnation
 
@@ -85,11 +85,11 @@ class FailureDetector:
             samples = {rank: heartbeat.read() for rank, heartbeat in self._heartbeats.items()}
             progress_at = min(sample.progress_at if sample else began for sample in samples.values())
             stalled_at = self._stalled_at(now - progress_at)
-            starting_s = now - max(began, min(stalled_at, began + self._timeouts.data_s))
+            starting_s = now - max(began, min(stalled_at, began + self._timeouts.progress_s[Phase.DATA]))
             for rank, sample in samples.items():
                 if sample is not None and (reason := hang_reason(sample, now, self._timeouts, stalled_at)):
                     return ReplicaFailure(cause="hang", rank=rank, step=sample.step, error=reason)
-                if sample is None and starting_s > self._timeouts.build_s:
+                if sample is None and starting_s > self._timeouts.progress_s[Phase.BUILD]:
                     return ReplicaFailure(cause="hang", rank=rank, step=0, error="its process wrote no first heartbeat")
             self._oom_watch.poll()
             await wait_for_exit(self._processes, _HANG_POLL_S)

@@ -13,7 +13,7 @@ import mmap
 import os
 import struct
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import IntEnum
@@ -76,14 +76,8 @@ class HeartbeatSample:
 class PhaseTimeouts:
     """Seconds that a rank may spend without progress."""
 
-    build_s: float
-    first_step_s: float
-    step_s: float
-    """Also from one operation of an outer sync to the next."""
-    quorum_s: float
-    evaluate_s: float
-    save_s: float
-    data_s: float
+    progress_s: Mapping[Phase, float]
+    """By phase. An idle rank has no timeout."""
     silence_s: float
     """Without running any Python code at all."""
 
@@ -95,38 +89,19 @@ class PhaseTimeouts:
         if diloco.traits.heals_in_quorum:
             # torchft waits and heals in one blocking call. The elastic engine polls several times a second.
             quorum_s += diloco.quorum_timeout_s + max(diloco.timeout_s, config.peer_ckpt.timeout_s)
-        return cls(
-            build_s=recovery.start_hang_timeout_s,
-            first_step_s=recovery.first_step_hang_timeout_s,
-            step_s=recovery.hang_timeout_s,
-            quorum_s=quorum_s,
-            evaluate_s=recovery.evaluate_hang_timeout_s,
-            save_s=recovery.save_hang_timeout_s,
-            data_s=recovery.data_hang_timeout_s,
-            silence_s=recovery.silence_timeout_s,
-        )
-
-    def of_phase(self, phase: Phase) -> float | None:
-        """Return the progress timeout of a phase; None for an idle rank."""
-        match phase:
-            case Phase.BUILD:
-                return self.build_s
-            case Phase.FIRST_STEP:
-                return self.first_step_s
-            case Phase.STEP | Phase.SYNC:
-                return self.step_s
-            case Phase.QUORUM:
-                return self.quorum_s
-            case Phase.EVALUATE:
-                return self.evaluate_s
-            case Phase.FIRST_EVALUATE:
-                return max(self.first_step_s, self.evaluate_s)
-            case Phase.SAVE:
-                return self.save_s
-            case Phase.DATA:
-                return self.data_s
-            case Phase.IDLE:
-                return None
+        progress_s = {
+            Phase.BUILD: recovery.start_hang_timeout_s,
+            Phase.FIRST_STEP: recovery.first_step_hang_timeout_s,
+            Phase.STEP: recovery.hang_timeout_s,
+            # From one operation of the sync to the next.
+            Phase.SYNC: recovery.hang_timeout_s,
+            Phase.QUORUM: quorum_s,
+            Phase.EVALUATE: recovery.evaluate_hang_timeout_s,
+            Phase.FIRST_EVALUATE: max(recovery.first_step_hang_timeout_s, recovery.evaluate_hang_timeout_s),
+            Phase.SAVE: recovery.save_hang_timeout_s,
+            Phase.DATA: recovery.data_hang_timeout_s,
+        }
+        return cls(progress_s=progress_s, silence_s=recovery.silence_timeout_s)
 
     def of_silence(self, phase: Phase) -> float:
         """Return how long a rank may run no Python code in a phase."""
@@ -141,15 +116,15 @@ def hang_reason(
     """Return why this rank counts as hung, or None.
 
     Args:
-        stalled_at: when the storage of its data or code last did not answer. Up to ``data_s``, the timeouts count from
-            then. That includes the silence: a read from a mapped file holds the GIL.
+        stalled_at: when the storage of its data or code last did not answer. Up to the timeout for data, the timeouts
+            count from then. That includes the silence: a read from a mapped file holds the GIL.
     """
-    excused_until = min(stalled_at, sample.progress_at + timeouts.data_s)
+    excused_until = min(stalled_at, sample.progress_at + timeouts.progress_s[Phase.DATA])
     silent_s, stuck_s = now - sample.alive_at, now - sample.progress_at
     where = f"in phase {sample.phase.name.lower()} at step {sample.step}"
     if min(silent_s, now - excused_until) > timeouts.of_silence(sample.phase):
         return f"ran no Python code for {silent_s:.1f} s {where} (stopped, or something holds the GIL)"
-    timeout = timeouts.of_phase(sample.phase)
+    timeout = timeouts.progress_s.get(sample.phase)
     if timeout is not None and min(stuck_s, now - excused_until) > timeout:
         return f"made no progress for {stuck_s:.1f} s {where}"
     return None

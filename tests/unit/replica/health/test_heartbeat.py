@@ -19,16 +19,20 @@ from elastic_train.replica.health.heartbeat import (
 from tests.support.programs import running
 from tests.support.waiting import wait_until
 
-BUDGETS = PhaseTimeouts(
-    build_s=600.0,
-    first_step_s=700.0,
-    step_s=90.0,
-    quorum_s=80.0,
-    evaluate_s=300.0,
-    save_s=500.0,
-    data_s=3600.0,
-    silence_s=15.0,
+BUDGETS = PhaseTimeouts.of(
+    RunConfig(
+        recovery=RecoveryConfig(
+            start_hang_timeout_s=600.0,
+            first_step_hang_timeout_s=700.0,
+            hang_timeout_s=90.0,
+            evaluate_hang_timeout_s=300.0,
+            save_hang_timeout_s=500.0,
+            data_hang_timeout_s=3600.0,
+            silence_timeout_s=15.0,
+        )
+    )
 )
+BUDGETS = replace(BUDGETS, progress_s={**BUDGETS.progress_s, Phase.QUORUM: 80.0})
 SOON = replace(BUDGETS, silence_s=1.5)
 NOW = 10_000.0
 
@@ -89,7 +93,7 @@ def test_silence_is_a_hang_in_every_phase_with_a_longer_timeout_at_startup(phase
 
 
 def test_only_the_idle_phase_has_no_timeout() -> None:
-    assert [phase for phase in Phase if BUDGETS.of_phase(phase) is None] == [Phase.IDLE]
+    assert [phase for phase in Phase if phase not in BUDGETS.progress_s] == [Phase.IDLE]
 
 
 def test_a_config_gives_each_phase_its_budget() -> None:
@@ -105,7 +109,7 @@ def test_a_config_gives_each_phase_its_budget() -> None:
 
     budgets = PhaseTimeouts.of(RunConfig(recovery=recovery))
 
-    assert {phase: budgets.of_phase(phase) for phase in Phase} == {
+    assert {phase: budgets.progress_s.get(phase) for phase in Phase} == {
         Phase.BUILD: 601.0,
         Phase.FIRST_STEP: 602.0,
         Phase.STEP: 91.0,
@@ -123,7 +127,7 @@ def test_a_config_gives_each_phase_its_budget() -> None:
 def test_the_quorum_timeout_covers_torchfts_blocking_wait_and_heal() -> None:
     torchft = RunConfig(diloco=DilocoConfig(engine="torchft"))
 
-    assert PhaseTimeouts.of(torchft).of_phase(Phase.QUORUM) == 3600.0 + 300.0 + 90.0
+    assert PhaseTimeouts.of(torchft).progress_s[Phase.QUORUM] == 3600.0 + 300.0 + 90.0
 
 
 def read(path: Path) -> HeartbeatSample:
