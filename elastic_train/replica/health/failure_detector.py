@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
 from elastic_train import runtime
 from elastic_train.clock import SystemClock
@@ -29,14 +29,6 @@ _HANG_POLL_S = 0.5
 _ROOT_CAUSE_S = 1.5
 """Time to wait for the root cause. A rank reports a lost peer before that peer's death is detected."""
 _ENDED_UNSEEN = "its process ended with an unknown exit status"
-
-
-class _Suspect(NamedTuple):
-    """A failure that may be the root cause."""
-
-    doubt: int
-    """As ``ReplicaFailure.doubt``."""
-    failure: ReplicaFailure
 
 
 class FailureDetector:
@@ -62,9 +54,8 @@ class FailureDetector:
 
     def report(self, rank: int, cause: str, error: str, traceback: str) -> None:
         """Record the exception that is about to end a rank. ``error`` is its ``one_line``."""
-        self._reports.append(
-            ReplicaFailure(cause=cause, rank=rank, step=self.last_step(), error=error, traceback=traceback)
-        )
+        failure = ReplicaFailure(cause=cause, rank=rank, step=self.last_step(), error=error, traceback=traceback)
+        self._reports.append(replace(failure, doubt=2) if cause == "comm_error" else failure)
         self.reported.set()
 
     def on_supervision_report(self, report: str) -> None:
@@ -80,7 +71,9 @@ class FailureDetector:
         while True:
             for rank, process in zip(self._ranks, self._processes, strict=False):
                 if process.ended:
-                    return ReplicaFailure(cause="proc_exit", rank=rank, step=self.last_step(), error=_ENDED_UNSEEN)
+                    return ReplicaFailure(
+                        cause="proc_exit", rank=rank, step=self.last_step(), error=_ENDED_UNSEEN, doubt=1
+                    )
             now = runtime.monotonic()
             samples = {rank: heartbeat.read() for rank, heartbeat in self._heartbeats.items()}
             progress_at = min(sample.progress_at if sample else began for sample in samples.values())
@@ -105,23 +98,21 @@ class FailureDetector:
         """
         began = runtime.monotonic()
         while True:
-            suspects = [_Suspect(0 if report.cause != "comm_error" else 2, report) for report in self._reports]
             for rank, process in zip(self._ranks, self._processes, strict=False):
                 if (status := process.status()) is not None:
                     self._ends[rank] = end_from_status(status)
-            suspects += [_Suspect(0, self._failure_of_end(rank, end)) for rank, end in self._ends.items()]
+            suspects = self._reports + [self._failure_of_end(rank, end) for rank, end in self._ends.items()]
             if first.done():
-                suspects.append(_Suspect(1 if first.result().error == _ENDED_UNSEEN else 0, first.result()))
+                suspects.append(first.result())
             for call, rank in calls.items():
                 if call.done() and (error := call.exception()):
                     end = end_from_report(str(error))
-                    failure = self._failure_of_end(rank, end) if end else self._failure_of_call(rank, error)
-                    suspects.append(_Suspect(0 if end else 3, failure))
-            doubt, best = min(suspects, key=lambda suspect: suspect.doubt)
+                    suspects.append(self._failure_of_end(rank, end) if end else self._failure_of_call(rank, error))
+            best = min(suspects, key=lambda suspect: suspect.doubt)
             all_reported = {report.rank for report in self._reports} == set(calls.values())
             timeout_s = EXIT_STATUS_TIMEOUT_S if best.error == _ENDED_UNSEEN else _ROOT_CAUSE_S
-            if doubt == 0 or all_reported or runtime.monotonic() - began >= timeout_s:
-                return replace(best, doubt=doubt)
+            if best.doubt == 0 or all_reported or runtime.monotonic() - began >= timeout_s:
+                return best
             await asyncio.sleep(_CAUSE_POLL_S)
 
     def last_step(self) -> int:
@@ -151,7 +142,7 @@ class FailureDetector:
 
     def _failure_of_call(self, rank: int, error: BaseException) -> ReplicaFailure:
         return ReplicaFailure(
-            cause="exception", rank=rank, step=self.last_step(), error=one_line(error), traceback=str(error)
+            cause="exception", rank=rank, step=self.last_step(), error=one_line(error), traceback=str(error), doubt=3
         )
 
     def _failure_of_end(self, rank: int, end: ProcessEnd) -> ReplicaFailure:
