@@ -6,6 +6,8 @@ leaves after an inner step or while it waits for a quorum.
 
 from __future__ import annotations
 
+import math
+
 from elastic_train import runtime
 
 
@@ -17,37 +19,26 @@ class DrainRequest:
     """The drain state of one rank's process."""
 
     def __init__(self) -> None:
-        self._requested = runtime.Event()
-        self._leave_by = 0.0
-        self._accepts_sigterm = runtime.Event()
+        self.is_requested = False
+        self._leave_by = math.inf
+        self.accepts_sigterm = False
+        """Whether SIGTERM starts a drain. Only a replica that has begun to train can be drained."""
         self.warned = False
         """No Event: a second SIGTERM can interrupt the handler of the first, which then holds its lock."""
 
     def request(self, within_s: float) -> None:
         """Request a drain at the next commit, within ``within_s``. A later request can only shorten the deadline."""
         leave_by = runtime.monotonic() + within_s
-        if not self._requested.is_set() or leave_by < self._leave_by:
-            self._leave_by = leave_by
-        self._requested.set()
-
-    @property
-    def is_requested(self) -> bool:
-        return self._requested.is_set()
+        self._leave_by = min(self._leave_by, leave_by)
+        self.is_requested = True
 
     def leaves_no_time_for(self, seconds: float) -> bool:
         """Return whether a drain was requested and its deadline is at most ``seconds`` away."""
-        return self._requested.is_set() and runtime.monotonic() + seconds >= self._leave_by
-
-    def accept_sigterm(self, accept: bool) -> None:
-        """Set whether SIGTERM starts a drain. Only a replica that has begun to train can be drained."""
-        if accept:
-            self._accepts_sigterm.set()
-        else:
-            self._accepts_sigterm.clear()
+        return self.is_requested and runtime.monotonic() + seconds >= self._leave_by
 
     def warn(self) -> bool:
         """Record a SIGTERM; return False if it is not accepted. Safe in a signal handler."""
-        if not self._accepts_sigterm.is_set():
+        if not self.accepts_sigterm:
             return False
         self.warned = True
         return True

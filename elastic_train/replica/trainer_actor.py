@@ -110,7 +110,7 @@ class TrainerActor(Actor):
         assert self._trainer is not None, "build comes first"
         self._guard = OrphanGuard(self._trainer.context, self._trainer.loop)
         with self._report_errors():
-            drain_request.current_request().accept_sigterm(True)
+            drain_request.current_request().accepts_sigterm = True
             return self._trainer.loop.run(late)
 
     @endpoint

@@ -33,15 +33,15 @@ def test_a_later_request_can_only_shorten_the_deadline() -> None:
 def test_a_warning_is_taken_only_while_sigterm_is_accepted() -> None:
     drain_request = DrainRequest()
     assert (drain_request.warn(), drain_request.warned) == (False, False)
-    drain_request.accept_sigterm(True)
+    drain_request.accepts_sigterm = True
     assert (drain_request.warn(), drain_request.warned) == (True, True)
-    drain_request.accept_sigterm(False)
+    drain_request.accepts_sigterm = False
     assert not drain_request.warn()
 
 
 def test_a_warning_takes_no_lock_that_a_second_signal_would_wait_for() -> None:
     request, calls = DrainRequest(), []
-    request.accept_sigterm(True)
+    request.accepts_sigterm = True
     sys.setprofile(lambda frame, event, _: calls.append(frame.f_code.co_name) if event == "call" else None)
     try:
         request.warn()
@@ -49,4 +49,4 @@ def test_a_warning_takes_no_lock_that_a_second_signal_would_wait_for() -> None:
         sys.setprofile(None)
 
     assert request.warned
-    assert calls == ["warn", "is_set"]
+    assert calls == ["warn"]
