@@ -22,8 +22,7 @@ import logging
 import math
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import NoReturn, Protocol
+from typing import NoReturn
 
 from elastic_train import runtime
 from elastic_train.clock import SystemClock
@@ -32,6 +31,7 @@ from elastic_train.futures import in_daemon_thread
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint, read_manifest
 from elastic_train.replica.checkpoint.storage import NotWritten, checkpoints_in
 from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts, hang_reason
+from elastic_train.replica.loop import TrainingLoop
 from elastic_train.replica.orphan_mark import POLL_S, orphan_mark, watch_writes
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.startup import rank_parent
@@ -48,52 +48,27 @@ _GIVE_UP_S = 3600.0
 _WAIT, _WRITE, _END = range(3)
 
 
-class StoppableTrainer(Protocol):
-    """The members of ``TrainingLoop`` by which the guard stops it and saves its state."""
-
-    is_orphan: bool
-    has_stopped: bool
-
-    @property
-    def has_state(self) -> bool: ...
-
-    @property
-    def step(self) -> int: ...
-
-    @property
-    def outer_step(self) -> int: ...
-
-    def isolate(self) -> None: ...
-
-    def save(self, full: bool) -> None: ...
-
-
 class OrphanGuard:
     """Waits in a thread until this rank is an orphan. Then it ends the process, after the write."""
 
-    def __init__(self, context: RankContext, trainer: StoppableTrainer) -> None:
-        self._trainer = trainer
-        self._context = context
-        self._trainer_in_use = runtime.Lock()
+    def __init__(self, loop: TrainingLoop) -> None:
+        self._loop = loop
+        self._context = loop.context
+        self.loop_in_use = runtime.Lock()
+        """Keeps the guard from the loop while it is held."""
         rank_parent.show_progress()
         runtime.Thread(target=self._guard, name="orphan guard", daemon=True).start()
 
-    @contextmanager
-    def lock_trainer(self) -> Iterator[None]:
-        """Keep the guard from the trainer during the block."""
-        with self._trainer_in_use:
-            yield
-
     def _guard(self) -> NoReturn:
-        trainer = self._trainer
-        while not (rank_parent.is_orphan(POLL_S) or trainer.is_orphan):
+        loop = self._loop
+        while not (rank_parent.is_orphan(POLL_S) or loop.is_orphan):
             continue
         logger.warning("the controller or the ReplicaActor is gone: this rank stops training")
         runtime.Thread(target=self._end_if_hung, name="orphan watchdog", daemon=True).start()
         try:
-            trainer.isolate()
+            loop.isolate()
             # Of an engine that cannot resume, only the final parameters are worth writing.
-            if trainer.has_state and (trainer.has_stopped or self._context.config.diloco.traits.is_resumable):
+            if loop.has_state and (loop.has_stopped or self._context.config.diloco.traits.is_resumable):
                 self._keep_last_commit()
         except Exception:
             logger.exception("the last commit could not be written")
@@ -122,10 +97,10 @@ class OrphanGuard:
 
     def _write_when_stopped(self) -> None:
         # It is never released: the process ends.
-        self._trainer_in_use.acquire()
-        trainer = self._trainer
-        if trainer.has_stopped and trainer.has_state and trainer.outer_step != self._context.schedule.first:
-            LastCommitWriter(self._context, trainer.outer_step, trainer.step, trainer.save).write_in_turn()
+        self.loop_in_use.acquire()
+        loop = self._loop
+        if loop.has_stopped and loop.has_state and loop.outer_step != self._context.schedule.first:
+            LastCommitWriter(self._context, loop.outer_step, loop.step, loop.save).write_in_turn()
 
 
 class LastCommitWriter:

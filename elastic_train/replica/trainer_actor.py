@@ -48,6 +48,7 @@ from elastic_train.storage.line_file import LineFile
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
 
+    from elastic_train.replica.loop import TrainingLoop
     from elastic_train.replica.orphan import OrphanGuard
     from elastic_train.replica.trainer import ElasticTrainer
 
@@ -107,19 +108,17 @@ class TrainerActor(Actor):
         """Train until the run ends or the replica drains."""
         from elastic_train.replica.orphan import OrphanGuard
 
-        assert self._trainer is not None, "build comes first"
-        self._guard = OrphanGuard(self._trainer.context, self._trainer.loop)
+        self._guard = OrphanGuard(self._loop())
         with self._report_errors():
             drain_request.current_request().accepts_sigterm = True
-            return self._trainer.loop.run(late)
+            return self._loop().run(late)
 
     @endpoint
     def save(self, full: bool) -> str | None:
         """Write the ``full`` state, or the parameters only. Return the reason if that fails; the rank lives on."""
         with self._report_errors():
-            assert self._trainer is not None, "build comes first"
             try:
-                self._trainer.loop.save(full)
+                self._loop().save(full)
             except NotWritten as error:
                 return str(error)
             return None
@@ -128,21 +127,23 @@ class TrainerActor(Actor):
     def finish_write(self) -> None:
         """Wait for a checkpoint that is being written in the background."""
         with self._report_errors():
-            assert self._trainer is not None, "build comes first"
-            self._trainer.loop.finish_write()
+            self._loop().finish_write()
 
     @endpoint
     def evaluate(self) -> None:
         """Evaluate the shared model, before or after training."""
         with self._report_errors():
-            assert self._trainer is not None, "build comes first"
-            self._trainer.loop.evaluate()
+            self._loop().evaluate()
 
     @endpoint
     def close(self) -> None:
         """Leave the quorum and close the trainer."""
         if self._trainer is not None:
             self._trainer.close()
+
+    def _loop(self) -> TrainingLoop:
+        assert self._trainer is not None, "build comes first"
+        return self._trainer.loop
 
     def _prepare(self) -> PreparedRank:
         incarnation, rank = self._incarnation, self._rank
@@ -227,7 +228,7 @@ class TrainerActor(Actor):
     @contextmanager
     def _report_errors(self) -> Iterator[None]:
         try:
-            with nullcontext() if self._guard is None else self._guard.lock_trainer():
+            with nullcontext() if self._guard is None else self._guard.loop_in_use:
                 yield
         except BaseException as error:
             from elastic_train.replica.health.exception_causes import is_io_error, of_exception

@@ -112,7 +112,7 @@ class _Closing:
     """What the actor needs of an ``ElasticTrainer``."""
 
     def __init__(self, loop: TrainingLoop) -> None:
-        self.loop, self.context, self.close = loop, loop.context, loop.close
+        self.loop, self.close = loop, loop.close
 
 
 class _Loop(TrainingLoop):
