@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import sys
 import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -309,17 +308,15 @@ class PreloadActor(Actor):
 def run_at_low_priority(work: Callable[[], object]) -> None:
     """Run ``work`` in a thread of the lowest priority, wait for it, and pass on its exception.
 
-    It needs its own thread, because an unprivileged thread cannot raise its priority again. Outside Linux, priorities
-    belong to whole processes and stay unchanged.
+    It needs its own thread, because an unprivileged thread cannot raise its priority again.
     """
     with runtime.ThreadPoolExecutor(1, thread_name_prefix="background", initializer=_lower_priority) as executor:
         executor.submit(work).result()
 
 
 def _lower_priority() -> None:
-    if sys.platform == "linux":
-        # Affects the calling thread only.
-        os.setpriority(os.PRIO_PROCESS, 0, _LOWEST)
+    # On Linux this affects the calling thread only.
+    os.setpriority(os.PRIO_PROCESS, 0, _LOWEST)
 
 
 def use_agent_store() -> None:

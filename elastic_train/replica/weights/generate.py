@@ -25,8 +25,7 @@ def generate(
         top_k: sample from the k most likely tokens; 0: all.
 
     Raises:
-        EnvironmentProblem: transformers is not installed, or cannot read the model; or ``chat`` finds no template
-            that works.
+        EnvironmentProblem: transformers cannot read the model, or ``chat`` finds no template that works.
     """
     template = stored_template(folder) if chat else ""
     if chat and not template.strip():
@@ -34,14 +33,10 @@ def generate(
             "--chat needs a chat template, but the model's tokenizer has none: leave out --chat to continue the prompt "
             "as plain text"
         )
-    try:
-        from safetensors import SafetensorError
-        from transformers import AutoModelForCausalLM, AutoTokenizer, TextStreamer, set_seed
-        from transformers.utils.logging import disable_progress_bar
-    except ImportError as error:
-        raise EnvironmentProblem(
-            f"generate needs transformers, which cannot be imported ({error}): pip install 'transformers>=5.24,<6'"
-        ) from error
+    from safetensors import SafetensorError
+    from transformers import AutoModelForCausalLM, AutoTokenizer, TextStreamer, set_seed
+    from transformers.utils.logging import disable_progress_bar
+
     disable_progress_bar()
     try:
         tokenizer = AutoTokenizer.from_pretrained(folder)
