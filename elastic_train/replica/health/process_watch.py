@@ -93,10 +93,8 @@ def _only_waits_for_storage(pid: int) -> bool:
 def kill_process(process: ProcessId) -> None:
     """Send SIGKILL to the process if it still runs."""
     if is_alive(process):
-        try:
+        with suppress(ProcessLookupError):
             os.kill(process.pid, signal.SIGKILL)
-        except ProcessLookupError:
-            return
 
 
 async def end_all(processes: Collection[ProcessId]) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import signal
 import socket
 from contextlib import suppress
@@ -60,10 +59,7 @@ def show_progress() -> None:
 
 def is_orphan(timeout_s: float | None = 0.0) -> bool:
     """In a rank: return whether its proxy has ended, or ends within the timeout."""
-    poller = select.poll()
-    if _parent is not None:
-        poller.register(_parent, select.POLLIN)
-    return bool(poller.poll(None if timeout_s is None else timeout_s * 1000))
+    return bool(readable([] if _parent is None else [_parent.fileno()], timeout_s))
 
 
 def reply(proxy: socket.socket, **fields: object) -> None:

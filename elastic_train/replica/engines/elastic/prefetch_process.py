@@ -16,7 +16,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from pathlib import Path
 from typing import NoReturn
 
 import torch
@@ -42,7 +41,7 @@ from elastic_train.replica.memory_files import keeps_memory
 from elastic_train.replica.rank_context import RankContext
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.throw_away_step import builds_slowly
-from elastic_train.system_calls import end_with
+from elastic_train.system_calls import end_with, set_process_name
 
 logger = logging.getLogger(__name__)
 
@@ -145,8 +144,7 @@ def _run(work: Work, link: socket.socket, rank_pid: int) -> NoReturn:
         end_with(rank_pid)
         # The rank's objects belong to threads that a fork lacks, so none of them may be finalized here.
         gc.freeze()
-        with suppress(OSError):
-            Path("/proc/self/comm").write_text(NAME, encoding="utf-8")
+        set_process_name(NAME)
         runtime.Thread(target=listen, name="rank", daemon=True).start()
         work(built, on_progress)
     except BaseException:
