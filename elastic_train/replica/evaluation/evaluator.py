@@ -124,6 +124,7 @@ class Evaluator:
     def evaluate_idle(self, engine: OuterSync) -> None:
         """Evaluate the state that the replica begins or ends with. A drain's deadline ends the evaluation."""
         outer_step = engine.outer_step
+        self._interrupts_training = False
         self._evaluate(outer_step, self._swap_in_anchor(engine) if outer_step else nullcontext())
 
     def _evaluate_in_training(self, engine: OuterSync, outer_step: int, *, trained: bool) -> float:
@@ -132,10 +133,7 @@ class Evaluator:
         # Right after a commit, the parameters equal the anchor.
         has_drifted = trained or diloco.fragments > 1 or diloco.overlap_steps > 0
         self._interrupts_training = True
-        try:
-            self._evaluate(outer_step, self._swap_in_anchor(engine) if has_drifted else nullcontext())
-        finally:
-            self._interrupts_training = False
+        self._evaluate(outer_step, self._swap_in_anchor(engine) if has_drifted else nullcontext())
         return runtime.monotonic() - began
 
     def _evaluate(self, outer_step: int, weights: AbstractContextManager[None]) -> None:

@@ -14,7 +14,6 @@ from types import FrameType
 
 from elastic_train.replica import drain_request
 from elastic_train.replica.startup.fork_folder import server_socket
-from elastic_train.replica.startup.rank_parent import fork_rank
 from elastic_train.replica.startup.rank_proxy import NOT_FORKED_VARIABLE, NotForked, run_forked, run_without_server
 
 
@@ -26,7 +25,7 @@ def main() -> None:
         except NotForked as reason:
             os.environ[NOT_FORKED_VARIABLE] = str(reason)
             sys.stderr.write(f"a rank imports its libraries by itself, which takes longer: {reason}\n")
-    run_without_server(fork_rank)
+    run_without_server()
     run_here()
 
 

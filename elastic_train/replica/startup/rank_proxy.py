@@ -15,7 +15,7 @@ import signal
 import socket
 import struct
 import sys
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
@@ -24,7 +24,7 @@ from typing import Any, BinaryIO, NoReturn
 from elastic_train import runtime
 from elastic_train.process_setup import current_folder
 from elastic_train.replica.startup.fork_folder import is_gone
-from elastic_train.replica.startup.rank_parent import OWNERLESS_S
+from elastic_train.replica.startup.rank_parent import OWNERLESS_S, fork_rank
 from elastic_train.system_calls import end_with, pidfd_open, pidfd_send_signal, readable
 
 NOT_FORKED_VARIABLE = "ELASTIC_TRAIN_NOT_FORKED"
@@ -63,7 +63,7 @@ def run_forked(server: Path) -> NoReturn:
     _stand_in_for(rank_pidfd, replies)
 
 
-def run_without_server(fork_rank: Callable[[socket.socket], None]) -> None:
+def run_without_server() -> None:
     """Fork a parent and a rank from this process, which stays as the proxy. Return only in the rank."""
     end_with(os.getppid())
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _FORWARDED)

@@ -140,11 +140,7 @@ def make_healing_manager(
             **manager_settings(address, config, min_replicas, store, group),
         )
     manager.load_state_dict({"step": healing.first_step, "batches_committed": 0})
-    _send_first_heartbeat(address, config, store)
-    return manager
-
-
-def _send_first_heartbeat(address: ManagerAddress, config: DilocoConfig, store: dist.TCPStore) -> None:
-    """Send one heartbeat under the id that torchft chose for an existing Manager. All ranks call this."""
     if address.rank == 0:
+        # The first heartbeat, under the id that torchft has chosen.
         send_heartbeat_as(address, config, store.get(REPLICA_ID_KEY).decode())
+    return manager
