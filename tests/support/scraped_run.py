@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 from elastic_train.observe.dashboard.page_state import PageState
-from elastic_train.observe.dashboard.prometheus import registry_of
+from elastic_train.observe.dashboard.prometheus import RunCollector
 from elastic_train.storage.line_file import LineFile
 from tests.support import walkthrough
 from tests.support.clocks import ManualClock
@@ -38,9 +38,9 @@ def live_run(run_dir: Path) -> Path:
 
 def scrape(run_dir: Path, after: float = 12.0) -> dict[str, float]:
     """Return the samples by short name and label values, the latter in the order of the labels' names."""
-    registry = registry_of(PageState(run_dir, ManualClock(walkthrough.START + after)))
+    collector = RunCollector(PageState(run_dir, ManualClock(walkthrough.START + after)))
     return {
         ",".join([name.removeprefix("elastic_train_"), *(labels[label] for label in sorted(labels))]): value
-        for family in registry.collect()
+        for family in collector.collect()
         for name, labels, value, *_ in family.samples
     }

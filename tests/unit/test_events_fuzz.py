@@ -18,7 +18,7 @@ from elastic_train.event_types import EVENTS
 from elastic_train.events import FIELD_CHECKS, LINE_LIMIT, REPLICA_LIMIT, EventLog, Record, read_all, read_records
 from elastic_train.observe import status
 from elastic_train.observe.dashboard.page_state import PageState
-from elastic_train.observe.dashboard.prometheus import registry_of
+from elastic_train.observe.dashboard.prometheus import RunCollector
 from elastic_train.observe.report import page
 from elastic_train.observe.report.reported_run import Run
 from tests.support import walkthrough
@@ -181,7 +181,7 @@ def test_status_and_dashboard_show_any_log(
     state = PageState(tmp_path, CLOCK)
     state.read()
     json.dumps([state.full_state(), state.take_changes(), state.status(), state.window(0.0, 15.0)])
-    assert generate_latest(registry_of(state))
+    assert generate_latest(RunCollector(state))
 
 
 @pytest.mark.slow

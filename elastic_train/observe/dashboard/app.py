@@ -27,7 +27,7 @@ from elastic_train.futures import from_storage
 from elastic_train.observe import palette, vocabulary
 from elastic_train.observe.dashboard.access import Access
 from elastic_train.observe.dashboard.page_state import Message, PageState
-from elastic_train.observe.dashboard.prometheus import registry_of
+from elastic_train.observe.dashboard.prometheus import RunCollector
 from elastic_train.observe.status import find_run
 
 logger = logging.getLogger(__name__)
@@ -153,7 +153,7 @@ class Dashboard:
         self._page_state = PageState(run_dir, clock)
         self._page_state.read()
         self._subscribers = Subscribers(self._page_state)
-        self._registry = registry_of(self._page_state)
+        self._collector = RunCollector(self._page_state)
 
     def app(self) -> web.Application:
         """Create the application with its routes and its polling task."""
@@ -194,7 +194,7 @@ class Dashboard:
 
     async def _get_metrics(self, request: web.Request) -> web.StreamResponse:
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
-        return web.Response(body=encode(self._registry), headers={"Content-Type": content_type})
+        return web.Response(body=encode(self._collector), headers={"Content-Type": content_type})
 
     async def _get_status(self, _: web.Request) -> web.StreamResponse:
         self._page_state.read()

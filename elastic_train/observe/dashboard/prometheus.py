@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric
-from prometheus_client.registry import Collector, CollectorRegistry
+from prometheus_client.registry import Collector
 
 from elastic_train.event_types import CAUSES
 from elastic_train.lifecycle import ReplicaState
@@ -67,22 +68,11 @@ _RESOURCES = {
 """The metrics of each replica's host, by their names in `ResourceUse`."""
 
 
-def registry_of(page_state: PageState) -> CollectorRegistry:
-    """Return a Prometheus registry with only that run's metrics."""
-    registry = CollectorRegistry()
-    registry.register(RunCollector(page_state))
-    return registry
-
-
 class RunCollector(Collector):
     """Collects the elastic_train_* metrics, from which docs/metrics.md is generated."""
 
     def __init__(self, page_state: PageState) -> None:
         self._page_state = page_state
-
-    def describe(self) -> Iterable[Metric]:
-        """Declare nothing in advance: the metrics depend on the run."""
-        return ()
 
     def collect(self) -> Iterator[Metric]:
         self._page_state.read()
@@ -98,21 +88,13 @@ class RunCollector(Collector):
     def _sources(self) -> Iterator[Metric]:
         sources = source_fields(self._page_state.history.run_state)
         for name, text in _SOURCES.items():
-            family = GaugeMetricFamily(f"elastic_train_source_{name}", text, labels=["source"])
-            for source in sources:
-                if source[name] is not None:
-                    family.add_metric([source["name"]], source[name])
-            yield family
+            by_source = {(source["name"],): source[name] for source in sources}
+            yield _gauges(f"source_{name}", text, ["source"], by_source)
 
     def _run(self) -> Iterator[Metric]:
         run_state, now = self._page_state.history.run_state, self._page_state.now
-        yield _gauge(
-            "run",
-            "1; the labels give the run's name and status",
-            1,
-            name=run_state.name,
-            status=run_state.status,
-        )
+        labels = (run_state.name, run_state.status)
+        yield _gauges("run", "1; the labels give the run's name and status", ["name", "status"], {labels: 1})
         yield _gauge("up", "Whether the run has not ended and its controller is alive", now is not None)
         yield _gauge("wall_seconds", "Time since the start of the run, until its end", run_state.wall_s(now))
         yield _gauge("time_left_seconds", "Estimated time until the run ends", run_state.time_left_s(now))
@@ -170,54 +152,33 @@ class RunCollector(Collector):
 
     def _replicas(self) -> Iterator[Metric]:
         run_state, now = self._page_state.history.run_state, self._page_state.now
-        state = GaugeMetricFamily(
-            "elastic_train_replica_state", "1 for the replica's current state", labels=["replica", "state"]
-        )
-        seconds = GaugeMetricFamily(
-            "elastic_train_replica_seconds", "Replica time by bucket; the buckets add up", labels=["replica", "bucket"]
-        )
-        evaluating = GaugeMetricFamily(
-            "elastic_train_replica_evaluating_seconds", "The evaluations' part of the bucket wait", labels=["replica"]
-        )
-        retired = GaugeMetricFamily(
-            "elastic_train_replica_retired", "1 if the replica was given up", labels=["replica"]
-        )
-        families = {
-            name: GaugeMetricFamily(f"elastic_train_replica_{name}", text, labels=["replica"])
-            for name, (text, _) in _FIGURES.items()
-        }
-        for slot, view in run_state.replicas.items():
-            retired.add_metric([str(slot)], float(slot in run_state.retired))
-            for replica_state in ReplicaState:
-                state.add_metric([str(slot), replica_state], float(view.state is replica_state))
-            for bucket, spent in run_state.buckets(slot, now).items():
-                seconds.add_metric([str(slot), bucket], spent)
-            evaluating.add_metric([str(slot)], run_state.activities(slot, now)[EVALUATE])
-            for name, (_, figure) in _FIGURES.items():
-                value = figure(view)
-                if value is not None:
-                    families[name].add_metric([str(slot)], value)
-        yield from (state, seconds, evaluating, retired, *families.values())
+        views = run_state.replicas
+        states = {(slot, state): view.state is state for slot, view in views.items() for state in ReplicaState}
+        yield _gauges("replica_state", "1 for the replica's current state", ["replica", "state"], states)
+        spent = {(slot, bucket): seconds for slot in views for bucket, seconds in run_state.buckets(slot, now).items()}
+        yield _gauges("replica_seconds", "Replica time by bucket; the buckets add up", ["replica", "bucket"], spent)
+        waited = {(slot,): run_state.activities(slot, now)[EVALUATE] for slot in views}
+        yield _gauges("replica_evaluating_seconds", "The evaluations' part of the bucket wait", ["replica"], waited)
+        retired = {(slot,): slot in run_state.retired for slot in views}
+        yield _gauges("replica_retired", "1 if the replica was given up", ["replica"], retired)
+        for name, (text, figure) in _FIGURES.items():
+            by_slot = {(slot,): figure(view) for slot, view in views.items()}
+            yield _gauges(f"replica_{name}", text, ["replica"], by_slot)
 
     def _hosts(self) -> Iterator[Metric]:
-        labels = ["replica", "host"]
-        hosts = GaugeMetricFamily(
-            "elastic_train_replica_host", "1 for each host of the replica's last allocation", labels=labels
-        )
-        families = {
-            name: GaugeMetricFamily(f"elastic_train_replica_{name}", text, labels=labels)
-            for name, text in _RESOURCES.items()
-        }
+        views, labels = self._page_state.history.run_state.replicas, ["replica", "host"]
+        hosts = {(slot, host): 1 for slot, view in views.items() for host in view.hosts}
+        yield _gauges("replica_host", "1 for each host of the replica's last allocation", labels, hosts)
         is_live = self._page_state.now is not None
-        for slot, view in self._page_state.history.run_state.replicas.items():
-            for host in dict.fromkeys(view.hosts):
-                hosts.add_metric([str(slot), host], 1)
-            # The last figures of a replica that is down would keep an alert firing.
-            if is_live and view.resources is not None and not view.state.is_end and view.state not in _WITHOUT_RANKS:
-                for name, family in families.items():
-                    if (value := getattr(view.resources, name)) is not None:
-                        family.add_metric([str(slot), view.resources.host], value)
-        yield from (hosts, *families.values())
+        # The last figures of a replica that is down would keep an alert firing.
+        measured = {
+            slot: view.resources
+            for slot, view in views.items()
+            if is_live and view.resources is not None and not view.state.is_end and view.state not in _WITHOUT_RANKS
+        }
+        for name, text in _RESOURCES.items():
+            by_host = {(slot, resources.host): getattr(resources, name) for slot, resources in measured.items()}
+            yield _gauges(f"replica_{name}", text, labels, by_host)
 
     def _events(self) -> Iterator[Metric]:
         history = self._page_state.history
@@ -253,11 +214,16 @@ class RunCollector(Collector):
         yield _histogram("recovery_seconds", text, durations, len(recovered), _RECOVERY_S)
 
 
-def _gauge(name: str, text: str, value: float | None, /, **labels: str) -> Metric:
-    """Create a gauge; it has no sample if `value` is None."""
-    family = GaugeMetricFamily(f"elastic_train_{name}", text, labels=list(labels))
-    if value is not None:
-        family.add_metric(list(labels.values()), float(value))
+def _gauge(name: str, text: str, value: float | None) -> Metric:
+    return _gauges(name, text, [], {(): value})
+
+
+def _gauges(name: str, text: str, labels: Sequence[str], values: Mapping[tuple[Any, ...], float | None]) -> Metric:
+    """Create a gauge from its `values` by those of its `labels`. A value that is None gives no sample."""
+    family = GaugeMetricFamily(f"elastic_train_{name}", text, labels=labels)
+    for label_values, value in values.items():
+        if value is not None:
+            family.add_metric(list(map(str, label_values)), float(value))
     return family
 
 
@@ -271,6 +237,5 @@ def _by_cause(name: str, text: str, known: frozenset[str], causes: Iterable[str]
 
 def _histogram(name: str, text: str, durations: Durations, count: int, bounds: Sequence[float]) -> Metric:
     buckets = [(str(bound), float(within)) for bound, within in zip(bounds, durations.within, strict=True)]
-    family = HistogramMetricFamily(f"elastic_train_{name}", text)
-    family.add_metric([], [*buckets, ("+Inf", float(count))], sum_value=durations.seconds)
-    return family
+    buckets.append(("+Inf", float(count)))
+    return HistogramMetricFamily(f"elastic_train_{name}", text, buckets=buckets, sum_value=durations.seconds)

@@ -25,7 +25,7 @@ from rich.console import Console
 from elastic_train.events import Record, read_all
 from elastic_train.observe import cache_keeper, commits, history, status
 from elastic_train.observe.dashboard.page_state import PageState
-from elastic_train.observe.dashboard.prometheus import registry_of
+from elastic_train.observe.dashboard.prometheus import RunCollector
 from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.live import watch
 from elastic_train.observe.report import page
@@ -80,7 +80,7 @@ def shown(run_dir: Path) -> list[str]:
         status.as_dict(status.read_run_state(run_dir), None),
         page_state.full_state(),
         page_state.window(1000, 3000),
-        generate_latest(registry_of(page_state)),
+        generate_latest(RunCollector(page_state)),
         figures_of(page_state.history),
         resumed.learning.history_of_log(0),
         resumed.tokens_until(50),
