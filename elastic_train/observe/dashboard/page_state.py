@@ -31,12 +31,12 @@ from elastic_train.clock import Clock
 from elastic_train.observe import data_use, headline, messages
 from elastic_train.observe.commits import Commit
 from elastic_train.observe.dashboard.next_quorum import next_quorum
-from elastic_train.observe.dashboard.series import LANE_ACTIVITIES, Lanes, LaneUpdate, Rows, Series
+from elastic_train.observe.dashboard.series import Lanes, LaneUpdate, Series
 from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.logged_steps import FIGURES, LoggedStep
 from elastic_train.observe.status import Controller, as_dict, live_time, past, present, read_controller
 from elastic_train.run_state import lineage
-from elastic_train.run_state.timeline import BUCKETS, DRAIN, EVALUATE, ReplicaCount, bucket_of
+from elastic_train.run_state.timeline import BUCKETS, DRAIN, EVALUATE, bucket_of
 from elastic_train.storage.line_file import to_json_value
 
 Message = dict[str, Any]
@@ -70,7 +70,7 @@ class PageState:
         self._logged: dict[int, int] = {}
         """How many of the logged steps of each replica are in the series."""
         self._committed: Sequence[Commit] = ()
-        self._active: list[ReplicaCount] = []
+        self._active = Series()
         self._sent = 0
         """The number of event messages sent so far."""
         self._past: tuple[object, ...] = ()
@@ -124,12 +124,14 @@ class PageState:
         lanes = self._lanes.take_changes({slot: run_state.lane(slot, until) for slot in run_state.replicas}, start)
         message["lanes"] = _lanes(lanes)
         if any(lane.comes_or_goes for lane in lanes.values()):
-            self._active = [ReplicaCount(t - start, count) for t, count in active(self.history)]
-            message["active"] = self._replicas_active()
+            self._active = Series()
+            for t, count in active(self.history):
+                self._active.add(t - start, {0: count})
+            message["active"] = self._active.full_state()
         for name, series in self._series:
             rows = series.take_changes()
             if rows is not None:
-                message[name] = _rows(rows)
+                message[name] = rows
         return message
 
     def full_state(self) -> Message:
@@ -138,8 +140,8 @@ class PageState:
         message["happenings"] = self._event_messages(max(0, self._sent - SHOWN))
         message["lanes"] = _lanes(self._lanes.full_state())
         message["learning"] = self._learned
-        message["active"] = self._replicas_active()
-        return message | {name: _rows(series.full_state()) for name, series in self._series}
+        message["active"] = self._active.full_state()
+        return message | {name: series.full_state() for name, series in self._series}
 
     def window(self, since: float, until: float) -> Message:
         """Return the curves and lanes between two times, at the highest resolution that can be drawn."""
@@ -160,8 +162,8 @@ class PageState:
         }
         return {
             "lanes": _lanes(Lanes().take_changes(lanes, start)),
-            **{name: _rows(series.full_state()) for name, series in curves.items()},
-            "syncs": _rows(syncs.full_state()),
+            **{name: series.full_state() for name, series in curves.items()},
+            "syncs": syncs.full_state(),
         }
 
     @property
@@ -212,12 +214,6 @@ class PageState:
             for sent in kept[max(0, first - dropped) : max(0, self._sent - dropped)]
         ]
 
-    def _replicas_active(self) -> Message:
-        series = Series()
-        for t, count in self._active:
-            series.add(t, {0: count})
-        return _rows(series.full_state())
-
     def _update_steps(self, start: float) -> None:
         """Update the curves of the logged steps. Make them anew if steps were thinned that they lack."""
         logged = self.history.steps
@@ -250,30 +246,24 @@ def _add(curves: Mapping[str, Series], slot: int, step: LoggedStep, start: float
         series.add(step.t - start, {slot: getattr(step, name)})
 
 
-def _rows(rows: Rows) -> Message:
-    return {"since": rows.since, "rows": rows.rows}
-
-
 def _lanes(lanes: Mapping[int, LaneUpdate]) -> Message:
     return {str(slot): _lane(lane) for slot, lane in lanes.items()}
 
 
 def _lane(lane: LaneUpdate) -> Message:
     """Programs know only the buckets, so further lists point to the pieces of evaluations and drains."""
-    named = [(LANE_ACTIVITIES[number], end) for number, end in lane.pieces]
     return {
         "since": lane.since,
-        "pieces": [(BUCKETS.index(bucket_of(activity)), end) for activity, end in named],
-        "evaluating": [index for index, (activity, _) in enumerate(named) if activity == EVALUATE],
-        "drained": [index for index, (activity, _) in enumerate(named) if activity == DRAIN],
+        "pieces": [(BUCKETS.index(bucket_of(activity)), end) for activity, end in lane.pieces],
+        "evaluating": [index for index, (activity, _) in enumerate(lane.pieces) if activity == EVALUATE],
+        "drained": [index for index, (activity, _) in enumerate(lane.pieces) if activity == DRAIN],
     }
 
 
 def _columns(commit: Commit) -> dict[int, float | None]:
     """Return the commit's figures in the order of COMMIT_COLUMNS."""
-    participants = len(commit.participants)
-    values = (commit.loss, participants, commit.wait_s, commit.reduce_s, commit.bytes, commit.tokens)
-    return dict(enumerate(values))
+    figures = commit._asdict() | {"participants": len(commit.participants)}
+    return {column: figures[name] for column, name in enumerate(COMMIT_COLUMNS)}
 
 
 def _between(records: Sequence[Timed], since: float, until: float) -> Sequence[Timed]:

@@ -11,9 +11,10 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import NamedTuple
+from typing import NamedTuple, TypedDict
 
-from elastic_train.run_state.timeline import AWAY, BUCKETS, PART_OF, Stretch, in_cells
+from elastic_train.observe.logged_steps import extremes
+from elastic_train.run_state.timeline import AWAY, Stretch, in_cells
 
 CELLS = 500
 """Maximum number of cells, of up to two rows each. A line on a screen cannot show more."""
@@ -30,35 +31,19 @@ Row = list[float | None]
 PIECES = 20_000
 """Maximum number of pieces in all lanes together."""
 
-LANE_ACTIVITIES = (*BUCKETS, *PART_OF)
-
 
 class LanePiece(NamedTuple):
     """A part of a lane. It begins where the one before ends."""
 
-    activity: int
-    """An index into `LANE_ACTIVITIES`."""
+    activity: str
     end: float
 
 
-@dataclass(frozen=True, slots=True)
-class Rows:
+class Rows(TypedDict):
     """The replacement for all rows from `since` on."""
 
     since: float
     rows: list[Row]
-
-
-@dataclass(frozen=True, slots=True)
-class _Extremes:
-    first: float
-    second: float
-
-    def then(self, later: _Extremes) -> _Extremes:
-        """Merge with the extremes of a later period."""
-        values = (self.first, self.second, later.first, later.second)
-        low, high = min(values), max(values)
-        return _Extremes(low, high) if values.index(low) < values.index(high) else _Extremes(high, low)
 
 
 class Series:
@@ -68,7 +53,8 @@ class Series:
         self._columns = 0
         self._most = cells
         self._width = _FINEST_S
-        self._cells: dict[int, dict[int, _Extremes]] = {}
+        self._cells: dict[int, dict[int, list[float]]] = {}
+        """The `extremes` by cell and column."""
         self._changed = 0.0
         """Rows from this time on have changed since they were last sent."""
 
@@ -82,9 +68,9 @@ class Series:
         for column, value in known.items():
             self._columns = max(self._columns, column + 1)
             if (before := cell.get(column)) is None:
-                cell[column] = _Extremes(value, value)
-            elif not (before.first <= value <= before.second or before.second <= value <= before.first):
-                cell[column] = before.then(_Extremes(value, value))
+                cell[column] = [value, value]
+            elif not min(before) <= value <= max(before):
+                cell[column] = extremes([*before, value])
         self._changed = min(self._changed, number * self._width)
         while len(self._cells) > min(self._most, max(_FEWEST, VALUES // self._columns)):
             self._coarsen()
@@ -101,30 +87,28 @@ class Series:
         if self._changed == math.inf:
             return None
         since, self._changed = self._changed, math.inf
-        return replace(self.full_state(since), since=since)
+        return self.full_state(since)
 
     def full_state(self, since: float = 0.0) -> Rows:
         """Return all rows from `since` on."""
         rows: list[Row] = []
         for number in sorted(other for other in self._cells if other * self._width >= since):
             cell = self._cells[number]
-            rows.append(self._row(number, {column: extremes.first for column, extremes in cell.items()}))
-            second_values = {
-                column: extremes.second for column, extremes in cell.items() if extremes.second != extremes.first
-            }
+            rows.append(self._row(number, {column: first for column, (first, _) in cell.items()}))
+            second_values = {column: second for column, (first, second) in cell.items() if second != first}
             if second_values:
                 rows.append(self._row(number + 0.5, second_values))
-        return Rows(since, rows)
+        return Rows(since=since, rows=rows)
 
     def _row(self, number: float, values: Mapping[int, float]) -> Row:
         return [round(number * self._width, 3), *(_short(values.get(column)) for column in range(self._columns))]
 
     def _coarsen(self) -> None:
-        wide: dict[int, dict[int, _Extremes]] = {}
+        wide: dict[int, dict[int, list[float]]] = {}
         for number in sorted(self._cells):
             cell = wide.setdefault(number // 2, {})
-            for column, value in self._cells[number].items():
-                cell[column] = cell[column].then(value) if column in cell else value
+            for column, later in self._cells[number].items():
+                cell[column] = extremes([*cell.get(column, ()), *later])
         self._cells = wide
         self._width *= 2
         self._changed = 0.0
@@ -201,7 +185,7 @@ class Lanes:
         return LaneUpdate(cell * self._width, self._pieces(in_cells(stretches[index:], self._start, self._width, cell)))
 
     def _pieces(self, stretches: Sequence[Stretch]) -> list[LanePiece]:
-        return [LanePiece(LANE_ACTIVITIES.index(bucket), round(end - self._start, 3)) for bucket, _, end in stretches]
+        return [LanePiece(bucket, round(end - self._start, 3)) for bucket, _, end in stretches]
 
 
 def _borders(stretches: Sequence[Stretch]) -> list[float]:
