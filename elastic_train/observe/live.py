@@ -9,7 +9,7 @@ import logging
 import math
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import TracebackType
 
@@ -51,19 +51,8 @@ _POLL_S = 0.25
 class LiveView:
     """Shows a run from its events and metrics records, which may come from any thread."""
 
-    def __init__(
-        self,
-        *,
-        notes: Sequence[str] = (),
-        verbose: bool = False,
-        console: Console | None = None,
-        clock: Clock | None = None,
-    ) -> None:
-        """
-        Args:
-            notes: the config loader's messages. They are shown first, one per line.
-            verbose: also show each logged step, and each stage of a recovery.
-        """
+    def __init__(self, *, verbose: bool = False, console: Console | None = None, clock: Clock | None = None) -> None:
+        """With `verbose`, also show each logged step, and each stage of a recovery."""
         self.console = console or make_console()
         self.run_state = RunState()
         self.is_abandoned = False
@@ -72,7 +61,6 @@ class LiveView:
         """They get each event before it is shown."""
         self._output = Output.install(self.console)
         self._time = SteadyTime()
-        self._notes = tuple(notes)
         self._verbose = verbose
         self._clock = clock or SystemClock()
         self._lock = threading.Lock()
@@ -99,7 +87,7 @@ class LiveView:
         self.stop()
 
     def start(self) -> None:
-        """Show the notes and, on a terminal, take over the lower part of the screen."""
+        """On a terminal, take over the lower part of the screen."""
         self._call_guarded(self._start)
 
     def stop(self) -> None:
@@ -155,8 +143,6 @@ class LiveView:
         if self._progress:
             self.console.control(_ONE_LINE_BACK)
         self._progress = ""
-        for note in self._notes:
-            self._print_with_time(f"note: {note}")
         if self.console.is_interactive:
             # The controller's stderr is its log file. Rich would print that above the table instead.
             self._live = Live(

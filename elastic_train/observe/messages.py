@@ -65,9 +65,7 @@ _DETAILS = frozenset(
 _LEVELS: Mapping[str, str] = {
     "restart_in_place": "restarts in place",
     "reallocate": "gives back its hosts and restarts",
-    "retire": "is given up",
     "restore": "restarts with all others",
-    "stop": "ends the run",
 }
 
 
@@ -303,7 +301,7 @@ def troubles(*, failures: int = 0, drains: int = 0, fences: int = 0, spikes: int
 
 def event_message(event: Record, run_state: RunState) -> str | None:
     """Return the message for an event that was just applied to `run_state`; None if the event is not shown."""
-    formatter = _FORMATTERS.get(event["event"])
+    formatter = FORMATTERS.get(event["event"])
     text = None if formatter is None else formatter(event, run_state)
     return None if text is None else printable(text)
 
@@ -531,7 +529,7 @@ def _run_resumed(event: Record, run_state: RunState) -> str | None:
     return None if losses is None else f"before the resume, the last held-out loss was {headline.loss_at(losses.last)}"
 
 
-_FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
+FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "run_started": _run_started,
     "run_resumed": _run_resumed,
     "run_degraded": lambda e, _: f"continuing with {replica_count(e['live'])}",
@@ -573,6 +571,3 @@ _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "control": _control,
     "note": lambda e, _: e["text"],
 }
-
-SHOWN_EVENTS = frozenset(_FORMATTERS)
-"""The events that can have a message."""

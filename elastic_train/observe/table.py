@@ -20,7 +20,6 @@ from elastic_train.run_state.timeline import DRAIN
 # The bar and the figures beside it fit 80 columns.
 _BAR = 24
 
-_WIDTH = 80
 _LEFT = ("state", "host")
 _ESSENTIAL = 6
 """This many columns are always shown. The others follow while the terminal has room."""
@@ -75,7 +74,7 @@ def replicas(
     now: float | None,
     limit: int | None = None,
     *,
-    width: int = _WIDTH,
+    width: int,
     is_abandoned: bool = False,
     without: Collection[str] = (),
 ) -> RenderableType:

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from aiohttp import ClientConnectionResetError, web
+from aiohttp import web
 from prometheus_client.exposition import choose_encoder
 
 from elastic_train.clock import Clock, SystemClock
@@ -219,7 +219,7 @@ class Dashboard:
         try:
             while (message := await next_message(messages)) is not None:
                 await response.write(message)
-        except (ConnectionResetError, ClientConnectionResetError):
+        except ConnectionResetError:
             logger.debug("a browser disconnected")
         finally:
             self._subscribers.leave(messages)

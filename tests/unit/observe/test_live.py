@@ -96,8 +96,9 @@ def test_a_recovery_that_does_not_go_smoothly_is_printed_by_default(name, fields
 
 
 def test_without_a_terminal_a_verbose_view_has_a_plain_line_for_everything() -> None:
-    console, notes = plain_console(), ["sync_steps is read as diloco.sync_every"]
-    with LiveView(notes=notes, verbose=True, console=console, clock=ManualClock(START)) as view:
+    console = plain_console()
+    with LiveView(verbose=True, console=console, clock=ManualClock(START)) as view:
+        view.say("note: sync_steps is read as diloco.sync_every")
         walk_through(view)
     text = output(console)
     assert "\x1b" not in text
@@ -169,7 +170,9 @@ def test_a_terminal_shows_every_replica_and_what_happened() -> None:
 
 def test_the_terminal_is_given_back_with_the_last_view_on_it() -> None:
     console = terminal()
-    with LiveView(notes=["something to know"], console=console) as view:
+    view = LiveView(console=console)
+    view.say("note: something to know")
+    with view:
         assert HIDE_CURSOR in output(console)
         walk_through(view)
     text = output(console)
@@ -235,7 +238,8 @@ def test_a_console_that_fails_does_no_harm(
             raise OSError(code, os.strerror(code))
 
     console = Console(file=Failing(), force_terminal=is_terminal, _environ={"TERM": "xterm"})
-    with LiveView(console=console, notes=["x"]) as view:
+    with LiveView(console=console) as view:
+        view.say("x")
         walk_through(view)
     view.conclude(["the end"])
     assert not caplog.records

@@ -95,7 +95,7 @@ def test_every_shown_event_has_a_message() -> None:
     """The sentences only use fields that the contract promises."""
     run_state = RunState()
     silent = {"first_step"}
-    for name in sorted(messages.SHOWN_EVENTS):
+    for name in sorted(messages.FORMATTERS):
         record = walkthrough.event(1.0, name, 0, **walkthrough.SHOWN_FIELDS.get(name, {}))
         run_state.apply(record)
         assert (messages.event_message(record, run_state) is None) == (name in silent), name

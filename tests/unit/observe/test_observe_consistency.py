@@ -114,7 +114,7 @@ def test_control_characters_are_never_passed_on(tmp_path: Path, is_over: bool) -
         *([event(5.0, "run_finished", status="failed", cause=HOSTILE)] if is_over else []),
     ]
     folder, console = folder_of(tmp_path, log), Console(file=io.StringIO(), width=200)
-    with LiveView(console=console, notes=[HOSTILE], clock=CLOCK) as view:
+    with LiveView(console=console, clock=CLOCK) as view:
         for record in log:
             view.on_event(record)
         view.say(HOSTILE)

@@ -42,7 +42,7 @@ def house_words(lines: Iterable[str]) -> dict[str, list[str]]:
 
 
 def every_shown_event() -> list[Record]:
-    log = [event(1.0, name, 0, **SHOWN_FIELDS.get(name, {})) for name in sorted(messages.SHOWN_EVENTS)]
+    log = [event(1.0, name, 0, **SHOWN_FIELDS.get(name, {})) for name in sorted(messages.FORMATTERS)]
     log += [event(2.0, "failure_detected", 1, number, cause=cause) for number, cause in enumerate(sorted(CAUSES))]
     log += [event(2.0, "fenced", 2, cause=cause, outer_step=1) for cause in ("behind", "split", "outlier")]
     log += [event(2.0, "restart_scheduled", 2, level=level) for level in ("restart_in_place", "reallocate", "restore")]
