@@ -141,7 +141,7 @@ class RunHistory:
                 inner_step=event["inner_step"],
                 t=event["t"],
                 participants=tuple(event["participants"]),
-                tokens=self.run_state.tokens_of(outer_step),
+                tokens=self.run_state.outer_steps.tokens_of(outer_step),
                 bytes=event.get("bytes", 0),
                 wait_s=event.get("wait_s", 0.0),
                 reduce_s=event.get("reduce_s", 0.0),

@@ -225,16 +225,12 @@ def _replica(view: ReplicaView, run_state: RunState, now: float | None, is_gone:
 
 def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
     """Return the failures, faults, validations, fences, spikes and splits: the `latest` of each, or all for 0."""
-    recoveries, faults, validations = (
-        run_state.recoveries[-latest:],
-        run_state.faults[-latest:],
-        run_state.validations[-latest:],
-    )
+    recoveries = run_state.recoveries[-latest:]
     fields: dict[str, Any] = to_json_value(
         {
             "recoveries": [dataclasses.asdict(recovery) | {"phases": recovery.phases()} for recovery in recoveries],
-            "faults": [dataclasses.asdict(fault) for fault in faults],
-            "validations": [dataclasses.asdict(validation) for validation in validations],
+            "faults": [dataclasses.asdict(fault) for fault in run_state.faults[-latest:]],
+            "validations": [dataclasses.asdict(validation) for validation in run_state.validations[-latest:]],
             "fences": [dataclasses.asdict(fence) for fence in run_state.learning.fences[-latest:]],
             "spikes": [dataclasses.asdict(spike) for spike in run_state.learning.spikes[-latest:]],
             "splits": [dataclasses.asdict(split) for split in run_state.learning.splits[-latest:]],

@@ -35,7 +35,7 @@ from elastic_train.run_state.records import (
     number,
     shares_of,
 )
-from elastic_train.run_state.timeline import DRAIN, Progress, Stretch, Timeline, bucket_of, in_buckets
+from elastic_train.run_state.timeline import DRAIN, Progress, Stretch, Timeline, in_buckets
 
 
 class RunState:
@@ -45,7 +45,7 @@ class RunState:
     """
 
     def __init__(self, *, keep_stretches: bool = False) -> None:
-        """`keep_stretches` enables `lane` and `stretches`, whose memory grows until `thin_lanes` is called."""
+        """`keep_stretches` enables `lane`, whose memory grows until `thin_lanes` is called."""
         self.status = "starting"
         """starting, running, then the status of run_finished: succeeded, failed or interrupted."""
         self.cause = ""
@@ -167,10 +167,6 @@ class RunState:
             return None
         return self.tokens_planned - self._step_tokens * (self.steps - step)
 
-    def tokens_of(self, outer_step: int) -> int:
-        """Return the tokens that all replicas trained for that outer step."""
-        return self.outer_steps.tokens_of(outer_step)
-
     def tokens_until(self, outer_step: int) -> int:
         """Return the part of `tokens_committed` up to an outer step."""
         return self.outer_steps.tokens_until(outer_step)
@@ -206,10 +202,6 @@ class RunState:
     def lane(self, replica: int, now: float | None = None) -> list[Stretch]:
         """Return one replica's timeline, with the activities of `PART_OF` kept apart."""
         return self._slots[replica].timeline.stretches(self._until(now))
-
-    def stretches(self, replica: int, now: float | None = None) -> list[Stretch]:
-        """Return `lane` by buckets; the lengths add up to `buckets(replica, now)`."""
-        return [stretch._replace(bucket=bucket_of(stretch.bucket)) for stretch in self.lane(replica, now)]
 
     def efficiency(self, now: float | None = None) -> float | None:
         """Return the share of all replicas' time spent in inner steps, with the start; None if no time has passed."""

@@ -144,22 +144,6 @@ def facts(run: Run) -> str:
     return "; ".join(filter(None, parts))
 
 
-class RecoveryRow(NamedTuple):
-    """A row of the table of recovery times."""
-
-    phase: str
-    median: str
-    worst: str
-
-
-def recovery(figures: Figures) -> list[RecoveryRow]:
-    """Return each recovery phase with its median and worst time."""
-    return [
-        RecoveryRow(PHASES[name], _seconds(spread.median_s), _seconds(spread.worst_s))
-        for name, spread in figures.phases.items()
-    ]
-
-
 def differences(runs: Sequence[Run]) -> list[Row]:
     """Return the training settings in which the runs differ."""
     flat = [dict(_flat(run.settings)) for run in runs]
@@ -294,7 +278,7 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
         setup=setup(run),
         min_step_s=run.settings.get("debug", {}).get("min_step_s", 0),
         comparison_rows=comparison_rows(runs),
-        phases=recovery(run.figures),
+        phases=PHASES,
         differences=differences(runs),
         activities=ACTIVITIES,
         spent={slot: run_state.activities(slot, run.now) for slot in run_state.replicas},

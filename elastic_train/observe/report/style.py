@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.typing import RcKeyType
 
-_NAMES = {light: name for name, (light, _) in INKS.items()}
+_VARIABLES = {light: f"var(--{name})" for name, (light, _) in INKS.items()}
 
 _WIDTH = 9.6
 _NARROW = 4.2
@@ -43,11 +43,7 @@ def light(name: str) -> str:
 
 def as_variables(svg: str) -> str:
     """Replace the light colours in an SVG with the page's CSS variables."""
-    return re.sub(r"#[0-9a-f]{6}\b", lambda match: _variable(match[0]), svg)
-
-
-def _variable(colour: str) -> str:
-    return f"var(--{_NAMES[colour]})" if colour in _NAMES else colour
+    return re.sub(r"#[0-9a-f]{6}\b", lambda match: _VARIABLES.get(match[0], match[0]), svg)
 
 
 _STYLE: dict[RcKeyType, Any] = {

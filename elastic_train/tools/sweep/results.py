@@ -31,7 +31,7 @@ from elastic_train.events import each_record
 from elastic_train.observe.history import RunHistory
 from elastic_train.orchestrator.run_folder import point_latest
 from elastic_train.run_state.run_log import RunLog
-from elastic_train.run_state.timeline import BUCKETS
+from elastic_train.run_state.timeline import BUCKETS, bucket_of
 from elastic_train.storage.atomic_file import write_atomically
 from elastic_train.tools.sweep.grid import Grid, Point
 
@@ -203,8 +203,8 @@ def _shares(history: RunHistory, began: float, ended: float) -> dict[str, float]
     """Return each bucket's share of all replicas' time from ``began`` to ``ended``."""
     spent = dict.fromkeys(BUCKETS, 0.0)
     for replica in history.run_state.replicas:
-        for stretch in history.run_state.stretches(replica):
-            spent[stretch.bucket] += max(0.0, min(ended, stretch.end) - max(began, stretch.start))
+        for stretch in history.run_state.lane(replica):
+            spent[bucket_of(stretch.bucket)] += max(0.0, min(ended, stretch.end) - max(began, stretch.start))
     total = sum(spent.values())
     return {name: seconds / total if total > 0 else 0.0 for name, seconds in spent.items()}
 

@@ -9,6 +9,7 @@ import pytest
 from elastic_train.observe.commits import SYNC_BOUNDS_S
 from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.logged_steps import LoggedStep, LoggedSteps
+from elastic_train.run_state.timeline import bucket_of
 from tests.support import walkthrough
 from tests.support.walkthrough import START, event, sync
 
@@ -32,11 +33,11 @@ def test_commits_above_a_restored_checkpoint_do_not_count(history: RunHistory) -
 
 def test_replica_stretches_add_up_to_its_buckets(history: RunHistory) -> None:
     for slot in history.run_state.replicas:
-        stretches = history.run_state.stretches(slot)
+        stretches = history.run_state.lane(slot)
         assert (stretches[0].start, stretches[-1].end) == (START, START + 14.0)
         assert all(before.end == after.start for before, after in pairwise(stretches))
         for bucket, seconds in history.run_state.buckets(slot).items():
-            assert sum(s.seconds for s in stretches if s.bucket == bucket) == pytest.approx(seconds)
+            assert sum(s.seconds for s in stretches if bucket_of(s.bucket) == bucket) == pytest.approx(seconds)
 
 
 def test_a_replica_is_active_from_when_it_trains_until_it_is_down(history: RunHistory) -> None:

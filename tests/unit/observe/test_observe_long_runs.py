@@ -34,6 +34,7 @@ from elastic_train.run_state import learning, log_cache, outer_steps, run_log
 from elastic_train.run_state.log_cache import to_json
 from elastic_train.run_state.run_log import RunLog, read_events_state
 from elastic_train.run_state.state import RunState
+from elastic_train.run_state.timeline import bucket_of
 from tests.support import walkthrough
 from tests.support.clocks import ManualClock
 from tests.support.event_logs import named
@@ -254,12 +255,11 @@ def test_thinning_keeps_totals_and_extremes(
         for slot in range(4):
             assert len({end(step.grad_norm or 0 for step in kept.steps[slot]) for kept in (thinned, full_history)}) == 1
     for slot in range(4):
-        stretches = thinned_state.stretches(slot)
+        stretches = thinned_state.lane(slot)
         assert all(before.end == after.start for before, after in pairwise(stretches))
         for bucket, seconds in exact.buckets(slot).items():
-            assert sum(stretch.seconds for stretch in stretches if stretch.bucket == bucket) == pytest.approx(
-                seconds, abs=1e-3
-            )
+            drawn_s = sum(stretch.seconds for stretch in stretches if bucket_of(stretch.bucket) == bucket)
+            assert drawn_s == pytest.approx(seconds, abs=1e-3)
 
 
 @pytest.mark.slow

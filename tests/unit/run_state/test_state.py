@@ -234,7 +234,8 @@ def test_the_tokens_of_a_replica_that_died_in_its_commit_count() -> None:
     caught_up = event(5.5, "caught_up", 2, outer_step=1, tokens=100)
     for log in ([caught_up, *commits], [commits[0], caught_up, commits[1]]):
         run_state = state_after(started(), log)
-        assert (run_state.tokens_committed, run_state.tokens_of(1), run_state.tokens_of(2)) == (300, 300, 0)
+        tokens_of = run_state.outer_steps.tokens_of
+        assert (run_state.tokens_committed, tokens_of(1), tokens_of(2)) == (300, 300, 0)
     run_state.apply(event(8.0, "run_restored", outer_step=0, inner_step=0, path=""))
     assert run_state.tokens_committed == 0
 
