@@ -28,6 +28,8 @@ RANDOM_WEIGHTS = "random"
 SOURCES_NAMED = 8
 """One line names at most this many sources of a mixture."""
 
+_COUNTS = ("failures", "drains", "fences", "spikes", "splits")
+
 
 @dataclass(frozen=True, kw_only=True)
 class Subject:
@@ -189,11 +191,7 @@ class LearningHistory:
         return cls(
             evaluations=[LossPoint.of(point) for point in event.get("evaluations", ())],
             intervals=[LossPoint.of(point) for point in event.get("intervals", ())],
-            failures=event.get("failures", 0),
-            drains=event.get("drains", 0),
-            fences=event.get("fences", 0),
-            spikes=event.get("spikes", 0),
-            splits=event.get("splits", 0),
+            **{name: event.get(name, 0) for name in _COUNTS},
         )
 
     def as_fields(self) -> dict[str, Any]:
@@ -202,18 +200,14 @@ class LearningHistory:
         return self.counts() | {name: [point.as_record() for point in curve] for name, curve in curves.items()}
 
     def counts(self) -> dict[str, int]:
-        return {name: getattr(self, name) for name in ("failures", "drains", "fences", "spikes", "splits")}
+        return {name: getattr(self, name) for name in _COUNTS}
 
     def followed_by(self, later: LearningHistory) -> LearningHistory:
         """Join it with the runs that went on from it."""
         return LearningHistory(
             evaluations=thin(_joined(self.evaluations, later.evaluations)),
             intervals=thin(_joined(self.intervals, later.intervals)),
-            failures=self.failures + later.failures,
-            drains=self.drains + later.drains,
-            fences=self.fences + later.fences,
-            spikes=self.spikes + later.spikes,
-            splits=self.splits + later.splits,
+            **{name: getattr(self, name) + getattr(later, name) for name in _COUNTS},
         )
 
 
