@@ -30,6 +30,14 @@ class Jobs(click.ParamType[int | None]):
         return None if value == "auto" else int(click.IntRange(min=1)(value, param, ctx))
 
 
+@click.command("doctor", cls=ConfigCommand, short_help="Check that this machine can run a config.")
+@click.argument("config", type=CONFIG, required=False)
+@click.option(
+    "--json",
+    "as_json",
+    is_flag=True,
+    help="Print one JSON object: config, errors, warnings and findings (check, level, text, remedy).",
+)
 def _doctor(config: Path | None, as_json: bool, **flags: str | None) -> int:
     """Check that this machine and the scheduler can run CONFIG.
 
@@ -54,6 +62,44 @@ def _doctor(config: Path | None, as_json: bool, **flags: str | None) -> int:
     return 1 if diagnosis.count(findings, Level.ERROR) else 0
 
 
+@click.command("check-device", cls=ConfigCommand, short_help="Train, sync and recover on this machine's accelerators.")
+@click.argument("config", type=CONFIG, required=False)
+@click.option(
+    "--out",
+    type=FOLDER,
+    default="check-device.json",
+    show_default=True,
+    metavar="FILE",
+    help="The report. It replaces an earlier report, and no other file.",
+)
+@click.option(
+    "--only",
+    type=click.Choice(("machine", *CHECKS)),
+    multiple=True,
+    metavar="CHECK",
+    help="A check to run; name as many as you want. [default: all]",
+)
+@click.option(
+    "--mib",
+    type=click.IntRange(min=1),
+    default=256,
+    show_default=True,
+    metavar="N",
+    help="Size of the state whose sync and transfer are timed.",
+)
+@click.option(
+    "--hold_s",
+    type=FiniteFloat(min=0),
+    metavar="S",
+    help="How long survival trains on after its last kill. [default: 300 on accelerators, else 0]",
+)
+@click.option(
+    "--timeout_s",
+    type=FiniteFloat(min=0, min_open=True, max=1_000_000),
+    metavar="S",
+    help="Time limit of each check. [default: 1800 for model and survival, else 300]",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print the report too, as one line.")
 def _check_device(
     config: Path | None,
     out: Path,
@@ -108,6 +154,22 @@ def _optional_config(config: Path | None, flags: Mapping[str, str | None]) -> Ru
     return None if config is None else load(config, flags).config
 
 
+@click.command("manifests", cls=ConfigCommand, short_help="Write the Kubernetes manifests for a config.")
+@click.argument("config", type=CONFIG, required=False)
+@click.option("--out", type=FOLDER, metavar="DIR", help="Folder for one file per object. [default: print them all]")
+@click.option(
+    "--resume",
+    metavar="DIR",
+    help="Go on from a run or from one of its checkpoints, as with run. Give the path that pods see.",
+)
+@click.option(
+    "--monitoring_namespace",
+    default="monitoring",
+    show_default=True,
+    metavar="NAME",
+    help="With dashboard.enable: the namespace whose pods may scrape the metrics.",
+)
+@click.option("--existing_namespace", is_flag=True, help="Leave out the Namespace object.")
 def _manifests(
     config: Path | None,
     out: Path | None,
@@ -148,6 +210,12 @@ def _manifests(
     return 0
 
 
+@click.command(
+    "simulate",
+    cls=ConfigCommand,
+    short_help="Simulate a run on a cluster with failures.",
+    params=[click.Argument(["config"], type=CONFIG), *SIMULATION_FLAGS],
+)
 def _simulate(config: Path, **flags: Any) -> int:
     """Simulate a run of CONFIG on a cluster with failures. Nothing is started.
 
@@ -166,6 +234,32 @@ def _simulate(config: Path, **flags: Any) -> int:
     return simulate(loaded.config, **options)
 
 
+@click.command("sweep", cls=ConfigCommand, short_help="Train with several settings and recommend one.")
+@click.argument("config", type=CONFIG)
+@click.option(
+    "--out",
+    type=FOLDER,
+    metavar="DIR",
+    help="Folder of the sweep. [default: under job.dump_folder, the same for the same sweep]",
+)
+@click.option(
+    "--jobs",
+    type=Jobs(),
+    default="1",
+    show_default=True,
+    metavar="N",
+    help="Runs at a time; auto: as many as there are cores and memory for. They disturb each other's times "
+    "if they share cores or a network.",
+)
+@click.option(
+    "--tolerance",
+    type=FiniteFloat(min=0, max=1),
+    default=0.005,
+    show_default=True,
+    metavar="FRACTION",
+    help="Losses within this fraction of the lowest count as equal.",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def _sweep(
     config: Path, out: Path | None, jobs: int | None, tolerance: float, as_json: bool, **flags: str | None
 ) -> int:
@@ -187,129 +281,4 @@ def _sweep(
     return sweep(grid, out=out, jobs=jobs, tolerance=tolerance, as_json=as_json)
 
 
-COMMANDS = (
-    ConfigCommand(
-        "doctor",
-        callback=_doctor,
-        help=_doctor.__doc__,
-        short_help="Check that this machine can run a config.",
-        params=[
-            click.Argument(["config"], type=CONFIG, required=False),
-            click.Option(
-                ["--json", "as_json"],
-                is_flag=True,
-                help="Print one JSON object: config, errors, warnings and findings (check, level, text, remedy).",
-            ),
-        ],
-    ),
-    ConfigCommand(
-        "check-device",
-        callback=_check_device,
-        help=_check_device.__doc__,
-        short_help="Train, sync and recover on this machine's accelerators.",
-        params=[
-            click.Argument(["config"], type=CONFIG, required=False),
-            click.Option(
-                ["--out"],
-                type=FOLDER,
-                default="check-device.json",
-                show_default=True,
-                metavar="FILE",
-                help="The report. It replaces an earlier report, and no other file.",
-            ),
-            click.Option(
-                ["--only"],
-                type=click.Choice(("machine", *CHECKS)),
-                multiple=True,
-                metavar="CHECK",
-                help="A check to run; name as many as you want. [default: all]",
-            ),
-            click.Option(
-                ["--mib"],
-                type=click.IntRange(min=1),
-                default=256,
-                show_default=True,
-                metavar="N",
-                help="Size of the state whose sync and transfer are timed.",
-            ),
-            click.Option(
-                ["--hold_s"],
-                type=FiniteFloat(min=0),
-                metavar="S",
-                help="How long survival trains on after its last kill. [default: 300 on accelerators, else 0]",
-            ),
-            click.Option(
-                ["--timeout_s"],
-                type=FiniteFloat(min=0, min_open=True, max=1_000_000),
-                metavar="S",
-                help="Time limit of each check. [default: 1800 for model and survival, else 300]",
-            ),
-            click.Option(["--json", "as_json"], is_flag=True, help="Print the report too, as one line."),
-        ],
-    ),
-    ConfigCommand(
-        "manifests",
-        callback=_manifests,
-        help=_manifests.__doc__,
-        short_help="Write the Kubernetes manifests for a config.",
-        params=[
-            click.Argument(["config"], type=CONFIG, required=False),
-            click.Option(
-                ["--out"], type=FOLDER, metavar="DIR", help="Folder for one file per object. [default: print them all]"
-            ),
-            click.Option(
-                ["--resume"],
-                metavar="DIR",
-                help="Go on from a run or from one of its checkpoints, as with run. Give the path that pods see.",
-            ),
-            click.Option(
-                ["--monitoring_namespace"],
-                default="monitoring",
-                show_default=True,
-                metavar="NAME",
-                help="With dashboard.enable: the namespace whose pods may scrape the metrics.",
-            ),
-            click.Option(["--existing_namespace"], is_flag=True, help="Leave out the Namespace object."),
-        ],
-    ),
-    ConfigCommand(
-        "simulate",
-        callback=_simulate,
-        help=_simulate.__doc__,
-        short_help="Simulate a run on a cluster with failures.",
-        params=[click.Argument(["config"], type=CONFIG), *SIMULATION_FLAGS],
-    ),
-    ConfigCommand(
-        "sweep",
-        callback=_sweep,
-        help=_sweep.__doc__,
-        short_help="Train with several settings and recommend one.",
-        params=[
-            click.Argument(["config"], type=CONFIG),
-            click.Option(
-                ["--out"],
-                type=FOLDER,
-                metavar="DIR",
-                help="Folder of the sweep. [default: under job.dump_folder, the same for the same sweep]",
-            ),
-            click.Option(
-                ["--jobs"],
-                type=Jobs(),
-                default="1",
-                show_default=True,
-                metavar="N",
-                help="Runs at a time; auto: as many as there are cores and memory for. They disturb each other's times "
-                "if they share cores or a network.",
-            ),
-            click.Option(
-                ["--tolerance"],
-                type=FiniteFloat(min=0, max=1),
-                default=0.005,
-                show_default=True,
-                metavar="FRACTION",
-                help="Losses within this fraction of the lowest count as equal.",
-            ),
-            click.Option(["--json", "as_json"], is_flag=True, help="Print one JSON object."),
-        ],
-    ),
-)
+COMMANDS = (_doctor, _check_device, _manifests, _simulate, _sweep)

@@ -32,7 +32,27 @@ FLAG_NOTES = f"{__name__}.flag_notes"
 """The key in the context's ``meta`` of the notes on the command line of `run`."""
 _EXAMPLE = "llama3_tiny"
 
+_RUN_DIR = click.option("--run_dir", type=FOLDER, help="Folder of the run. [default: a new one under job.dump_folder]")
+_RESUME = click.option(
+    "--resume",
+    type=FOLDER_OR_URL,
+    metavar="DIR",
+    help="Go on from a run's newest valid checkpoint, or from the one in this folder, such as "
+    "outputs/latest/checkpoint/step-500. It may be an s3:// or gs:// URL. --checkpoint.load_step chooses one of a "
+    "run by its step.",
+)
 
+
+@click.command("run", cls=ConfigCommand, short_help="Train a model from a TOML config.")
+@click.argument("config", type=CONFIG, required=False)
+@_RUN_DIR
+@_RESUME
+@click.option(
+    "--dry_run",
+    is_flag=True,
+    help="Start nothing: show hosts, ranks, memory and traffic, and the requests to the scheduler.",
+)
+@click.option("--verbose", is_flag=True, help=VERBOSE_HELP)
 def _run(
     config: Path | None,
     run_dir: Path | None,
@@ -117,6 +137,11 @@ def _inherited_from(resume: Location | None) -> Location | None:
     return (folder or resume) / "config.toml"
 
 
+@click.command("submit", cls=ConfigCommand, short_help="Submit a run to SLURM, with the controller as a job.")
+@click.argument("config", type=CONFIG, required=False)
+@_RUN_DIR
+@_RESUME
+@click.option("--print", "only_print", is_flag=True, help="Print the job's script, and submit nothing.")
 def _submit(
     config: Path | None, run_dir: Path | None, resume: Location | None, only_print: bool, **flags: str | None
 ) -> int:
@@ -313,49 +338,4 @@ def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | 
     return config, [*input_notes(config, resumed), *notes, *remarks]
 
 
-_FOLDERS: tuple[click.Parameter, ...] = (
-    click.Option(
-        ["--run_dir"],
-        type=FOLDER,
-        help="Folder of the run. [default: a new one under job.dump_folder]",
-    ),
-    click.Option(
-        ["--resume"],
-        type=FOLDER_OR_URL,
-        metavar="DIR",
-        help="Go on from a run's newest valid checkpoint, or from the one in this folder, such as "
-        "outputs/latest/checkpoint/step-500. It may be an s3:// or gs:// URL. --checkpoint.load_step chooses one of a "
-        "run by its step.",
-    ),
-)
-
-COMMANDS = (
-    ConfigCommand(
-        "run",
-        callback=_run,
-        help=_run.__doc__,
-        short_help="Train a model from a TOML config.",
-        params=[
-            click.Argument(["config"], type=CONFIG, required=False),
-            *_FOLDERS,
-            click.Option(
-                ["--dry_run"],
-                is_flag=True,
-                help="Start nothing: show hosts, ranks, memory and traffic, and the requests to the scheduler.",
-            ),
-            click.Option(["--verbose"], is_flag=True, help=VERBOSE_HELP),
-        ],
-    ),
-    ConfigCommand(
-        "submit",
-        callback=_submit,
-        help=_submit.__doc__,
-        short_help="Submit a run to SLURM, with the controller as a job.",
-        params=[
-            click.Argument(["config"], type=CONFIG, required=False),
-            *_FOLDERS,
-            click.Option(["--print", "only_print"], is_flag=True, help="Print the job's script, and submit nothing."),
-        ],
-    ),
-    run_controller_job,
-)
+COMMANDS = (_run, _submit, run_controller_job)
