@@ -19,7 +19,7 @@ from elastic_train.storage.store_path import error_chain
 
 T = TypeVar("T")
 
-FIRST_PAUSE_S = 1.0
+_FIRST_PAUSE_S = 1.0
 _LONGEST_PAUSE_S = 60.0
 _REQUEST_TIMEOUT_S = 10.0
 
@@ -36,9 +36,7 @@ _TRANSIENT_ERRORS = (
 )
 
 
-def read_with_retries(
-    source: str, read: Callable[[], T], *, patient: bool = True, first_pause_s: float = FIRST_PAUSE_S
-) -> T:
+def read_with_retries(source: str, read: Callable[[], T], *, patient: bool = True) -> T:
     """Retry ``read`` with exponential backoff until it succeeds.
 
     Meanwhile this rank counts as waiting for ``source`` and not as hanging (``ReadMonitor.wait_for_remote``).
@@ -47,13 +45,12 @@ def read_with_retries(
         source: name of the dataset, for events.
         read: opens or reads the source, and can be called again after it failed.
         patient: False calls it only once.
-        first_pause_s: the pause after the first failure. Each following one is up to twice as long, up to a minute.
 
     Raises:
         Exception: an error of ``read`` that no later attempt can avoid, such as a dataset that does not exist; any
             error if not ``patient``.
     """
-    pause = first_pause_s
+    pause = _FIRST_PAUSE_S
     with read_monitor.current().wait_for_remote(source):
         while True:
             try:

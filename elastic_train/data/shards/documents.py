@@ -21,7 +21,7 @@ import pyarrow as pa
 
 from elastic_train.data import read_monitor
 from elastic_train.data.files.conversations import conversation_text, is_text
-from elastic_train.data.hub import FIRST_PAUSE_S, read_with_retries, reason_of
+from elastic_train.data.hub import read_with_retries, reason_of
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.selection import EVERYTHING, Selection
 from elastic_train.data.shuffle import permutation, shuffle_key, shuffled
@@ -194,11 +194,11 @@ def _reads_all_files(files: int, shards: int) -> bool:
 class _StreamedData:
     """Opens one file of a streamed dataset at a time."""
 
-    def __init__(self, data: datasets.IterableDataset, name: str, retry: dict[str, Any]) -> None:
+    def __init__(self, data: datasets.IterableDataset, name: str, patient: bool) -> None:
         self.files: int = data.num_shards
         self._data = data.with_format("arrow")
         self._name = name
-        self._retry = retry
+        self._patient = patient
 
     def tables(self, file: int) -> Iterator[pa.Table]:
         """Yield the rows of a file as tables. Retry while the source does not respond.
@@ -223,7 +223,7 @@ class _StreamedData:
 
         while True:
             try:
-                table = read_with_retries(self._name, read_on, **self._retry)
+                table = read_with_retries(self._name, read_on, patient=self._patient)
             except Exception as error:
                 raise DataError(f"{self._name} file {file + 1} cannot be read further: {reason_of(error)}") from error
             if table is None:
@@ -249,7 +249,6 @@ class Documents:
         seed: int | None = None,
         readers: int = 0,
         patient: bool = True,
-        first_pause_s: float = FIRST_PAUSE_S,
     ) -> None:
         """
         Args:
@@ -260,7 +259,7 @@ class Documents:
             is_held_out: says of a text that its document is skipped.
             seed: shuffles a streamed dataset; None: it comes in the order of its files.
             readers: how many the run began with. A stream that is too small to shuffle among them is not shuffled.
-            patient, first_pause_s: retry settings for a streamed dataset (``hub.read_with_retries``).
+            patient: whether failed reads of a streamed dataset are retried (``hub.read_with_retries``).
         """
         self.virtual_shards = virtual_shards
         self._data = data
@@ -272,7 +271,7 @@ class Documents:
         self._is_held_out = is_held_out
         self._seed = seed
         self._readers = readers
-        self._retry = {"patient": patient, "first_pause_s": first_pause_s}
+        self._patient = patient
         streamed = data.num_shards if isinstance(data, datasets.IterableDataset) else virtual_shards
         self._reads_all = streamed < virtual_shards if seed is None else _reads_all_files(streamed, virtual_shards)
         if self._reads_all:
@@ -291,7 +290,7 @@ class Documents:
     @cached_property
     def _is_tiny(self) -> bool:
         """Whether shards share files, each with fewer rows than readers. Shuffled, a reader might get none of them."""
-        data = _StreamedData(self._data, self._name, self._retry)
+        data = _StreamedData(self._data, self._name, self._patient)
         if self._readers <= 1 or data.files >= self.virtual_shards:
             return False
         return all(
@@ -311,7 +310,7 @@ class Documents:
             size, more = divmod(len(self._data), self.virtual_shards)
             first = index * size + min(index, more)
             return _StoredShard(self._data, range(first, first + size + (index < more)), self._document)
-        data = _StreamedData(self._data, self._name, self._retry)
+        data = _StreamedData(self._data, self._name, self._patient)
         if self._seed is not None and not self._is_tiny:
             return _ShuffledStream(data, self._document, index=index, shards=self.virtual_shards, seed=self._seed)
         if self._data.num_shards >= self.virtual_shards:
@@ -324,7 +323,7 @@ class Documents:
         if isinstance(self._data, datasets.Dataset):
             borders = [len(self._data) * number // count for number in range(count + 1)]
             return [_StoredShard(self._data, range(*border), self._document) for border in pairwise(borders)]
-        data, files = _StreamedData(self._data, self._name, self._retry), self._data.num_shards
+        data, files = _StreamedData(self._data, self._name, self._patient), self._data.num_shards
         chosen = sorted({files * (2 * number + 1) // (2 * count) for number in range(count)})
         return [_StreamedShard(data, range(file, file + 1), self._document) for file in chosen]
 

@@ -70,6 +70,11 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
 
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("elastic_train.data.hub._FIRST_PAUSE_S", PAUSE_S)
+
+
 @pytest.fixture
 def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
@@ -125,7 +130,7 @@ def test_a_run_pins_the_current_revision_of_a_hub_dataset(hub: Hub, monkeypatch:
 
 def open_stream(hub: Hub) -> Documents:
     data = datasets.load_dataset("json", data_files=[hub.url(path) for path in FILES], split="train", streaming=True)
-    return Documents(data, 1, name="the hub", first_pause_s=PAUSE_S)
+    return Documents(data, 1, name="the hub")
 
 
 @pytest.mark.parametrize("trouble", [429, 503, 0])
@@ -148,7 +153,7 @@ def test_only_transient_errors_are_retried(hub: Hub, waits: Waits) -> None:
         return len(httpx.get(hub.url(path), headers={"Range": "bytes=0-"}).raise_for_status().content)
 
     hub.troubles = [429, 503, 0]
-    assert read_with_retries("the hub", lambda: read("/a.jsonl"), first_pause_s=PAUSE_S) > 0
+    assert read_with_retries("the hub", lambda: read("/a.jsonl")) > 0
     limited, down, silent = (error for _, error in waits.retries)
     assert "429" in limited
     assert "503" in down
@@ -157,7 +162,7 @@ def test_only_transient_errors_are_retried(hub: Hub, waits: Waits) -> None:
     for trouble in ([401], [403], []):
         hub.troubles = trouble
         with pytest.raises(httpx.HTTPStatusError):
-            read_with_retries("the hub", lambda: read("/none.jsonl"), first_pause_s=PAUSE_S)
+            read_with_retries("the hub", lambda: read("/none.jsonl"))
     assert len(waits.retries) == 3
 
 
@@ -183,7 +188,7 @@ def test_a_retried_read_continues_in_the_middle_of_a_file(waits: Waits, monkeypa
             yield {"text": str(number)}
 
     data = datasets.IterableDataset.from_generator(records, gen_kwargs={"_": [0]})
-    documents = Documents(data, 1, name="the hub", first_pause_s=PAUSE_S).shard(0).documents(ShardPosition())
+    documents = Documents(data, 1, name="the hub").shard(0).documents(ShardPosition())
 
     assert [document.text for document in documents] == list("0123456")
     assert waits.retries == [("the hub", "no answer")] * 3
