@@ -250,7 +250,7 @@ class ElasticDataLoader(BaseDataLoader):
         Raises:
             ValueError: the table has another number of virtual shards.
         """
-        self._check(table)
+        self._committed.check_size(len(table))
         self._committed = table
 
     def restore(self, table: PositionTable) -> None:
@@ -259,7 +259,7 @@ class ElasticDataLoader(BaseDataLoader):
         Raises:
             ValueError: the table has another number of virtual shards.
         """
-        self._check(table)
+        self._committed.check_size(len(table))
         for shard, position in self._positions.items():
             if position != table[shard]:
                 self._positions[shard] = table[shard]
@@ -427,13 +427,6 @@ class ElasticDataLoader(BaseDataLoader):
                     self._shards[row] = _OwnShard(partial(opened.samples, shard))
                     self._plan = None
         self._retired = retired
-
-    def _check(self, table: PositionTable) -> None:
-        if len(table) != len(self._committed):
-            raise ValueError(
-                f"positions of {len(table)} virtual shards, and the sources have {len(self._committed)}: "
-                "training.dataloader.virtual_shards must stay what it was when the run began"
-            )
 
     def _nothing_to_read(self, number: int) -> EnvironmentProblem:
         source, filled = self.sources[number], self._opened[number].filled

@@ -165,7 +165,7 @@ class PositionTable:
         Raises:
             ValueError: the tables have different numbers of shards.
         """
-        self._check_size(len(since))
+        self.check_size(len(since))
         return self._rows - since._rows
 
     def plus(self, delta: torch.Tensor) -> PositionTable:
@@ -174,10 +174,11 @@ class PositionTable:
         Raises:
             ValueError: another number of shards, or the result is no position.
         """
-        self._check_size(delta.shape[0])
+        self.check_size(delta.shape[0])
         return PositionTable(self._rows + delta.to("cpu"))
 
-    def _check_size(self, shards: int) -> None:
+    def check_size(self, shards: int) -> None:
+        """Raise ValueError unless the table has that many shards."""
         if shards != len(self):
             raise ValueError(
                 f"positions of {shards} virtual shards do not fit a table of {len(self)}: "

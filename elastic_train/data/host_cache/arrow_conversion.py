@@ -72,12 +72,10 @@ def ensure_prepared(source: Source, progress: Progress) -> Prepared:
     """
     entry = _cache_entry(source)
     if not os.path.isdir(entry):
-        with explain_cache_errors(entry.parent):
-            entry.parent.mkdir(parents=True, exist_ok=True)
-            with hold_lock(entry, progress):
-                if not os.path.isdir(entry):
-                    with open_files(source, progress) as listed_source:
-                        _Preparation(listed_source, entry, progress).run()
+        with explain_cache_errors(entry.parent), hold_lock(entry, progress):
+            if not os.path.isdir(entry):
+                with open_files(source, progress) as listed_source:
+                    _Preparation(listed_source, entry, progress).run()
     index = json.loads((entry / _INDEX).read_text(encoding="utf-8"))
     return Prepared(
         parts=tuple(entry / name for name in index["parts"]),

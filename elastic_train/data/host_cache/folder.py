@@ -46,20 +46,19 @@ def write_failure() -> str:
 def create_once(entry: Path, create: Callable[[Path], None], progress: Progress) -> Path:
     """Return a folder of the cache. If it is missing, one caller lets ``create`` write it under another name."""
     if not os.path.isdir(entry):
-        with explain_cache_errors(entry.parent):
-            entry.parent.mkdir(parents=True, exist_ok=True)
-            with hold_lock(entry, progress):
-                if not os.path.isdir(entry):
-                    staging = entry.with_name(f".{entry.name}")
-                    shutil.rmtree(staging, ignore_errors=True)
-                    create(staging)
-                    staging.rename(entry)
+        with explain_cache_errors(entry.parent), hold_lock(entry, progress):
+            if not os.path.isdir(entry):
+                staging = entry.with_name(f".{entry.name}")
+                shutil.rmtree(staging, ignore_errors=True)
+                create(staging)
+                staging.rename(entry)
     return entry
 
 
 @contextlib.contextmanager
 def hold_lock(entry: Path, progress: Progress) -> Iterator[None]:
     """Wait for other processes that write the same folder. The system frees the lock of one that dies."""
+    entry.parent.mkdir(parents=True, exist_ok=True)
     lock = filelock.FileLock(entry.with_name(f"{entry.name}.lock"))
     while True:
         try:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -22,9 +22,6 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.data.host_cache.stored_texts import StoredTexts, TextPart
 from elastic_train.data.shuffle import Indices, permutation, shuffle_key, shuffled
 from elastic_train.data.tokenization.encoder import Encoder
-
-if TYPE_CHECKING:
-    from elastic_train.data.tokenization.encoder import Encoder
 
 _CELLS_OF_A_SHARD = 256
 """The errors of that many cells add up to a few percent of a shard at worst, and to far less as a rule."""

@@ -305,9 +305,7 @@ def _text(file: Path) -> str:
 
 def refuse_bare_vocabulary(folder: Path) -> None:
     """Raise ``EnvironmentProblem`` for a vocabulary without merges. torchtitan looks whole documents up in it."""
-    present = {
-        name for name in ("tokenizer.json", "merges.txt", "vocab.json", "vocab.txt") if (folder / name).is_file()
-    }
+    present = {name for name in (*_VOCABULARIES, "merges.txt") if (folder / name).is_file()}
     if present and present <= {"vocab.json", "vocab.txt"}:
         raise EnvironmentProblem(
             f'the tokenizer in model.hf_assets_path "{folder}" has only a vocabulary, so each document would become '
@@ -410,8 +408,7 @@ def load_tokenizer(folder: Path) -> tokenizers.Tokenizer:
         if (folder / "vocab.json").is_file():
             vocabulary = json.loads(cleaned_text(folder / "vocab.json"))
         else:
-            lines = cleaned_text(folder / "vocab.txt").split("\n")
-            vocabulary = {line.strip(): number for number, line in enumerate(lines) if line.strip()}
+            vocabulary = _vocabulary(folder / "vocab.txt")
         lines = cleaned_text(folder / "merges.txt").split("\n") if (folder / "merges.txt").is_file() else []
         pairs = [line.split() for line in lines if not line.startswith("#version")]
         tokenizer = tokenizers.Tokenizer(
