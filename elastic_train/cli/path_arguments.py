@@ -31,27 +31,6 @@ def examples() -> dict[str, Path]:
     return {path.stem: path for path in sorted(folder.glob("*.toml"))}
 
 
-def config_path(typed: str) -> Path:
-    """Return the config file that `typed` names: a file, or else an example.
-
-    Links stay: the file is read at once, its name is the run's name, and `<(command)` has no other path.
-
-    Raises:
-        ConfigError: it is missing, and looks like the file of an example.
-    """
-    path, known = Path(os.path.expanduser(typed)), examples()
-    if os.path.lexists(path) and not path.is_dir():
-        return path
-    if typed in known:
-        return known[typed]
-    if not os.path.lexists(path):
-        # The example may not stand in for it: the user may mean an edited copy in another folder.
-        hint = f"for the example of that name, write {path.stem}" if path.stem in known else ""
-        hint = hint or f"write one with elastic-train init, or name an example: {', '.join(known)}"
-        raise ConfigError(f"{typed}: there is no such file; {hint}")
-    return path
-
-
 class ResolvedPath(click.ParamType[Path]):
     """A file or folder, which need not exist."""
 
@@ -84,7 +63,25 @@ class ConfigFile(click.ParamType[Path]):
     name = "config"
 
     def convert(self, value: str | Path, param: click.Parameter | None, ctx: click.Context | None) -> Path:
-        return config_path(str(value))
+        """Return the config file that `value` names: a file, or else an example.
+
+        Links stay: the file is read at once, its name is the run's name, and `<(command)` has no other path.
+
+        Raises:
+            ConfigError: it is missing, and looks like the file of an example.
+        """
+        typed = str(value)
+        path, known = Path(os.path.expanduser(typed)), examples()
+        if os.path.lexists(path) and not path.is_dir():
+            return path
+        if typed in known:
+            return known[typed]
+        if not os.path.lexists(path):
+            # The example may not stand in for it: the user may mean an edited copy in another folder.
+            hint = f"for the example of that name, write {path.stem}" if path.stem in known else ""
+            hint = hint or f"write one with elastic-train init, or name an example: {', '.join(known)}"
+            raise ConfigError(f"{typed}: there is no such file; {hint}")
+        return path
 
 
 FOLDER = ResolvedPath()

@@ -184,7 +184,8 @@ class ElasticDataLoader(BaseDataLoader):
         self._slot = config.replica
         self._replicas = config.replicas
         self._ranks = dp_world_size
-        self._reader = config.replica * dp_world_size + dp_rank
+        self.reader = config.replica * dp_world_size + dp_rank
+        """The number of this reader among those of all replicas."""
         self._retired: frozenset[int] = frozenset()
         # An evaluation reads each source of a mixture alone, also one whose weight is 0.
         self._shares = shares_at(self.sources, 1) if len(self.sources) > 1 else (1.0,)
@@ -206,11 +207,6 @@ class ElasticDataLoader(BaseDataLoader):
         for source, rows in enumerate(self._rows):
             if self._infinite and self._positions.keys().isdisjoint(rows):
                 raise self._nothing_to_read(source)
-
-    @property
-    def reader(self) -> int:
-        """The number of this reader among those of all replicas."""
-        return self._reader
 
     @property
     def committed(self) -> PositionTable:
@@ -382,7 +378,7 @@ class ElasticDataLoader(BaseDataLoader):
         ]
         taken = [sum(queued.samples for queued in queue) for queue in queues]
         for drawn in count(sum(taken)):
-            source = choose_source(shares, self._reader, drawn)
+            source = choose_source(shares, self.reader, drawn)
             queue, result = queues[source], None
             while queue and result is None:
                 _, samples, shard, position = heapq.heappop(queue)
@@ -422,7 +418,7 @@ class ElasticDataLoader(BaseDataLoader):
             raise ValueError(f"replica {self._slot} is retired and others read its shards: it must end, not train on")
         for opened, rows in zip(self._opened, self._rows, strict=True):
             for shard, row in enumerate(rows[: opened.filled]):
-                if readers[len(rows)][shard] == self._reader and row not in self._positions:
+                if readers[len(rows)][shard] == self.reader and row not in self._positions:
                     self._positions[row] = self._committed[row]
                     self._shards[row] = _OwnShard(partial(opened.samples, shard))
                     self._plan = None
@@ -432,7 +428,7 @@ class ElasticDataLoader(BaseDataLoader):
         source, filled = self.sources[number], self._opened[number].filled
         size = f"of {filled} documents" if filled < source.shards else "without enough text"
         return EnvironmentProblem(
-            f"{source.subject} {size} in {source.shards} virtual shards leaves reader {self._reader} "
+            f"{source.subject} {size} in {source.shards} virtual shards leaves reader {self.reader} "
             f"of {self._replicas * self._ranks} with nothing to read: use more data, or fewer replicas"
             + (", or set validation.holdout = 0" if source.holdout else "")
         )

@@ -16,6 +16,7 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import takewhile, zip_longest
 from typing import NamedTuple
 
@@ -74,9 +75,6 @@ class PieceTokenizer:
     def __init__(self, tokenizer: BaseTokenizer | Encoder, piece_chars: int = PIECE_CHARS) -> None:
         self._tokenizer = tokenizer
         self._piece_chars = piece_chars
-        self._added_tokens: _AddedTokens | None = None
-        if isinstance(tokenizer, Encoder):
-            self._added_tokens = _AddedTokens(len(tokenizer.encode("", add_bos=True, add_eos=False)), 1)
 
     def encode(self, text: str, first: int = 0, *, opens: bool = True, following: str = "") -> Iterator[EncodedPiece]:
         """Yield each piece that has tokens, from piece ``first`` on.
@@ -93,21 +91,22 @@ class PieceTokenizer:
                 continue
             tokens: list[int] = self._tokenizer.encode(piece, add_bos=True, add_eos=True)
             if number > 0 or not opens:
-                tokens = tokens[self._added().before :]
+                tokens = tokens[self._added.before :]
             if read < len(text) or following:
-                tokens = tokens[: len(tokens) - self._added().after]
+                tokens = tokens[: len(tokens) - self._added.after]
             if read == len(text) and following:
                 tokens += self._tokenizer.encode(following, add_bos=False, add_eos=False)[:1]
             if tokens:
                 yield EncodedPiece(number, tokens)
 
+    @cached_property
     def _added(self) -> _AddedTokens:
-        """Return how many tokens the tokenizer adds before and after a text. Some add them regardless of flags."""
-        if self._added_tokens is None:
-            alone, around = (self._tokenizer.encode(text, add_bos=True, add_eos=True) for text in ("", "a"))
-            before = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(alone, around, strict=False)))
-            self._added_tokens = _AddedTokens(before, len(alone) - before)
-        return self._added_tokens
+        """How many tokens the tokenizer adds before and after a text. Some add them regardless of flags."""
+        if isinstance(self._tokenizer, Encoder):
+            return _AddedTokens(len(self._tokenizer.encode("", add_bos=True, add_eos=False)), 1)
+        alone, around = (self._tokenizer.encode(text, add_bos=True, add_eos=True) for text in ("", "a"))
+        before = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(alone, around, strict=False)))
+        return _AddedTokens(before, len(alone) - before)
 
 
 @dataclass(frozen=True, slots=True)
