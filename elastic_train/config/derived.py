@@ -129,10 +129,14 @@ def checkpoint_bytes(config: RunConfig, part: ModelPart) -> int:
     return inner_state_bytes(config, part) + (1 + has_own_anchor) * OUTER_BYTES * part.numel
 
 
+def whole_checkpoint_bytes(config: RunConfig) -> int:
+    """Return the bytes of a resumable checkpoint of all ranks."""
+    return checkpoint_bytes(config, whole(shape_of(config.model)))
+
+
 def save_s(config: RunConfig) -> int:
     """Return the seconds that writing a resumable checkpoint takes at ``recovery.save_mb_per_s``."""
-    size = checkpoint_bytes(config, whole(shape_of(config.model)))
-    return int(min(size / 1e6 / config.recovery.save_mb_per_s, _LONGEST_SAVE_S))
+    return int(min(whole_checkpoint_bytes(config) / 1e6 / config.recovery.save_mb_per_s, _LONGEST_SAVE_S))
 
 
 def init_timeout_s(config: RunConfig, *, accelerated: bool) -> int:

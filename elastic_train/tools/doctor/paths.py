@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
+from elastic_train.config.derived import whole_checkpoint_bytes
 from elastic_train.data.host_cache.folder import CACHE_VARIABLE, cache_folder, write_failure
 from elastic_train.data.input_checks import (
     check_tokenizer,
@@ -34,13 +35,10 @@ from elastic_train.orchestrator.store_runs import credentials_note, require_stor
 from elastic_train.replica.weights.initial import find_initial_weights, initial_folder
 from elastic_train.storage.store_path import StoreRefused, is_url
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
-from elastic_train.tools.planning.memory import share_of
 
 _MOUNTS = Path("/proc/self/mountinfo")
 _SHARED = ("nfs", "lustre", "gpfs", "beegfs", "ceph", "fuse", "9p", "cifs", "smb", "afs", "weka", "wekafs", "panfs")
 """Type prefixes of shared file systems."""
-_INNER_BYTES, _OUTER_BYTES = 12, 8
-"""Of a checkpoint, per parameter: its value and both moments; anchor and outer momentum."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -201,8 +199,7 @@ def judge_folder(folder: FolderFacts, config: RunConfig) -> Iterator[Finding]:
             "written by a replica, and read by all (docs/cluster.md)",
         )
     kept = 1 + (checkpoint.keep_latest_k if checkpoint.enable else 0)
-    per_parameter = _INNER_BYTES + (0 if config.diloco.traits.outer_state is None else _OUTER_BYTES)
-    needed = per_parameter * share_of(config).numel * config.orchestrator.procs_per_replica * kept
+    needed = whole_checkpoint_bytes(config) * kept
     if folder.free_bytes < needed:
         yield warning(
             f"{'a checkpoint takes' if kept == 1 else f'{kept} checkpoints take'} up to {messages.size(needed)}, and "

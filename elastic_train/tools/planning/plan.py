@@ -8,8 +8,8 @@ from functools import partial
 
 from elastic_train.config import RunConfig
 from elastic_train.config.accelerator_limits import asks_for_accelerators
-from elastic_train.config.derived import checkpoint_bytes, tokens_of_step
-from elastic_train.config.model.parameter_count import active, total, whole
+from elastic_train.config.derived import tokens_of_step, whole_checkpoint_bytes
+from elastic_train.config.model.parameter_count import active, total
 from elastic_train.config.model.schema import model_title, shape_of
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.observe import messages
@@ -173,7 +173,7 @@ def _traffic(config: RunConfig, share: Share, on_cpu: bool) -> Iterator[str]:
 
 def _uploads(config: RunConfig) -> Iterator[str]:
     if is_url(folder := config.checkpoint.folder):
-        size = checkpoint_bytes(config, whole(shape_of(config.model)))
+        size = whole_checkpoint_bytes(config)
         yield f"a checkpoint sends {messages.size(size)} from one replica to {folder}; hosts need share no folder"
         yield _transfer_line(size // config.orchestrator.hosts_per_replica)
 

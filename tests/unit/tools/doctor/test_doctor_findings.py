@@ -327,7 +327,7 @@ class TestFiles:
     def test_little_room_for_checkpoints_is_a_warning(self, make_config) -> None:
         findings = list(paths.judge_folder(self.folder(free_bytes=10**11), large(make_config)))
         assert levels(findings) == [Level.OK, Level.WARNING]
-        assert "a checkpoint takes up to 160.6 GB, and 100.0 GB are free" in findings[1].text
+        assert "a checkpoint takes up to 128.5 GB, and 100.0 GB are free" in findings[1].text
 
     def test_a_checkpoint_of_averaged_gradients_has_no_outer_state(self, make_config) -> None:
         config = as_gradients(large(make_config))
