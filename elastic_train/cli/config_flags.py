@@ -190,7 +190,7 @@ def _on_cpu(config: RunConfig) -> bool:
     """Return whether the run is known to train on a CPU. The devices of other hosts are unknown here."""
     from elastic_train.orchestrator import visible_devices
 
-    return config.scheduler.kind in ("local", "process") and not visible_devices.find(os.environ).ids
+    return config.scheduler.is_on_this_machine and not visible_devices.find(os.environ).ids
 
 
 def given_flags(flags: Mapping[str, str | None]) -> dict[str, str]:

@@ -62,7 +62,7 @@ def with_addresses(config: RunConfig) -> RunConfig:
                 host = _source_address_for_hosts(RemoteShell(config.scheduler.ssh_command), config.scheduler.hosts)
             case _:
                 host = _own_address()
-    elif config.scheduler.kind not in ("local", "process"):
+    elif not config.scheduler.is_on_this_machine:
         _require_reachable(host)
     return dataclasses.replace(
         config,
@@ -114,7 +114,7 @@ def _listeners(config: RunConfig) -> Iterator[_Listener]:
             "diloco.manager_port",
             config.diloco.manager_port,
         )
-    elif kind in ("local", "process"):
+    elif config.scheduler.is_on_this_machine:
         yield _Listener(*controller, "diloco.manager_port", config.diloco.manager_port)
     else:
         yield _Listener(*controller, "scheduler.port", 0 if kind == "ssh" else config.scheduler.port)

@@ -158,7 +158,7 @@ def secure_controller(config: RunConfig) -> ControllerIdentity:
 
 def tls_note(config: RunConfig) -> str:
     """Return a warning if the config takes traffic between hosts out of TLS, else ""."""
-    if config.scheduler.kind in ("local", "process"):
+    if config.scheduler.is_on_this_machine:
         return ""
     if not config.orchestrator.tls:
         return "orchestrator.tls = false: any client that reaches a host can run code there; keep the network closed"

@@ -55,7 +55,7 @@ def await_orphans(
 def _unnoticed_s(config: RunConfig, run: Location, folder: Location, is_requeue: bool) -> float:
     """Return how long replicas of the run may not yet know that they have lost their controller."""
     # A host that loses its power closes no connection.
-    lease_s = 0.0 if config.scheduler.kind in ("local", "process") else config.recovery.isolation_timeout_s
+    lease_s = 0.0 if config.scheduler.is_on_this_machine else config.recovery.isolation_timeout_s
     if not isinstance(run, Path):
         return NOTICE_S + lease_s if is_requeue else 0.0
     with contextlib.suppress(OSError):

@@ -59,9 +59,6 @@ from elastic_train.system_calls import refused_call
 
 logger = logging.getLogger(__name__)
 
-_ON_THIS_MACHINE = ("local", "process")
-"""Kinds of schedulers."""
-
 
 class View(Protocol):
     """An observer of the run. It cannot stop the run."""
@@ -277,7 +274,7 @@ def _prepare_data(
         data, notes = resume_data(config, data, checkpoint.path, checkpoint.info.origin)
         notes += [note for source in data.sources for note in check_tokens(config, source)]
     notes = [*data_notes(data), *notes]
-    if config.scheduler.kind in _ON_THIS_MACHINE:
+    if config.scheduler.is_on_this_machine:
         prepare(data, progress)
         notes += mended_notes(data)
     return data, notes
@@ -348,7 +345,7 @@ def _with_seed(config: RunConfig) -> RunConfig:
 
 
 def _check_accelerators(config: RunConfig) -> None:
-    if config.scheduler.kind not in _ON_THIS_MACHINE:
+    if not config.scheduler.is_on_this_machine:
         # Each host checks its own accelerators.
         return
     accelerators = visible_devices.find(os.environ)
