@@ -18,6 +18,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from prometheus_client import generate_latest
 from rich.console import Console
@@ -39,6 +40,7 @@ from tests.support import walkthrough
 from tests.support.clocks import ManualClock
 from tests.support.event_logs import named
 from tests.support.long_log import INTERVAL_S, SYNC_EVERY, LongLog
+from tests.support.waiting import wait_until
 
 START = 1.7e9
 CLOCK = ManualClock(START)
@@ -320,8 +322,9 @@ def test_the_process_that_saves_ends_with_the_controller(tmp_path: Path) -> None
     (tmp_path / "metrics.jsonl").write_bytes(bytes(8 << 20))
     program = f"import sys, {cache_keeper.__name__} as keeper; keeper._renew_in_subprocess(sys.argv[1])"
     command = [sys.executable, "-c", program, tmp_path]
-    # The open returns once the helper has the log too, and its read then waits for ever.
-    with subprocess.Popen(command, stderr=subprocess.PIPE) as controller, open(tmp_path / "events.jsonl", "wb"):
+    with psutil.Popen(command, stderr=subprocess.PIPE) as controller:
+        # The helper lowers its priority as it begins. Then it waits for ever for a writer of the log.
+        wait_until(lambda: any(helper.nice() > controller.nice() for helper in controller.children()))
         controller.kill()
         # The output ends when the helper does.
         assert controller.communicate(timeout=100)[1] == b""
