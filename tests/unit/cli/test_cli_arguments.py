@@ -82,8 +82,8 @@ def test_only_a_verbose_run_prints_the_details(config, runs, call, monkeypatch, 
         return runs.end
 
     stand_in(monkeypatch, "elastic_train.orchestrator.run", run=run)
-    assert "has a standby" not in call("run", config, *flags)[1]
-    assert "has a standby" in call("run", config, *flags, "--verbose")[1]
+    assert "has spare processes" not in call("run", config, *flags)[1]
+    assert "has spare processes" in call("run", config, *flags, "--verbose")[1]
 
 
 def test_help_comes_without_heavy_imports():
