@@ -23,17 +23,21 @@ def full_version() -> str:
     """Return the release with the time and the hash of its commit, such as ``0.4.0+20261231155650.gf41dc105``.
 
     pip replaces an installed package only by one of another version, and of several it takes the highest. So each
-    commit has its own version, and the time orders them. Uncommitted changes add ``.modified``. A copy of the source
-    without its repository has only the release.
+    commit has its own version, and the time orders them. Uncommitted changes add ``.modified``. A checkout that was
+    copied without its repository has only the release.
     """
     built = _PACKAGE / BUILD_FILE
     if built.is_file():
         return built.read_text(encoding="utf-8").strip()
     try:
-        seconds, commit = _git("log", "-1", "--no-show-signature", "--format=%ct %H").split()
-        modified = ".modified" if _git("status", "--porcelain", "--", _PACKAGE.name) else ""
+        # `git archive` writes the commit into this file. In a checkout it holds a template that begins with "$".
+        stamp, modified = (_PACKAGE.parent / ".git_archival.txt").read_text(encoding="utf-8"), ""
+        if stamp.startswith("$"):
+            stamp = _git("log", "-1", "--no-show-signature", "--format=%ct %H")
+            modified = ".modified" if _git("status", "--porcelain", "--", _PACKAGE.name) else ""
     except (OSError, subprocess.SubprocessError):
         return RELEASE
+    seconds, commit = stamp.split()
     return f"{RELEASE}+{datetime.fromtimestamp(int(seconds), UTC):%Y%m%d%H%M%S}.g{commit[:8]}{modified}"
 
 

@@ -29,7 +29,7 @@ def commit_all(folder: Path, **options: str) -> str:
 def copy_source(folder: Path) -> Path:
     """Copy what a build of the package needs, with any uncommitted changes, into ``folder``."""
     folder.mkdir(exist_ok=True)
-    for name in (*_SOURCE, ".gitignore"):
+    for name in (*_SOURCE, ".gitignore", ".gitattributes", ".git_archival.txt"):
         if (ROOT / name).is_dir():
             shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
         else:

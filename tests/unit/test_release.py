@@ -6,7 +6,8 @@ from packaging.version import Version
 
 from elastic_train import release
 from elastic_train.release import BUILD_FILE, RELEASE
-from tests.support.repositories import commit_all
+from tests.support.paths import ROOT
+from tests.support.repositories import commit_all, git
 
 
 @pytest.fixture
@@ -15,6 +16,8 @@ def package(tmp_path):
     (folder := tmp_path / "clone" / "elastic_train").mkdir(parents=True)
     shutil.copy(release.__file__, folder)
     (folder / "module.py").write_bytes(b"a = 1\nb = 2\n")
+    shutil.copy(ROOT / ".gitattributes", folder.parent)
+    (folder.parent / ".git_archival.txt").write_text("$Format:%ct %H$\n")
     return folder
 
 
@@ -39,6 +42,14 @@ def test_only_changes_to_the_package_count_as_modified(package):
     assert ask(package, "full_version") == clean
     (package / "module.py").write_text("a = 2")
     assert ask(package, "full_version") == f"{clean}.modified"
+
+
+def test_a_download_without_the_repository_has_the_version_of_its_commit(package, tmp_path):
+    commit_all(package.parent)
+    git(package.parent, "archive", f"--output={tmp_path / 'main.zip'}", "HEAD")
+    shutil.unpack_archive(tmp_path / "main.zip", tmp_path / "download")
+
+    assert ask(tmp_path / "download" / package.name, "full_version") == ask(package, "full_version") != RELEASE
 
 
 def test_a_copy_does_not_take_the_commit_of_a_repository_around_it(package, tmp_path):
