@@ -78,6 +78,8 @@ $(INSTALLED): PACKAGE := .[dev]
 $(RUNNABLE) $(INSTALLED): pyproject.toml $(CONSTRAINTS) | $(TORCH_PIN)
 	@echo "installing $(PACKAGE) beside $$(cat $(TORCH_PIN))"
 	@$(PIP) -c $(CONSTRAINTS) -c $(TORCH_PIN) -e '$(PACKAGE)'
+	@# Some tests compile for a GPU, which needs triton. Only a torch that brought none may get one.
+	@if [ $@ = $(INSTALLED) ]; then $(BIN)/python -c 'import triton' 2> /dev/null || $(PIP) triton==3.7.1; fi
 ifneq ($(PIP_COMPILE),false)
 	@# Images often forbid Python to keep what it compiles. As with pip, a library's file that does not compile is no error.
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/site-packages/.*/tests/' $(VENV)/lib elastic_train scripts || true
