@@ -1,7 +1,7 @@
 """A pytest plugin that keeps the durations of tests, and uses them to run the extended tests in shares.
 
-CI has no time for all extended tests. They are dealt into shares of about equal duration, and each commit runs the
-next share, so that none goes unrun for long.
+CI has no time for all extended tests. They are dealt into shares of about equal duration, and the commit's number
+chooses one of them, so that none goes unrun for ever.
 """
 
 import json
