@@ -157,7 +157,7 @@ def check_store(answers: InitAnswers) -> None:
     if not answers.store:
         return
     if not is_url(answers.store):
-        raise ConfigError("--store is not a URL: write s3://BUCKET/FOLDER or gs://BUCKET/FOLDER")
+        raise ConfigError("--store is not a URL: it must begin with s3:// or gs://, followed by a bucket")
     try:
         parse_url(answers.store)
     except ValueError as error:

@@ -16,7 +16,7 @@ CONFIG_FLAGS = ("config", "config_file", "job.config_file", "c")
 
 _COMMANDS = {
     **dict.fromkeys(("train", "start", "launch", "fit", "pretrain"), "run"),
-    **dict.fromkeys(("resume", "continue"), "run --resume RUN_DIR"),
+    **dict.fromkeys(("resume", "continue"), "run --resume outputs/latest"),
     **dict.fromkeys(("ls", "ps", "runs", "queue"), "list"),
     **dict.fromkeys(("kill", "cancel", "down"), "stop"),
     **dict.fromkeys(("logs", "log", "tail", "attach"), "watch"),

@@ -338,7 +338,7 @@ def parse_url(url: str) -> StorePath:
     if scheme not in _CLIENTS:
         raise ValueError("is a URL, but of these only s3:// and gs:// are supported: mount it, and write that path")
     if not _BUCKET.fullmatch(parts[0]):
-        raise ValueError(f"names no bucket: write {scheme}://BUCKET/FOLDER")
+        raise ValueError(f"names no bucket: its name must follow {scheme}://")
     if any(part in ("", ".", "..") for part in parts) or re.search(r"[#*\[\]\\\x00-\x1f\ud800-\udfff]", rest):
         raise ValueError("has an empty name, . or .., or one of # * [ ] \\: write plain names between single slashes")
     return StorePath(scheme, "/".join(parts))
