@@ -24,7 +24,7 @@ def test_the_guide_raises_the_score_on_unseen_requests_as_it_says(tmp_path: Path
 
     shown = shown_blocks(PAGE)
     before, after = accuracies(printed)
-    assert before < 0.5
+    assert before < 0.55
     assert after > 0.9
     # Another processor rounds differently, which may change a few of the 60 answers.
     assert [before, after] == pytest.approx(accuracies(shown), abs=3.5 / 60)

@@ -20,7 +20,7 @@ FLAGS = (
     "--recovery.standby", "false", "--training.steps", "100000",
     "--diloco.sync_every", "3", "--debug.min_step_s", "0.3", "--metrics.enable_tensorboard", "true",
     "--recovery.hang_timeout_s", str(HANG_S), "--recovery.silence_timeout_s", "6", "--diloco.timeout_s", "5",
-    "--comm.train_timeout_seconds", "9",
+    "--comm.train_timeout_seconds", "9", "--verbose",
 )  # fmt: skip
 
 
@@ -44,7 +44,7 @@ def test_stalls_harm_no_replica_and_a_killed_one_comes_back_meanwhile(
             with runs.stalled():
                 kill_process(rank)
                 wait_for_console(f"the file system of {run.run_dir} does not answer")
-                wait_for_console("replica 1 trains again")
+                wait_for_console("replica 1 is averaging again")
             wait_for_console(f"the file system of {run.run_dir} answers again, after")
 
             with data.stalled():

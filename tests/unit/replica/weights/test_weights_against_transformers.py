@@ -111,6 +111,17 @@ def assert_same(ours: Any, theirs: Any, case: object = "") -> None:
     )
 
 
+MINOR = {
+    "attention_dropout",
+    "output_router_logits",
+    "rope_scaling",
+    "rope_parameters",
+    "rms_norm_eps",
+    "num_attention_heads",
+}
+"""The entries that may give a note instead of a refusal."""
+
+
 def changes_of(kind: str) -> Iterator[dict[str, Any]]:
     fields = {field.name for field in dataclasses.fields(CONFIG_MAPPING[kind])}
     assert not fields - VALUES.keys() - WITHOUT_EFFECT.keys(), "transformers has new fields: give them values"
@@ -137,7 +148,8 @@ def test_each_field_of_a_config_is_followed_or_refused(kind: str, tmp_path: Path
             assert WAY_ON in text and any(name in text for name in names), (change, text)  # noqa: PT018
             continue
         if minor:
-            # transformers may not even build it. The next test has these cases.
+            # transformers may not even build it. The next test compares the predictions of some.
+            assert change.keys() & MINOR, (change, minor)
             continue
         try:
             theirs = publish(tmp_path, entries)
