@@ -36,7 +36,7 @@ from elastic_train.cli import caller, model_commands, plan_commands, run_command
 from elastic_train.cli.config_flags import ConfigCommand, with_boolean_values
 from elastic_train.cli.console import ignore_write_errors, prepare_streams
 from elastic_train.cli.init_command import init
-from elastic_train.cli.repeated_flags import override_notes
+from elastic_train.cli.repeated_flags import FLAG_VALUES, flag_values, override_notes
 from elastic_train.cli.suggestions import PROGRAM, unknown_command, unknown_flag
 from elastic_train.cli.train_commands import INTERRUPTED
 from elastic_train.config import ConfigError, EnvironmentProblem
@@ -70,12 +70,10 @@ class _GroupedCommands(click.Group):
         # A shell's completion parses unfinished lines.
         if command is not None and not ctx.resilient_parsing:
             words = list(with_boolean_values(rest)) if isinstance(command, ConfigCommand) else rest
-            notes = tuple(override_notes(click.Context(command, parent=ctx, info_name=name), words))
-            if command.name == "run":
-                # A run prints its notes itself, and keeps them in its log.
-                ctx.meta[train_commands.FLAG_NOTES] = notes
-            else:
-                for note in notes:
+            ctx.meta[FLAG_VALUES] = flag_values(click.Context(command, parent=ctx, info_name=name), words)
+            # A run prints its notes itself, and keeps them in its log.
+            if command.name != "run":
+                for note in override_notes(ctx):
                     click.echo(f"note: {note}", err=True)
         return name, command, rest
 

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from elastic_train.cli.path_arguments import examples
-from elastic_train.cli.repeated_flags import flag_values
+from elastic_train.cli.repeated_flags import FLAG_VALUES
 from elastic_train.cli.suggestions import foreign_flag
 from elastic_train.config import ConfigError, Loaded, RunConfig, load_config
 from elastic_train.config.accelerator_limits import shared_torch_note
@@ -84,9 +84,8 @@ class ConfigCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse as click does, but a boolean needs no value. For a flag of another tool, say what to write here."""
         _refuse_loose_variables(args)
-        words = list(with_boolean_values(args))
         try:
-            rest = super().parse_args(ctx, [*words])
+            rest = super().parse_args(ctx, list(with_boolean_values(args)))
         except click.NoSuchOption as error:
             if problem := foreign_flag(error.option_name, args, str(self.name)):
                 raise ConfigError(problem) from error
@@ -97,7 +96,7 @@ class ConfigCommand(click.Command):
         if ctx.params["config"] is None:
             self._refuse_config_as_flag(args)
         # The order decides between a key and its alias.
-        for option in flag_values(ctx, words):
+        for option in ctx.meta.get(FLAG_VALUES, ()):
             ctx.params[str(option.name)] = ctx.params.pop(str(option.name))
         return rest
 

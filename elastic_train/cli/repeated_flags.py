@@ -14,6 +14,9 @@ import click
 from elastic_train.config.keys import ENVIRONMENT
 from elastic_train.storage.store_path import without_secrets
 
+FLAG_VALUES = f"{__name__}.flag_values"
+"""The key of the command line's ``flag_values`` in the context's ``meta``."""
+
 
 def flag_values(ctx: click.Context, args: Sequence[str]) -> dict[click.Option, list[str]]:
     """Return every value of each option that takes one, in the order of the options' last appearances.
@@ -37,9 +40,9 @@ def flag_values(ctx: click.Context, args: Sequence[str]) -> dict[click.Option, l
     }
 
 
-def override_notes(ctx: click.Context, args: Sequence[str]) -> Iterator[str]:
+def override_notes(ctx: click.Context) -> Iterator[str]:
     """Yield a note for each flag with different values. Only the last is converted, so the others may be wrong."""
-    for option, texts in flag_values(ctx, args).items():
+    for option, texts in ctx.meta.get(FLAG_VALUES, {}).items():
         if len(set(texts)) > 1:
             yield override_note(option.opts[0], texts)
 

@@ -16,6 +16,7 @@ from elastic_train.cli.config_flags import ConfigCommand, load
 from elastic_train.cli.console import VERBOSE_HELP, ignore_write_errors
 from elastic_train.cli.model_commands import write_weights
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, examples
+from elastic_train.cli.repeated_flags import override_notes
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
 from elastic_train.config.merge_alpha import MERGE_ALPHA
@@ -28,8 +29,6 @@ if TYPE_CHECKING:
     from elastic_train.replica.checkpoint.job_record import JobRecord
 
 INTERRUPTED = 130
-FLAG_NOTES = f"{__name__}.flag_notes"
-"""The key in the context's ``meta`` of the notes on the command line of `run`."""
 _EXAMPLE = "llama3_tiny"
 
 _RUN_DIR = click.option("--run_dir", type=FOLDER, help="Folder of the run. [default: a new one under job.dump_folder]")
@@ -81,7 +80,7 @@ def _run(
         loaded, name = load(examples()[_EXAMPLE], flags, is_users=False), _EXAMPLE
         note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
         loaded = replace(loaded, notes=(note, *loaded.notes))
-    loaded = replace(loaded, notes=(*click.get_current_context().meta.get(FLAG_NOTES, ()), *loaded.notes))
+    loaded = replace(loaded, notes=(*override_notes(click.get_current_context()), *loaded.notes))
     return _show_plan(loaded, run_dir, resume) if dry_run else _train(loaded, name, run_dir, resume, verbose=verbose)
 
 
@@ -103,6 +102,8 @@ def load_named(config: Path | None, resume: Location | None, flags: Mapping[str,
         resume.require()
     if config is not None:
         loaded = load(config, flags, resumed=_inherited_from(resume))
+        if flags["checkpoint__load_step"] is None:
+            loaded = _without_stale_step(loaded, resume)
         # A run's stored config does not have its name.
         run_name = start_of(config.parent).name if config.name == "config.toml" else ""
         return loaded, run_name or config.stem
@@ -114,6 +115,21 @@ def load_named(config: Path | None, resume: Location | None, flags: Mapping[str,
     flags = {**flags, "checkpoint__load_step": flags["checkpoint__load_step"] or "-1"}
     stored = folder / "config.toml"
     return load(stored, flags, resumed=stored), start_of(folder).name or folder.name
+
+
+def _without_stale_step(loaded: Loaded, resume: Location) -> Loaded:
+    """torchtitan ignores checkpoint.load_step without checkpoint.enable, so a file may have another run's step."""
+    from elastic_train.orchestrator.resume_candidates import history
+
+    settings = loaded.config.checkpoint
+    step = settings.load_step
+    steps = {} if step == -1 or settings.enable else dict(history(resume, settings.folder))
+    # A job's controller may see checkpoints that this machine does not.
+    if not steps or step in steps:
+        return loaded
+    note = f"checkpoint.load_step = {step} is ignored: there is no such checkpoint, and checkpoint.enable is false"
+    config = replace(loaded.config, checkpoint=replace(settings, load_step=-1))
+    return replace(loaded, config=config, notes=(*loaded.notes, note))
 
 
 def inherited_keys(loaded: Loaded) -> set[str]:

@@ -103,13 +103,6 @@ def find_checkpoint(config: RunConfig, resume: Location) -> CheckpointChoice:
         refuse_ambiguous(resume)
     if not names_checkpoint(config, resume):
         return newest_checkpoint(config, resume, (path for _, path in history(resume, config.checkpoint.folder)))
-    step = config.checkpoint.load_step
-    is_stale = step != _NEWEST and not config.checkpoint.enable
-    if is_stale and step not in dict(history(resume, config.checkpoint.folder)):
-        # torchtitan ignores the key without checkpoint.enable, so a file may carry a step of some other run.
-        checkpoint, notes = find_checkpoint(without_load_step(config), resume)
-        note = f"checkpoint.load_step = {step} is ignored: there is no such checkpoint, and checkpoint.enable is false"
-        return CheckpointChoice(checkpoint, [note, *notes])
     checkpoint = _named_checkpoint(config, resume)
     _check_fit(checkpoint, config)
     return CheckpointChoice(checkpoint, [])

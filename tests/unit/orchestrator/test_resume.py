@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import shutil
 import tomllib
@@ -130,14 +131,19 @@ def test_run_folder_step_and_copy_all_name_a_checkpoint(make_run, config, tmp_pa
     assert resumed_path(config, copy) == resumed_run(copy) == copy
 
 
-def test_a_step_that_the_run_lacks_is_a_note_without_periodic_checkpoints(make_run, config):
+def test_a_step_that_the_run_lacks_is_a_note_only_in_a_file_without_periodic_checkpoints(make_run, call, file):
     run = make_run("run", [10, 20])
-    config = changed(config, "checkpoint", enable=False, load_step=15)
 
-    checkpoint, (note,) = find_checkpoint(config, run)
+    def dry_run(step, *words):
+        file.write_text(TEXT.replace("enable = true", f"load_step = {step}"))
+        code, output = call("run", "--dry_run", "--resume", run, *words)
+        return code, re.findall(r"goes on from \S+ \(step (\d+)", output), "load_step = 15 is ignored" in output
 
-    assert (checkpoint.path, "load_step = 15 is ignored" in note) == (at(run, 20), True)
-    assert resumed_path(config, run, 10) == at(run, 10)
+    assert dry_run(15, file) == (0, ["20"], True)
+    assert dry_run(10, file) == (0, ["10"], False)
+    assert dry_run(15, file, "--checkpoint.enable") == (2, [], False)
+    assert dry_run(15, file, "--checkpoint.load_step", 15) == (2, [], False)
+    assert dry_run(15, "--checkpoint.no-enable", "--checkpoint.load_step", 15) == (2, [], False)
 
 
 @pytest.mark.parametrize(("step", "problem"), [(15, "no checkpoint"), (0, "no checkpoint"), (20, "wrong checksum")])
@@ -410,6 +416,8 @@ def test_manifests_leave_the_outer_settings_to_the_run_that_the_pods_see(make_ru
     assert (unseen["diloco"]["outer_momentum"], unseen["diloco"]["sync_every"]) == (0.25, 10)
     assert not {"outer_lr", "beta2"} & {*unseen["diloco"], *unseen["optimizer"]}
     assert "enable" not in unseen["validation"]
+    (stepped := tmp_path / "stepped.toml").write_text("[checkpoint]\nload_step = 15")
+    assert config_of(stepped, "--resume", tmp_path / "elsewhere")["checkpoint"]["load_step"] == 15
     reading, writing = os.pipe()
     with os.fdopen(reading):
         with os.fdopen(writing, "wb") as pipe:
