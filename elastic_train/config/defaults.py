@@ -26,7 +26,7 @@ def ignored(config: RunConfig, chosen: Collection[str]) -> Iterator[Problem]:
     Lighthouse overrides the grace window, and the limits of evaluations bind only a config that enables them by name.
     """
     yield from (problem for problem in misplaced(config) if problem.keys[0] == "diloco.grace_s")
-    if config.validation.holdout and "validation.enable" not in chosen:
+    if (config.validation.holdout or config.validation.enable) and "validation.enable" not in chosen:
         evaluating = replace(config, validation=replace(config.validation, enable=True))
         yield from validation_problems(evaluating)
         yield from (problem for problem in unsupported(evaluating) if problem.keys[0].startswith("validation."))

@@ -99,6 +99,7 @@ def load_config(
     *,
     is_users: bool = True,
     resumed: Location | None = None,
+    implied: Collection[str] = (),
 ) -> Loaded:
     """Load and check a config.
 
@@ -107,6 +108,7 @@ def load_config(
     problem. A file that the user did not choose (`is_users`) gives way to the initial weights with its flavor.
     `resumed` is the config.toml of the run that this one resumes, which decides holdout, outer optimizer and
     `diloco.merge_alpha`. If this machine does not see it, nothing is inherited: a job's controller does that.
+    `implied` are the keys in `overrides` that the caller has added to the user's.
     """
     file, flags, environment = read_file(path), read_flags(overrides), read_environment(environ)
     switch = flags.given.get(SWITCH) or file.given.get(SWITCH)
@@ -127,7 +129,7 @@ def load_config(
     configured = file.given | flags.given
     given = configured | environment.given
     problems = [*file.problems, *flags.problems, *environment.problems]
-    chosen = {key for key in given if is_users or key != "model.flavor" or key in flags.given}
+    chosen = {key for key in named if is_users or key != "model.flavor" or key in flags.given} - {*implied}
     loaded = _build_checked(given, chosen, stored, problems)
     config = loaded.config
     if fault_tolerance and _SYNC_EVERY not in given:
@@ -182,7 +184,7 @@ def _build_checked(
     if config is None or beyond:
         raise _refusal([*earlier, *beyond, *wrong])
     adjusted = adapted(config, given)
-    ignored_keys = {problem.keys[0]: problem.text for problem in ignored(config, given)}
+    ignored_keys = {problem.keys[0]: problem.text for problem in ignored(config, chosen)}
     paths, problems = resolve_paths(config)
     values: dict[str, Any] = paths | {change.key: change.value for change in adjusted}
     values |= {key: keys()[key].default for key in ignored_keys}

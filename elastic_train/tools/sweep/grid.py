@@ -193,15 +193,15 @@ def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> 
         return loaded
     share = config.validation.holdout or _SHARE
     given = {_EVALUATE: "true", _HOLDOUT: str(share), "validation.freq": str(config.training.steps)}
-    evaluated = loaded if config.validation.enable else load_config(path, {**given, **chosen}, environ)
+    evaluated = loaded if config.validation.enable else load_config(path, {**given, **chosen}, environ, implied=given)
     if not _can_hold_out(evaluated.config):
         source, *others = training_sources(config).values()
-        lack = "the data has too few documents to hold any out, so the models are compared"
+        lack = f"{_HOLDOUT} = {share:g} holds out none of the data, so the models are compared"
         if others:
             return replace(loaded, notes=(*loaded.notes, f"{lack} by their training loss"))
         given |= {f"validation.{name}": value_text(getattr(source, name)) for name in DATASET_FIELDS}
         given |= {_HOLDOUT: "0", "validation.steps": str(_BATCHES)}
-        evaluated = load_config(path, {**given, **chosen}, environ)
+        evaluated = load_config(path, {**given, **chosen}, environ, implied=given)
         note = f"{lack} on up to {_BATCHES} batches of the training data"
     elif config.validation.enable:
         return loaded

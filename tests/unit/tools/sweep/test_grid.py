@@ -91,6 +91,22 @@ def test_a_single_document_is_trained_on_and_compared_on(tmp_path, validation):
     assert any("on up to 64 batches of the training data" in note for note in grid.notes)
 
 
+@pytest.mark.parametrize("dataset", ["a.txt", "stdlib"])
+@pytest.mark.parametrize("validation", ["", "holdout = 0.01", "enable = false"])
+def test_the_evaluation_that_a_sweep_adds_refuses_no_key(tmp_path, monkeypatch, dataset, validation):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "a.txt").write_text("Some words.")
+    (config := tmp_path / "own.toml").write_text(f"[validation]\n{validation}")
+    flags = {"diloco.sync_every": "5,10", "training.dataset": dataset, "validation.seq_len": "77"}
+
+    grid = make_grid(config, flags, {})
+
+    assert (grid.points[0].config.validation.enable, grid.points[0].config.validation.seq_len) == (True, None)
+    assert any(note.startswith("validation.seq_len is ignored") for note in grid.notes)
+    with pytest.raises(ConfigError, match=r"validation\.seq_len"):
+        make_grid(config, flags | {"validation.enable": "true"}, {})
+
+
 @pytest.mark.parametrize(("other", "share"), [("stdlib", 0.01), ("b.txt", 0)])
 def test_a_mixture_is_held_out_if_any_source_can_spare_documents(config, tmp_path, monkeypatch, other, share):
     monkeypatch.chdir(tmp_path)
