@@ -11,19 +11,16 @@ import json
 import logging
 import os
 import platform
-import shutil
 import sysconfig
-import tempfile
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import filelock
-
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.model.flavors import EMBEDDED_VOCABULARY
 from elastic_train.data.files.text_json_and_csv import cut
-from elastic_train.data.host_cache.folder import CACHE_VARIABLE, cache_folder
+from elastic_train.data.host_cache.folder import CACHE_VARIABLE, cache_folder, create_once
 from elastic_train.data.selection import TEXT_COLUMN
 from elastic_train.storage.atomic_file import flush
 
@@ -78,45 +75,23 @@ def ensure_corpus() -> CorpusPaths:
     Raises:
         EnvironmentProblem: the cache folder cannot be written, or this Python comes without its sources.
     """
-    cache = cache_folder()
-    entry = cache / corpus_name()
-    # The folder appears by a rename, so it is complete if it exists. A finished cache may be read-only.
-    if not os.path.isdir(entry):
-        try:
-            _build_once(cache, entry)
-        except filelock.Timeout as error:
+    cache, deadline = cache_folder(), time.monotonic() + _LOCK_TIMEOUT_S
+
+    def on_wait(_: str) -> None:
+        # The callers show no progress, so a stopped builder would make them hang without a word.
+        if time.monotonic() >= deadline:
             raise EnvironmentProblem(
                 f"another process has been building the embedded corpus in {cache} for "
                 f"{_LOCK_TIMEOUT_S:.0f} s: end it, or set {CACHE_VARIABLE} to another folder"
-            ) from error
-        except OSError as error:
-            raise EnvironmentProblem(
-                f"the embedded corpus cannot be written to {cache} ({error.strerror or error}): "
-                f"set {CACHE_VARIABLE} to a folder that can be written"
-            ) from error
+            )
+
+    entry = create_once(cache / corpus_name(), _build, on_wait)
     return CorpusPaths(documents=entry / "documents.arrow", tokenizer=entry / "tokenizer")
 
 
-def _build_once(cache: Path, entry: Path) -> None:
-    cache.mkdir(parents=True, exist_ok=True)
-    with filelock.FileLock(cache / f"{entry.name}.lock", timeout=_LOCK_TIMEOUT_S):
-        if os.path.isdir(entry):
-            return
-        unfinished = f".{entry.name}."
-        for leftover in cache.glob(f"{unfinished}*"):
-            shutil.rmtree(leftover, ignore_errors=True)
-        logger.info("building the embedded corpus in %s", entry)
-        staging = Path(tempfile.mkdtemp(prefix=unfinished, dir=cache))
-        try:
-            _build(staging)
-            # mkdtemp lets only its owner in; a shared cache is read by others.
-            staging.chmod(0o755)
-            staging.rename(entry)
-        finally:
-            shutil.rmtree(staging, ignore_errors=True)
-
-
 def _build(folder: Path) -> None:
+    logger.info("building the embedded corpus in %s", folder.parent)
+    folder.mkdir()
     documents = _documents(Path(sysconfig.get_path("stdlib")))
     if not documents:
         raise EnvironmentProblem(

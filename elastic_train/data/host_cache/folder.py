@@ -50,8 +50,11 @@ def create_once(entry: Path, create: Callable[[Path], None], progress: Progress)
             if not os.path.isdir(entry):
                 staging = entry.with_name(f".{entry.name}")
                 shutil.rmtree(staging, ignore_errors=True)
-                create(staging)
-                staging.rename(entry)
+                try:
+                    create(staging)
+                    staging.rename(entry)
+                finally:
+                    shutil.rmtree(staging, ignore_errors=True)
     return entry
 
 

@@ -179,6 +179,7 @@ def test_builder_that_never_ends_is_named(cache: Path, monkeypatch: pytest.Monke
     home = ensure_corpus().tokenizer.parent
     shutil.rmtree(home)
     monkeypatch.setattr(corpus, "_LOCK_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("elastic_train.data.host_cache.folder._LOCK_POLL_S", 0.0)
 
     with (
         filelock.FileLock(cache / f"{home.name}.lock"),
