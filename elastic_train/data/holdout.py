@@ -50,7 +50,7 @@ class Holdout:
     """The documents of a dataset that are held out. Stored positions rely on these rules: never change them."""
 
     share: float
-    """0: the dataset can spare nothing."""
+    """0: nothing is held out; see ``NOTHING`` and ``NONE_FOUND``."""
     documents: int | None = None
     """How many the dataset has, if they are few. The next three fields are of that case."""
     hashes: frozenset[int] = frozenset()
@@ -66,6 +66,12 @@ class Holdout:
 
     def note(self, config: RunConfig, source: Source) -> str:
         """Tell the user what is held out of a dataset, and how it is evaluated."""
+        if self == NONE_FOUND:
+            return (
+                f"{KEY} = {config.validation.holdout:g} holds out none of the documents that were searched in "
+                f"{source.subject}, so all are trained on, and none is evaluated: raise it in a new run, or name "
+                "held-out data in validation.dataset"
+            )
         if not self.share:
             parts, remedy = "documents", "divide the text into more files or records"
             if source.kind == "tokens":
@@ -102,7 +108,10 @@ class Holdout:
         return f"{KEY} keeps {amount} out of training"
 
 
-NOTHING = Holdout(share=0.0)
+NOTHING = Holdout(share=0.0, documents=0)
+"""Of a dataset that has no documents to spare."""
+NONE_FOUND = Holdout(share=0.0)
+"""Of a dataset that has many, if the share is too small to take one of those that were searched."""
 
 
 def choose(texts: Iterable[str], share: float, budget: int) -> Holdout:
@@ -124,8 +133,8 @@ def choose(texts: Iterable[str], share: float, budget: int) -> Holdout:
         if (len(hashes) > FEW and len(sides) == 2) or budget < 0:
             return by_share
     if len(hashes) > FEW:
-        # They are copies of a few texts, or the share is tiny.
-        return NOTHING
+        # The share takes none or all. No share can divide the copies of one text.
+        return NONE_FOUND if sides == {False} and len(+chars) > 1 else NOTHING
     total = chars.total()
     candidates = sorted(+chars)
     count, enough = max(1, round(share * len(candidates))), min(_ENOUGH_CHARS, _ENOUGH_SHARE * total)

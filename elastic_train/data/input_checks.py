@@ -113,11 +113,12 @@ def has_nothing_to_evaluate(config: RunConfig, training: Sequence[Source]) -> bo
     return reads_holdout and not any(preview_holdout(config, source).share for source in training)
 
 
-def holdout_notes(config: RunConfig, source: Source) -> list[str]:
-    """Tell which documents will be held out of a dataset, if any. Raises as ``preview_holdout`` does."""
+def with_holdout(config: RunConfig, source: Source) -> tuple[Source, list[str]]:
+    """Return a dataset with the share that will be held out, and a note on it. Raises as ``preview_holdout`` does."""
     if not config.validation.holdout or source.selection.section == VALIDATION:
-        return []
-    return [preview_holdout(config, source).note(config, source)]
+        return source, []
+    holdout = preview_holdout(config, source)
+    return replace(source, holdout=holdout.share), [holdout.note(config, source)]
 
 
 def source_warnings(config: RunConfig, sources: Sequence[Source]) -> list[str]:

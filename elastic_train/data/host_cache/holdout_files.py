@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import xxhash
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.holdout import NOTHING, STORED_BUDGET, Holdout, choose, sample
+from elastic_train.data.holdout import NONE_FOUND, STORED_BUDGET, Holdout, choose, sample
 from elastic_train.data.host_cache.corpus import write_documents
 from elastic_train.data.host_cache.folder import cache_folder
 from elastic_train.data.selection import TEXT_COLUMN
@@ -73,7 +73,7 @@ def write(
     holdout, texts = choose(all_texts(), source.holdout, budget), list[str]()
     if holdout.share:
         texts = sample(regions if holdout.documents is None else [all_texts()], holdout, budget)
-    holdout = holdout if texts else NOTHING
+        holdout = holdout if texts else NONE_FOUND
     write_documents(texts, folder / _SAMPLE)
     (folder / _RULE).write_text(json.dumps(asdict(holdout) | {"hashes": sorted(holdout.hashes)}), encoding="utf-8")
     for name in (_SAMPLE, _RULE):

@@ -14,11 +14,11 @@ from elastic_train.data.host_cache.folder import CACHE_VARIABLE, cache_folder, w
 from elastic_train.data.input_checks import (
     check_tokenizer,
     check_tokens,
-    holdout_notes,
     sections_read,
     source_warnings,
     trial_texts,
     validation_warnings,
+    with_holdout,
 )
 from elastic_train.data.run_data import describe_source
 from elastic_train.data.selection import VALIDATION
@@ -87,7 +87,7 @@ def judge_data(config: RunConfig) -> Iterator[Finding]:
             source = source_of(config, section)
             check_source(source)
             check_all_encodings(source)
-            held_out = holdout_notes(config, source)
+            source, held_out = with_holdout(config, source)
         except EnvironmentProblem as refusal:
             yield problem(refusal)
             continue

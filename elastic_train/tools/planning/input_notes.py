@@ -13,21 +13,16 @@ from elastic_train.data.host_cache.corpus import tokenizer_folder
 from elastic_train.data.input_checks import (
     check_tokenizer,
     check_tokens,
-    preview_holdout,
     sections_read,
     source_warnings,
     trial_texts,
     validation_warnings,
+    with_holdout,
 )
 from elastic_train.data.mixing import epochs_note, tokens_to_come
 from elastic_train.data.run_data import RunData, describe_source
 from elastic_train.data.selection import VALIDATION
-from elastic_train.data.sources import (
-    NothingAtUrl,
-    Source,
-    check_source,
-    source_of,
-)
+from elastic_train.data.sources import NothingAtUrl, Source, check_source, source_of
 from elastic_train.storage.store_path import is_url
 
 
@@ -56,13 +51,10 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
             notes.append(_unless_present(path, problem))
             continue
         check_source(source)
-        sources[section] = source
         if source.is_local:
             notes.append(f"{source.selection.key} reads {describe_source(source)}")
-        if config.validation.holdout and section != VALIDATION:
-            holdout = preview_holdout(config, source)
-            sources[section] = replace(source, holdout=holdout.share)
-            notes.append(holdout.note(config, source))
+        sources[section], held_out = with_holdout(config, source)
+        notes += held_out
     notes += source_warnings(config, list(sources.values()))
     training = [source for section, source in sources.items() if section != VALIDATION]
     if VALIDATION in sources:

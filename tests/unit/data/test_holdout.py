@@ -162,12 +162,15 @@ def test_the_search_of_endless_data_ends_and_takes_from_every_region(monkeypatch
     assert sample([endless(0)], Holdout(share=1e-9), 100_000) == []
 
 
-def test_nothing_is_held_out_if_the_search_finds_nothing_to_evaluate(tmp_path: Path) -> None:
-    texts = [f"document {number}" for number in range(1000)]
+@pytest.mark.parametrize("budget", [100, ALL], ids=["the search gives up", "it reads all"])
+def test_a_share_that_takes_no_document_holds_out_nothing_and_should_be_raised(tmp_path: Path, budget: int) -> None:
+    texts, stream = [f"document {number}" for number in range(10_001)], Source(kind="hub", name="o/a", holdout=1e-9)
 
-    holdout_files.write(tmp_path, Source(kind="hub", name="o/a", holdout=1e-9), lambda: texts, [texts], 100)
+    holdout_files.write(tmp_path, stream, lambda: texts, [texts], budget)
 
-    assert holdout_files.read(tmp_path).holdout == NOTHING
+    stored = holdout_files.read(tmp_path).holdout
+    note = stored.note(config_of("o/a", 1e-9), stream)
+    assert (stored.share, "raise it" in note, "too few" in note) == (0, True, False)
 
 
 def test_a_stream_keeps_documents_for_each_reader_that_it_began_with(tmp_path: Path) -> None:
