@@ -75,7 +75,8 @@ def pin_data(config: RunConfig) -> RunData:
         EnvironmentProblem: there is none that can be read.
     """
     folder = tokenizer_folder(config.model.hf_assets_path)
-    tokenizer, data, training = Tokenizer.read(folder), find_data(config), config.training
+    tokenizer = Tokenizer.read(config.model.hf_assets_path or folder)
+    data, training = find_data(config), config.training
     # Readers draw equally many samples, so they end an epoch together only with equally many shards.
     readers = readers_of(config)
     shards = -(-training.dataloader.virtual_shards // readers) * readers

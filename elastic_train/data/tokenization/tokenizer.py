@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 import xxhash
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.storage.store_path import is_url, without_secrets
 
 if TYPE_CHECKING:
     import tokenizers
@@ -177,7 +178,9 @@ def special_tokens(config: Mapping[str, Any]) -> dict[str, str]:
 
 def _missing(name: str, folder: Path) -> str:
     """Return the error text for a path without a vocabulary."""
-    subject = f'model.hf_assets_path "{name}" is no folder with a tokenizer.json'
+    subject = f'model.hf_assets_path "{without_secrets(name)}" is no folder with a tokenizer.json'
+    if is_url(name):
+        return f"{subject}, but a URL, which is not read: download the tokenizer to a folder, and set the key to that"
     if folder.is_file():
         return f'{subject}, but a file: set it to the folder, "{folder.parent}", and name the file tokenizer.json'
     if (folder / "tokenizer.model").is_file() or (folder / "spiece.model").is_file():
