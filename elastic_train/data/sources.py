@@ -15,16 +15,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Literal
 
-from elastic_train.config import EnvironmentProblem, RunConfig, SourceConfig, TrainingConfig, ValidationConfig
+from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.path_keys import parse_data_url
-from elastic_train.data.files.conversations import (
-    CHAT_COLUMN,
-    holds_conversations,
-    quotes_conversations,
-    quoting_fault,
-    read_conversations,
-)
+from elastic_train.data.files.conversations import CHAT_COLUMN, Column, peek_column, read_conversations
 from elastic_train.data.files.folder_layout import choose_files, refuse_lone_index
 from elastic_train.data.files.folder_listing import DataFile, is_token_file, list_folder, single_file, with_samples
 from elastic_train.data.files.formats import SUFFIXES, TABLES, FileKind, check_encodings, is_binary, kind_of
@@ -150,14 +144,12 @@ def find_training_sources(config: RunConfig) -> list[Source]:
 
 def source_of(config: RunConfig, section: str) -> Source:
     """Find the dataset of a config's section. Raises as ``find_source`` does."""
-    source = _find_named(config.validation if section == VALIDATION else training_sources(config)[section], section)
-    if source.is_chat and _lacks_template(config.model.hf_assets_path) and _quotes_conversations(source):
+    settings = config.validation if section == VALIDATION else training_sources(config)[section]
+    source = find_source(settings.dataset, settings.dataset_path, Selection.of(settings, section))
+    # Strings can also be trained on as they are.
+    if source.is_chat and _lacks_template(config.model.hf_assets_path) and _column_of(source).form == "strings":
         return replace(source, is_chat=False)
     return source
-
-
-def _find_named(settings: TrainingConfig | SourceConfig | ValidationConfig, section: str) -> Source:
-    return find_source(settings.dataset, settings.dataset_path, Selection.of(settings, section))
 
 
 def _lacks_template(hf_assets_path: str) -> bool:
@@ -166,25 +158,23 @@ def _lacks_template(hf_assets_path: str) -> bool:
     return not hf_assets_path or (os.path.isdir(folder) and not stored_template(folder).strip())
 
 
-def _quotes_conversations(source: Source) -> bool:
-    """Return whether the column may have conversations as strings, which can also be trained on as they are."""
-    if source.kind == "hub":
-        # Its records are not read before the start.
-        return source.selection.column == CHAT_COLUMN
-    has_column = source.kind in _WITH_COLUMNS and source.selection.column != TEXT_COLUMN
-    return has_column and quotes_conversations(spread_files(source, _CHECKED_FILES), source.kind, source.selection)
+def _column_of(source: Source) -> Column:
+    if source.kind in _WITH_COLUMNS:
+        return peek_column(spread_files(source, _CHECKED_FILES), source.kind, source.selection)
+    # The hub's records are not read before the start, so its conversations may be strings.
+    return Column("strings" if source.kind == "hub" and source.selection.column == CHAT_COLUMN else "text")
 
 
 def plain_json_warning(source: Source) -> str:
     """Return a warning if the JSON of conversations is read as plain text; else nothing."""
-    if source.is_chat or not _quotes_conversations(source):
+    if source.is_chat or source.selection.column == TEXT_COLUMN or (column := _column_of(source)).form != "strings":
         return ""
     if source.kind == "hub":
         return (
             f'{source.subject} is read as plain text, which fails if its column "{CHAT_COLUMN}" has lists: '
             "conversations need a chat template, so set model.hf_assets_path to the tokenizer of a chat model"
         )
-    if fault := quoting_fault(spread_files(source, _CHECKED_FILES), source.kind, source.selection):
+    if fault := column.fault:
         return f"{source.subject} is trained on as plain text. If its first record is meant as a conversation: {fault}"
     return (
         f"{source.subject} has the JSON of conversations, which is trained on as plain text: to train on the answers, "
@@ -193,7 +183,7 @@ def plain_json_warning(source: Source) -> str:
 
 
 def find_source(dataset: str, dataset_path: str, selection: Selection = EVERYTHING) -> Source:
-    """Find a dataset; looks at names, and at the first record for whether it holds conversations.
+    """Find a dataset; looks at names, and at the first records for whether it holds conversations.
 
     Raises:
         EnvironmentProblem: nothing is there that can be read, or the selection does not apply to it.
@@ -344,13 +334,12 @@ def texts_in(source: Source, path: Location, rows: int) -> Iterator[str]:
 
 def _with_column(source: Source) -> Source:
     """Return a dataset of records with the column that is read, and whether that holds conversations."""
-    paths = spread_files(source, _CHECKED_FILES)
-    is_chat = holds_conversations(paths, source.kind, source.selection)
-    if is_chat is None and source.selection.column == TEXT_COLUMN:
-        messages = replace(source.selection, column=CHAT_COLUMN)
-        if holds_conversations(paths, source.kind, messages):
-            return replace(source, selection=messages, is_chat=True)
-    return replace(source, is_chat=bool(is_chat) and not quoting_fault(paths, source.kind, source.selection))
+    column = _column_of(source)
+    if column.form == "unreadable" and source.selection.column == TEXT_COLUMN:
+        messages = replace(source, selection=replace(source.selection, column=CHAT_COLUMN), is_chat=True)
+        if _column_of(messages).form in ("lists", "strings"):
+            return messages
+    return replace(source, is_chat=column.form in ("lists", "strings") and not column.fault)
 
 
 def _check_selection(source: Source) -> None:

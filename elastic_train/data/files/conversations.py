@@ -10,7 +10,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.files.formats import TABLES
@@ -27,6 +27,8 @@ _ROLES |= {"human": "user", "gpt": "assistant", "observation": "tool"}
 """With ShareGPT's names. An answer under another spelling would silently not count in the loss."""
 _BEGINS = re.compile(r"""\s*\[\s*\{.*?["'](?:role|from)["']\s*:""", re.DOTALL)
 """Also matches what Python prints for such a list, so that its refusal names the cause."""
+_BEGINS_LIKE_JSON = re.compile(r"""[\s\ufeff"]*(?:[\[{]|null$)""")
+"""Also matches JSON that was encoded twice."""
 
 _ROWS = 256
 """Of a table, at a time."""
@@ -34,16 +36,18 @@ _PEEKED_RECORDS = 16
 _NOTHING: tuple[object, ...] = (None, "", [], "[]")
 
 
-def is_conversation(value: Any, column: str) -> bool:
-    """Return whether the value of a column is meant as a conversation. It may still be a faulty one."""
-    if isinstance(value, str):
-        return _BEGINS.match(value) is not None
-    return isinstance(value, list) and (column == CHAT_COLUMN or any(isinstance(item, dict) for item in value))
+class Column(NamedTuple):
+    """What the first records of a dataset have in the selected column."""
+
+    form: Literal["unreadable", "text", "lists", "strings"]
+    """The last two are conversations: lists of messages, or the JSON of such lists."""
+    fault: str = ""
+    """Of strings that only look like conversations: why the first is none. Empty if any of them is one."""
 
 
-def is_text(value: Any) -> bool:
-    """Return whether a value is a string that does not begin as a conversation, or null, which is an empty text."""
-    return value is None or (isinstance(value, str) and not _BEGINS.match(value))
+def is_prose(value: Any) -> bool:
+    """Return whether a value cannot be a conversation, not even a malformed one. Null is an empty text."""
+    return value is None or (isinstance(value, str) and not _BEGINS_LIKE_JSON.match(value))
 
 
 def conversation_text(value: Any) -> str:
@@ -132,36 +136,31 @@ def _type_of(value: Any) -> str:
     return "null" if value is None else type(value).__name__
 
 
-def holds_conversations(paths: Sequence[Location], kind: str, selection: Selection) -> bool | None:
-    """Return whether the first value of the selected column is a conversation; None if the column cannot be read."""
+def peek_column(paths: Sequence[Location], kind: str, selection: Selection) -> Column:
+    """Return what the selected column holds. Its first value decides the form."""
+    cells = (cell for path in paths for cell in islice(_cells(path, kind, selection), _PEEKED_RECORDS))
+    values = (value for _, _, value in cells if value not in _NOTHING)
     try:
-        value = _first_value(paths, kind, selection)
+        first = next(values, None)
+        if isinstance(first, list) and (selection.column == CHAT_COLUMN or any(isinstance(one, dict) for one in first)):
+            return Column("lists")
+        # A string in the column "text" is a text, whatever it quotes.
+        if not isinstance(first, str) or selection.column == TEXT_COLUMN or not _BEGINS.match(first):
+            return Column("text")
+        # One bad record must not turn the conversations after it into text, on which the loss has no mask.
+        fault = _fault_of(first)
+        return Column("strings", fault if fault and all(map(_fault_of, values)) else "")
     except (EnvironmentProblem, OSError):
-        # The check of the first records reports the cause.
-        return None
-    # A string in the column "text" is a text, whatever it quotes.
-    is_text = selection.column == TEXT_COLUMN and isinstance(value, str)
-    return not is_text and is_conversation(value, selection.column)
+        # Reading the records reports the cause.
+        return Column("unreadable")
 
 
-def quotes_conversations(paths: Sequence[Location], kind: str, selection: Selection) -> bool:
-    """Return whether the first value of the selected column is a conversation in a string, and not a list."""
-    return bool(holds_conversations(paths, kind, selection)) and isinstance(_first_value(paths, kind, selection), str)
-
-
-def quoting_fault(paths: Sequence[Location], kind: str, selection: Selection) -> str:
-    """Return why the first value, a string that looks like a conversation, is none; else an empty string."""
+def _fault_of(value: Any) -> str:
     try:
-        if quotes_conversations(paths, kind, selection):
-            conversation_text(_first_value(paths, kind, selection))
+        conversation_text(value)
     except ValueError as error:
         return str(error)
     return ""
-
-
-def _first_value(paths: Sequence[Location], kind: str, selection: Selection) -> Any:
-    cells = (cell for path in paths for cell in islice(_cells(path, kind, selection), _PEEKED_RECORDS))
-    return next((value for _, _, value in cells if value not in _NOTHING), None)
 
 
 def read_conversations(path: Location, kind: str, selection: Selection) -> Iterator[Record]:

@@ -20,7 +20,7 @@ import numpy as np
 import pyarrow as pa
 
 from elastic_train.data import read_monitor
-from elastic_train.data.files.conversations import conversation_text, is_text
+from elastic_train.data.files.conversations import conversation_text, is_prose
 from elastic_train.data.hub import read_with_retries, reason_of
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.selection import EVERYTHING, Selection
@@ -342,7 +342,7 @@ class Documents:
             return Document(at, name, None)
         text = self._text(record)
         # Only the column's name says that a stream has conversations. It may have plain texts.
-        if self._is_chat and not is_text(text):
+        if self._is_chat and not is_prose(text):
             try:
                 text = conversation_text(text)
             except ValueError as error:

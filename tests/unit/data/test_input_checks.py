@@ -11,6 +11,7 @@ import pytest
 from elastic_train.config import EnvironmentProblem, ModelConfig, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.data.input_checks import check_inputs, check_tokenizer, source_warnings
+from elastic_train.data.run_data import pin_data
 from elastic_train.data.sources import find_training_sources, first_texts
 from elastic_train.tools.doctor.paths import judge_data, judge_tokenizer
 from elastic_train.tools.planning.input_notes import input_notes
@@ -151,6 +152,18 @@ def test_strings_that_only_look_like_conversations_are_text(tmp_path: Path, text
     assert fault in note
 
 
+@pytest.mark.parametrize("good_file", ["b.jsonl", "c.jsonl"])
+def test_a_bad_first_conversation_in_a_string_is_refused_if_others_are_good(tmp_path: Path, good_file: str) -> None:
+    bad, good = (json.dumps([{"role": "assistant", "content": content}]) for content in ([{"type": "image"}], "a"))
+    (folder := tmp_path / "data").mkdir()
+    records(folder / "b.jsonl", bad, column="messages")
+    with (folder / good_file).open("a") as file:
+        file.write(f"{json.dumps({'messages': good})}\n" * 50)
+    config = replace(chat(tmp_path, TEMPLATE), training=TrainingConfig(dataset=str(folder), dataset_column="messages"))
+
+    assert_refused(config, 'b.jsonl, line 1: the "content" of message 1 has a part that is not text')
+
+
 def test_messages_on_the_hub_are_text_without_a_chat_template() -> None:
     config = RunConfig(training=TrainingConfig(dataset="org/name", dataset_column="messages"))
 
@@ -213,6 +226,14 @@ def test_a_missing_tokenizer_is_refused_with_the_download_command(tmp_path: Path
     assert "hf download meta-llama/Llama-3.1-8B tokenizer.json" in str(caught.value)
     assert 'accept the licence on the model\'s page, and run "hf auth login"' in str(caught.value)
     assert 'model.hf_assets_path = ""' in str(caught.value)
+
+
+@pytest.mark.parametrize("check", [check_inputs, input_notes, pin_data])
+def test_a_tokenizer_at_a_url_is_refused_with_advice_that_can_be_followed(check: Any) -> None:
+    with pytest.raises(EnvironmentProblem, match="download the tokenizer to a folder") as caught:
+        check(RunConfig(model=ModelConfig(hf_assets_path="s3://key:secret@bucket/llama")))
+
+    assert not any(word in str(caught.value) for word in ("--local-dir", "secret"))
 
 
 def test_a_tokenizer_larger_than_the_models_vocabulary_is_refused(tmp_path: Path) -> None:

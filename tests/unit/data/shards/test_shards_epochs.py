@@ -309,6 +309,18 @@ def test_plain_texts_in_a_streamed_column_of_messages_are_read_as_any_texts(tmp_
     assert inputs(is_chat=True) == inputs(is_chat=False)
 
 
+@pytest.mark.parametrize(
+    "text", ["[]", '{"messages": []}', ' [{"speaker": "a"}]', "[{'role': 'user'}]", json.dumps("[{}]"), "null"]
+)
+def test_a_malformed_conversation_in_a_stream_is_an_error_and_no_text(tmp_path, text):
+    rows = (json.dumps([{"role": "assistant", "content": "7"}]), '"Well," she said [1].', text)
+    (tmp_path / "a.jsonl").write_text("".join(f"{json.dumps({'messages': row})}\n" for row in rows))
+    stream = Source(kind="hub", name=str(tmp_path), selection=Selection(column="messages"), is_chat=True)
+
+    with pytest.raises(DataError, match='record 3 has no conversation in its "messages" field'):
+        list(open_documents(stream, 1).shard(0).documents(ShardPosition()))
+
+
 def test_a_repeat_of_unequal_streamed_files_is_reported_only_after_the_epoch(tmp_path, tokenizer):
     texts = documents((200, 32, 0))
     write_records(tmp_path / "data" / "a.jsonl", texts[:180])
