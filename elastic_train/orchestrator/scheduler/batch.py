@@ -128,11 +128,10 @@ class BatchScheduler(Scheduler):
         self._settings = config.scheduler
         self._queue = queue
         self._note = note
-        self._rendezvous = WorkerRendezvous(authority_of(config))
+        self._refusals = CodeRefusals(config.orchestrator.replicas)
+        self._rendezvous = WorkerRendezvous(authority_of(config), self._refusals.on_same_code)
         self._opening = asyncio.Lock()
         self._failed_hosts = FailedHosts(config.scheduler.cool_down_s)
-        # A try may wait long in the queue. Two refused jobs suffice to suspect the image rather than one node.
-        self._refusals = CodeRefusals(limit=2)
         self._run_suffix = runtime.token_hex(_SUFFIX_BYTES)
         """Sets the jobs of this run apart from those of others."""
         self._job_count = 0

@@ -4,12 +4,14 @@ The processes of a run send each other pickled objects and compare their states 
 host they would fail late and obscurely, or train something else. So the controller refuses that host at its greeting.
 
 A refused host counts as one that failed to start: the scheduler tries another, and the other replicas train on. But
-hosts mostly share an image or an environment, so that all are wrong if one is. No retry mends that. The run therefore
-ends if refusals repeat before any replica has got hosts.
+if all hosts share a wrong image or environment, no retry helps. So the run ends once every replica has been refused
+twice, unless some host has shown the right code. The second try goes to other hosts, in case the first ones were merely
+stale. Each replica counts for itself, because a job that still waits in the queue may yet get good hosts.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable
 
 from elastic_train.config import EnvironmentProblem
@@ -36,32 +38,31 @@ class OtherCode(HostFailed):
 class CodeRefusals:
     """Counts a scheduler's refusals, and decides whether it tries again."""
 
-    def __init__(self, limit: int) -> None:
-        """
-        Args:
-            limit: so many refused allocations end a run that has had no hosts yet.
-        """
-        self._left = limit
-        self._has_had_hosts = False
+    def __init__(self, replicas: int) -> None:
+        self._replicas = replicas
+        self._refusals = Counter[str]()
+        self._has_seen_same_code = False
+
+    def on_same_code(self) -> None:
+        """Record a greeting with the right code. That host's worker may need minutes more until it serves."""
+        self._has_seen_same_code = True
 
     async def judge(self, name: str, allocating: Awaitable[Allocation]) -> Allocation:
         """Await one try to allocate hosts for ``name``.
 
         Raises:
             HostFailed: another try may succeed.
-            EnvironmentProblem: the limit is reached.
+            EnvironmentProblem: no host seems to have the right code.
         """
         try:
-            allocation = await allocating
+            return await allocating
         except OtherCode as refusal:
-            if self._has_had_hosts:
+            if self._has_seen_same_code:
                 # On a shared file system, an upgrade or an edit changes the code of all hosts that start later.
                 raise HostFailed(
                     f"{refusal}: {REMEDY}; if you changed the code during the run, undo that, or stop and resume"
                 ) from refusal
-            self._left -= 1
-            if self._left > 0:
+            self._refusals[name] += 1
+            if sum(count >= 2 for count in self._refusals.values()) < self._replicas:
                 raise HostFailed(f"{refusal}: {REMEDY}") from refusal
             raise EnvironmentProblem(f"{name} gets no hosts: {refusal}: {REMEDY}") from refusal
-        self._has_had_hosts = True
-        return allocation

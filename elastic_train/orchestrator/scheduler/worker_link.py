@@ -16,6 +16,7 @@ import hmac
 import ipaddress
 import logging
 import ssl
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -74,6 +75,7 @@ class WorkerLink:
         writer: asyncio.StreamWriter,
         address: str = "",
         authority: Authority | None = None,
+        on_same_code: Callable[[], object] = lambda: None,
     ) -> None:
         """Start reading, and sending heartbeats.
 
@@ -81,9 +83,11 @@ class WorkerLink:
             host: its name, for the log.
             address: at which other hosts reach it.
             authority: signs its key for that address; None: the run has no TLS.
+            on_same_code: called when it has shown the controller's code.
         """
         self._address = self._dial_name = address
         self._authority = authority
+        self._on_same_code = on_same_code
         self._host = host
         self._writer = writer
         self._port: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -169,6 +173,7 @@ class WorkerLink:
                 match line.decode(errors="replace").split():
                     case [word, digest] if word == CODE and digest == code_digest():
                         self._has_same_code = True
+                        self._on_same_code()
                     case [word, _, version] if word == CODE and not self._has_same_code:
                         self.other_version = version
                         return
@@ -271,12 +276,10 @@ class JobWorkers:
 class WorkerRendezvous:
     """Listens for the workers of all jobs of a run."""
 
-    def __init__(self, authority: Authority | None = None) -> None:
-        """
-        Args:
-            authority: signs the workers' keys; None: the run has no TLS.
-        """
+    def __init__(self, authority: Authority | None = None, on_same_code: Callable[[], object] = lambda: None) -> None:
+        """The arguments are those of each ``WorkerLink``."""
         self._authority = authority
+        self._on_same_code = on_same_code
         self.token = runtime.token_hex(_TOKEN_BYTES)
         """Required from each worker."""
         self.port = 0
@@ -340,12 +343,8 @@ class WorkerRendezvous:
                     and workers.expects(int(host_index))
                 ):
                     logger.info("%s (%s) connected for job %s", host, address, job)
-                    workers.add(
-                        int(host_index),
-                        ConnectedWorker(
-                            host=host, address=address, link=WorkerLink(host, reader, writer, address, self._authority)
-                        ),
-                    )
+                    link = WorkerLink(host, reader, writer, address, self._authority, self._on_same_code)
+                    workers.add(int(host_index), ConnectedWorker(host=host, address=address, link=link))
                     return
         logger.warning("rejected a connection from %s: unexpected worker, or wrong token", peer)
         writer.close()

@@ -19,12 +19,7 @@ from elastic_train.config import RunConfig
 from elastic_train.futures import from_storage, loop_time
 from elastic_train.orchestrator.certificates import Authority, authority_of
 from elastic_train.orchestrator.scheduler.interface import Allocation, HostFailed, Scheduler, retry_until_cancelled
-from elastic_train.orchestrator.scheduler.other_code import (
-    WITHOUT_DIGEST,
-    CodeRefusals,
-    OtherCode,
-    describe_other_code,
-)
+from elastic_train.orchestrator.scheduler.other_code import CodeRefusals, OtherCode, describe_other_code
 from elastic_train.orchestrator.scheduler.worker_link import LinkedHost, WorkerLink
 from elastic_train.replica.health.error_text import last_words
 from elastic_train.storage.relay import Relay
@@ -34,9 +29,6 @@ _LOG_TAIL_BYTES = 4000
 _LOG_WAIT_S = 3.0
 _LOG_BEGIN = b"starting a worker\n"
 """What stands before this line in the log belongs to an earlier attempt."""
-
-_WITHOUT_TLS = "unrecognized arguments: --tls"
-"""In the last words of a worker of release 0.1, which ends before it can greet."""
 
 _LOGOUT_S = 5.0
 """How long the program may go on after it has closed its output."""
@@ -75,8 +67,14 @@ class RemoteWorker:
         self._process: asyncio.subprocess.Process | None = None
         self._link: WorkerLink | None = None
 
-    async def start(self, timeout_s: float, address: str = "", authority: Authority | None = None) -> int:
-        """Start the worker and return its port. ``address`` and ``authority`` are as for ``WorkerLink``.
+    async def start(
+        self,
+        timeout_s: float,
+        address: str = "",
+        authority: Authority | None = None,
+        on_same_code: Callable[[], object] = lambda: None,
+    ) -> int:
+        """Start the worker and return its port. The arguments after ``timeout_s`` are as for ``WorkerLink``.
 
         Raises:
             OtherCode: the host is refused.
@@ -98,7 +96,7 @@ class RemoteWorker:
         assert process.stdout is not None
         assert process.stdin is not None
         process.stdin.write(self._first_input)
-        self._link = WorkerLink(self._host, process.stdout, process.stdin, address, authority)
+        self._link = WorkerLink(self._host, process.stdout, process.stdin, address, authority, on_same_code)
         try:
             port = await asyncio.wait_for(self._link.wait_for_port(), timeout_s)
         except TimeoutError as error:
@@ -106,10 +104,7 @@ class RemoteWorker:
         if self._link.other_version:
             raise OtherCode(f"it {describe_other_code(self._link.other_version)}")
         if port is None:
-            reason = f"{await self.lost()}{await self._read_last_log_line(log)}"
-            if _WITHOUT_TLS in reason:
-                raise OtherCode(f"it {describe_other_code(WITHOUT_DIGEST)}")
-            raise HostFailed(reason)
+            raise HostFailed(f"{await self.lost()}{await self._read_last_log_line(log)}")
         return port
 
     @property
@@ -186,8 +181,7 @@ class WorkerScheduler(Scheduler):
         self._config = config
         self._logs = logs
         self._note = note
-        # A try takes only seconds, so each replica gets a second one, on a spare host if there is any.
-        self._refusals = CodeRefusals(limit=2 * config.orchestrator.replicas)
+        self._refusals = CodeRefusals(config.orchestrator.replicas)
         self._host_count = 0
         self._run_suffix = runtime.token_hex(_SUFFIX_BYTES)
         """Distinguishes this run's files on a host from those of other runs."""
@@ -277,8 +271,9 @@ class WorkerScheduler(Scheduler):
         mesh_name, unique_name = f"host_{self._host_count}", f"{share.host}.{self._host_count}-{self._run_suffix}"
         command = self._command(share, address)
         worker = RemoteWorker(share.host, command, self._logs / f"{unique_name}.log", self.program, self._first_input())
+        timeout_s = self._config.scheduler.start_timeout_s
         try:
-            await worker.start(self._config.scheduler.start_timeout_s, address, authority_of(self._config))
+            await worker.start(timeout_s, address, authority_of(self._config), self._refusals.on_same_code)
             mesh = worker.link.attach(mesh_name)
         except BaseException:
             await worker.end()

@@ -117,11 +117,11 @@ def meshes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @asynccontextmanager
 async def scheduler_of(
-    queue: Scripted, notes: list[str], *, hosts: int = 1, **settings: Any
+    queue: Scripted, notes: list[str], *, hosts: int = 1, replicas: int = 2, **settings: Any
 ) -> AsyncIterator[BatchScheduler]:
     config = RunConfig(
         orchestrator=OrchestratorConfig(
-            procs_per_replica=hosts, hosts_per_replica=hosts, advertise_host="127.0.0.1", tls=False
+            replicas=replicas, procs_per_replica=hosts, hosts_per_replica=hosts, advertise_host="127.0.0.1", tls=False
         ),
         scheduler=SchedulerConfig(kind="slurm", poll_s=0.01, **settings),
     )
@@ -315,13 +315,13 @@ def test_a_job_whose_host_starts_no_worker_is_replaced() -> None:
     assert asyncio.run(scenario()) == ["replica_0: no hosts: node0 called, but did not start a worker: see logs/hosts"]
 
 
-def test_two_jobs_with_other_code_end_a_run_that_never_had_hosts() -> None:
+def test_two_jobs_with_other_code_end_a_run_of_one_replica() -> None:
     async def scenario() -> tuple[Scripted, str]:
         queue = Scripted(RUNNING)
         queue.worker_output = "code_digest 0123456789ab 0.5.0\n"
         # So that both hosts of a job have called before it is judged.
         queue.answers_poll.clear()
-        async with scheduler_of(queue, [], hosts=2) as scheduler:
+        async with scheduler_of(queue, [], hosts=2, replicas=1) as scheduler:
             with pytest.raises(EnvironmentProblem) as problem:
                 await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
             queue.answers_poll.set()
@@ -334,6 +334,44 @@ def test_two_jobs_with_other_code_end_a_run_that_never_had_hosts() -> None:
     )
     assert [request.avoid for request in queue.requests] == [(), ("node0", "node1")]
     assert queue.cancelled == ["1", "2"]
+
+
+def test_a_run_ends_only_once_every_replica_has_been_refused_twice() -> None:
+    async def refuse(scheduler: BatchScheduler, name: str, notes: list[str], times: int) -> None:
+        wanted = len(notes) + times
+        allocating = asyncio.ensure_future(scheduler.allocate(name))
+        await until(lambda: len(notes) >= wanted or allocating.done())
+        assert not allocating.done()
+        await cancel_all([allocating])
+
+    async def scenario() -> None:
+        queue, notes = Scripted(RUNNING), list[str]()
+        queue.worker_output = "code_digest 0123456789ab 0.5.0\n"
+        async with scheduler_of(queue, notes, replicas=3) as scheduler:
+            # The job of replica 2 has not been heard meanwhile.
+            await refuse(scheduler, "replica_0", notes, times=4)
+            await refuse(scheduler, "replica_1", notes, times=3)
+            with pytest.raises(EnvironmentProblem, match="replica_2 gets no hosts"):
+                await asyncio.wait_for(scheduler.allocate("replica_2"), TIMEOUT_S)
+        assert sum(note.startswith("replica_2") for note in notes) == 1
+
+    asyncio.run(scenario())
+
+
+def test_a_greeting_with_the_right_code_keeps_the_run_trying_although_no_worker_has_listened() -> None:
+    async def scenario() -> str:
+        queue, notes = Scripted(RUNNING), list[str]()
+        queue.worker_output = f"{GREETING}\n"
+        async with scheduler_of(queue, notes, replicas=1, start_timeout_s=0.5) as scheduler:
+            allocating = asyncio.ensure_future(scheduler.allocate("replica_0"))
+            await until(lambda: queue.hosts)
+            queue.worker_output = "code_digest 0123456789ab 0.5.0\n"
+            await until(lambda: len(notes) > 4 or allocating.done())
+            assert not allocating.done()
+            await cancel_all([allocating])
+        return notes[-1]
+
+    assert "node0 cannot be used: it has elastic_train 0.5.0" in asyncio.run(scenario())
 
 
 def test_a_host_with_other_code_is_named_although_the_rest_of_its_job_never_calls() -> None:

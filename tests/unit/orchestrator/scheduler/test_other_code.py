@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import EnvironmentProblem, OrchestratorConfig, RunConfig, SchedulerConfig
+from elastic_train.futures import cancel_all
 from elastic_train.orchestrator.scheduler import interface, worker_link
 from elastic_train.orchestrator.scheduler.other_code import REMEDY
 from elastic_train.orchestrator.scheduler.ssh import SshScheduler
@@ -79,9 +80,8 @@ def test_a_real_worker_with_one_changed_line_is_refused_and_a_copy_of_another_ve
         ("echo key AAAA; cat > /dev/null", "0.3 or older"),
         ("echo port 4711; cat > /dev/null", "0.3 or older"),
         ("echo listening 4711; cat > /dev/null", "0.3 or older"),
-        ("echo host_worker.py: error: unrecognized arguments: --tls >&2; exit 2", "0.3 or older"),
     ],
-    ids=["newer", "0.2 and 0.3 with TLS", "0.3", "0.1 and 0.2", "0.1 with TLS"],
+    ids=["newer", "0.2 and 0.3 with TLS", "0.3", "0.1 and 0.2"],
 )
 def test_a_run_ends_if_its_first_hosts_have_other_code(tmp_path: Path, script: str, version: str) -> None:
     with pytest.raises(EnvironmentProblem) as problem:
@@ -93,9 +93,34 @@ def test_a_run_ends_if_its_first_hosts_have_other_code(tmp_path: Path, script: s
     )
 
 
-def test_a_run_ends_if_its_only_replica_needs_a_host_with_other_code(tmp_path: Path) -> None:
-    with pytest.raises(EnvironmentProblem, match=f"gets no hosts: {B} cannot be used: it has elastic_train 0.5.0"):
-        first_hosts(scheduler_of(tmp_path, [], {A: SERVES, B: NEWER}, hosts_per_replica=2))
+def notes_of_retries(scheduler: SshScheduler, notes: list[str]) -> list[str]:
+    async def scenario() -> None:
+        allocating = asyncio.ensure_future(scheduler.allocate("replica_0"))
+        await until(lambda: len(notes) > 3 or allocating.done(), within_s=TIMEOUT_S)
+        assert not allocating.done()
+        await cancel_all([allocating])
+
+    asyncio.run(scenario())
+    return notes
+
+
+def test_one_host_with_the_right_code_keeps_the_run_trying(tmp_path: Path) -> None:
+    # B answers only once A has greeted.
+    greeted = tmp_path / "greeted"
+    scripts = {
+        A: f"echo {GREETING}; touch {greeted}; cat > /dev/null; echo ended",
+        B: f"until [ -e {greeted} ]; do sleep 0.01; done; {NEWER}",
+    }
+    notes: list[str] = []
+    last = notes_of_retries(scheduler_of(tmp_path, notes, scripts, hosts_per_replica=2), notes)[-1]
+    assert last.startswith(f"replica_0: no hosts: {B} cannot be used: it has elastic_train 0.5.0")
+
+
+def test_a_host_that_ends_before_its_greeting_is_named_with_its_last_words(tmp_path: Path) -> None:
+    """So does release 0.1, which knows no TLS."""
+    error, notes = "error: unrecognized arguments: --tls", list[str]()
+    first = notes_of_retries(scheduler_of(tmp_path, notes, {A: f"echo {error} >&2; exit 2"}), notes)[0]
+    assert first == f"replica_0: no hosts: {A} cannot be used: its remote shell ended with code 2: {error}"
 
 
 def test_each_replica_may_meet_a_host_with_other_code_before_it_finds_a_spare(tmp_path: Path) -> None:
