@@ -130,7 +130,7 @@ def _cost(recovery: Recovery, run_state: RunState) -> str:
 
 def _never_back(recovery: Recovery, run_state: RunState) -> str:
     if recovery.t_failed_again is not None:
-        return "it failed again before its first step"
+        return "it stopped again before its first step"
     if recovery.replica in run_state.retired:
         return "it did not come back"
     if run_state.ended_t is None:

@@ -456,6 +456,7 @@ class Recovery:
     t_joined: float | None = None
     t_first_step: float | None = None
     t_failed_again: float | None = None
+    """When it failed or was drained before its first step. The replica's next recovery tells which."""
     bytes: int | None = None
     heal_s: float | None = None
     join_outer_step: int | None = None

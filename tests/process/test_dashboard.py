@@ -108,6 +108,22 @@ def test_the_page_follows_the_log_and_its_buttons_send_requests(page: Page, run:
 
 
 @pytest.mark.slow
+def test_a_replica_that_is_drained_twice_has_not_failed(page: Page, run_dir: Path) -> None:
+    expect.set_options(timeout=PATIENCE_MS)
+    log = LineFile(run_dir / "events.jsonl")
+    log.append(walkthrough.event(0.0, "run_started", replicas=2, seq=0))
+    asked = {"cause": "preempted", "error": "it was asked to leave, from outside"}
+    for incarnation in (0, 1):
+        log.append(
+            walkthrough.event(1.0 + incarnation, "failure_detected", 0, incarnation, seq=1 + incarnation, **asked)
+        )
+    log.close()
+    with dashboard(run_dir) as address:
+        page.goto(address)
+        expect(page.locator("#recoveries .took")).to_have_text(["not back", "stopped again"])
+
+
+@pytest.mark.slow
 def test_a_mixture_has_a_table_that_follows_the_log(page: Page, run_dir: Path) -> None:
     expect.set_options(timeout=PATIENCE_MS)
     log = LineFile(run_dir / "events.jsonl")

@@ -78,6 +78,14 @@ def test_a_failure_in_the_restart_after_a_drain_is_downtime() -> None:
     assert "1 failure, 1 drain:" in summary_lines(run_state)
 
 
+def test_a_second_drain_in_the_restart_is_no_failure_either(tmp_path: Path) -> None:
+    log = [*drained(upto=9.0), event(9.0, "failure_detected", 0, 1, cause="preempted", error=ASKED)]
+    folder = folder_of(tmp_path, log)
+    assert "it stopped again before its first step" in on_console(folder)
+    assert "fail" not in on_console(folder).replace(str(tmp_path), "")
+    assert on_dashboard(folder)["recoveries"][0]["t_failed_again"] == START + 9.0
+
+
 def test_a_drain_stays_one_over_a_resume() -> None:
     earlier, _ = lineage.history_until(RunState.of(drained()), 3)
     resumed = RunState.of([event(0.0, "run_resumed", outer_step=3, **earlier.as_fields())])

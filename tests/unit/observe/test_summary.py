@@ -183,7 +183,7 @@ def test_summary_reports_a_failure_during_recovery() -> None:
         event(8.0, "run_finished", status="succeeded"),
     ]
     lines = summary_lines(RunState.of(log))
-    assert "    it failed again before its first step" in lines
+    assert "    it stopped again before its first step" in lines
     assert "    it trained again after 4.00 s" in lines
 
 

@@ -200,7 +200,7 @@ function recoveryItem(recovery, model, longest) {
   phaseBar.title = milestones.join("\n");
   phaseBar.setAttribute("role", "img");
   phaseBar.setAttribute("aria-label", milestones.join(", "));
-  const end = recovery.t_failed_again !== null ? "failed again" : recovery.phases["first step"] === undefined ? "not back" : seconds(recovery.phases["first step"]);
+  const end = recovery.t_failed_again !== null ? "stopped again" : recovery.phases["first step"] === undefined ? "not back" : seconds(recovery.phases["first step"]);
   const until = make("span", end, "took");
   until.title = "until it trained again";
   item.append(when(model, (recovery.t_fault ?? recovery.t_detected) - model.start), summary, phaseBar, until);
