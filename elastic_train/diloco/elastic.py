@@ -405,7 +405,7 @@ class ElasticEngine(OuterSync):
         if background is not None:
             return background.wait(self._hooks.on_alive)
         if not self._request.wait(self._config.timeout_s):
-            raise ReplicaBroken("rank 0 of this replica received a quorum, but this rank did not")
+            raise ReplicaBroken("rank 0 of this replica was admitted to the sync, but this rank was not")
         assert self._contribution is not None
         return self._compute_candidate(self._contribution)
 

@@ -137,7 +137,7 @@ class GraceTiming:
         """Raise ``EmptyInterval`` if all participants skipped their steps to meet peers that did not come."""
         interval = self._interval
         if interval.is_shortened and interval.schedule.quota(interval.outer_step) and _is_idle(reports, slot):
-            raise EmptyInterval("no participant has trained since the last commit")
+            raise EmptyInterval("no replica has trained since the last sync")
 
     def on_step_ended(self, *, has_quorum: bool) -> PeerState | None:
         """Return a peer that has gone on without this replica, if one has reported so.

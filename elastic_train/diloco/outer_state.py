@@ -331,7 +331,7 @@ class FlatFragment:
             StateMismatch: another size.
         """
         if anchor.shape != (self.numel,) or momentum.shape != (self.numel,):
-            raise StateMismatch(f"a fragment of {self.numel} numbers cannot take {tuple(anchor.shape)}")
+            raise StateMismatch(f"a state of {self.numel} numbers cannot take {tuple(anchor.shape)}")
         for target, source in ((self.candidate.anchor, anchor), (self.candidate.momentum, momentum)):
             if target.data_ptr() != source.data_ptr():
                 target.copy_(source)

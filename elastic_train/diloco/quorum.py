@@ -69,8 +69,8 @@ class StrangerInQuorum(QuorumFailed):
         # The ids are a stranger's text.
         named = ", ".join(ascii(replica_id[:_ID_CHARACTERS]) for replica_id in replica_ids[:_NAMED_IDS])
         super().__init__(
-            f"the quorum includes {named}, which this run did not start: stop that client, or give this run a "
-            "Lighthouse of its own"
+            f"the sync includes {named}, which this run did not start: stop that client, or give this run a "
+            "lighthouse.address of its own"
         )
 
 
@@ -215,10 +215,10 @@ class QuorumRequest:
         if error is not None:
             # torchft would raise it again in every later request.
             self._manager._quorum_future = None
-            raise QuorumFailed(f"no quorum: {error}") from error
+            raise QuorumFailed(f"the replicas did not meet: {error}") from error
         setup_error = self._manager.errored()
         if setup_error is not None:
-            raise QuorumFailed(f"the group of the quorum was not set up: {setup_error.original_exception}")
+            raise QuorumFailed(f"the group of the replicas was not set up: {setup_error.original_exception}")
         assert self._client.quorum is not None
         return self._client.quorum
 
@@ -446,7 +446,7 @@ def _check_in(
             raise QuorumFailed(f"{', '.join(dead)} ended before the group was set up")
         if runtime.monotonic() > deadline:
             missing = ", ".join(member for member in quorum.replica_ids if not store.check([f"{counter}/{member}"]))
-            raise QuorumFailed(f"{missing or 'a member'} did not come within diloco.connect_timeout_s = {timeout_s:g}")
+            raise QuorumFailed(f"{missing or 'a replica'} did not come within diloco.connect_timeout_s = {timeout_s:g}")
         pause.wait(pause_s)
         pause_s = min(2 * pause_s, max(_LONG_PAUSE_S, count * _PAUSE_PER_MEMBER_S))
         if (now_present := store.add(counter, 0)) > present:

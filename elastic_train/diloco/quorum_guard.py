@@ -70,7 +70,7 @@ class MemberGuard:
             return
         self._missing = self._find_missing(attempt, voters=sum(report.is_voter for report in attempt.participants))
         if self._missing is not None:
-            raise LiveMemberMissing(f"this quorum lacks replica {self._missing}, which is not known to be dead")
+            raise LiveMemberMissing(f"this sync lacks replica {self._missing}, which is not known to be dead")
 
     def _find_missing(self, attempt: AttemptResult, voters: int) -> int | None:
         """Return the slot of a replica that is not accounted for, but must be."""

@@ -111,7 +111,7 @@ class StateFetcher:
             if is_cancelled:
                 raise TransferFailed("it was given up")
             if not is_wanted():
-                raise Unwanted("its donors have committed again", offer.outer_step + 1)
+                raise Unwanted("the other replicas have synced again", offer.outer_step + 1)
 
         self._sync_events.on_transfer_started()
         self._on_wait()

@@ -96,7 +96,7 @@ class PreparedGroups:
             self._agreed = quorum_id
             refused, self._offered = (self._offered, None) if quorum_id is None else (None, self._offered)
         if refused is not None:
-            refused.fail("not all members have the prepared group")
+            refused.fail("not all replicas have the prepared group")
 
     def take(self, quorum_id: int) -> Session | None:
         """Hand over the group that this quorum has agreed on, if there is one."""

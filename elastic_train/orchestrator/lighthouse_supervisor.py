@@ -94,9 +94,7 @@ class LighthouseProcess:
                 listening: Listening = done.pop().result()
         except Exception as error:
             if isinstance(error, TimeoutError) or self._watch is None or self.is_gone:
-                raise EnvironmentProblem(
-                    "the Lighthouse's process does not start: see logs/ in the run folder"
-                ) from error
+                raise EnvironmentProblem("the sync coordinator does not start: see logs/ in the run folder") from error
             if settings.address:
                 raise EnvironmentProblem(
                     f"the registry of the replicas cannot listen on {settings.host}: "

@@ -35,7 +35,7 @@ def test_two_replicas_that_stall_one_after_the_other_never_commit_alone(launch: 
     def wait_until_alone(slot: int) -> None:
         """Wait until the replica has had a quorum of its own, and has decided on it."""
         log = run.run_dir / "logs" / f"replica_{slot}" / "rank_0.log"
-        begin, refusal = log.stat().st_size, f"this quorum lacks replica {1 - slot}".encode()
+        begin, refusal = log.stat().st_size, f"this sync lacks replica {1 - slot}".encode()
         run.wait_until(lambda: refusal in log.read_bytes()[begin:] or bool(lone_commits(run)), END_S)
 
     try:

@@ -74,7 +74,7 @@ class _PieceFetch:
         try:
             fetched = peers.fetch(offer, sections, sections, alive=check_wanted, on_progress=report)
             if hash_tensors(fetched.snapshot.sections[self.piece.section]) != fetched.snapshot.header["whole_hash"]:
-                raise TransferFailed("the donors' copies differ")
+                raise TransferFailed("the other replicas sent copies that differ")
         except (TransferFailed, KeyError, RuntimeError, ValueError, OSError) as error:
             logger.info("%s of outer step %d could not be fetched: %s", sections[0], offer.outer_step, error)
             return None

@@ -225,7 +225,7 @@ class QuorumOpener:
         """Take the quorum that rank 0 has, and exchange the reports. Return None if that fails on any rank."""
         connections, peer_group = self._connections, self._connections.peer_group
         if not connections.request.wait(connections.config.timeout_s):
-            raise ReplicaBroken("rank 0 of this replica received a quorum, but this rank did not")
+            raise ReplicaBroken("rank 0 of this replica was admitted to the sync, but this rank was not")
         number, rows, ahead = 0, [], NO_PEER
         try:
             attempt.quorum = connections.request.take()

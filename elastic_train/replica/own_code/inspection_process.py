@@ -166,7 +166,9 @@ def _sizes(module: nn.Module, model: ModelConfig) -> dict[str, Any]:
     synced = dict(synced_tensors(module))
     for name, buffer in module.named_buffers():
         if buffer.is_meta and name not in synced:
-            raise ValueError(f"the buffer {name} is computed from parameters, which a joiner lacks: make it persistent")
+            raise ValueError(
+                f"the buffer {name} is computed from parameters, which a restarted replica lacks: make it persistent"
+            )
         if name in synced and not buffer.is_meta and not buffer.isfinite().all():
             raise ValueError(f"replicas cannot average the infinite buffer {name}: register it with persistent=False")
     embeddings = (part.weight for part in module.modules() if isinstance(part, nn.Embedding))

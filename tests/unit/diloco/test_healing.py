@@ -368,7 +368,7 @@ def test_a_heal_raises_if_the_loaded_state_differs_from_the_donors() -> None:
 
     replica.rank.after_take = flip
 
-    with pytest.raises(NoPeerState, match="differs from the donor's"):
+    with pytest.raises(NoPeerState, match="differs from the sender's"):
         replica.healer.heal_from_any(0, None)
 
     assert [call[0] for call in replica.sync_events.calls] == ["heal_started"]
@@ -381,7 +381,7 @@ def test_moments_that_were_damaged_on_the_way_are_found() -> None:
     inner["exp_avg"].view(torch.int32)[2] ^= 1
     replica.add_offer(Snapshot(snapshot.header, {**snapshot.sections, INNER: inner}), source)
 
-    with pytest.raises(NoPeerState, match="differs from the donor's"):
+    with pytest.raises(NoPeerState, match="differs from the sender's"):
         replica.healer.heal_from_any(0, None)
 
 

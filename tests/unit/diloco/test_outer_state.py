@@ -126,7 +126,7 @@ def test_a_state_of_another_size_is_refused(anchor: int, momentum: int) -> None:
     fragment = fragment_of(parameters)
     before = fragment.committed.hash(), flat(parameters)
 
-    with pytest.raises(StateMismatch, match="a fragment of 10 numbers cannot take"):
+    with pytest.raises(StateMismatch, match="a state of 10 numbers cannot take"):
         fragment.stage(torch.ones(anchor), torch.ones(momentum))
 
     assert fragment.committed.hash() == before[0]

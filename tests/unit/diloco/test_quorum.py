@@ -292,7 +292,7 @@ def test_a_request_that_failed_does_not_stand_in_the_way_of_the_next(
     manager.requests[-1].set_exception(TimeoutError("the Lighthouse is gone"))
     assert quorum_request.is_answered
 
-    with pytest.raises(QuorumFailed, match="no quorum: the Lighthouse is gone"):
+    with pytest.raises(QuorumFailed, match="did not meet: the Lighthouse is gone"):
         quorum_request.take()
 
     assert not quorum_request.pending

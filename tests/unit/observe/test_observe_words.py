@@ -104,6 +104,21 @@ def test_no_note_needs_the_glossary() -> None:
     assert house_words(lines) == {}
 
 
+def test_no_error_of_a_sync_needs_the_glossary() -> None:
+    """Its text ends the line of a failure. Errors that only a bug can raise are for developers."""
+    of_bugs, lines = ("ValueError", "AssertionError", "IllegalAttemptState"), list[str]()
+    for folder in ("diloco", "exchange", "replica/engines"):
+        for path in (ROOT / "elastic_train" / folder).rglob("*.py"):
+            for node in ast.walk(ast.parse(path.read_text())):
+                match node:
+                    case ast.Raise(exc=ast.Call(func=ast.Name(id=kind)) as error) if kind not in of_bugs:
+                        lines += sentences(error)
+                    case ast.Call(func=ast.Attribute(attr="__init__")):
+                        lines += sentences(node)
+    assert len(lines) > 50
+    assert house_words(lines) == {}
+
+
 def test_doctor_says_gpu_and_needs_no_glossary() -> None:
     modules = [ast.parse(path.read_text()) for path in (ROOT / "elastic_train/tools/doctor").rglob("*.py")]
     lines = [line for module in modules for line in sentences(module)]

@@ -128,7 +128,7 @@ class TorchftAdapter:
         load_state(self._state, self.engine, exported)
         self._received_hash = export_state(self._state, self.engine)["hash"]
         if self._received_hash != exported["hash"]:
-            raise NoPeerState("the loaded state differs from the donor's: it was damaged in transfer")
+            raise NoPeerState("the loaded state differs from the sender's: it was damaged in transfer")
 
     def _on_receive(self) -> None:
         quorum = self._quorum

@@ -191,8 +191,8 @@ class TorchftEngine(OuterSync):
         wait_s = runtime.monotonic() - began
         if self._manager.current_step() < COLD_START_STEP:
             error = self._manager.errored()
-            reason = f"the transfer failed: {error.original_exception}" if error else "no member has state"
-            raise NoPeerState(f"entered a quorum but got no state from a peer: {reason}")
+            reason = f"the transfer failed: {error.original_exception}" if error else "no replica has one"
+            raise NoPeerState(f"met the other replicas, but got no state from a peer: {reason}")
         if self._state_loaded:
             self._hooks.on_state()
         self._diloco._fragments[self._fragment_id].prepare_sync()

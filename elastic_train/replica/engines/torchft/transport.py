@@ -118,7 +118,7 @@ class MeteredHTTPTransport(HTTPTransport):
         if self._client_context is not None:
             # The address comes from a manager, over plain gRPC, and the response is unpickled.
             if not address.startswith("https://"):
-                raise ConnectionError(f"the donor's address {address!r} has no TLS, so it is not of this run")
+                raise ConnectionError(f"the sender's address {address!r} has no TLS, so it is not of this run")
             handlers.append(urllib.request.HTTPSHandler(context=self._client_context))
         opener = urllib.request.build_opener(*handlers)
         with opener.open(address, timeout=timeout.total_seconds()) as response:

@@ -266,7 +266,7 @@ def test_a_joiner_that_finds_no_donor_does_not_train(lighthouse_address: str) ->
     inner = torch.optim.SGD(parameters)
     with (
         member(lighthouse_address, modules(parameters, 1), inner, first_step=0, hooks=points.hooks) as seat,
-        pytest.raises(NoPeerState, match="no member has state"),
+        pytest.raises(NoPeerState, match="no replica has one"),
     ):
         seat.engine.join()
 
